@@ -5,10 +5,12 @@ use crate::node::cluster;
 use nightjar_auth::Auth;
 use nightjar_bridge::internal::{BridgeConfig, tls_settings};
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits, ListenerSettings};
+use nightjar_config::internal::ClientIdNamespace;
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{Anonymous, ConfigError, ConfigErrors, Durability, HttpFormat, Sources, access};
 use nightjar_config::{Origin, OverridesFile};
 use nightjar_platform::clock::Clock;
+use nightjar_policy::internal::{Reach, mount_point_warning};
 use nightjar_policy::{Acl, Direction, FileError, Policy, Rules, TopicRule, TopicRules};
 use nightjar_transport::{
     CertificateUser, DialTls, Options, Renewal, Tls, TlsProblem, TlsSettings, WebSocket, unreadable_files,
@@ -136,6 +138,7 @@ pub(super) fn build_parts_with(
         config.secret_warnings(),
         auth.settings_warnings(&config.auth),
         rule_warnings(config, &policy, &auth),
+        tenant_warnings(config),
         broken_bridges
             .values()
             .filter(|_| config.cluster.role != nightjar_config::NodeRole::Witness)
@@ -340,11 +343,12 @@ fn rule_warnings(config: &Config, policy: &Policy, auth: &Auth) -> Vec<String> {
         return warnings;
     };
     let mut found = policy.warnings(auth.may_grant());
-    for (is_removed, prefix) in [(config.mqtt.delayed_publish, "$delayed/"), (config.mqtt.queue_prefix, "$queue/")] {
-        let problem = format!("the {prefix} filter never matches: rules apply to the topic without this prefix");
-        let lines = policy.lines_with_prefix(prefix).into_iter().filter(|_| is_removed);
-        found.extend(lines.map(|line| FileError { line, problem: problem.clone() }));
-    }
+    let reach = Reach {
+        mount_points: config.mount_points(|listener| listener.access_rules),
+        queue_prefix: config.mqtt.queue_prefix,
+        delayed_publish: config.mqtt.delayed_publish,
+    };
+    found.extend(reach.file_warnings(policy));
     let describe =
         |warning: &FileError| access::shorten(format!("{}:{}: {}", path.display(), warning.line, warning.problem));
     warnings.extend(found.iter().take(MAX_RULE_WARNINGS).map(describe));
@@ -352,4 +356,16 @@ fn rule_warnings(config: &Config, policy: &Policy, auth: &Auth) -> Vec<String> {
         warnings.push(format!("{}: {} more warnings", path.display(), found.len() - MAX_RULE_WARNINGS));
     }
     warnings
+}
+
+/// Warnings about mount points and client ID namespaces.
+fn tenant_warnings(config: &Config) -> Vec<String> {
+    let may_be_assigned = config.auth.http_url.is_some() || config.auth.jwt_mount_point_claim.is_some();
+    let warnings = config.listeners.iter().filter_map(|listener| match &listener.mount_point {
+        Some(text) => Some(format!("listeners.{}.mount_point: {}", listener.name, mount_point_warning(text)?)),
+        None => (listener.client_id_namespace == ClientIdNamespace::MountPoint && !may_be_assigned).then(|| {
+            format!("listeners.{}.client_id_namespace has no effect without a mount point; use \"user\"", listener.name)
+        }),
+    });
+    warnings.collect()
 }

@@ -220,6 +220,7 @@ impl Node {
         resources.store = Some(store.clone());
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);
         resources.broker = Some(Arc::clone(&broker));
+        reload::log_warnings(&broker.role_warnings());
         let is_closed = |listener: &&nightjar_config::internal::Listener| {
             listener.anonymous && broker.access().auth.closes(&listener.name)
         };

@@ -24,6 +24,7 @@ impl NodeShared {
                 let new = parts.bridges.iter().find(|plan| plan.bridge.name == old.name);
                 (format!("{BRIDGE_PREFIX}{}", old.name), new.map(|plan| (Arc::clone(&plan.rules), plan.limits.queue())))
             });
+        let removals = self.broker.removal_warnings(&parts.access);
         let candidate = Candidate {
             bridges: bridges.collect(),
             access: parts.access,
@@ -33,7 +34,7 @@ impl NodeShared {
         };
         drop(state);
         let (clients, backlogs) = Handle::new(Arc::clone(&self.broker)).preview(&candidate);
-        let mut warnings = [self.mount_warnings(&loaded.config), parts.warnings].concat();
+        let mut warnings = [self.mount_warnings(&loaded.config), parts.warnings, removals].concat();
         let mount_points = applied.iter().filter(|key| key.ends_with(".mount_point"));
         warnings.extend(
             mount_points.map(|key| format!("{key}: the backlogs of this listener's clients would become dead letters")),

@@ -206,7 +206,9 @@ impl NodeShared {
         state.listeners.listeners().for_each(|listener| self.broker.note_listener(listener));
         state.listeners.set_console_limits(Arc::new(Limits::for_clients(&loaded.config, None)));
         self.local_listener.reload(&loaded.config);
+        warnings.extend(self.broker.removal_warnings(&new.access));
         new.apply(&self.broker);
+        warnings.extend(self.broker.role_warnings());
         self.broker.drop_revoked();
         let removed = if let Cause::BridgeChange { removed } = cause { removed } else { &[] };
         self.replace_bridges(&loaded.config, bridges, &broken, removed);

@@ -22,16 +22,18 @@ fn check_delayed_messages(mut site: Site, user: &str, remove: impl Fn(&Site), re
     publish(&mut site.connect(site.last(), "plain", &login(user, "author")), "$delayed/4/x", "soon");
     remove(&site);
     site.publish("$delayed/4/x", "marker");
-    site.wait_dead("session_deleted", 2);
+    site.wait_dead("user_removed", 2);
     site.crash();
     let mut reader = site.connect(0, "plain", &reader);
     reader.expect_payload("marker");
-    assert_eq!(site.replay(), json!({"replayed": 0, "kept": {"publish_denied": 2}}));
+    let replay = || site.cluster.ctl(0, &["dead-letters", "replay", "--reason", "user_removed"]);
+    assert_eq!(replay(), json!({"replayed": 0, "kept": {"publish_denied": 2}}));
     restore(&site);
-    assert_eq!(site.replay(), json!({"replayed": 2, "kept": {}}));
+    assert_eq!(site.replay(), json!({"replayed": 0, "kept": {"user_removed": 2}}), "the name may have a new owner");
+    assert_eq!(replay(), json!({"replayed": 2, "kept": {}}));
     reader.expect_payload("soon");
     site.wait_count("delayed", 1);
-    site.wait_dead("session_deleted", 0);
+    site.wait_dead("user_removed", 0);
 }
 
 fn with_kim(setups: &[Setup<'_>]) -> Site {
@@ -82,7 +84,7 @@ fn fill_queues(site: &Site, user: &str) {
 }
 
 fn expect_no_inheritance(site: &Site, user: &str, password: &str) {
-    site.wait_dead("session_deleted", 2);
+    site.wait_dead("user_removed", 2);
     for (id, filter, topic) in queues(user) {
         // The broker refuses the name until it has finished the removal.
         let mut client =

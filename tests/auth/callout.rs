@@ -20,7 +20,7 @@ fn start(auth: &str) -> (HttpServer, Broker) {
 
 #[test]
 fn each_format_accepts_only_its_own_approvals() {
-    // Any 2xx status is an approval in go-auth-status.
+    // Any 2xx status is an approval in go-auth-status, unless the body has restrictions of another format.
     let responses = [
         (200, ALLOW, "nightjar auto"),
         (200, r#"{"result": "allow", "is_superuser": false}"#, "emqx auto"),
@@ -47,7 +47,8 @@ fn each_format_accepts_only_its_own_approvals() {
         let (service, broker) = start(&format!("http_format = \"{format}\"\nhttp_cache = \"0s\""));
         for (status, body, accepting) in responses {
             service.respond("/", status, body);
-            let expected = accepting.contains(format) || (format == "go-auth-status" && status < 300);
+            let expected = accepting.contains(format)
+                || (format == "go-auth-status" && status < 300 && !body.contains("modifiers"));
             assert_eq!(login(&broker, "c", "ann", "pw") == 0, expected, "{format}: {status} {body}");
         }
     }

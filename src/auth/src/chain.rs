@@ -167,7 +167,7 @@ impl Auth {
     /// Makes the next login of this client ask the HTTP service again. Cached passwords need no invalidation, because they
     /// are tied to their hash.
     pub fn forget_login(&self, client_id: &str) {
-        self.callout.iter().for_each(|callout| callout.forget(client_id));
+        self.callout.iter().for_each(|callout| callout.forget(nightjar_policy::internal::sent_client_id(client_id)));
     }
 
     /// The names in the password file, in no particular order.
@@ -179,6 +179,20 @@ impl Auth {
     #[must_use]
     pub fn has_password_user(&self, name: &str) -> bool {
         self.file.as_ref().is_some_and(|file| file.get(name).is_some())
+    }
+
+    /// The fingerprint of a user's entry in the password file.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn password_entry(&self, name: &str) -> Option<u64> {
+        Some(self.file.as_ref()?.get(name)?.fingerprint)
+    }
+
+    /// Whether the login service decides about clients without credentials, at a listener with these `methods`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn asks_about_anonymous(&self, methods: Option<&[String]>) -> bool {
+        self.callout.as_ref().is_some_and(Callout::decides_anonymous) && self.is_offered("http", methods)
     }
 
     /// Whether `method` is configured, and allowed at a listener with these `methods`.
@@ -211,6 +225,8 @@ impl Auth {
     pub fn still_stands(&self, identity: &Identity, listener: &AllowedMethods<'_>) -> bool {
         let is_allowed_here = match identity.method {
             "admin" | "bridge" => true,
+            _ if identity.lacks_credentials => listener.anonymous && self.asks_about_anonymous(listener.methods),
+            "anonymous" if self.asks_about_anonymous(listener.methods) => false,
             // Before the reload no method could check the name, now one can.
             "anonymous" => listener.anonymous && (identity.user.is_none() || self.is_empty()),
             method => self.is_offered(method, listener.methods),

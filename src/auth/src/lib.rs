@@ -13,9 +13,11 @@
 //! | `file`, `hash`, `verifier` | the password file; hash formats; cached password verification |
 //! | `jwt`, `callout`, `scram` | tokens; an HTTP service; MQTT 5's enhanced authentication |
 //! | `permissions`, `http` | permissions in JSON and the HTTP client, for `jwt` and `callout` |
+//! | `assignment` | mount points and other connection settings from the same two methods |
 //! | `throttle` | limits on password guessing |
 //! | `pool`, `cache` | threads for slow checks; bounded caches |
 
+mod assignment;
 mod cache;
 mod callout;
 mod chain;
@@ -32,6 +34,8 @@ mod throttle;
 mod users;
 mod verifier;
 
+#[doc(hidden)]
+pub use assignment::Assignment;
 pub use chain::Auth;
 pub use jwt::shown_user;
 pub use scram::{Exchange, Step};
@@ -91,6 +95,9 @@ pub struct Identity {
     /// The method that authenticated it; `anonymous` for none.
     pub method: &'static str,
     proof: Proof,
+    assignment: Option<Box<Assignment>>,
+    /// The login service was asked about a client without credentials.
+    lacks_credentials: bool,
 }
 
 /// Shows later whether the credentials are still valid.
@@ -122,7 +129,29 @@ impl Identity {
     #[must_use]
     pub fn shared(self) -> Arc<Self> {
         static NOBODY: LazyLock<Arc<Identity>> = LazyLock::new(|| Arc::new(Identity::anonymous(None)));
-        if self.user.is_none() && self.method == NOBODY.method { Arc::clone(&NOBODY) } else { Arc::new(self) }
+        if self.user.is_none() && self.method == NOBODY.method && !self.lacks_credentials {
+            Arc::clone(&NOBODY)
+        } else {
+            Arc::new(self)
+        }
+    }
+
+    /// The connection settings that the credentials assign.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn assignment(&self) -> Option<&Assignment> {
+        self.assignment.as_deref()
+    }
+
+    fn assignment_mut(&mut self) -> &mut Assignment {
+        self.assignment.get_or_insert_default()
+    }
+
+    /// The fingerprint of the password file's entry that authenticated the client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn password_entry(&self) -> Option<u64> {
+        if let Proof::Line(entry) = self.proof { Some(entry) } else { None }
     }
 
     /// A holder of the admin API's full token.

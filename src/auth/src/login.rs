@@ -32,7 +32,8 @@ impl Auth {
             // Elsewhere names are proved, so a claimed one must not have their rights.
             return Ok(Identity::anonymous(None));
         }
-        if nothing || self.is_empty() {
+        let asks_service = nothing && attempt.anonymous && self.asks_about_anonymous(attempt.methods);
+        if (nothing && !asks_service) || self.is_empty() {
             // Wrong credentials never make a client anonymous. But without any method to check them, credentials are
             // ignored.
             let claimed = attempt.user.filter(|_| !is_nameless);
@@ -43,7 +44,16 @@ impl Auth {
             };
         }
         // Boxed, so that the handshake of an anonymous client stays small.
-        let mut identity = Box::pin(self.ask_methods(attempt, details)).await?;
+        let mut identity = match self.callout.as_ref().filter(|_| asks_service) {
+            Some(callout) => {
+                let source = Source { address: attempt.address, certificate: None, client_id: attempt.client_id };
+                let mut guess = self.throttle.guess(source, None, None);
+                // There is no password to guess.
+                guess.exempt();
+                Box::pin(callout.authenticate_anonymous(attempt, details, guess, &self.clock)).await?
+            }
+            None => Box::pin(self.ask_methods(attempt, details)).await?,
+        };
         // A token or the HTTP service may name another user than CONNECT does.
         if self.has_borrowed_name(&identity) {
             return Err(Refusal::invalid("a dynamic security user must log in with its own password or a certificate"));

@@ -3,6 +3,22 @@
 use nightjar_policy::{Grant, Grants};
 use serde_json::Value;
 
+/// Finds a field by its name or dotted path. Names may contain dots themselves, as in `https://example.org/roles`.
+pub(crate) fn find<'v>(object: &'v Value, path: &str) -> Option<&'v Value> {
+    let nested = |(dot, _): (usize, _)| find(object.get(&path[..dot])?, &path[dot + 1..]);
+    object.get(path).or_else(|| path.match_indices('.').find_map(nested))
+}
+
+/// A number, which a database may have turned into text.
+fn number(value: &Value) -> Option<u64> {
+    value.as_u64().or_else(|| value.as_str()?.parse().ok())
+}
+
+/// Reads a flag as EMQX reads `is_superuser`. No value is an error.
+pub(crate) fn is_superuser(value: &Value) -> bool {
+    value == true || value == "true" || number(value).is_some_and(|number| number > 0)
+}
+
 /// A list of strings, or a single string as a list.
 pub(crate) fn string_list(value: &Value) -> Result<Vec<&str>, String> {
     let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
@@ -11,7 +27,10 @@ pub(crate) fn string_list(value: &Value) -> Result<Vec<&str>, String> {
 
 /// Allows `action` (`publish`, `subscribe` or `all`) on a list of filters.
 pub(crate) fn add_filters(grants: &mut Grants, action: &str, filters: &Value) -> Result<(), String> {
-    let grant = grant_for(action)?;
+    add_all(grants, grant_for(action)?, filters)
+}
+
+fn add_all(grants: &mut Grants, grant: Grant, filters: &Value) -> Result<(), String> {
     string_list(filters)?.into_iter().try_for_each(|filter| add(grants, grant, filter))
 }
 
@@ -21,39 +40,52 @@ pub(crate) fn add_acl(grants: &mut Grants, acl: &Value) -> Result<(), String> {
         Value::Array(rules) => rules.iter().try_for_each(|rule| add_rule(grants, rule)),
         Value::Object(lists) => {
             grants.make_exclusive();
-            lists.iter().try_for_each(|(action, filters)| add_filters(grants, action, filters))
+            let mut present = lists.iter().filter(|(_, filters)| !filters.is_null());
+            present.try_for_each(|(action, filters)| add_all(grants, emqx_grant_for(action)?, filters))
         }
         _ => Err("expected a list of rules, or an object with pub, sub or all".to_owned()),
     }
 }
 
 fn add_rule(grants: &mut Grants, rule: &Value) -> Result<(), String> {
-    const FIELDS: [&str; 6] = ["permission", "action", "topic", "topics", "qos", "retain"];
+    const FIELDS: [&str; 7] = ["id", "permission", "action", "topic", "topics", "qos", "retain"];
     let fields = rule.as_object().ok_or("expected each rule to be an object")?;
     // An unknown field may restrict the rule, so ignoring it could widen access.
-    if let Some(field) = fields.keys().find(|field| !FIELDS.contains(&field.as_str())) {
+    if let Some((field, _)) = fields.iter().find(|(field, value)| !value.is_null() && !FIELDS.contains(&field.as_str()))
+    {
         return Err(format!("the rule field {field:?} is not supported"));
     }
-    let mut grant = grant_for(rule["action"].as_str().unwrap_or_default())?;
+    let mut grant = emqx_grant_for(rule["action"].as_str().unwrap_or_default())?;
     grant.deny = match rule["permission"].as_str() {
         Some("allow") => false,
         Some("deny") => true,
         _ => return Err("expected the permission allow or deny".to_owned()),
     };
     grant.retain = match &rule["retain"] {
-        Value::Bool(retain) => Some(*retain),
-        other if other.is_null() || other == "all" => None,
+        flag if flag.is_null() || flag == "all" => None,
+        flag if flag == true || flag == "true" || number(flag) == Some(1) => Some(true),
+        flag if flag == false || flag == "false" || number(flag) == Some(0) => Some(false),
         _ => return Err("expected retain to be true or false".to_owned()),
     };
-    if let Some(qos) = fields.get("qos") {
-        let levels = qos.as_array().map_or(std::slice::from_ref(qos), Vec::as_slice);
-        if !levels.iter().all(|level| matches!(level.as_u64(), Some(0..=2))) {
-            return Err("expected qos to be a list of 0, 1 or 2".to_owned());
-        }
-        grant.qos = Some([0, 1, 2].map(|level| levels.contains(&level.into())));
-    }
-    let filters = fields.get("topic").or(fields.get("topics")).ok_or("expected each rule to have a topic")?;
-    string_list(filters)?.into_iter().try_for_each(|filter| add(grants, grant, filter))
+    let levels: Option<Vec<u64>> = match &rule["qos"] {
+        Value::Null => Some(vec![0, 1, 2]),
+        Value::Array(levels) => levels.iter().map(number).collect(),
+        Value::String(levels) => levels.split(',').map(|level| level.parse().ok()).collect(),
+        level => level.as_u64().map(|level| vec![level]),
+    };
+    let levels = levels
+        .filter(|levels| levels.iter().all(|level| *level <= 2))
+        .ok_or("expected qos to be a list of 0, 1 or 2")?;
+    grant.qos = Some([0, 1, 2].map(|level| levels.contains(&level)));
+    let filters = [&rule["topic"], &rule["topics"]].into_iter().find(|filters| !filters.is_null());
+    add_all(grants, grant, filters.ok_or("expected each rule to have a topic")?)
+}
+
+/// EMQX authorizes a topic before it mounts it.
+fn emqx_grant_for(action: &str) -> Result<Grant, String> {
+    let mut grant = grant_for(action)?;
+    grant.relative = true;
+    Ok(grant)
 }
 
 fn grant_for(action: &str) -> Result<Grant, String> {
@@ -69,6 +101,10 @@ fn grant_for(action: &str) -> Result<Grant, String> {
 
 /// Adds one filter, which may use EMQX's `eq` prefix and placeholders.
 fn add(grants: &mut Grants, mut grant: Grant, filter: &str) -> Result<(), String> {
+    // EMQX accepts such a rule, but it matches no subscription there either.
+    if grant.relative && !grant.deny && filter.starts_with("$share/") {
+        return Ok(());
+    }
     if let Some(literal) = filter.strip_prefix("eq ") {
         grant.literal = true;
         return grants.add(grant, literal);

@@ -6,6 +6,7 @@ use crate::throttle::Guess;
 use crate::{Credentials, Denied, Identity, MethodResult, Proof, fingerprint};
 use nightjar_dynsec::{Command, Directory, FileNotes, KeptOut, Login, Password, PasswordHash, RoleRights};
 use nightjar_platform::task;
+use nightjar_policy::internal::sent_client_id;
 use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
@@ -54,7 +55,7 @@ impl Auth {
     }
 
     fn keeps_user_out(&self, name: &str, client_id: &str) -> Option<KeptOut> {
-        self.directory()?.read().keeps_out(name, client_id, self.clock.now())
+        self.directory()?.read().keeps_out(name, sent_client_id(client_id), self.clock.now())
     }
 
     /// What keeps the user out with this client identifier, however it has shown who it is.
@@ -66,7 +67,7 @@ impl Auth {
     /// The present rights of a client by its roles, if they count.
     #[must_use]
     pub fn role_rights(&self, user: Option<&str>, client_id: &str) -> Option<RoleRights> {
-        self.directory()?.read().rights(user, client_id, self.clock.now())
+        self.directory()?.read().rights(user, sent_client_id(client_id), self.clock.now())
     }
 
     /// Whether users can log in by their passwords at a listener with these `methods`.

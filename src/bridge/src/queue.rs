@@ -111,11 +111,17 @@ impl Queue {
     }
 
     /// Connects to this broker, which may then have `window` messages in flight. Packets that arrive together with
-    /// CONNACK remain in `input`.
-    pub(crate) async fn connect(&self, window: u16, input: &mut Vec<u8>) -> Result<MqttConnection, String> {
+    /// CONNACK remain in `input`. `nightjar` is the broker ID of a remote Nightjar, which needs no escaped properties.
+    pub(crate) async fn connect(
+        &self,
+        window: u16,
+        nightjar: Option<String>,
+        input: &mut Vec<u8>,
+    ) -> Result<MqttConnection, String> {
         let mut connect = Connect::new(Version::V5, &self.client_id);
         (connect.clean_start, connect.keep_alive) = (false, 0);
         (connect.properties.session_expiry, connect.properties.receive_maximum) = (u32::MAX, window);
+        connect.properties.user_properties.extend(nightjar.map(|id| (nightjar_broker::BRIDGE_PROPERTY.to_owned(), id)));
         let connecting = async {
             let (ours, theirs) = net::socket_pair()?;
             self.node.host.adopt(theirs, &self.listener);

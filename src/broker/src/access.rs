@@ -2,10 +2,11 @@
 
 use crate::listener::Ingress;
 use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
-use nightjar_base::ClientId;
-use nightjar_dynsec::{Directory, LoginMethod};
-use nightjar_mqtt::{Message, QoS};
-use nightjar_policy::{Policy, Rights, Subject, is_bridge};
+use nightjar_dynsec::LoginMethod;
+use nightjar_mqtt::QoS;
+use nightjar_policy::internal::{Name, Request, sent_client_id};
+use nightjar_policy::{Grants, Policy, Rights, Subject, is_bridge};
+use nightjar_shard::internal::Publisher;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -44,7 +45,7 @@ pub struct Access {
 impl Access {
     /// The rights of a client without an address.
     pub(crate) fn rights(&self, client_id: &str, identity: &Identity) -> Rights {
-        self.rights_by(&self.policy, client_id, identity, None)
+        self.combine(&self.policy, &subject(client_id, identity), None, identity.method)
     }
 
     /// The rights of a connected client.
@@ -55,30 +56,27 @@ impl Access {
         identity: &Identity,
         mount_point: Option<&Arc<str>>,
     ) -> Rights {
-        let policy = if self.exempt_listeners.contains(&ingress.listener.name) { &Policy::Open } else { &self.policy };
-        let rights = self.rights_by(policy, client_id, identity, ingress.client_address.ip());
+        self.rights_on(&ingress.listener.name, ingress.client_address.ip(), client_id, identity, mount_point)
+    }
+
+    /// The rights of a client that connects to a listener from an address.
+    pub(crate) fn rights_on(
+        &self,
+        listener: &Arc<str>,
+        address: Option<IpAddr>,
+        client_id: &str,
+        identity: &Identity,
+        mount_point: Option<&Arc<str>>,
+    ) -> Rights {
+        let policy = if self.exempt_listeners.contains(listener) { &Policy::Open } else { &self.policy };
+        let rights = self.combine(policy, &subject(client_id, identity), address, identity.method);
         match mount_point {
             Some(prefix) => rights.mounted_at(Arc::clone(prefix)),
             None => rights,
         }
     }
 
-    fn rights_by(&self, policy: &Policy, client_id: &str, identity: &Identity, address: Option<IpAddr>) -> Rights {
-        if identity.is_operator() {
-            return Rights::open();
-        }
-        let subject = Subject {
-            user: identity.user.as_deref(),
-            is_claimed: identity.owner().is_none(),
-            client_id,
-            groups: &identity.groups,
-            grants: identity.grants.as_deref(),
-        };
-        let rest = policy.rights_from(&subject, address);
-        self.behind_roles(rest, identity.owner().map(|owner| &**owner), client_id, Some(identity.method))
-    }
-
-    /// The rights of a client that has shown who it is.
+    /// The rights of an authenticated client.
     #[must_use]
     pub fn rights_of(&self, client: &Subject<'_>) -> Rights {
         self.rights_from(client, None)
@@ -87,24 +85,29 @@ impl Access {
     /// The same for a client at `address`.
     #[must_use]
     pub fn rights_from(&self, client: &Subject<'_>, address: Option<IpAddr>) -> Rights {
-        self.behind_roles(self.policy.rights_from(client, address), client.user, client.client_id, None)
+        self.combine(&self.policy, client, address, "")
     }
 
-    /// The user name that selects a mount point. An unverified name counts only if the broker has no authentication at all.
-    pub(crate) fn tenant<'i>(&self, identity: &'i Identity) -> Option<&'i str> {
-        identity.user.as_deref().filter(|_| identity.owner().is_some() || self.auth.is_empty())
+    /// Collects a client's permissions from all sources. `method` is empty if it is unknown.
+    fn combine(&self, policy: &Policy, client: &Subject<'_>, address: Option<IpAddr>, method: &str) -> Rights {
+        if method == Identity::operator().method {
+            return Rights::open();
+        }
+        let rest = policy.rights_from(&Subject { client_id: sent_client_id(client.client_id), ..*client }, address);
+        self.behind_roles(rest, client, Some(method).filter(|method| !method.is_empty()))
     }
 
     /// Puts the client's roles in front of `rest` if dynamic security is on. The absence of rules then grants nothing,
     /// unless the client [keeps its access](Self::keeps_access).
-    fn behind_roles(&self, rest: Rights, user: Option<&str>, client_id: &str, method: Option<&str>) -> Rights {
-        let Some(roles) = self.auth.role_rights(user, client_id) else { return rest };
-        // A bridge has the rights of a user, and a client identifier of its own.
-        let roles = if is_bridge(client_id) { roles.unbound() } else { roles };
-        Rights::with_roles(
-            roles,
-            Some(rest).filter(|rest| !rest.is_open() || self.keeps_access(client_id, user, method)),
-        )
+    fn behind_roles(&self, rest: Rights, client: &Subject<'_>, method: Option<&str>) -> Rights {
+        let user = client.user.filter(|_| !client.is_claimed);
+        let Some(roles) = self.auth.role_rights(user, client.client_id) else { return rest };
+        let rest = Some(rest).filter(|rest| !rest.is_open() || self.keeps_access(client.client_id, user, method));
+        match is_bridge(client.client_id) {
+            // A bridge has the rights of a user, and a client identifier of its own.
+            true => Rights::with_roles(roles.unbound(), rest).for_bridge(),
+            false => Rights::with_roles(roles, rest),
+        }
     }
 
     /// Whether a client keeps the access it has without dynamic security. The `method` of an offline client is unknown, so
@@ -144,32 +147,121 @@ impl Access {
         absent(client_id, user).map_or_else(Rights::open, |client| self.rights_of(&client))
     }
 
-    /// Whether the owner of a session may receive a topic under the rules of another node.
-    pub(crate) fn receives_under(&self, policy: &Policy, client_id: &str, user: Option<&str>, topic: &str) -> bool {
-        // The address, groups and unverified name of the client are unknown here.
-        let may_have_name = user.is_none() && self.auth.leaves_names_unchecked() && policy.names_users();
-        let rights = |client| self.behind_roles(policy.rights_from(&client, None), user, client_id, None);
-        may_have_name
-            || policy.names_addresses()
-            || absent(client_id, user).is_none_or(|client| rights(client).receive(topic))
+    /// The most that the next login of a session's owner can allow. `None` if that is no more than
+    /// [`Self::rights_of_absent`]. `may_have_grants` is false if the last login is known to have brought no permissions.
+    pub(crate) fn possible_rights(&self, client_id: &str, user: Option<&str>, may_have_grants: bool) -> Option<Rights> {
+        let client = absent(client_id, user).filter(|_| !is_bridge(client_id))?;
+        let may_be_exempt = !self.exempt_listeners.is_empty() && self.keeps_access(client_id, user, None);
+        if may_be_exempt
+            || (may_have_grants && self.credentials_may_grant(user))
+            || self.may_claim_name(&self.policy, user)
+        {
+            return Some(self.roles_only(&client));
+        }
+        let widest = || self.widest_rights(&self.policy, client_id, user, false);
+        if self.exempt_listeners.is_empty() {
+            self.policy.names_addresses().then(widest)
+        } else {
+            Some(widest().or_exempt())
+        }
     }
 
-    /// Whether credentials may grant this user more than rules and roles do: a token, which it shows when it connects. Users
-    /// that are known by their roles have none. The way by which it comes may grant more, too.
-    pub(crate) fn may_be_granted_more(&self, user: Option<&str>) -> bool {
-        let is_unknown = |directory: &Directory| {
-            let state = directory.read();
-            user.is_some_and(|user| state.user(user).is_none() && !state.is_being_removed(user))
+    /// The most that the rules of another node can allow the owner of a session.
+    pub(crate) fn possible_rights_under(&self, policy: &Policy, client_id: &str, user: Option<&str>) -> Rights {
+        match absent(client_id, user) {
+            None => Rights::open(),
+            Some(client) if self.may_claim_name(policy, user) => self.roles_only(&client),
+            Some(_) => self.widest_rights(policy, client_id, user, self.credentials_may_grant(user)),
+        }
+    }
+
+    fn widest_rights(&self, policy: &Policy, client_id: &str, user: Option<&str>, any_group: bool) -> Rights {
+        let client = Subject { user, client_id, ..Subject::default() };
+        self.behind_roles(
+            policy.widest_rights(&Subject { client_id: sent_client_id(client_id), ..client }, any_group),
+            &client,
+            None,
+        )
+    }
+
+    /// Allows everything that dynamic security does not deny.
+    fn roles_only(&self, client: &Subject<'_>) -> Rights {
+        let roles = self.auth.role_rights(client.user, client.client_id);
+        roles.map_or_else(Rights::open, |roles| Rights::with_roles(roles, Some(Rights::open())))
+    }
+
+    /// Whether a token or the login service can give this user permissions. They cannot authenticate a dynamic-security user.
+    pub(crate) fn credentials_may_grant(&self, user: Option<&str>) -> bool {
+        match (self.auth.directory(), user) {
+            _ if !self.auth.may_grant() => false,
+            (None, _) => true,
+            (Some(_), None) => self.auth.asks_about_anonymous(None),
+            (Some(directory), Some(user)) => directory.read().user(user).is_none(),
+        }
+    }
+
+    /// Whether a session without an owner may belong to a client whose unverified name matters to the rules.
+    fn may_claim_name(&self, policy: &Policy, owner: Option<&str>) -> bool {
+        owner.is_none()
+            && self.auth.leaves_names_unchecked()
+            && policy.names_users()
+            && self.keeps_access("", None, None)
+    }
+
+    /// What is stored with a will or a delayed message. `is_granted`: the client's credentials have allowed it.
+    pub(crate) fn publisher(&self, ingress: &Ingress, identity: &Identity, is_granted: bool) -> Box<Publisher> {
+        Box::new(Publisher {
+            user: identity.user.clone(),
+            method: identity.method.into(),
+            groups: identity.groups.as_slice().into(),
+            address: ingress.client_address.ip(),
+            is_exempt: self.exempt_listeners.contains(&ingress.listener.name),
+            is_granted,
+        })
+    }
+
+    /// The rights that the publisher of a stored message has now, for that message.
+    pub(crate) fn rights_of_publisher(&self, policy: &Policy, client_id: &str, publisher: &Publisher) -> Rights {
+        let grants = publisher.is_granted.then(Grants::superuser);
+        let client = Subject {
+            user: publisher.user.as_deref(),
+            is_claimed: &*publisher.method == LoginMethod::Anonymous.name(),
+            client_id,
+            groups: &publisher.groups,
+            grants: grants.as_ref(),
         };
-        self.depends_on_entry(user) || (self.auth.may_grant() && self.auth.directory().is_none_or(is_unknown))
+        self.combine(
+            if publisher.is_exempt { &Policy::Open } else { policy },
+            &client,
+            publisher.address,
+            &publisher.method,
+        )
     }
 
-    /// Whether the rights of a session with this owner follow from more than is stored with it: from its address, from a listener
-    /// without rules, or from a name that nothing has checked. Beside roles, rules only allow.
-    pub(crate) fn depends_on_entry(&self, owner: Option<&str>) -> bool {
-        let may_have_name = || owner.is_none() && self.auth.leaves_names_unchecked() && self.policy.names_users();
-        self.policy.names_addresses()
-            || ((!self.exempt_listeners.is_empty() || may_have_name()) && self.keeps_access("", owner, None))
+    /// Whether any login of a user could publish a message. This decides where the actual login is unknown.
+    pub(crate) fn could_publish(
+        &self,
+        client_id: &str,
+        user: Option<&str>,
+        topic: &str,
+        qos: QoS,
+        retain: bool,
+    ) -> bool {
+        let rights =
+            self.possible_rights(client_id, user, true).unwrap_or_else(|| self.rights_of_absent(client_id, user));
+        let is_denied_by_name = |client| !rights.has_roles() && self.policy.withdraws(&client, topic, qos, retain);
+        rights.allows(Request::Publish { qos, retain }, &Name::routed(topic))
+            && !absent(sent_client_id(client_id), user).is_some_and(is_denied_by_name)
+    }
+
+    /// Whether dynamic security is on and has this user.
+    pub(crate) fn manages(&self, user: &str) -> bool {
+        self.auth.directory().is_some_and(|directory| directory.read().user(user).is_some())
+    }
+
+    /// Whether the password file lacks a user that has not moved to dynamic security.
+    pub(crate) fn lacks_password_user(&self, user: &str) -> bool {
+        self.offers(LoginMethod::Password) && !self.auth.has_password_user(user) && !self.manages(user)
     }
 
     /// Whether a client that proves no name is let in where it has come.
@@ -206,19 +298,19 @@ impl Access {
     pub(crate) fn refuses_wills(&self) -> bool {
         !matches!(self.policy, Policy::Mosquitto(_))
     }
+}
 
-    /// Whether the will of a session without a connection may still be published. The right to it was checked at
-    /// CONNECT, and may have been withdrawn since. `target` is the will's topic without a delay.
-    pub(crate) fn allows_will(&self, client_id: &ClientId, user: Option<&str>, will: &Message, target: &str) -> bool {
-        if self.auth.directory().is_some() && !self.may_be_granted_more(user) {
-            return self.rights_of_absent(client_id, user).publish(target, will.qos, will.retain);
-        }
-        let is_denied = |client: &Subject<'_>| self.policy.withdraws(client, target, will.qos, will.retain);
-        !absent(client_id, user).is_some_and(|client| is_denied(&client))
+fn subject<'a>(client_id: &'a str, identity: &'a Identity) -> Subject<'a> {
+    Subject {
+        user: identity.user.as_deref(),
+        is_claimed: identity.owner().is_none(),
+        client_id,
+        groups: &identity.groups,
+        grants: identity.grants.as_deref(),
     }
 }
 
-/// A client that is away, as the rules see it; `None` for a bridge without a user, which may do everything.
+/// An offline client, as the rules see it; `None` for a bridge without a user, which may do everything.
 fn absent<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> {
     let is_free = user.is_none() && is_bridge(client_id);
     (!is_free).then(|| Subject { user, client_id, ..Subject::default() })
@@ -231,14 +323,14 @@ pub(crate) struct MayPublish(u8);
 impl MayPublish {
     pub(crate) const ALL: Self = Self(0b11_1111);
 
-    pub(crate) fn of(rights: &Rights, topic: &str) -> Self {
+    pub(crate) fn of(rights: &Rights, name: &Name<'_>) -> Self {
         if rights.is_open() {
             return Self::ALL;
         }
         let mut bits = 0;
         for qos in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce] {
             for retain in [false, true] {
-                bits |= u8::from(rights.publish(topic, qos, retain)) << Self::bit(qos, retain);
+                bits |= u8::from(rights.allows(Request::Publish { qos, retain }, name)) << Self::bit(qos, retain);
             }
         }
         Self(bits)

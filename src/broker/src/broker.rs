@@ -13,6 +13,7 @@ use crate::drain::Drain;
 use crate::event_topics::EventPublisher;
 use crate::events::Events;
 use crate::events::event::EventKinds;
+use crate::former_users::PasswordChanges;
 use crate::ids::Ids;
 use crate::incidents::Incidents;
 use crate::limits::Limits;
@@ -32,6 +33,7 @@ use crate::publish::forwarded;
 use crate::registry::Registry;
 use crate::rights::Renewals;
 use crate::routes::Routes;
+use crate::rule_warnings::CredentialChecks;
 use crate::session::shard_replacement::ReplacedShards;
 use crate::session::{startup, stored, takeover};
 use crate::stats::CounterRegistry;
@@ -67,6 +69,8 @@ pub struct Broker {
     // What is allowed, and how much of it is taken.
     pub(crate) limits: ArcSwap<Limits>,
     pub(crate) access: ArcSwap<Access>,
+    pub(crate) password_changes: PasswordChanges,
+    pub(crate) credential_checks: CredentialChecks,
     pub(crate) dynsec: DynamicSecurity,
     pub(crate) renewals: Renewals,
     pub(crate) pressure: Pressure,
@@ -131,6 +135,8 @@ impl Broker {
             cluster,
             limits: ArcSwap::from_pointee(limits),
             access: ArcSwap::from_pointee(access),
+            password_changes: PasswordChanges::default(),
+            credential_checks: CredentialChecks::default(),
             dynsec,
             renewals: Renewals::default(),
             pressure: Pressure::default(),
@@ -252,7 +258,25 @@ impl Broker {
 
     /// Replaces authentication and access rules, for connected clients too.
     pub fn replace_access(&self, access: Access) {
+        let old = self.access();
         rights::replace_access(self, access);
+        self.password_changes.record(&old, &self.access());
+    }
+
+    /// Warnings about the stored data that users of the password file lose if `new` replaces the access in effect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn removal_warnings(&self, new: &Access) -> Vec<String> {
+        new.auth.use_directory(self.dynsec.directory.clone());
+        let effects = crate::former_users::preview(self, new).into_iter().take(crate::rule_warnings::MAX_WARNINGS);
+        effects.map(|(user, effect)| format!("auth.password_file: user {user} {effect}")).collect()
+    }
+
+    /// Warnings about the roles, given the rules file and the settings in effect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn role_warnings(&self) -> Vec<String> {
+        crate::rule_warnings::of_all_roles(self)
     }
 
     /// Sets the access rules of the nodes whose rules differ from this node's.

@@ -92,3 +92,11 @@ impl Handle {
         self.read_entry(client_id, |_| Some(sequence)).ok()?.as_ref().map(crate::session::bridge::as_queued)
     }
 }
+
+impl Handle {
+    /// The topic to which access rules apply if a client without a mount point publishes to `sent`.
+    #[must_use]
+    pub fn target_topic<'t>(&self, sent: &'t str) -> &'t str {
+        &sent[sent.len() - self.broker.limits.load().resolver(None).topic(sent).topic().len()..]
+    }
+}

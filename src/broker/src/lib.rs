@@ -17,7 +17,7 @@
 //! | `cluster`, `ids` | the other nodes, if there are any; the numbers of brokers, subscribers and connections |
 //! | `handle` | the broker for code in the same process |
 //! | `limits`, `listener`, `access` | limits, quotas and overload; listeners; authentication and access rules in force |
-//! | `topic_names`, `topic_policies` | mount points and the prefixes `$queue` and `$delayed`; options by topic |
+//! | `tenant`, `delays`, `topic_policies` | mount points and client ID namespaces; due times; options by topic |
 //! | `refusal`, `trace` | why a client is not let in; the live trace |
 //! | `outbound` | the state of sending: clients, subscribers, outboxes, windows, the members of groups |
 //! | `disconnect`, `registry`, `drain` | how a connection ends; who is connected; clients that have to go |
@@ -25,6 +25,7 @@
 //! | `incidents`, `users` | what was refused lately and why; users, groups and roles as they are asked for |
 //! | `notices` | topics that are accepted, but probably do not do what their clients expect |
 //! | `routes`, `retained`, `rights` | subscriptions; retained messages in the store; keeps the rights of sessions current |
+//! | `rule_warnings` | mistakes that show only when the sources of permissions are combined |
 //! | `loops` | messages that go round between bridged brokers |
 //! | `deliver` | one message to one subscriber; what waits in a session's queue |
 //! | `groups` | shared subscriptions: which member gets a message |
@@ -34,6 +35,7 @@
 //! | `session` | takeover, wills, expiry, recovery, the sessions of bridges |
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
 //! | `event_topics` | publishes client events under `$events` |
+//! | `former_users` | what removed users leave behind |
 //! | `dynsec` | changes users, groups and roles at run time |
 //! | `connection` | reads packets, and what each of them leads to; timeouts; the end of a connection |
 //! | `connect` | from an accepted socket to a connection: handshake, authentication, CONNACK |
@@ -52,6 +54,7 @@ mod connect;
 mod connection;
 mod consumer;
 mod dead_letters;
+mod delays;
 mod deliver;
 mod disconnect;
 mod drain;
@@ -59,6 +62,7 @@ mod drop_reason;
 mod dynsec;
 mod event_topics;
 mod events;
+mod former_users;
 mod groups;
 mod handle;
 mod ids;
@@ -78,13 +82,14 @@ mod registry;
 mod retained;
 mod rights;
 mod routes;
+mod rule_warnings;
 mod session;
 mod stats;
 mod sys;
 mod sys_topics;
+mod tenant;
 mod time;
 mod topic_history;
-mod topic_names;
 mod topic_policies;
 mod topics;
 mod trace;
@@ -129,6 +134,7 @@ pub mod internal {
     pub use crate::consumer::{Consumer, Start};
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
     pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
+    pub use crate::inspect::access::AccessTest;
     pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
     pub use crate::inspect::preview::Candidate;
     pub use crate::inspect::retained::preview;

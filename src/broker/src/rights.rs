@@ -8,11 +8,13 @@ use crate::listener::{Ingress, Listener};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::MutedFilters;
 use crate::outbound::subscriber::Subscriber;
-use crate::{Broker, routes, topic_names};
+use crate::{Broker, routes, tenant};
 use nightjar_auth::Denied;
 use nightjar_dynsec::KeptOut;
-use nightjar_mqtt::SubscriptionOptions;
-use nightjar_policy::Rights;
+use nightjar_mqtt::{Message, SubscriptionOptions};
+use nightjar_policy::internal::{Name, Request, sent_client_id};
+use nightjar_policy::{Policy, Rights};
+use nightjar_shard::internal::Publisher;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -51,11 +53,8 @@ fn renew_absent(broker: &Broker, subscriber: &Arc<Subscriber>) {
     broker.dynsec.note_owner(user.as_ref(), subscriber);
     let access = broker.access.load();
     let rights = access.rights_of_absent(&subscriber.client_id, user.as_deref());
-    if access.depends_on_entry(user.as_deref()) {
-        subscriber.expect_more_rights();
-    }
-    let may_be_granted_more = access.may_be_granted_more(user.as_deref());
-    subscriber.set_rights_while_away(user, rights, may_be_granted_more);
+    let possible = access.possible_rights(&subscriber.client_id, user.as_deref(), subscriber.may_have_grants());
+    subscriber.set_offline_rights(user, rights, possible);
 }
 
 fn stored_owner(broker: &Broker, subscriber: &Subscriber) -> Option<Arc<str>> {
@@ -163,7 +162,7 @@ fn hold_to_listener(broker: &Broker, client: &ClientHandle) {
             .any(|listener| accepts(&access, client, &Ingress { listener, ..own.clone() })),
         false => {
             (own.listener.tls().is_none() || passes_tls(client, &own.listener))
-                && has_same_mount_point(&access, client, &own.listener)
+                && has_same_placement(&access, client, &own.listener)
         }
     };
     if !stays {
@@ -174,17 +173,15 @@ fn hold_to_listener(broker: &Broker, client: &ClientHandle) {
 /// Whether the listener of `ingress` would accept a connected client as it is.
 pub(crate) fn accepts(access: &Access, client: &ClientHandle, ingress: &Ingress) -> bool {
     passes_tls(client, &ingress.listener)
-        && has_same_mount_point(access, client, &ingress.listener)
+        && has_same_placement(access, client, &ingress.listener)
         && !ingress.is_left_behind()
         && access.check_again(&client.info.identity, &client.client_id, ingress).is_ok()
 }
 
-/// Whether a listener would give the client the mount point that it has.
-pub(crate) fn has_same_mount_point(access: &Access, client: &ClientHandle, listener: &Listener) -> bool {
-    let user = access.tenant(&client.info.identity);
-    let expand = |template: &str| topic_names::expand_mount_point(template, user, &client.client_id);
-    let wanted = listener.settings().limits.mount_point.as_deref().map(expand).transpose();
-    wanted.is_ok_and(|wanted| wanted == client.info.mount_point)
+/// Whether a listener would give the client the mount point and the client ID namespace that it has.
+pub(crate) fn has_same_placement(access: &Access, client: &ClientHandle, listener: &Listener) -> bool {
+    let wanted = tenant::place(access, &listener.limits(), &client.info.identity, sent_client_id(&client.client_id));
+    wanted.is_ok_and(|wanted| wanted.mount_point == client.info.mount_point && wanted.client_id == client.client_id)
 }
 
 /// Whether a listener accepts the certificate that a client has come with, or that it has none.
@@ -198,10 +195,30 @@ fn passes_tls(client: &ClientHandle, listener: &Listener) -> bool {
 
 /// Whether a node with different access rules would deliver `topic` to a persistent session.
 pub(crate) fn may_receive_on_other_node(broker: &Broker, subscriber: &Subscriber, topic: &str) -> bool {
-    let allows = |policy: &Arc<nightjar_policy::Policy>| {
-        broker.access.load().receives_under(policy, &subscriber.client_id, subscriber.user().as_deref(), topic)
+    let allows = |policy: &Arc<Policy>| {
+        broker
+            .access
+            .load()
+            .possible_rights_under(policy, &subscriber.client_id, subscriber.user().as_deref())
+            .receive(topic)
     };
     subscriber.session.is_some() && broker.other_policies.load().iter().any(allows)
+}
+
+/// Authorizes a will or a delayed message again. Any node may have accepted it, so the rules of any node suffice.
+pub(crate) fn may_still_publish(
+    broker: &Broker,
+    client_id: &str,
+    publisher: &Publisher,
+    message: &Message,
+    name: &Name<'_>,
+) -> bool {
+    let access = broker.access.load();
+    let request = Request::Publish { qos: message.qos, retain: message.retain };
+    let allows = |policy: &Policy| access.rights_of_publisher(policy, client_id, publisher).allows(request, name);
+    // `Open` also stands for rules that this node could not read, and no later check would correct that.
+    allows(&access.policy)
+        || broker.other_policies.load().iter().any(|policy| !matches!(**policy, Policy::Open) && allows(policy))
 }
 
 /// What was decided by the old rights of sessions is decided again.

@@ -44,7 +44,8 @@ pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
 
 /// What the store holds now.
 pub(crate) fn stored(broker: &Broker) -> Stored {
-    let nightjar_shard::Stored { queued, queued_bytes, retained, retained_bytes } = broker.store.stored();
+    let nightjar_shard::Stored { queued, queued_bytes, retained, retained_bytes } =
+        crate::publish::delayed::stored_without_pending(broker);
     let retained = usize::try_from(retained).unwrap_or(usize::MAX);
     let mut sum = Stored { queued, queued_bytes, retained, retained_bytes, ..Stored::default() };
     for shard in 0..broker.store.shard_count() {

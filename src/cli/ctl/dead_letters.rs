@@ -112,6 +112,10 @@ fn advice(cause: &str) -> &str {
         "no_destination" => "the session or bridge does not exist: create it first, or use --to or --to-bridge",
         "not_subscribed" => "the destination has no subscription or bridge rule for their topics",
         "denied" => "the destination is not authorized to receive them",
+        "publish_denied" => "they are delayed messages whose user does not exist or may not publish them",
+        "user_removed" => {
+            "their user was removed: if the same user is back, replay them by ID or with --reason user_removed"
+        }
         "other_user" => "the client ID now belongs to another user: name it with --to if that is intended",
         "queue_full" => "the destination's queue is full: repeat the command when it has room",
         "already_received" => {

@@ -349,7 +349,7 @@ enum Acl {
         /// The action to test
         #[arg(value_parser = ["publish", "subscribe", "unsubscribe", "receive"])]
         action: String,
-        /// The topic or topic filter
+        /// The topic or topic filter as the client sends it, without its mount point
         topic: String,
         /// The QoS level to test
         #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
@@ -361,8 +361,11 @@ enum Acl {
         #[arg(long)]
         group: Vec<String>,
         /// The client's IP address, for rules with an address condition
-        #[arg(long, value_name = "IP")]
+        #[arg(long, visible_alias = "address", value_name = "IP")]
         from: Option<std::net::IpAddr>,
+        /// The client's listener, which determines its mount point and whether the rules apply
+        #[arg(long, value_name = "NAME")]
+        listener: Option<String>,
     },
 }
 
@@ -675,7 +678,7 @@ impl AdminSession {
     }
 
     fn test_acl(&self, test: Acl) -> Result<(), Failure> {
-        let Acl::Test { user, client, action, topic, qos, retain, group, from } = test;
+        let Acl::Test { user, client, action, topic, qos, retain, group, from, listener } = test;
         let user = (user != "-").then_some(user);
         let groups = (!group.is_empty()).then(|| group.join(","));
         let path = query(
@@ -688,6 +691,7 @@ impl AdminSession {
                 ("qos", Some(qos.to_string())),
                 ("retain", Some(retain.to_string())),
                 ("groups", groups),
+                ("listener", listener),
                 ("address", from.map(|address| address.to_string())),
             ],
         );

@@ -71,6 +71,39 @@ pub enum HttpFormat {
     GoAuthText,
     /// The request has the fields of all formats, and the format of each response is detected.
     Auto,
+    /// The `emqx_auth_http` plugin of EMQX 4.
+    Emqx4,
+}
+
+/// The value of `auth.jwt_audience`. An empty list accepts any audience.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Audiences(pub Vec<String>);
+
+struct AudienceList;
+
+impl ValueType<Audiences> for AudienceList {
+    fn read(&self, found: &RawValue) -> Option<Audiences> {
+        let list = match (found, found.text()) {
+            (_, Some("any")) => return Some(Audiences::default()),
+            (RawValue::List(list), _) => list.clone(),
+            // An audience may contain a comma, so a variable or a flag needs brackets for a list.
+            (_, Some(text)) => serde_json::from_str(text).unwrap_or_else(|_| vec![text.to_owned()]),
+            _ => return None,
+        };
+        (!list.is_empty() && list.iter().all(|audience| !audience.is_empty())).then_some(Audiences(list))
+    }
+
+    fn show(&self, value: &Audiences) -> String {
+        match &value.0[..] {
+            [] => Or("any", Plain).show(&None),
+            [one] => Plain.show(one),
+            _ => crate::topics::show_list(value.0.iter().cloned()),
+        }
+    }
+
+    fn expected(&self) -> String {
+        "a string, a non-empty list of strings, or \"any\"".to_owned()
+    }
 }
 
 /// The encoding of requests to the HTTP authentication service.
@@ -107,6 +140,7 @@ pub(super) fn as_url(path: &Path) -> Option<&str> {
 const HTTP_FORMAT: Word<HttpFormat> = Word(&[
     ("nightjar", HttpFormat::Nightjar),
     ("emqx", HttpFormat::Emqx),
+    ("emqx4", HttpFormat::Emqx4),
     ("vernemq", HttpFormat::VerneMq),
     ("go-auth-json", HttpFormat::GoAuthJson),
     ("go-auth-status", HttpFormat::GoAuthStatus),
@@ -149,8 +183,8 @@ section! {
             => protects("the restriction of token algorithms");
         /// Required token issuer (`iss`).
         jwt_issuer: Option<String> = None, Or("any", Plain) => protects("the check of the issuer");
-        /// Required token audience.
-        jwt_audience: Option<String> = None, Or("any", Plain) => protects("the check of the audience");
+        /// Accepted token audiences. A token must have at least one of them.
+        jwt_audience: Audiences = Audiences::default(), AudienceList => protects("the check of the audience");
         /// Claim that is compared with `jwt_audience`.
         jwt_audience_claim: String = "aud".to_owned(), Plain => protects("a custom audience claim");
         /// Claim that must equal the MQTT client ID. `"none"` disables the check. `"auto"` checks `client_id` if the
@@ -171,6 +205,10 @@ section! {
         /// Claim that contains an ACL in one of EMQX's formats, usually `acl`. A token without this claim grants no
         /// permissions.
         jwt_acl_claim: Option<String> = None, Or("none", Plain) => protects("the ACL claim");
+        /// Claim that exempts the client from the access rules if it is true. EMQX 5 uses `is_superuser`.
+        jwt_superuser_claim: Option<String> = None, Or("none", Plain);
+        /// Claim that contains the client's mount point. A token without this claim is rejected.
+        jwt_mount_point_claim: Option<String> = None, Or("none", Plain) => protects("the mount point claim");
         /// CONNECT field that contains the token.
         jwt_from: TokenIn = TokenIn::Password, TOKEN_IN;
         /// URL of an HTTP authentication service (webhook). See docs/authentication.md for the request and response
@@ -179,6 +217,9 @@ section! {
         /// Request and response format. Set it to reuse a service that was written for another broker.
         http_format: HttpFormat = HttpFormat::Nightjar, HTTP_FORMAT
             => protects("the response format of the login service");
+        /// Field of the response that contains the client's mount point, such as `client_attrs.tns`. An approval without
+        /// this field is rejected. With `"auto"`, the fields `mount_point` and `mountpoint` are optional.
+        http_mount_point_field: Option<String> = None, Or("auto", Plain) => protects("the mount point field");
         /// Encoding of the request body.
         http_body: HttpBody = HttpBody::Json, HTTP_BODY;
         /// CA certificates (PEM) that verify an `https` service. `"system"` uses the system trust store.

@@ -66,7 +66,7 @@ pub use topics::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPoli
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::access_sections::{Access, Admin, Auth};
+    pub use crate::access_sections::{Access, Admin, Audiences, Auth};
     pub use crate::bridge::{Bridge, BridgeOverflow};
     pub use crate::cluster::Cluster;
     pub use crate::comparison::SharedValue;
@@ -74,4 +74,5 @@ pub mod internal {
     pub use crate::listener::Listener;
     pub use crate::root::{Config, Loaded};
     pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys};
+    pub use crate::topics::{ClientIdNamespace, EscapeProperties};
 }

@@ -4,7 +4,10 @@ use super::limits::RATE;
 use super::reader::Reader;
 use super::sections::Described;
 use crate::access_sections::METHODS;
-use crate::topics::{CONTROL_CHARACTERS, ControlCharacters, MountPoint};
+use crate::topics::{
+    CLIENT_ID_NAMESPACE, CONTROL_CHARACTERS, ClientIdNamespace, ControlCharacters, ESCAPE_PROPERTIES, EscapeProperties,
+    MountPoint,
+};
 use crate::value::network::{Address, ListenAddress, Mode, Networks, Paths, Texts};
 use crate::value::{Count, Flag, Or, OrUnlimited, RawValue, Size, ValueType, Word};
 use ipnet::IpNet;
@@ -183,10 +186,16 @@ listener! {
     /// Prefix that the broker adds to all topics of this listener's clients, and removes on delivery. `%u` stands for
     /// the user name, and `%c` for the client ID. Access rules apply to the full topics. See docs/topic-features.md.
     mount_point: Option<String> = None, Or("none", MountPoint) => protects("the mount point");
+    /// Gives each mount point or each user its own set of client IDs, so that two tenants can both use `sensor-1`.
+    /// Clients start with new sessions after a change. See docs/topic-features.md.
+    client_id_namespace: ClientIdNamespace = ClientIdNamespace::Global, CLIENT_ID_NAMESPACE
+        => protects("the namespace for client IDs");
     /// Replaces each client's ID with its user name, and rejects clients without one.
     use_username_as_clientid: bool = false, Flag => protects("user names as client IDs");
     /// Overrides `mqtt.control_characters` for this listener.
     control_characters: Option<ControlCharacters> = None, Or("default", CONTROL_CHARACTERS);
+    /// Overrides `mqtt.escape_properties` for this listener.
+    escape_properties: Option<EscapeProperties> = None, Or("default", ESCAPE_PROPERTIES);
     /// Maximum number of clients on this listener. Further clients are rejected; see `mqtt.temporary_refusal`. The
     /// reason code, if sent, is 0x97 (0x03 in MQTT 3).
     max_connections: usize = 100_000, NUMBER;

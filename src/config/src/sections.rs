@@ -6,8 +6,8 @@
 use super::limits::MAX_BUFFER_BYTES;
 use super::reader::Reader;
 use crate::topics::{
-    CLIENT_EVENT_FORMAT, CONTROL_CHARACTERS, ClientEventFormat, ControlCharacters, GroupStrategies, PREFIXES,
-    SHARED_STRATEGY, SharedStrategy, TopicPolicies, TopicPolicy,
+    CLIENT_EVENT_FORMAT, CONTROL_CHARACTERS, ClientEventFormat, ControlCharacters, ESCAPE_PROPERTIES, EscapeProperties,
+    GroupStrategies, PREFIXES, SHARED_STRATEGY, SharedStrategy, TopicPolicies, TopicPolicy,
 };
 use crate::value::network::Texts;
 use crate::value::{Count, FilePath, Flag, KeepAlive, Or, OrUnlimited, Size, Span, TopicPrefix, Word};
@@ -357,10 +357,13 @@ section! {
         /// Options for publishers that cannot set them. `retain` keeps the last value of a topic although the retain
         /// flag is not set. `expiry` sets the message expiry interval for MQTT 3 publishers.
         topic_policies: Vec<TopicPolicy> = Vec::new(), TopicPolicies;
-        /// Treatment of control characters in topics and MQTT 5 properties, which make some client libraries disconnect.
+        /// Treatment of control characters in topics, which make some client libraries disconnect.
         /// `"escape"` percent-encodes them on delivery, and `"allow"` delivers them unchanged. `"reject"` is like
         /// `"escape"`, but disconnects a client that publishes to such a topic.
         control_characters: ControlCharacters = ControlCharacters::Escape, CONTROL_CHARACTERS;
+        /// Receivers for which control characters in MQTT 5 properties are percent-encoded too. `"bridges"` selects only
+        /// bridged brokers other than Nightjar, because mosquitto closes the connection for such a property.
+        escape_properties: EscapeProperties = EscapeProperties::Bridges, ESCAPE_PROPERTIES;
     }
 }
 

@@ -1,6 +1,7 @@
 //! The values of the settings that change how topics are treated.
 
-use crate::internal::Mqtt;
+use crate::HttpFormat;
+use crate::internal::{Config, Listener, Mqtt};
 use crate::reader::Reader;
 use crate::value::network::Texts;
 use crate::value::{RawValue, Span, ValueType, Word};
@@ -25,7 +26,41 @@ pub(crate) const SHARED_STRATEGY: Word<SharedStrategy> = Word(&[
     ("hash_clientid", SharedStrategy::HashClientId),
 ]);
 
-/// The treatment of control characters in topics and properties.
+/// The clients among which a client ID must be unique.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientIdNamespace {
+    /// All clients without a namespace.
+    Global,
+    /// Those with the same mount point.
+    MountPoint,
+    /// Those with the same user name.
+    User,
+}
+
+pub(crate) const CLIENT_ID_NAMESPACE: Word<ClientIdNamespace> = Word(&[
+    ("global", ClientIdNamespace::Global),
+    ("mount_point", ClientIdNamespace::MountPoint),
+    ("user", ClientIdNamespace::User),
+]);
+
+/// The receivers for which control characters in MQTT 5 properties are percent-encoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EscapeProperties {
+    /// None.
+    Never,
+    /// Bridged brokers other than Nightjar.
+    Bridges,
+    /// All.
+    Always,
+}
+
+pub(crate) const ESCAPE_PROPERTIES: Word<EscapeProperties> = Word(&[
+    ("never", EscapeProperties::Never),
+    ("bridges", EscapeProperties::Bridges),
+    ("always", EscapeProperties::Always),
+]);
+
+/// The treatment of control characters in topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ControlCharacters {
@@ -67,7 +102,7 @@ pub(crate) const PREFIXES: Texts = Texts {
 };
 
 /// Shows a list in the same way as other lists of strings.
-fn show_list(items: impl Iterator<Item = String>) -> String {
+pub(crate) fn show_list(items: impl Iterator<Item = String>) -> String {
     PREFIXES.show(&items.collect())
 }
 
@@ -163,6 +198,19 @@ pub fn is_mount_point(text: &str) -> bool {
         && !text.starts_with('$')
         && !text.contains("${")
         && text.split('%').skip(1).all(is_placeholder)
+}
+
+impl Config {
+    /// The mount points of the selected listeners. Empty if a client of theirs, or a bridge with a user, is expected to use
+    /// topics outside them.
+    pub fn mount_points(&self, is_selected: impl Fn(&Listener) -> bool) -> Vec<String> {
+        let has_others = self.auth.jwt_mount_point_claim.is_some()
+            || self.auth.http_mount_point_field.is_some()
+            || matches!(self.auth.http_format, HttpFormat::Emqx4 | HttpFormat::VerneMq)
+            || self.bridges.iter().any(|bridge| bridge.local_user.is_some() && bridge.sink.is_none());
+        let listeners = self.listeners.iter().filter(|listener| !has_others && is_selected(listener));
+        listeners.map(|listener| listener.mount_point.clone()).collect::<Option<_>>().unwrap_or_default()
+    }
 }
 
 /// A topic prefix with placeholders.

@@ -25,7 +25,10 @@ pub enum Act {
 }
 
 impl AclKind {
-    pub(crate) fn act(self) -> Act {
+    /// The action that ACLs of this kind decide.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn act(self) -> Act {
         match self {
             Self::PublishClientSend => Act::Send,
             Self::PublishClientReceive => Act::Receive,
@@ -165,6 +168,29 @@ impl RoleRights {
             Some(false) => Decision::Open,
             None => Decision::Unknown,
         }
+    }
+
+    /// The ACLs that can match for this client, in order, each with its role and its filter without placeholders.
+    #[doc(hidden)]
+    pub fn acls(&self) -> impl Iterator<Item = (&Role, &Acl, Cow<'_, str>)> {
+        let all = self.roles.iter().flat_map(|role| role.acls.iter().map(move |acl| (&**role, acl)));
+        all.filter_map(|(role, acl)| {
+            Some((role, acl, if acl.kind.is_literal() { Cow::from(&*acl.topic) } else { self.fill_in(&acl.topic)? }))
+        })
+    }
+
+    /// Decides whether the client may have any unshared subscription that matches `topic`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn decide_subscription_to(&self, topic: &str) -> Decision<'_> {
+        let decides = |acl: &&Acl| match acl.kind {
+            // A literal deny leaves all other filters for the topic possible.
+            AclKind::SubscribeLiteral => acl.allow && matches(&acl.topic, topic),
+            _ => self.is_matched(acl, Act::Subscribe, topic),
+        };
+        let first = self.roles.iter().find_map(|role| Some(Decision::ByAcl(role, role.acls.iter().find(decides)?)));
+        let by_default = self.defaults.is_some_and(|defaults| defaults.subscribe);
+        first.unwrap_or(if by_default { Decision::Default } else { Decision::Open })
     }
 
     /// Whether roles or default access allow a subscription that brings messages on `topic`.

@@ -124,7 +124,7 @@ impl State {
             }
             Command::AddAcl(role, Ok(acl)) => {
                 let role = self.roles.get(role)?;
-                effect.warnings.extend(topic_typo(acl));
+                effect.warnings.extend(acl.typo());
                 self.review_order(role, acl, effect);
                 effect.warnings.extend(self.missing_counterpart(role, acl));
             }
@@ -203,27 +203,31 @@ fn login_obstacle(user: &User, change: &UserDetails, now: Wall) -> Option<String
     Some(format!("user {} cannot log in: {why}", user.name))
 }
 
-/// A valid filter that probably does not match what its author meant.
-fn topic_typo(acl: &Acl) -> Option<String> {
-    const QUOTES: [char; 7] = ['\'', '"', '`', '‘', '’', '“', '”'];
-    let topic = &*acl.topic;
-    let has_placeholder = |text: &str| text.contains("%u") || text.contains("%c");
-    let why = if topic.contains('*') {
-        "`*` is not a wildcard and matches only itself; use + for one level or # for all remaining levels"
-    } else if topic.starts_with(QUOTES) || topic.ends_with(QUOTES) {
-        "the quotes are part of the filter"
-    } else if topic.trim() != topic {
-        "the surrounding whitespace is part of the filter"
-    } else if acl.kind.is_literal() && has_placeholder(topic) {
-        "%u and %c are not replaced in a literal ACL"
-    } else if levels(topic).any(|level| level.len() > 2 && has_placeholder(level)) {
-        "%u and %c are replaced only as a whole level"
-    } else if topic.contains("${") {
-        "${…} is not replaced; use %u for the user name or %c for the client ID"
-    } else if topic.starts_with("$share/") && acl.kind <= AclKind::PublishClientReceive {
-        "messages are matched by their topic, without $share/GROUP/"
-    } else {
-        return None;
-    };
-    Some(format!("{topic:?} probably never matches: {why}"))
+impl Acl {
+    /// Describes a valid filter that probably does not match what its author meant.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn typo(&self) -> Option<String> {
+        const QUOTES: [char; 7] = ['\'', '"', '`', '‘', '’', '“', '”'];
+        let topic = &*self.topic;
+        let has_placeholder = |text: &str| text.contains("%u") || text.contains("%c");
+        let why = if topic.contains('*') {
+            "`*` is not a wildcard and matches only itself; use + for one level or # for all remaining levels"
+        } else if topic.starts_with(QUOTES) || topic.ends_with(QUOTES) {
+            "the quotes are part of the filter"
+        } else if topic.trim() != topic {
+            "the surrounding whitespace is part of the filter"
+        } else if self.kind.is_literal() && has_placeholder(topic) {
+            "%u and %c are not replaced in a literal ACL"
+        } else if levels(topic).any(|level| level.len() > 2 && has_placeholder(level)) {
+            "%u and %c are replaced only as a whole level"
+        } else if topic.contains("${") {
+            "${…} is not replaced; use %u for the user name or %c for the client ID"
+        } else if topic.starts_with("$share/") && self.kind <= AclKind::PublishClientReceive {
+            "messages are matched by their topic, without $share/GROUP/"
+        } else {
+            return None;
+        };
+        Some(format!("{topic:?} probably never matches: {why}"))
+    }
 }

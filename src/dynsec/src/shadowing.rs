@@ -70,6 +70,13 @@ impl State {
         self.holders(id).take(MAX_USERS).filter_map(|name| self.user(name)).map(|user| &**user)
     }
 
+    /// The first users that have a role, directly or through a group.
+    #[doc(hidden)]
+    pub fn users_with_role<'s>(&'s self, role: &'s Role) -> impl Iterator<Item = &'s User> {
+        let groups = self.groups.values().filter(|group| group.roles.iter().any(|held| held.id == role.id));
+        self.some_holders(role.id).chain(groups.flat_map(|group| self.some_holders(group.id)))
+    }
+
     /// Describes an ACL of `role` that another role overrides, in the group or for one of its members.
     pub(crate) fn overridden_in_group(&self, group: &Group, role: &Role) -> Option<String> {
         let (only, mut seen) = ([role.id], HashSet::new());
@@ -109,8 +116,7 @@ impl State {
     /// Names a holder of `role` for whom another role overrides `acl`.
     fn overridden_for_holder(&self, role: &Role, acl: &Acl) -> Option<String> {
         let groups = self.groups.values().filter(|group| group.roles.iter().any(|held| held.id == role.id));
-        let users = self.some_holders(role.id).chain(groups.clone().flat_map(|group| self.some_holders(group.id)));
-        let users = users.map(|user| ("user", &user.name, self.all_roles_of(user)));
+        let users = self.users_with_role(role).map(|user| ("user", &user.name, self.all_roles_of(user)));
         let holders = groups.map(|group| ("group", &group.name, self.group_roles(group))).chain(users);
         let mut holders = holders.take(MAX_USERS).peekable();
         if holders.peek().is_none() && !acl.allow {

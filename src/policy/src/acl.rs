@@ -4,42 +4,27 @@
 //! checked first, then the others in the order of the file. The first match decides. After that the `pattern` lines are
 //! checked in the same way. What no line allows is denied.
 
+use crate::filter_sets::{covers, overlaps};
 use crate::lines::parse_lines;
 use crate::lint::suspicious_text;
-use crate::rights::{Entry, Rights, RuleRef, Verdict};
+use crate::rights::{Entry, File, RuleSource, bits};
 use crate::{FileError, Subject};
 use nightjar_mqtt::topic;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The only topics below `$SYS` that a rule can allow to publish to; bridges publish their state there.
-const WRITABLE_SYS: &str = "$SYS/broker/connection/+/state";
+/// How many deny lines of each list are compared with the allow lines. The limit keeps the search linear.
+const MAX_COMPARED: usize = 64;
 
 /// A parsed ACL file.
 #[derive(Debug, Default)]
 pub struct Acl {
     file: Arc<str>,
-    users: BTreeMap<String, Vec<Line>>,
-    anonymous: Vec<Line>,
-    patterns: Vec<Line>,
+    users: BTreeMap<String, Vec<Entry>>,
+    anonymous: Vec<Entry>,
+    patterns: Vec<Entry>,
     /// Warnings about probable typos.
-    pub(crate) typos: Vec<FileError>,
-}
-
-#[derive(Clone, Debug)]
-struct Line {
-    access: Access,
-    filter: Arc<str>,
-    number: usize,
-    text: Arc<str>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Access {
-    Deny,
-    Read,
-    Write,
-    ReadWrite,
+    typos: Vec<FileError>,
 }
 
 impl Acl {
@@ -57,7 +42,7 @@ impl Acl {
         parse_lines(text, |number, line| acl.add_line(number, without_comment(line), &mut user))?;
         // Deny lines first. The sort is stable, so the others keep their order.
         let lists = acl.users.values_mut().chain([&mut acl.anonymous, &mut acl.patterns]);
-        lists.for_each(|list| list.sort_by_key(|line| line.access != Access::Deny));
+        lists.for_each(|list| list.sort_by_key(|line| line.allow));
         Ok(acl)
     }
 
@@ -74,7 +59,7 @@ impl Acl {
                 Ok(())
             }
             "topic" | "pattern" => {
-                let (access, filter) = parse_access(rest)?;
+                let (allow, actions, filter) = parse_access(rest)?;
                 topic::validate_filter(filter)
                     .map_err(|error| format!("{filter:?} is not a valid topic filter: {error}"))?;
                 self.typos.extend(typo(filter));
@@ -82,7 +67,16 @@ impl Acl {
                     let problem = format!("{filter:?} is matched literally: %u and %c need a pattern line");
                     self.typos.push(FileError { line: number, problem });
                 }
-                let line = Line { access, filter: filter.into(), number, text: text.into() };
+                let source = Arc::new(RuleSource { file: Arc::clone(&self.file), line: number, text: text.into() });
+                let line = Entry {
+                    allow,
+                    actions,
+                    qos: bits::ANY_QOS,
+                    filter: filter.into(),
+                    exact: false,
+                    is_relative: false,
+                    source,
+                };
                 let list = match (keyword, user) {
                     ("pattern", _) => &mut self.patterns,
                     (_, Some(user)) => self.users.entry(user.clone()).or_default(),
@@ -95,16 +89,36 @@ impl Acl {
         }
     }
 
-    /// The filters of the deny lines for a client.
-    pub(crate) fn denials(&self, subject: &Subject<'_>) -> Vec<Arc<str>> {
-        let list = subject.user.map_or(Some(&self.anonymous), |user| self.users.get(user));
-        let denies = |line: &&Line| line.access == Access::Deny;
-        let own = list.into_iter().flatten().filter(denies).map(|line| Arc::clone(&line.filter));
-        let patterns = self.patterns.iter().filter(denies).filter_map(|line| fill_in(&line.filter, subject));
-        own.chain(patterns.map(Arc::from)).collect()
+    pub(crate) fn lines(&self) -> impl Iterator<Item = &Entry> {
+        self.users.values().flatten().chain(&self.anonymous).chain(&self.patterns)
     }
 
-    pub(crate) fn rights(&self, subject: &Subject<'_>) -> Rights {
+    /// Typos, and lines that mosquitto's order of evaluation overrides.
+    pub(crate) fn warnings(&self) -> Vec<FileError> {
+        fn denies(list: &[Entry]) -> impl Iterator<Item = &Entry> {
+            list.iter().take_while(|line| !line.allow).take(MAX_COMPARED)
+        }
+        let mut warnings = self.typos.clone();
+        let topic_lists = || self.users.values().chain([&self.anonymous]);
+        for list in topic_lists().chain([&self.patterns]) {
+            warnings.extend(list.iter().filter(|line| line.allow).filter_map(|allow| {
+                let deny = denies(list).find(|deny| covers(&deny.filter, &allow.filter))?.source.line;
+                let problem =
+                    format!("this line never matches: line {deny} denies its topics, and deny lines are checked first");
+                Some(FileError { line: allow.source.line, problem })
+            }));
+        }
+        warnings.extend(denies(&self.patterns).filter_map(|deny| {
+            let exposed = topic_lists().filter(|list| !denies(list).any(|own| covers(&own.filter, &deny.filter)));
+            let allow = exposed.flatten().find(|line| line.allow && overlaps(&line.filter, &deny.filter))?.source.line;
+            let problem = format!("line {allow} overrides this deny, because topic lines are checked before pattern lines; add a `topic deny` line there");
+            Some(FileError { line: deny.source.line, problem })
+        }));
+        warnings.sort_by_key(|warning| warning.line);
+        warnings
+    }
+
+    pub(crate) fn for_client(&self, subject: &Subject<'_>) -> File {
         let list = match subject.user {
             Some(user) => self.users.get(user).map_or(&[][..], Vec::as_slice),
             None => &self.anonymous,
@@ -112,10 +126,9 @@ impl Acl {
         // A wildcard in a name would change the meaning of the pattern (CVE-2017-7650).
         let is_unsafe = |name: &str| name.contains(['+', '#']);
         let unsafe_name = is_unsafe(subject.client_id) || subject.user.is_some_and(is_unsafe);
-        let of = |line: &Line| Some(Line { filter: fill_in(&line.filter, subject)?.into(), ..line.clone() });
-        let patterns = if unsafe_name { Vec::new() } else { self.patterns.iter().filter_map(of).collect() };
-        let grants = subject.grants.map_or_else(Vec::new, |grants| grants.entries(subject));
-        Rights::from_acl(AclRights { grants, file: Arc::clone(&self.file), list: list.to_vec(), patterns })
+        let filled = |line: &Entry| Some(Entry { filter: fill_in(&line.filter, subject)?.into(), ..line.clone() });
+        let patterns = self.patterns.iter().filter(|_| !unsafe_name).filter_map(filled);
+        File::Mosquitto(list.iter().cloned().chain(patterns).collect())
     }
 }
 
@@ -149,81 +162,20 @@ pub(crate) fn fill_in(filter: &str, subject: &Subject<'_>) -> Option<String> {
     Some(filled)
 }
 
-/// Parses access and filter of a `topic` or `pattern` line. The access may be omitted if the filter has no spaces.
-fn parse_access(rest: &str) -> Result<(Access, &str), String> {
+/// Returns whether a `topic` or `pattern` line allows, its actions and its filter. The access may be omitted if the filter
+/// has no spaces.
+fn parse_access(rest: &str) -> Result<(bool, u8, &str), String> {
+    const READ_WRITE: u8 = bits::RECEIVE | bits::PUBLISH;
     if rest.is_empty() {
         return Err("expected a topic filter".to_owned());
     }
-    let Some((word, filter)) = rest.split_once([' ', '\t']) else { return Ok((Access::ReadWrite, rest)) };
+    let Some((word, filter)) = rest.split_once([' ', '\t']) else { return Ok((true, READ_WRITE, rest)) };
     let filter = filter.trim_start();
     match word {
-        "read" => Ok((Access::Read, filter)),
-        "write" => Ok((Access::Write, filter)),
-        "readwrite" => Ok((Access::ReadWrite, filter)),
-        "deny" => Ok((Access::Deny, filter)),
+        "read" => Ok((true, bits::RECEIVE, filter)),
+        "write" => Ok((true, bits::PUBLISH, filter)),
+        "readwrite" => Ok((true, READ_WRITE, filter)),
+        "deny" => Ok((false, READ_WRITE, filter)),
         other => Err(format!("expected read, write, readwrite or deny before the filter, found {other:?}")),
-    }
-}
-
-/// The lines that apply to one client.
-#[derive(Debug)]
-pub(crate) struct AclRights {
-    /// Permissions from the credentials, which are checked first.
-    pub(crate) grants: Vec<Entry>,
-    file: Arc<str>,
-    list: Vec<Line>,
-    patterns: Vec<Line>,
-}
-
-/// A verdict of the ACL.
-pub(crate) struct AclVerdict<'r> {
-    pub(crate) allowed: bool,
-    file: &'r Arc<str>,
-    line: Option<&'r Line>,
-    why: &'static str,
-}
-
-impl AclVerdict<'_> {
-    pub(crate) fn verdict(&self) -> Verdict {
-        let rule = self.line.map(|line| RuleRef {
-            file: Arc::clone(self.file),
-            line: line.number,
-            text: line.text.to_string(),
-        });
-        Verdict { allowed: self.allowed, rule, why: self.why.to_owned() }
-    }
-}
-
-impl AclRights {
-    pub(crate) fn filters(&self) -> Vec<&str> {
-        self.list.iter().chain(&self.patterns).map(|line| &*line.filter).collect()
-    }
-
-    pub(crate) fn write(&self, topic: &str) -> AclVerdict<'_> {
-        if topic.starts_with("$SYS/") && !topic::matches(WRITABLE_SYS, topic) {
-            let why = "a mosquitto ACL file cannot allow publishing under $SYS";
-            return AclVerdict { allowed: false, file: &self.file, line: None, why };
-        }
-        self.check(topic, Access::Write)
-    }
-
-    pub(crate) fn read(&self, topic: &str) -> AclVerdict<'_> {
-        self.check(topic, Access::Read)
-    }
-
-    fn check(&self, topic: &str, wanted: Access) -> AclVerdict<'_> {
-        let decides = |line: &&Line| {
-            let access = line.access;
-            (access == Access::Deny || access == Access::ReadWrite || access == wanted)
-                && topic::matches(&line.filter, topic)
-        };
-        let found = [&self.list, &self.patterns].into_iter().find_map(|list| list.iter().find(decides));
-        let allowed = found.is_some_and(|line| line.access != Access::Deny);
-        let why = match found {
-            Some(_) if allowed => "this line allows it",
-            Some(_) => "this line denies it, and deny lines take precedence",
-            None => "no line matches, so access is denied by default",
-        };
-        AclVerdict { allowed, file: &self.file, line: found, why }
     }
 }

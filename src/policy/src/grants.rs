@@ -11,6 +11,7 @@ pub struct Grants {
     rules: Vec<ParsedGrant>,
     /// Whether everything else is denied, regardless of the rules file.
     pub(crate) is_exclusive: bool,
+    pub(crate) is_superuser: bool,
 }
 
 /// One rule for [`Grants::add`]. The default allows no action.
@@ -29,6 +30,8 @@ pub struct Grant {
     pub retain: Option<bool>,
     /// Whether its filter is compared literally, without wildcards and placeholders.
     pub literal: bool,
+    /// Whether its filter is written without the client's mount point, as in EMQX.
+    pub relative: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +40,7 @@ struct ParsedGrant {
     actions: u8,
     qos: u8,
     exact: bool,
+    is_relative: bool,
     pattern: Pattern,
 }
 
@@ -52,6 +56,13 @@ impl Grants {
         Ok(grants)
     }
 
+    /// Allows everything, regardless of the rules file.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn superuser() -> Self {
+        Self { is_superuser: true, ..Self::default() }
+    }
+
     /// Appends a rule.
     ///
     /// # Errors
@@ -63,7 +74,7 @@ impl Grants {
         let qos = grant.qos.map_or(bits::ANY_QOS, |levels| (0..3).map(|qos| u8::from(levels[qos]) << qos).sum());
         let publish = if grant.publish { grant.retain.map_or(bits::PUBLISH, bits::publish) } else { 0 };
         let actions = bits::at_qos(publish | if grant.subscribe { bits::SUBSCRIBE } else { 0 }, allow, qos);
-        let rule = ParsedGrant { allow, actions, qos, exact, pattern };
+        let rule = ParsedGrant { allow, actions, qos, exact, is_relative: grant.relative, pattern };
         if allow && exact && grant.subscribe {
             // The messages of a literally allowed subscription have topics that differ from its filter.
             self.rules.push(ParsedGrant { actions: bits::RECEIVE, exact: false, ..rule.clone() });
@@ -80,12 +91,18 @@ impl Grants {
     pub(crate) fn entries(&self, subject: &Subject<'_>) -> Vec<Entry> {
         let source = |text: &str| Arc::new(RuleSource { file: "credentials".into(), line: 0, text: text.into() });
         let granted = source("granted by the credentials");
-        let entry = |&ParsedGrant { allow, actions, qos, exact, ref pattern }: &ParsedGrant| {
+        let entry = |&ParsedGrant { allow, actions, qos, exact, is_relative, ref pattern }: &ParsedGrant| {
             // A client must not escape a deny rule by choosing an identifier that does not fit into the filter.
-            let filter = pattern.for_subject(subject).or_else(|| (!allow).then(|| "#".into()))?;
+            let filter = pattern.for_subject(subject).or_else(|| (!allow).then(|| whole_tree(pattern.text())))?;
             let source = if allow { Arc::clone(&granted) } else { source("denied by the credentials") };
-            Some(Entry { allow, actions, qos, filter, exact, source })
+            Some(Entry { allow, actions, qos, filter, exact, is_relative, source })
         };
         self.rules.iter().filter_map(entry).collect()
     }
+}
+
+/// `#`, or its counterpart for a filter whose topics `#` does not match.
+fn whole_tree(filter: &str) -> Arc<str> {
+    let reserved = filter.split_once('/').filter(|_| filter.starts_with('$'));
+    reserved.map_or_else(|| "#".into(), |(first, _)| format!("{first}/#").into())
 }

@@ -5,12 +5,13 @@
 //! | `filter_sets` | filters as sets of topics: which covers or overlaps which |
 //! | `tokens`, `filter_list`, `parse`, `rules` | our rules file, from text to rules |
 //! | `lines` | the lines of both file formats |
-//! | `lint` | warnings about rules that cannot match |
 //! | `acl` | mosquitto's ACL file |
 //! | `grants` | rights from a token or an HTTP service |
-//! | `rights` | all of these for one client, with the reason of each verdict |
-//! | `roles` | its roles, if users, groups and roles are on, before all others |
-//! | `withheld` | which messages of a subscription the rights keep back |
+//! | `name`, `client_ids` | prefixes and mount points; namespaces for client IDs |
+//! | `rights` | all sources of permissions for one client |
+//! | `decide`, `explain` | the authorization decision, and its reason in words |
+//! | `examples` | questions about whole filters |
+//! | `lint`, `warnings` | mistakes within a rules file; mistakes that any source of rules can have |
 //! | `bridge` | topic rules of a bridge |
 //! | `bridge_names` | its client identifier, and its topics under `$SYS` |
 //! | `stamps` | where and when a message was published |
@@ -21,21 +22,25 @@ mod acl;
 mod bridge;
 mod bridge_names;
 mod bucket;
+mod client_ids;
 mod compat;
+mod decide;
+mod examples;
+mod explain;
 mod filter_list;
 mod filter_sets;
 mod grants;
 mod lines;
 mod lint;
 mod loops;
+mod name;
 mod parse;
 mod pattern;
 mod rights;
-mod roles;
 mod rules;
 mod stamps;
 mod tokens;
-mod withheld;
+mod warnings;
 
 pub use crate::filter_sets::{common_topic, covers, overlaps};
 pub use acl::Acl;
@@ -45,13 +50,26 @@ pub use bridge_names::{
     bridge_values_topic, is_bridge,
 };
 pub use bucket::Bucket;
+#[allow(deprecated)]
+pub use compat::receive_denials_of_roles;
 pub use grants::{Grant, Grants};
 pub use loops::{LoopGuard, PublisherKind, Quality, Way};
 pub use rights::{Action, Rights, RuleRef, Verdict};
 pub use rules::Rules;
 pub use stamps::{Published, Stamp};
-pub use withheld::receive_denials_of_roles;
 
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::client_ids::{qualified_client_id, sent_client_id};
+    pub use crate::decide::Request;
+    pub use crate::name::{Name, Prefix, Resolver};
+    pub use crate::warnings::{Reach, mount_point_warning};
+}
+
+use crate::decide::{Decision, Request};
+use crate::name::Name;
+use crate::rights::File;
 use core::net::IpAddr;
 use nightjar_mqtt::QoS;
 use std::fmt;
@@ -87,13 +105,24 @@ impl Policy {
     /// The access rights of a client that has connected from `address`.
     #[must_use]
     pub fn rights_from(&self, subject: &Subject<'_>, address: Option<IpAddr>) -> Rights {
-        if let Some(grants) = subject.grants.filter(|grants| grants.is_exclusive || matches!(self, Self::Open)) {
-            return Rights::from_entries(grants.entries(subject));
-        }
+        let file = match (self, subject.grants) {
+            (Self::Open, None) => return Rights::open(),
+            (_, Some(grants)) if grants.is_superuser => File::Superuser,
+            (_, Some(grants)) if grants.is_exclusive => File::Rules(Box::default()),
+            (Self::Open, Some(_)) => File::Rules(Box::default()),
+            (Self::Rules(rules), _) => rules.for_client(subject, address),
+            (Self::Mosquitto(acl), _) => acl.for_client(subject),
+        };
+        Rights::new(subject.grants.map_or_else(Vec::new, |grants| grants.entries(subject)), file)
+    }
+
+    /// The most that the rules can allow a client whose address is unknown. With `any_group`, so are its groups.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn widest_rights(&self, subject: &Subject<'_>, any_group: bool) -> Rights {
         match self {
-            Self::Open => Rights::open(),
-            Self::Rules(rules) => rules.rights(subject, address),
-            Self::Mosquitto(acl) => acl.rights(subject),
+            Self::Rules(rules) => Rights::new(Vec::new(), rules.widest(subject, any_group)),
+            _ => self.rights_from(subject, None),
         }
     }
 
@@ -103,7 +132,7 @@ impl Policy {
         match self {
             Self::Open => Vec::new(),
             Self::Rules(rules) => lint::warnings(rules, external_groups),
-            Self::Mosquitto(acl) => acl.typos.clone(),
+            Self::Mosquitto(acl) => acl.warnings(),
         }
     }
 
@@ -117,14 +146,6 @@ impl Policy {
         }
     }
 
-    /// The lines of the rules that have a filter starting with `prefix`.
-    #[must_use]
-    pub fn lines_with_prefix(&self, prefix: &str) -> Vec<usize> {
-        let Self::Rules(rules) = self else { return Vec::new() };
-        let found = rules.rules.iter().filter(|rule| rule.filters.iter().any(|(_, of)| of.text().starts_with(prefix)));
-        found.map(|rule| rule.source.line).collect()
-    }
-
     /// Whether a client's address matters to these rules.
     #[must_use]
     pub fn names_addresses(&self) -> bool {
@@ -136,14 +157,12 @@ impl Policy {
     /// the client, its user or a group of the user takes them back.
     #[must_use]
     pub fn withdraws(&self, subject: &Subject<'_>, topic: &str, qos: QoS, retain: bool) -> bool {
-        match self {
-            Self::Open => false,
-            Self::Rules(rules) => {
-                let verdict = rules.rights_by_name(subject).explain(Action::Publish { qos, retain }, topic);
-                !verdict.allowed && verdict.rule.is_some()
-            }
-            Self::Mosquitto(acl) => !acl.rights(subject).publish(topic, qos, retain),
-        }
+        let request = Request::Publish { qos, retain };
+        let name = Name::routed(topic);
+        let Self::Rules(rules) = self else {
+            return !matches!(self, Self::Open) && !self.rights_from(subject, None).allows(request, &name);
+        };
+        matches!(Rights::new(Vec::new(), rules.by_name(subject)).decide(request, &name), Decision::File(rule) if !rule.allow)
     }
 }
 

@@ -1,10 +1,9 @@
-//! The access rights of one client, with a reason for each decision.
+//! The permissions of one client from all sources, and the questions that the broker asks about them.
 
-use crate::acl::AclRights;
-use crate::filter_sets::{covers, overlaps};
-use crate::roles::Layered;
-use nightjar_dynsec::{Act, RoleRights};
-use nightjar_mqtt::{QoS, topic};
+use crate::decide::{Decision, Request};
+use crate::name::Name;
+use nightjar_dynsec::{Act, Decision as RoleDecision, RoleRights};
+use nightjar_mqtt::QoS;
 use std::sync::Arc;
 
 /// Bits for the actions in a rule.
@@ -31,7 +30,7 @@ pub(crate) mod bits {
         if retain { RETAIN } else { PLAIN_PUBLISH }
     }
 
-    pub(super) fn subscribe(shared: bool) -> u8 {
+    pub(crate) fn subscribe(shared: bool) -> u8 {
         if shared { SHARE } else { PLAIN_SUBSCRIBE }
     }
 }
@@ -53,6 +52,8 @@ pub(crate) struct Entry {
     pub(crate) filter: Arc<str>,
     /// Whether the filter is compared literally instead of matching topics.
     pub(crate) exact: bool,
+    /// Whether the filter is written without the client's mount point.
+    pub(crate) is_relative: bool,
     pub(crate) source: Arc<RuleSource>,
 }
 
@@ -101,28 +102,42 @@ pub struct Verdict {
 
 /// The access rights of one client. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Rights(Inner);
+pub struct Rights(Option<Arc<Sources>>);
 
-#[derive(Clone, Debug)]
-enum Inner {
-    Open,
-    Entries(Arc<[Entry]>),
-    Mosquitto(Arc<AclRights>),
-    Roles(Arc<Layered>),
-    Mounted(Arc<Mounted>),
+/// Everything that can allow or deny a client's requests.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sources {
+    pub(crate) mount_point: Option<Arc<str>>,
+    /// Empty while dynamic security is off.
+    pub(crate) roles: Box<[RoleRights]>,
+    /// The rules from a token or the login service.
+    pub(crate) credentials: Box<[Entry]>,
+    pub(crate) file: File,
+    /// A bridge's subscriptions come from the configuration, so only its messages are authorized.
+    pub(crate) is_bridge: bool,
+    /// The file may not apply, so it takes nothing away from what the roles allow.
+    pub(crate) may_be_exempt: bool,
 }
 
-/// The rights of a client that receives only the topics below a prefix.
-#[derive(Debug)]
-struct Mounted {
-    prefix: Arc<str>,
-    rights: Rights,
+/// The client's part of the rules file, or what takes its place.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum File {
+    /// No file applies, and everything is allowed.
+    #[default]
+    Unrestricted,
+    /// No file applies, and only roles allow anything.
+    Absent,
+    Superuser,
+    Rules(Box<[Entry]>),
+    Mosquitto(Box<[Entry]>),
 }
 
-impl Mounted {
-    /// The filter `a/#` also matches `a` and `a/`, which have no name below the prefix `a/`.
-    fn contains(&self, topic: &str) -> bool {
-        topic.strip_prefix(&*self.prefix).is_some_and(|rest| !rest.is_empty())
+impl File {
+    pub(crate) fn entries(&self) -> &[Entry] {
+        match self {
+            Self::Rules(entries) | Self::Mosquitto(entries) => entries,
+            Self::Unrestricted | Self::Absent | Self::Superuser => &[],
+        }
     }
 }
 
@@ -130,178 +145,130 @@ impl Rights {
     /// All rights.
     #[must_use]
     pub fn open() -> Self {
-        Self(Inner::Open)
+        Self(None)
     }
 
     /// Whether everything is allowed, so that no checks are needed.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        matches!(self.0, Inner::Open)
+        self.0.is_none()
     }
 
-    pub(crate) fn from_entries(entries: Vec<Entry>) -> Self {
-        Self(Inner::Entries(entries.into()))
+    /// Whether nothing but a mount point restricts the client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_no_rules(&self) -> bool {
+        self.sources().is_none_or(|sources| matches!(sources.file, File::Unrestricted) && sources.roles.is_empty())
     }
 
-    pub(crate) fn from_acl(rights: AclRights) -> Self {
-        Self(Inner::Mosquitto(Arc::new(rights)))
+    pub(crate) fn new(credentials: Vec<Entry>, file: File) -> Self {
+        Self(Some(Arc::new(Sources { credentials: credentials.into(), file, ..Sources::default() })))
+    }
+
+    #[inline]
+    pub(crate) fn sources(&self) -> Option<&Sources> {
+        self.0.as_deref()
+    }
+
+    fn sources_mut(&mut self) -> &mut Sources {
+        Arc::make_mut(self.0.get_or_insert_default())
     }
 
     /// The rights by roles. Where these say nothing, `rest` is asked; without it, nothing else is allowed.
     #[must_use]
     pub fn with_roles(roles: RoleRights, rest: Option<Self>) -> Self {
-        Self(Inner::Roles(Arc::new(Layered { roles, rest })))
+        let mut rights = rest.unwrap_or_else(|| Self::new(Vec::new(), File::Absent));
+        let sources = rights.sources_mut();
+        sources.roles = std::iter::once(roles).chain(std::mem::take(&mut sources.roles)).collect();
+        rights
     }
 
     /// These rights for a client with a mount point, which receives only the topics below `prefix`.
     #[must_use]
-    pub fn mounted_at(self, prefix: Arc<str>) -> Self {
-        Self(Inner::Mounted(Arc::new(Mounted { prefix, rights: self })))
+    pub fn mounted_at(mut self, prefix: Arc<str>) -> Self {
+        self.sources_mut().mount_point = Some(prefix);
+        self
+    }
+
+    /// These rights for a bridge. It receives the topics to which its user could subscribe, however wide its rules are.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_bridge(mut self) -> Self {
+        self.sources_mut().is_bridge = true;
+        self
+    }
+
+    /// These rights, and those that the client's roles would give it on a listener without rules.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn or_exempt(mut self) -> Self {
+        self.sources_mut().may_be_exempt = true;
+        self
     }
 
     /// The prefix that [`Self::mounted_at`] has set.
     #[must_use]
     #[inline]
     pub fn mount_point(&self) -> Option<&str> {
-        match &self.0 {
-            Inner::Mounted(mounted) => Some(&mounted.prefix),
-            _ => None,
-        }
+        self.sources()?.mount_point.as_deref()
     }
 
-    /// The roles, if they count.
-    pub(crate) fn layered(&self) -> Option<&Layered> {
-        match &self.0 {
-            Inner::Roles(layered) => Some(layered),
-            Inner::Mounted(mounted) => mounted.rights.layered(),
-            _ => None,
-        }
-    }
-
-    /// Whether the client may publish to `topic`.
+    /// Whether dynamic security takes part in decisions.
     #[must_use]
-    pub fn publish(&self, topic: &str, qos: QoS, retain: bool) -> bool {
-        match &self.0 {
-            Inner::Open => true,
-            Inner::Entries(entries) => is_allowed(find_publish_rule(entries, topic, qos, retain)),
-            Inner::Mosquitto(rights) => find_publish_rule(&rights.grants, topic, qos, retain)
-                .map_or_else(|| rights.write(topic).allowed, |grant| grant.allow),
-            Inner::Roles(of) => of.allows(Act::Send, topic, |rest| rest.publish(topic, qos, retain)),
-            Inner::Mounted(mounted) => mounted.rights.publish(topic, qos, retain),
-        }
+    pub fn has_roles(&self) -> bool {
+        self.sources().is_some_and(|sources| !sources.roles.is_empty())
     }
 
-    /// The highest QoS, up to `qos`, at which the client may subscribe to `filter` (without `$share/group/`). Roles judge shared
-    /// subscriptions by all of their text: see [`subscribe_as_sent`](Self::subscribe_as_sent).
-    #[must_use]
-    pub fn subscribe(&self, filter: &str, shared: bool, qos: QoS) -> Option<QoS> {
-        match &self.0 {
-            // With mosquitto's rules every SUBSCRIBE is granted, and each delivery is checked.
-            Inner::Open | Inner::Mosquitto(_) => Some(qos),
-            Inner::Mounted(mounted) => mounted.rights.subscribe(filter, shared, qos),
-            Inner::Roles(_) if shared => None,
-            Inner::Roles(of) => of.subscribe(filter, qos),
-            Inner::Entries(entries) => [QoS::ExactlyOnce, QoS::AtLeastOnce, QoS::AtMostOnce]
-                .into_iter()
-                .filter(|lower| *lower <= qos)
-                .find(|lower| is_allowed(find_subscribe_rule(entries, filter, *lower, shared))),
-        }
-    }
-
-    /// The filters of the rules that apply to this client, without those of its roles.
+    /// Whether a request is allowed.
     #[doc(hidden)]
     #[must_use]
-    pub fn rule_filters(&self) -> Vec<&str> {
-        match &self.0 {
-            Inner::Open => Vec::new(),
-            Inner::Entries(entries) => entries.iter().map(|entry| &*entry.filter).collect(),
-            Inner::Mosquitto(rights) => rights.filters(),
-            Inner::Roles(layered) => layered.rest.as_ref().map(Self::rule_filters).unwrap_or_default(),
-            Inner::Mounted(mounted) => mounted.rights.rule_filters(),
-        }
+    pub fn allows(&self, request: Request, name: &Name<'_>) -> bool {
+        self.decide(request, name).allows()
+    }
+
+    /// Whether the client's credentials allow a request, whatever the rules file says.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn credentials_allow(&self, request: Request, name: &Name<'_>) -> bool {
+        matches!(self.decide(request, name), Decision::Credentials(Entry { allow: true, .. }) | Decision::Superuser)
+    }
+
+    /// The highest QoS, up to `qos`, at which the client may subscribe.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn granted_qos(&self, name: &Name<'_>, qos: QoS) -> Option<QoS> {
+        let levels = [QoS::ExactlyOnce, QoS::AtLeastOnce, QoS::AtMostOnce];
+        levels.into_iter().find(|level| *level <= qos && self.allows(Request::Subscribe(*level), name))
     }
 
     /// Whether the client may receive messages on `topic`.
     #[must_use]
     pub fn receive(&self, topic: &str) -> bool {
-        match &self.0 {
-            Inner::Open => true,
-            Inner::Entries(entries) => is_allowed(find_receive_rule(entries, topic)),
-            Inner::Mosquitto(rights) => {
-                find_receive_rule(&rights.grants, topic).map_or_else(|| rights.read(topic).allowed, |grant| grant.allow)
-            }
-            Inner::Roles(of) => of.allows(Act::Receive, topic, |rest| rest.receive(topic)),
-            Inner::Mounted(mounted) => mounted.contains(topic) && mounted.rights.receive(topic),
-        }
+        self.is_open() || self.allows(Request::Receive, &Name::routed(topic))
     }
 
-    /// Decides and gives the reason. For a SUBSCRIBE, `topic` is the filter as it was sent: `$share/group/` included.
+    /// Whether an existing subscription is suspended, because it would be denied now. Only roles need this: the other
+    /// sources decide about each message.
     #[must_use]
-    pub fn explain(&self, action: Action, topic: &str) -> Verdict {
-        let entry = match (&self.0, action) {
-            (Inner::Open, _) => {
-                return Verdict { allowed: true, rule: None, why: "there are no rules: everything is allowed".into() };
-            }
-            (Inner::Mounted(mounted), Action::Receive) if !mounted.contains(topic) => {
-                let why = format!("the topic is outside the client's mount point, {}", mounted.prefix);
-                return Verdict { allowed: false, rule: None, why };
-            }
-            (Inner::Mounted(mounted), action) => return mounted.rights.explain(action, topic),
-            (Inner::Roles(of), action) => return of.explain(action, topic),
-            (Inner::Mosquitto(rights), Action::Publish { qos, retain }) => {
-                match find_publish_rule(&rights.grants, topic, qos, retain) {
-                    None => return rights.write(topic).verdict(),
-                    grant => grant,
-                }
-            }
-            (Inner::Mosquitto(rights), Action::Receive) => match find_receive_rule(&rights.grants, topic) {
-                None => return rights.read(topic).verdict(),
-                grant => grant,
-            },
-            (Inner::Mosquitto(_), Action::Subscribe { .. }) => {
-                let why =
-                    "a mosquitto ACL file allows every SUBSCRIBE; read access is checked for each message on delivery";
-                return Verdict { allowed: true, rule: None, why: why.into() };
-            }
-            (Inner::Entries(entries), Action::Publish { qos, retain }) => {
-                find_publish_rule(entries, topic, qos, retain)
-            }
-            (Inner::Entries(entries), Action::Receive) => find_receive_rule(entries, topic),
-            (Inner::Entries(entries), Action::Subscribe { qos, shared }) => {
-                let filter = topic::parse_filter(topic).map_or(topic, |parsed| parsed.filter);
-                find_subscribe_rule(entries, filter, qos, shared)
-            }
+    pub fn mutes(&self, sent: &str) -> bool {
+        let depends_on_roles = |sources: &Sources| {
+            let manages_user = |roles: &RoleRights| roles.decide(Act::Subscribe, sent) != RoleDecision::Unknown;
+            !sources.is_bridge && (matches!(sources.file, File::Absent) || sources.roles.iter().any(manages_user))
         };
-        let Some(entry) = entry else {
-            return Verdict {
-                allowed: false,
-                rule: None,
-                why: "no rule matches, so access is denied by default".into(),
-            };
-        };
-        let verb = if entry.allow { "allows" } else { "denies" };
-        let partly = matches!(action, Action::Subscribe { .. }) && !entry.allow && !covers(&entry.filter, topic);
-        let why = if partly {
-            format!("the rule {verb} {}, which overlaps the requested filter {topic}", entry.filter)
-        } else {
-            format!("the first matching rule {verb} {}", entry.filter)
-        };
-        Verdict { allowed: entry.allow, rule: Some(RuleRef::from(&*entry.source)), why }
-    }
-}
-
-impl Entry {
-    fn matches(&self, topic: &str) -> bool {
-        if self.exact { *self.filter == *topic } else { topic::matches(&self.filter, topic) }
+        self.sources().is_some_and(depends_on_roles)
+            && self.granted_qos(&Name::subscribed(sent), QoS::ExactlyOnce).is_none()
     }
 
-    /// Whether it decides about a SUBSCRIBE to `filter`: an allow rule must cover all of it, a deny rule any part.
-    fn decides(&self, filter: &str) -> bool {
-        match (self.exact, self.allow) {
-            (true, _) => *self.filter == *filter,
-            (false, true) => covers(&self.filter, filter),
-            (false, false) => overlaps(&self.filter, filter),
-        }
+    /// Whether an ACL of a role allows this, as `$CONTROL` requires.
+    #[must_use]
+    pub fn allows_by_name(&self, act: Act, topic: &str) -> bool {
+        let request = match act {
+            Act::Send => Request::Publish { qos: QoS::AtMostOnce, retain: false },
+            Act::Receive => Request::Receive,
+            Act::Subscribe => Request::Subscribe(QoS::AtMostOnce),
+            Act::Unsubscribe => Request::Unsubscribe,
+        };
+        matches!(self.decide(request, &Name::routed(topic)), Decision::Roles(RoleDecision::ByAcl(_, acl)) if acl.allow)
     }
 }
 
@@ -309,24 +276,4 @@ impl From<&RuleSource> for RuleRef {
     fn from(source: &RuleSource) -> Self {
         Self { file: Arc::clone(&source.file), line: source.line, text: source.text.clone() }
     }
-}
-
-fn is_allowed(entry: Option<&Entry>) -> bool {
-    entry.is_some_and(|entry| entry.allow)
-}
-
-/// The first entry that matches, which decides.
-fn find_publish_rule<'e>(entries: &'e [Entry], topic: &str, qos: QoS, retain: bool) -> Option<&'e Entry> {
-    let (action, qos) = (bits::publish(retain), 1 << qos as u8);
-    entries.iter().find(|entry| entry.actions & action != 0 && entry.qos & qos != 0 && entry.matches(topic))
-}
-
-fn find_receive_rule<'e>(entries: &'e [Entry], topic: &str) -> Option<&'e Entry> {
-    entries.iter().find(|entry| entry.actions & bits::RECEIVE != 0 && entry.matches(topic))
-}
-
-/// A filter is allowed if an entry covers all of it and no earlier one denies a part.
-fn find_subscribe_rule<'e>(entries: &'e [Entry], filter: &str, qos: QoS, shared: bool) -> Option<&'e Entry> {
-    let (action, qos) = (bits::subscribe(shared), 1 << qos as u8);
-    entries.iter().find(|entry| entry.actions & action != 0 && entry.qos & qos != 0 && entry.decides(filter))
 }

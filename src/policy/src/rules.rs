@@ -1,7 +1,7 @@
 //! Nightjar's access rules. The first rule that matches decides.
 
 use crate::pattern::Pattern;
-use crate::rights::{Entry, Rights, RuleSource};
+use crate::rights::{Entry, File, RuleSource};
 use crate::{FileError, Subject, parse};
 use core::net::IpAddr;
 use ipnet::IpNet;
@@ -108,37 +108,54 @@ impl Rules {
         self.rules.iter().any(Rule::has_address)
     }
 
-    pub(crate) fn rights(&self, subject: &Subject<'_>, address: Option<IpAddr>) -> Rights {
-        let mut entries = subject.grants.map_or_else(Vec::new, |grants| grants.entries(subject));
+    pub(crate) fn for_client(&self, subject: &Subject<'_>, address: Option<IpAddr>) -> File {
         // A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
         let address = address.map(|address| address.to_canonical());
-        let is_met = |condition: &Condition| self.is_met(condition, subject, address);
-        self.add_entries(&mut entries, subject, |rule| rule.conditions.iter().all(is_met));
-        Rights::from_entries(entries)
+        self.select(subject, |rule| rule.conditions.iter().all(|condition| self.is_met(condition, subject, address)))
     }
 
-    /// The rights by the rules that name the client, its user or a group of the user. The client's address is no longer
+    /// The allow rules that may apply, and the deny rules that certainly do.
+    pub(crate) fn widest(&self, subject: &Subject<'_>, any_group: bool) -> File {
+        let is_unknown = |condition: &Condition| {
+            matches!((condition, any_group), (Condition::Address(_), _) | (Condition::Group(_), true))
+        };
+        self.select(subject, |rule| {
+            rule.conditions
+                .iter()
+                .all(|condition| (rule.allow && is_unknown(condition)) || self.is_met(condition, subject, None))
+        })
+    }
+
+    /// The rules that name the client, its user or a group of the user. The client's address is no longer
     /// known, so any rule for an address may have allowed a request, and none is known to deny it.
-    pub(crate) fn rights_by_name(&self, subject: &Subject<'_>) -> Rights {
-        let mut entries = Vec::new();
+    pub(crate) fn by_name(&self, subject: &Subject<'_>) -> File {
         let may_be_met =
             |condition: &Condition| matches!(condition, Condition::Address(_)) || self.is_met(condition, subject, None);
-        self.add_entries(&mut entries, subject, |rule| {
+        self.select(subject, |rule| {
             let counts = if rule.has_address() { rule.allow } else { rule.conditions.iter().any(Condition::is_name) };
             counts && rule.conditions.iter().all(may_be_met)
-        });
-        Rights::from_entries(entries)
+        })
     }
 
-    fn add_entries(&self, entries: &mut Vec<Entry>, subject: &Subject<'_>, applies: impl Fn(&Rule) -> bool) {
+    fn select(&self, subject: &Subject<'_>, applies: impl Fn(&Rule) -> bool) -> File {
+        let mut entries = Vec::new();
         for rule in self.rules.iter().filter(|rule| applies(rule)) {
             let filters =
                 rule.filters.iter().filter_map(|(exact, pattern)| Some((*exact, pattern.for_subject(subject)?)));
             for (exact, filter) in filters {
                 let (allow, actions, qos) = (rule.allow, rule.actions, rule.qos);
-                entries.push(Entry { allow, actions, qos, filter, exact, source: Arc::clone(&rule.source) });
+                entries.push(Entry {
+                    allow,
+                    actions,
+                    qos,
+                    filter,
+                    exact,
+                    is_relative: false,
+                    source: Arc::clone(&rule.source),
+                });
             }
         }
+        File::Rules(entries.into())
     }
 
     fn is_met(&self, condition: &Condition, subject: &Subject<'_>, address: Option<IpAddr>) -> bool {

@@ -130,11 +130,18 @@ impl Shard {
             Op::SetLimits { sessions, limits } => self.set_limits(&sessions, limits),
             Op::DropExpired { session, now } => self.drop_expired(session, now, effects),
             Op::Delay { delayed, publication } => {
-                let is_new = |(id, digest)| self.publication_dedup.note(id, PublicationKind::Enqueued, digest);
-                if publication.is_none_or(is_new) {
-                    self.delayed.add(DelayedMessage::clone(&delayed));
-                }
+                self.delay(DelayedMessage { publisher: None, ..DelayedMessage::clone(&delayed) }, publication)
             }
+            Op::DelayFor { delayed, publisher, publication } => {
+                self.delay(
+                    DelayedMessage { publisher: Some(publisher), ..DelayedMessage::clone(&delayed) },
+                    publication,
+                );
+            }
+            Op::SetDelayedAside { id, user, reason, delayed, now } => {
+                self.set_delayed_aside(id, Arc::unwrap_or_clone(delayed), user, reason, now)
+            }
+            Op::SetLogin { client_id, epoch, login } => self.record_login(&client_id, epoch, login),
             Op::RemoveDelayed { ids } => {
                 ids.into_iter().for_each(|id| self.delayed.remove(self.id, id, &mut self.sessions.freezer));
             }

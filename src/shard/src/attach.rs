@@ -68,6 +68,7 @@ impl Shard {
                 session.will = will;
                 session.change_limits(limits, self.ledger.is_some());
                 session.ledger.has_own_expiry = false;
+                session.set_login(None);
                 let was_attached = std::mem::replace(&mut session.attached, true);
                 session.rows.session_row_dirty = true;
                 mark_dirty(&mut self.dirty_sessions, session);

@@ -3,9 +3,11 @@
 //! The structs are formats, so their fields are never changed. A new layout is a new struct under the next version
 //! number.
 
+use crate::DelayedMessage;
 use crate::assignments::Holder;
 use crate::dead_letters::DeadLetterInfo;
 use crate::ledger::{QueueLedger, ShardLedger};
+use crate::login::Login;
 use crate::op::{QueueLimits, STANDALONE, Will};
 use bincode::Options;
 use nightjar_base::{TablesError, Wall};
@@ -36,6 +38,9 @@ const META_DELAYED_VERSION: u8 = 2;
 const META_LEDGER_VERSION: u8 = 3;
 const QUEUE_LEDGER_VERSION: u8 = 4;
 const DEAD_LETTERS_VERSION: u8 = 3;
+/// Also of protocol 5: a session row with its login, and a delayed message with its publisher.
+const SESSION_LOGIN_VERSION: u8 = 4;
+const DELAYED_PUBLISHER_VERSION: u8 = 2;
 
 /// No row decodes to more: a packet is at most 256 MiB on the wire.
 const LIMIT: u64 = 1 << 30;
@@ -222,11 +227,17 @@ pub(crate) fn decode_meta(key: &[u8], bytes: &[u8]) -> Result<(MetaV1, u64, Opti
 }
 
 /// Encodes a session row, with the incarnation of its connection.
-pub(crate) fn encode_session_row(session_row: SessionRowV1, incarnation: u64, dead: Option<DeadLetterInfo>) -> Vec<u8> {
-    match dead {
-        Some(info) => encode_as(DEAD_LETTERS_VERSION, &(session_row, info)),
-        None if incarnation == STANDALONE => encode(&session_row),
-        None => encode_as(SESSION_VERSION, &SessionRowV2 { session_row, incarnation }),
+pub(crate) fn encode_session_row(
+    session_row: SessionRowV1,
+    incarnation: u64,
+    dead: Option<DeadLetterInfo>,
+    login: Option<&Login>,
+) -> Vec<u8> {
+    match (dead, login) {
+        (Some(info), _) => encode_as(DEAD_LETTERS_VERSION, &(session_row, info)),
+        (_, Some(login)) => encode_as(SESSION_LOGIN_VERSION, &(session_row, incarnation, login)),
+        _ if incarnation == STANDALONE => encode(&session_row),
+        _ => encode_as(SESSION_VERSION, &SessionRowV2 { session_row, incarnation }),
     }
 }
 
@@ -234,11 +245,32 @@ pub(crate) fn encode_session_row(session_row: SessionRowV1, incarnation: u64, de
 pub(crate) fn decode_session_row(
     key: &[u8],
     bytes: &[u8],
-) -> Result<(SessionRowV1, u64, Option<DeadLetterInfo>), TablesError> {
-    match split_version(key, bytes, DEAD_LETTERS_VERSION)? {
-        (DEAD_LETTERS_VERSION, rest) => read(key, rest).map(|(row, info)| (row, STANDALONE, Some(info))),
-        (SESSION_VERSION, rest) => read(key, rest).map(|row: SessionRowV2| (row.session_row, row.incarnation, None)),
-        (_, rest) => Ok((read(key, rest)?, STANDALONE, None)),
+) -> Result<(SessionRowV1, u64, Option<DeadLetterInfo>, Option<Login>), TablesError> {
+    match split_version(key, bytes, SESSION_LOGIN_VERSION)? {
+        (SESSION_LOGIN_VERSION, rest) => {
+            read(key, rest).map(|(row, incarnation, login)| (row, incarnation, None, Some(login)))
+        }
+        (DEAD_LETTERS_VERSION, rest) => read(key, rest).map(|(row, info)| (row, STANDALONE, Some(info), None)),
+        (SESSION_VERSION, rest) => {
+            read(key, rest).map(|row: SessionRowV2| (row.session_row, row.incarnation, None, None))
+        }
+        (_, rest) => Ok((read(key, rest)?, STANDALONE, None, None)),
+    }
+}
+
+pub(crate) fn encode_delayed(delayed: &DelayedMessage) -> Vec<u8> {
+    match &delayed.publisher {
+        Some(publisher) => encode_as(DELAYED_PUBLISHER_VERSION, &(delayed, publisher)),
+        None => encode(delayed),
+    }
+}
+
+pub(crate) fn decode_delayed(key: &[u8], bytes: &[u8]) -> Result<DelayedMessage, TablesError> {
+    match split_version(key, bytes, DELAYED_PUBLISHER_VERSION)? {
+        (DELAYED_PUBLISHER_VERSION, rest) => {
+            read(key, rest).map(|(delayed, publisher)| DelayedMessage { publisher: Some(publisher), ..delayed })
+        }
+        (_, rest) => read(key, rest),
     }
 }
 

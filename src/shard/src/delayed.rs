@@ -2,10 +2,17 @@
 //!
 //! Each message has a row that never changes. After the next freeze, only its ID and size remain in memory.
 
+use crate::Entry;
+use crate::PublicationId;
 use crate::codec;
 use crate::freezer::Freezer;
 use crate::keys;
+use crate::ledger::Reason;
+use crate::login::Publisher;
+use crate::publication_dedup::PublicationKind;
 use crate::shard::Shard;
+use crate::stored_entry::StoredEntry;
+use nightjar_base::fnv1a;
 use nightjar_base::{SessionId, ShardId, Tables, TablesError, Wall, parts};
 use nightjar_mqtt::Message;
 use serde::{Deserialize, Serialize};
@@ -19,6 +26,9 @@ const PAGE_BYTES: usize = 1 << 20;
 const ENTRY_BYTES: usize = 128;
 /// Marks a [publisher](DelayedId::publisher) that is not a session.
 const PUBLISHER_BIT: u64 = 1 << 63;
+
+/// The destination of a delayed message's dead letter is this prefix and the client ID of its publisher.
+const DEAD_LETTER_PREFIX: &str = "$delayed/";
 
 /// Identifies a delayed message within its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,18 +65,42 @@ pub struct DelayedMessage {
     pub due: Wall,
     /// The client ID of its publisher, unless it came from the broker itself.
     pub client_id: Option<Arc<str>>,
+    /// The publisher's login. Operations and rows of cluster protocol 5 store it beside this struct.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub publisher: Option<Box<Publisher>>,
 }
 
 impl DelayedMessage {
     /// A message that is due at `due`.
     #[must_use]
     pub fn new(message: Arc<Message>, due: Wall, client_id: Option<Arc<str>>) -> Self {
-        Self { message, due, client_id }
+        Self { message, due, client_id, publisher: None }
+    }
+
+    /// The delayed message that a dead letter was, if any. The due time is rounded up to a second.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_dead_letter(destination: &str, entry: &StoredEntry) -> Option<Self> {
+        let client_id = destination.strip_prefix(DEAD_LETTER_PREFIX)?;
+        let second = entry.history.as_ref()?.queue.0.checked_sub(PUBLISHER_BIT)?;
+        let mut message = Message::clone(&entry.message);
+        message.retain = entry.retain;
+        Some(Self::new(Arc::new(message), Wall(1_000).plus_seconds(second), Some(client_id.into())))
+    }
+
+    /// The user name of its publisher, if that is known.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn user(&self) -> Option<&Arc<str>> {
+        self.publisher.as_ref()?.user.as_ref()
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Slot {
+    /// Finds the messages of a user without reading all rows.
+    user_hash: u64,
     bytes: u32,
     /// The number of parts of the row, or 0 before it is written.
     parts: u16,
@@ -99,7 +133,8 @@ impl DelayedStore {
     fn insert(&mut self, id: DelayedId, delayed: &DelayedMessage, parts: u16) {
         let bytes = u32::try_from(delayed.message.size()).unwrap_or(u32::MAX);
         self.bytes += u64::from(bytes);
-        self.index.insert(id, Slot { bytes, parts });
+        let user_hash = delayed.user().map_or(0, |user| fnv1a(user.as_bytes()));
+        self.index.insert(id, Slot { user_hash, bytes, parts });
     }
 
     pub(crate) fn remove(&mut self, shard: ShardId, id: DelayedId, freezer: &mut Freezer) {
@@ -117,7 +152,7 @@ impl DelayedStore {
 
     fn write(&mut self, shard: ShardId, id: DelayedId, delayed: &DelayedMessage, freezer: &mut Freezer) {
         let mut changes = Vec::new();
-        let parts = parts::put(&mut changes, &keys::delayed(shard, id), codec::encode(delayed), 0);
+        let parts = parts::put(&mut changes, &keys::delayed(shard, id), codec::encode_delayed(delayed), 0);
         self.index.entry(id).and_modify(|slot| slot.parts = parts);
         freezer.write(changes);
     }
@@ -145,7 +180,7 @@ impl DelayedStore {
     /// Restores one row, during a load.
     pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         let id = DelayedId::new(Wall(keys::number(base, 3)), keys::number(base, 11));
-        self.insert(id, &codec::decode(base, value)?, parts);
+        self.insert(id, &codec::decode_delayed(base, value)?, parts);
         Ok(())
     }
 
@@ -160,6 +195,55 @@ impl DelayedStore {
 }
 
 impl Shard {
+    pub(crate) fn delay(&mut self, delayed: DelayedMessage, publication: Option<(PublicationId, u64)>) {
+        if publication.is_none_or(|(id, digest)| self.publication_dedup.note(id, PublicationKind::Enqueued, digest)) {
+            self.delayed.add(delayed);
+        }
+    }
+
+    pub(crate) fn set_delayed_aside(
+        &mut self,
+        id: DelayedId,
+        delayed: DelayedMessage,
+        user: Option<Arc<str>>,
+        reason: Reason,
+        now: Wall,
+    ) {
+        if !self.has_delayed(id) {
+            return;
+        }
+        self.delayed.remove(self.id, id, &mut self.sessions.freezer);
+        if let Some(ledger) = &mut self.ledger {
+            *ledger.undelivered.entry(reason).or_default() += 1;
+        }
+        let DelayedMessage { message, client_id, .. } = delayed;
+        let entry = Entry {
+            sequence: id.number,
+            qos: message.qos,
+            retain: message.retain,
+            message,
+            identifiers: None,
+            share: None,
+            pubrec_received: false,
+        };
+        let entry = StoredEntry { entry, arrived: None, history: None }.leaving(id.publisher(), "");
+        let destination = format!("{DEAD_LETTER_PREFIX}{}", client_id.unwrap_or_default());
+        self.add_dead_letters(destination.into(), user, reason, vec![entry], now);
+    }
+
+    /// The pending delayed messages that have a user, each with the [`fnv1a`] hash of the user name.
+    #[doc(hidden)]
+    pub fn delayed_users(&self) -> impl Iterator<Item = (DelayedId, u64)> {
+        self.delayed.index.iter().map(|(id, slot)| (*id, slot.user_hash)).filter(|(_, hash)| *hash != 0)
+    }
+
+    /// The size of the pending delayed messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn delayed_bytes(&self) -> u64 {
+        self.delayed.bytes
+    }
+
     /// The number of pending delayed messages.
     #[must_use]
     pub fn delayed_count(&self) -> usize {
@@ -208,7 +292,7 @@ impl Shard {
             Some(delayed) => Ok((id, delayed.clone())),
             None => {
                 let base = keys::delayed(self.id, id);
-                Ok((id, codec::decode(&base, &reader.row(&base, slot.parts)?)?))
+                Ok((id, codec::decode_delayed(&base, &reader.row(&base, slot.parts)?)?))
             }
         };
         page.into_iter().map(read).collect()

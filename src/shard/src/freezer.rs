@@ -309,7 +309,8 @@ fn write_identity(shard: ShardId, session: &mut Session, changes: &mut Vec<Chang
         will_due: session.will_due,
         limits: session.limits,
     };
-    let value = codec::encode_session_row(session_row, session.incarnation, session.dead_letter_info());
+    let value =
+        codec::encode_session_row(session_row, session.incarnation, session.dead_letter_info(), session.login());
     let base = keys::session(shard, session.id);
     session.rows.session_row_parts = parts::put(changes, &base, value, session.rows.session_row_parts);
 }

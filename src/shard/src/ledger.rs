@@ -45,7 +45,7 @@ reasons! {
     TooLarge = "too_large",
     /// The message exceeded the bridge's `queue_age`.
     QueueAge = "queue_age",
-    /// An operator deleted the session or its user.
+    /// An operator deleted the session.
     SessionDeleted = "session_deleted",
     /// The broker's own expiry ended the session or the shared subscription.
     SessionExpired = "session_expired",
@@ -69,6 +69,8 @@ reasons! {
     Unconfirmed = "unconfirmed",
     /// By its arrival time, the message was also queued under the new name of its bridge.
     Duplicate = "duplicate",
+    /// An operator removed the user.
+    UserRemoved = "user_removed",
 }
 
 impl Reason {

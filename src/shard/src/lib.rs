@@ -26,6 +26,7 @@ mod large_messages;
 mod ledger;
 mod load;
 mod loaded;
+mod login;
 mod op;
 mod page;
 mod publication_dedup;
@@ -67,6 +68,7 @@ pub mod internal {
     pub use crate::dead_letters::{DeadLetterInfo, DeadLetterTotals};
     pub use crate::effect::Effect;
     pub use crate::ledger::{Account, BridgeOptions, Reason, ReasonCounts};
+    pub use crate::login::{Login, PasswordEntry, Publisher};
     pub use crate::op::Op;
     pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
 }

@@ -164,7 +164,7 @@ impl Loader {
 
     fn read_session(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let id = SessionId(keys::number(key, 3));
-        let (session_row, incarnation, dead_letters) = codec::decode_session_row(key, value)?;
+        let (session_row, incarnation, dead_letters, login) = codec::decode_session_row(key, value)?;
         if let Some(at) = session_row.will_due {
             self.shard.deadlines.set(at, Deadline::Will(id));
         }
@@ -181,7 +181,7 @@ impl Loader {
         if another.is_some() {
             return Err(TablesError::corrupt(key, "its client has another session"));
         }
-        let session = Session {
+        let mut session = Session {
             id,
             client_id: session_row.client_id,
             user: session_row.user,
@@ -200,9 +200,12 @@ impl Loader {
             inbound: None,
             packet_ids: None,
             ledger: QueueLedger::default(),
+            knows_login: false,
+            login: None,
             dead_letters: dead_letters.map(Box::new),
             rows: Rows { session_row_parts: self.parts, ..Rows::default() },
         };
+        session.set_login(login);
         self.shard.sessions.insert(id, Box::new(session));
         Ok(())
     }

@@ -7,6 +7,7 @@ use crate::assignments::Holder;
 use crate::delayed::{DelayedId, DelayedMessage};
 use crate::large_messages::{MAX_COPIED, THRESHOLD};
 use crate::ledger::{BridgeOptions, Reason};
+use crate::login::{Login, Publisher};
 use crate::reserve::QueueKey;
 use crate::stored_entry::StoredEntry;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
@@ -453,6 +454,37 @@ pub enum Op {
         /// The options.
         options: BridgeOptions,
     },
+    /// Stores the login of a session, unless another connection has attached.
+    SetLogin {
+        /// The client identifier.
+        client_id: Arc<str>,
+        /// The connection's epoch.
+        epoch: u64,
+        /// The login.
+        login: Login,
+    },
+    /// [`Op::Delay`] with the publisher's login.
+    DelayFor {
+        /// The message.
+        delayed: Arc<DelayedMessage>,
+        /// The login.
+        publisher: Box<Publisher>,
+        /// As in [`Op::Delay`].
+        publication: Option<(PublicationId, u64)>,
+    },
+    /// Makes a dead letter of a delayed message that is still pending.
+    SetDelayedAside {
+        /// The message.
+        id: DelayedId,
+        /// Its publisher's user name.
+        user: Option<Arc<str>>,
+        /// The reason.
+        reason: Reason,
+        /// Its contents, because applying reads no tables.
+        delayed: Arc<DelayedMessage>,
+        /// When.
+        now: Wall,
+    },
 }
 
 /// The parts of a publication that most do without.
@@ -499,7 +531,9 @@ impl Op {
                 let variants = details.variants.iter().map(|(message, targets)| copies(message, targets));
                 PLAIN + copies(message, targets) + variants.sum::<usize>() + (details.groups.len() + 1) * 128
             }
-            Self::Delay { delayed, .. } => PLAIN + delayed.message.size() + 64,
+            Self::SetDelayedAside { delayed, .. } | Self::Delay { delayed, .. } | Self::DelayFor { delayed, .. } => {
+                PLAIN + delayed.message.size() + 64
+            }
             Self::SetAside { entries, .. } | Self::Requeue { entries, .. } => {
                 PLAIN + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
             }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// The messages of a shard, including accepted ones that are not applied yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// Messages in queues.
+    /// Messages in queues, and pending delayed messages.
     pub queued: u64,
     /// Their bytes.
     pub queued_bytes: u64,
@@ -223,8 +223,8 @@ impl Shard {
     pub fn stored(&self) -> Stored {
         let grown = |now: u64, by: i64| now.saturating_add_signed(by);
         Stored {
-            queued: self.totals.messages + self.reservations.total.messages,
-            queued_bytes: self.totals.bytes + self.reservations.total.bytes,
+            queued: self.totals.messages + self.reservations.total.messages + self.delayed_count() as u64,
+            queued_bytes: self.totals.bytes + self.reservations.total.bytes + self.delayed_bytes(),
             retained: grown(self.retained.len() as u64, self.reservations.retained_growth),
             retained_bytes: grown(self.retained.bytes(), self.reservations.retained_bytes_growth),
         }

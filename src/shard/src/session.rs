@@ -4,6 +4,7 @@ use crate::assignments::{Assignments, Holder};
 use crate::dead_letters::DeadLetterInfo;
 use crate::dirty::Dirty;
 use crate::ledger::QueueLedger;
+use crate::login::Login;
 use crate::op::{FIRST_UNSENT_IS_EXACT, NEVER, QueueLimits, STANDALONE, Will};
 use crate::queue::Queue;
 use crate::small_map::SmallMap;
@@ -76,6 +77,9 @@ pub struct Session {
     #[allow(clippy::box_collection, reason = "seldom there, and every session pays for it")]
     pub(crate) packet_ids: Option<Box<BTreeMap<u64, u16>>>,
     pub(crate) ledger: QueueLedger,
+    pub(crate) knows_login: bool,
+    /// `None` also for a login with default values, which saves memory.
+    pub(crate) login: Option<Box<Login>>,
     /// Set if this is a dead-letter queue and no session.
     pub(crate) dead_letters: Option<Box<DeadLetterInfo>>,
     pub(crate) rows: Rows,
@@ -144,6 +148,8 @@ impl Session {
             inbound: None,
             packet_ids: None,
             ledger: QueueLedger::default(),
+            knows_login: false,
+            login: None,
             dead_letters: None,
             rows: Rows { session_row_dirty: true, queue_dirty: true, ..Rows::default() },
         }

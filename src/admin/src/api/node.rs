@@ -2,13 +2,14 @@
 
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Query};
-use crate::model::{NodeApi, Reloaded};
+use crate::model::Reloaded;
 use crate::state::AdminState;
 use axum::Extension;
 use axum::extract::State;
+use nightjar_broker::internal::AccessTest;
 use nightjar_cluster::NodeReload;
-use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::Action;
+use nightjar_mqtt::QoS;
+use nightjar_policy::internal::Request;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -105,7 +106,7 @@ pub(crate) struct RuleTest {
     client: Option<String>,
     /// The action to check: `publish`, `subscribe`, `unsubscribe` or `receive`.
     action: String,
-    /// The topic name, or the topic filter for `subscribe` and `unsubscribe`.
+    /// The topic name, or the topic filter for `subscribe` and `unsubscribe`, without the client's mount point.
     topic: String,
     /// The QoS level: 0, 1 or 2. The default is 0.
     qos: Option<u8>,
@@ -113,8 +114,11 @@ pub(crate) struct RuleTest {
     retain: Option<bool>,
     /// A comma-separated list of the groups in the client's credentials.
     groups: Option<String>,
-    /// The client's IP address. Without it, no rule with an `address` condition applies.
+    /// The client's IP address. The default is that of the connected client. Without an address, no rule with an
+    /// `address` condition applies.
     address: Option<String>,
+    /// The client's listener. The default is that of the connected client. Otherwise `why` names the listeners that differ.
+    listener: Option<String>,
 }
 
 /// The authorization decision.
@@ -127,6 +131,8 @@ pub(crate) struct RuleVerdict {
     rule: Option<RuleLocation>,
     /// An explanation of the decision.
     why: String,
+    /// The topic or filter to which the rules were applied: with the mount point, and without a prefix such as `$share`.
+    topic: String,
 }
 
 /// An access rule and its source.
@@ -146,7 +152,6 @@ pub(crate) async fn test_rule(
     State(state): State<Arc<AdminState>>,
     Query(test): Query<RuleTest>,
 ) -> ApiResult<RuleVerdict> {
-    let node: &dyn NodeApi = &*state.node;
     let groups: Vec<Arc<str>> = test
         .groups
         .iter()
@@ -155,40 +160,26 @@ pub(crate) async fn test_rule(
         .filter(|g| !g.is_empty())
         .map(Arc::from)
         .collect();
-    let user = test.user.as_deref().filter(|user| !user.is_empty());
-    let client = test.client.as_deref().unwrap_or_default();
-    let rights = match test.address.as_deref().map(str::parse) {
-        Some(Ok(address)) => node.rights_from(user, client, &groups, address),
-        Some(Err(_)) => return Err(ApiError::invalid("address: expected an IP address")),
-        None => node.rights(user, client, &groups),
-    };
     let qos = QoS::from_bits(test.qos.unwrap_or(0)).ok_or_else(|| ApiError::invalid("qos: expected 0, 1 or 2"))?;
-    let name = |error| ApiError::invalid(format!("topic: {error}"));
-    let filter = state.handle.routed_filter(&test.topic);
-    let mut verdict = match test.action.as_str() {
-        "publish" => {
-            topic::validate_name(test.topic.as_bytes()).map_err(name)?;
-            let action = Action::Publish { qos, retain: test.retain.unwrap_or(false) };
-            rights.explain(action, state.handle.target_topic(&test.topic))
-        }
-        "receive" => {
-            topic::validate_name(test.topic.as_bytes()).map_err(name)?;
-            rights.explain(Action::Receive, &test.topic)
-        }
-        "subscribe" => {
-            let shared = topic::parse_filter(&filter).map_err(name)?.share.is_some();
-            rights.explain(Action::Subscribe { qos, shared }, &filter)
-        }
-        "unsubscribe" => {
-            topic::parse_filter(&filter).map_err(name)?;
-            rights.explain_unsubscribe(&filter)
-        }
+    let request = match test.action.as_str() {
+        "publish" => Request::Publish { qos, retain: test.retain.unwrap_or(false) },
+        "receive" => Request::Receive,
+        "subscribe" => Request::Subscribe(qos),
+        "unsubscribe" => Request::Unsubscribe,
         _ => return Err(ApiError::invalid("action: expected publish, subscribe, unsubscribe or receive")),
     };
-    if test.address.is_none() && state.handle.has_address_rules() {
-        verdict.why.push_str("; address rules were skipped, because no address was given");
-    }
+    let address = test.address.as_deref().map(str::parse).transpose();
+    let test = AccessTest {
+        user: test.user.as_deref().filter(|user| !user.is_empty()),
+        client_id: test.client.as_deref().unwrap_or_default(),
+        groups: &groups,
+        address: address.map_err(|_| ApiError::invalid("address: expected an IP address"))?,
+        listener: test.listener.as_deref(),
+        request,
+        topic: &test.topic,
+    };
+    let (verdict, topic) = state.handle.test_access(&test).map_err(ApiError::invalid)?;
     let location =
         |rule: nightjar_policy::RuleRef| RuleLocation { file: rule.file.to_string(), line: rule.line, text: rule.text };
-    Ok(Json(RuleVerdict { allowed: verdict.allowed, rule: verdict.rule.map(location), why: verdict.why }))
+    Ok(Json(RuleVerdict { allowed: verdict.allowed, rule: verdict.rule.map(location), why: verdict.why, topic }))
 }

@@ -58,6 +58,8 @@ pub(crate) struct Facts {
     /// When and why the most recent scheduled backup failed.
     pub(crate) failed_backup: Option<(Time, String)>,
     pub(crate) queues: QueueFacts,
+    /// Why a bridge's `local_user` keeps it from forwarding, by bridge.
+    pub(crate) denied_bridges: BTreeMap<String, String>,
     pub(crate) foreign_prefixes: Vec<PrefixNotice>,
     pub(crate) control_character_publishers: Vec<Notice>,
 }
@@ -350,7 +352,8 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
             found
                 .push(alert.of_bridge(&bridge.name).since(trends.and_then(|of| of.down_since).unwrap_or(bridge.since)));
         }
-        let mut wrongs = Vec::new();
+        let denied = facts.denied_bridges.get(&bridge.name);
+        let mut wrongs = Vec::from_iter(denied.map(|problem| plain(problem).to_string()));
         if bridge.suspect.is_some() && bridge.is_connected() {
             wrongs.extend(bridge.last_error.as_deref().map(|error| plain(error).to_string()));
         }
@@ -368,7 +371,9 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
         }
         if !wrongs.is_empty() {
             let text = format!("The bridge {name} is not forwarding all messages: {}.", wrongs.join("; "));
-            let next = if is_sink {
+            let next = if denied.is_some() {
+                "Allow that user to subscribe to these topics, or change local_user."
+            } else if is_sink {
                 "Check the payloads against what the sink accepts. The log has examples with their reasons."
             } else {
                 "Check the access rules and limits on both brokers. The log lists the affected topics."
@@ -430,6 +435,7 @@ mod tests {
             secret_mismatches: BTreeMap::new(),
             failed_backup: None,
             queues: QueueFacts::default(),
+            denied_bridges: BTreeMap::new(),
             foreign_prefixes: Vec::new(),
             control_character_publishers: Vec::new(),
         }

@@ -36,8 +36,9 @@ pub(super) fn control_characters(facts: &Facts, found: &mut Vec<Alert>) {
         "Client {client} at {} publishes a control character in the topic {topic} or in a property.{more}",
         first.address
     );
-    let next = "Fix the client's topic. If it cannot be changed, set control_characters = \"allow\" on its listener, and on \
-        those of subscribers that need the exact topic.";
+    let next = "Fix the client. If it cannot be changed, set control_characters = \"allow\" on its listener, and on \
+                those of subscribers that need the exact topic. If subscribers disconnect because of a property, set \
+                escape_properties = \"always\" on their listener.";
     let mut alert = alert("control_character", text, next).subject(&first.client_id).since(first.streak.since);
     let other = |notice: &Notice| Other { name: notice.client_id.clone(), link: client_link(notice) };
     alert.others = others.iter().take(MAX_OTHERS).map(other).collect();

@@ -36,7 +36,7 @@ function explainer(client) {
       if (rule.why) pairs.push(['Reason', visible(rule.why)]);
       if (rule.rule) pairs.push([`${rule.rule.file}, line ${rule.rule.line}`, { name: rule.rule.text }]);
       if (action.input.value === 'receive') {
-        const story = await api('explain', { parameters: asked }).catch(answerOf);
+        const story = await api('explain', { parameters: { ...asked, topic: rule.topic } }).catch(answerOf);
         if (story) pairs.push(['Receives messages', visible(`${story.receives ? 'yes' : 'no'}: ${story.summary}`)], ...steps(story));
       }
       answer.update(pairs);

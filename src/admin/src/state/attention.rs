@@ -109,6 +109,7 @@ impl AdminState {
                 filling: self.handle.filling_queue(),
                 missing_bridges: self.node.missing_bridges(),
             },
+            denied_bridges: self.handle.denied_bridges(),
             foreign_prefixes: self.handle.foreign_prefixes(),
             control_character_publishers: self.handle.control_character_publishers(),
         }

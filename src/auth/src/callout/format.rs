@@ -1,13 +1,14 @@
 //! The requests and responses of the HTTP service, in Nightjar's format and those of other brokers.
 
-use crate::permissions::{add_acl, add_filters, string_list};
+use super::{emqx, vernemq};
+use crate::assignment::{mount_point, required_mount_point};
+use crate::permissions::{add_filters, string_list};
 use crate::{ConnectionDetails, Credentials, Identity};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Wall;
 use nightjar_config::HttpFormat;
-use nightjar_policy::Grants;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use std::sync::Arc;
 
 /// The decision of the service.
@@ -21,13 +22,21 @@ pub(super) enum Verdict {
     NotFound,
 }
 
+impl Verdict {
+    /// The client ID that the service has assigned.
+    pub(super) fn client_id(&self) -> Option<&str> {
+        let Self::Allow(identity) = self else { return None };
+        identity.assignment()?.client_id.as_deref()
+    }
+}
+
 /// The fields of the request.
 pub(super) fn request(
     format: HttpFormat,
     attempt: &Credentials<'_>,
     details: &ConnectionDetails,
 ) -> Map<String, Value> {
-    use HttpFormat::{Auto, Emqx, GoAuthJson, GoAuthStatus, GoAuthText, Nightjar, VerneMq};
+    use HttpFormat::{Auto, Emqx, Emqx4, GoAuthJson, GoAuthStatus, GoAuthText, Nightjar, VerneMq};
     let address = attempt.address.map(|address| address.to_string()).unwrap_or_default();
     let mut fields = Map::new();
     let mut set = |name: &str, value: Value| drop(fields.insert(name.to_owned(), value));
@@ -46,10 +55,15 @@ pub(super) fn request(
         set("mountpoint", "".into());
         set("clean_session", details.clean_start.into());
     }
-    if matches!(format, Emqx | GoAuthJson | GoAuthStatus | GoAuthText | Auto) {
+    if matches!(format, Emqx | Emqx4 | GoAuthJson | GoAuthStatus | GoAuthText | Auto) {
         set("clientid", attempt.client_id.into());
         set("username", attempt.user.unwrap_or_default().into());
         set("password", "".into());
+    }
+    if format == Emqx4 {
+        set("username", attempt.user.unwrap_or("undefined").into());
+        set("password", "undefined".into());
+        set("ipaddr", address.as_str().into());
     }
     if matches!(format, Emqx | Auto) {
         set("peerhost", address.into());
@@ -73,10 +87,60 @@ pub(super) fn request(
 }
 
 /// Interprets a response. An error never repeats the body, which may echo the password.
-pub(super) fn verdict(format: HttpFormat, status: u16, body: &[u8], now: Wall) -> Result<Verdict, String> {
-    use HttpFormat::{Auto, Emqx, GoAuthJson, GoAuthStatus, GoAuthText, Nightjar, VerneMq};
-    let body = body.trim_ascii();
+pub(super) fn verdict(
+    format: HttpFormat,
+    mount_point_field: Option<&str>,
+    status: u16,
+    body: &[u8],
+    now: Wall,
+) -> Result<Verdict, String> {
+    let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).trim_ascii();
+    let form = || (format == HttpFormat::Emqx).then(|| emqx::parse_form(body));
+    let response = serde_json::from_slice(body).ok().or_else(form);
+    if response.is_none() && body.windows(10).any(|word| word == b"mountpoint") {
+        return Err(wrong_format("the mountpoint in valid JSON"));
+    }
+    let mut verdict = outcome(format, status, body, response.as_ref(), now)?;
+    // This applies to every format. Otherwise a wrong `auth.http_format` would merge the tenants.
+    if let Verdict::Allow(identity) = &mut verdict
+        && let Some(prefix) = assigned_mount_point(&response.unwrap_or_default(), mount_point_field)?
+    {
+        identity.assignment_mut().mount_point = Some(prefix);
+    }
+    Ok(verdict)
+}
+
+fn assigned_mount_point(response: &Value, configured: Option<&str>) -> Result<Option<Arc<str>>, String> {
+    if let Some(path) = configured.or((!response["mount_point"].is_null()).then_some("mount_point")) {
+        return required_mount_point(response, path).map(Some).map_err(|cause| format!("{path}: {cause}"));
+    }
+    // EMQX 4 adds no slash.
+    let text = field(response, "mountpoint", Value::as_str)?.filter(|text| !text.is_empty());
+    text.map(mount_point).transpose().map_err(|cause| format!("mountpoint: {cause}"))
+}
+
+fn outcome(
+    format: HttpFormat,
+    status: u16,
+    body: &[u8],
+    response: Option<&Value>,
+    now: Wall,
+) -> Result<Verdict, String> {
+    use HttpFormat::{Auto, Emqx, Emqx4, GoAuthJson, GoAuthStatus, GoAuthText, Nightjar, VerneMq};
     match (status, format) {
+        // Earlier releases recommended `go-auth-status` for the services of EMQX 4.
+        (200, Emqx4 | GoAuthStatus | Auto) if body == b"ignore" => return Ok(Verdict::UnknownUser),
+        // The service is for another format, where status 200 does not mean an approval.
+        (200, Emqx4) if response.is_some_and(is_refusal) => {
+            return Ok(Verdict::Deny);
+        }
+        (200, Emqx4 | GoAuthStatus)
+            if response.is_some_and(|json| json["modifiers"].is_object() || json["acl"].is_array()) =>
+        {
+            return Err(wrong_format("no acl and no modifiers, which this format cannot enforce"));
+        }
+        (200, Emqx4) => return Ok(allow_if(true)),
+        (400 | 429, Emqx4) | (204 | 404, Emqx4 | VerneMq) => return Ok(Verdict::Deny),
         (200..=299, GoAuthStatus) | (204, Emqx) => return Ok(allow_if(true)),
         (200, GoAuthText) => return Ok(allow_if(body == b"ok")),
         (200, Auto) if body.is_empty() || body == b"ok" => return Ok(allow_if(true)),
@@ -86,7 +150,7 @@ pub(super) fn verdict(format: HttpFormat, status: u16, body: &[u8], now: Wall) -
         (404, _) => return Ok(Verdict::NotFound),
         _ => return Err(format!("unexpected status {status}")),
     }
-    let response: Value = serde_json::from_slice(body).map_err(|_| "expected JSON; check auth.http_format")?;
+    let response = response.ok_or_else(|| wrong_format("JSON"))?;
     let format = match (format, &response["result"]) {
         (Auto, _) if response.get("allow").is_some() => Nightjar,
         (Auto, Value::Null) => GoAuthJson,
@@ -95,23 +159,32 @@ pub(super) fn verdict(format: HttpFormat, status: u16, body: &[u8], now: Wall) -
         _ => format,
     };
     match format {
-        Emqx => emqx(&response),
-        VerneMq => vernemq(&response),
-        GoAuthJson => go_auth(&response),
-        _ => nightjar(&response, now),
+        Emqx => emqx::verdict(response, now),
+        VerneMq => vernemq::verdict(response, now),
+        GoAuthJson => go_auth(response),
+        _ => nightjar(response, now),
     }
+}
+
+fn is_refusal(response: &Value) -> bool {
+    let result = &response["result"];
+    matches!(result.as_str(), Some("deny" | "ignore" | "next" | "error")) || result.get("error").is_some()
 }
 
 fn allow_if(is_allowed: bool) -> Verdict {
     if is_allowed { Verdict::Allow(Identity::default()) } else { Verdict::Deny }
 }
 
-fn wrong_format(expected: &str) -> String {
+pub(super) fn wrong_format(expected: &str) -> String {
     format!("expected {expected}; check auth.http_format")
 }
 
 /// Reads an optional field. A value of another type is an error.
-fn field<'v, T>(object: &'v Value, name: &str, read: impl FnOnce(&'v Value) -> Option<T>) -> Result<Option<T>, String> {
+pub(super) fn field<'v, T>(
+    object: &'v Value,
+    name: &str,
+    read: impl FnOnce(&'v Value) -> Option<T>,
+) -> Result<Option<T>, String> {
     let value = object.get(name).filter(|value| !value.is_null());
     value.map(|value| read(value).ok_or_else(|| format!("the field {name:?} has the wrong type"))).transpose()
 }
@@ -133,43 +206,6 @@ fn nightjar(response: &Value, now: Wall) -> Result<Verdict, String> {
         groups: groups.into_iter().map(Into::into).collect(),
         grants: grants.map(Arc::new),
         expires: field(response, "expires_in", Value::as_u64)?.map(|seconds| now.plus_seconds(seconds)),
-        ..Identity::default()
-    }))
-}
-
-fn emqx(response: &Value) -> Result<Verdict, String> {
-    match response["result"].as_str() {
-        Some("allow") => {}
-        Some("deny") => return Ok(Verdict::Deny),
-        Some("ignore") => return Ok(Verdict::UnknownUser),
-        _ => return Err(wrong_format("\"result\" to be allow, deny or ignore")),
-    }
-    let mut grants: Option<Grants> = None;
-    if response["is_superuser"] == true {
-        add_filters(grants.get_or_insert_default(), "all", &json!(["#", "$SYS/#"]))?;
-    } else if let Some(acl) = field(response, "acl", Some)? {
-        add_acl(grants.get_or_insert_default(), acl).map_err(|cause| format!("acl: {cause}"))?;
-    }
-    let expires = field(response, "expire_at", Value::as_u64)?.map(|seconds| Wall(0).plus_seconds(seconds));
-    Ok(Verdict::Allow(Identity { grants: grants.map(Arc::new), expires, ..Identity::default() }))
-}
-
-fn vernemq(response: &Value) -> Result<Verdict, String> {
-    match &response["result"] {
-        result if result == "ok" => {}
-        result if result == "next" => return Ok(Verdict::UnknownUser),
-        result if result == "error" || result.get("error").is_some() => return Ok(Verdict::Deny),
-        _ => return Err(wrong_format("\"result\" to be ok, next or an error")),
-    }
-    let modifiers = &response["modifiers"];
-    for object in [modifiers, &modifiers["subscriber_id"]] {
-        // Ignoring a mountpoint would let tenants see each other's messages.
-        if field(object, "mountpoint", Value::as_str)?.is_some_and(|mountpoint| !mountpoint.is_empty()) {
-            return Err("the mountpoint modifier is not supported".to_owned());
-        }
-    }
-    Ok(Verdict::Allow(Identity {
-        user: field(modifiers, "username", Value::as_str)?.map(Into::into),
         ..Identity::default()
     }))
 }

@@ -1,6 +1,8 @@
 //! Asks an HTTP service about credentials, with a timeout, a cache and limited concurrency.
 
+mod emqx;
 mod format;
+mod vernemq;
 
 use crate::cache::{Digest, RecentMap, digest};
 use crate::pool::Pool;
@@ -42,6 +44,7 @@ struct Endpoint {
     bearer: Option<String>,
     format: HttpFormat,
     body: HttpBody,
+    mount_point_field: Option<String>,
 }
 
 struct CachedVerdict {
@@ -68,6 +71,7 @@ impl Callout {
             bearer: settings.http_token.as_ref().map(|token| format!("Bearer {}", token.reveal())),
             format: settings.http_format,
             body: settings.http_body,
+            mount_point_field: settings.http_mount_point_field.clone(),
         };
         let (threads, pool) = (settings.http_concurrency, previous.map(|previous| &previous.pool));
         let pool = Pool::reuse_or_start(pool, "auth-http", threads, threads * QUEUED_PER_THREAD);
@@ -91,6 +95,34 @@ impl Callout {
         self.cache.lock().retain(|cached| !client_ids.contains(&cached.client_id));
     }
 
+    /// Whether the broker that the service was written for also asks it about clients without credentials.
+    pub(crate) fn decides_anonymous(&self) -> bool {
+        matches!(self.endpoint.format, HttpFormat::Emqx | HttpFormat::Emqx4 | HttpFormat::VerneMq)
+    }
+
+    /// Asks about a client without credentials. It stays anonymous unless the service names a user.
+    pub(crate) async fn authenticate_anonymous(
+        &self,
+        attempt: &Credentials<'_>,
+        details: &ConnectionDetails,
+        guess: Guess,
+        clock: &Clock,
+    ) -> Result<Identity, Refusal> {
+        let identity = match self.authenticate(attempt, details, &guess, clock).await? {
+            MethodResult::Yes(identity) => identity,
+            // Only EMQX 4 falls back to `allow_anonymous`.
+            MethodResult::Unknown(None) if self.endpoint.format == HttpFormat::Emqx4 => Identity::default(),
+            MethodResult::Unknown(Some(cause)) => return Err(Refusal::invalid(cause)),
+            _ => {
+                return Err(Refusal::invalid(
+                    "the authentication service did not approve this client without credentials",
+                ));
+            }
+        };
+        let method = if identity.user.is_some() { "http" } else { "anonymous" };
+        Ok(Identity { method, proof: Proof::Service(self.fingerprint()), lacks_credentials: true, ..identity })
+    }
+
     /// An accepted identity has a user name only if the service returned one.
     pub(crate) async fn authenticate(
         &self,
@@ -107,7 +139,7 @@ impl Callout {
             None => {
                 let expires = clock.tick().plus_millis(self.cache_millis);
                 let verdict = self.ask(format::request(self.endpoint.format, attempt, details), guess, clock).await?;
-                let client_id = fingerprint(&[attempt.client_id.as_bytes()]);
+                let client_id = fingerprint(&[verdict.client_id().unwrap_or(attempt.client_id).as_bytes()]);
                 self.cache
                     .lock()
                     .insert(client, CachedVerdict { client_id, password, expires, verdict: verdict.clone() });
@@ -149,7 +181,8 @@ impl Callout {
         if status == 404 && self.not_found_log.admit(clock.tick()).is_some() {
             tracing::warn!(url = shown_address(&self.endpoint.url), "{NOT_FOUND}");
         }
-        format::verdict(self.endpoint.format, status, &body, clock.now()).map_err(Denied::Unavailable)
+        let Endpoint { format, mount_point_field, .. } = &*self.endpoint;
+        format::verdict(*format, mount_point_field.as_deref(), status, &body, clock.now()).map_err(Denied::Unavailable)
     }
 }
 

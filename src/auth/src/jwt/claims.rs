@@ -2,7 +2,8 @@
 
 use super::LEEWAY_SECONDS;
 use crate::Identity;
-use crate::permissions::{add_acl, add_filters, string_list};
+use crate::assignment::required_mount_point;
+use crate::permissions::{add_acl, add_filters, find, is_superuser, string_list};
 use nightjar_base::Wall;
 use nightjar_policy::Grants;
 use serde_json::Value;
@@ -26,8 +27,8 @@ impl ClaimReader {
     /// The identity, or the reason for refusing the token. `is_from_provider`: the token's key was downloaded.
     pub(super) fn identity(&self, claims: &Value, client_id: &str, is_from_provider: bool) -> Result<Identity, String> {
         let settings = &self.settings;
-        require(claims, "issuer", "iss", settings.jwt_issuer.as_deref())?;
-        require(claims, "audience", &settings.jwt_audience_claim, settings.jwt_audience.as_deref())?;
+        require(claims, "issuer", "iss", settings.jwt_issuer.as_slice())?;
+        require(claims, "audience", &settings.jwt_audience_claim, &settings.jwt_audience.0)?;
         let name = &settings.jwt_user_claim;
         let user = find(claims, name).and_then(Value::as_str).filter(|user| !user.is_empty());
         let user =
@@ -46,14 +47,19 @@ impl ClaimReader {
         let seconds = claims["exp"].as_f64().unwrap_or_default();
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "casts of floats saturate")]
         let expires = Wall(((seconds + LEEWAY_SECONDS as f64) * 1000.0) as u64);
-        Ok(Identity {
+        let mut identity = Identity {
             user: Some(user.into()),
             groups: self.groups(claims)?,
             grants: self.grants(claims)?.map(Arc::new),
             expires: Some(expires),
             method: "jwt",
             ..Identity::default()
-        })
+        };
+        if let Some(name) = &settings.jwt_mount_point_claim {
+            let prefix = required_mount_point(claims, name).map_err(|cause| invalid_claim(name, &cause))?;
+            identity.assignment_mut().mount_point = Some(prefix);
+        }
+        Ok(identity)
     }
 
     fn groups(&self, claims: &Value) -> Result<Vec<Arc<str>>, String> {
@@ -75,6 +81,9 @@ impl ClaimReader {
 
     /// The token's permissions; `None` if it does not restrict the client.
     fn grants(&self, claims: &Value) -> Result<Option<Grants>, String> {
+        if self.settings.jwt_superuser_claim.as_ref().and_then(|name| find(claims, name)).is_some_and(is_superuser) {
+            return Ok(Some(Grants::superuser()));
+        }
         let acl_claim = self.settings.jwt_acl_claim.as_deref();
         let lists = [("publish", &*self.settings.jwt_publish_claim), ("subscribe", &self.settings.jwt_subscribe_claim)];
         let mut grants = None;
@@ -104,17 +113,13 @@ impl ClaimReader {
     }
 }
 
-/// Finds a claim by its name or dotted path. Names may contain dots themselves, as in `https://example.org/roles`.
-fn find<'v>(claims: &'v Value, path: &str) -> Option<&'v Value> {
-    let nested = |(dot, _): (usize, _)| find(claims.get(&path[..dot])?, &path[dot + 1..]);
-    claims.get(path).or_else(|| path.match_indices('.').find_map(nested))
-}
-
-/// Checks that the claim `name` is or contains the `expected` issuer or audience.
-fn require(claims: &Value, what: &str, name: &str, expected: Option<&str>) -> Result<(), String> {
-    let Some(expected) = expected else { return Ok(()) };
+/// Checks that the claim `name` is or contains one of the `expected` issuers or audiences.
+fn require(claims: &Value, what: &str, name: &str, expected: &[String]) -> Result<(), String> {
     match find(claims, name) {
-        Some(found) if string_list(found).is_ok_and(|values| values.contains(&expected)) => Ok(()),
+        _ if expected.is_empty() => Ok(()),
+        Some(found) if string_list(found).is_ok_and(|values| expected.iter().any(|one| values.contains(&&**one))) => {
+            Ok(())
+        }
         Some(found) => Err(format!("the token's {what} does not match auth.jwt_{what}: it is {found}")),
         None => Err(format!("the token has no {what}: auth.jwt_{what} requires the claim {name}")),
     }

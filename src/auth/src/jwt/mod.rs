@@ -91,7 +91,7 @@ impl Jwt {
     /// Warnings about settings that accept more tokens than the operator probably intends.
     pub(crate) fn warnings(&self, settings: &nightjar_config::internal::Auth) -> Vec<&'static str> {
         let mut warnings = Vec::new();
-        if settings.jwt_audience.is_none() {
+        if settings.jwt_audience.0.is_empty() {
             warnings.push("auth.jwt_audience is not set: tokens that were issued for other services are accepted");
         }
         if let Some(url) = self.provider.as_ref().map(Provider::url) {

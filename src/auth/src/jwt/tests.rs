@@ -61,7 +61,7 @@ fn claims_become_an_identity() {
 fn invalid_tokens_are_refused() {
     let jwt = jwt(|auth| {
         auth.jwt_issuer = Some("us".into());
-        auth.jwt_audience = Some("mqtt".into());
+        auth.jwt_audience.0 = vec!["web".into(), "mqtt".into()];
         auth.jwt_algorithms = Some(vec!["HS256".into()]);
     });
     let good = json!({"sub": "ann", "exp": exp(60), "iss": "us", "aud": "mqtt"});

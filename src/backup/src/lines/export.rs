@@ -54,9 +54,14 @@ pub fn export(
     let progress = &mut |done| progress(done, all);
     let (selector, exported) = (Selector::new(selection), Exported::default());
     let mut exporter = Exporter { contents, selector, out, progress, exported };
-    let has_backlog = |session: &&Session| session.client_id().starts_with(BRIDGE_PREFIX) && session.queued() > 0;
+    let has_new_fields = |session: &&Session| {
+        mount_point(session).is_some() || (session.client_id().starts_with(BRIDGE_PREFIX) && session.queued() > 0)
+    };
     let needs_newest = |shard: &Shard| {
-        shard.has_ledger() && (shard.dead_letter_count() > 0 || shard.sessions_where(has_backlog).next().is_some())
+        shard.has_ledger()
+            && (shard.dead_letter_count() > 0
+                || shard.delayed_users().next().is_some()
+                || shard.sessions_where(has_new_fields).next().is_some())
     };
     let format = if contents.shards().iter().any(needs_newest) { FORMAT } else { 1 };
     let version = env!("CARGO_PKG_VERSION").to_owned();
@@ -140,10 +145,17 @@ impl Exporter<'_> {
         for id in shard.delayed_ids(None) {
             let read = shard.read_delayed(self.contents.tables(), [id]);
             let read = read.or_else(|error| self.write_unreadable("a delayed message", &error).map(|()| Vec::new()))?;
-            for (_, DelayedMessage { message, due, client_id, .. }) in read {
+            for (_, DelayedMessage { message, due, client_id, publisher, .. }) in read {
+                let user = publisher.and_then(|publisher| publisher.user).as_deref().map(str::to_owned);
                 let (client_id, publish_at) = (client_id.as_deref().map(str::to_owned), Some(Moment(due)));
                 let line = MessageLine::new(&message, message.qos);
-                self.write(&Line::Delayed(MessageLine { client_id, publish_at, retain: message.retain, ..line }))?;
+                self.write(&Line::Delayed(MessageLine {
+                    client_id,
+                    user,
+                    publish_at,
+                    retain: message.retain,
+                    ..line
+                }))?;
             }
         }
         Ok(())
@@ -181,6 +193,7 @@ impl Exporter<'_> {
         self.write(&Line::Session(SessionLine {
             client_id: client_id.to_string(),
             user: session.user().map(ToString::to_string),
+            mount_point: mount_point(session).map(str::to_owned),
             expiry_seconds: Some(session.expiry()).filter(|expiry| *expiry != NEVER),
             next_packet_id: Some(packet_id(next)).filter(|id| *id != 1),
             unreleased: unreleased.collect(),
@@ -286,4 +299,8 @@ fn queued_line(entry: &Entry, qos: QoS) -> MessageLine {
         subscription_identifiers: entry.identifiers.iter().flat_map(|ids| ids.iter().copied()).collect(),
         ..line
     }
+}
+
+fn mount_point(session: &Session) -> Option<&str> {
+    session.login()?.mount_point.as_deref()
 }

@@ -11,7 +11,7 @@ use nightjar_broker::{BRIDGE_PREFIX, Limits};
 use nightjar_config::internal::{Config, Mqtt};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::Message;
-use nightjar_shard::internal::{Op, Reason, StoredEntry};
+use nightjar_shard::internal::{Login, Op, Publisher, Reason, StoredEntry};
 use nightjar_shard::{
     DelayedMessage, Entry, GroupTarget, Holder, NEVER, PublishDetails, QueueKey, QueueLimits, STANDALONE, Session,
     Shard, Subscription,
@@ -172,7 +172,20 @@ impl Importer {
         message.retain = line.retain;
         let (due, client_id) = (line.publish_at.map_or(self.now, |at| at.0), line.client_id.as_deref().map(Arc::from));
         let delayed = Arc::new(DelayedMessage::new(Arc::new(message), due, client_id));
-        apply(self.state.shard_of(&line.topic), Op::Delay { delayed, publication: None });
+        let shard = self.state.shard_of(&line.topic);
+        if let Some(user) = line.user.as_deref() {
+            apply(shard, Op::EnableLedger);
+            apply(
+                shard,
+                Op::DelayFor {
+                    delayed,
+                    publisher: Box::new(Publisher::vouched_for(Some(user.into()))),
+                    publication: None,
+                },
+            );
+        } else {
+            apply(shard, Op::Delay { delayed, publication: None });
+        }
         Ok(())
     }
 
@@ -214,6 +227,11 @@ impl Importer {
         let (epoch, limits, client) = (now.0 << 16, QueueLimits::UNLIMITED, client_id.into());
         apply(shard, Op::Attach { client_id: client, user, clean_start: true, expiry, epoch, will, limits, now });
         let session = shard.session_id_by_client(client_id).expect("the attachment has made it");
+        if let Some(mount_point) = line.mount_point.as_deref() {
+            let login = Login { mount_point: Some(mount_point.into()), ..Login::default() };
+            apply(shard, Op::EnableLedger);
+            apply(shard, Op::SetLogin { client_id: client_id.into(), epoch, login });
+        }
         for of in &line.unreleased {
             let digest = of.digest.as_ref().and_then(|digest| u64::from_str_radix(digest, 16).ok()).unwrap_or_default();
             apply(shard, Op::InboundAccepted { session, packet_id: of.packet_id, digest });

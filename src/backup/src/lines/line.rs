@@ -76,6 +76,9 @@ pub(crate) struct SessionLine {
     pub(crate) client_id: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) user: Option<String>,
+    /// The mount point under which its subscriptions were made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) mount_point: Option<String>,
     /// How long it is kept without a connection; `null` is for ever.
     #[serde(default)]
     pub(crate) expiry_seconds: Option<u32>,
@@ -158,7 +161,7 @@ pub(crate) struct MessageLine {
     /// Why it is a dead letter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) reason: Option<String>,
-    /// The owner of a dead letter's destination.
+    /// The owner of a dead letter's destination, or the publisher of a delayed message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) user: Option<String>,
     /// When a delayed message is due.

@@ -289,8 +289,8 @@ impl MqttRemote {
                     let session = queue.prepare().await;
                     self.link.resume(session, now(queue));
                 }
-                Action::Attach { window } => {
-                    let connected = queue.connect(window, &mut self.link.io.input.local).await;
+                Action::Attach { window, nightjar } => {
+                    let connected = queue.connect(window, nightjar, &mut self.link.io.input.local).await;
                     (sockets.local, sockets.window) = (Some(connected.map_err(End::Lost)?), window.into());
                 }
                 Action::Save(note @ Note::Values(_), payload) => handle.note(&topic_of(queue, note), &payload),

@@ -42,7 +42,7 @@ impl Reader {
         // Acknowledgements of an earlier connection can remove the message before or after the session is attached.
         let was_confirmed = progress.as_ref().is_some_and(|progress| confirms(queue, progress));
         let mut input = Vec::new();
-        let connection = queue.connect(queue.config.bridge.max_inflight, &mut input).await?;
+        let connection = queue.connect(queue.config.bridge.max_inflight, None, &mut input).await?;
         let consumer = queue.node.handle.consumer(&queue.client_id).ok_or("the bridge has lost its local session")?;
         let stored = progress.filter(|progress| was_confirmed || confirms(queue, progress));
         Ok(Self { queue_id: (broker_id(queue), consumer.session().0), consumer, connection, input, stored })

@@ -12,13 +12,14 @@ use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::refusal::ConnectError;
 use crate::session::takeover::{AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::session::{SessionBinding, previous, takeover};
-use crate::{Broker, routes, stats, topic_names};
+use crate::{Broker, routes, stats};
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId, Tick};
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_policy::internal::Name;
+use nightjar_shard::internal::{Login, Op, PasswordEntry, Reason};
 use nightjar_shard::{PublicationId, Session, Shard, SubscriptionState, Will};
 use nightjar_telemetry::escape;
 use nightjar_transport::{Socket, TlsInfo};
@@ -87,8 +88,8 @@ pub(crate) struct AuthenticatedClient {
     pub(crate) authenticated: Authenticated,
     /// Whether its CONNECT had an empty client ID.
     pub(crate) needs_assigned_id: bool,
-    /// The prefix of all its topics.
-    pub(crate) mount_point: Option<Arc<str>>,
+    /// What its session stores about this login.
+    pub(crate) login: Login,
     /// When it was authenticated.
     pub(crate) since: Tick,
 }
@@ -151,25 +152,20 @@ async fn try_session(
         holder.map_or(Ok(()), |holder| check_takeover(broker, client, client_id, &holder))
     };
     takeover::take_over(broker, client_id, is_optimistic, may_take).await?;
-    let (existing, owner, has_other_mount_point) = {
+    let (existing, owner, obstacle) = {
         let store = broker.store.lock(shard);
         let existing = store.session_id_by_client(client_id);
         let owner = existing.and_then(|id| store.session(id)?.user().cloned());
-        let is_outside = |(session, prefix): (&Session, &str)| {
-            session.subscriptions().any(|(filter, _)| !topic_names::is_below(prefix, filter))
-        };
-        let session = existing.and_then(|id| store.session(id));
-        (existing, owner, session.zip(client.mount_point.as_deref()).is_some_and(is_outside))
+        (existing, owner, existing.and_then(|id| why_not_resumable(store.session(id)?, &client.login)))
     };
     // It may have been made since.
     check_owner(client, owner.as_deref())?;
     let another = belongs_to_another(owner.as_deref(), client.owner().map(|user| &**user));
-    // A session with subscriptions outside the mount point would appear to work, but deliver nothing.
-    if has_other_mount_point && !connect.clean_start && !another {
-        tracing::warn!(client = %escape(client_id), "replacing a session that has subscriptions outside the mount point");
+    if let Some((_, why)) = obstacle.filter(|_| !connect.clean_start && !another) {
+        tracing::warn!(client = %escape(client_id), why, "replacing a session; its queued messages become dead letters");
     }
     // A client that may take over another user's client ID never inherits that user's session.
-    let clean_start = connect.clean_start || another || has_other_mount_point;
+    let clean_start = connect.clean_start || another || obstacle.is_some();
     let resumes = existing.is_some() && !clean_start;
     let mut ops = Vec::new();
     if let Some(session) = existing {
@@ -184,11 +180,12 @@ async fn try_session(
             return Err(LEFT);
         }
     }
-    let has_ledger = (expiry > 0 || existing.is_some()) && crate::dead_letters::enable(broker, shard, &mut ops);
+    let has_ledger = (is_kept || existing.is_some()) && crate::dead_letters::enable(broker, shard, &mut ops);
     // The owner of the old session has not asked for its end.
-    if let Some(session) = existing.filter(|_| has_ledger && (another || clean_start != connect.clean_start)) {
+    if let Some(session) = existing.filter(|_| has_ledger && (another || obstacle.is_some())) {
         let epoch = broker.store.lock(shard).session(session).map(Session::epoch);
-        ops.push((shard, Op::Retire { session, epoch, reason: Reason::SessionReplaced, now: broker.clock.now() }));
+        let reason = obstacle.map_or(Reason::SessionReplaced, |(reason, _)| reason);
+        ops.push((shard, Op::Retire { session, epoch, reason, now: broker.clock.now() }));
     }
     // In a cluster every connection is attached, so that there is one of each client.
     if broker.cluster.is_standalone() && !is_kept && !resumes {
@@ -221,6 +218,9 @@ async fn try_session(
     if broker.cluster.has_group_queues() && (expiry > 0 || resumes) {
         let (client_id, window) = (Arc::clone(client_id), limits.window(connect));
         ops.push((shard, Op::SetWindow { client_id, epoch, window }));
+    }
+    if has_ledger && (is_kept || resumes) {
+        ops.push((shard, Op::SetLogin { client_id: Arc::clone(client_id), epoch, login: client.login.clone() }));
     }
     if has_ledger && expiry > 0 && expiry == connect.properties.session_expiry {
         ops.push((shard, Op::SetOwnExpiry { client_id: Arc::clone(client_id), epoch }));
@@ -283,6 +283,26 @@ async fn try_session(
         broker.store.submit_ops(&mut vec![(shard, op)], None);
     }
     Ok(Some(start))
+}
+
+/// Why a session would not work for this login, or is not meant for it.
+fn why_not_resumable(session: &Session, new: &Login) -> Option<(Reason, &'static str)> {
+    const MOVED: (Reason, &str) = (Reason::SessionReplaced, "the client's mount point has changed");
+    let Some(old) = session.login() else {
+        // An older release has not stored the mount point.
+        let prefix = new.mount_point.as_deref()?;
+        return session
+            .subscriptions()
+            .any(|(filter, _)| !Name::subscribed(filter).topic().starts_with(prefix))
+            .then_some(MOVED);
+    };
+    match (old.password_entry, new.password_entry) {
+        (Some(PasswordEntry::Removed(removed)), used) if used != Some(PasswordEntry::Used(removed)) => Some((
+            Reason::UserRemoved,
+            "its user was removed from the password file, and the name now has other credentials",
+        )),
+        _ => (old.mount_point != new.mount_point).then_some(MOVED),
+    }
 }
 
 /// Refuses a client whose login was withdrawn after it was checked, or before by a node that was behind. A node with a
@@ -381,7 +401,7 @@ fn transient(broker: &Broker, client_id: &ClientId, binding: Option<SessionBindi
             None,
             None,
             Rights::open(),
-            false,
+            None,
         )),
         head: 1,
         certainly_sent: 0,

@@ -46,6 +46,14 @@ pub(super) async fn client(
         None => by_credentials(access, socket, ingress, tls, connect).await,
     };
     let result = result.and_then(|found| {
+        if let Some(assigned) = found.identity.assignment().and_then(|assignment| assignment.client_id.as_deref()) {
+            if is_bridge(assigned) || assigned.contains('\0') {
+                return Err(Failed::Denied(
+                    Denied::Unavailable("the assigned client ID is not valid".to_owned()).into(),
+                ));
+            }
+            assigned.clone_into(&mut request.connect.client_id);
+        }
         if ingress.listener.settings().limits.uses_user_as_client_id {
             let user = found.identity.user.as_deref().filter(|user| !user.is_empty() && !is_bridge(user));
             user.ok_or(Failed::NoUserName)?.clone_into(&mut request.connect.client_id);

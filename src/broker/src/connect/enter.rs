@@ -16,13 +16,15 @@ use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::SendState;
 use crate::registry::ClientLock;
 use crate::session::{SessionBinding, takeover};
-use crate::{Broker, groups, ids, notices, rights, stats, topic_names, trace};
+use crate::{Broker, groups, ids, notices, rights, stats, trace};
 use nightjar_auth::shown_user;
 use nightjar_config::ControlCharacters;
+use nightjar_config::internal::EscapeProperties;
 use nightjar_flow::Outbound;
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{ConnAck, Connect, Packet, PacketType, ReasonCode, disallowed, encode};
-use nightjar_policy::Rights;
+use nightjar_policy::internal::{Prefix, sent_client_id};
+use nightjar_policy::{Rights, is_bridge};
 use nightjar_shard::Will;
 use nightjar_telemetry::escape;
 use nightjar_transport::Socket;
@@ -38,7 +40,7 @@ pub(super) fn connect(
     mut start: SessionStart,
     user_quota: UserQuota,
 ) -> Connection {
-    let (is_assigned, mount_point) = (client.needs_assigned_id, client.mount_point.clone());
+    let (is_assigned, mount_point) = (client.needs_assigned_id, client.login.mount_point.clone());
     let AuthenticatedClient { socket, ingress, tls, event_loop, connect, rest, limits, access, authenticated, .. } =
         client;
     let Authenticated { identity, method, data } = authenticated;
@@ -97,6 +99,13 @@ fn send_state(connect: &Connect, limits: &Arc<Limits>, start: &SessionStart, rig
     let mut state = limits.sending_state(connect, out, start.queue());
     (state.certainly_sent, state.in_flight_before) = (start.certainly_sent, start.exchanges.in_flight_before);
     state.set_rights(rights, None);
+    state.escapes_properties = match limits.escape_properties {
+        EscapeProperties::Never => false,
+        EscapeProperties::Bridges => {
+            (is_bridge(&connect.client_id) || connects_as_bridge(connect)) && !is_nightjar(connect)
+        }
+        EscapeProperties::Always => true,
+    };
     start.filters.keys().for_each(|filter| state.note_filter(filter));
     state
 }
@@ -123,8 +132,13 @@ fn new_handle(
 
 /// The CONNACK that accepts the client. Another Nightjar learns by it who this one is.
 fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &Limits, assigned: bool) -> ConnAck {
-    let mut connack =
-        limits.connack(connect, &client.client_id, assigned, client.info.present, limits.keep_alive(connect));
+    let mut connack = limits.connack(
+        connect,
+        sent_client_id(&client.client_id),
+        assigned,
+        client.info.present,
+        limits.keep_alive(connect),
+    );
     if is_nightjar(connect) {
         let clock = broker.loops.clock(broker.clock.now());
         let told = [(BRIDGE_PROPERTY.to_owned(), ids::broker_id_hex(broker)), (CLOCK_PROPERTY.to_owned(), clock)];
@@ -181,9 +195,9 @@ fn note_topics(broker: &Broker, client: &ClientHandle, connect: &Connect, limits
     let is_bridge = client.info.ingress.listener.settings().bridge || connects_as_bridge(connect);
     for filter in start.filters.keys().filter(|_| !is_bridge) {
         // The client may have subscribed again since `mqtt.queue_prefix` was set.
-        let routed = topic_names::without_queue_prefix(limits, filter);
+        let Ok(name) = limits.resolver(None).filter(filter) else { continue };
         if let Some(prefix) = prefixes::find(broker, limits, Usage::Subscribe, filter)
-            && (*routed == **filter || !start.filters.contains_key(&*routed))
+            && (name.prefix() != Prefix::Queue || !start.filters.contains_key(name.stored()))
         {
             notices::prefix_used(broker, client, prefix, filter, Some(filter));
         }

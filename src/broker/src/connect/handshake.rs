@@ -1,11 +1,12 @@
 //! From a new socket to an accepted CONNECT.
 
+use crate::delays::Delay;
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::overload::Lasting;
 use crate::limits::{Limits, overload};
 use crate::refusal::{ConnectError, ConnectRefused, SHUTTING_DOWN, send_connack};
 use crate::sys_topics::is_reserved_topic;
-use crate::{Broker, stats, topic_names};
+use crate::{Broker, stats};
 use nightjar_config::ControlCharacters;
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{
@@ -13,6 +14,7 @@ use nightjar_mqtt::{
     disallowed, frame,
 };
 use nightjar_platform::task;
+use nightjar_policy::internal::Name;
 use nightjar_transport::Socket;
 use std::io;
 
@@ -22,8 +24,6 @@ const CONNECTION_BYTES: usize = 8 << 10;
 const PROPERTY_BYTES: usize = 160;
 /// Bytes read at a time before CONNECT is complete: most are far smaller.
 const READ: usize = 2048;
-
-pub(super) const LONG_WILL_TOPIC: &str = "the last will's topic exceeds mqtt.max_topic_length or mqtt.max_topic_levels";
 
 /// A CONNECT, and the bytes behind it in the same read.
 pub(crate) struct ConnectRequest {
@@ -90,12 +90,10 @@ async fn answer_bad_connect(stream: &Socket, version: Option<Version>, error: &D
 
 /// Checks a CONNECT against the settings and the broker's state.
 pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits) -> Result<(), ConnectError> {
-    check_settings(broker, connect, limits)
-        .map_err(|(reason, message)| ConnectError::new(reason, Cause::Setting, message))?;
+    check_settings(connect, limits).map_err(|(reason, message)| ConnectError::new(reason, Cause::Setting, message))?;
     if broker.drain.is_stopping() {
         return Err(SHUTTING_DOWN);
     }
-    let low_memory = |message| Err(ConnectError::new(ReasonCode::ServerBusy, Cause::Resources, message));
     let will = connect.will.as_ref().map_or(0, |will| will.topic.len() + will.properties.len() + will.payload.len());
     // A large will may stay with its session, and must leave room for who would end that.
     let what = if will > CONNECTION_BYTES { Lasting::RetainedTopic } else { Lasting::Connection };
@@ -103,9 +101,18 @@ pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits)
     if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, what, CONNECTION_BYTES + will) {
         return low_memory("memory use is above limits.memory_high_watermark");
     }
-    // Otherwise offline sessions could use the memory that their clients need to reconnect.
-    let is_new =
-        || broker.store.lock(broker.store.shard_of(&connect.client_id)).session_by_client(&connect.client_id).is_none();
+    Ok(())
+}
+
+/// Refuses a new persistent session while memory is short. Otherwise offline sessions could use the memory that their
+/// clients need to reconnect.
+pub(super) fn check_new_session(
+    broker: &Broker,
+    connect: &Connect,
+    limits: &Limits,
+    client_id: &str,
+) -> Result<(), ConnectError> {
+    let is_new = || broker.store.lock(broker.store.shard_of(client_id)).session_by_client(client_id).is_none();
     let stays = limits.memory_mark != u64::MAX && limits.expiry(connect) > 0;
     if stays && !overload::has_memory_for(broker, Lasting::Subscription, 0) && is_new() {
         return low_memory("new sessions are refused: memory use is near limits.memory_high_watermark");
@@ -113,9 +120,13 @@ pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits)
     Ok(())
 }
 
+fn low_memory(message: &'static str) -> Result<(), ConnectError> {
+    Err(ConnectError::new(ReasonCode::ServerBusy, Cause::Resources, message))
+}
+
 /// Returns the reason code and the message for the first setting that a CONNECT violates.
-fn check_settings(broker: &Broker, connect: &Connect, limits: &Limits) -> Result<(), (ReasonCode, &'static str)> {
-    use ReasonCode::{ClientIdentifierNotValid, NotAuthorized};
+fn check_settings(connect: &Connect, limits: &Limits) -> Result<(), (ReasonCode, &'static str)> {
+    use ReasonCode::ClientIdentifierNotValid;
     if connect.version == Version::V31 && !limits.allow_v31 {
         return Err((ReasonCode::UnsupportedProtocolVersion, "MQTT 3.1 is disabled (mqtt.allow_v31)"));
     }
@@ -141,12 +152,20 @@ fn check_settings(broker: &Broker, connect: &Connect, limits: &Limits) -> Result
     if will.payload.len() + will.topic.len() > limits.max_will_size {
         return Err((ReasonCode::PacketTooLarge, "the last will exceeds limits.max_will_size"));
     }
-    let (delay, target) = topic_names::split_delay(limits, &will.topic);
-    if let Some(Err(error)) = delay.map(|delay| delay?.due(broker.clock.now())) {
+    Ok(())
+}
+
+/// Checks the topic of a will. The credentials may assign a mount point, so this follows authentication.
+pub(super) fn check_will_topic(
+    broker: &Broker,
+    limits: &Limits,
+    will: &Name<'_>,
+) -> Result<(), (ReasonCode, &'static str)> {
+    use ReasonCode::NotAuthorized;
+    if let Some(Err(error)) = Delay::of(will).map(|delay| delay?.due(broker.clock.now())) {
         return Err((ReasonCode::TopicNameInvalid, error.text()));
     }
-    // Below a mount point, no topic is reserved.
-    let name = if limits.mount_point.is_some() { "" } else { target };
+    let name = will.topic();
     if is_reserved_topic(name) {
         return Err((NotAuthorized, "the last will uses a reserved $SYS topic"));
     }
@@ -156,10 +175,13 @@ fn check_settings(broker: &Broker, connect: &Connect, limits: &Limits) -> Result
     if broker.events.reserves(name) {
         return Err((NotAuthorized, "the last will uses a reserved $events topic (mqtt.client_events)"));
     }
-    if !limits.takes_topic(target) {
-        return Err((ReasonCode::TopicNameInvalid, LONG_WILL_TOPIC));
+    if will.stored().len() > nightjar_mqtt::topic::MAX_LENGTH || !limits.takes_topic(name) {
+        return Err((
+            ReasonCode::TopicNameInvalid,
+            "the last will's topic exceeds mqtt.max_topic_length or mqtt.max_topic_levels",
+        ));
     }
-    if limits.control_characters == ControlCharacters::Reject && disallowed::in_text(target.as_bytes()) {
+    if limits.control_characters == ControlCharacters::Reject && disallowed::in_text(name.as_bytes()) {
         let message = "the last will's topic contains a control character (mqtt.control_characters)";
         return Err((ReasonCode::TopicNameInvalid, message));
     }

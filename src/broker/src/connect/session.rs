@@ -19,12 +19,14 @@ use crate::refusal::{ConnectError, ConnectRefused, SHUTTING_DOWN};
 use crate::session::takeover::NO_QUORUM;
 use crate::session::wills::interval_as_expiry;
 use crate::topic_policies::TopicOptions;
-use crate::{Broker, stats, topic_names};
+use crate::{Broker, rule_warnings, stats, tenant};
 use nightjar_base::ClientId;
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Message, ReasonCode, Version};
-use nightjar_policy::is_bridge;
+use nightjar_policy::internal::{Name, Request};
+use nightjar_policy::{Rights, is_bridge};
 use nightjar_shard::Will;
+use nightjar_shard::internal::{Login, PasswordEntry};
 use nightjar_transport::{Socket, TlsInfo};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -74,7 +76,7 @@ pub(super) async fn attach(
         access,
         authenticated,
         needs_assigned_id,
-        mount_point: None,
+        login: Login::default(),
     };
     start_session(broker, client, arrival).await
 }
@@ -85,30 +87,12 @@ async fn start_session(
     mut client: AuthenticatedClient,
     arrival: (Arrival, AddressPlace),
 ) -> Result<(Connection, Places), ConnectRefused> {
-    let sent_id = &client.connect.client_id;
-    let client_id: ClientId = if sent_id.is_empty() { generated_id().into() } else { sent_id.as_str().into() };
-    let mounted = mount(broker, &mut client, &client_id);
-    let connect = &client.connect;
-    let applicant = Applicant { socket: &client.socket, ingress: &client.ingress, connect };
-    if let Err(refused) = mounted {
-        return Err(applicant.refuse(refused).await);
-    }
-    let identity = &client.authenticated.identity;
-    let rights = client.access.rights_at(&client.ingress, &client_id, identity, client.mount_point.as_ref());
-    let may_publish = |will: &nightjar_mqtt::Will| {
-        rights.publish(topic_names::target(&client.limits, &will.topic), will.qos, will.retain)
+    let authorized = authorize(broker, &mut client);
+    let applicant = Applicant { socket: &client.socket, ingress: &client.ingress, connect: &client.connect };
+    let (client_id, rights, will) = match authorized {
+        Ok(authorized) => authorized,
+        Err(refused) => return Err(applicant.refuse(refused).await),
     };
-    if let Some(will) = connect.will.as_ref().filter(|_| client.access.refuses_wills() && !rights.has_roles())
-        && !may_publish(will)
-    {
-        stats::add(|s| &s.denied_publish, 1);
-        let refused = ConnectError::new(
-            ReasonCode::NotAuthorized,
-            Cause::NotAuthorized,
-            "not authorized to publish the last will",
-        );
-        return Err(applicant.refuse(refused).await);
-    }
     let client_lock = match acquire_session::unless_it_leaves(
         broker,
         &client.socket,
@@ -133,10 +117,6 @@ async fn start_session(
     if broker.drain.is_stopping() {
         return Err(applicant.refuse(SHUTTING_DOWN).await);
     }
-    // Where roles decide, the client is accepted anyway, as by mosquitto, and its will is never published.
-    let will = connect.will.as_ref();
-    let will = will.filter(|will| !rights.has_roles() || may_publish(will));
-    let will = will.map(|will| will_of(will, &client));
     let start = match acquire_session::acquire(broker, &client, &client_id, will.clone()).await {
         Ok(start) => start,
         Err(NO_QUORUM) if !broker.cluster.may_acknowledge() => {
@@ -147,22 +127,49 @@ async fn start_session(
     Ok((enter::connect(broker, client, &client_lock, rights, will, start, user_quota), places))
 }
 
-/// Gives the client the mount point of its listener, if there is one, and moves its will there.
-fn mount(broker: &Broker, client: &mut AuthenticatedClient, client_id: &str) -> Result<(), ConnectError> {
-    let Some(template) = &client.limits.mount_point else { return Ok(()) };
-    let user = client.access.tenant(&client.authenticated.identity);
-    let prefix = topic_names::expand_mount_point(template, user, client_id)
+/// Fills in the client's login. Returns its client ID including any namespace, its rights and its will.
+fn authorize(
+    broker: &Broker,
+    client: &mut AuthenticatedClient,
+) -> Result<(ClientId, Rights, Option<Will>), ConnectError> {
+    let identity = &client.authenticated.identity;
+    let generated = client.connect.client_id.is_empty().then(generated_id);
+    let sent_id = generated.as_deref().unwrap_or(&client.connect.client_id);
+    let tenant::Placement { mount_point, client_id } = tenant::place(&client.access, &client.limits, identity, sent_id)
         .map_err(|why| ConnectError::new(ReasonCode::NotAuthorized, Cause::Setting, why))?;
-    if let Some(will) = &mut client.connect.will {
-        let target = topic_names::target(&client.limits, &will.topic);
-        will.topic = topic_names::mount(Some(&prefix), &will.topic, target).into_owned();
-        if !client.limits.takes_topic(&will.topic) {
-            return Err(ConnectError::new(ReasonCode::TopicNameInvalid, Cause::Setting, handshake::LONG_WILL_TOPIC));
-        }
+    handshake::check_new_session(broker, &client.connect, &client.limits, &client_id)?;
+    let rights = client.access.rights_at(&client.ingress, &client_id, identity, mount_point.as_ref());
+    if mount_point.is_some() || identity.grants.is_some() {
+        broker.routes.has_restricted_clients.store(true, Ordering::SeqCst);
+        rule_warnings::check_credentials(broker, &client_id, identity, &rights);
     }
-    broker.routes.has_mount_points.store(true, Ordering::SeqCst);
-    client.mount_point = Some(prefix);
-    Ok(())
+    client.login =
+        Login { mount_point, password_entry: identity.password_entry().map(PasswordEntry::Used), will: None };
+    let will = authorize_will(broker, client, &rights)?;
+    Ok((client_id, rights, will))
+}
+
+fn authorize_will(
+    broker: &Broker,
+    client: &mut AuthenticatedClient,
+    rights: &Rights,
+) -> Result<Option<Will>, ConnectError> {
+    let Some(will) = &client.connect.will else { return Ok(None) };
+    let name = client.limits.resolver(rights.mount_point()).topic(&will.topic);
+    handshake::check_will_topic(broker, &client.limits, &name)
+        .map_err(|(reason, message)| ConnectError::new(reason, Cause::Setting, message))?;
+    let request = Request::Publish { qos: will.qos, retain: will.retain };
+    if rights.allows(request, &name) {
+        let is_granted = rights.credentials_allow(request, &name);
+        client.login.will = Some(client.access.publisher(&client.ingress, &client.authenticated.identity, is_granted));
+        return Ok(Some(will_of(will, &name, client)));
+    }
+    stats::add(|s| &s.denied_publish, 1);
+    // With roles or its ACL file, mosquitto accepts the client and does not publish the will.
+    if rights.has_roles() || !client.access.refuses_wills() {
+        return Ok(None);
+    }
+    Err(ConnectError::new(ReasonCode::NotAuthorized, Cause::NotAuthorized, "not authorized to publish the last will"))
 }
 
 /// Waits until this node knows every change of users that was answered: it does while it has a lease.
@@ -192,8 +199,8 @@ fn may_take_over_here(
 }
 
 /// The will as it is stored.
-fn will_of(will: &nightjar_mqtt::Will, client: &AuthenticatedClient) -> Will {
-    let mut message = Message::new(&will.topic, &will.properties, &will.payload);
+fn will_of(will: &nightjar_mqtt::Will, name: &Name<'_>, client: &AuthenticatedClient) -> Will {
+    let mut message = Message::new(name.stored(), &will.properties, &will.payload);
     message.qos = will.qos;
     message.retain = will.retain;
     // [MQTT-3.3.2-6]: the will's expiry interval counts from its publication, see `wills::as_published`.

@@ -4,9 +4,11 @@ use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::{Filters, Subscriber};
+use crate::publish::delayed::Author;
 use crate::session::{SessionBinding, takeover, wills};
-use crate::{Broker, groups, rights, routes, stats, topic_names};
+use crate::{Broker, groups, rights, routes, stats};
 use nightjar_base::{ShardId, Wall};
+use nightjar_policy::internal::Request;
 use nightjar_shard::internal::Op;
 use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Session, Will};
 use std::sync::Arc;
@@ -35,7 +37,11 @@ impl Connection {
         // All nodes queue the same for it, and the others do not know what its credentials grant. One of them may even have let
         // somebody in while this connection was here.
         let may_differ = |of| {
-            self.broker.access.load().may_be_granted_more(self.subscriber.user().as_deref())
+            self.broker
+                .access
+                .load()
+                .possible_rights(&self.client.client_id, self.subscriber.user().as_deref(), true)
+                .is_some()
                 || !takeover::still_owns(&self.broker, &of, &self.subscriber)
         };
         if !self.broker.cluster.is_standalone() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
@@ -89,9 +95,18 @@ impl Connection {
         {
             let message = &will.message;
             // The right may have been revoked since CONNECT.
-            let target = topic_names::target(&self.broker.limits.load(), message.topic());
-            if self.subscriber.rights().publish(target, message.qos, message.retain) {
-                wills::publish(&self.broker, &self.client.client_id, message, None, ops, now);
+            let name = self.broker.limits.load().resolver(None).topic(message.topic());
+            let request = Request::Publish { qos: message.qos, retain: message.retain };
+            if self.subscriber.rights().allows(request, &name) {
+                let publisher = self.publisher(request, &name);
+                wills::publish(
+                    &self.broker,
+                    Author { client_id: &self.client.client_id, publisher: Some(&publisher) },
+                    message,
+                    None,
+                    ops,
+                    now,
+                );
             } else {
                 stats::add(|s| &s.denied_publish, 1);
             }

@@ -3,6 +3,7 @@
 use crate::access::DeniedPublish;
 use crate::connection::Connection;
 use crate::connection::results::ReadResults;
+use crate::delays::{Delay, DelayError};
 use crate::disconnect::DisconnectCause;
 use crate::loops::{LoopVerdict, Sender};
 use crate::message::MessageView;
@@ -10,7 +11,6 @@ use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::{AckReason, PendingAck, SendState};
 use crate::publish::{Outcome, admission, delayed};
 use crate::routes::route::Route;
-use crate::topic_names::{Delay, DelayError};
 use crate::topics::Seen;
 use crate::{groups, loops, notices, publish, stats, trace};
 use nightjar_base::Wall;
@@ -18,6 +18,8 @@ use nightjar_flow::{Acked, Arrival, SharedMessage};
 use nightjar_mqtt::{
     Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish, disallowed,
 };
+use nightjar_policy::internal::{Name, Request};
+use nightjar_shard::internal::Publisher;
 use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
@@ -289,6 +291,12 @@ impl Connection {
         source
     }
 
+    /// What is needed to authorize a request again after this connection has ended.
+    pub(super) fn publisher(&self, request: Request, name: &Name<'_>) -> Box<Publisher> {
+        let is_granted = self.subscriber.rights().credentials_allow(request, name);
+        self.broker.access.load().publisher(&self.client.info.ingress, &self.client.info.identity, is_granted)
+    }
+
     /// Stores an authorized message for `$delayed/…`.
     #[cold]
     fn accept_delayed(
@@ -307,7 +315,10 @@ impl Connection {
             let mut source = self.view(publish, route, properties, (results.now, due));
             source.publication = self.publication(publish, arrival, &source);
             source.skip_full_queues = self.is_bridge_connection;
-            delayed::accept(&self.broker, &source, route, due, Some(&self.client.client_id), &mut results.ops)
+            let publisher = self
+                .publisher(Request::Publish { qos: publish.qos, retain: publish.retain }, &Name::routed(&route.topic));
+            let author = delayed::Author { client_id: &self.client.client_id, publisher: Some(&publisher) };
+            delayed::accept(&self.broker, &source, route, due, Some(author), &mut results.ops)
         };
         let reason = delay.due(results.now).map_or_else(DelayError::into, store);
         self.store_backpressure = true;

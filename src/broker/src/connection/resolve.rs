@@ -2,23 +2,29 @@
 
 use crate::access::MayPublish;
 use crate::connection::Connection;
+use crate::delays::Delay;
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload::{self, Lasting};
 use crate::limits::reached::LimitReached;
 use crate::notices::prefixes::{self, Usage};
 use crate::publish::delayed;
 use crate::routes::route::Route;
-use crate::{notices, publish, topic_names};
+use crate::{notices, publish};
 use nightjar_base::fnv1a;
 use nightjar_config::ControlCharacters;
 use nightjar_flow::Violation;
 use nightjar_mqtt::{PublishRef, ReasonCode, disallowed, topic};
+use nightjar_policy::internal::Resolver;
 use std::sync::Arc;
 
 /// The memory watermark does not apply to the alias of a topic up to this length.
 const SHORT_TOPIC: usize = 256;
 
 impl Connection {
+    pub(super) fn resolver(&self) -> Resolver<'_> {
+        self.limits.resolver(self.client.info.mount_point.as_deref())
+    }
+
     /// The route of the message's topic, by name or by alias.
     #[inline(always)]
     pub(super) fn resolve(&mut self, publish: &PublishRef<'_>) -> Result<Arc<Route>, DisconnectCause> {
@@ -57,9 +63,10 @@ impl Connection {
     fn new_route(&self, sent: &str) -> Result<Route, DisconnectCause> {
         let (broker, client_id) = (&*self.broker, &self.client.client_id);
         let invalid = |why| Err(DisconnectCause::Violation(ReasonCode::TopicNameInvalid, why));
-        let (delay, target) = topic_names::split_delay(&self.limits, sent);
-        let name = topic_names::mount(self.client.info.mount_point.as_deref(), target, target);
-        if name.len() > topic::MAX_LENGTH || !self.limits.takes_topic(&name) {
+        let resolved = self.resolver().topic(sent);
+        let delay = Delay::of(&resolved);
+        let name = resolved.topic();
+        if name.len() > topic::MAX_LENGTH || !self.limits.takes_topic(name) {
             return invalid("the topic exceeds mqtt.max_topic_length or mqtt.max_topic_levels");
         }
         let has_control_characters = disallowed::in_text(sent.as_bytes());
@@ -67,15 +74,15 @@ impl Connection {
             self.note_control_character(sent);
             return invalid("the topic contains a control character (mqtt.control_characters)");
         }
-        let mut route = publish::route_for(broker, &name, self.subscriber.id, Some(fnv1a(client_id.as_bytes())));
-        if *name != *sent {
+        let mut route = publish::route_for(broker, name, self.subscriber.id, Some(fnv1a(client_id.as_bytes())));
+        if name != sent {
             route.sent_topic = sent.into();
         }
         (route.delay, route.has_control_characters) = (delay, has_control_characters);
         route.foreign_prefix = prefixes::find(broker, &self.limits, Usage::Publish, sent).map(Box::new);
         route.is_reserved_topic |=
-            broker.events.reserves(&name) || (delay.is_some() && delayed::is_reserved(broker, &name));
-        route.may_publish = MayPublish::of(&self.subscriber.rights(), &name);
+            broker.events.reserves(name) || (delay.is_some() && delayed::is_reserved(broker, name));
+        route.may_publish = MayPublish::of(&self.subscriber.rights(), &resolved);
         route.source = broker.topics.publisher(&route.topic, client_id);
         Ok(route)
     }

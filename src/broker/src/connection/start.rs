@@ -68,7 +68,7 @@ impl Connection {
         Self {
             broker: Arc::clone(broker),
             is_bridge_connection,
-            drops_refused: is_bridge_connection && !crate::loops::is_nightjar(connect),
+            drops_refused: own || (is_bridge_connection && !crate::loops::is_nightjar(connect)),
             has_bridge_flag: connect.bridge,
             subscriber,
             binding,

@@ -16,15 +16,15 @@ use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::{AckReason, PendingAck};
 use crate::session::bridge::RETAINED_WITHIN_PROPERTY;
-use crate::{Broker, SubscriptionScope, groups, notices, retained, routes, stats, topic_names};
+use crate::{Broker, SubscriptionScope, groups, notices, retained, routes, stats};
 use nightjar_base::{Position, ShardId, Wall};
 use nightjar_mqtt::property::AckProperties;
 use nightjar_mqtt::{
     Packet, ReasonCode, RetainHandling, SubAck, Subscribe, SubscriptionOptions, UnsubAck, Unsubscribe, encode, topic,
 };
+use nightjar_policy::internal::{Name, Prefix, Request};
 use nightjar_shard::Subscription;
 use nightjar_shard::internal::Op;
-use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -88,8 +88,10 @@ impl Connection {
         // All are checked before the first is routed, so an error leaves nothing behind.
         let mut answers = Vec::with_capacity(subscribe.filters.len());
         for (sent, options) in &subscribe.filters {
-            let filter = self.routed_filter(sent);
-            answers.push((self.check(&filter, *options)?, filter));
+            answers.push(match self.resolver().filter(sent) {
+                Ok(name) => (self.check(&name, *options)?, name),
+                Err(_) => (Err(ReasonCode::TopicFilterInvalid), Name::routed(sent)),
+            });
         }
         let mut codes = Vec::with_capacity(answers.len());
         let mut granted = Vec::with_capacity(answers.len());
@@ -100,13 +102,13 @@ impl Connection {
         let between_deliveries = broker.routes.retained_deliveries.write();
         self.client.lock().awaits_replays = true;
         let retained_until = RetainedReplay::ceilings(&broker);
-        for ((sent, _), (answer, filter)) in subscribe.filters.iter().zip(answers) {
-            let filter = &*filter;
+        for (answer, name) in answers {
+            let filter = name.stored();
             match answer.map_err(AckReason::from).and_then(|options| self.grant(results, filter, options)) {
                 Ok(grant) => {
                     codes.push(ReasonCode::granted(grant.options.qos));
                     broker.events.subscribed(&self.client, filter, grant.options, results.now);
-                    self.note_subscription(sent, filter);
+                    self.note_subscription(&name);
                     granted.push(grant);
                 }
                 Err(reason) => {
@@ -125,28 +127,23 @@ impl Connection {
         self.answer(results, &Packet::SubAck(packet))
     }
 
-    fn routed_filter<'f>(&self, sent: &'f str) -> Cow<'f, str> {
-        topic_names::routed_filter(&self.limits, self.client.info.mount_point.as_deref(), sent)
-    }
-
     /// Reports a prefix of another broker. A bridge may only forward such topics.
-    fn note_subscription(&self, sent: &str, routed: &str) {
-        let filter = topic_names::without_queue_prefix(&self.limits, sent);
-        if let Some(prefix) = prefixes::find(&self.broker, &self.limits, Usage::Subscribe, &filter)
+    fn note_subscription(&self, name: &Name<'_>) {
+        if name.prefix() != Prefix::Queue
+            && let Some(prefix) = prefixes::find(&self.broker, &self.limits, Usage::Subscribe, name.sent())
             && !self.is_bridge_connection
         {
-            notices::prefix_used(&self.broker, &self.client, prefix, &filter, Some(routed));
+            notices::prefix_used(&self.broker, &self.client, prefix, name.sent(), Some(name.stored()));
         }
     }
 
     /// Checks one filter: its options as they are granted, or the reason why not.
     fn check(
         &self,
-        filter: &str,
+        name: &Name<'_>,
         mut options: SubscriptionOptions,
     ) -> Result<Result<SubscriptionOptions, ReasonCode>, DisconnectCause> {
-        let Ok(parsed) = topic::parse_filter(filter) else { return Ok(Err(ReasonCode::TopicFilterInvalid)) };
-        if parsed.share.is_some() && options.no_local {
+        if name.is_shared() && options.no_local {
             return Err(DisconnectCause::Violation(
                 ReasonCode::ProtocolError,
                 "No Local on a shared subscription [MQTT-3.8.3-4]",
@@ -156,15 +153,15 @@ impl Connection {
             return Err(DisconnectCause::Told(CloseReason::CutOff));
         }
         let limits = &self.limits;
-        if filter.len() > limits.max_topic_length || !limits.takes_topic(parsed.filter) {
+        if !limits.takes_filter(name) {
             return Ok(Err(ReasonCode::TopicFilterInvalid));
         }
-        if self.has_bridge_flag && parsed.share.is_none() {
+        if self.has_bridge_flag && !name.is_shared() {
             // The options that the bridge flag implies, since SUBSCRIBE has none before v5.
             (options.no_local, options.retain_as_published) = (true, true);
         }
         let rights = self.subscriber.rights();
-        match rights.subscribe_as_sent(filter, options.qos.min(limits.max_qos)) {
+        match rights.granted_qos(name, options.qos.min(limits.max_qos)) {
             Some(qos) => options.qos = qos,
             None => {
                 stats::add(|s| &s.denied_subscribe, 1);
@@ -294,19 +291,19 @@ impl Connection {
         let mut removed = Vec::new();
         let rights = self.subscriber.rights();
         for sent in &unsubscribe.filters {
+            let resolved = self.resolver().filter(sent).ok();
             // The session may have subscribed before `mqtt.queue_prefix` was set.
-            let routed = self.routed_filter(sent);
             let is_literal = self.client.info.mount_point.is_none() && {
                 let filters = self.subscriber.filters();
-                !filters.contains_key(&*routed) && filters.contains_key(&**sent)
+                resolved.as_ref().is_none_or(|name| !filters.contains_key(name.stored()))
+                    && filters.contains_key(&**sent)
             };
-            let filter = if is_literal { Cow::from(&**sent) } else { routed };
-            let filter = &*filter;
-            if topic::parse_filter(filter).is_err() {
+            let Some(name) = is_literal.then(|| Name::subscribed(sent)).or(resolved) else {
                 codes.push(ReasonCode::TopicFilterInvalid);
                 continue;
-            }
-            if !rights.unsubscribe(filter) {
+            };
+            let filter = name.stored();
+            if !rights.allows(Request::Unsubscribe, &name) {
                 let code = ReasonCode::NotAuthorized;
                 self.broker.events.refused(&self.client, Action::Unsubscribe, filter, code, results.now);
                 codes.push(code);

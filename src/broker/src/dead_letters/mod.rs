@@ -5,9 +5,11 @@
 //! | `set_aside` | Takes undeliverable messages out of their queues |
 //! | `scan` | Selects and reads dead letters |
 //! | `replay` | Returns dead letters to a queue |
+//! | `reschedule` | Makes delayed messages pending again |
 //! | `retention` | Evicts and erases dead letters |
 
 pub(crate) mod replay;
+mod reschedule;
 mod retention;
 pub(crate) mod scan;
 pub(crate) mod set_aside;
@@ -22,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The interval of the background checks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(10);
 const NO_QUORUM: &str = "this node has lost contact with its cluster: repeat the command on another node";
 
@@ -63,7 +65,9 @@ pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Resu
     }
     // Moved messages stay in memory until a checkpoint, so they get a publisher's backpressure. A full disk is exempt,
     // because a bridge must pass its dead letters to free any space.
-    let copies = ops.iter().any(|(_, op)| matches!(op, Op::SetAside { .. } | Op::Requeue { .. }));
+    let copies = ops.iter().any(|(_, op)| {
+        matches!(op, Op::SetAside { .. } | Op::Requeue { .. } | Op::SetDelayedAside { .. } | Op::DelayFor { .. })
+    });
     while copies && broker.store.congested() && !broker.store.lacks_space() {
         task::sleep(BACKPRESSURE_INTERVAL).await;
     }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// How long other nodes may need to route to a new subscription.
 const ROUTING_DELAY_MS: u64 = 2_000;
 const ALREADY_RECEIVED: &str = "already_received";
-const QUEUE_FULL: &str = "queue_full";
+pub(super) const QUEUE_FULL: &str = "queue_full";
 const NO_DESTINATION: &str = "no_destination";
 
 /// A request to replay dead letters.
@@ -164,13 +164,22 @@ impl Handle {
         cursor: &mut Cursor,
         outcome: &mut ReplayOutcome,
     ) -> Result<bool, String> {
-        let Some((source, page)) = self.read_dead_letters(&replay.selection, cursor, PAGE_ENTRIES).await? else {
+        let Some((source, mut page)) = self.read_dead_letters(&replay.selection, cursor, PAGE_ENTRIES).await? else {
             return Ok(false);
         };
         if source.info.reason == Reason::Duplicate && replay.selection.id.is_none() && replay.selection.reason.is_none()
         {
             cursor.finish_queue();
             return Ok(true);
+        }
+        // The name may belong to someone else now, so a replay of everything must not include these.
+        let is_selected = replay.selection.id.is_some() || replay.selection.reason.is_some() || replay.to.is_some();
+        if source.info.reason == Reason::UserRemoved && !is_selected {
+            *outcome.kept.entry("user_removed").or_default() += page.len() as u64;
+            return Ok(true);
+        }
+        if replay.to.is_none() {
+            super::reschedule::reschedule(&self.broker, &source, &mut page, outcome).await?;
         }
         let name = replay.to.as_deref().unwrap_or(&source.destination);
         let from = Source {

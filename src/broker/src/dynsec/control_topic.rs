@@ -100,7 +100,7 @@ pub(super) fn asking_client(broker: &Broker, client: &ClientHandle, origin: &Ori
         audit::log_denied(origin, broker.clock.tick());
         return Err(Refusal::NOT_AUTHORIZED);
     }
-    Ok(AskingClient { user, client_id: Arc::clone(&client.client_id), login })
+    Ok(AskingClient { user, client_id: nightjar_policy::internal::sent_client_id(&client.client_id).into(), login })
 }
 
 /// Those at this node who have subscribed to the answers of `endpoint`, and may have them.

@@ -1,6 +1,6 @@
 //! Adds what only the broker knows to the explanation of a command: other login methods, listeners and access rules.
 
-use crate::Broker;
+use crate::{Broker, rule_warnings};
 use nightjar_dynsec::{Command, Effect, LoginMethod, Refusal, RefusalKind};
 use nightjar_policy::Policy;
 
@@ -8,7 +8,12 @@ use nightjar_policy::Policy;
 pub(super) fn explain(broker: &Broker, command: &Command, outcome: Result<bool, &Refusal>) -> Effect {
     let mut effect = broker.dynsec.directory.read().effect_of(command, outcome, broker.clock.now());
     match outcome {
-        Ok(_) => effect.warnings.extend(warnings(broker, command)),
+        Ok(_) => {
+            effect.warnings.extend(warnings(broker, command).into_iter().chain(permission_warnings(broker, command)));
+            effect.warnings.extend(
+                rule_warnings::denied_bridges(broker).iter().map(|(name, problem)| format!("bridge {name}: {problem}")),
+            );
+        }
         Err(refusal) if refusal.kind == RefusalKind::Missing => effect.warnings.extend(only_in_file(broker, command)),
         Err(_) => {}
     }
@@ -70,6 +75,44 @@ fn warnings(broker: &Broker, command: &Command) -> Vec<String> {
         },
         _ => Vec::new(),
     }
+}
+
+/// The ACLs of a command that cannot match, and the denies of the rules file that its subjects now override.
+fn permission_warnings(broker: &Broker, command: &Command) -> Vec<String> {
+    use Command::{
+        AddAcl, AddGroupRole, AddGroupUser, AddUserRole, CreateRole, CreateUser, ModifyRole, PutRole, PutUser,
+    };
+    let state = broker.dynsec.directory.read();
+    let mut warnings = Vec::new();
+    let users = match command {
+        AddAcl(name, _)
+        | AddGroupRole { role: name, .. }
+        | CreateRole(name, _)
+        | ModifyRole(name, _)
+        | PutRole(name, _) => {
+            let Some(role) = state.roles().find(|role| role.name == *name) else { return warnings };
+            match command {
+                // The directory has already reported a typo.
+                AddAcl(_, Ok(acl)) => {
+                    warnings.extend(broker.limits.load().reach.acl_warning(acl).filter(|_| acl.typo().is_none()))
+                }
+                AddGroupRole { .. } => {}
+                _ => warnings.extend(rule_warnings::of_role(broker, role)),
+            }
+            rule_warnings::representatives(state.users_with_role(role))
+        }
+        AddGroupUser { user, .. }
+        | AddUserRole { user, .. }
+        | CreateUser(user, _)
+        | PutUser(user, _)
+        | Command::ModifyUser(user, _) => {
+            rule_warnings::representatives(state.user(user).map(|user| &**user).into_iter())
+        }
+        Command::SetDefaults(_) => rule_warnings::representatives(state.users().map(|user| &**user)),
+        _ => Vec::new(),
+    };
+    drop(state);
+    [warnings, rule_warnings::overridden_for(broker, &users)].concat()
 }
 
 /// Describes how a removed user can still log in.

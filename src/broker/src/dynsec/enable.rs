@@ -2,6 +2,7 @@
 
 use crate::access::Access;
 use crate::dynsec::requests::{Origin, with_hash};
+use crate::rule_warnings;
 use crate::{Broker, Handle, routes};
 use nightjar_auth::check_hashes;
 use nightjar_dynsec::{Change, Command, LoginMethod, Refusal, read_file};
@@ -63,12 +64,19 @@ impl Handle {
             import => import,
         };
         let alone = if let Enabling::Change(change) = &how { Some(change.command.clone()) } else { None };
-        let (commands, impact) = match (plan(&self.broker, how, keep).await, alone) {
+        let is_import = alone.is_none();
+        let (commands, mut impact) = match (plan(&self.broker, how, keep).await, alone) {
             // The log has the last word, and audits the refusal.
             (Err(_), Some(command)) => (vec![command], Impact::default()),
             (planned, _) => planned?,
         };
         self.change_all_users(commands, origin).await?;
+        if is_import {
+            impact.notes.extend(rule_warnings::of_all_roles(&self.broker));
+        }
+        impact
+            .loses_access
+            .extend(self.denied_bridges().iter().map(|(name, problem)| format!("bridge {name}: {problem}")));
         for sentence in impact.keeps_access.iter().chain(&impact.loses_access) {
             tracing::warn!(impact = %escape_whole(sentence), "dynamic security is on");
         }
@@ -178,7 +186,7 @@ fn unrestricted_clients(
         let (user, client) = (session.user(), session.client().clone());
         let methods: Vec<_> = match client {
             _ if user.as_ref().is_some_and(|user| after.users.contains(user)) => continue,
-            Some(_) if !session.rights().is_open() => continue,
+            Some(_) if !session.rights().has_no_rules() => continue,
             Some(client) => LoginMethod::from_name(client.info.identity.method).into_iter().collect(),
             None => likely_logins(access, &session.client_id, user.as_deref()),
         };

@@ -4,12 +4,12 @@
 //! its shard has ended them all. After a crash the next leader goes on.
 
 use crate::users::SHARD;
-use crate::{Broker, groups};
+use crate::{Broker, former_users};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_dynsec::{Command, Id};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -54,17 +54,11 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
     let still = removed_users(broker);
     sessions.retain(|(user, _)| still.binary_search(user).is_ok());
     removed.retain(|user| still.binary_search(user).is_ok());
-    let mut ops = Vec::new();
-    for (shard, session) in sessions.into_iter().flat_map(|(_, sessions)| sessions) {
-        groups::redistribute_queue(broker, shard, session, true).await;
-        crate::dead_letters::end_session(broker, (shard, session), Reason::SessionDeleted, &mut ops);
-    }
-    let incarnation = broker.cluster.incarnation();
-    if !ops.is_empty() {
-        broker.store.wait(broker.store.submit_ops(&mut ops, None)).await;
-    }
-    // What a fenced process has submitted is dropped.
-    if incarnation != broker.cluster.incarnation() {
+    let users = removed.iter().map(|(name, _)| Arc::clone(name)).collect();
+    let sessions = sessions.into_iter().flat_map(|(_, sessions)| sessions).collect();
+    if former_users::end_sessions(broker, &users, sessions).await.is_err()
+        || former_users::cancel_delayed(broker, &users, |method| method != "anonymous").await.is_err()
+    {
         return false;
     }
     let forget = Op::ChangeUsers { request: 0, commands: vec![Command::ForgetRemoved(removed)] };

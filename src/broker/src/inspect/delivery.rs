@@ -1,26 +1,25 @@
 //! Checks whether a client would receive a message on a topic.
 
+use crate::Handle;
 use crate::inspect::queues::stored_queue;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
-use crate::{Handle, topic_names};
 use nightjar_diagnostics::{Check, Delivery, Presence, Queue};
 use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::Action;
+use nightjar_policy::internal::{Name, Request};
 use std::borrow::Cow;
 use std::sync::Arc;
 
 impl Handle {
-    /// The topic to which access rules apply if a client without a mount point publishes to `sent`.
-    #[must_use]
-    pub fn target_topic<'t>(&self, sent: &'t str) -> &'t str {
-        topic_names::target(&self.broker.limits.load(), sent)
-    }
-
     /// The filter to which access rules apply if a client without a mount point subscribes to `sent`.
     #[must_use]
     pub fn routed_filter<'f>(&self, sent: &'f str) -> Cow<'f, str> {
-        topic_names::without_queue_prefix(&self.broker.limits.load(), sent)
+        self.broker
+            .limits
+            .load()
+            .resolver(None)
+            .filter(sent)
+            .map_or(sent.into(), |name| name.stored().to_owned().into())
     }
 
     /// Whether an access rule has an `address` condition.
@@ -67,8 +66,8 @@ impl Handle {
             return None;
         };
         if matching.iter().all(|one| subscriber.mutes(&one.filter)) {
-            let action = Action::Subscribe { qos: QoS::AtMostOnce, shared: first.share.is_some() };
-            let verdict = subscriber.rights().explain(action, &first.filter);
+            let verdict =
+                subscriber.rights().verdict(Request::Subscribe(QoS::AtMostOnce), &Name::subscribed(&first.filter));
             checks.push(Check::Suspended(matching.iter().map(|one| one.filter.clone()).collect(), verdict));
             return None;
         }
@@ -106,8 +105,8 @@ impl Handle {
 }
 
 fn check_access(subscriber: &Subscriber, name: &str) -> Check {
-    let verdict = subscriber.rights().explain(Action::Receive, name);
-    if !verdict.allowed && subscriber.may_have_more_rights() {
+    let verdict = subscriber.rights().verdict(Request::Receive, &Name::routed(name));
+    if !verdict.allowed && subscriber.is_for(name) {
         Check::DependsOnCredentials(verdict)
     } else if subscriber.may_receive(name) {
         Check::Authorized(verdict)

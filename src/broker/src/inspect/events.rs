@@ -4,7 +4,7 @@ use crate::Handle;
 use crate::incidents::{Run, Why, host};
 use nightjar_diagnostics::{Denial, Fact, Finding, Findings, Incident, IncidentKind, Reason};
 use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::Action;
+use nightjar_policy::internal::{Name, Request};
 use std::collections::BTreeMap;
 
 /// How many of the newest events of each kind are reported.
@@ -59,11 +59,10 @@ impl Handle {
             None => self.broker.access.load().rights_of_absent(client_id, run.user.as_deref()),
         };
         if run.kind == IncidentKind::SubscribeRefused {
-            let shared = topic::parse_filter(&run.topic).ok()?.share.is_some();
-            let verdict = rights.explain(Action::Subscribe { qos: QoS::AtLeastOnce, shared }, &run.topic);
+            let verdict = rights.verdict(Request::Subscribe(QoS::AtLeastOnce), &Name::subscribed(&run.topic));
             return (!verdict.allowed).then(|| Denial::new(verdict, None, false));
         }
-        let verdict = |qos, retain| rights.explain(Action::Publish { qos, retain }, &run.topic);
+        let verdict = |qos, retain| rights.verdict(Request::Publish { qos, retain }, &Name::routed(&run.topic));
         let all = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
         [false, true].into_iter().find_map(|retain| {
             let denied: Vec<QoS> = all.into_iter().filter(|qos| !verdict(*qos, retain).allowed).collect();

@@ -15,7 +15,8 @@ use nightjar_auth::shown_user;
 use nightjar_config::SharedStrategy;
 use nightjar_diagnostics::{Fact, Finding, Findings, IncidentKind, Login, Permission};
 use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::{Action, is_bridge};
+use nightjar_policy::internal::{Name, Request, sent_client_id};
+use nightjar_policy::is_bridge;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -85,6 +86,8 @@ impl Handle {
             }
         } else if topic::is_shared(client_id) {
             return found;
+        } else {
+            self.add_namespaced_clients(&mut found, client_id);
         }
         let offline = || self.broker.incidents.last_message(client_id);
         let last_message = client.map_or_else(offline, |client| client.activity.last_message());
@@ -93,6 +96,21 @@ impl Handle {
         // A link to the client that was asked about would be of no use.
         found.events.iter_mut().chain(&mut found.replicated).for_each(|event| event.client_id = None);
         found
+    }
+
+    /// Lists the connected clients that sent this ID within a namespace.
+    fn add_namespaced_clients(&self, found: &mut Findings, sent_id: &str) {
+        let clients = self.broker.registry.clients();
+        for client in clients.iter().filter(|client| sent_client_id(&client.client_id) == sent_id).take(MAX_LISTED) {
+            let fact = Fact::Client {
+                client_id: client.client_id.to_string(),
+                user: client.info.identity.user.as_deref().map(|user| shown_user(user).to_owned()),
+                address: client.info.ingress.client_address.to_string(),
+                since: client.info.since,
+            };
+            found.state.push(Finding::new(fact, None, Some(short(&client.client_id).into_owned())));
+            (found.is_here, found.is_known) = (true, true);
+        }
     }
 
     fn session_fact(&self, subscriber: &Subscriber) -> Fact {
@@ -111,7 +129,7 @@ impl Handle {
         if all.is_empty() {
             return found.state.push(Fact::NoSubscriptions.into());
         }
-        let denied = if subscriber.rights().is_open() { Vec::new() } else { self.denied_filters(subscriber) };
+        let denied = subscriber.rights().filters(false);
         let examine = |subscription @ SubscriptionOfClient { filter, qos, .. }: &SubscriptionOfClient| {
             (filter.clone(), Fact::Subscription(filter.clone(), *qos, permission(subscriber, subscription, &denied)))
         };
@@ -124,24 +142,6 @@ impl Handle {
         if all.len() > MAX_LISTED {
             found.state.push(Fact::MoreSubscriptions(all.len() - MAX_LISTED).into());
         }
-    }
-
-    /// The filters of all rules and roles that can deny a message to this subscriber.
-    fn denied_filters(&self, subscriber: &Subscriber) -> Vec<Arc<str>> {
-        let (access, user) = (self.broker.access.load(), subscriber.user());
-        let client = nightjar_policy::Subject {
-            user: user.as_deref(),
-            client_id: &subscriber.client_id,
-            ..nightjar_policy::Subject::default()
-        };
-        let mut filters = access.policy.receive_denials(&client);
-        if let Some(directory) = access.auth.directory() {
-            let state = directory.read();
-            filters.extend(nightjar_policy::receive_denials_of_roles(state.roles(), &client));
-        }
-        filters.sort();
-        filters.dedup();
-        filters
     }
 
     fn queue_fact(&self, subscriber: &Subscriber, client: Option<&ClientHandle>) -> Fact {
@@ -242,14 +242,19 @@ fn permission(subscriber: &Subscriber, subscription: &SubscriptionOfClient, deni
     if is_bridge(&subscriber.client_id) && rights.is_open() {
         return Permission::Bridge;
     }
-    let filter = topic::parse_filter(whole).map_or(&**whole, |parsed| parsed.filter);
+    let name = Name::subscribed(whole);
+    let filter = name.topic();
     let verdict = if topic::has_wildcard(filter) || rights.mutes(whole) {
         let qos = QoS::from_bits(subscription.qos).unwrap_or(QoS::AtMostOnce);
-        rights.explain(Action::Subscribe { qos, shared: subscription.share.is_some() }, whole)
+        rights.verdict(Request::Subscribe(qos), &name)
     } else {
-        rights.explain(Action::Receive, filter)
+        rights.verdict(Request::Receive, &Name::routed(filter))
     };
     match rights.withheld(filter, denied) {
+        // An existing subscription delivers its allowed topics, even if it could not be made again.
+        Some((name, why)) if !rights.mutes(whole) && rights.withholds_all(filter).is_none() => {
+            Permission::PartlyDenied(name, why)
+        }
         _ if !verdict.allowed => Permission::Denied(verdict),
         Some((name, verdict)) => Permission::PartlyDenied(name.to_string(), verdict),
         None => Permission::Allowed(verdict),

@@ -11,6 +11,7 @@
 //! | `disconnected` | clients that have disconnected and not returned |
 //! | `retained` | retained messages |
 //! | `delayed` | pending delayed messages |
+//! | `access` | whether a request would be authorized |
 //! | `delivery` | whether a client would receive a message on a topic |
 //! | `findings` | facts about a client, user, address or topic |
 //! | `events`, `receivers` | parts of `findings`: past incidents; the publishers and subscribers of a topic |
@@ -22,6 +23,7 @@
 //! | `topic_tree` | retained and live topics by level, and the recent messages of a topic |
 //! | `page`, `order`, `search` | pages of lists, their order, and free-text search |
 
+pub(crate) mod access;
 pub(crate) mod accounts;
 mod clients;
 mod compat;

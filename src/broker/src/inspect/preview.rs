@@ -4,8 +4,8 @@ use crate::consumer::Start;
 use crate::listener::Ingress;
 use crate::outbound::client::ClientHandle;
 use crate::{Access, Handle, Limits, Listener, rights};
-use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::{Direction, Rights, TopicRules, is_bridge};
+use nightjar_policy::internal::Request;
+use nightjar_policy::{Direction, TopicRules, is_bridge};
 use nightjar_shard::QueueLimits;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -58,8 +58,10 @@ impl Handle {
         let own = &client.info.ingress;
         if own.listener.settings().known.is_none() {
             let same = candidate.listeners.iter().find(|listener| listener.name == own.listener.name);
-            if same.is_some_and(|listener| !rights::has_same_mount_point(&candidate.access, client, listener)) {
-                return Some("would be disconnected, and lose its session to another mount point".to_owned());
+            if same.is_some_and(|listener| !rights::has_same_placement(&candidate.access, client, listener)) {
+                return Some(
+                    "would be disconnected, and lose its session to another mount point or namespace".to_owned(),
+                );
             }
             let accepts = |listener: &Arc<Listener>| {
                 rights::accepts(&candidate.access, client, &Ingress { listener: Arc::clone(listener), ..own.clone() })
@@ -74,9 +76,9 @@ impl Handle {
         let rights = |access: &Access| {
             access.rights_at(own, &client.client_id, &client.info.identity, client.info.mount_point.as_ref())
         };
-        candidate
-            .changes_rules
-            .then(|| lost_right(&rights(&self.broker.access.load()), &rights(&candidate.access), &filters))?
+        let lost = || rights(&self.broker.access.load()).lost_in(&rights(&candidate.access), &filters);
+        let (request, filter) = candidate.changes_rules.then(lost)??;
+        Some(format!("could no longer {} {filter}", if request == Request::Receive { "receive" } else { "publish to" }))
     }
 
     fn effect_on_backlog(&self, candidate: &Candidate, name: &str, is_sampled: bool) -> Option<String> {
@@ -108,21 +110,4 @@ impl Handle {
         let topic = sample.iter().map(|entry| entry.message.topic()).find(is_lost)?;
         Some(format!("has messages that would become dead letters, such as those on {topic}"))
     }
-}
-
-/// Describes a permission that `new` lacks. It tries one topic for each subscription, and for each rule of both versions.
-fn lost_right(old: &Rights, new: &Rights, subscriptions: &[Arc<str>]) -> Option<String> {
-    let subscribed: Vec<&str> =
-        subscriptions.iter().filter_map(|filter| Some(topic::parse_filter(filter).ok()?.filter)).collect();
-    [subscribed.clone(), old.rule_filters(), new.rule_filters(), vec!["#"]].concat().into_iter().find_map(|filter| {
-        let example = filter.replace(['+', '#'], "~");
-        let publishes = |rights: &Rights| rights.publish(&example, QoS::AtLeastOnce, false);
-        if old.receive(&example)
-            && !new.receive(&example)
-            && subscribed.iter().any(|filter| topic::matches(filter, &example))
-        {
-            return Some(format!("could no longer receive {filter}"));
-        }
-        (publishes(old) && !publishes(new)).then(|| format!("could no longer publish to {filter}"))
-    })
 }

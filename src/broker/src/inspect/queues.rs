@@ -95,7 +95,7 @@ impl Handle {
     /// The number of messages in all stored queues.
     #[must_use]
     pub fn count_queued(&self) -> u64 {
-        self.broker.store.stored().queued
+        crate::publish::delayed::stored_without_pending(&self.broker).queued
     }
 
     /// The filters and lengths of up to `limit` stored queues of shared subscriptions, longest first. Omits empty queues.

@@ -9,11 +9,12 @@ mod storage;
 
 use crate::limits::quotas::RateLimit;
 use nightjar_base::millis;
-use nightjar_config::internal::Config;
+use nightjar_config::internal::{ClientIdNamespace, Config, EscapeProperties};
 use nightjar_config::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPolicy};
 use nightjar_flow::TransferLimits;
 use nightjar_mqtt::{MAX_PACKET_SIZE, QoS, topic};
 use nightjar_platform::{memory, open_files};
+use nightjar_policy::internal::{Name, Reach, Resolver};
 use nightjar_shard::{NEVER, Overflow, QueueLimits, Stored};
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +66,10 @@ pub struct Limits {
     pub(crate) control_characters: ControlCharacters,
     /// The listener's mount point, with its placeholders.
     pub(crate) mount_point: Option<String>,
+    pub(crate) client_id_namespace: ClientIdNamespace,
+    pub(crate) escape_properties: EscapeProperties,
+    /// Which names the roles can see.
+    pub(crate) reach: Reach,
     pub(crate) uses_user_as_client_id: bool,
     /// Seconds that a session of 3.1 and 3.1.1 outlives its connection.
     pub(crate) expiry_v3: u32,
@@ -139,6 +144,8 @@ impl Limits {
             max_topic_levels: listener.max_topic_levels.unwrap_or(node.max_topic_levels),
             control_characters: listener.control_characters.unwrap_or(node.control_characters),
             mount_point: listener.mount_point.clone(),
+            client_id_namespace: listener.client_id_namespace,
+            escape_properties: listener.escape_properties.unwrap_or(node.escape_properties),
             uses_user_as_client_id: listener.use_username_as_clientid,
             rate: RateLimit {
                 messages: listener.publish_rate.unwrap_or(node.rate.messages),
@@ -180,6 +187,11 @@ impl Limits {
             connections_per_user: usize::MAX,
             ..node
         }
+    }
+
+    /// Resolves the names of a client with this mount point.
+    pub(crate) fn resolver<'m>(&self, mount_point: Option<&'m str>) -> Resolver<'m> {
+        Resolver { mount_point, queue_prefix: self.queue_prefix, delayed_publish: self.delayed_publish }
     }
 
     /// Whether retained messages are supported.
@@ -234,6 +246,10 @@ impl Limits {
     /// Whether a topic name or filter is neither too long nor too deep.
     pub(crate) fn takes_topic(&self, topic: &str) -> bool {
         topic.len() <= self.max_topic_length && topic::depth(topic) <= self.max_topic_levels
+    }
+
+    pub(crate) fn takes_filter(&self, name: &Name<'_>) -> bool {
+        name.stored().len() <= self.max_topic_length && self.takes_topic(name.topic())
     }
 
     /// Applies the limits for MQTT clients to a topic name or filter from another source.
@@ -318,6 +334,13 @@ impl Limits {
             topic_policies: mqtt.topic_policies.clone(),
             control_characters: mqtt.control_characters,
             mount_point: None,
+            client_id_namespace: ClientIdNamespace::Global,
+            escape_properties: mqtt.escape_properties,
+            reach: Reach {
+                mount_points: config.mount_points(|_| true),
+                queue_prefix: mqtt.queue_prefix,
+                delayed_publish: mqtt.delayed_publish,
+            },
             uses_user_as_client_id: false,
             expiry_v3: session.expiry_v3.map_or(NEVER, seconds),
             max_expiry: session.max_expiry.map_or(NEVER, seconds),

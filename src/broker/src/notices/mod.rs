@@ -2,13 +2,13 @@
 
 pub(crate) mod prefixes;
 
+use crate::Broker;
 use crate::incidents::host;
 use crate::names::short;
 use crate::notices::prefixes::{ForeignPrefix, Usage};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
 use crate::time::streak::Streak;
-use crate::{Broker, topic_names};
 use nightjar_base::Wall;
 use nightjar_telemetry::{LogThrottle, escape};
 use parking_lot::Mutex;
@@ -132,12 +132,13 @@ pub(crate) fn prefixes_in_use(broker: &Broker) -> Vec<PrefixNotice> {
     let current = |PrefixUse { notice, subscription, .. }: &PrefixUse| {
         let (usage, is_in_use) = match subscription {
             Some((subscriber, filter)) => {
-                let (subscriber, routed) = (subscriber.upgrade(), topic_names::without_queue_prefix(&limits, filter));
+                let subscriber = subscriber.upgrade();
+                let name = limits.resolver(None).filter(filter).ok()?;
                 let has = |filter: &str| subscriber.as_ref().is_some_and(|of| of.filters().contains_key(filter));
                 // If the prefix works now, only a subscription that has not been renewed is a problem.
-                let is_in_use = match *routed == **filter {
+                let is_in_use = match name.stored() == name.sent() {
                     true => has(filter) || notice.streak.goes_on(now),
-                    false => has(filter) && !has(&routed),
+                    false => has(filter) && !has(name.stored()),
                 };
                 (Usage::Subscribe, is_in_use)
             }

@@ -25,18 +25,22 @@ struct OwnerRights {
 }
 
 /// Where rights come from.
-#[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     /// A login at this node.
     Login,
     /// Rules and roles alone.
     Stored {
-        /// Whether credentials may grant more. That is unknown until the owner connects here.
-        may_be_more: bool,
+        /// The most that the next login can allow, if that is more.
+        possible: Option<Rights>,
     },
 }
 
 impl OwnerRights {
+    /// The rights that decide what is routed and queued.
+    fn widest(&self) -> &Rights {
+        if let Source::Stored { possible: Some(possible) } = &self.source { possible } else { &self.rights }
+    }
+
     fn of_login(identity: &Identity, rights: Rights) -> Self {
         let granted = identity.grants.is_some() || !identity.groups.is_empty();
         Self { user: identity.owner().cloned(), rights, granted, source: Source::Login }
@@ -74,9 +78,9 @@ impl Subscriber {
         session: Option<(ShardId, SessionId)>,
         user: Option<Arc<str>>,
         rights: Rights,
-        may_be_more: bool,
+        possible: Option<Rights>,
     ) -> Self {
-        let owner = Mutex::new(OwnerRights { user, rights, granted: true, source: Source::Stored { may_be_more } });
+        let owner = Mutex::new(OwnerRights { user, rights, granted: true, source: Source::Stored { possible } });
         let filters = Mutex::default();
         let (client, bridge_queue) = (Mutex::new(None), OnceLock::new());
         let (incarnation, first_unsent, is_bridge_connection) =
@@ -145,19 +149,14 @@ impl Subscriber {
         self.owner.lock().rights.receive(topic)
     }
 
-    /// Whether the absent owner may come back with credentials that grant more than the known rights.
-    pub(crate) fn may_have_more_rights(&self) -> bool {
-        self.session.is_some() && self.owner.lock().source == Source::Stored { may_be_more: true }
-    }
-
-    /// The owner may come back by a listener without rules.
-    pub(crate) fn expect_more_rights(&self) {
-        self.owner.lock().granted = true;
+    /// Whether the last login had groups or permissions in its credentials, or may have had some.
+    pub(crate) fn may_have_grants(&self) -> bool {
+        self.owner.lock().granted
     }
 
     /// Whether its rights are those of a login at this node.
     pub(crate) fn has_rights_of_login(&self) -> bool {
-        self.owner.lock().source == Source::Login
+        matches!(self.owner.lock().source, Source::Login)
     }
 
     /// Sets the rights of `client`, unless its connection has ended.
@@ -169,11 +168,11 @@ impl Subscriber {
     }
 
     /// Sets the owner and its rights by rules and roles, unless it is connected here.
-    pub(crate) fn set_rights_while_away(&self, user: Option<Arc<str>>, rights: Rights, may_be_granted_more: bool) {
+    pub(crate) fn set_offline_rights(&self, user: Option<Arc<str>>, rights: Rights, possible: Option<Rights>) {
         let client = self.client.lock();
         if client.is_none() {
             let mut owner = self.owner.lock();
-            let source = Source::Stored { may_be_more: owner.granted && may_be_granted_more };
+            let source = Source::Stored { possible };
             *owner = OwnerRights { user, rights, granted: owner.granted, source };
         }
     }
@@ -181,7 +180,7 @@ impl Subscriber {
     /// The owner has logged in elsewhere. Returns whether the rights went by an earlier login here.
     pub(crate) fn forget_login(&self) -> bool {
         let mut owner = self.owner.lock();
-        !std::mem::replace(&mut owner.granted, true) || owner.source == Source::Login
+        !std::mem::replace(&mut owner.granted, true) || matches!(owner.source, Source::Login)
     }
 
     /// The owner's user name, if it has one.
@@ -250,15 +249,14 @@ impl Subscriber {
         self.first_unsent.fetch_max(first_unsent, Ordering::Relaxed);
     }
 
-    /// Whether a subscription brings nothing, since it is not allowed any more. What a token allows is unknown while its owner
-    /// is not here.
+    /// Whether a subscription is suspended, because no login of the owner could make it now.
     pub(crate) fn mutes(&self, filter: &str) -> bool {
-        self.rights().mutes(filter) && !self.may_have_more_rights()
+        self.owner.lock().widest().mutes(filter)
     }
 
     /// Whether to route messages on `topic` to it. The credentials of an absent owner may grant more than the
     /// rules, which is unknown until it connects. So the message is queued, and the right is checked again when it is sent.
     pub(crate) fn is_for(&self, topic: &str) -> bool {
-        self.may_receive(topic) || self.may_have_more_rights()
+        self.owner.lock().widest().receive(topic)
     }
 }

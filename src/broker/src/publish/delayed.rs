@@ -4,6 +4,7 @@
 //! deliveries and the removal are one submission. In a cluster the removal follows the deliveries, which have a publication
 //! ID. If a new leader repeats them, the shards that have them ignore them.
 
+use crate::delays::DelayError;
 use crate::drop_reason::DropReason;
 use crate::limits::overload::{self, Lasting};
 use crate::limits::reached::LimitReached;
@@ -14,15 +15,16 @@ use crate::publish::admission;
 use crate::publish::internal::{self, InternalPublish};
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
-use crate::topic_names::DelayError;
 use crate::topics::BY_API;
-use crate::{Broker, stats};
+use crate::{Broker, rights, stats};
 use nightjar_base::{ShardId, Wall, fnv1a};
-use nightjar_mqtt::ReasonCode;
+use nightjar_dynsec::LoginMethod;
+use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_platform::task;
+use nightjar_policy::internal::Name;
 use nightjar_proposals::Publication;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{DelayedId, DelayedMessage};
+use nightjar_shard::internal::{Op, Publisher, Reason};
+use nightjar_shard::{DelayedId, DelayedMessage, Stored};
 use nightjar_store::Durability;
 use nightjar_telemetry::LogThrottle;
 use parking_lot::Mutex;
@@ -39,10 +41,35 @@ static UNREADABLE: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
 #[derive(Default)]
 pub(crate) struct DelayedMessages {
-    /// Accepted messages that no shard counts yet. An entry dies when its operation is applied or dropped.
-    in_transit: Mutex<VecDeque<Weak<DelayedMessage>>>,
+    in_transit: Mutex<InTransit>,
     /// The shards whose due messages a task is publishing.
     publishing: Mutex<BTreeSet<ShardId>>,
+}
+
+/// Accepted messages that no shard counts yet. An entry dies when its operation is applied or dropped.
+#[derive(Default)]
+struct InTransit {
+    /// Each with its size.
+    messages: VecDeque<(Weak<DelayedMessage>, u64)>,
+    bytes: u64,
+}
+
+/// The client on whose behalf the broker publishes a message.
+#[derive(Clone, Copy)]
+pub(crate) struct Author<'a> {
+    pub(crate) client_id: &'a Arc<str>,
+    /// Its login, if that is known.
+    pub(crate) publisher: Option<&'a Publisher>,
+}
+
+/// The store's totals without the delayed messages.
+pub(crate) fn stored_without_pending(broker: &Broker) -> Stored {
+    let mut stored = broker.store.stored();
+    for shard in (0..broker.store.shard_count()).map(|shard| broker.store.lock(ShardId(shard))) {
+        stored.queued = stored.queued.saturating_sub(shard.delayed_count() as u64);
+        stored.queued_bytes = stored.queued_bytes.saturating_sub(shard.delayed_bytes());
+    }
+    stored
 }
 
 /// The number of pending messages in all shards.
@@ -61,7 +88,7 @@ pub(crate) fn accept(
     source: &MessageView<'_>,
     route: &Route,
     due: Wall,
-    client_id: Option<&Arc<str>>,
+    author: Option<Author<'_>>,
     ops: &mut Vec<(ShardId, Op)>,
 ) -> AckReason {
     if !broker.cluster.knows_delays_and_keys() {
@@ -77,7 +104,11 @@ pub(crate) fn accept(
             Err(limit) => return limit.into(),
         }
     }
-    let delayed = Arc::new(DelayedMessage::new(Arc::clone(source.message()), due, client_id.cloned()));
+    let delayed = Arc::new(DelayedMessage::new(
+        Arc::clone(source.message()),
+        due,
+        author.map(|author| Arc::clone(author.client_id)),
+    ));
     if !admission::was_accepted(broker, source)
         && let Err(limit) = reserve(broker, &delayed)
     {
@@ -85,7 +116,14 @@ pub(crate) fn accept(
         return limit.into();
     }
     let publication = source.publication.map(|Publication { id, digest, .. }| (id, digest));
-    ops.push((broker.store.shard_of(&route.topic), Op::Delay { delayed, publication }));
+    let shard = broker.store.shard_of(&route.topic);
+    match author.and_then(|author| author.publisher).filter(|_| broker.cluster.knows_dead_letters()) {
+        Some(publisher) => {
+            ops.extend((!broker.store.lock(shard).has_ledger()).then_some((shard, Op::EnableLedger)));
+            ops.push((shard, Op::DelayFor { delayed, publisher: Box::new(publisher.clone()), publication }));
+        }
+        None => ops.push((shard, Op::Delay { delayed, publication })),
+    }
     ReasonCode::Success.into()
 }
 
@@ -98,11 +136,24 @@ fn reserve(broker: &Broker, delayed: &Arc<DelayedMessage>) -> Result<(), LimitRe
         return Err(LimitReached::Memory);
     }
     let mut in_transit = broker.delayed.in_transit.lock();
-    while in_transit.pop_front_if(|message| message.strong_count() == 0).is_some() {}
-    if in_transit.len() as u64 + pending(broker) >= broker.limits.load().delayed_messages {
+    while let Some((_, bytes)) = in_transit.messages.pop_front_if(|(message, _)| message.strong_count() == 0) {
+        in_transit.bytes -= bytes;
+    }
+    let limits = broker.limits.load();
+    let count = in_transit.messages.len() as u64;
+    let bytes = delayed.message.size() as u64;
+    if count + pending(broker) >= limits.delayed_messages {
         return Err(LimitReached::DelayedMessages);
     }
-    in_transit.push_back(Arc::downgrade(delayed));
+    let stored = broker.store.stored();
+    if stored.queued + count >= limits.queued_messages {
+        return Err(LimitReached::QueuedMessagesTotal);
+    }
+    if stored.queued_bytes + in_transit.bytes + bytes > limits.queued_bytes {
+        return Err(LimitReached::QueuedBytesTotal);
+    }
+    in_transit.messages.push_back((Arc::downgrade(delayed), bytes));
+    in_transit.bytes += bytes;
     Ok(())
 }
 
@@ -134,6 +185,7 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
         let state = broker.store.lock(shard);
         due.retain(|(id, _)| state.has_delayed(*id));
     }
+    postpone_beyond_limits(broker, &mut due);
     if due.is_empty() {
         return false;
     }
@@ -156,6 +208,53 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     true
 }
 
+/// Leaves messages pending while the queues exceed a total limit. A pending message counts once, but it may have many
+/// recipients.
+fn postpone_beyond_limits(broker: &Broker, due: &mut Vec<(DelayedId, DelayedMessage)>) {
+    let limit = broker.limits.load().total();
+    if (limit.queued, limit.queued_bytes) == (u64::MAX, u64::MAX) {
+        return;
+    }
+    let mut stored = stored_without_pending(broker);
+    due.retain(|(_, DelayedMessage { message, .. })| {
+        let route = crate::publish::find_route(broker, message.topic(), 0);
+        if message.qos == QoS::AtMostOnce || !route.has_queues() {
+            return true;
+        }
+        let has_room = stored.queued <= limit.queued && stored.queued_bytes <= limit.queued_bytes;
+        // All shards may be doing this at once, so a batch takes only its share of the room.
+        let copies = route.receivers() as u64 * u64::from(broker.store.shard_count());
+        stored.queued += copies;
+        stored.queued_bytes += copies * message.size() as u64;
+        has_room
+    });
+}
+
+/// The operation that makes a dead letter of a pending message.
+pub(crate) fn set_aside(id: DelayedId, delayed: &DelayedMessage, reason: Reason, now: Wall) -> Op {
+    Op::SetDelayedAside { id, user: delayed.user().cloned(), reason, delayed: Arc::new(delayed.clone()), now }
+}
+
+/// Why a due message must not be published. A message without a stored login was authorized only when it arrived.
+fn withdrawal(broker: &Broker, delayed: &DelayedMessage) -> Option<Reason> {
+    let publisher = delayed.publisher.as_deref()?;
+    let access = broker.access.load();
+    // `former_users` misses a message that was in transit, and a user that was removed while the broker was stopped.
+    let is_removed = |user: &Arc<str>| match LoginMethod::from_name(&publisher.method) {
+        // In a cluster, this node may have an older file than the node that accepted the message.
+        Some(LoginMethod::Password) => broker.cluster.is_standalone() && access.lacks_password_user(user),
+        _ => &*publisher.method == "dynsec" && access.auth.directory().is_some() && !access.manages(user),
+    };
+    if delayed.user().is_some_and(is_removed) {
+        return Some(Reason::UserRemoved);
+    }
+    let name = Name::routed(delayed.message.topic());
+    let client_id = delayed.client_id.as_deref().unwrap_or_default();
+    let is_allowed = !is_reserved(broker, name.topic())
+        && rights::may_still_publish(broker, client_id, publisher, &delayed.message, &name);
+    (!is_allowed).then_some(Reason::Denied)
+}
+
 async fn read_due(broker: &Broker, shard: ShardId) -> Vec<(DelayedId, DelayedMessage)> {
     let now = broker.clock.now();
     let read = broker.store.read_in_task(shard, move |state, tables| {
@@ -173,13 +272,17 @@ fn publish(
     broker: &Broker,
     shard: ShardId,
     id: DelayedId,
-    DelayedMessage { message, client_id, .. }: &DelayedMessage,
+    delayed: &DelayedMessage,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) {
+    if let Some(reason) = withdrawal(broker, delayed) {
+        return ops.push((shard, set_aside(id, delayed, reason, now)));
+    }
+    let DelayedMessage { message, client_id, .. } = delayed;
     // The topic may have become reserved since the message was accepted.
     if is_reserved(broker, message.topic()) {
-        return;
+        return stats::dropped(DropReason::Denied);
     }
     if message.is_expired(broker.time.now_for(message.expires, now)) {
         return stats::dropped(DropReason::Expired);

@@ -1,10 +1,11 @@
 //! Messages that no client has sent: those of the broker itself, of bridges, and of operators.
 
+use crate::delays::Delay;
 use crate::message::MessageView;
 use crate::outbound::send_state::AckReason;
 use crate::publish::{Outcome, admission, delayed};
 use crate::topics::BY_API;
-use crate::{Broker, Handle, loops, publish, topic_names};
+use crate::{Broker, Handle, loops, publish};
 use nightjar_base::{ShardId, Wall, fnv1a};
 use nightjar_mqtt::{Message, QoS, ReasonCode};
 use nightjar_proposals::Publication;
@@ -74,13 +75,16 @@ pub(crate) fn publish_stamped(
 pub(crate) fn publish_or_delay(
     broker: &Broker,
     message: &Arc<Message>,
-    client_id: Option<&Arc<str>>,
+    author: Option<delayed::Author<'_>>,
     options: InternalPublish,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) -> AckReason {
-    let (Some(delay), target) = topic_names::split_delay(&broker.limits.load(), message.topic()) else {
-        let options = InternalPublish { publisher_key: client_id.map(|id| fnv1a(id.as_bytes())), ..options };
+    let name = broker.limits.load().resolver(None).topic(message.topic());
+    let target = name.topic();
+    let Some(delay) = Delay::of(&name) else {
+        let options =
+            InternalPublish { publisher_key: author.map(|author| fnv1a(author.client_id.as_bytes())), ..options };
         return publish(broker, message, options, ops, now).reason();
     };
     if delayed::is_reserved(broker, target) {
@@ -92,7 +96,7 @@ pub(crate) fn publish_or_delay(
     let mut source = MessageView::of_message(&delayed, now);
     (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
     match delay.and_then(|delay| delay.due(now)) {
-        Ok(due) => delayed::accept(broker, &source, &publish::find_route(broker, target, 0), due, client_id, ops),
+        Ok(due) => delayed::accept(broker, &source, &publish::find_route(broker, target, 0), due, author, ops),
         Err(error) => error.into(),
     }
 }

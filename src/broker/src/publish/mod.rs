@@ -70,7 +70,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
     let mut plan = broker.routes.router().plan(topic, publisher);
     if !matches!(broker.access.load().policy, Policy::Open)
         || broker.dynsec.directory.is_on()
-        || broker.routes.has_mount_points.load(Ordering::SeqCst)
+        || broker.routes.has_restricted_clients.load(Ordering::SeqCst)
     {
         remove_unauthorized(broker, &mut plan, topic);
     }

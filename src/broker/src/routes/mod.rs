@@ -24,8 +24,8 @@ pub(crate) struct Routes {
     subscribers: Vec<Mutex<Subscribers>>,
     /// Read while a retained message is submitted and delivered. Who writes it knows that none is half delivered.
     pub(crate) retained_deliveries: RwLock<()>,
-    /// Whether a client with a mount point has connected, so that rights matter even without access rules.
-    pub(crate) has_mount_points: AtomicBool,
+    /// Whether a client with a mount point or its own permissions has connected. Rights then matter without access rules.
+    pub(crate) has_restricted_clients: AtomicBool,
 }
 
 impl Routes {
@@ -36,7 +36,7 @@ impl Routes {
             version: AtomicU64::new(1),
             subscribers,
             retained_deliveries: RwLock::default(),
-            has_mount_points: AtomicBool::new(false),
+            has_restricted_clients: AtomicBool::new(false),
         }
     }
 
@@ -101,9 +101,9 @@ pub(crate) fn add_subscriber(
     let make = || {
         let access = broker.access.load();
         let rights = access.rights_of_absent(client_id, user.map(|user| &**user));
-        let granted = access.may_be_granted_more(user.map(|user| &**user));
+        let possible = access.possible_rights(client_id, user.map(|user| &**user), true);
         let place = Some((shard, session));
-        let new = Subscriber::new(broker.ids.new_id(), Arc::clone(client_id), place, user.cloned(), rights, granted);
+        let new = Subscriber::new(broker.ids.new_id(), Arc::clone(client_id), place, user.cloned(), rights, possible);
         broker.expected_bridges.apply_queue_policy(&new);
         Arc::new(new)
     };

@@ -2,10 +2,10 @@
 
 use crate::access::MayPublish;
 use crate::cluster::remote_routes::RemoteRoutes;
+use crate::delays::{Delay, DelayError};
 use crate::notices::prefixes::ForeignPrefix;
 use crate::outbound::memory_share::CachedRoutes;
 use crate::outbound::subscriber::Subscriber;
-use crate::topic_names::{Delay, DelayError};
 use crate::topic_policies::TopicOptions;
 use crate::topics::Publisher as Source;
 use nightjar_mqtt::QoS;

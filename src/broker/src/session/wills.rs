@@ -6,18 +6,19 @@
 //! its own, so it is published once. In a cluster, `cluster/reconcile` detaches the sessions of a dead node, which makes
 //! their wills due.
 
+use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
 use crate::outbound::flush;
+use crate::publish::delayed::Author;
 use crate::publish::internal;
 use crate::publish::internal::InternalPublish;
-use crate::topic_names::DelayError;
 use crate::topics::BY_WILL;
-use crate::{Broker, topic_names};
+use crate::{Broker, rights, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_proposals::Publication;
 use nightjar_shard::Session;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Op, Publisher};
 use nightjar_telemetry::escape;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -29,6 +30,8 @@ struct DueWill {
     due: Wall,
     client_id: ClientId,
     user: Option<Arc<str>>,
+    /// `None` if the will was stored before cluster protocol 5, or imported.
+    publisher: Option<Box<Publisher>>,
     message: Arc<Message>,
 }
 
@@ -36,7 +39,8 @@ impl DueWill {
     fn of(session: &Session) -> Option<Self> {
         let (message, due) = (Arc::clone(&session.will()?.message), session.will_due()?);
         let (client_id, user) = (Arc::clone(session.client_id()), session.user().cloned());
-        (!session.attached()).then(|| Self { epoch: session.epoch(), due, client_id, user, message })
+        let publisher = session.login().and_then(|login| login.will.clone());
+        (!session.attached()).then(|| Self { epoch: session.epoch(), due, client_id, user, publisher, message })
     }
 }
 
@@ -75,7 +79,7 @@ fn as_published(will: &Arc<Message>, now: Wall) -> Arc<Message> {
 /// Publishes a will. Full queues are skipped. If no more messages may be retained, only the subscribers get it.
 pub(crate) fn publish(
     broker: &Broker,
-    client_id: &ClientId,
+    author: Author<'_>,
     will: &Arc<Message>,
     publication: Option<Publication>,
     ops: &mut Vec<(ShardId, Op)>,
@@ -87,10 +91,10 @@ pub(crate) fn publish(
     }
     broker.topics.published_inside(will, BY_WILL, now);
     let options = InternalPublish { publication, skip_full_queues: true, ..InternalPublish::default() };
-    let reason = internal::publish_or_delay(broker, &as_published(will, now), Some(client_id), options, ops, now);
+    let reason = internal::publish_or_delay(broker, &as_published(will, now), Some(author), options, ops, now);
     if reason.code.is_error() {
         let why = reason.delay_error.map(DelayError::text).or(reason.limit.map(LimitReached::setting));
-        tracing::warn!(client = %escape(client_id), topic = %escape(will.topic()), why, "a last will was refused");
+        tracing::warn!(client = %escape(author.client_id), topic = %escape(will.topic()), why, "a last will was refused");
     }
 }
 
@@ -113,15 +117,22 @@ pub(super) async fn publish_owed(
     }
     let Some(incarnation) = broker.cluster.leased_incarnation().await else { return false };
     // With its lease this node knows whether another one has published it.
-    let Some(DueWill { epoch, due, client_id, user, message }) = owed() else { return true };
-    let target = topic_names::target(&broker.limits.load(), message.topic());
-    let is_allowed = broker.access.load().allows_will(&client_id, user.as_deref(), &message, target);
+    let Some(DueWill { epoch, due, client_id, user, publisher, message }) = owed() else { return true };
+    let name = broker.limits.load().resolver(None).topic(message.topic());
+    let author = Author { client_id: &client_id, publisher: publisher.as_deref() };
+    let is_allowed = match author.publisher {
+        Some(publisher) => rights::may_still_publish(broker, &client_id, publisher, &message, &name),
+        None => {
+            broker.access.load().could_publish(&client_id, user.as_deref(), name.topic(), message.qos, message.retain)
+        }
+    };
+    stats::add(|s| &s.denied_publish, u64::from(!is_allowed));
     if is_allowed && broker.cluster.is_standalone() {
-        publish(broker, &client_id, &message, None, ops, broker.clock.now());
+        publish(broker, author, &message, None, ops, broker.clock.now());
     } else if is_allowed {
         let publication = Publication::new((shard, session), will_number(epoch, due), &message, true);
         let mut published = Vec::new();
-        publish(broker, &client_id, &message, Some(publication), &mut published, broker.clock.now());
+        publish(broker, author, &message, Some(publication), &mut published, broker.clock.now());
         flush::flush();
         let (position, forwarded) = (broker.store.submit_ops(&mut published, None), broker.cluster.forwarded());
         broker.store.wait(position).await;

@@ -288,3 +288,15 @@ mod tests {
         assert_eq!(released.apply_to(loaded).mode, Mode::Off);
     }
 }
+
+impl From<Option<String>> for internal::Audiences {
+    fn from(audience: Option<String>) -> Self {
+        Self(audience.into_iter().collect())
+    }
+}
+
+impl From<internal::Audiences> for Option<String> {
+    fn from(audiences: internal::Audiences) -> Self {
+        audiences.0.into_iter().next()
+    }
+}

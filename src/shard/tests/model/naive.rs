@@ -355,6 +355,9 @@ impl Naive {
             Op::ChangeUsers { .. } | Op::Delay { .. } | Op::RemoveDelayed { .. } => {}
             Op::EnableLedger
             | Op::SetOwnExpiry { .. }
+            | Op::SetLogin { .. }
+            | Op::DelayFor { .. }
+            | Op::SetDelayedAside { .. }
             | Op::Discard { .. }
             | Op::SetAside { .. }
             | Op::Retire { .. }

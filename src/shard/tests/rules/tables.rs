@@ -127,7 +127,7 @@ fn damage_is_named_by_its_row() {
         let error = Shard::load(ShardId(0), &tables).err();
         assert!(matches!(error, Some(TablesError::Corrupt { .. })), "{key:?}: {error:?}");
     }
-    for (row, format, known) in [(0, 4, 3), (1, 4, 3), (2, 4, 3)] {
+    for (row, format, known) in [(0, 4, 3), (1, 5, 4), (2, 5, 4)] {
         let key = bench.tables.keys().nth(row).unwrap().clone();
         let mut tables = bench.tables.clone();
         tables.insert(key, vec![format]);

@@ -78,7 +78,7 @@ pub(crate) enum Action {
     /// Create the bridge's session if it is missing, then call [`Link::resume`](super::Link::resume).
     PrepareSession,
     /// Connect to this broker, which may then have `window` messages in flight.
-    Attach { window: u16 },
+    Attach { window: u16, nightjar: Option<String> },
     /// Remove a delivered control message from the queue, durably.
     Acknowledge { sequence: u64 },
     /// Store a note. An empty payload deletes it.

@@ -54,7 +54,7 @@ impl Link {
                 // Only one message is sent, but it may be far behind the suspect.
                 Probe::Others => u16::MAX,
             };
-            self.io.actions.push_back(Action::Attach { window });
+            self.io.actions.push_back(Action::Attach { window, nightjar: remote.nightjar.clone() });
         }
         let is_synced = is_present && remote.nightjar.is_some() && !self.memory.gaps.has_lost;
         let state = self.remote_state(&remote).filter(|_| role.uses_queue());

@@ -26,7 +26,11 @@ impl SendState {
     ) -> bool {
         let parts = source.parts();
         let name = String::from_utf8_lossy(parts.topic);
-        let replace = |how| (disallowed::replace(&name, how), disallowed::replace_in_properties(parts.properties, how));
+        let escapes_properties = self.escapes_properties;
+        let replace = |how| match escapes_properties {
+            true => (disallowed::replace(&name, how), disallowed::replace_in_properties(parts.properties, how)),
+            false => (disallowed::replace(&name, how), parts.properties.to_vec()),
+        };
         let (mut topic, mut properties) = replace(Replacement::Percent);
         // The size was checked before the message was given a packet identifier, so it must still fit.
         if !self.takes_message(&PublishParts { topic: topic.as_bytes(), properties: &properties, ..parts }, options) {

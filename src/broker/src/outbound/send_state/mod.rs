@@ -70,6 +70,8 @@ pub(crate) struct SendState {
     pub(crate) explains_refusals: bool,
     /// Whether control characters are replaced for this client.
     escapes: bool,
+    /// Whether that includes the properties, which MQTT requires to stay unaltered [MQTT-3.3.2-17].
+    pub(crate) escapes_properties: bool,
     pub(crate) out: Outbound,
     /// Most clients allow none.
     aliases: Option<Box<Aliases>>,
@@ -133,6 +135,7 @@ impl SendState {
             is_gone: false,
             gone_signal: None,
             explains_refusals: false,
+            escapes_properties: false,
             escapes: limits.control_characters != ControlCharacters::Allow,
             out,
             aliases: aliases.map(Box::new),

@@ -1,7 +1,7 @@
 //! The parts of a send state.
 
+use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
-use crate::topic_names::DelayError;
 use nightjar_mqtt::{Message, PacketType, QoS, ReasonCode};
 use nightjar_shard::internal::Reason;
 use std::sync::Arc;

@@ -1,0 +1,77 @@
+//! Replays dead letters that were delayed messages. They have not been published yet, so they become pending again.
+
+use super::commit;
+use super::replay::{QUEUE_FULL, ReplayOutcome};
+use super::scan::DeadLetterQueue;
+use crate::message::MessageView;
+use crate::publish::delayed::{self, Author};
+use crate::{Broker, publish};
+use nightjar_base::ShardId;
+use nightjar_policy::internal::{Name, Request};
+use nightjar_shard::DelayedMessage;
+use nightjar_shard::internal::{Op, Publisher, StoredEntry};
+use std::sync::Arc;
+
+/// Takes the delayed messages out of a page of dead letters, and schedules those that their user may publish.
+pub(super) async fn reschedule(
+    broker: &Broker,
+    source: &DeadLetterQueue,
+    page: &mut Vec<StoredEntry>,
+    outcome: &mut ReplayOutcome,
+) -> Result<(), String> {
+    let mut ops = Vec::new();
+    let mut sequences = Vec::new();
+    page.retain(|entry| {
+        let Some(message) = DelayedMessage::of_dead_letter(&source.destination, entry) else { return true };
+        match schedule(broker, message, source.user.as_ref(), &mut ops) {
+            Ok(()) => sequences.push(entry.sequence),
+            Err(cause) => *outcome.kept.entry(cause).or_default() += 1,
+        }
+        false
+    });
+    if sequences.is_empty() {
+        return Ok(());
+    }
+    // Only an import puts a dead letter into another shard than its topic's.
+    if ops.iter().any(|(shard, _)| *shard != source.id.shard) {
+        commit(broker, std::mem::take(&mut ops)).await?;
+    }
+    let count = sequences.len() as u64;
+    ops.push((source.id.shard, Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: None }));
+    commit(broker, ops).await.map(|()| outcome.replayed += count)
+}
+
+fn schedule(
+    broker: &Broker,
+    pending: DelayedMessage,
+    user: Option<&Arc<str>>,
+    ops: &mut Vec<(ShardId, Op)>,
+) -> Result<(), &'static str> {
+    let DelayedMessage { message, due, client_id, .. } = pending;
+    let client_id = client_id.unwrap_or_default();
+    let access = broker.access.load();
+    let name = user.map(|user| &**user);
+    let exists = |user| {
+        access.auth.is_empty() || access.manages(user) || access.possible_logins(&client_id, name).next().is_some()
+    };
+    // The original login is unknown. It may have allowed what no rule mentions, but it is not assumed to override a deny.
+    let request = Request::Publish { qos: message.qos, retain: message.retain };
+    let verdict = access.rights_of_absent(&client_id, name).verdict(request, &Name::routed(message.topic()));
+    let has_deny = !verdict.allowed && verdict.rule.is_some();
+    if has_deny
+        || !name.is_none_or(exists)
+        || !access.could_publish(&client_id, name, message.topic(), message.qos, message.retain)
+    {
+        return Err("publish_denied");
+    }
+    let publisher = Publisher::vouched_for(user.cloned());
+    let author = Author { client_id: &client_id, publisher: Some(&publisher) };
+    let source = MessageView::of_message(&message, broker.clock.now());
+    let reason =
+        delayed::accept(broker, &source, &publish::find_route(broker, message.topic(), 0), due, Some(author), ops);
+    match reason.delay_error {
+        Some(error) => Err(error.text()),
+        None if reason.code.is_error() => Err(QUEUE_FULL),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,246 @@
+//! Makes dead letters of what a removed user leaves behind, so that a new user of that name inherits nothing.
+//!
+//! A line can disappear from the password file by mistake. Such a user's sessions are therefore only marked, and keep
+//! queueing. They end if the name returns with another entry.
+
+use crate::access::Access;
+use crate::consumer::QueueId;
+use crate::dead_letters::{self, commit, shards};
+use crate::publish::delayed;
+use crate::{Broker, groups};
+use nightjar_base::{ShardId, fnv1a};
+use nightjar_dynsec::LoginMethod;
+use nightjar_mqtt::topic;
+use nightjar_platform::task;
+use nightjar_policy::internal::Name;
+use nightjar_shard::internal::{Login, Op, PasswordEntry, Reason};
+use nightjar_shard::{DelayedMessage, Session};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// The number of delayed messages that are read together.
+const BATCH: usize = 256;
+
+pub(crate) type Users = BTreeSet<Arc<str>>;
+
+/// The names that reloads have added to the password file or removed from it, until their sessions are updated.
+#[derive(Default)]
+pub(crate) struct PasswordChanges {
+    /// Each name with the entry that was removed, if any.
+    names: Mutex<BTreeMap<Arc<str>, Option<u64>>>,
+    wake: Notify,
+}
+
+impl PasswordChanges {
+    pub(crate) fn record(&self, old: &Access, new: &Access) {
+        let removed = old.auth.password_users().filter(|user| new.lacks_password_user(user));
+        let added = new.auth.password_users().filter(|user| !old.auth.has_password_user(user));
+        let mut names = self.names.lock();
+        for user in removed.chain(added) {
+            let entry = names.entry(user.into()).or_default();
+            *entry = entry.or(old.auth.password_entry(user));
+        }
+        self.wake.notify_one();
+    }
+}
+
+/// Follows the changes of the password file.
+pub(crate) async fn run(broker: Arc<Broker>) {
+    // A cluster node may start with an outdated file, so its file proves no removal.
+    let mut names = if broker.cluster.is_standalone() { changes_since_shutdown(&broker) } else { BTreeMap::new() };
+    loop {
+        while !names.is_empty() && follow(&broker, &names).await.is_err() {
+            task::sleep(dead_letters::CHECK_INTERVAL).await;
+        }
+        broker.password_changes.wake.notified().await;
+        names = std::mem::take(&mut *broker.password_changes.names.lock());
+    }
+}
+
+fn for_each_password_session(broker: &Broker, mut visit: impl FnMut(ShardId, &Session, &Arc<str>, PasswordEntry)) {
+    for shard in shards(broker) {
+        for session in broker.store.lock(shard).sessions() {
+            if let Some((user, entry)) = session.user().zip(session.login().and_then(|login| login.password_entry)) {
+                visit(shard, session, user, entry);
+            }
+        }
+    }
+}
+
+fn changes_since_shutdown(broker: &Broker) -> BTreeMap<Arc<str>, Option<u64>> {
+    let access = broker.access.load();
+    let mut names = BTreeMap::new();
+    if access.offers(LoginMethod::Password) {
+        for_each_password_session(broker, |_, _, user, entry| match entry {
+            PasswordEntry::Used(used) if access.lacks_password_user(user) => {
+                names.extend([(Arc::clone(user), Some(used))])
+            }
+            PasswordEntry::Removed(_) if access.auth.has_password_user(user) => {
+                names.extend([(Arc::clone(user), None)])
+            }
+            _ => {}
+        });
+    }
+    names
+}
+
+async fn follow(broker: &Broker, names: &BTreeMap<Arc<str>, Option<u64>>) -> Result<(), String> {
+    let access = broker.access.load_full();
+    let mut marks = Vec::new();
+    let mut replaced = Users::new();
+    let mut sessions = Vec::new();
+    for_each_password_session(broker, |shard, session, user, entry| {
+        let Some(&just_removed) = names.get(user) else { return };
+        let current = access.auth.password_entry(user);
+        let removed = match entry {
+            PasswordEntry::Used(used) => just_removed.filter(|_| current != Some(used)),
+            PasswordEntry::Removed(removed) => Some(removed),
+        };
+        let entry = match (removed, current) {
+            (None, _) => return,
+            (Some(removed), None) => PasswordEntry::Removed(removed),
+            (Some(removed), Some(current)) if removed == current => PasswordEntry::Used(current),
+            (Some(_), Some(_)) => {
+                replaced.insert(Arc::clone(user));
+                return sessions.push((shard, session.id()));
+            }
+        };
+        let login = Login { password_entry: Some(entry), ..session.login().cloned().unwrap_or_default() };
+        marks.push((shard, Op::SetLogin { client_id: Arc::clone(session.client_id()), epoch: session.epoch(), login }));
+    });
+    commit(broker, marks).await?;
+    let gone =
+        names.iter().filter(|(user, removed)| removed.is_some() && **removed != access.auth.password_entry(user));
+    let gone: Users = gone.map(|(user, _)| Arc::clone(user)).collect();
+    end_sessions(broker, &(&replaced | &gone), sessions).await?;
+    cancel_delayed(broker, &gone, |method| {
+        method.is_empty() || LoginMethod::from_name(method) == Some(LoginMethod::Password)
+    })
+    .await
+}
+
+/// Ends sessions, and then the shared queues of `users` that have no members left.
+pub(crate) async fn end_sessions(broker: &Broker, users: &Users, sessions: Vec<QueueId>) -> Result<(), String> {
+    let mut ops = Vec::new();
+    for (shard, session) in sessions {
+        groups::redistribute_queue(broker, shard, session, true).await;
+        dead_letters::end_session(broker, (shard, session), Reason::UserRemoved, &mut ops);
+    }
+    commit(broker, std::mem::take(&mut ops)).await?;
+    let templates: Vec<String> =
+        broker.listeners.all().iter().filter_map(|listener| listener.limits().mount_point.clone()).collect();
+    for shard in shards(broker) {
+        let queues: Vec<_> =
+            broker.store.lock(shard).groups().map(|(share, queue)| (Arc::clone(share), queue.id())).collect();
+        for (share, queue) in queues {
+            if names_user(&share, users, &templates)
+                && !has_members(broker, &share, users)
+                && dead_letters::enable(broker, shard, &mut ops)
+            {
+                dead_letters::end_session(broker, (shard, queue), Reason::UserRemoved, &mut ops);
+            }
+        }
+    }
+    commit(broker, ops).await
+}
+
+/// A shared queue has no owner. It counts as a user's if the name selects its topics, as with `%u` in a rule or a mount point.
+fn names_user(share: &str, users: &Users, mount_points: &[String]) -> bool {
+    let name = Name::subscribed(share);
+    let tenant = |template: &String| name.topic().strip_prefix(template.split_once("%u")?.0)?.split('/').next();
+    let tenants: Vec<&str> = mount_points.iter().filter_map(tenant).collect();
+    // The levels below a tenant's mount point are that tenant's own.
+    let candidates = if tenants.is_empty() { topic::levels(name.topic()).collect() } else { tenants };
+    candidates.into_iter().any(|level| users.contains(level))
+}
+
+/// The clean sessions of removed users do not count, because they are being disconnected.
+fn has_members(broker: &Broker, share: &str, removed: &Users) -> bool {
+    broker.routes.members_of(share).is_some_and(|group| {
+        group.members.iter().any(|member| {
+            member.handle.session.is_some() || member.handle.user().is_none_or(|user| !removed.contains(&user))
+        })
+    })
+}
+
+/// Makes dead letters of the delayed messages that `users` have published after a login with a selected method.
+pub(crate) async fn cancel_delayed(
+    broker: &Broker,
+    users: &Users,
+    is_selected: fn(&str) -> bool,
+) -> Result<(), String> {
+    let hashes: BTreeSet<u64> = users.iter().map(|user| fnv1a(user.as_bytes())).collect();
+    let is_theirs = |message: &DelayedMessage| {
+        message.user().is_some_and(|user| users.contains(user))
+            && message.publisher.as_ref().is_some_and(|publisher| is_selected(&publisher.method))
+    };
+    for shard in shards(broker) {
+        let mut ids: VecDeque<_> = broker
+            .store
+            .lock(shard)
+            .delayed_users()
+            .filter(|(_, hash)| hashes.contains(hash))
+            .map(|(id, _)| id)
+            .collect();
+        while !ids.is_empty() {
+            let batch: Vec<_> = ids.iter().take(BATCH).copied().collect();
+            let end = batch.last().copied();
+            let read = broker.store.read_in_task(shard, move |state, tables| state.read_delayed(tables, batch.clone()));
+            let page = read.await.map_err(|error| error.to_string())?;
+            let end = page.last().map(|(id, _)| *id).or(end);
+            ids.drain(..ids.partition_point(|id| Some(*id) <= end));
+            let now = broker.clock.now();
+            let theirs = page.iter().filter(|(_, message)| is_theirs(message));
+            let ops = theirs
+                .map(|(id, message)| (shard, delayed::set_aside(*id, message, Reason::UserRemoved, now)))
+                .collect();
+            commit(broker, ops).await?;
+        }
+    }
+    Ok(())
+}
+
+/// What a reload to `new` would do to the stored data of password file users, by user name.
+pub(crate) fn preview(broker: &Broker, new: &Access) -> BTreeMap<Arc<str>, &'static str> {
+    let old = broker.access.load();
+    let mut effects = BTreeMap::new();
+    let removed: BTreeMap<u64, &str> = old
+        .auth
+        .password_users()
+        .filter(|user| new.lacks_password_user(user))
+        .map(|user| (fnv1a(user.as_bytes()), user))
+        .collect();
+    for shard in shards(broker).filter(|_| !removed.is_empty()) {
+        let state = broker.store.lock(shard);
+        let publishers = state.delayed_users().filter_map(|(_, hash)| removed.get(&hash));
+        effects
+            .extend(publishers.map(|user| ((*user).into(), "is removed, so its delayed messages become dead letters")));
+    }
+    if new.auth.password_users().any(|user| !old.auth.has_password_user(user)) {
+        for_each_password_session(broker, |_, _, user, entry| {
+            if let (PasswordEntry::Removed(before), Some(now)) = (entry, new.auth.password_entry(user))
+                && before != now
+                && !old.auth.has_password_user(user)
+            {
+                effects.insert(Arc::clone(user), "returns with another password hash, so its old sessions end and their messages become dead letters");
+            }
+        });
+    }
+    effects
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_within_another_tenants_topics_does_not_count() {
+        let is_dans = |share| names_user(share, &["dan".into()].into(), &["t/x-%u/".to_owned()]);
+        assert_eq!(
+            ["$share/g/t/x-dan/j", "$share/g/t/x-ann/dan", "$share/g/dan/j", "$share/dan/j"].map(is_dans),
+            [true, false, true, false]
+        );
+    }
+}

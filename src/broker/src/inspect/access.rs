@@ -1,0 +1,196 @@
+//! `acl test`: takes a request through the same steps as a connection does.
+
+use crate::delays::Delay;
+use crate::outbound::client::ClientHandle;
+use crate::publish::delayed;
+use crate::{Handle, Listener, tenant};
+use nightjar_auth::Identity;
+use nightjar_config::internal::ClientIdNamespace;
+use nightjar_dynsec::Act;
+use nightjar_mqtt::topic;
+use nightjar_policy::internal::{Prefix, Request, Resolver, sent_client_id};
+use nightjar_policy::{Verdict, is_bridge};
+use std::fmt::Write as _;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// A request of a client, which need not be connected.
+pub struct AccessTest<'a> {
+    /// The user name.
+    pub user: Option<&'a str>,
+    /// The client ID.
+    pub client_id: &'a str,
+    /// The groups in its credentials.
+    pub groups: &'a [Arc<str>],
+    /// The client's address.
+    pub address: Option<IpAddr>,
+    /// The name of its listener.
+    pub listener: Option<&'a str>,
+    /// The action.
+    pub request: Request,
+    /// The topic or filter as the client sees it.
+    pub topic: &'a str,
+}
+
+fn denied(why: impl Into<String>) -> Verdict {
+    Verdict { allowed: false, rule: None, why: why.into() }
+}
+
+impl Handle {
+    /// Decides a request, and also returns its mounted topic. If the client is connected to this node, its connection
+    /// supplies what `test` leaves out.
+    ///
+    /// # Errors
+    /// If the topic is invalid, or the listener is unknown.
+    #[doc(hidden)]
+    pub fn test_access(&self, test: &AccessTest<'_>) -> Result<(Verdict, String), String> {
+        let connected = self.connection_for(test)?;
+        let address = test.address.or_else(|| connected.as_ref()?.info.ingress.client_address.ip());
+        let listeners = self.listeners_for(test, connected.as_deref())?;
+        let on = |listener: Option<&Arc<Listener>>| {
+            self.test_on(listener.map(Arc::as_ref), &AccessTest { address, ..*test }, connected.as_deref())
+        };
+        let (mut verdict, topic) = on(listeners.first())?;
+        for listener in listeners.iter().skip(1) {
+            if let Some((other, _)) = on(Some(listener)).ok().filter(|(other, _)| other.allowed != verdict.allowed) {
+                let result = if other.allowed { "allows" } else { "denies" };
+                let _ = write!(verdict.why, "; but listener {} {result} it ({})", listener.name, other.why);
+            }
+        }
+        if connected.is_some() && test.groups.is_empty() {
+            verdict.why.push_str("; tested with the login of the connected client");
+        } else if self.broker.access.load().credentials_may_grant(test.user) {
+            verdict.why.push_str("; a token or the login service may assign other permissions");
+        }
+        if address.is_none() && self.has_address_rules() {
+            verdict.why.push_str("; address rules were skipped, because no address was given");
+        }
+        Ok((verdict, topic))
+    }
+
+    fn connection_for(&self, test: &AccessTest<'_>) -> Result<Option<Arc<ClientHandle>>, String> {
+        let is_meant = |client: &Arc<ClientHandle>| {
+            [&client.client_id, sent_client_id(&client.client_id)].contains(&test.client_id)
+                && client.info.identity.user.as_deref() == test.user
+                && test.listener.is_none_or(|name| *client.info.ingress.listener.name == *name)
+        };
+        let registry = &self.broker.registry;
+        let candidates =
+            registry.find(test.client_id).filter(is_meant).map_or_else(|| registry.clients(), |client| vec![client]);
+        let mut matching = candidates.into_iter().filter(is_meant);
+        match (matching.next(), matching.next()) {
+            (Some(one), Some(_)) => {
+                Err(format!("client: several tenants use this ID; give the full ID, such as {}", one.client_id))
+            }
+            (client, _) => Ok(client),
+        }
+    }
+
+    /// The listeners that the client may use. The first one gives the result.
+    fn listeners_for(
+        &self,
+        test: &AccessTest<'_>,
+        connected: Option<&ClientHandle>,
+    ) -> Result<Vec<Arc<Listener>>, String> {
+        if let Some(client) = connected {
+            return Ok(vec![Arc::clone(&client.info.ingress.listener)]);
+        }
+        let mut all = self.broker.listeners.all();
+        all.retain(|listener| listener.settings().known.is_none());
+        if let Some(name) = test.listener {
+            let names: Vec<&str> = all.iter().map(|listener| &*listener.name).collect();
+            let found = all.iter().find(|listener| *listener.name == *name);
+            return Ok(vec![Arc::clone(
+                found.ok_or_else(|| format!("listener: expected one of {}", names.join(", ")))?,
+            )]);
+        }
+        let access = self.broker.access.load();
+        let has_namespace = sent_client_id(test.client_id) != test.client_id;
+        all.sort_by_key(|listener| {
+            (
+                has_namespace && listener.limits().client_id_namespace == ClientIdNamespace::Global,
+                access.exempt_listeners.contains(&listener.name),
+                ignores_names(listener),
+                listener.limits().mount_point.is_some(),
+            )
+        });
+        Ok(if is_bridge(test.client_id) { Vec::new() } else { all })
+    }
+
+    /// The identity that a successful login would give the client.
+    fn identity_for(&self, listener: Option<&Listener>, test: &AccessTest<'_>) -> Identity {
+        let mut identity = Identity::anonymous(test.user.filter(|_| !listener.is_some_and(ignores_names)));
+        if is_bridge(test.client_id) {
+            identity = Identity::bridge(test.user);
+        } else if identity.user.is_some() && !self.broker.access.load().auth.is_empty() {
+            identity.method = "";
+        }
+        identity.groups = test.groups.to_vec();
+        identity
+    }
+
+    fn test_on(
+        &self,
+        listener: Option<&Listener>,
+        test: &AccessTest<'_>,
+        connected: Option<&ClientHandle>,
+    ) -> Result<(Verdict, String), String> {
+        let access = self.broker.access.load();
+        let limits = listener.map_or_else(|| self.broker.limits.load_full(), Listener::limits);
+        let listener_name = listener.map(|listener| Arc::clone(&listener.name)).unwrap_or_default();
+        let identity = match connected.filter(|_| test.groups.is_empty()) {
+            Some(client) => Arc::clone(&client.info.identity),
+            None => Arc::new(self.identity_for(listener, test)),
+        };
+        let sent_id = test.user.filter(|_| limits.uses_user_as_client_id).unwrap_or(sent_client_id(test.client_id));
+        let tenant::Placement { mount_point, client_id } = match tenant::place(&access, &limits, &identity, sent_id) {
+            Ok(placement) => placement,
+            Err(why) => {
+                return Ok((
+                    denied(format!("listener {listener_name} rejects the client: {why}")),
+                    test.topic.to_owned(),
+                ));
+            }
+        };
+        if sent_client_id(test.client_id) != test.client_id && *client_id != *test.client_id {
+            let why = format!(
+                "listener {listener_name} gives this client the ID {client_id}; if its credentials assign the mount point, connect it and test again"
+            );
+            return Ok((denied(why), test.topic.to_owned()));
+        }
+        let rights = access.rights_on(&listener_name, test.address, &client_id, &identity, mount_point.as_ref());
+        let resolver = limits.resolver(mount_point.as_deref());
+        let valid = topic::validate_name(test.topic.as_bytes());
+        let name = match test.request {
+            Request::Publish { .. } => valid.map(|sent| resolver.topic(sent)),
+            Request::Receive => valid.map(|sent| Resolver { delayed_publish: false, ..resolver }.topic(sent)),
+            Request::Subscribe(_) | Request::Unsubscribe => resolver.filter(test.topic),
+        };
+        let name = name.map_err(|error| format!("topic: {error}"))?;
+        let is_control_request = name.prefix() == Prefix::None
+            && self.broker.dynsec.is_reserved(name.topic())
+            && rights.allows_by_name(Act::Send, name.topic());
+        let mut verdict = rights.verdict(test.request, &name);
+        if let Some(Err(error)) = Delay::of(&name).map(|delay| delay?.due(self.broker.clock.now())) {
+            verdict = denied(error.text());
+        } else if verdict.allowed
+            && matches!(test.request, Request::Publish { .. })
+            && delayed::is_reserved(&self.broker, name.topic())
+            && !is_control_request
+        {
+            verdict = denied("the topic is reserved for the broker");
+        }
+        if mount_point.is_some() {
+            let _ = write!(
+                verdict.why,
+                "; on listener {listener_name}, the client's mount point makes it {}",
+                name.topic()
+            );
+        }
+        Ok((verdict, name.topic().to_owned()))
+    }
+}
+
+fn ignores_names(listener: &Listener) -> bool {
+    listener.settings().methods.as_ref().is_some_and(Vec::is_empty)
+}

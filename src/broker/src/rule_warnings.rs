@@ -1,0 +1,120 @@
+//! Warns about roles, credentials and bridge users. `check-config` cannot, because only a running broker knows them.
+
+use crate::{Broker, Handle};
+use nightjar_auth::Identity;
+use nightjar_base::ClientId;
+use nightjar_dynsec::{Role, User};
+use nightjar_policy::internal::mount_point_warning;
+use nightjar_policy::{BRIDGE_PREFIX, Bucket, Rights, RuleRef};
+use nightjar_telemetry::{LogThrottle, escape, escape_whole};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) const MAX_WARNINGS: usize = 20;
+/// How many users are searched for distinct sets of roles, and how many of these are examined.
+const MAX_USERS: usize = 10_000;
+const MAX_ROLE_SETS: usize = 32;
+
+/// Limits the logins whose credentials are examined, so that a reconnect storm does not pay for it.
+pub(crate) struct CredentialChecks {
+    rate: Mutex<Bucket>,
+    log: LogThrottle,
+}
+
+impl Default for CredentialChecks {
+    fn default() -> Self {
+        Self { rate: Mutex::new(Bucket::new(10, 10)), log: LogThrottle::new(Duration::from_secs(60)) }
+    }
+}
+
+/// Logs a likely mistake in the permissions or the mount point that a token or the login service has assigned.
+pub(crate) fn check_credentials(broker: &Broker, client_id: &str, identity: &Identity, rights: &Rights) {
+    let CredentialChecks { rate, log } = &broker.credential_checks;
+    let mount_point = identity.assignment().and_then(|assignment| assignment.mount_point.as_deref());
+    if (mount_point.is_none() && identity.grants.is_none()) || !rate.lock().try_take(1, broker.clock.tick()) {
+        return;
+    }
+    let problem = (mount_point.and_then(mount_point_warning))
+        .or_else(|| broker.limits.load().reach.credentials_warning(rights))
+        .or_else(|| rights.overridden_denies().first().map(|(deny, why)| describe_override(deny, "this client", why)));
+    if let Some(problem) = problem
+        && let Some(held_back) = log.admit(broker.clock.tick())
+    {
+        tracing::warn!(
+            client = %escape(client_id), method = identity.method, problem = %escape_whole(&problem), held_back,
+            "the client's credentials probably do not do what was intended"
+        );
+    }
+}
+
+fn describe_override(deny: &RuleRef, who: &str, why: &str) -> String {
+    format!("{}:{}: this deny is overridden for {who}: {why}", deny.file, deny.line)
+}
+
+/// The ACLs of a role that cannot match.
+pub(crate) fn of_role(broker: &Broker, role: &Role) -> Vec<String> {
+    let limits = broker.limits.load();
+    let problems: BTreeSet<_> =
+        role.acls.iter().filter_map(|acl| limits.reach.acl_warning(acl)).take(MAX_WARNINGS).collect();
+    problems.iter().map(|problem| format!("role {}: {problem}", role.name)).collect()
+}
+
+/// One user for each distinct set of roles and groups.
+pub(crate) fn representatives<'u>(users: impl Iterator<Item = &'u User>) -> Vec<User> {
+    let mut seen = BTreeSet::new();
+    let is_new =
+        |user: &&User| seen.insert(user.roles.iter().chain(&user.groups).map(|held| held.id).collect::<Vec<_>>());
+    users.take(MAX_USERS).filter(is_new).take(MAX_ROLE_SETS).cloned().collect()
+}
+
+/// The denies of the rules file that the roles of these users override. Call it without the lock of the directory.
+pub(crate) fn overridden_for(broker: &Broker, users: &[User]) -> Vec<String> {
+    let access = broker.access.load();
+    let of_user = |user: &User| {
+        let rights = access.rights_of_absent(user.client_id.as_deref().unwrap_or("CLIENT"), Some(&user.name));
+        let who = format!("user {}", user.name);
+        rights.overridden_denies().into_iter().map(move |(deny, why)| describe_override(&deny, &who, &why))
+    };
+    users.iter().flat_map(of_user).take(MAX_WARNINGS).collect()
+}
+
+pub(crate) fn of_all_roles(broker: &Broker) -> Vec<String> {
+    if !broker.dynsec.directory.is_on() {
+        return Vec::new();
+    }
+    let roles: Vec<_> = broker.dynsec.directory.read().roles().cloned().collect();
+    let users = representatives(broker.dynsec.directory.read().users().map(|user| &**user));
+    roles
+        .iter()
+        .flat_map(|role| of_role(broker, role))
+        .take(MAX_WARNINGS)
+        .chain(overridden_for(broker, &users))
+        .collect()
+}
+
+/// The bridges, by name, that have an outgoing rule for which their `local_user` may receive nothing.
+pub(crate) fn denied_bridges(broker: &Broker) -> BTreeMap<String, String> {
+    let describe = |client_id: ClientId| {
+        let (user, filters): (Arc<str>, Vec<Arc<str>>) = {
+            let shard = broker.store.lock(broker.store.shard_of(&client_id));
+            let session = shard.session_by_client(&client_id)?;
+            (Arc::clone(session.user()?), session.subscriptions().map(|(filter, _)| Arc::clone(filter)).collect())
+        };
+        let rights = broker.access.load().rights_of_absent(&client_id, Some(&user));
+        let (filter, verdict) = filters.iter().find_map(|filter| Some((filter, rights.withholds_all(filter)?)))?;
+        let problem = format!("its local_user {user} may receive no topic of {filter} ({})", verdict.why);
+        Some((client_id.strip_prefix(BRIDGE_PREFIX)?.to_owned(), problem))
+    };
+    broker.expected_bridges.with_sessions().into_iter().filter_map(describe).collect()
+}
+
+impl Handle {
+    /// Why the `local_user` of a bridge keeps it from forwarding, by the name of the bridge.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn denied_bridges(&self) -> BTreeMap<String, String> {
+        denied_bridges(&self.broker)
+    }
+}

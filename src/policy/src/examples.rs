@@ -1,0 +1,105 @@
+//! Answers questions about whole filters, by deciding example topics. A verdict can change only at the boundary of a rule,
+//! so the examples come from the client's rules.
+
+use crate::decide::{Request, shared_topics};
+use crate::filter_sets::common_topic;
+use crate::name::Name;
+use crate::{Rights, Verdict};
+use nightjar_dynsec::RoleRights;
+use nightjar_mqtt::{QoS, topic};
+use std::sync::Arc;
+
+/// Topics of `filter`: first those within each of `rules`, then others.
+pub(crate) fn examples<'a>(filter: &'a str, rules: &'a [Arc<str>]) -> impl Iterator<Item = String> + 'a {
+    let valid = rules.iter().map(|rule| &**rule).filter(|rule| topic::validate_filter(rule).is_ok());
+    // `a/#` also matches `a`, but `a/x` is the better example.
+    let variants = valid.chain([filter]).flat_map(|within| [within.replace('#', "+"), within.to_owned()]);
+    variants.filter_map(|within| common_topic(filter, &within))
+}
+
+impl Rights {
+    /// The mounted filters of the client's allow rules, or of its deny rules, from all sources.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn filters(&self, allow: bool) -> Vec<Arc<str>> {
+        let Some(sources) = self.sources() else { return Vec::new() };
+        let acls = sources.roles.iter().flat_map(RoleRights::acls).filter(|(_, acl, _)| acl.allow == allow);
+        let entries = sources.credentials.iter().chain(sources.file.entries()).filter(|entry| entry.allow == allow);
+        let mounted = entries.map(|entry| match self.mount_point().filter(|_| entry.is_relative) {
+            Some(mount_point) => format!("{mount_point}{}", entry.filter).into(),
+            None => Arc::clone(&entry.filter),
+        });
+        acls.map(|(.., filter)| shared_topics(&filter).unwrap_or(&filter).into()).chain(mounted).collect()
+    }
+
+    /// A topic of `filter` (without `$share`) that may not be received, and why. It is looked for within `denials`, and
+    /// where nothing allows it.
+    #[must_use]
+    pub fn withheld(&self, filter: &str, denials: &[Arc<str>]) -> Option<(String, Verdict)> {
+        let name = examples(filter, denials).find(|name| self.can_name(name) && !self.receive(name))?;
+        let verdict = self.verdict(Request::Receive, &Name::routed(&name));
+        Some((name, verdict))
+    }
+
+    /// Why the client receives no topic of `filter`, if that is so.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn withholds_all(&self, filter: &str) -> Option<Verdict> {
+        let receives_some = examples(filter, &self.filters(true)).any(|name| self.receive(&name));
+        self.withheld(filter, &[]).filter(|_| !receives_some).map(|(_, verdict)| verdict)
+    }
+
+    /// A request that these rights allow and `new` denies, with its filter. Only `subscriptions` count for receiving.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lost_in(&self, new: &Self, subscriptions: &[Arc<str>]) -> Option<(Request, Arc<str>)> {
+        let subscribed: Vec<Arc<str>> =
+            subscriptions.iter().map(|filter| Name::subscribed(filter).topic().into()).collect();
+        let reachable: [Arc<str>; 1] = [format!("{}#", self.mount_point().unwrap_or_default()).into()];
+        let rules = [&subscribed[..], &self.filters(true), &new.filters(false), &reachable].concat();
+        let is_lost = |request, name: String| {
+            self.can_name(&name)
+                && self.allows(request, &Name::routed(&name))
+                && !new.allows(request, &Name::routed(&name))
+        };
+        let publish = Request::Publish { qos: QoS::AtLeastOnce, retain: false };
+        rules.into_iter().find_map(|rule| {
+            let is_subscribed = |name: &String| subscribed.iter().any(|filter| topic::matches(filter, name));
+            if examples(&rule, &subscribed).filter(is_subscribed).any(|name| is_lost(Request::Receive, name)) {
+                return Some((Request::Receive, rule));
+            }
+            let loses_publish = examples(&rule, &reachable).any(|name| is_lost(publish, name));
+            loses_publish.then_some((publish, rule))
+        })
+    }
+
+    /// Whether a topic is below the client's mount point, if it has one.
+    pub(crate) fn can_name(&self, topic: &str) -> bool {
+        topic.strip_prefix(self.mount_point().unwrap_or_default()).is_some_and(|rest| !rest.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Acl, Policy, Rules, Subject};
+
+    fn withheld(policy: &Policy, user: &str, filter: &str) -> Option<(String, Option<usize>)> {
+        let subject = Subject { user: Some(user), client_id: "c", ..Subject::default() };
+        let rights = policy.rights_from(&subject, None);
+        let found = rights.withheld(filter, &rights.filters(false));
+        found.map(|(name, verdict)| (name, verdict.rule.map(|rule| rule.line)))
+    }
+
+    #[test]
+    fn a_topic_that_is_kept_back_is_found_with_its_rule() {
+        let text = "deny user display to receive on hall/oven/#\nallow everyone to subscribe on hall/#\n";
+        let rules = Policy::Rules(Rules::parse("rules", text).expect("they are right"));
+        assert_eq!(withheld(&rules, "display", "hall/#"), Some(("hall/oven/x".into(), Some(1))));
+        assert_eq!(withheld(&rules, "display", "hall/+/temp"), Some(("hall/oven/temp".into(), Some(1))));
+        assert_eq!((withheld(&rules, "display", "hall/lamp/#"), withheld(&rules, "other", "hall/#")), (None, None));
+        let text = "user u\npattern read a/#\ntopic read b/1\npattern deny a/%u\n";
+        let acl = Policy::Mosquitto(Acl::parse("acl", text).expect("it is right"));
+        assert_eq!(withheld(&acl, "u", "a/+"), Some(("a/u".into(), Some(4))));
+        assert_eq!(withheld(&acl, "u", "b/+"), Some(("b/x".into(), None)));
+    }
+}

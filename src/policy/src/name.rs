@@ -1,0 +1,171 @@
+//! Resolves the topics and filters that a client sends. No other code interprets prefixes or mount points.
+//!
+//! | sent | prefix | topic, with the mount point `m/` | stored |
+//! | --- | --- | --- | --- |
+//! | `a` | none | `m/a` | `m/a` |
+//! | `$share/g/a` | share | `m/a` | `$share/g/m/a` |
+//! | `$queue/a` | queue | `m/a` | `$share/$queue/m/a` |
+//! | `$delayed/5/a` | five seconds | `m/a` | `$delayed/5/m/a` |
+
+use nightjar_mqtt::{DecodeError, topic};
+use std::borrow::Cow;
+
+/// The settings that determine what a client's names mean.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Resolver<'m> {
+    /// The client's mount point.
+    pub mount_point: Option<&'m str>,
+    /// `mqtt.queue_prefix`.
+    pub queue_prefix: bool,
+    /// `mqtt.delayed_publish`.
+    pub delayed_publish: bool,
+}
+
+/// The part of a name that is not a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Prefix {
+    /// There is none.
+    None,
+    /// `$share/GROUP/`.
+    Share,
+    /// `$queue/`.
+    Queue,
+    /// `$delayed/NUMBER/`.
+    Delay(u64),
+    /// `$delayed/` without a valid number and topic. The whole name counts as the topic.
+    MalformedDelay,
+}
+
+/// A resolved topic name or filter.
+#[derive(Clone, Debug)]
+pub struct Name<'t> {
+    sent: &'t str,
+    prefix: Prefix,
+    stored: Cow<'t, str>,
+    /// Where the mounted topic starts in `stored`.
+    topic_start: usize,
+}
+
+impl Resolver<'_> {
+    /// Resolves the valid topic name of a PUBLISH or a will.
+    #[must_use]
+    pub fn topic<'t>(&self, sent: &'t str) -> Name<'t> {
+        let (prefix, target) = match sent.strip_prefix("$delayed/").filter(|_| self.delayed_publish) {
+            Some(rest) => split_delay(rest).unwrap_or((Prefix::MalformedDelay, sent)),
+            None => (Prefix::None, sent),
+        };
+        self.mount(Name { sent, prefix, stored: sent.into(), topic_start: sent.len() - target.len() })
+    }
+
+    /// Resolves the filter of a SUBSCRIBE or an UNSUBSCRIBE.
+    ///
+    /// # Errors
+    /// If the filter is invalid, with or without the mount point.
+    pub fn filter<'t>(&self, sent: &'t str) -> Result<Name<'t>, DecodeError> {
+        let (prefix, stored) = if self.queue_prefix && sent.starts_with("$queue/") {
+            (Prefix::Queue, Cow::from(format!("$share/{sent}")))
+        } else {
+            (if topic::is_shared(sent) { Prefix::Share } else { Prefix::None }, sent.into())
+        };
+        let topic_start = stored.len() - topic::parse_filter(&stored)?.filter.len();
+        let name = self.mount(Name { sent, prefix, stored, topic_start });
+        if self.mount_point.is_some() {
+            topic::parse_filter(&name.stored)?;
+        }
+        Ok(name)
+    }
+
+    fn mount<'t>(&self, mut name: Name<'t>) -> Name<'t> {
+        if let Some(mount_point) = self.mount_point {
+            name.stored.to_mut().insert_str(name.topic_start, mount_point);
+        }
+        name
+    }
+}
+
+fn split_delay(text: &str) -> Option<(Prefix, &str)> {
+    let (number, target) = text.split_once('/')?;
+    let is_valid =
+        number.bytes().all(|byte| byte.is_ascii_digit()) && !target.is_empty() && !target.starts_with("$delayed/");
+    Some((Prefix::Delay(number.parse().ok().filter(|_| is_valid)?), target))
+}
+
+impl<'t> Name<'t> {
+    /// A topic or filter that is already mounted and has no prefix, such as that of a routed message.
+    #[must_use]
+    #[inline]
+    pub fn routed(topic: &'t str) -> Self {
+        Self { sent: topic, prefix: Prefix::None, stored: topic.into(), topic_start: 0 }
+    }
+
+    /// The filter of an existing subscription.
+    #[must_use]
+    pub fn subscribed(stored: &'t str) -> Self {
+        Resolver::default().filter(stored).unwrap_or_else(|_| Self::routed(stored))
+    }
+
+    /// A shared subscription whose group is unknown.
+    pub(crate) fn shared(filter: &'t str) -> Self {
+        Self { prefix: Prefix::Share, ..Self::routed(filter) }
+    }
+
+    /// The name as the client sent it.
+    #[must_use]
+    pub fn sent(&self) -> &'t str {
+        self.sent
+    }
+
+    /// The prefix.
+    #[must_use]
+    pub fn prefix(&self) -> Prefix {
+        self.prefix
+    }
+
+    /// Whether this is a shared subscription.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        matches!(self.prefix, Prefix::Share | Prefix::Queue)
+    }
+
+    /// The mounted topic or filter, without the prefix. Rules, limits and routes apply to it.
+    #[must_use]
+    #[inline]
+    pub fn topic(&self) -> &str {
+        &self.stored[self.topic_start..]
+    }
+
+    /// The prefix and the mounted topic, as a session stores them.
+    #[must_use]
+    pub fn stored(&self) -> &str {
+        &self.stored
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MOUNTED: Resolver<'_> = Resolver { mount_point: Some("m/"), queue_prefix: true, delayed_publish: true };
+
+    #[test]
+    fn the_mount_point_follows_the_prefix() {
+        for (sent, topic, stored) in [
+            ("#", "m/#", "m/#"),
+            ("$SYS/#", "m/$SYS/#", "m/$SYS/#"),
+            ("$share/g/+", "m/+", "$share/g/m/+"),
+            ("$queue/a", "m/a", "$share/$queue/m/a"),
+        ] {
+            let name = MOUNTED.filter(sent).expect("valid filter");
+            assert_eq!((name.sent(), name.topic(), name.stored()), (sent, topic, stored));
+            assert_eq!(Name::subscribed(stored).topic(), topic);
+        }
+        let name = MOUNTED.topic("$delayed/5/a");
+        assert_eq!((name.prefix(), name.topic(), name.stored()), (Prefix::Delay(5), "m/a", "$delayed/5/m/a"));
+    }
+
+    #[test]
+    fn mounting_never_repairs_or_breaks_a_filter_unnoticed() {
+        assert!(["", "$share/g", "$share/g/", "$queue/", "a#"].iter().all(|sent| MOUNTED.filter(sent).is_err()));
+        assert!(Resolver { mount_point: Some("m"), ..MOUNTED }.filter("#").is_err());
+    }
+}

@@ -1,0 +1,81 @@
+//! What the store remembers about a login, for decisions that are made after its connection has ended.
+
+use crate::apply::mark_dirty;
+use crate::{Session, Shard};
+use core::net::IpAddr;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The facts with which a will or a delayed message is authorized again when it is due. This is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Publisher {
+    /// The user name, even if it was only claimed.
+    pub user: Option<Arc<str>>,
+    /// The authentication method. Empty if it is unknown.
+    pub method: Box<str>,
+    /// The groups from the credentials.
+    pub groups: Box<[Arc<str>]>,
+    /// The client's address.
+    pub address: Option<IpAddr>,
+    /// The listener had `access_rules = false`.
+    pub is_exempt: bool,
+    /// The credentials allowed this message.
+    pub is_granted: bool,
+}
+
+impl Publisher {
+    /// The publisher of a message that an operator has imported or replayed. The rules file cannot deny it again.
+    #[must_use]
+    pub fn vouched_for(user: Option<Arc<str>>) -> Self {
+        Self { user, is_granted: true, ..Self::default() }
+    }
+}
+
+/// The last login to a session. This is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Login {
+    /// The mount point under which the subscriptions were made.
+    pub mount_point: Option<Arc<str>>,
+    /// The user's entry, if the password file authenticated the client.
+    pub password_entry: Option<PasswordEntry>,
+    /// The publisher of the will.
+    pub will: Option<Box<Publisher>>,
+}
+
+/// The fingerprint of a user's lines in the password file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PasswordEntry {
+    /// The entry at the time of the login. It may have changed since.
+    Used(u64),
+    /// The entry was removed. If the name returns with other lines, it is another user.
+    Removed(u64),
+}
+
+static PLAIN: Login = Login { mount_point: None, password_entry: None, will: None };
+
+impl Session {
+    /// The last login. `None` if it happened before cluster protocol 5.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn login(&self) -> Option<&Login> {
+        self.knows_login.then(|| self.login.as_deref().unwrap_or(&PLAIN))
+    }
+
+    pub(crate) fn set_login(&mut self, login: Option<Login>) {
+        self.knows_login = login.is_some();
+        self.login = login.filter(|login| *login != PLAIN).map(Box::new);
+    }
+}
+
+impl Shard {
+    pub(crate) fn record_login(&mut self, client_id: &str, epoch: u64, login: Login) {
+        let id = self.session_id_by_client(client_id);
+        let Some(session) = id.and_then(|id| self.sessions.get_mut(&id)).filter(|session| session.epoch == epoch)
+        else {
+            return;
+        };
+        session.set_login(Some(login));
+        session.rows.session_row_dirty = true;
+        mark_dirty(&mut self.dirty_sessions, session);
+    }
+}
