@@ -27,6 +27,8 @@ pub(crate) enum Fault {
     Silent,
     #[error("the broker does not keep up with the rate")]
     Behind,
+    #[error("Callgrind reported no instruction count; the recipe must `exec` $PROGRAM")]
+    NotCounted,
     #[error("a TLS session was not resumed")]
     NotResumed,
     #[error("the broker {what}{}{last_words}", if .last_words.is_empty() { "" } else { ": " })]

@@ -47,6 +47,9 @@ pub(crate) struct Options {
     /// Compare one broker at normal and tenfold size
     #[arg(long)]
     pub(crate) growth: bool,
+    /// Count user-space instructions under Valgrind instead of measuring time and memory
+    #[arg(long)]
+    pub(crate) instructions: bool,
     /// The directory for the results and the brokers' data; its disk is measured
     #[arg(long, value_name = "FOLDER", default_value = "target/bench")]
     pub(crate) out: PathBuf,

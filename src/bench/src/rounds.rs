@@ -1,6 +1,6 @@
 //! Runs a row against each broker in turn, so that a machine that changes its speed affects all alike.
 
-use crate::broker::{Broker, Setup, slow_disk};
+use crate::broker::{Broker, Conditions, Setup, callgrind, slow_disk};
 use crate::fault::Fault;
 use crate::load::{Cluster, Load, MAX_REFILL_BYTES, Measurement, Storage};
 use crate::options::Options;
@@ -49,6 +49,7 @@ pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> R
     }
     // A goal holds for Nightjar, at the size of its row.
     let goal = row.goal.filter(|_| brokers[0].name.starts_with("Nightjar") && options.scale == 1.0 && !options.growth);
+    let goal = goal.filter(|_| !options.instructions);
     let load = if options.growth { format!("{load};\nten times: {}", entrants[0].load) } else { load.to_string() };
     Results { row: row.name, load, goal, series }
 }
@@ -78,6 +79,12 @@ impl Entrant<'_> {
         let (setup, files) = (self.setup, self.load.connections() + OTHER_FILES);
         let outcome = if !self.broker.supports(setup) {
             Outcome::Skipped(format!("needs a recipe with the setup `{setup}`"))
+        } else if options.instructions && self.load.setup() == Setup::Cluster {
+            Outcome::Skipped("`--instructions` does not support cluster benchmarks".to_owned())
+        } else if options.instructions && !self.broker.has_program() {
+            Outcome::Skipped("`--instructions` must start the broker from a recipe with a `program`".to_owned())
+        } else if options.instructions && !callgrind::is_available() {
+            Outcome::Skipped("needs Valgrind, strace (`apt install valgrind strace`) and permission to trace".into())
         } else if matches!(self.load, Load::Storage(Storage::Refill)) && !statvfs(&options.out).is_ok_and(is_small) {
             Outcome::Skipped("fills the disk, so `--out` must be on a volume of at most 1 GiB".to_owned())
         } else if needs_leader(self.load) && !self.broker.reports_leader() {
@@ -95,10 +102,20 @@ impl Entrant<'_> {
     }
 
     fn run(&self, options: &Options) -> Result<Vec<Measurement>, Fault> {
-        let mut instance = self.broker.start(self.setup, self.load.needs_slow_disk(), &options.out)?;
+        let conditions =
+            Conditions { slow_disk: self.load.needs_slow_disk(), counts_instructions: options.instructions };
+        let mut instance = self.broker.start(self.setup, conditions, &options.out)?;
         let outcome = self.load.run(&mut instance, options.seconds, options.settle);
         // That the broker has ended says more than what the clients saw of it.
-        instance.check_alive().and(outcome)
+        let parts = instance.check_alive().and(outcome)?;
+        if !options.instructions {
+            return Ok(parts);
+        }
+        // A part that ends with a stopped broker has neither figure.
+        if parts.iter().any(|part| part.cpu_each.is_some() && part.instructions_each.is_none()) {
+            return Err(Fault::NotCounted);
+        }
+        Ok(parts.into_iter().map(Measurement::instructions_only).collect())
     }
 }
 

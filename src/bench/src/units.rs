@@ -2,7 +2,16 @@
 
 /// With commas between the thousands.
 pub(crate) fn count(number: u32) -> String {
-    if number < 1000 { number.to_string() } else { format!("{},{:03}", count(number / 1000), number % 1000) }
+    grouped(number.into())
+}
+
+/// Rounded to an integer, with commas between the thousands.
+pub(crate) fn whole(number: f64) -> String {
+    grouped(number.round() as u64)
+}
+
+fn grouped(number: u64) -> String {
+    if number < 1000 { number.to_string() } else { format!("{},{:03}", grouped(number / 1000), number % 1000) }
 }
 
 /// With three significant digits, and at most two behind the point.
@@ -44,6 +53,7 @@ mod tests {
         assert_eq!([0.254, 9.996, 99.96, 861_432.0].map(rounded), ["0.25", "10.0", "100", "861,000"]);
         assert_eq!([0.38e-6, 0.0217, 61.0].map(time), ["0.38 µs", "21.7 ms", "61.0 s"]);
         assert_eq!([390.0, 2_417.0, 12e6].map(bytes), ["390 B", "2.36 KiB", "11.4 MiB"]);
+        assert_eq!(whole(5e9 + 0.6), "5,000,000,001");
         assert_eq!(count(1_000_050), "1,000,050");
     }
 }

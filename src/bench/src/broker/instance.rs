@@ -2,7 +2,7 @@
 
 use super::node::{Launch, Node, POLL, START_AND_STOP};
 use super::recipe::{Recipe, Setup};
-use super::{DeviceCounters, Usage, disk, metrics, port, usage};
+use super::{DeviceCounters, Usage, callgrind, disk, metrics, port, usage};
 use crate::client::{Certificate, Network, Packet, packet};
 use crate::fault::Fault;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -21,6 +21,13 @@ pub(crate) enum Role {
     Follower,
 }
 
+/// How a broker is run, in addition to its setup.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Conditions {
+    pub(crate) slow_disk: bool,
+    pub(crate) counts_instructions: bool,
+}
+
 pub(crate) struct Instance {
     /// Where the clients connect, in turn.
     addresses: Vec<SocketAddr>,
@@ -35,6 +42,7 @@ pub(crate) struct Instance {
     nodes: Vec<Node>,
     /// It is removed after the nodes have ended. A broker that runs already has none.
     folder: Option<TempDir>,
+    counts_instructions: bool,
     /// Off by default, because reading the counters syncs the file system.
     pub(crate) measures_disk: bool,
 }
@@ -51,18 +59,20 @@ impl Instance {
             launches: Vec::new(),
             nodes: Vec::new(),
             folder: None,
+            counts_instructions: false,
             measures_disk: false,
         }
     }
 
-    pub(super) fn start(recipe: &Recipe, setup: Setup, slow_disk: bool, below: &Path) -> Result<Self, Fault> {
+    pub(super) fn start(recipe: &Recipe, setup: Setup, conditions: Conditions, below: &Path) -> Result<Self, Fault> {
         let folder = tempfile::tempdir_in(path::absolute(below)?)?;
         let certificate = (setup == Setup::Tls).then(Certificate::new).transpose()?;
-        let launches = launches(recipe, setup, slow_disk, certificate.as_ref(), folder.path())?;
+        let launches = launches(recipe, setup, conditions, certificate.as_ref(), folder.path())?;
         let address = (Ipv4Addr::LOCALHOST, launches[0].port).into();
         let mut instance = Self { certificate, launches, folder: Some(folder), ..Self::running(address, None) };
         instance.leader_metric = recipe.fact("leader-metric").filter(|_| setup == Setup::Cluster).map(str::to_owned);
         instance.syncs_metric = recipe.fact("syncs-metric").map(str::to_owned);
+        instance.counts_instructions = conditions.counts_instructions;
         instance.start_nodes()?;
         Ok(instance)
     }
@@ -155,7 +165,11 @@ impl Instance {
 
     /// A network without connections yet, which all lead to this broker.
     pub(crate) fn network(&self) -> Result<Network, Fault> {
-        Network::new(self.addresses.clone(), self.certificate.as_ref())
+        let mut network = Network::new(self.addresses.clone(), self.certificate.as_ref())?;
+        if self.counts_instructions {
+            network.timeout = callgrind::TIMEOUT;
+        }
+        Ok(network)
     }
 
     fn measured_directory(&self) -> Option<&Path> {
@@ -176,6 +190,12 @@ impl Instance {
         self.measured_directory().map(disk::allocated_bytes)
     }
 
+    /// The instructions since the broker last started, if they are counted.
+    pub(crate) fn instructions(&self) -> Option<u64> {
+        let launch = self.launches.first().filter(|_| self.counts_instructions)?;
+        callgrind::instructions(&launch.folder_of_run, self.nodes.first()?.process(), launch.port)
+    }
+
     pub(crate) fn usage(&self) -> Option<Usage> {
         // Anew each time: a broker may start processes while it runs.
         let all: Vec<u32> = self.processes.iter().flat_map(|&id| usage::with_descendants(id)).collect();
@@ -187,7 +207,7 @@ impl Instance {
 fn launches(
     recipe: &Recipe,
     setup: Setup,
-    slow_disk: bool,
+    conditions: Conditions,
     certificate: Option<&Certificate>,
     folder: &Path,
 ) -> io::Result<Vec<Launch>> {
@@ -195,7 +215,14 @@ fn launches(
     let cluster_ports = (0..nodes).map(|_| Ok(port::free()?.to_string())).collect::<io::Result<Vec<_>>>()?;
     let mut common = vec![("SETUP", setup.to_string()), ("CLUSTER_PORTS", cluster_ports.join(" "))];
     common.push(("SHARED_PORT", port::free()?.to_string()));
-    common.extend(recipe.program.iter().map(|program| ("PROGRAM", program.display().to_string())));
+    if let Some(program) = recipe.program.as_ref().map(|program| program.display().to_string()) {
+        if conditions.counts_instructions {
+            common.push(("PROGRAM", callgrind::write_wrapper(folder)?.display().to_string()));
+            common.push(("COUNTED_PROGRAM", program));
+        } else {
+            common.push(("PROGRAM", program));
+        }
+    }
     if let Some(certificate) = certificate {
         for (variable, file, pem) in
             [("CERTIFICATE", "crt.pem", &certificate.pem), ("KEY", "key.pem", &certificate.key)]
@@ -211,7 +238,7 @@ fn launches(
             script: recipe.script.clone(),
             port: port::free()?,
             admin_port,
-            slow_disk,
+            slow_disk: conditions.slow_disk,
             folder: folder.join(&cluster_port),
             folder_of_run: folder.to_owned(),
             variables: [common.as_slice(), &own].concat(),

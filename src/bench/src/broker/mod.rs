@@ -1,5 +1,6 @@
 //! The brokers that are measured: which there are, how they are started, and what they use.
 
+pub(crate) mod callgrind;
 mod disk;
 mod instance;
 mod metrics;
@@ -10,7 +11,7 @@ pub(crate) mod slow_disk;
 mod usage;
 
 pub(crate) use disk::DeviceCounters;
-pub(crate) use instance::{Instance, Role};
+pub(crate) use instance::{Conditions, Instance, Role};
 pub(crate) use recipe::Setup;
 pub(crate) use usage::Usage;
 
@@ -103,18 +104,22 @@ impl Broker {
         matches!(&self.source, Source::Recipe(recipe) if recipe.fact("slow-disk") != Some("no"))
     }
 
+    pub(crate) fn has_program(&self) -> bool {
+        matches!(&self.source, Source::Recipe(recipe) if recipe.program.is_some())
+    }
+
     pub(crate) fn reports_leader(&self) -> bool {
         matches!(&self.source, Source::Recipe(recipe) if recipe.fact("leader-metric").is_some())
     }
 
     /// Makes the broker ready for one run, with its data in a new folder below `folder`.
-    pub(crate) fn start(&self, setup: Setup, slow_disk: bool, folder: &Path) -> Result<Instance, Fault> {
+    pub(crate) fn start(&self, setup: Setup, conditions: Conditions, folder: &Path) -> Result<Instance, Fault> {
         match &self.source {
             Source::Recipe(_) if self.given_up.borrow().contains(&setup) => {
                 Err(Fault::Process { what: "did not listen on $PORT in an earlier row", last_words: String::new() })
             }
-            Source::Recipe(recipe) => Instance::start(recipe, setup, slow_disk, folder).inspect_err(|fault| {
-                if !slow_disk && matches!(fault, Fault::Process { what: DOES_NOT_LISTEN, .. }) {
+            Source::Recipe(recipe) => Instance::start(recipe, setup, conditions, folder).inspect_err(|fault| {
+                if !conditions.slow_disk && matches!(fault, Fault::Process { what: DOES_NOT_LISTEN, .. }) {
                     self.given_up.borrow_mut().push(setup);
                 }
             }),

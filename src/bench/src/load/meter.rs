@@ -33,9 +33,21 @@ pub(crate) struct Measurement {
     /// The time from PUBLISH to PUBACK. Only cluster loads have it.
     pub(crate) puback_p50: Option<f64>,
     pub(crate) puback_max: Option<f64>,
+    /// User-space instructions, with `--instructions`.
+    pub(crate) instructions_each: Option<f64>,
 }
 
 impl Measurement {
+    /// Discards the figures that Valgrind distorts.
+    pub(crate) fn instructions_only(self) -> Self {
+        Self { unit: self.unit, count: self.count, instructions_each: self.instructions_each, ..Self::default() }
+    }
+
+    /// The figure by which brokers are compared.
+    pub(crate) fn cost_each(&self) -> Option<f64> {
+        self.instructions_each.or(self.cpu_each)
+    }
+
     pub(super) fn with(self, latencies: &Latencies) -> Self {
         Self { p50: latencies.quantile(0.5), p99: latencies.quantile(0.99), ..self }
     }
@@ -49,17 +61,30 @@ pub(super) struct Meter {
     device: Option<DeviceCounters>,
     syncs: Option<f64>,
     before: Option<Usage>,
+    instructions: Option<u64>,
     began: Instant,
 }
 
 impl Meter {
     pub(super) fn start(broker: &Instance) -> Self {
-        Self { device: broker.device_counters(), syncs: broker.syncs(), before: broker.usage(), began: Instant::now() }
+        Self {
+            device: broker.device_counters(),
+            syncs: broker.syncs(),
+            before: broker.usage(),
+            instructions: broker.instructions(),
+            began: Instant::now(),
+        }
     }
 
     /// For a broker that is about to be started.
     pub(super) fn start_from_nothing(broker: &Instance) -> Self {
-        Self { device: broker.device_counters(), syncs: None, before: Some(Usage::default()), began: Instant::now() }
+        Self {
+            device: broker.device_counters(),
+            syncs: None,
+            before: Some(Usage::default()),
+            instructions: Some(0),
+            began: Instant::now(),
+        }
     }
 
     /// After a steady load, in which `count` units were done.
@@ -88,6 +113,7 @@ impl Meter {
     /// After work whose units the broker keeps.
     pub(super) fn stop_kept(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
         let took = self.began.elapsed().as_secs_f64();
+        let instructions = self.instructions.and_then(|before| broker.instructions()?.checked_sub(before));
         let usages = self.before.zip(broker.usage());
         let syncs = self.syncs.zip(broker.syncs());
         let device = self.device.zip(broker.device_counters());
@@ -110,6 +136,7 @@ impl Meter {
             written_each: device.map(|(before, after)| (after.written_bytes - before.written_bytes) as f64 / count),
             flushes_each: device.map(|(before, after)| (after.flushes - before.flushes) as f64 / count),
             syncs_each: syncs.map(|(before, after)| (after - before) / count),
+            instructions_each: instructions.map(|instructions| instructions as f64 / count),
             ..Measurement::default()
         }
     }

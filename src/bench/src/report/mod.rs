@@ -18,6 +18,7 @@ use std::{env, fs, io, thread};
 pub(crate) struct Report {
     /// How and where it was measured.
     caption: String,
+    counts_instructions: bool,
     rows: Vec<Results>,
 }
 
@@ -34,6 +35,7 @@ impl Report {
                 "{runs}; steady loads for {seconds} s; {cores} cores, Linux {kernel}.\n{storing}{}",
                 settings()
             ),
+            counts_instructions: options.instructions,
             rows: Vec::new(),
         }
     }
@@ -47,7 +49,7 @@ impl Report {
     }
 
     pub(crate) fn table(&self) -> String {
-        table::markdown(&self.caption, &self.rows)
+        table::markdown(&self.caption, &self.rows, self.counts_instructions)
     }
 
     pub(crate) fn save(&self, folder: &Path) -> io::Result<()> {
@@ -72,7 +74,10 @@ pub(crate) fn in_short(parts: &[Measurement]) -> String {
     let part = |part: &Measurement| match (part.cpu_each, part.per_second) {
         (Some(cpu), _) => format!("{} a {}", units::time(cpu), part.unit),
         (None, Some(rate)) => format!("{}/s", units::rounded(rate)),
-        (None, None) => "done".to_owned(),
+        (None, None) => match part.instructions_each {
+            Some(each) => format!("{} instructions per {}", units::whole(each), part.unit),
+            None => "done".to_owned(),
+        },
     };
     parts.iter().map(part).collect::<Vec<_>>().join(", ")
 }

@@ -61,10 +61,10 @@ impl Results {
         run.map_or(vec![""], |parts| parts.iter().map(|part| part.unit).collect())
     }
 
-    /// The CPU of the first broker divided by that of `other`, round by round. None if `other` used none in a round.
+    /// The cost of the first broker divided by that of `other`, round by round. None if `other` had none in a round.
     pub(super) fn ratio(&self, part: usize, other: &Series) -> Option<Spread> {
         let rounds = self.series[0].runs().iter().zip(other.runs());
-        let ratios = rounds.filter_map(|(first, other)| Some(first[part].cpu_each? / other[part].cpu_each?));
+        let ratios = rounds.filter_map(|(first, other)| Some(first[part].cost_each()? / other[part].cost_each()?));
         Spread::of(ratios).filter(|spread| spread.least.is_finite() && spread.most.is_finite())
     }
 

@@ -1,13 +1,17 @@
 //! The results as a table in Markdown.
 
 use super::results::{Outcome, Results, Series};
-use crate::units::{bytes, count, rounded, time};
+use crate::units::{bytes, count, rounded, time, whole};
 
 const HEAD: [&str; 9] = ["row", "for each", "broker", "CPU", "ratio", "goal", "a second", "p50, p99", "memory"];
 
 const LEGEND: &str = "**CPU** is the broker's user and system time. The **ratio** is the CPU of the first broker divided \
                       by that of this one, with its range over the rounds. Missed goals are bold. **Memory** is \
                       resident at the end.";
+
+const INSTRUCTIONS_LEGEND: &str = "**Instructions** are those of the broker in user space, counted by Callgrind. The \
+                                   **ratio** is the count of the first broker divided by that of this one, with its \
+                                   range over the rounds.";
 
 const DISK_HEAD: [&str; 9] =
     ["row", "for each", "broker", "count", "written", "flushes", "syncs", "disk", "PUBACK p50, max"];
@@ -16,7 +20,7 @@ const DISK_LEGEND: &str = "**Written** and **flushes** are counted at the block 
                            **Syncs** are counted by the broker, on all nodes together. \
                            **Disk** is the space of the broker's directory at the end.";
 
-pub(super) fn markdown(caption: &str, rows: &[Results]) -> String {
+pub(super) fn markdown(caption: &str, rows: &[Results], counts_instructions: bool) -> String {
     let mut lines = vec![HEAD.map(str::to_owned), HEAD.map(|_| "---".to_owned())];
     for row in rows {
         for (part, unit) in row.units().into_iter().enumerate() {
@@ -31,6 +35,12 @@ pub(super) fn markdown(caption: &str, rows: &[Results]) -> String {
         }
     }
     let notes: String = rows.iter().map(notes).collect();
+    if counts_instructions {
+        lines[0][3] = "instructions".to_owned();
+        let lines: Vec<_> =
+            lines.into_iter().map(|[row, unit, broker, cost, ratio, ..]| [row, unit, broker, cost, ratio]).collect();
+        return format!("{caption} {INSTRUCTIONS_LEGEND}\n\n{}\n{notes}", aligned(&lines));
+    }
     format!("{caption} {LEGEND}\n\n{}\n{}{notes}", aligned(&lines), disk_table(rows))
 }
 
@@ -60,8 +70,9 @@ fn disk_table(rows: &[Results]) -> String {
 
 /// The line of one broker.
 fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [String; 9] {
-    let cpu = match series.outcome {
-        Outcome::Measured(_) => series.median(part, |run| run.cpu_each).map(time),
+    let instructions = series.median(part, |run| run.instructions_each).map(whole);
+    let cost = match series.outcome {
+        Outcome::Measured(_) => instructions.or(series.median(part, |run| run.cpu_each).map(time)),
         Outcome::Void(_) => Some("void".to_owned()),
         Outcome::Skipped(_) => Some("skipped".to_owned()),
     };
@@ -79,7 +90,7 @@ fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [S
     let each = series.median(part, |run| run.memory_each).map(|each| format!(", {} each", bytes(each)));
     let memory = series.median(part, |run| run.memory).map(|memory| bytes(memory) + &each.unwrap_or_default());
     let broker = Some(escaped(&series.broker));
-    [None, None, broker, cpu, ratio, goal, rate, latency, memory].map(Option::unwrap_or_default)
+    [None, None, broker, cost, ratio, goal, rate, latency, memory].map(Option::unwrap_or_default)
 }
 
 /// With columns of one width, so that it can be read in a terminal too.
@@ -117,7 +128,7 @@ mod tests {
 
     #[test]
     fn ratios_are_taken_round_by_round_and_a_void_broker_has_none() {
-        let table = markdown("", &[example()]);
+        let table = markdown("", &[example()], false);
         let lines: Vec<String> =
             table.lines().skip(4).map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         let expected = [

@@ -106,6 +106,39 @@ fn work_that_is_put_off_counts_for_the_cpu_of_storing_but_not_for_its_rate() {
     assert!(cpu_each * faulty::RETAINED as f64 > 0.2 && took + 3.0 < began.elapsed().as_secs_f64(), "{runs}");
 }
 
+/// The values in one column of `runs.tsv`, without the empty ones.
+fn column(folder: &TempDir, name: &str) -> Vec<f64> {
+    let runs = fs::read_to_string(folder.path().join("runs.tsv")).unwrap();
+    let index = runs.lines().next().unwrap().split('\t').position(|head| head == name).expect(name);
+    runs.lines().filter_map(|line| line.split('\t').nth(index)?.parse().ok()).collect()
+}
+
+#[test]
+fn instructions_are_counted_for_each_interval() {
+    let folder = TempDir::new().unwrap();
+    let (code, printed) = finish(bench(&folder, &["crash", "--instructions", "--broker", &nightjar()]));
+    assert!(code == 0 && printed.contains("| instructions | ratio |"), "{printed}");
+    if printed.contains("is skipped: needs Valgrind") {
+        eprintln!("skipped: needs Valgrind and strace");
+        return;
+    }
+    let counts = column(&folder, "instructions_each");
+    assert!(counts.len() == 3 && counts.iter().all(|&count| count > 100.0), "{printed}");
+    assert!(column(&folder, "cpu_seconds_each").is_empty());
+}
+
+#[test]
+fn rows_that_cannot_count_instructions_are_skipped() {
+    let folder = TempDir::new().unwrap();
+    let running = format!("mqtt://{}", faulty::start(Mistake::None));
+    let mut command = bench(&folder, &["idle", "cluster-light", "--instructions"]);
+    command.args(["--broker", &nightjar(), "--broker", &running]).env("PATH", folder.path());
+    let (code, printed) = finish(command);
+    for reason in ["needs Valgrind", "does not support cluster", "must start the broker"] {
+        assert!(code == 0 && printed.contains(reason), "{reason}: {printed}");
+    }
+}
+
 /// Runs a row against the broker at `address`.
 fn against(address: SocketAddr, arguments: &[&str]) -> (i32, String) {
     finish(bench(&TempDir::new().unwrap(), &[arguments, &["--broker", &format!("mqtt://{address}")]].concat()))
