@@ -1,9 +1,11 @@
 # name: Nightjar
 # program: nightjar
 # version: --version
-# setups: tls restart cluster
+# setups: tls restart cluster replace bridge
 # leader-metric: nightjar_cluster_shards_led
 # syncs-metric: nightjar_journal_syncs_total
+# checkpoints-metric: nightjar_store_checkpoints_total
+# journal-metric: nightjar_journal_written_bytes_total
 #
 # The defaults: what is acknowledged is synced to disk. Variables such as NIGHTJAR_NODE__WORKERS change them.
 
@@ -22,11 +24,32 @@ certificate = "$CERTIFICATE"
 key = "$KEY"
 END
 
-[ "$SETUP" = cluster ] && cat >>nightjar.toml <<END
+{ [ "$SETUP" = cluster ] || [ "$SETUP" = replace ]; } && cat >>nightjar.toml <<END
 [cluster]
 listen = "127.0.0.1:$CLUSTER_PORT"
 nodes = [$(printf '"127.0.0.1:%s", ' $CLUSTER_PORTS)]
 insecure = true
+END
+
+[ "$SETUP" = replace ] && cat >>nightjar.toml <<END
+replace_after = "5s"
+END
+
+[ "$SETUP" = bridge ] && cat >>nightjar.toml <<END
+[bridges.remote]
+address = "mqtt://127.0.0.1:$REMOTE_PORT"
+topics = ["bench/device/# out 1"]
+END
+
+[ "$SETUP" = remote ] && cat >>nightjar.toml <<END
+[session]
+queue_messages = "unlimited"
+queue_bytes = "unlimited"
+END
+
+[ -n "$CHECKPOINT_MS" ] && cat >>nightjar.toml <<END
+[store]
+checkpoint_interval = "${CHECKPOINT_MS}ms"
 END
 
 exec "$PROGRAM" serve --config nightjar.toml --data data

@@ -23,7 +23,7 @@ Exit code: 1 if a run of the first broker is invalid, 2 if a benchmark, broker o
 #[derive(Parser)]
 #[command(after_help = BROKERS)]
 pub(crate) struct Options {
-    /// Benchmarks or groups to run; `goals` selects those with a target ratio, and `all` selects all
+    /// Benchmarks or groups to run; `goals` selects those with a target ratio, and `all` selects all but `long`
     #[arg(default_value = "goals")]
     pub(crate) rows: Vec<String>,
     /// List the benchmarks and their groups

@@ -8,9 +8,13 @@ use crate::report::{Outcome, Results, Series};
 use crate::rows::{ONE_NODE, Row};
 use rustix::fs::{StatVfs, statvfs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::time::Duration;
 
 /// Files that a broker and the load have open besides the connections. Nightjar reserves up to 512.
 const OTHER_FILES: u64 = 600;
+const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
+/// With a longer interval, Nightjar also runs checkpoints that omit the sessions.
+const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A broker with the load that it gets.
 struct Entrant<'b> {
@@ -69,6 +73,10 @@ fn entrants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Entrant<'_>> {
     all
 }
 
+fn needs_checkpoints(load: Load) -> bool {
+    matches!(load, Load::Broadcast(_))
+}
+
 fn needs_leader(load: Load) -> bool {
     matches!(load, Load::Cluster(Cluster::At(..)))
 }
@@ -79,7 +87,7 @@ impl Entrant<'_> {
         let (setup, files) = (self.setup, self.load.connections() + OTHER_FILES);
         let outcome = if !self.broker.supports(setup) {
             Outcome::Skipped(format!("needs a recipe with the setup `{setup}`"))
-        } else if options.instructions && self.load.setup() == Setup::Cluster {
+        } else if options.instructions && self.load.setup().is_cluster() {
             Outcome::Skipped("`--instructions` does not support cluster benchmarks".to_owned())
         } else if options.instructions && !self.broker.has_program() {
             Outcome::Skipped("`--instructions` must start the broker from a recipe with a `program`".to_owned())
@@ -87,6 +95,8 @@ impl Entrant<'_> {
             Outcome::Skipped("needs Valgrind, strace (`apt install valgrind strace`) and permission to trace".into())
         } else if matches!(self.load, Load::Storage(Storage::Refill)) && !statvfs(&options.out).is_ok_and(is_small) {
             Outcome::Skipped("fills the disk, so `--out` must be on a volume of at most 1 GiB".to_owned())
+        } else if needs_checkpoints(self.load) && !self.broker.reports_checkpoints() {
+            Outcome::Skipped("needs a recipe with a `checkpoints-metric`".to_owned())
         } else if needs_leader(self.load) && !self.broker.reports_leader() {
             Outcome::Skipped("needs a recipe with a `leader-metric`".to_owned())
         } else if self.load.needs_slow_disk() && !self.broker.supports_slow_disk() {
@@ -102,8 +112,12 @@ impl Entrant<'_> {
     }
 
     fn run(&self, options: &Options) -> Result<Vec<Measurement>, Fault> {
-        let conditions =
-            Conditions { slow_disk: self.load.needs_slow_disk(), counts_instructions: options.instructions };
+        let conditions = Conditions {
+            slow_disk: self.load.needs_slow_disk(),
+            counts_instructions: options.instructions,
+            checkpoint_interval: needs_checkpoints(self.load)
+                .then(|| options.settle.clamp(MIN_CHECKPOINT_INTERVAL, MAX_CHECKPOINT_INTERVAL)),
+        };
         let mut instance = self.broker.start(self.setup, conditions, &options.out)?;
         let outcome = self.load.run(&mut instance, options.seconds, options.settle);
         // That the broker has ended says more than what the clients saw of it.

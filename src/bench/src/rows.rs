@@ -1,7 +1,7 @@
 //! The rows: each load with its name, and its goal if it has one.
 
-use crate::broker::Role;
-use crate::load::{Cluster, Handshake, Interruption, Load, Pace, Queues, Shape, Storage, Traffic};
+use crate::broker::{Role, Setup};
+use crate::load::{Broadcast, Cluster, Handshake, Interruption, Load, Pace, Queues, Shape, Storage, Traffic};
 use Pace::{InFlight, PerSecond};
 
 /// A load that can be asked for by its name or by its group.
@@ -22,6 +22,8 @@ pub(crate) struct Goal {
 
 /// The name under which a broker runs beside its own cluster.
 pub(crate) const ONE_NODE: &str = "one node";
+/// The group that `all` does not select, because each run can take an hour.
+const LONG: &str = "long";
 const MOSQUITTO: &str = "mosquitto 2.1";
 const FLASHMQ: &str = "FlashMQ";
 const REPLICATING: &[&str] = &["RabbitMQ", "NATS"];
@@ -64,6 +66,7 @@ static ROWS: &[Row] = &[
     row("fleet", "tls-resumed", Load::Churn { at_once: 20, handshake: Handshake::Resumed }),
     row("fleet", "dashboard", clean(Shape::Dashboard, 2_000, 1, 64, PerSecond(2_000))),
     row("fleet", "large", clean(Shape::Pairs, 10, 1, 100_000, InFlight(4))),
+    row("fleet", "broadcast", broadcast(Setup::Restart, 200_000, 2)),
 
     row("storage", "refill", Load::Storage(Storage::Refill)),
     row("storage", "backlog", Load::Storage(Storage::Backlog { messages: 50_000 })),
@@ -84,6 +87,11 @@ static ROWS: &[Row] = &[
     cluster("cluster-slow-disk", Cluster::SlowDisk(persistent(10, 1, 256, PerSecond(200)))),
     cluster("cluster-churn", Cluster::Churn { at_once: 1 }),
     cluster("cluster-downloads", Cluster::Downloads { clients: 10, traffic: persistent(10, 1, 256, PerSecond(100)) }),
+    row("cluster", "cluster-broadcast", broadcast(Setup::Cluster, 200_000, 2)),
+    row("cluster", "cluster-firmware", Load::Firmware { clients: 300 }),
+
+    row(LONG, "weekend", Load::Outage { messages: 20_000_000 }),
+    row(LONG, "cluster-fleet", broadcast(Setup::Replace, 1_000_000, 1)),
 ];
 
 const fn row(group: &'static str, name: &'static str, load: Load) -> Row {
@@ -106,13 +114,19 @@ const fn queues(sessions: u32, messages: u32, interruption: Interruption) -> Loa
     Load::Queues(Queues { sessions, messages, interruption })
 }
 
+const fn broadcast(setup: Setup, sessions: u32, messages: u32) -> Load {
+    Load::Broadcast(Broadcast { setup, sessions, messages, traffic: persistent(10, 1, 256, PerSecond(100)) })
+}
+
 impl Row {
     const fn goal(self, ratio: f64, beside: &'static [&'static str]) -> Self {
         Self { goal: Some(Goal { ratio, beside }), ..self }
     }
 
     fn answers_to(&self, word: &str) -> bool {
-        [self.name, self.group, "all"].contains(&word) || (word == "goals" && self.goal.is_some())
+        [self.name, self.group].contains(&word)
+            || (word == "all" && self.group != LONG)
+            || (word == "goals" && self.goal.is_some())
     }
 }
 
@@ -140,6 +154,13 @@ mod tests {
     fn names(words: &[&str]) -> Vec<&'static str> {
         let words: Vec<String> = words.iter().map(|word| word.to_string()).collect();
         select(&words).expect("known words").iter().map(|row| row.name).collect()
+    }
+
+    #[test]
+    fn all_excludes_the_long_runs() {
+        assert_eq!(names(&["long"]), ["weekend", "cluster-fleet"]);
+        assert_eq!(names(&["all"]).len(), ROWS.len() - 2);
+        assert_eq!(names(&["all", "long"]).len(), ROWS.len());
     }
 
     #[test]

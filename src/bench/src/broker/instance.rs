@@ -8,11 +8,15 @@ use crate::fault::Fault;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{self, Path};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 use tempfile::TempDir;
 
 const NODES_OF_A_CLUSTER: usize = 3;
+/// How long a checkpoint, a node replacement or the recovery of a large backlog may take.
+const LONG_OPERATION: Duration = Duration::from_secs(1200);
+/// The interval between checks that make the broker work, such as reading its metrics.
+const SLOW_POLL: Duration = Duration::from_millis(500);
 
 /// The Raft role of a node.
 #[derive(Clone, Copy)]
@@ -26,6 +30,8 @@ pub(crate) enum Role {
 pub(crate) struct Conditions {
     pub(crate) slow_disk: bool,
     pub(crate) counts_instructions: bool,
+    /// Replaces the broker's default, for loads that wait for a checkpoint.
+    pub(crate) checkpoint_interval: Option<Duration>,
 }
 
 pub(crate) struct Instance {
@@ -35,6 +41,13 @@ pub(crate) struct Instance {
     leader_metric: Option<String>,
     /// The metric that counts a node's syncs.
     syncs_metric: Option<String>,
+    /// The metric that counts a node's completed checkpoints.
+    checkpoints_metric: Option<String>,
+    /// The metric that counts the bytes written to a node's journal.
+    journal_metric: Option<String>,
+    /// The broker to which the bridge connects. Its CPU and memory are not measured.
+    remote: Option<Box<Instance>>,
+    start_timeout: Duration,
     certificate: Option<Certificate>,
     /// Whose CPU and memory count, with their descendants. None, if that is not known.
     processes: Vec<u32>,
@@ -54,6 +67,10 @@ impl Instance {
             addresses: vec![address],
             leader_metric: None,
             syncs_metric: None,
+            checkpoints_metric: None,
+            journal_metric: None,
+            remote: None,
+            start_timeout: START_AND_STOP,
             certificate: None,
             processes,
             launches: Vec::new(),
@@ -70,9 +87,17 @@ impl Instance {
         let launches = launches(recipe, setup, conditions, certificate.as_ref(), folder.path())?;
         let address = (Ipv4Addr::LOCALHOST, launches[0].port).into();
         let mut instance = Self { certificate, launches, folder: Some(folder), ..Self::running(address, None) };
-        instance.leader_metric = recipe.fact("leader-metric").filter(|_| setup == Setup::Cluster).map(str::to_owned);
+        instance.leader_metric = recipe.fact("leader-metric").filter(|_| setup.is_cluster()).map(str::to_owned);
         instance.syncs_metric = recipe.fact("syncs-metric").map(str::to_owned);
         instance.counts_instructions = conditions.counts_instructions;
+        instance.checkpoints_metric = recipe.fact("checkpoints-metric").map(str::to_owned);
+        instance.journal_metric = recipe.fact("journal-metric").map(str::to_owned);
+        if setup == Setup::Bridge {
+            let remote = Self::start(recipe, Setup::Remote, Conditions::default(), below)?;
+            instance.launches[0].variables.push(("REMOTE_PORT", remote.launches[0].port.to_string()));
+            instance.remote = Some(Box::new(remote));
+            instance.start_timeout = LONG_OPERATION;
+        }
         instance.start_nodes()?;
         Ok(instance)
     }
@@ -99,6 +124,57 @@ impl Instance {
         Ok(())
     }
 
+    /// Keeps new connections away from one follower, and returns its index.
+    pub(crate) fn reserve_follower(&mut self) -> Result<usize, Fault> {
+        self.place_clients(None)?;
+        let port = self.addresses.pop().map(|address| address.port());
+        Ok(self.launches.iter().position(|launch| Some(launch.port) == port).expect("each address has a node"))
+    }
+
+    /// Kills a node, restarts it without data, and waits until it serves clients. It then gets all new connections.
+    pub(crate) fn replace_node(&mut self, index: usize) -> Result<(), Fault> {
+        drop(self.nodes.remove(index));
+        let launch = &self.launches[index];
+        fs::remove_dir_all(&launch.folder)?;
+        self.nodes.insert(index, Node::start(launch)?);
+        self.processes[index] = self.nodes[index].process();
+        let address = (Ipv4Addr::LOCALHOST, launch.port).into();
+        self.addresses = vec![address];
+        self.wait_until("did not replace its node", || self.nodes[index].listens() && self.probe(address).is_ok())
+    }
+
+    /// Waits until each node has completed a checkpoint that started after this call. Clients must keep writing.
+    pub(crate) fn wait_for_checkpoint(&self) -> Result<(), Fault> {
+        let metric = self.checkpoints_metric.as_ref().expect("brokers without the metric are skipped");
+        // The first to complete may have started earlier. In a cluster, the second may be that of the control group.
+        let needed = if self.node_count() > 1 { 3.0 } else { 2.0 };
+        let mut initial = vec![None; self.launches.len()];
+        self.wait_until("reports no checkpoint", || {
+            let mut is_done = true;
+            for (launch, initial) in self.launches.iter().zip(&mut initial) {
+                is_done &= metrics::read(launch.admin_port, metric)
+                    .is_some_and(|completed| completed >= *initial.get_or_insert(completed) + needed);
+            }
+            is_done
+        })
+    }
+
+    fn wait_until(&self, otherwise: &'static str, mut is_done: impl FnMut() -> bool) -> Result<(), Fault> {
+        let began = Instant::now();
+        while !is_done() {
+            self.check_alive()?;
+            if began.elapsed() > LONG_OPERATION {
+                return Err(Fault::Process { what: otherwise, last_words: String::new() });
+            }
+            thread::sleep(SLOW_POLL);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn take_remote(&mut self) -> Option<Box<Self>> {
+        self.remote.take()
+    }
+
     pub(crate) fn node_count(&self) -> usize {
         self.launches.len()
     }
@@ -107,12 +183,12 @@ impl Instance {
     pub(crate) fn start_nodes(&mut self) -> Result<(), Fault> {
         self.nodes = self.launches.iter().map(Node::start).collect::<io::Result<_>>()?;
         for (node, launch) in self.nodes.iter().zip(&self.launches) {
-            node.wait_until_it_listens()?;
+            node.wait_until_it_listens(self.start_timeout)?;
             // A node of a cluster listens before the cluster has formed.
             let began = Instant::now();
             while let Err(fault) = self.probe((Ipv4Addr::LOCALHOST, launch.port).into()) {
                 self.check_alive()?;
-                if began.elapsed() > START_AND_STOP {
+                if began.elapsed() > self.start_timeout {
                     return Err(fault);
                 }
                 thread::sleep(POLL);
@@ -186,6 +262,12 @@ impl Instance {
         self.launches.iter().map(|launch| metrics::read(launch.admin_port, metric)).sum()
     }
 
+    /// The bytes that all nodes have written to their journals, by their own count.
+    pub(crate) fn journal_bytes(&self) -> Option<f64> {
+        let metric = self.journal_metric.as_ref()?;
+        self.launches.iter().map(|launch| metrics::read(launch.admin_port, metric)).sum()
+    }
+
     pub(crate) fn allocated_bytes(&self) -> Option<u64> {
         self.measured_directory().map(disk::allocated_bytes)
     }
@@ -211,10 +293,11 @@ fn launches(
     certificate: Option<&Certificate>,
     folder: &Path,
 ) -> io::Result<Vec<Launch>> {
-    let nodes = if setup == Setup::Cluster { NODES_OF_A_CLUSTER } else { 1 };
+    let nodes = if setup.is_cluster() { NODES_OF_A_CLUSTER } else { 1 };
     let cluster_ports = (0..nodes).map(|_| Ok(port::free()?.to_string())).collect::<io::Result<Vec<_>>>()?;
     let mut common = vec![("SETUP", setup.to_string()), ("CLUSTER_PORTS", cluster_ports.join(" "))];
     common.push(("SHARED_PORT", port::free()?.to_string()));
+    common.extend(conditions.checkpoint_interval.map(|interval| ("CHECKPOINT_MS", interval.as_millis().to_string())));
     if let Some(program) = recipe.program.as_ref().map(|program| program.display().to_string()) {
         if conditions.counts_instructions {
             common.push(("PROGRAM", callgrind::write_wrapper(folder)?.display().to_string()));

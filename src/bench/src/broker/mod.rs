@@ -108,6 +108,10 @@ impl Broker {
         matches!(&self.source, Source::Recipe(recipe) if recipe.program.is_some())
     }
 
+    pub(crate) fn reports_checkpoints(&self) -> bool {
+        matches!(&self.source, Source::Recipe(recipe) if recipe.fact("checkpoints-metric").is_some())
+    }
+
     pub(crate) fn reports_leader(&self) -> bool {
         matches!(&self.source, Source::Recipe(recipe) if recipe.fact("leader-metric").is_some())
     }

@@ -67,17 +67,21 @@ impl Node {
         self.leader.id()
     }
 
-    pub(super) fn wait_until_it_listens(&self) -> Result<(), Fault> {
-        self.wait_until(DOES_NOT_LISTEN, || {
+    pub(super) fn listens(&self) -> bool {
+        port::is_held_by(self.port, self.leader.id())
+    }
+
+    pub(super) fn wait_until_it_listens(&self, timeout: Duration) -> Result<(), Fault> {
+        self.wait_until(DOES_NOT_LISTEN, timeout, || {
             self.check_alive()?;
-            Ok(port::is_held_by(self.port, self.leader.id()))
+            Ok(self.listens())
         })
     }
 
     /// Asks it to stop, and waits until it has.
     pub(super) fn stop(&self) -> Result<(), Fault> {
         kill_process_group(Pid::from_child(&self.leader), Signal::TERM)?;
-        self.wait_until("does not stop", || Ok(self.has_ended()))
+        self.wait_until("does not stop", START_AND_STOP, || Ok(self.has_ended()))
     }
 
     pub(super) fn check_alive(&self) -> Result<(), Fault> {
@@ -89,14 +93,19 @@ impl Node {
         !matches!(waitid(WaitId::Pid(Pid::from_child(&self.leader)), without_reaping), Ok(None))
     }
 
-    fn wait_until(&self, otherwise: &'static str, done: impl Fn() -> Result<bool, Fault>) -> Result<(), Fault> {
+    fn wait_until(
+        &self,
+        otherwise: &'static str,
+        timeout: Duration,
+        done: impl Fn() -> Result<bool, Fault>,
+    ) -> Result<(), Fault> {
         let (began, mut is_told) = (Instant::now(), false);
         while !done()? {
             if !is_told && began.elapsed() > NOTICE {
-                eprintln!("  the broker {otherwise} yet; it has {} s", START_AND_STOP.as_secs());
+                eprintln!("  the broker {otherwise} yet; it has {} s", timeout.as_secs());
                 is_told = true;
             }
-            if began.elapsed() > START_AND_STOP {
+            if began.elapsed() > timeout {
                 return Err(self.fault(otherwise));
             }
             thread::sleep(POLL);

@@ -31,6 +31,18 @@ pub(crate) enum Setup {
     Restart,
     /// Three nodes.
     Cluster,
+    /// Like `Cluster`, and a node that restarts with an empty directory replaces its predecessor.
+    Replace,
+    /// Like `Restart`, with a bridge to `$REMOTE_PORT`.
+    Bridge,
+    /// The remote of `Bridge`: like `Restart`, without queue limits.
+    Remote,
+}
+
+impl Setup {
+    pub(crate) fn is_cluster(self) -> bool {
+        matches!(self, Self::Cluster | Self::Replace)
+    }
 }
 
 impl fmt::Display for Setup {
@@ -40,6 +52,9 @@ impl fmt::Display for Setup {
             Self::Tls => "tls",
             Self::Restart => "restart",
             Self::Cluster => "cluster",
+            Self::Replace => "replace",
+            Self::Bridge => "bridge",
+            Self::Remote => "remote",
         })
     }
 }

@@ -17,6 +17,8 @@ pub(crate) struct Usage {
     processes: u32,
     /// Resident bytes.
     pub(crate) memory: u64,
+    /// The sum of the highest resident size that each process has had.
+    pub(crate) peak_memory: u64,
     /// Minor faults: pages that were mapped without reading the disk.
     pub(crate) page_faults: u64,
 }
@@ -35,7 +37,9 @@ impl Usage {
             }
             usage.processes += 1;
             let status = read(&format!("/proc/{id}/status"));
-            usage.memory += status.split_once("VmRSS:").map_or(0, |(_, rest)| first_number(rest)) * 1024;
+            let bytes = |field| status.split_once(field).map_or(0, |(_, rest)| first_number(rest)) * 1024;
+            usage.memory += bytes("VmRSS:");
+            usage.peak_memory += bytes("VmHWM:");
         }
         usage
     }

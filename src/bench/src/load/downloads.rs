@@ -1,8 +1,8 @@
 //! Measures how long publishers wait for acknowledgements while other clients fetch a large retained message.
 
-use super::WARM_UP;
 use super::batch::Batch;
-use super::meter::Measurement;
+use super::bystanders::Bystanders;
+use super::meter::{Measurement, Meter};
 use super::stamp::Stamp;
 use super::traffic::Traffic;
 use crate::broker::Instance;
@@ -10,49 +10,52 @@ use crate::client::Packet;
 use crate::client::packet::{self, Publish};
 use crate::fault::Fault;
 use std::time::Duration;
-use std::{panic, thread};
 
 pub(super) const SIZE: usize = 16_000_000;
+pub(super) const FIRMWARE_SIZE: usize = 1_000_000;
 const TOPIC: &str = "bench/firmware";
 /// A long stall is the result of this load, and must not void it.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How often the traffic checks whether the downloads have finished.
-const POLL: Duration = Duration::from_millis(20);
 
-pub(super) fn run(broker: &Instance, clients: u32, traffic: Traffic) -> Result<Measurement, Fault> {
-    store(broker)?;
-    let (mut network, flow) = traffic.connect(broker)?;
-    let mut flow = flow.timing_acknowledgements();
-    network.timeout = TIMEOUT;
-    flow.run_for(&mut network, WARM_UP)?;
+pub(super) fn run(broker: &mut Instance, clients: u32, traffic: Traffic) -> Result<Measurement, Fault> {
+    store(broker, SIZE)?;
+    Bystanders::connect(broker, traffic, TIMEOUT)?
+        .measure(broker, "download", clients, |broker| fetch(broker, clients, SIZE))
+}
 
-    let meter = flow.start_meter(broker);
-    thread::scope(|scope| {
-        // In its own thread, so that reading large messages does not delay the clients that are timed.
-        let downloads = scope.spawn(|| fetch(broker, clients));
-        while !downloads.is_finished() {
-            flow.run_for(&mut network, POLL)?;
-        }
-        downloads.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
-    })?;
-    flow.settle(&mut network)?;
-    let measurement = meter.stop_done(broker, "download", clients.into());
-    Ok(measurement.with(&flow.latencies).with_acknowledgements(&flow.acknowledgements))
+/// Downloads without other traffic, so that they cause all writes. The second part has the journal writes per node.
+pub(super) fn firmware(broker: &mut Instance, clients: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+    broker.measures_disk = true;
+    broker.place_clients(None)?;
+    store(broker, FIRMWARE_SIZE)?;
+    let before = broker.journal_bytes();
+    let meter = Meter::start(broker);
+    fetch(broker, clients, FIRMWARE_SIZE)?;
+    let downloads = Measurement { memory_each: None, ..meter.stop_stored(broker, "download", clients.into(), settle) };
+    let nodes = broker.node_count() as f64;
+    let journal = Measurement {
+        unit: "node's journal",
+        count: Some(nodes),
+        disk: downloads.disk,
+        written_each: before.zip(broker.journal_bytes()).map(|(before, after)| (after - before) / nodes),
+        ..Measurement::default()
+    };
+    Ok(vec![downloads, journal])
 }
 
 /// Publishes at every node, because RabbitMQ does not replicate retained messages.
-fn store(broker: &Instance) -> Result<(), Fault> {
+fn store(broker: &Instance, size: usize) -> Result<(), Fault> {
     let nodes = broker.node_count() as u32;
     let mut batch = Batch::connect(broker, nodes, 1)?.with_timeout(TIMEOUT);
     let head = Publish { topic: TOPIC, qos: 1, retain: true, number: 0 };
     (0..nodes).try_for_each(|publisher| {
-        Stamp::untimed(0, 0).publish(batch.next(publisher, head)?, head, SIZE);
+        Stamp::untimed(0, 0).publish(batch.next(publisher, head)?, head, size);
         batch.finish()
     })
 }
 
 /// The sessions are persistent, which is the expensive case: a broker may copy the message to their queues.
-fn fetch(broker: &Instance, clients: u32) -> Result<(), Fault> {
+fn fetch(broker: &Instance, clients: u32, size: usize) -> Result<(), Fault> {
     let mut network = broker.network()?;
     network.timeout = TIMEOUT;
     for client in 0..clients {
@@ -65,7 +68,7 @@ fn fetch(broker: &Instance, clients: u32) -> Result<(), Fault> {
                 Packet::ConnAck { .. } => packet::subscribe(reply, &[TOPIC.to_owned()], 1),
                 Packet::SubAck => {}
                 Packet::Retained(message) if !has_message[client as usize] => {
-                    Stamp::read(message, 1, SIZE)?;
+                    Stamp::read(message, 1, size)?;
                     has_message[client as usize] = true;
                 }
                 _ => return Err(Fault::Stray),

@@ -1,6 +1,8 @@
 //! What the clients do. Each load checks what arrives, and measures one or more parts of its work.
 
 mod batch;
+mod broadcast;
+mod bystanders;
 mod churn;
 mod clients;
 mod cluster;
@@ -11,6 +13,7 @@ mod in_flight;
 mod latency;
 mod ledger;
 mod meter;
+mod outage;
 mod pings;
 mod queues;
 mod retained;
@@ -21,6 +24,7 @@ mod storage;
 mod traffic;
 mod visits;
 
+pub(crate) use broadcast::Broadcast;
 pub(crate) use churn::Handshake;
 pub(crate) use cluster::Cluster;
 pub(crate) use meter::Measurement;
@@ -50,6 +54,9 @@ pub(crate) enum Load {
     Storage(Storage),
     Retained { topics: u32 },
     Filters { clients: u32 },
+    Broadcast(Broadcast),
+    Firmware { clients: u32 },
+    Outage { messages: u32 },
 }
 
 impl Load {
@@ -70,6 +77,9 @@ impl Load {
             Self::Storage(storage) => storage.run(broker, duration, settle),
             Self::Retained { topics } => retained::run(broker, topics, settle),
             Self::Filters { clients } => filters::run(broker, clients),
+            Self::Broadcast(broadcast) => broadcast.run(broker),
+            Self::Firmware { clients } => downloads::firmware(broker, clients, settle),
+            Self::Outage { messages } => outage::run(broker, messages),
         }
     }
 
@@ -86,6 +96,9 @@ impl Load {
             Self::Storage(storage) => Self::Storage(storage.scaled(times)),
             Self::Retained { topics } => Self::Retained { topics: times(topics) },
             Self::Filters { clients } => Self::Filters { clients: times(clients) },
+            Self::Broadcast(load) => Self::Broadcast(Broadcast { sessions: times(load.sessions), ..load }),
+            Self::Firmware { clients } => Self::Firmware { clients: times(clients) },
+            Self::Outage { messages } => Self::Outage { messages: times(messages) },
         }
     }
 
@@ -105,7 +118,9 @@ impl Load {
 
     pub(crate) fn setup(self) -> Setup {
         match self {
-            Self::Cluster(_) => Setup::Cluster,
+            Self::Cluster(_) | Self::Firmware { .. } => Setup::Cluster,
+            Self::Broadcast(broadcast) => broadcast.setup,
+            Self::Outage { .. } => Setup::Bridge,
             Self::Churn { handshake: Handshake::Full | Handshake::Resumed, .. } => Setup::Tls,
             Self::Queues(Queues { interruption: Interruption::Stop | Interruption::Kill, .. }) | Self::Storage(_) => {
                 Setup::Restart
@@ -125,7 +140,9 @@ impl Load {
             Self::Traffic(traffic) | Self::Storage(Storage::Warm(traffic)) => traffic.connections(),
             Self::Churn { at_once: clients, .. } | Self::Pings { clients } | Self::Filters { clients } => clients,
             Self::Queues(_) => clients::AT_ONCE,
-            Self::Idle | Self::Retained { .. } | Self::Storage(_) => 0,
+            Self::Broadcast(broadcast) => clients::AT_ONCE + broadcast.traffic.connections(),
+            Self::Firmware { clients } => clients,
+            Self::Idle | Self::Retained { .. } | Self::Outage { .. } | Self::Storage(_) => 0,
         })
     }
 }
@@ -144,6 +161,17 @@ impl fmt::Display for Load {
             }
             Self::Queues(queues) => write!(formatter, "{queues}"),
             Self::Storage(storage) => write!(formatter, "{storage}"),
+            Self::Broadcast(broadcast) => write!(formatter, "{broadcast}"),
+            Self::Firmware { clients } => {
+                let megabytes = downloads::FIRMWARE_SIZE / 1_000_000;
+                write!(formatter, "three nodes: {} persistent sessions fetch a retained {megabytes} MB", count(clients))
+            }
+            Self::Outage { messages } => write!(
+                formatter,
+                "a bridge queues {} × {} B and delivers them after kill -9; memory is the peak",
+                count(messages),
+                outage::SIZE
+            ),
             Self::Retained { topics } => write!(formatter, "{} retained topics, {} B", count(topics), retained::SIZE),
             Self::Filters { clients } => {
                 write!(formatter, "{} clients with {} filters each", count(clients), filters::EACH)

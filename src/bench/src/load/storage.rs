@@ -76,7 +76,7 @@ fn visit(broker: &Instance, errand: Errand) -> Result<(), Fault> {
 }
 
 /// Publishes messages for the offline session, and waits for their acknowledgements.
-fn enqueue(batch: &mut Batch, numbers: Range<u32>, size: usize) -> Result<(), Fault> {
+pub(super) fn enqueue(batch: &mut Batch, numbers: Range<u32>, size: usize) -> Result<(), Fault> {
     let topic = visits::topic(0);
     for number in numbers {
         let head = Publish { topic: &topic, qos: 1, retain: false, number };

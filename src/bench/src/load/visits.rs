@@ -19,9 +19,15 @@ pub(super) enum Errand {
     Subscribe,
     /// Finds that session, with so many messages of this size.
     Collect { messages: u32, size: usize },
+    /// Like `Subscribe`, with [`BROADCAST_TOPIC`].
+    SubscribeToBroadcast,
+    /// Like `Collect`, for messages from source 0 that all sessions receive.
+    CollectBroadcast { messages: u32, size: usize },
     /// Ends that session.
     Forget,
 }
+
+pub(super) const BROADCAST_TOPIC: &str = "bench/broadcast";
 
 pub(super) fn topic(device: u32) -> String {
     format!("bench/device/{device}")
@@ -86,8 +92,8 @@ impl Errand {
     fn messages(self) -> u32 {
         match self {
             Self::Echo => 1,
-            Self::Collect { messages, .. } => messages,
-            Self::Subscribe | Self::Forget => 0,
+            Self::Collect { messages, .. } | Self::CollectBroadcast { messages, .. } => messages,
+            Self::Subscribe | Self::SubscribeToBroadcast | Self::Forget => 0,
         }
     }
 }
@@ -111,12 +117,25 @@ impl Visit {
             }
 
             (Errand::Subscribe, Packet::ConnAck { .. }) => packet::subscribe(reply, &[topic(self.device)], 1),
-            (Errand::Subscribe, Packet::SubAck) | (Errand::Forget, Packet::ConnAck { .. }) => self.is_done = true,
+            (Errand::SubscribeToBroadcast, Packet::ConnAck { .. }) => {
+                packet::subscribe(reply, &[BROADCAST_TOPIC.to_owned()], 1)
+            }
+            (Errand::Subscribe | Errand::SubscribeToBroadcast, Packet::SubAck)
+            | (Errand::Forget, Packet::ConnAck { .. }) => self.is_done = true,
 
-            (Errand::Collect { .. }, Packet::ConnAck { session_present: true }) => {}
-            (Errand::Collect { .. }, Packet::ConnAck { session_present: false }) => return Err(Fault::SessionLost),
+            (Errand::Collect { .. } | Errand::CollectBroadcast { .. }, Packet::ConnAck { session_present: true }) => {}
+            (Errand::Collect { .. } | Errand::CollectBroadcast { .. }, Packet::ConnAck { session_present: false }) => {
+                return Err(Fault::SessionLost);
+            }
             (Errand::Collect { messages, size }, Packet::Publish(message)) => {
                 self.receive(Stamp::read(message, 1, size)?, messages, ledger)?;
+            }
+            (Errand::CollectBroadcast { messages, size }, Packet::Publish(message)) => {
+                let stamp = Stamp::read(message, 1, size)?;
+                if stamp.source != 0 {
+                    return Err(Fault::Stray);
+                }
+                self.receive(Stamp { source: self.device, ..stamp }, messages, ledger)?;
             }
             _ => return Err(Fault::Stray),
         }

@@ -17,8 +17,8 @@ const BENCH: &str = env!("CARGO_BIN_EXE_nightjar-bench");
 /// One short round at a small size, with its files in `folder`.
 fn bench(folder: &TempDir, arguments: &[&str]) -> Command {
     let mut command = Command::new(BENCH);
-    command.args(["--rounds", "1", "--scale", "0.02", "--out"]).arg(folder.path()).args(arguments);
-    for (option, value) in [("--seconds", "0.1"), ("--settle", "0")] {
+    command.args(["--rounds", "1", "--out"]).arg(folder.path()).args(arguments);
+    for (option, value) in [("--scale", "0.02"), ("--seconds", "0.1"), ("--settle", "0")] {
         if !arguments.contains(&option) {
             command.args([option, value]);
         }
@@ -137,6 +137,41 @@ fn rows_that_cannot_count_instructions_are_skipped() {
     for reason in ["needs Valgrind", "does not support cluster", "must start the broker"] {
         assert!(code == 0 && printed.contains(reason), "{reason}: {printed}");
     }
+}
+
+/// Runs a row against Nightjar at the smallest scale.
+fn smallest(row: &str) -> TempDir {
+    let folder = TempDir::new().unwrap();
+    let (code, printed) = finish(bench(&folder, &[row, "--scale", "0.001", "--broker", &nightjar()]));
+    assert!(code == 0 && !printed.contains("void"), "{printed}");
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3, "the brokers' data is removed");
+    folder
+}
+
+#[test]
+fn a_broadcast_times_other_publishers() {
+    let folder = smallest("broadcast");
+    assert_eq!(column(&folder, "count"), [200.0; 2]);
+    assert_eq!(column(&folder, "puback_max_seconds").len(), 1);
+}
+
+#[test]
+fn a_replaced_node_delivers_the_broadcast() {
+    let folder = smallest("cluster-fleet");
+    assert_eq!(column(&folder, "count"), [1_000.0; 3]);
+    assert_eq!(column(&folder, "puback_max_seconds").len(), 2);
+}
+
+#[test]
+fn firmware_downloads_report_journal_writes() {
+    assert!(column(&smallest("cluster-firmware"), "written_bytes_each").pop().unwrap() > 0.0);
+}
+
+#[test]
+fn a_bridge_delivers_its_backlog_after_a_kill() {
+    let folder = smallest("weekend");
+    assert_eq!(column(&folder, "count"), [20_000.0; 3]);
+    assert!(column(&folder, "memory_bytes")[2] > 1e6);
 }
 
 /// Runs a row against the broker at `address`.
