@@ -285,7 +285,7 @@ export function fake(broker, many = 120) {
       case 'DELETE retained/:id':
         state.retained = state.retained.filter((r) => r.topic !== id);
         return {};
-      case 'GET rules/:id': return { allowed: false, rule: { file: 'rules.toml', line: 12, text: 'deny receive plant/#' }, why: 'the first matching rule denies the action' };
+      case 'GET rules/:id': return { allowed: false, rule: { file: 'rules.toml', line: 12, text: 'deny receive plant/#' }, topic: query.get('topic'), why: 'the first matching rule denies the action' };
       case 'GET explain': {
         if (query.get('client') && query.get('topic')) return {
           receives: true, summary: 'deliverable, but publishes from press-1 were denied', drops: [],
