@@ -37,7 +37,8 @@ impl NodeShared {
         let mut warnings = [self.mount_warnings(&loaded.config), parts.warnings, removals].concat();
         let mount_points = applied.iter().filter(|key| key.ends_with(".mount_point"));
         warnings.extend(
-            mount_points.map(|key| format!("{key}: the backlogs of this listener's clients would become dead letters")),
+            mount_points
+                .map(|key| format!("{key}: this listener's clients would get new sessions, without their backlogs")),
         );
         Ok(ReloadPreview {
             applied,

@@ -92,7 +92,7 @@ impl Bench {
         let site = Site::start(&vec![Setup { has_exemption: true, ..Setup::default() }; nodes]);
         let mut source = site.connect(site.last(), "exempt", &login("backend", "source"));
         all_topics().for_each(|topic| assert!(source.retain(&topic, "source", 1) < 0x80));
-        let mut witness = site.connect(0, "exempt", &login("backend", "witness"));
+        let mut witness = site.connect(0, "exempt", &login("backend", "witness").keep_alive(0));
         assert_eq!(witness.subscribe("#", RETAIN_AS_PUBLISHED), 0);
         Self { site, service: HttpServer::start(None), source, witness, owed: BTreeSet::new(), payloads: 0 }
     }

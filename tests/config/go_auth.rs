@@ -3,6 +3,7 @@
 use super::import::Import;
 use super::text_files::run;
 use nightjar_mqtt::QoS::AtMostOnce;
+use nightjar_policy::internal::{Name, Request};
 use nightjar_policy::{Policy, Rights, Rules, Subject};
 use std::fs;
 
@@ -86,10 +87,10 @@ fn acls_keep_their_meaning() {
         import.report(&[]);
         let (rights, is_name) = (rights(&import, user), !topic.contains(['+', '#']));
         let actions = [
-            ('p', is_name && rights.publish(topic, AtMostOnce, false)),
+            ('p', is_name && rights.allows(Request::Publish { qos: AtMostOnce, retain: false }, &Name::routed(topic))),
             ('r', is_name && rights.receive(topic)),
-            ('s', rights.subscribe(topic, false, AtMostOnce).is_some()),
-            ('g', rights.subscribe(topic, true, AtMostOnce).is_some()),
+            ('s', rights.allows(Request::Subscribe(AtMostOnce), &Name::subscribed(topic))),
+            ('g', rights.allows(Request::Subscribe(AtMostOnce), &Name::subscribed(&format!("$share/g/{topic}")))),
         ];
         let found: String = actions.iter().filter_map(|(letter, allowed)| allowed.then_some(letter)).collect();
         assert_eq!(found, expected, "{acl:?}: {user} on {topic}");
@@ -124,5 +125,5 @@ fn converted_files_are_replaced_only_with_force() {
     fs::write(import.path("out/go-auth-rules"), "").unwrap();
     assert!(import.refused(1, &[]).contains("go-auth-rules: already exists"));
     import.report(&["--force"]);
-    assert!(rights(&import, "ann").publish("t", AtMostOnce, true));
+    assert!(rights(&import, "ann").allows(Request::Publish { qos: AtMostOnce, retain: true }, &Name::routed("t")));
 }

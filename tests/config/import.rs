@@ -4,6 +4,7 @@ use super::names_in;
 use nightjar::config::Sources;
 use nightjar::config::internal::Config;
 use nightjar_mqtt::QoS;
+use nightjar_policy::internal::{Name, Request};
 use nightjar_policy::{Policy, Rules, Subject};
 use std::fs;
 use std::path::PathBuf;
@@ -176,7 +177,8 @@ fn a_missing_password_file_is_created() {
     let rules = fs::read_to_string(moving.path("out/rules")).unwrap();
     let rules = Rules::parse("rules", &rules).unwrap();
     let who = Subject { user: Some("ann"), client_id: "c", ..Subject::default() };
-    assert!(!Policy::Rules(rules).rights_from(&who, None).publish("ann/a", QoS::AtMostOnce, false));
+    let request = Request::Publish { qos: QoS::AtMostOnce, retain: false };
+    assert!(!Policy::Rules(rules).rights_from(&who, None).allows(request, &Name::routed("ann/a")));
     fs::write(moving.path("out/rules"), "allow user ann to all on a\n").unwrap();
     fs::write(moving.path("out/passwords"), "ann:x\n").unwrap();
     moving.report(&["--force"]);

@@ -233,6 +233,18 @@ impl From<internal::BridgeOverflow> for QueueOverflow {
     }
 }
 
+impl From<Option<String>> for internal::Audiences {
+    fn from(audience: Option<String>) -> Self {
+        Self(audience.into_iter().collect())
+    }
+}
+
+impl From<internal::Audiences> for Option<String> {
+    fn from(audiences: internal::Audiences) -> Self {
+        audiences.0.into_iter().next()
+    }
+}
+
 #[cfg(test)]
 #[allow(unreachable_pub)]
 mod tests {
@@ -286,17 +298,5 @@ mod tests {
         assert_eq!(released.apply_to(loaded.clone()), internal::Example { size: 3, ..loaded.clone() });
         released.mode = false;
         assert_eq!(released.apply_to(loaded).mode, Mode::Off);
-    }
-}
-
-impl From<Option<String>> for internal::Audiences {
-    fn from(audience: Option<String>) -> Self {
-        Self(audience.into_iter().collect())
-    }
-}
-
-impl From<internal::Audiences> for Option<String> {
-    fn from(audiences: internal::Audiences) -> Self {
-        audiences.0.into_iter().next()
     }
 }
