@@ -249,11 +249,6 @@ pub(super) struct ChunkId {
 }
 
 impl ChunkId {
-    /// Whether this is the message right before `next`.
-    pub(super) fn is_before(self, next: Self) -> bool {
-        self.transfer == next.transfer && self.number + 1 == next.number
-    }
-
     /// A message with this id and `content`.
     pub(super) fn prefix(self, content: &[u8]) -> Bytes {
         let mut out = new_message(12 + content.len());

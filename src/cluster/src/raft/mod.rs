@@ -27,6 +27,7 @@ mod network;
 mod runtime;
 mod snapshot_receiver;
 mod snapshot_sender;
+mod snapshot_window;
 mod state_machine;
 #[cfg(test)]
 mod tests;

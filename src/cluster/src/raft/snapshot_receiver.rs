@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! begin ─► transfer n          drops an unfinished transfer, once its last message is handled
-//! chunk (n, 0), (n, 1), …      refused if it belongs to another transfer or is out of order
+//! chunk (n, 0), (n, 1), …      refused if it belongs to another transfer or is beyond the window
 //! end   (n, count)             answers when the snapshot is installed
 //! ```
-//! The last message may come again, since its answer may be lost with a link. It is answered when it is handled, once.
+//! A message may come again, since its answer may be lost with a link. It is answered when it is handled, once.
 
 use crate::raft::codec;
 use crate::raft::codec::ChunkId;
@@ -22,9 +22,13 @@ use nightjar_store::{SnapshotWriter, Store};
 use openraft::Raft;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::Snapshot;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::{Mutex, MutexGuard, watch};
+
+/// How many chunks a sender may have in flight. The answer to `begin` announces it, because older releases need 1.
+const WINDOW: u8 = 16;
 
 /// The answer to the last message, once it is handled.
 type LastAnswer = watch::Receiver<Option<Result<Bytes, RemoteError>>>;
@@ -36,6 +40,8 @@ enum TransferState {
     Receiving {
         /// The chunk that must come next.
         next: ChunkId,
+        /// The chunks that have overtaken it.
+        early: BTreeMap<u32, Bytes>,
         /// Empty once a chunk could not be written.
         writer: Arc<parking_lot::Mutex<Option<SnapshotWriter>>>,
         /// The answer to the chunk before.
@@ -86,8 +92,13 @@ impl SnapshotReceiver {
         *state = TransferState::Idle;
         let writer = self.store.receive_snapshot(self.group, entry_id_of(meta.last_log_id)).map_err(stopped)?;
         let next = ChunkId { transfer: entropy::u64(), number: 0 };
-        *state = TransferState::Receiving { next, writer: Arc::new(parking_lot::Mutex::new(Some(writer))), last: None };
-        Ok(next.prefix(&[]))
+        *state = TransferState::Receiving {
+            next,
+            early: BTreeMap::new(),
+            writer: Arc::new(parking_lot::Mutex::new(Some(writer))),
+            last: None,
+        };
+        Ok(next.prefix(&[WINDOW]))
     }
 
     /// Locks the state when nothing is being written or installed.
@@ -109,16 +120,30 @@ impl SnapshotReceiver {
     async fn receive_chunk(&self, payload: Bytes) -> Result<Bytes, RemoteError> {
         let (id, rows) = ChunkId::read(payload).map_err(malformed)?;
         let answer = match &mut *self.state.lock().await {
-            TransferState::Receiving { next, writer, last } if *next == id => {
-                next.number += 1;
+            TransferState::Receiving { next, .. } if next.transfer != id.transfer => return Err(no_snapshot()),
+            TransferState::Receiving { next, last: Some(last), .. } if id.number < next.number => last.clone(),
+            TransferState::Receiving { next, early, .. }
+                if (1..WINDOW.into()).contains(&id.number.wrapping_sub(next.number)) =>
+            {
+                // The answer to the missing chunk covers this one too, and the sender waits for that.
+                early.insert(id.number, rows);
+                return Ok(Bytes::new());
+            }
+            TransferState::Receiving { next, early, writer, last } if *next == id => {
+                let following = (id.number + 1..).map_while(|number| early.remove(&number));
+                let chunks: Vec<Bytes> = std::iter::once(rows).chain(following).inspect(|_| next.number += 1).collect();
                 let writer = Arc::clone(writer);
+                let previous = last.take();
                 last.insert(answer_later(async move {
+                    if let Some(previous) = previous {
+                        wait_for(previous).await?;
+                    }
                     let written = task::blocking("snapshot", move || {
                         let mut slot = writer.lock();
                         // A failed write leaves no writer, which ends the transfer.
                         let mut writer =
                             slot.take().ok_or_else(|| io::Error::other("an earlier chunk could not be written"))?;
-                        writer.write_chunk(&rows)?;
+                        chunks.iter().try_for_each(|rows| writer.write_chunk(rows))?;
                         *slot = Some(writer);
                         Ok(Bytes::new())
                     });
@@ -126,7 +151,6 @@ impl SnapshotReceiver {
                 }))
                 .clone()
             }
-            TransferState::Receiving { next, last: Some(last), .. } if id.is_before(*next) => last.clone(),
             _ => return Err(no_snapshot()),
         };
         wait_for(answer).await

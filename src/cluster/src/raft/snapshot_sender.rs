@@ -7,12 +7,14 @@
 //! ```
 
 use crate::raft::codec::{self, ChunkId};
+use crate::raft::snapshot_window::Window;
 use crate::raft::state_machine::snapshot_meta;
 use crate::raft::types::{RaftVote, Types};
 use crate::requests::{RaftRpc, error_code};
 use crate::rpc::CallError;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
+use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_platform::task;
 use nightjar_store::{AppliedState, SnapshotCopy, Store};
@@ -49,8 +51,8 @@ pub(super) struct SnapshotOffer {
     /// What the snapshot contains at least.
     state: AppliedState,
     copy: Mutex<Option<SharedCopy>>,
-    /// The next chunk of each member that has begun to receive the copy.
-    transfers: Mutex<BTreeMap<NodeId, ChunkId>>,
+    /// The next chunk of each member that has begun to receive the copy, and how many it accepts at a time.
+    transfers: Mutex<BTreeMap<NodeId, (ChunkId, u8)>>,
     last_used: Mutex<InstantOf<Types>>,
     /// The log behind it is gone.
     is_over: AtomicBool,
@@ -181,25 +183,24 @@ impl SnapshotOffer {
             }
         };
         let head = codec::encode_snapshot(vote, &snapshot_meta(copy.applied_state())?);
-        let mut next = match known {
-            Some(next) => next,
+        let (mut next, limit) = match known {
+            Some(transfer) => transfer,
             None => self.begin(to, call(RaftRpc::SnapshotBegin, head.clone(), ANSWER_TIMEOUT).await?)?,
         };
+        let mut window = Window::new(limit);
+        let mut in_flight = FuturesOrdered::new();
         loop {
             if self.is_over.load(Ordering::Relaxed) {
                 return Err(SendError::Over);
             }
-            let (read, number) = (Arc::clone(&copy), next.number as usize);
-            let Some(chunk) = task::blocking("snapshot", move || read.chunk(number)).await?? else { break };
-            let (chunk, mut timeout) = (next.prefix(&chunk), ANSWER_TIMEOUT);
-            while let Err(error) = call(RaftRpc::SnapshotChunk, chunk.clone(), timeout).await {
-                timeout *= 2;
-                if error != CallError::TimedOut || timeout > MAX_CHUNK_TIMEOUT {
-                    return Err(self.failed(to, error));
-                }
+            while in_flight.len() < window.size() {
+                let id = ChunkId { number: next.number + in_flight.len() as u32, ..next };
+                in_flight.push_back(self.send_chunk(to, Arc::clone(&copy), id, &call));
             }
+            let Some(round_trip) = in_flight.next().await.transpose()?.flatten() else { break };
+            window.record(round_trip);
             next.number += 1;
-            self.transfers.lock().insert(to, next);
+            self.transfers.lock().insert(to, (next, limit));
             *self.last_used.lock() = Types::now();
         }
         let installed = async {
@@ -224,10 +225,37 @@ impl SnapshotOffer {
         if answer.vote >= *vote { Ok(answer) } else { Err(SendError::Outdated) }
     }
 
-    fn begin(&self, to: NodeId, answer: Bytes) -> Result<ChunkId, SendError> {
-        let (first, _) = ChunkId::read(answer).map_err(io::Error::other)?;
-        self.transfers.lock().insert(to, first);
-        Ok(first)
+    /// Sends one chunk, and returns the time until its answer. `None` beyond the end of the snapshot.
+    async fn send_chunk<F>(
+        &self,
+        to: NodeId,
+        copy: Arc<SnapshotCopy>,
+        id: ChunkId,
+        call: &impl Fn(RaftRpc, Bytes, Duration) -> F,
+    ) -> Result<Option<Duration>, SendError>
+    where
+        F: Future<Output = Result<Bytes, CallError>>,
+    {
+        let Some(rows) = task::blocking("snapshot", move || copy.chunk(id.number as usize)).await?? else {
+            return Ok(None);
+        };
+        let chunk = id.prefix(&rows);
+        let started = Types::now();
+        let mut timeout = ANSWER_TIMEOUT;
+        while let Err(error) = call(RaftRpc::SnapshotChunk, chunk.clone(), timeout).await {
+            timeout *= 2;
+            if error != CallError::TimedOut || timeout > MAX_CHUNK_TIMEOUT {
+                return Err(self.failed(to, error));
+            }
+        }
+        Ok(Some(started.elapsed()))
+    }
+
+    fn begin(&self, to: NodeId, answer: Bytes) -> Result<(ChunkId, u8), SendError> {
+        let (first, window) = ChunkId::read(answer).map_err(io::Error::other)?;
+        let transfer = (first, window.first().copied().unwrap_or(1));
+        self.transfers.lock().insert(to, transfer);
+        Ok(transfer)
     }
 
     /// A member that does not know the transfer, or could not write it, begins anew the next time.

@@ -1,0 +1,54 @@
+//! How many chunks of a snapshot are in flight. The window grows while that adds no delay, so that a distant link is used
+//! fully, and chunks do not queue up in front of heartbeats on a slow one.
+
+use std::time::Duration;
+
+#[derive(Debug)]
+pub(super) struct Window {
+    size: usize,
+    /// What the receiver accepts.
+    limit: usize,
+    fastest: Duration,
+}
+
+impl Window {
+    pub(super) fn new(limit: u8) -> Self {
+        Self { size: 1, limit: limit.max(1).into(), fastest: Duration::MAX }
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.size
+    }
+
+    /// Records how long a chunk took until it was answered.
+    pub(super) fn record(&mut self, round_trip: Duration) {
+        /// Beyond this, one more chunk in the queue of a link could make heartbeats late.
+        const SLOW: Duration = Duration::from_millis(100);
+        self.fastest = self.fastest.min(round_trip);
+        let has_room = round_trip <= self.fastest * 3 / 2 && round_trip <= SLOW;
+        self.size = if has_room { self.size + 1 } else { self.size - 1 }.clamp(1, self.limit);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The largest window on a link with this latency and this time for each chunk.
+    fn largest(limit: u8, latency_ms: u64, chunk_ms: u64) -> Option<usize> {
+        let mut window = Window::new(limit);
+        let sizes = (0..100).map(|_| {
+            window.record(Duration::from_millis((latency_ms + chunk_ms).max(chunk_ms * window.size() as u64)));
+            window.size()
+        });
+        sizes.max()
+    }
+
+    #[test]
+    fn latency_opens_the_window_but_low_bandwidth_does_not() {
+        assert_eq!(
+            [largest(16, 20, 1), largest(16, 1, 50), largest(16, 1, 500), largest(1, 20, 1)],
+            [16, 2, 1, 1].map(Some)
+        );
+    }
+}
