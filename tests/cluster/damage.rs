@@ -1,7 +1,8 @@
 //! Data of a node is damaged: the node sets it aside, and has it all again from the others.
 
 use crate::cluster::SHORT_GRACE_PERIOD;
-use crate::support::{Connect, secs, wait_until};
+use crate::support::burst::publish_all;
+use crate::support::{Connect, Publish, secs, wait_until};
 use crate::{Cluster, RetryingPublisher, expect_in_order, leave_session};
 use serde_json::Value;
 use std::fs;
@@ -148,4 +149,37 @@ fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
     let mut client = cluster.connect_client(2, &reader);
     assert!(client.session_present);
     client.expect_payload("kept");
+}
+
+#[test]
+fn a_node_that_finds_a_damaged_payload_repairs_it_at_the_next_start() {
+    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
+    let reader = Connect::v5("reader").persistent();
+    leave_session(&cluster, 0, &reader, "t");
+    // Several segments of the database, of which a start reads only the last.
+    let texts: Vec<_> = (0..200).map(|number| format!("<message {number}>{}", "x".repeat(100_000))).collect();
+    assert_eq!(publish_all(&mut cluster[0].v5("writer"), texts.iter().map(|text| Publish::new("t", text))), 0);
+    cluster[0].checkpoint();
+    cluster.terminate(0);
+    cluster.start_again(0);
+    cluster.terminate(0);
+    let path = cluster[0].data().join("sled/db");
+    let mut bytes = fs::read(&path).unwrap();
+    for at in 0..bytes.len() {
+        if bytes[at] == b'<' && bytes[at..].starts_with(b"<message 20>") {
+            bytes[at] = b'?';
+        }
+    }
+    fs::write(path, bytes).unwrap();
+
+    cluster.start_again(0);
+    let mut client = cluster.connect_client(0, &reader.clone().manual());
+    wait_until("the damage is found", secs(30), || {
+        client.read_packet(secs(1));
+        cluster[0].log().contains("cannot read queued messages")
+    });
+    cluster.kill(0);
+    cluster.start_again(0);
+    cluster[0].wait_log(&["damaged data was quarantined"]);
+    assert!(crate::payloads(&mut cluster.connect_client(0, &reader), texts.len()) == texts);
 }

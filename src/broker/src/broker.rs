@@ -5,6 +5,7 @@
 
 use crate::access::Access;
 use crate::apply_effects::EffectApplier;
+use crate::backlog_reader::pins::PendingPins;
 use crate::cluster::Cluster;
 use crate::cluster::api::ClusterHandle;
 use crate::connection::unfinished::UnfinishedPackets;
@@ -71,6 +72,7 @@ pub struct Broker {
     pub(crate) access: ArcSwap<Access>,
     pub(crate) password_changes: PasswordChanges,
     pub(crate) credential_checks: CredentialChecks,
+    pub(crate) pending_pins: PendingPins,
     pub(crate) dynsec: DynamicSecurity,
     pub(crate) renewals: Renewals,
     pub(crate) pressure: Pressure,
@@ -137,6 +139,7 @@ impl Broker {
             access: ArcSwap::from_pointee(access),
             password_changes: PasswordChanges::default(),
             credential_checks: CredentialChecks::default(),
+            pending_pins: PendingPins::default(),
             dynsec,
             renewals: Renewals::default(),
             pressure: Pressure::default(),
@@ -364,6 +367,13 @@ impl Broker {
     /// What this node refuses for want of memory or disk.
     pub fn shortage(&self) -> Shortage {
         self.pressure.shortage()
+    }
+
+    /// Whether publishers have been blocked for seconds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn blocks_publishers(&self) -> bool {
+        crate::limits::overload::has_held_publishers_back(self)
     }
 
     /// Sets `host:port` of the other nodes for clients that have to go, as far as known.

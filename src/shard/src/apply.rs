@@ -22,7 +22,17 @@ impl Shard {
     ///
     /// Never fails: an op for a session or an epoch that is not there any more does nothing.
     #[doc(hidden)]
-    pub fn apply_op(&mut self, index: u64, mut op: Op, effects: &mut Vec<Effect>) {
+    #[inline]
+    pub fn apply_op(&mut self, index: u64, op: Op, effects: &mut Vec<Effect>) {
+        self.begin_op(index, op, effects);
+        while self.is_within_op() {
+            self.continue_op(effects);
+        }
+    }
+
+    /// Like [`Self::apply_op`], but leaves a large fan-out to [`Self::continue_op`].
+    #[doc(hidden)]
+    pub fn begin_op(&mut self, index: u64, mut op: Op, effects: &mut Vec<Effect>) {
         self.applied = index;
         if matches!(op, Op::Subscribe { .. } | Op::Attach { .. } | Op::AttachFrom { .. } | Op::AttachOwn { .. }) {
             self.unfrozen_session_bytes += op.weight();
@@ -71,6 +81,21 @@ impl Shard {
             }
             Op::QueueRetained { session, filter, entries, after } => {
                 self.queue_retained(session, &filter, entries, after, effects)
+            }
+            Op::Pin { key, message, now } => self.pins.add(key, message, now),
+            Op::Unpin { keys, now } => self.unpin(&keys, now),
+            Op::QueuePinned { session, filter, key, qos, identifiers, now } => {
+                if let Some(message) = self.pins.get(key, now) {
+                    self.added.expect_reference(&message);
+                    let after = Some(message.topic().into());
+                    self.queue_retained(
+                        session,
+                        &filter,
+                        vec![RetainedDelivery { message, qos, identifiers }],
+                        after,
+                        effects,
+                    );
+                }
             }
             Op::Expire { session, now } => {
                 if self.sessions.get(&session).is_some_and(|session| session.is_expired(now)) {

@@ -67,6 +67,7 @@ impl Shard {
                 (session.user, session.expiry, session.incarnation, session.epoch) = (user, expiry, incarnation, epoch);
                 session.will = will;
                 session.change_limits(limits, self.ledger.is_some());
+                self.crowded.update(session);
                 session.ledger.has_own_expiry = false;
                 session.set_login(None);
                 let was_attached = std::mem::replace(&mut session.attached, true);
@@ -182,6 +183,7 @@ impl Shard {
     /// Ends a session. `reason` decides whether its messages become dead letters.
     pub(crate) fn retire(&mut self, id: SessionId, reason: Reason, now: Wall, effects: &mut Vec<Effect>) {
         let Some(mut session) = self.sessions.remove(&id) else { return };
+        self.crowded.remove(&mut session);
         if session.assignments.is_some() {
             self.groups.remove(&share_of(&session));
             self.groups_with_departed_members.remove(&id);

@@ -158,6 +158,7 @@ impl Shard {
             stored.entry.sequence = queue.queue.next();
             let weight = Weight::of_stored(&stored);
             self.totals.unfrozen_bytes += weight.bytes();
+            self.added.add(&stored.message, weight);
             queue.queue.push(stored, weight);
         }
         self.save_dead_letter_queue(queue);

@@ -149,7 +149,10 @@ impl Shard {
         (self.prepared_sessions, self.unfrozen_session_bytes) = (0, 0);
         let (sessions, mark) = self.dirty_sessions.take();
         let freezer = &mut self.sessions.freezer;
-        freezer.begin(mark);
+        debug_assert!(self.fan_outs.is_empty(), "a freeze stands for whole operations");
+        freezer.begin(mark, self.ledger.is_some());
+        self.pins.begin_freeze(self.id, freezer);
+        self.added.begin_freeze();
         let mut changes = Vec::new();
         self.batch_dedup.freeze(self.id, &mut changes);
         freezer.write(changes);
@@ -229,6 +232,7 @@ impl Shard {
         let Some(freezing) = self.freezing.take() else { return };
         let freezer = &mut self.sessions.freezer;
         self.totals.unfrozen_bytes -= freezer.take_packed_bytes();
+        self.added.finish_freeze();
         let (Freezing { applied, next_session, last_delayed, ledger, .. }, next_message) =
             (*freezing, freezer.large_messages.last());
         let mut changes = Vec::new();

@@ -12,10 +12,11 @@ use crate::codec::{self, FlightV2, GroupV1, IdentifiersV3, QueueV1, RetainedV1, 
 use crate::dirty::Dirty;
 use crate::frozen_tail::FrozenTail;
 use crate::keys;
-use crate::large_messages::{LONG_MESSAGE, LargeMessages, MAX_COPIED, THRESHOLD, TINY};
+use crate::large_messages::{LONG_MESSAGE, LargeMessages, MAX_COPIED, Place, THRESHOLD, TINY};
 use crate::page::{self, Packed, Packer, PageRef};
 use crate::rows::RowReader;
 use crate::session::{RetainedCursor, Session};
+use crate::summary::{self, MIN_BODY_BYTES};
 use crate::weight::Weight;
 use long_rows::{LongRows, Value};
 use nightjar_base::{Change, ChangedRows, SessionId, ShardId, TablesError, parts};
@@ -40,6 +41,8 @@ pub(crate) struct Freezer {
     shard: ShardId,
     /// The mark of sessions that are still to be written.
     unwritten: Dirty,
+    /// Whether all nodes can read summaries.
+    writes_summaries: bool,
     /// They are read above all other rows.
     pub(crate) rows: ChangedRows,
     pub(crate) large_messages: LargeMessages,
@@ -63,6 +66,7 @@ impl Freezer {
         Self {
             shard,
             unwritten: Dirty::Clean,
+            writes_summaries: false,
             rows: ChangedRows::default(),
             large_messages: LargeMessages::default(),
             long_rows: LongRows::default(),
@@ -76,7 +80,8 @@ impl Freezer {
     }
 
     /// A freeze begins: sessions with this mark are written before they change.
-    pub(crate) fn begin(&mut self, unwritten: Dirty) {
+    pub(crate) fn begin(&mut self, unwritten: Dirty, writes_summaries: bool) {
+        self.writes_summaries = writes_summaries;
         self.unwritten = unwritten;
     }
 
@@ -206,9 +211,15 @@ impl Freezer {
         Some((id, pages))
     }
 
-    fn write_page(&mut self, session: SessionId, (mut page, value): Packed) -> PageRef {
+    fn write_page(&mut self, session: SessionId, (mut page, value, entries): Packed) -> PageRef {
         let mut changes = Vec::new();
-        page.parts = parts::put(&mut changes, &keys::page(self.shard, session, page.first), value, 0);
+        page.has_summary = self.writes_summaries && value.len() >= MIN_BODY_BYTES;
+        page.parts = parts::put(&mut changes, &page.key(self.shard, session), value, 0);
+        if page.has_summary {
+            // It has one part: an entry's summary is shorter than its record, and only a single record exceeds a part.
+            let summary = summary::encode(summary::PAGE_VERSION, page.parts, &entries);
+            parts::put(&mut changes, &keys::page(self.shard, session, page.first), summary, 0);
+        }
         self.write(changes);
         page
     }
@@ -229,17 +240,27 @@ impl Freezer {
             return 0;
         }
         let id = self.large_messages.next_id();
-        let (base, mut changes) = (keys::message(self.shard, id), Vec::new());
-        let parts = match is_long {
-            true => self.long_rows.add(base, Value::Queued(Arc::clone(message))),
-            false => parts::put(&mut changes, &base, codec::encode(&**message), 0),
+        let mut changes = Vec::new();
+        let mut place = Place { parts: 0, has_summary: self.writes_summaries && message.size() >= MIN_BODY_BYTES };
+        place.parts = match is_long {
+            true => self.write_message_later(place.key(self.shard, id), message),
+            false => parts::put(&mut changes, &place.key(self.shard, id), codec::encode(&**message), 0),
         };
+        if place.has_summary {
+            let summary = summary::encode(summary::MESSAGE_VERSION, place.parts, &message.expires);
+            parts::put(&mut changes, &keys::message(self.shard, id), summary, 0);
+        }
         self.write(changes);
-        self.large_messages.add(message, parts);
+        self.large_messages.add(message, place);
         id
     }
 
-    fn delete(&mut self, base: &[u8], parts: u16) {
+    /// Has later steps of this freeze write a message. Returns the number of parts of its row.
+    pub(crate) fn write_message_later(&mut self, base: Vec<u8>, message: &Arc<Message>) -> u16 {
+        self.long_rows.add(base, Value::Queued(Arc::clone(message)))
+    }
+
+    pub(crate) fn delete(&mut self, base: &[u8], parts: u16) {
         let mut changes = Vec::new();
         parts::remove(&mut changes, base, parts);
         self.work += usize::from(parts);
@@ -251,7 +272,10 @@ impl Freezer {
         if page.has_large_messages {
             self.deleted_pages.push((session, page));
         }
-        self.delete(&keys::page(self.shard, session, page.first), page.parts);
+        self.delete(&page.key(self.shard, session), page.parts);
+        if page.has_summary {
+            self.delete(&keys::page(self.shard, session, page.first), 1);
+        }
     }
 
     /// Does a little of what was left for later. Returns whether nothing was left.
@@ -274,7 +298,7 @@ impl Freezer {
     pub(crate) fn release_deleted_pages(&mut self, below: &RowReader<'_>) -> Result<bool, TablesError> {
         let read = self.deleted_pages.len().saturating_sub(PAGES_READ);
         let pages = self.deleted_pages[read..].iter();
-        let pages: Vec<_> = pages.map(|(id, page)| (keys::page(self.shard, *id, page.first), page)).collect();
+        let pages: Vec<_> = pages.map(|(id, page)| (page.key(self.shard, *id), page)).collect();
         below.prepare(pages.iter().map(|(key, page)| (key.clone(), page.parts, 0)))?;
         let mut ids = Vec::new();
         for (key, page) in pages {
@@ -285,8 +309,11 @@ impl Freezer {
         self.deleted_pages.truncate(read);
         self.work += PAGES_READ;
         for id in ids {
-            if let Some(parts) = self.large_messages.release(id) {
-                self.delete(&keys::message(self.shard, id), parts);
+            if let Some(place) = self.large_messages.release(id) {
+                self.delete(&place.key(self.shard, id), place.parts);
+                if place.has_summary {
+                    self.delete(&keys::message(self.shard, id), 1);
+                }
             }
         }
         Ok(self.deleted_pages.is_empty())

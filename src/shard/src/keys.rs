@@ -22,11 +22,14 @@ pub(crate) enum Kind {
     Group = 9,
     User = 10,
     Delayed = 11,
+    Pinned = 12,
+    /// The contents of a large page or message, whose own row is then only a summary. A start does not read these.
+    Body = 13,
 }
 
 impl Kind {
     pub(crate) fn from_u8(kind: u8) -> Option<Self> {
-        const KINDS: [Kind; 12] = [
+        const KINDS: [Kind; 14] = [
             Kind::Meta,
             Kind::Session,
             Kind::Queue,
@@ -39,6 +42,8 @@ impl Kind {
             Kind::Group,
             Kind::User,
             Kind::Delayed,
+            Kind::Pinned,
+            Kind::Body,
         ];
         KINDS.get(usize::from(kind)).copied()
     }
@@ -53,10 +58,11 @@ impl Kind {
             | Self::Retained
             | Self::Proposer
             | Self::Group
-            | Self::User => 8,
+            | Self::User
+            | Self::Pinned => 8,
             Self::Publications => 10,
             Self::Subscription => 12,
-            Self::Page | Self::Delayed => 16,
+            Self::Page | Self::Delayed | Self::Body => 16,
         }
     }
 }
@@ -82,10 +88,18 @@ fn bounds(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
     (from, to)
 }
 
-/// The same in three ranges. Messages come first: they say when the entries of pages expire.
-pub(crate) fn in_order_of_loading(shard: ShardId) -> [(Vec<u8>, Vec<u8>); 3] {
-    let ((from, to), messages, behind) = (bounds(shard), start(shard, Kind::Message), start(shard, Kind::Retained));
-    [(messages.clone(), behind.clone()), (from, messages), (behind, to)]
+/// The same in several ranges. Messages come first: they say when the entries of pages expire.
+pub(crate) fn in_order_of_loading(shard: ShardId, with_bodies: bool) -> [(Vec<u8>, Vec<u8>); 4] {
+    let (from, to) = bounds(shard);
+    let at = |kind| start(shard, kind);
+    let mut rest = at(Kind::Body);
+    rest[2] += u8::from(!with_bodies);
+    [
+        (at(Kind::Message), at(Kind::Retained)),
+        (from, at(Kind::Message)),
+        (at(Kind::Retained), at(Kind::Body)),
+        (rest, to),
+    ]
 }
 
 pub(crate) fn meta(shard: ShardId) -> Vec<u8> {
@@ -119,6 +133,20 @@ pub(crate) fn page(shard: ShardId, session: SessionId, first: u64) -> Vec<u8> {
 
 pub(crate) fn message(shard: ShardId, id: u64) -> Vec<u8> {
     numbered(shard, Kind::Message, id)
+}
+
+/// The owner of the bodies of messages. No session has this number.
+pub(crate) const MESSAGES: SessionId = SessionId(0);
+
+/// `number` is the first sequence of a page, or the ID of a message.
+pub(crate) fn body(shard: ShardId, owner: SessionId, number: u64) -> Vec<u8> {
+    let mut key = numbered(shard, Kind::Body, owner.0);
+    key.extend_from_slice(&number.to_be_bytes());
+    key
+}
+
+pub(crate) fn pinned(shard: ShardId, key: u64) -> Vec<u8> {
+    numbered(shard, Kind::Pinned, key)
 }
 
 pub(crate) fn retained(shard: ShardId, row: u64) -> Vec<u8> {

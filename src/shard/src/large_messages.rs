@@ -35,9 +35,23 @@ pub(crate) struct LargeMessages {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Row {
-    parts: u16,
+    place: Place,
     weight: Weight,
     references: u64,
+}
+
+/// Where the contents of a message are stored.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Place {
+    pub(crate) parts: u16,
+    /// Whether they are in a separate row behind a [summary](crate::summary).
+    pub(crate) has_summary: bool,
+}
+
+impl Place {
+    pub(crate) fn key(self, shard: ShardId, id: u64) -> Vec<u8> {
+        if self.has_summary { keys::body(shard, keys::MESSAGES, id) } else { keys::message(shard, id) }
+    }
 }
 
 impl LargeMessages {
@@ -50,14 +64,14 @@ impl LargeMessages {
         self.last
     }
 
-    /// Restores the number of parts of a row, during a load.
-    pub(crate) fn restore_row(&mut self, id: u64, parts: u16) {
-        self.rows.entry(id).or_default().parts = parts;
+    /// Restores the place of a message, during a load.
+    pub(crate) fn restore_row(&mut self, id: u64, place: Place) {
+        self.rows.entry(id).or_default().place = place;
     }
 
     /// A message that is named but has no row, at the end of a load.
     pub(crate) fn missing(&self) -> Option<u64> {
-        self.rows.iter().find(|(_, row)| row.parts == 0).map(|(&id, _)| id)
+        self.rows.iter().find(|(_, row)| row.place.parts == 0).map(|(&id, _)| id)
     }
 
     /// The id that the next message gets.
@@ -65,10 +79,10 @@ impl LargeMessages {
         self.last + 1
     }
 
-    /// An entry of a new page names a message, whose row has [the next id](Self::next_id) and so many parts.
-    pub(crate) fn add(&mut self, message: &Arc<Message>, parts: u16) {
+    /// An entry of a new page names a message, whose row has [the next id](Self::next_id).
+    pub(crate) fn add(&mut self, message: &Arc<Message>, place: Place) {
         self.last += 1;
-        self.rows.insert(self.last, Row { parts, weight: Weight::of_entry(message, &[]), references: 1 });
+        self.rows.insert(self.last, Row { place, weight: Weight::of_entry(message, &[]), references: 1 });
         self.loaded.note(self.last, 0, message);
         self.by_address.insert(Arc::as_ptr(message) as usize, (Arc::downgrade(message), self.last));
     }
@@ -103,13 +117,13 @@ impl LargeMessages {
         self.saved_bytes
     }
 
-    /// An entry that named the message was deleted with its page. With the last one its row must be deleted, whose number of
-    /// parts is returned then.
-    pub(crate) fn release(&mut self, id: u64) -> Option<u16> {
+    /// An entry that named the message was deleted with its page. With the last one its row must be deleted, whose place
+    /// is returned then.
+    pub(crate) fn release(&mut self, id: u64) -> Option<Place> {
         let row = self.rows.get_mut(&id)?;
         row.references = row.references.saturating_sub(1);
         if row.references == 0 {
-            return self.rows.remove(&id).map(|row| row.parts);
+            return self.rows.remove(&id).map(|row| row.place);
         }
         self.saved_bytes -= row.weight.bytes();
         None
@@ -118,7 +132,9 @@ impl LargeMessages {
     /// Says that the messages `ids` are read next.
     pub(crate) fn prepare(&self, shard: ShardId, ids: &[u64], reader: &RowReader<'_>) -> Result<(), TablesError> {
         let absent = ids.iter().filter(|&&id| self.loaded.get(id, 0).is_none());
-        reader.prepare(absent.filter_map(|&id| Some((keys::message(shard, id), self.rows.get(&id)?.parts, 0))))
+        reader.prepare(
+            absent.filter_map(|&id| self.rows.get(&id).map(|row| (row.place.key(shard, id), row.place.parts, 0))),
+        )
     }
 
     /// Reads the message that `key` names.
@@ -135,8 +151,8 @@ impl LargeMessages {
         if let Some(message) = self.loaded.get(id, 0) {
             return Ok(message);
         }
-        let base = keys::message(shard, id);
-        let message = loaded::share(Arc::new(codec::decode(&base, &reader.row(&base, row.parts)?)?), None);
+        let base = row.place.key(shard, id);
+        let message = loaded::share(Arc::new(codec::decode(&base, &reader.row(&base, row.place.parts)?)?), None);
         self.loaded.note(id, 0, &message);
         Ok(message)
     }

@@ -6,17 +6,20 @@
 //!
 //! In a cluster operations come in batches, which may be repeated: [`Shard::apply_ops`].
 
+mod added_bytes;
 mod apply;
 mod assignments;
 mod attach;
 mod batch_dedup;
 mod codec;
 mod compat;
+mod crowded;
 mod dead_letters;
 mod deadlines;
 mod delayed;
 mod dirty;
 mod effect;
+mod fan_out;
 mod freeze;
 mod freezer;
 mod frozen_tail;
@@ -29,6 +32,7 @@ mod loaded;
 mod login;
 mod op;
 mod page;
+mod pinned;
 mod publication_dedup;
 mod queue;
 mod queue_ops;
@@ -42,6 +46,7 @@ mod sessions;
 mod shard;
 mod small_map;
 mod stored_entry;
+mod summary;
 mod users;
 mod weight;
 

@@ -1,9 +1,10 @@
-//! Loading: each row of a shard is read once.
+//! Loading: each row of a shard is read once. Only a check or a restore reads the [bodies](crate::summary) too.
 
 use crate::assignments::{Assignments, Holder};
 use crate::codec::{self, GroupV1, SubscriptionV1};
 use crate::deadlines::Deadline;
 use crate::keys::{self, Kind};
+use crate::large_messages::Place;
 use crate::ledger::QueueLedger;
 use crate::page::{self, PageRef};
 use crate::queue::Queue;
@@ -12,8 +13,9 @@ use crate::retained;
 use crate::session::{Inbound, RetainedCursor, Rows, Session, SubscriptionState};
 use crate::shard::Shard;
 use crate::small_map::SmallMap;
+use crate::summary::{self, EntrySummary};
+use crate::weight::Weight;
 use nightjar_base::{SessionId, ShardId, Tables, TablesError, Wall, parts};
-use nightjar_mqtt::QoS;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -23,8 +25,8 @@ impl Shard {
     /// # Errors
     /// When the tables cannot be read or are damaged.
     pub fn load(id: ShardId, tables: &dyn Tables) -> Result<Self, TablesError> {
-        let mut loader = Loader::new(id);
-        for (from, to) in keys::in_order_of_loading(id) {
+        let mut loader = Loader::new(id, false);
+        for (from, to) in keys::in_order_of_loading(id, false) {
             parts::scan(tables, &from, &to, &mut |base, value, parts| loader.row(base, value, parts))?;
         }
         match loader.finish() {
@@ -39,7 +41,7 @@ impl Shard {
     /// # Errors
     /// When the tables cannot be read or are damaged.
     pub fn load_without_retained(id: ShardId, tables: &dyn Tables) -> Result<(Self, (u64, u64)), TablesError> {
-        let (mut loader, mut retained) = (Loader::new(id), (0, 0));
+        let (mut loader, mut retained) = (Loader::new(id, true), (0, 0));
         let mut row = |base: &[u8], value: &[u8], parts| {
             if base.get(2) != Some(&(Kind::Retained as u8)) {
                 return loader.row(base, value, parts);
@@ -48,7 +50,7 @@ impl Shard {
             retained = (retained.0 + messages, retained.1 + bytes);
             Ok(())
         };
-        for (from, to) in keys::in_order_of_loading(id) {
+        for (from, to) in keys::in_order_of_loading(id, true) {
             parts::scan(tables, &from, &to, &mut row)?;
         }
         match loader.finish() {
@@ -59,8 +61,8 @@ impl Shard {
 
     /// As much of the shard as can be read of damaged tables. `damaged` is told of each row that is left out.
     pub fn load_readable(id: ShardId, tables: &dyn Tables, damaged: &mut dyn FnMut(TablesError)) -> Self {
-        let mut loader = Loader::new(id);
-        for (from, to) in keys::in_order_of_loading(id) {
+        let mut loader = Loader::new(id, true);
+        for (from, to) in keys::in_order_of_loading(id, true) {
             parts::scan_readable(tables, &from, &to, &mut |base, value, parts| loader.row(base, value, parts), damaged);
         }
         let (shard, missing) = loader.finish();
@@ -102,17 +104,20 @@ struct Loader {
     held: BTreeMap<SessionId, BTreeMap<u64, Holder>>,
     /// When the messages expire that have rows of their own, by the number of the row.
     expiry_in_row: BTreeMap<u64, Wall>,
+    /// If bodies are checked: those that a summary names and that were not read yet, each with its number of parts.
+    missing_bodies: Option<BTreeMap<(SessionId, u64), u16>>,
     /// How many parts the row has that is taken in.
     parts: u16,
 }
 
 impl Loader {
-    fn new(id: ShardId) -> Self {
+    fn new(id: ShardId, with_bodies: bool) -> Self {
         Self {
             shard: Shard::new(id),
             gone: Vec::new(),
             held: BTreeMap::new(),
             expiry_in_row: BTreeMap::new(),
+            missing_bodies: with_bodies.then(BTreeMap::new),
             parts: 0,
         }
     }
@@ -136,6 +141,8 @@ impl Loader {
                 self.held.insert(SessionId(keys::number(base, 3)), held);
             }
             Kind::Proposer => self.shard.batch_dedup.restore(keys::number(base, 3), base, value)?,
+            Kind::Pinned => self.shard.pins.restore(base, value, parts)?,
+            Kind::Body => self.check_body(base, value)?,
             Kind::User => self.shard.users.restore(base, value, parts)?,
             Kind::Delayed => self.shard.delayed.restore(base, value, parts)?,
             Kind::Publications => self.shard.publication_dedup.restore(keys::publisher(base), parts, base, value)?,
@@ -200,6 +207,7 @@ impl Loader {
             inbound: None,
             packet_ids: None,
             ledger: QueueLedger::default(),
+            crowded_tenths: 0,
             knows_login: false,
             login: None,
             dead_letters: dead_letters.map(Box::new),
@@ -258,42 +266,70 @@ impl Loader {
     }
 
     fn page(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let (parts, first) = (self.parts, keys::number(key, 11));
-        let session = self.shard.sessions.get_mut(&SessionId(keys::number(key, 3)));
-        let session = session.ok_or_else(|| TablesError::corrupt(key, "its session does not exist"))?;
+        let id = SessionId(keys::number(key, 3));
+        let first = keys::number(key, 11);
+        let summary = summary::decode(summary::PAGE_VERSION, key, value)?;
+        let has_summary = summary.is_some();
+        let (parts, entries) =
+            summary.map_or_else(|| summarize(key, value).map(|entries| (self.parts, entries)), Ok)?;
+        let session =
+            self.shard.sessions.get_mut(&id).ok_or_else(|| TablesError::corrupt(key, "its session does not exist"))?;
         if session.queue.pages.back().is_some_and(|before| before.end() > first) {
             return Err(TablesError::corrupt(key, "it overlaps the page before it"));
         }
-        let mut page = PageRef { first, span: 0, parts, has_large_messages: false };
-        let mut named = Vec::new();
-        for record in page::records(key, first, value)? {
-            let record = record?;
-            if record.sequence < page.end() || record.sequence >= session.queue.next() {
+        let mut page = PageRef { first, span: 0, parts, has_large_messages: false, has_summary };
+        for entry in &entries {
+            let sequence = first.saturating_add(entry.offset.into());
+            if sequence < page.end() || sequence >= session.queue.next() {
                 return Err(TablesError::corrupt(key, "its entries are out of order"));
             }
-            if record.large_message != 0 {
-                named.push((record.large_message, record.weight));
-                page.has_large_messages = true;
+            page.has_large_messages |= entry.large_message != 0;
+            if entry.is_qos0 {
+                session.queue.qos0_end = sequence + 1;
             }
-            let (qos, is_shared, expires) = record.start(key)?;
-            if qos == QoS::AtMostOnce {
-                session.queue.qos0_end = record.sequence + 1;
-            }
-            session.queue.has_shared |= is_shared;
-            let expires = expires.or_else(|| self.expiry_in_row.get(&record.large_message).copied());
-            session.queue.restore_entry(record.sequence, record.weight, expires);
-            page.span = (record.sequence - first) as u32 + 1;
+            session.queue.has_shared |= entry.is_shared;
+            let expires = entry.expires.or_else(|| self.expiry_in_row.get(&entry.large_message).copied());
+            session.queue.restore_entry(sequence, Weight::from_bits(entry.weight), expires);
+            page.span = entry.offset + 1;
         }
         session.queue.add_page(page);
-        named.into_iter().for_each(|(id, weight)| self.shard.sessions.freezer.large_messages.refer(id, weight));
+        for entry in entries.iter().filter(|entry| entry.large_message != 0) {
+            self.shard.sessions.freezer.large_messages.refer(entry.large_message, Weight::from_bits(entry.weight));
+        }
+        if let Some(missing) = self.missing_bodies.as_mut().filter(|_| has_summary) {
+            missing.insert((id, first), parts);
+        }
         Ok(())
     }
 
     fn message(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let id = keys::number(key, 3);
-        self.shard.sessions.freezer.large_messages.restore_row(id, self.parts);
-        self.expiry_in_row.extend(codec::expiry(key, codec::strip_version(key, value)?)?.map(|at| (id, at)));
+        let (place, expires) = match summary::decode(summary::MESSAGE_VERSION, key, value)? {
+            Some((parts, expires)) => (Place { parts, has_summary: true }, expires),
+            None => (
+                Place { parts: self.parts, has_summary: false },
+                codec::expiry(key, codec::strip_version(key, value)?)?,
+            ),
+        };
+        self.shard.sessions.freezer.large_messages.restore_row(id, place);
+        self.expiry_in_row.extend(expires.map(|at| (id, at)));
+        if let Some(missing) = self.missing_bodies.as_mut().filter(|_| place.has_summary) {
+            missing.insert((keys::MESSAGES, id), place.parts);
+        }
         Ok(())
+    }
+
+    fn check_body(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+        let owner = SessionId(keys::number(key, 3));
+        if self.missing_bodies.as_mut().and_then(|missing| missing.remove(&(owner, keys::number(key, 11))))
+            != Some(self.parts)
+        {
+            return Err(TablesError::corrupt(key, "it does not match its summary"));
+        }
+        match owner {
+            keys::MESSAGES => codec::expiry(key, codec::strip_version(key, value)?).map(drop),
+            _ => summarize(key, value).map(drop),
+        }
     }
 
     /// The shard, and what is wrong with it as a whole.
@@ -309,6 +345,7 @@ impl Loader {
             }
             self.shard.totals.messages += session.queue.len();
             self.shard.totals.bytes += session.queue.bytes();
+            self.shard.crowded.update(session);
             if session.assignments.is_some() {
                 let held = self.held.remove(id).unwrap_or_default();
                 if held.values().any(|holder| holder.left) {
@@ -320,8 +357,15 @@ impl Loader {
                 self.shard.expect_expiry(*id, at);
             }
         }
-        let missing = self.shard.sessions.freezer.large_messages.missing();
-        let missing = missing.map(|id| TablesError::corrupt(&keys::message(self.shard.id, id), "it is missing"));
-        (self.shard, missing)
+        let message = self.shard.sessions.freezer.large_messages.missing().map(|id| keys::message(self.shard.id, id));
+        let body = self.missing_bodies.and_then(|mut missing| missing.pop_first());
+        let missing = message.or(body.map(|((owner, number), _)| keys::body(self.shard.id, owner, number)));
+        (self.shard, missing.map(|key| TablesError::corrupt(&key, "it is missing")))
     }
+}
+
+/// Reads the summaries of a page's entries from the entries themselves.
+fn summarize(key: &[u8], value: &[u8]) -> Result<Vec<EntrySummary>, TablesError> {
+    let first = keys::number(key, 11);
+    page::records(key, first, value)?.map(|record| record?.summary(key, first)).collect()
 }

@@ -485,6 +485,37 @@ pub enum Op {
         /// When.
         now: Wall,
     },
+    /// Keeps a retained message in memory for [`Op::QueuePinned`].
+    Pin {
+        /// A random number.
+        key: u64,
+        /// The message.
+        message: Arc<Message>,
+        /// When.
+        now: Wall,
+    },
+    /// [`Op::QueueRetained`] for one pinned message. The replay continues after its topic.
+    QueuePinned {
+        /// The session.
+        session: SessionId,
+        /// The subscription's filter.
+        filter: Arc<str>,
+        /// The message.
+        key: u64,
+        /// The quality of service of this delivery.
+        qos: QoS,
+        /// The subscription identifiers to send along.
+        identifiers: Vec<u32>,
+        /// When.
+        now: Wall,
+    },
+    /// Removes pins, except those that a replay in progress may use.
+    Unpin {
+        /// The pins.
+        keys: Vec<u64>,
+        /// When.
+        now: Wall,
+    },
 }
 
 /// The parts of a publication that most do without.
@@ -542,7 +573,9 @@ impl Op {
             Self::Take { entries, .. } => PLAIN + entries.len() * 16,
             Self::SetPacketIds { packet_ids, .. } => PLAIN + packet_ids.len() * 16,
             Self::SetLimits { sessions, .. } => PLAIN + sessions.len() * 8,
-            Self::Retain { message, .. } | Self::RetainOnce { message, .. } => PLAIN + message.size(),
+            Self::Retain { message, .. } | Self::RetainOnce { message, .. } | Self::Pin { message, .. } => {
+                PLAIN + message.size()
+            }
             Self::QueueRetained { entries, .. } => {
                 PLAIN + entries.iter().map(|entry| entry.message.size() + 64).sum::<usize>()
             }

@@ -8,11 +8,12 @@
 //! Numbers are little-endian. The head of a record is enough to rebuild a queue's weights and the messages' reference
 //! counts, and to skip entries.
 
-use crate::codec;
 use crate::effect::Entry;
 use crate::stored_entry::StoredEntry;
+use crate::summary::EntrySummary;
 use crate::weight::Weight;
-use nightjar_base::{TablesError, Wall, parts};
+use crate::{codec, keys};
+use nightjar_base::{SessionId, ShardId, TablesError, parts};
 use nightjar_mqtt::{Message, MessageStart, QoS};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -31,9 +32,16 @@ pub(crate) struct PageRef {
     pub(crate) parts: u16,
     /// Whether some of its entries name messages that are stored on their own.
     pub(crate) has_large_messages: bool,
+    /// Whether its entries are in a separate row behind a [summary](crate::summary). `parts` are those of that row.
+    pub(crate) has_summary: bool,
 }
 
 impl PageRef {
+    /// The row with its entries.
+    pub(crate) fn key(&self, shard: ShardId, session: SessionId) -> Vec<u8> {
+        if self.has_summary { keys::body(shard, session, self.first) } else { keys::page(shard, session, self.first) }
+    }
+
     /// The sequence after its last entry.
     pub(crate) fn end(&self) -> u64 {
         self.first + u64::from(self.span)
@@ -77,10 +85,11 @@ pub(crate) struct Packer {
     has_large_messages: bool,
     bytes: Vec<u8>,
     scratch: Vec<u8>,
+    entries: Vec<EntrySummary>,
 }
 
-/// A finished page: where it lies (parts not yet known), and its row's value.
-pub(crate) type Packed = (PageRef, Vec<u8>);
+/// A finished page: where it lies (parts not yet known), its row's value, and the summaries of its entries.
+pub(crate) type Packed = (PageRef, Vec<u8>, Vec<EntrySummary>);
 
 impl Packer {
     /// Adds an entry with a higher sequence than the last one. `large_message` is the id of its message if that has a
@@ -112,6 +121,14 @@ impl Packer {
         self.bytes.extend_from_slice(&large_message.to_le_bytes());
         self.bytes.extend_from_slice(&length.to_le_bytes());
         self.bytes.extend_from_slice(&self.scratch);
+        self.entries.push(EntrySummary {
+            offset: delta,
+            weight: weight.to_bits(),
+            large_message,
+            is_qos0: entry.qos == QoS::AtMostOnce,
+            is_shared: entry.share.is_some(),
+            expires: body.message.and_then(|message| message.expires),
+        });
         self.end = entry.sequence + 1;
         self.has_large_messages |= large_message != 0;
         before
@@ -127,12 +144,15 @@ impl Packer {
             first: self.first,
             span,
             parts: 0,
+            has_summary: false,
             has_large_messages: std::mem::take(&mut self.has_large_messages),
         };
         // No longer than it is: a checkpoint holds all its pages at a time.
         let value = self.bytes.clone();
         self.bytes.clear();
-        Some((page, value))
+        let entries = self.entries.clone();
+        self.entries.clear();
+        Some((page, value, entries))
     }
 }
 
@@ -187,11 +207,17 @@ impl Record<'_> {
         usize::try_from(self.weight.bytes()).unwrap_or(usize::MAX)
     }
 
-    /// Its quality of service, whether it came by a shared subscription, and when its message expires, if that is written
-    /// here and not in a row of its own.
-    pub(crate) fn start(&self, key: &[u8]) -> Result<(QoS, bool, Option<Wall>), TablesError> {
+    /// Its summary within a page that begins at `first`. It has an expiry time only if the message is inline.
+    pub(crate) fn summary(&self, key: &[u8], first: u64) -> Result<EntrySummary, TablesError> {
         let start: BodyStart<'_> = codec::read_start(key, self.body)?;
-        Ok((start.qos, start.share.is_some(), start.message.and_then(|message| message.expires)))
+        Ok(EntrySummary {
+            offset: (self.sequence - first) as u32,
+            weight: self.weight.to_bits(),
+            large_message: self.large_message,
+            is_qos0: start.qos == QoS::AtMostOnce,
+            is_shared: start.share.is_some(),
+            expires: start.message.and_then(|message| message.expires),
+        })
     }
 
     /// The entry; `message` is asked for the message if that has a row of its own.

@@ -58,12 +58,6 @@ impl Shard {
         }
     }
 
-    pub(crate) fn enqueue(&mut self, message: &Arc<Message>, targets: Vec<Target>, effects: &mut Vec<Effect>) {
-        for target in targets {
-            self.enqueue_one(message, target, effects);
-        }
-    }
-
     pub(crate) fn enqueue_one(&mut self, message: &Arc<Message>, target: Target, effects: &mut Vec<Effect>) {
         let Target { session: id, qos, retain, identifiers, share } = target;
         let Some(session) = self.sessions.get(&id) else {
@@ -92,6 +86,7 @@ impl Shard {
         freezer.write_before_change(session);
         if session.limits != limits {
             session.limits = limits;
+            self.crowded.update(session);
             session.rows.session_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
@@ -175,7 +170,9 @@ impl Shard {
     pub(crate) fn push_stored(&mut self, id: SessionId, entry: StoredEntry, weight: Weight) {
         let Some((session, freezer)) = self.sessions.get_unwritten(&id) else { return };
         let expires = entry.message.expires;
+        self.added.add(&entry.message, weight);
         session.queue.push(entry, weight);
+        self.crowded.update(session);
         self.totals.messages += 1;
         self.totals.bytes += weight.bytes();
         self.totals.unfrozen_bytes += weight.bytes();
@@ -377,6 +374,7 @@ impl Shard {
         for id in sessions {
             let Some(session) = self.sessions.get_mut(id) else { continue };
             session.change_limits(limits, self.ledger.is_some());
+            self.crowded.update(session);
             session.rows.session_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }

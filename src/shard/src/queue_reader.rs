@@ -2,7 +2,6 @@
 
 use crate::effect::Entry;
 use crate::frozen_tail::FrozenTail;
-use crate::keys;
 use crate::large_messages::LargeMessages;
 use crate::page::{self, PageRef, Record};
 use crate::queue::Queue;
@@ -143,7 +142,7 @@ pub(crate) fn take_pages(
             return Ok(false);
         }
         let next = queue_reader.next_pages(&mut pages);
-        let key = |page: &PageRef| keys::page(shard, session.id, page.first);
+        let key = |page: &PageRef| page.key(shard, session.id);
         reader.prepare(next.iter().map(|page| (key(page), page.parts, 0)))?;
         let read = |page: &&PageRef| Ok((key(page), page.first, reader.row(&key(page), page.parts)?));
         let rows = next.iter().map(read).collect::<Result<Vec<_>, TablesError>>()?;

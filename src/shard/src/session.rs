@@ -77,6 +77,8 @@ pub struct Session {
     #[allow(clippy::box_collection, reason = "seldom there, and every session pays for it")]
     pub(crate) packet_ids: Option<Box<BTreeMap<u64, u16>>>,
     pub(crate) ledger: QueueLedger,
+    /// Its place in the shard's index of crowded queues, or 0.
+    pub(crate) crowded_tenths: u8,
     pub(crate) knows_login: bool,
     /// `None` also for a login with default values, which saves memory.
     pub(crate) login: Option<Box<Login>>,
@@ -148,6 +150,7 @@ impl Session {
             inbound: None,
             packet_ids: None,
             ledger: QueueLedger::default(),
+            crowded_tenths: 0,
             knows_login: false,
             login: None,
             dead_letters: None,

@@ -1,13 +1,17 @@
 //! The shard's state, and queries of it.
 
+use crate::added_bytes::AddedBytes;
 use crate::batch_dedup::BatchDedup;
+use crate::crowded::CrowdedQueues;
 use crate::dead_letters::{DeadLetterIndex, DeadLetterTotals};
 use crate::deadlines::{Deadline, Deadlines};
 use crate::delayed::DelayedStore;
 use crate::dirty::DirtyList;
 use crate::effect::{Due, Entry};
+use crate::fan_out::FanOuts;
 use crate::freeze::{DeletedRows, Freezing};
 use crate::ledger::ShardLedger;
+use crate::pinned::Pins;
 use crate::publication_dedup::PublicationDedup;
 use crate::queue_reader;
 use crate::reserve::Reservations;
@@ -47,6 +51,8 @@ pub struct RetainedMessage {
 
 /// Bytes of retained messages that are read together.
 const RETAINED_PAGE: usize = 256 * 1024;
+/// The approximate size of the rows that a freeze writes for a changed session.
+const DIRTY_SESSION_BYTES: usize = 256;
 
 /// A deterministic state machine: sessions with their queues, retained messages, and in shard 0 all users, groups and roles.
 ///
@@ -91,6 +97,10 @@ pub struct Shard {
     /// `None` until all nodes speak cluster protocol 5.
     pub(crate) ledger: Option<ShardLedger>,
     pub(crate) dead_letters: DeadLetterIndex,
+    pub(crate) added: AddedBytes,
+    pub(crate) crowded: CrowdedQueues,
+    pub(crate) fan_outs: FanOuts,
+    pub(crate) pins: Pins,
     /// Replaces the message of an entry with a PUBREC.
     empty: Arc<Message>,
 }
@@ -126,6 +136,10 @@ impl Shard {
             users: Users::default(),
             ledger: None,
             dead_letters: DeadLetterIndex::default(),
+            added: AddedBytes::default(),
+            crowded: CrowdedQueues::default(),
+            fan_outs: FanOuts::new(),
+            pins: Pins::default(),
             empty: Arc::new(Message::new("", &[], &[])),
         }
     }
@@ -168,14 +182,32 @@ impl Shard {
     /// The bytes in memory since the last freeze, roughly.
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
-        usize::try_from(self.totals.unfrozen_bytes - self.sessions.freezer.packed_bytes()).unwrap_or(usize::MAX)
-            + (self.dirty_sessions.len() * 256).max(self.unfrozen_session_bytes)
+        self.unwritten_entry_bytes(self.added.total())
+            + self.pins.unwritten_bytes()
+            + (self.dirty_sessions.len() * DIRTY_SESSION_BYTES).max(self.unfrozen_session_bytes)
             + self.retained.overlay_bytes()
             + self.delayed.overlay_bytes()
             + self.deleted_rows.memory()
             + self.batch_dedup.overlay_bytes()
             + self.publication_dedup.overlay_bytes()
             + self.users.overlay_bytes()
+    }
+
+    /// The part of [`Self::overlay_bytes`] that cannot grow beyond a constant for each session. A broadcast changes every
+    /// session, and blocking publishers would not make that smaller.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bounded_overlay_bytes(&self) -> usize {
+        let without_broadcasts = self.added.without_broadcasts(self.sessions.len());
+        self.unwritten_entry_bytes(self.added.total()) - self.unwritten_entry_bytes(without_broadcasts)
+            + (self.dirty_sessions.len().min(self.sessions.len()) * DIRTY_SESSION_BYTES)
+                .saturating_sub(self.unfrozen_session_bytes)
+    }
+
+    /// The queues count a shared payload for each recipient, and `added` counts delivered messages. Both are upper bounds.
+    fn unwritten_entry_bytes(&self, added: u64) -> usize {
+        let in_queues = self.totals.unfrozen_bytes - self.sessions.freezer.packed_bytes();
+        usize::try_from(in_queues.min(added)).unwrap_or(usize::MAX)
     }
 
     /// An estimate of the disk space that this shard's rows need.
@@ -198,6 +230,7 @@ impl Shard {
         bytes.saturating_sub(unfrozen_bytes + self.sessions.freezer.large_messages.saved_bytes())
             + self.retained_bytes()
             + self.delayed.bytes()
+            + self.pinned().map(|(_, message)| message.size() as u64).sum::<u64>()
             + MESSAGE_HEADER_BYTES * (messages + self.retained_count() as u64)
             + ROW_BYTES * rows
     }

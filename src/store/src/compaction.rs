@@ -157,8 +157,13 @@ impl Compactor {
 
     /// Whether the tables have enough dead space for a compaction, counting deletions that await a checkpoint.
     pub(crate) fn is_due(&self) -> bool {
+        // A shard is empty while a snapshot replaces it, so all its new rows would count as dead space.
+        let is_installing = || self.core.writing.iter().any(|group| group.load(Ordering::Acquire));
+        let was_installing = is_installing();
         let size = Size::of(&self.core);
         !self.is_running()
+            && !was_installing
+            && !is_installing()
             && self.backoff.is_none_or(|backoff| backoff.has_ended(self.core.config.clock.tick(), size))
             && size.is_bloated(self.slack())
     }

@@ -156,9 +156,11 @@ pub(crate) struct Core {
     pub(crate) checkpoint_feeds: Box<[CheckpointFeed]>,
     /// Set if a cluster runs the groups.
     pub(crate) replicated: OnceLock<Replicated>,
-    /// By group: the size of its overlay when it was last measured.
-    pub(crate) overlay_sizes: Box<[AtomicUsize]>,
+    /// By group: its shares of the two sums below when they were last measured.
+    pub(crate) overlay_sizes: Box<[[AtomicUsize; 2]]>,
     pub(crate) overlay_bytes: AtomicUsize,
+    /// The part of the overlays that only backpressure can limit.
+    pub(crate) unbounded_overlay_bytes: AtomicUsize,
     pub(crate) account: Account,
     /// The token under which places in queues are reserved.
     pub(crate) reservations: AtomicU64,
@@ -251,9 +253,11 @@ impl Core {
     /// Records what a group's state holds, which the caller has locked.
     pub(crate) fn note_state(&self, group: usize, state: &dyn StateMachine) {
         let size = state.overlay_bytes();
-        let previous = self.overlay_sizes[group].swap(size, Ordering::Relaxed);
-        // Wrapping arithmetic keeps the sum correct in any order of updates.
-        self.overlay_bytes.fetch_add(size.wrapping_sub(previous), Ordering::Relaxed);
+        let sums = [(&self.overlay_bytes, size), (&self.unbounded_overlay_bytes, size - state.bounded_overlay_bytes())];
+        for ((sum, size), share) in sums.into_iter().zip(&self.overlay_sizes[group]) {
+            // Wrapping arithmetic keeps the sum correct in any order of updates.
+            sum.fetch_add(size.wrapping_sub(share.swap(size, Ordering::Relaxed)), Ordering::Relaxed);
+        }
         if group < self.shards.len() {
             self.account.note(group, state.stored());
         }
@@ -292,7 +296,8 @@ impl Core {
     /// and publishers must be slowed down before memory runs out.
     pub(crate) fn is_overlay_too_large(&self) -> bool {
         !self.is_memory()
-            && self.overlay_bytes.load(Ordering::Relaxed) > self.config.checkpoint_overlay_bytes.saturating_mul(2)
+            && self.unbounded_overlay_bytes.load(Ordering::Relaxed)
+                > self.config.checkpoint_overlay_bytes.saturating_mul(2)
     }
 
     /// Requests a checkpoint now.

@@ -402,7 +402,10 @@ fn finish_checkpoint(
 
 /// Loads a shard from its last checkpoint, at `index`.
 fn load_shard(files: &dyn Files, engine: &dyn TableEngine, id: ShardId, index: u64) -> Result<Shard, StoreError> {
-    let shard = Shard::load(id, engine).map_err(|error| tables_error(files, error))?;
+    let shard = engine
+        .verify_if_suspect()
+        .and_then(|()| Shard::load(id, engine))
+        .map_err(|error| tables_error(files, error))?;
     if shard.applied() != index {
         let what = format!("shard {id} is at entry {}, but its checkpoint is at entry {index}", shard.applied());
         return Err(StoreError::Tables { folder: files.folder().join("sled"), key: None, what });

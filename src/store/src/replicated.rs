@@ -25,7 +25,7 @@ use nightjar_proposals::Batch;
 use nightjar_proposals::internal::decode_batches;
 use nightjar_shard::internal::{Effect, Op};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -186,12 +186,26 @@ pub struct Applier {
     core: Arc<Core>,
     handler: Box<dyn EffectHandler>,
     effects: Vec<Effect>,
+    partial: BTreeMap<ShardId, PartialEntry>,
+    /// The number of effects since [`Self::should_yield`] last returned true.
+    work: usize,
+}
+
+/// So many effects take a few milliseconds.
+const EFFECTS_PER_TURN: usize = 2048;
+
+/// What is left of a log entry.
+#[derive(Default)]
+struct PartialEntry {
+    /// The rest of the current batch.
+    ops: std::vec::IntoIter<Op>,
+    batches: std::vec::IntoIter<(Batch, Vec<Op>)>,
     outcomes: Vec<(Batch, BatchOutcome)>,
 }
 
 impl Applier {
     pub(crate) fn new(core: Arc<Core>, sink: Box<dyn EffectHandler>) -> Self {
-        Self { core, handler: sink, effects: Vec::new(), outcomes: Vec::new() }
+        Self { core, handler: sink, effects: Vec::new(), partial: BTreeMap::new(), work: 0 }
     }
 
     /// Applies an entry of a shard's group. Then calls `each` with the outcome of each batch in it, while no lock is
@@ -206,27 +220,86 @@ impl Applier {
         entry: &LogEntry,
         mut each: impl FnMut(Batch, BatchOutcome),
     ) -> io::Result<()> {
-        let invalid = |error: bincode::Error| io::Error::new(io::ErrorKind::InvalidData, error);
-        let batches = decode_batches(&entry.payload).map_err(invalid)?;
-        let at = usize::from(shard.0);
-        {
-            let mut state = self.core.shards[at].lock();
-            // An entry without batches counts as applied too.
-            state.note_index(entry.point.index);
-            for (batch, ops) in batches {
-                Counters::add(&self.core.counters.ops, ops.len() as u64);
-                let Batch { incarnation, sequence } = batch;
-                let outcome = state.apply_ops(entry.point.index, incarnation, sequence, ops, &mut self.effects);
-                self.outcomes.push((batch, outcome));
+        loop {
+            self.apply_slice(shard, entry, &mut each)?;
+            if !self.is_within_entry(shard) {
+                return Ok(());
             }
-            self.core.applied_states[at].lock().point = entry.point;
-            self.core.note_state(at, &*state);
         }
-        self.outcomes.drain(..).for_each(|(batch, outcome)| each(batch, outcome));
+    }
+
+    /// Like [`Self::apply_batches`], but stops within a large fan-out. While [`Self::is_within_entry`] holds, the caller must
+    /// call it again with the same entry.
+    ///
+    /// # Errors
+    /// As for [`Self::apply_batches`].
+    #[doc(hidden)]
+    pub fn apply_slice(
+        &mut self,
+        shard: ShardId,
+        entry: &LogEntry,
+        mut each: impl FnMut(Batch, BatchOutcome),
+    ) -> io::Result<()> {
+        let invalid = |error: bincode::Error| io::Error::new(io::ErrorKind::InvalidData, error);
+        let mut rest = match self.partial.remove(&shard) {
+            Some(rest) => rest,
+            None => PartialEntry {
+                batches: decode_batches(&entry.payload).map_err(invalid)?.into_iter(),
+                ..PartialEntry::default()
+            },
+        };
+        if self.advance(shard, entry.point, &mut rest) {
+            rest.outcomes.into_iter().for_each(|(batch, outcome)| each(batch, outcome));
+            Counters::add(&self.core.counters.batches, 1);
+        } else {
+            self.partial.insert(shard, rest);
+        }
+        self.work += self.effects.len();
         self.handler.effects(shard, &mut self.effects);
         self.effects.clear();
-        Counters::add(&self.core.counters.batches, 1);
         Ok(())
+    }
+
+    /// Returns whether the entry is complete.
+    fn advance(&mut self, shard: ShardId, point: EntryId, rest: &mut PartialEntry) -> bool {
+        let at = usize::from(shard.0);
+        let mut state = self.core.shards[at].lock();
+        // An entry without batches counts as applied too.
+        state.note_index(point.index);
+        state.continue_op(&mut self.effects);
+        while !state.is_within_op() {
+            if let Some(op) = rest.ops.next() {
+                state.begin_op(point.index, op, &mut self.effects);
+            } else if let Some((batch, ops)) = rest.batches.next() {
+                Counters::add(&self.core.counters.ops, ops.len() as u64);
+                // Without operations, this only records the batch.
+                let outcome = state.apply_ops(point.index, batch.incarnation, batch.sequence, [], &mut self.effects);
+                rest.outcomes.push((batch, outcome));
+                if outcome == BatchOutcome::Applied {
+                    rest.ops = ops.into_iter();
+                }
+            } else {
+                self.core.applied_states[at].lock().point = point;
+                self.core.note_state(at, &*state);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Whether [`Self::apply_slice`] has left a part of its entry.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_within_entry(&self, group: ShardId) -> bool {
+        self.partial.contains_key(&group)
+    }
+
+    /// Whether so much was applied that other tasks of this thread should run.
+    #[doc(hidden)]
+    pub fn should_yield(&mut self) -> bool {
+        let is_due = self.work >= EFFECTS_PER_TURN;
+        self.work %= EFFECTS_PER_TURN;
+        is_due
     }
 
     /// Counts an entry as applied that does not change the state. `members` replaces the group's members.
@@ -315,8 +388,8 @@ impl SnapshotWriter {
     }
 }
 
-/// How often to check whether a checkpoint has finished writing the rows.
-const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How often a checkpoint and the replication of a group check whether the other has finished with its state.
+pub(crate) const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 fn write_install(core: &Arc<Core>, group: ShardId, install: snapshot::SnapshotInstall) -> io::Result<()> {
     let replicated = core.replicated.get().expect("snapshots are received only for a store that is replicated");

@@ -53,6 +53,8 @@ pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
 const BYTES_PER_ACCESS: usize = 1024;
 /// After so many accesses to one page sled has counted it.
 const MOST_ACCESSES: usize = 64;
+/// An empty file beside sled's own, which says that a read has found damage.
+const SUSPECT_MARKER: &str = "verify-at-startup";
 const CLOSE_TRIES: u32 = 500;
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -199,7 +201,12 @@ impl SledEngine {
     fn read<T>(&self, work: impl FnOnce(&Open) -> Result<T, sled::Error>) -> Result<T, TablesError> {
         // Recursive, since a reader may read again within a range while a checkpoint waits to write.
         let open = self.open.read_recursive();
-        catch_errors(|| work(open.as_ref().ok_or_else(closed_error)?))
+        catch_errors(|| work(open.as_ref().ok_or_else(closed_error)?)).inspect_err(|error| {
+            if matches!(error, TablesError::Damaged(_)) {
+                // If this fails, the next failed read tries again.
+                let _ = std::fs::File::create(self.folder.join(SUSPECT_MARKER));
+            }
+        })
     }
 }
 
@@ -379,6 +386,16 @@ impl Tables for SledEngine {
 }
 
 impl TableEngine for SledEngine {
+    fn verify_if_suspect(&self) -> Result<(), TablesError> {
+        let marker = self.folder.join(SUSPECT_MARKER);
+        if marker.exists() {
+            tracing::warn!("an earlier read found damaged data: verifying the whole database");
+            self.range(&[], &[0xff; 3], &mut |_, _| ControlFlow::Continue(()))?;
+            std::fs::remove_file(marker).map_err(|error| TablesError::Unavailable(error.to_string()))?;
+        }
+        Ok(())
+    }
+
     fn write(&self, chunk: &[Change]) -> Result<(), EngineError> {
         self.apply(chunk)?;
         self.sync()

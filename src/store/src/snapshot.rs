@@ -10,6 +10,7 @@
 
 use super::files::{File, Files};
 use super::record::{u32_at, u64_at};
+use crate::checkpoint::AMPLE_SPACE;
 use crate::group_log::EntryId;
 use crate::table_engine::{AppliedState, TableEngine, chunks, file_error};
 use nightjar_base::ShardId;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 /// Bytes of rows in a chunk, unless a single row is larger.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 /// Bytes read from a file at a time.
-const READ_BYTES: usize = 256 << 10;
+const READ_BYTES: usize = 1 << 20;
 /// Rows deleted at a time.
 const MAX_DELETED_ROWS: usize = 4096;
 
@@ -174,6 +175,7 @@ pub(crate) fn install_rows(
         return Err(damaged("the snapshot has an invalid checksum"));
     }
     delete_rows(engine, group)?;
+    let has_ample_space = files.free_space().is_ok_and(|free| free >= AMPLE_SPACE + install.length);
     let (mut rest, mut applied_state) = (Vec::new(), None);
     read_file(&*file, install.length, |bytes| {
         rest.extend_from_slice(bytes);
@@ -186,6 +188,9 @@ pub(crate) fn install_rows(
         }
         if changes.iter().any(|change| !change.key.starts_with(&group.0.to_be_bytes())) {
             return Err(damaged("the snapshot holds rows of another group"));
+        }
+        if has_ample_space {
+            engine.announce(&changes)?;
         }
         write_rows(engine, &changes)
     })?;

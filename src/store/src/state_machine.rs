@@ -38,6 +38,18 @@ pub trait StateMachine: Send {
     fn thaw(&mut self);
     /// Approximate memory of the changes since the last freeze.
     fn overlay_bytes(&self) -> usize;
+
+    /// The part of it that does not count towards backpressure.
+    #[doc(hidden)]
+    fn bounded_overlay_bytes(&self) -> usize {
+        0
+    }
+
+    /// Whether an entry is applied only in part, so that no freeze may begin.
+    #[doc(hidden)]
+    fn is_within_entry(&self) -> bool {
+        false
+    }
     /// The messages that it holds, if it holds any.
     fn stored(&self) -> Stored {
         Stored::default()
@@ -99,6 +111,14 @@ impl StateMachine for Shard {
 
     fn overlay_bytes(&self) -> usize {
         Self::overlay_bytes(self)
+    }
+
+    fn bounded_overlay_bytes(&self) -> usize {
+        Self::bounded_overlay_bytes(self)
+    }
+
+    fn is_within_entry(&self) -> bool {
+        self.is_within_op()
     }
 
     fn stored(&self) -> Stored {

@@ -36,6 +36,11 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     fn size(&self) -> (u64, u64) {
         (0, 0)
     }
+    /// Reads every row if an earlier read has found damage. A normal start skips the payloads, so without this, a cluster
+    /// node would never replace them.
+    fn verify_if_suspect(&self) -> Result<(), TablesError> {
+        Ok(())
+    }
     /// Closes and opens the tables again after an error.
     fn reopen(&self) -> Result<(), EngineError>;
     /// Releases the files and their lock. Later reads fail.

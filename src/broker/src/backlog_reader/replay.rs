@@ -1,11 +1,14 @@
 //! The steps of a [`RetainedReplay`]: each reads a page of retained messages, and sends it.
 
+use super::pins;
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::lanes::Lane;
 use crate::outbound::retained_replay::{Part, RetainedReplay};
 use crate::outbound::send_state::{DeliveryOptions, SendState};
+use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, loops};
+use nightjar_base::SessionId;
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, topic};
 use nightjar_shard::internal::Op;
@@ -151,6 +154,12 @@ impl RetainedReplay {
         let subscriber = client.subscriber.upgrade();
         let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
         let overlaps = subscriber.as_ref().map(|of| of.overlapping_rules(&self.filter)).unwrap_or_default();
+        // A bridge gets each message with its own stamp.
+        let pinned = subscriber
+            .as_ref()
+            .filter(|_| !is_bridge)
+            .map(|subscriber| self.pin(broker, subscriber, page))
+            .unwrap_or_default();
         let mut state = client.lock();
         let (mut complete, mut last) = (true, None);
         for RetainedMessage { message, present_since_index, at } in page {
@@ -206,11 +215,52 @@ impl RetainedReplay {
         let session = state.session.filter(|_| state.active_replay.is_some());
         // Submitted under the lock: a message that is retained from here on is queued behind this page.
         if let (Some((shard, session)), false) = (session, entries.is_empty()) {
-            let filter = Arc::clone(&self.filter);
-            let op = Op::QueueRetained { session, filter, entries, after: self.after.clone() };
-            self.position = broker.store.submit_ops(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
+            let mut ops = self.queue_ops(session, entries, &pinned, now).into_iter().map(|op| (shard, op)).collect();
+            self.position = broker.store.submit_ops(&mut ops, Some(Arc::clone(client) as _));
         }
         complete
+    }
+
+    /// Pins the large messages of a page that will go through the session's queue. Returns them with their keys.
+    fn pin<'p>(
+        &self,
+        broker: &Broker,
+        subscriber: &Subscriber,
+        page: &'p [RetainedMessage],
+    ) -> Vec<(&'p Arc<Message>, u64)> {
+        let Some((shard, _)) = subscriber.session.filter(|_| self.queued_bytes(page) > 0) else { return Vec::new() };
+        let queued = page.iter().map(|found| &found.message).filter(|message| {
+            message.qos > QoS::AtMostOnce
+                && message.size() >= pins::MIN_BYTES
+                && subscriber.may_receive(message.topic())
+        });
+        queued.filter_map(|message| Some((message, pins::key_for(broker, shard, message)?))).collect()
+    }
+
+    /// The operations that queue `entries` in order. Each one moves the durable cursor only past its own messages.
+    fn queue_ops(
+        &self,
+        session: SessionId,
+        entries: Vec<RetainedDelivery>,
+        pinned: &[(&Arc<Message>, u64)],
+        now: Wall,
+    ) -> Vec<Op> {
+        let embed = |entries, after| Op::QueueRetained { session, filter: Arc::clone(&self.filter), entries, after };
+        let mut ops = Vec::new();
+        let mut embedded: Vec<RetainedDelivery> = Vec::new();
+        for entry in entries {
+            let Some(&(_, key)) = pinned.iter().find(|(message, _)| Arc::ptr_eq(message, &entry.message)) else {
+                embedded.push(entry);
+                continue;
+            };
+            if let Some(after) = embedded.last().map(|last| last.message.topic().into()) {
+                ops.push(embed(std::mem::take(&mut embedded), Some(after)));
+            }
+            let RetainedDelivery { qos, identifiers, .. } = entry;
+            ops.push(Op::QueuePinned { session, filter: Arc::clone(&self.filter), key, qos, identifiers, now });
+        }
+        ops.extend((!embedded.is_empty()).then(|| embed(embedded, self.after.clone())));
+        ops
     }
 
     /// A message sent because of a new subscription carries the retain flag [MQTT-3.3.1-8].

@@ -60,20 +60,31 @@ pub(super) struct GroupStateMachine {
 }
 
 impl GroupStateMachine {
-    fn apply_entry(&self, entry: RaftEntry) -> io::Result<()> {
+    async fn apply_entry(&self, entry: RaftEntry) -> io::Result<()> {
         let id = entry.log_id();
-        let mut applier = self.applier.lock();
         if let EntryPayload::Membership(members) = entry.payload {
             let members = StoredMembership::new(Some(id), members);
-            applier.skip_entry(self.group, entry_id_of(Some(id)), Some(encode_stored_members(&members)));
+            self.applier.lock().skip_entry(self.group, entry_id_of(Some(id)), Some(encode_stored_members(&members)));
             return Ok(());
         }
         let entry = to_log(entry);
-        match entry.content {
-            Content::Batches => self.apply_handler.apply(self.group, &entry, &mut applier),
-            Content::Blank | Content::Members => {
-                applier.skip_entry(self.group, entry.point, None);
-                Ok(())
+        if !matches!(entry.content, Content::Batches) {
+            self.applier.lock().skip_entry(self.group, entry.point, None);
+            return Ok(());
+        }
+        loop {
+            let (is_complete, should_yield) = {
+                let mut applier = self.applier.lock();
+                self.apply_handler.apply(self.group, &entry, &mut applier)?;
+                (!applier.is_within_entry(self.group), applier.should_yield())
+            };
+            if should_yield {
+                // This thread also sends heartbeats and renews the lease.
+                self.flush();
+                task::yield_now().await;
+            }
+            if is_complete {
+                return Ok(());
             }
         }
     }
@@ -110,7 +121,7 @@ impl RaftStateMachine<Types> for GroupStateMachine {
         let mut unflushed = 0;
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
-            self.apply_entry(entry)?;
+            self.apply_entry(entry).await?;
             if let Some(responder) = responder {
                 responder.send(());
             }

@@ -204,7 +204,7 @@ impl ReplicatorState {
 impl ApplyHandler for ReplicatorState {
     fn apply(&self, group: ShardId, entry: &LogEntry, applier: &mut Applier) -> io::Result<()> {
         if !self.is_control(group) {
-            return applier.apply_batches(group, entry, |batch, outcome| self.on_batch_applied(group, batch, outcome));
+            return applier.apply_slice(group, entry, |batch, outcome| self.on_batch_applied(group, batch, outcome));
         }
         let op =
             ControlOp::decode(&entry.payload).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;

@@ -356,6 +356,9 @@ impl Naive {
             Op::EnableLedger
             | Op::SetOwnExpiry { .. }
             | Op::SetLogin { .. }
+            | Op::Pin { .. }
+            | Op::QueuePinned { .. }
+            | Op::Unpin { .. }
             | Op::DelayFor { .. }
             | Op::SetDelayedAside { .. }
             | Op::Discard { .. }

@@ -11,6 +11,7 @@ mod incarnations;
 mod publications;
 mod queues;
 mod retained;
+mod scale;
 mod sessions;
 mod steps;
 mod tables;

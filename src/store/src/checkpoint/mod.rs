@@ -38,7 +38,7 @@ const JOURNAL_ROOM: u64 = 1 << 20;
 const SPACE_PER_CHANGE: u64 = 5;
 /// Free space from which on rows are announced to the tables. They then lie so densely that to delete them takes new segments
 /// first; otherwise sled leaves unused ones between them, with which a full disk can be emptied.
-const AMPLE_SPACE: u64 = 256 << 20;
+pub(crate) const AMPLE_SPACE: u64 = 256 << 20;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a longer pause checks whether the store stops.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -188,8 +188,17 @@ impl Checkpointer {
             let applied = if replicated { applied_state.clone() } else { AppliedState::standalone(state.applied()) };
             (applied, state.totals())
         };
-        let begun =
-            self.core.with_state(number, |state, applied| state.begin_freeze().then(|| position(state, applied)));
+        let begun = loop {
+            let begun = self.core.with_state(number, |state, applied| {
+                (!state.is_within_entry()).then(|| state.begin_freeze().then(|| position(state, applied)))
+            });
+            match begun {
+                Some(begun) => break begun,
+                // The rest of the entry may never be applied. The journal has all of it.
+                None if self.core.is_stopping() => return Err(CheckpointAborted),
+                None => thread::sleep(crate::replicated::CHECKPOINT_POLL_INTERVAL),
+            }
+        };
         let (mut pause, mut rows) = (MIN_RETRY_DELAY, FetchedRows::default());
         loop {
             self.go_on()?;

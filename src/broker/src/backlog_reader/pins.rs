@@ -1,0 +1,88 @@
+//! Pins large retained messages in the shard of the sessions that fetch them, so that the journal has each one once.
+//! `shard/pinned.rs` explains why a replay can rely on a pin.
+
+use crate::Broker;
+use nightjar_base::{Position, ShardId};
+use nightjar_mqtt::Message;
+use nightjar_platform::{entropy, task};
+use nightjar_shard::internal::Op;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A smaller message is not worth a row of its own.
+pub(super) const MIN_BYTES: usize = 4 << 10;
+/// Messages below this size may take only half of the pins, so that they cannot displace a firmware image.
+const LARGE_BYTES: usize = 64 << 10;
+const MAX_PINS: usize = 64;
+/// Pinned messages stay in memory. They may use this part of the memory watermark, up to a fixed size.
+const MEMORY_PART: u64 = 8;
+const MAX_BYTES: u64 = 128 << 20;
+/// An unused pin is removed after one to two of these periods.
+const IDLE_MS: u64 = 30_000;
+
+/// A pin that this node has submitted.
+struct Submitted {
+    shard: ShardId,
+    key: u64,
+    message: Arc<Message>,
+    position: Position,
+    incarnation: u64,
+}
+
+/// The pins that are not applied yet. Later operations of this node for the same shard follow them in the log.
+#[derive(Default)]
+pub(crate) struct PendingPins(Mutex<Vec<Submitted>>);
+
+fn forget_finished(broker: &Broker, pending: &mut Vec<Submitted>) {
+    pending.retain(|pin| pin.position > broker.store.applied() && pin.incarnation == broker.cluster.incarnation());
+}
+
+/// The key under which `shard` has or will have the message. `None` if the message must travel in its operation.
+pub(super) fn key_for(broker: &Broker, shard: ShardId, message: &Arc<Message>) -> Option<u64> {
+    if !broker.store.lock(shard).has_ledger() {
+        return None;
+    }
+    let mut pending = broker.pending_pins.0.lock();
+    forget_finished(broker, &mut pending);
+    let mut known: Vec<_> = pending.iter().map(|pin| (pin.shard, pin.key, Arc::clone(&pin.message))).collect();
+    for other in (0..broker.store.shard_count()).map(ShardId) {
+        known.extend(broker.store.lock(other).pinned().map(|(key, message)| (other, key, Arc::clone(message))));
+    }
+    let own = || known.iter().filter(|(other, ..)| *other == shard);
+    if let Some((_, key, _)) = own().find(|(.., pinned)| pinned == message) {
+        return Some(*key);
+    }
+    if own().count() >= if message.size() < LARGE_BYTES { MAX_PINS / 2 } else { MAX_PINS } {
+        return None;
+    }
+    // Shards share the memory of equal messages.
+    known.sort_unstable_by_key(|(.., pinned)| Arc::as_ptr(pinned));
+    known.dedup_by_key(|(.., pinned)| Arc::as_ptr(pinned));
+    let bytes =
+        known.iter().map(|(.., pinned)| pinned).chain([message]).map(|pinned| pinned.size() as u64).sum::<u64>();
+    if bytes > MAX_BYTES.min(broker.limits.load().memory_mark / MEMORY_PART) {
+        return None;
+    }
+    let key = entropy::u64();
+    let incarnation = broker.cluster.incarnation();
+    let pin = Op::Pin { key, message: Arc::clone(message), now: broker.clock.now() };
+    let position = broker.store.submit_ops(&mut vec![(shard, pin)], None);
+    pending.push(Submitted { shard, key, message: Arc::clone(message), position, incarnation });
+    Some(key)
+}
+
+/// Removes the unused pins of the shards that this node leads.
+pub(crate) async fn remove_idle(broker: Arc<Broker>) {
+    loop {
+        task::sleep(Duration::from_millis(IDLE_MS)).await;
+        forget_finished(&broker, &mut broker.pending_pins.0.lock());
+        for shard in (0..broker.store.shard_count()).map(ShardId).filter(|shard| broker.cluster.leads(*shard)) {
+            let now = broker.clock.now();
+            let keys = broker.store.lock(shard).idle_pins(now, IDLE_MS);
+            if !keys.is_empty() {
+                broker.store.wait(broker.store.submit_ops(&mut vec![(shard, Op::Unpin { keys, now })], None)).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! An index of the queues that approach their limits, so that alerts need not look at every session.
+//!
+//! A queue enters or moves up when it grows or its limits change. It moves down only when the index is read, which keeps
+//! deliveries free of this work.
+
+use crate::queue_ops::share_of;
+use crate::{Session, Shard};
+use nightjar_base::SessionId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A queue below this many tenths of its limits has room for another message of its average size.
+const MIN_TENTHS: u8 = 5;
+
+#[derive(Debug, Default)]
+pub(crate) struct CrowdedQueues(BTreeSet<(u8, SessionId)>);
+
+impl CrowdedQueues {
+    #[inline]
+    pub(crate) fn update(&mut self, session: &mut Session) {
+        let used = [(session.queue.len(), session.limits.messages), (session.queue.bytes(), session.limits.bytes)];
+        let next = u64::from(MIN_TENTHS.max(session.crowded_tenths + 1));
+        if next <= 10
+            && used.iter().any(|(used, limit)| *used > 0 && used.saturating_mul(10) >= limit.saturating_mul(next))
+        {
+            self.remove(session);
+            let tenths =
+                used.iter().map(|(used, limit)| used.saturating_mul(10).checked_div(*limit).unwrap_or(10)).max();
+            session.crowded_tenths = tenths.unwrap_or_default().min(10) as u8;
+            self.0.insert((session.crowded_tenths, session.id));
+        }
+    }
+
+    pub(crate) fn remove(&mut self, session: &mut Session) {
+        self.0.remove(&(std::mem::take(&mut session.crowded_tenths), session.id));
+    }
+}
+
+impl Shard {
+    /// Visits up to `limit` of the fullest queues, with their client IDs or shared subscriptions. It leaves out queues that
+    /// are less than half full, counting their messages in flight.
+    #[doc(hidden)]
+    pub fn for_each_crowded_queue(&mut self, limit: usize, mut visit: impl FnMut(&Arc<str>, &Session)) {
+        let fullest: Vec<_> = self.crowded.0.iter().rev().take(limit).map(|(_, id)| *id).collect();
+        for id in fullest {
+            let Some((session, _)) = self.sessions.get_unwritten(&id) else { continue };
+            self.crowded.remove(session);
+            self.crowded.update(session);
+            if session.crowded_tenths > 0 {
+                visit(&share_of(session), session);
+            }
+        }
+    }
+}

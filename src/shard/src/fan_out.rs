@@ -1,0 +1,44 @@
+//! Queues a message for very many sessions in slices, so that the applying thread can do other work in between.
+
+use crate::effect::Effect;
+use crate::{Shard, Target};
+use nightjar_mqtt::Message;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// The recipients of one slice, which takes about two milliseconds.
+const SLICE: usize = 1024;
+
+/// The messages of the current operation, each with the recipients that do not have it yet.
+pub(crate) type FanOuts = VecDeque<(Arc<Message>, std::vec::IntoIter<Target>)>;
+
+impl Shard {
+    pub(crate) fn enqueue(&mut self, message: &Arc<Message>, targets: Vec<Target>, effects: &mut Vec<Effect>) {
+        if targets.len() > SLICE || self.is_within_op() {
+            return self.fan_outs.push_back((Arc::clone(message), targets.into_iter()));
+        }
+        for target in targets {
+            self.enqueue_one(message, target, effects);
+        }
+    }
+
+    /// Whether [`Self::begin_op`] has left work. Until that is done, no other operation and no freeze may begin.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn is_within_op(&self) -> bool {
+        !self.fan_outs.is_empty()
+    }
+
+    /// Applies the next slice of the current operation, if there is one.
+    #[doc(hidden)]
+    pub fn continue_op(&mut self, effects: &mut Vec<Effect>) {
+        let Some((message, mut targets)) = self.fan_outs.pop_front() else { return };
+        for target in targets.by_ref().take(SLICE) {
+            self.enqueue_one(&message, target, effects);
+        }
+        if targets.len() > 0 {
+            self.fan_outs.push_front((message, targets));
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Large retained messages that sessions of this shard are fetching. The journal has each one once, and later operations
+//! refer to it by a key.
+//!
+//! An operation cannot refer to the retained message itself: that may be in another shard, be replaced meanwhile, or be
+//! only in the tables, which applying never reads.
+//!
+//! A pin stays while a connected session still replays a filter that matches its topic. So a node that has seen the pin
+//! during such a replay can rely on it, whatever the log has in between.
+
+use crate::freezer::Freezer;
+use crate::{Session, Shard, codec, keys, loaded};
+use nightjar_base::{ShardId, TablesError, Wall};
+use nightjar_mqtt::{Message, topic};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+#[derive(Debug)]
+struct Pin {
+    message: Arc<Message>,
+    /// The number of parts of its row, or 0 before that is written.
+    parts: u16,
+    /// Not stored: it only tells the leader when to propose the removal.
+    used_at: Wall,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Pins {
+    by_key: BTreeMap<u64, Pin>,
+    /// The size of the messages that were pinned since the last freeze began.
+    unwritten_bytes: usize,
+    /// The rows that the next freeze deletes.
+    removed: Vec<(u64, u16)>,
+}
+
+impl Pins {
+    pub(crate) fn add(&mut self, key: u64, message: Arc<Message>, now: Wall) {
+        self.unwritten_bytes += message.size();
+        self.by_key.entry(key).or_insert(Pin { message: loaded::share(message, None), parts: 0, used_at: now });
+    }
+
+    pub(crate) fn get(&mut self, key: u64, now: Wall) -> Option<Arc<Message>> {
+        let pin = self.by_key.get_mut(&key)?;
+        pin.used_at = now;
+        Some(Arc::clone(&pin.message))
+    }
+
+    pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
+        let message = loaded::share(Arc::new(codec::decode(base, value)?), None);
+        self.by_key.insert(keys::number(base, 3), Pin { message, parts, used_at: Wall(0) });
+        Ok(())
+    }
+
+    pub(crate) fn begin_freeze(&mut self, shard: ShardId, freezer: &mut Freezer) {
+        self.unwritten_bytes = 0;
+        for (key, parts) in self.removed.drain(..) {
+            freezer.delete(&keys::pinned(shard, key), parts);
+        }
+        for (key, pin) in self.by_key.iter_mut().filter(|(_, pin)| pin.parts == 0) {
+            pin.parts = freezer.write_message_later(keys::pinned(shard, *key), &pin.message);
+        }
+    }
+
+    pub(crate) fn unwritten_bytes(&self) -> usize {
+        self.unwritten_bytes
+    }
+}
+
+impl Shard {
+    /// The pinned messages with their keys.
+    #[doc(hidden)]
+    pub fn pinned(&self) -> impl Iterator<Item = (u64, &Arc<Message>)> {
+        self.pins.by_key.iter().map(|(key, pin)| (*key, &pin.message))
+    }
+
+    /// The keys of the pins that were last used more than `millis` from `now`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn idle_pins(&self, now: Wall, millis: u64) -> Vec<u64> {
+        self.pins.by_key.iter().filter(|(_, pin)| pin.used_at.0.abs_diff(now.0) > millis).map(|(key, _)| *key).collect()
+    }
+
+    pub(crate) fn unpin(&mut self, keys: &[u64], now: Wall) {
+        let connected = self.sessions.values().filter(|session| session.attached).take(self.sessions.attached);
+        let replaying: Vec<_> =
+            connected.flat_map(Session::subscriptions).filter(|(_, state)| state.replay.is_some()).collect();
+        for &key in keys {
+            let is_needed =
+                |message: Arc<Message>| replaying.iter().any(|(filter, _)| topic::matches(filter, message.topic()));
+            if !self.pins.get(key, now).is_some_and(is_needed) {
+                self.pins.removed.extend(self.pins.by_key.remove(&key).map(|pin| (key, pin.parts)));
+            }
+        }
+    }
+}

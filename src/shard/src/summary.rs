@@ -1,0 +1,49 @@
+//! Summaries of large pages and messages, since cluster protocol 5. They hold what a start needs, so that it reads no
+//! payloads.
+//!
+//! A summary takes the place of its page or message, under the next format version. The contents move unchanged to a row
+//! of [`Kind::Body`](crate::keys::Kind::Body). Numbers have a variable length.
+
+use crate::codec;
+use bincode::Options as _;
+use nightjar_base::{TablesError, Wall};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// A smaller row costs less to read than a second row costs to write.
+pub(crate) const MIN_BODY_BYTES: usize = 2048;
+
+pub(crate) const PAGE_VERSION: u8 = 3;
+pub(crate) const MESSAGE_VERSION: u8 = 2;
+
+/// One entry of a page. This is a stored format.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct EntrySummary {
+    /// Its distance from the first sequence of the page.
+    pub(crate) offset: u32,
+    pub(crate) weight: u16,
+    /// The ID of its message if that has its own row, else 0.
+    pub(crate) large_message: u64,
+    pub(crate) is_qos0: bool,
+    pub(crate) is_shared: bool,
+    pub(crate) expires: Option<Wall>,
+}
+
+/// Encodes a summary: the entries of a page, or the expiry time of a message. `parts` are those of the body.
+pub(crate) fn encode(version: u8, parts: u16, contents: &impl Serialize) -> Vec<u8> {
+    let mut bytes = vec![version];
+    bincode::options().serialize_into(&mut bytes, &(parts, contents)).expect("a Vec accepts every write");
+    bytes
+}
+
+/// The inverse of [`encode`]. `None` if the row is an earlier version, which has the contents themselves.
+pub(crate) fn decode<T: DeserializeOwned>(
+    version: u8,
+    key: &[u8],
+    value: &[u8],
+) -> Result<Option<(u16, T)>, TablesError> {
+    let (found, rest) = codec::split_version(key, value, version)?;
+    (found == version)
+        .then(|| bincode::options().deserialize(rest).map_err(|error| TablesError::corrupt(key, error)))
+        .transpose()
+}
