@@ -203,8 +203,8 @@ groups:
           runbook: docs/alerts.md#bridge_refused
       - alert: NightjarPublishersWait
         expr: nightjar_alerts{alert="publishers_held_back"} > 0
-        for: 5m
-        labels: {severity: warning}
+        for: 1m
+        labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is applying backpressure to publishers"
           description: "Messages are arriving faster than the store can write them."

@@ -31,6 +31,7 @@ mod restarts;
 mod retained;
 mod retrying_publisher;
 mod routing;
+mod scale;
 mod secret;
 mod shared_subscriptions;
 mod shrink;

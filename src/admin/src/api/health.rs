@@ -71,10 +71,11 @@ impl IntoResponse for HealthReport {
 
 /// Checks whether this node can serve clients.
 pub(crate) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: Option<&Status>) -> HealthReport {
-    let store = match handle.health() {
-        Health::Writable if handle.holds_publishers_back() => {
-            Some("storage cannot keep up, so publishers are under backpressure".to_owned())
-        }
+    const BLOCKED: &str = "storage cannot keep up, so publishers are under backpressure";
+    let is_blocked = handle.holds_publishers_back();
+    let failure = match handle.health() {
+        // If no node is ready, the consumers that would free the space cannot connect through a load balancer.
+        Health::Writable if is_blocked && handle.others_accept_publishers() => Some(BLOCKED.to_owned()),
         Health::Writable => None,
         Health::Stalled { why, .. } => Some(format!("temporarily unwritable: {why}")),
         Health::Failed { why } => Some(format!("failed: {why}")),
@@ -92,7 +93,10 @@ pub(crate) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: 
     let degraded = !expired.is_empty() && all_expired.is_none();
     let certificates = if expired.is_empty() { "no certificate has expired".to_owned() } else { named };
     let mut checks = vec![
-        Check::new("store", store, "writable"),
+        Check {
+            degraded: is_blocked && failure.is_none(),
+            ..Check::new("store", failure, if is_blocked { BLOCKED } else { "writable" })
+        },
         Check::new("listeners", no_listeners, format!("{} open", listeners.len())),
         Check { degraded, ..Check::new("certificates", all_expired, certificates) },
         Check::new(

@@ -46,6 +46,7 @@ kinds! {
     Critical "shard_without_leader" "a shard has no leader";
     Critical "node_missing" "a node does not answer";
     Critical "certificate_expired" "a certificate has expired";
+    Critical "publishers_held_back" "storage is applying backpressure to publishers";
     Warning "limit_reached" "a broker limit has been reached";
     Warning "disk_filling" "a disk is nearly full";
     Warning "certificate_expiring" "a certificate expires soon";
@@ -60,7 +61,6 @@ kinds! {
     Warning "bridge_nowhere" "a bridge is not running on any node";
     Warning "bridge_missing" "a bridge has a queue but is not configured";
     Warning "bridge_refused" "a bridge is not forwarding all messages";
-    Warning "publishers_held_back" "storage is applying backpressure to publishers";
     Warning "memory_high" "memory use is near or above the high watermark";
     Warning "queue_full" "a queue is full or was full recently";
     Warning "queue_filling" "a queue is nearly full";

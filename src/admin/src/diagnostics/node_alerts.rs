@@ -102,7 +102,7 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
         }
         Health::Writable if facts.holds_publishers_back && facts.checkpoint_held => {
             let text = "Publishers are blocked: the remaining disk space is reserved for delivering stored messages.";
-            let next = "Free some disk space. Publishing resumes automatically.";
+            let next = "Reconnect the consumers, or free some disk space. Publishing resumes automatically.";
             found.push(alert("publishers_held_back", text, next).command("nightjar ctl store"));
         }
         Health::Writable if facts.holds_publishers_back => {
@@ -542,10 +542,10 @@ mod tests {
         facts.disk.capacity_bytes = Some(1 << 30);
         assert_eq!(alerts(&facts), []);
         (facts.checkpoint_held, facts.holds_publishers_back) = (true, true);
-        assert!(alerts(&facts)[1].text.contains("disk space"));
-        assert!(!alerts(&facts)[0].next.contains("queued"));
+        assert!(alerts(&facts)[0].text.contains("disk space"));
+        assert!(!alerts(&facts)[1].next.contains("queued"));
         (facts.checkpoint_held, facts.disk_free, facts.queued_bytes) = (false, Some(300 << 20), 400 << 20);
-        assert!(alerts(&facts)[0].next.contains("queued"));
+        assert!(alerts(&facts)[1].next.contains("queued"));
     }
 
     #[test]

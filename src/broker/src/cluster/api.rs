@@ -37,6 +37,12 @@ pub trait ClusterHandle: Send + Sync {
         false
     }
 
+    /// Whether another serving node applies no backpressure.
+    #[doc(hidden)]
+    fn others_accept_publishers(&self) -> bool {
+        false
+    }
+
     /// Whether this node is a witness, which accepts no clients.
     fn is_witness(&self) -> bool {
         false

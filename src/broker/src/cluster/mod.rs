@@ -129,6 +129,11 @@ impl Cluster {
         self.others.as_ref().is_some_and(|others| others.has_lost_quorum())
     }
 
+    /// See [`ClusterHandle::others_accept_publishers`].
+    pub(crate) fn others_accept_publishers(&self) -> bool {
+        self.others.as_ref().is_some_and(|others| others.others_accept_publishers())
+    }
+
     /// See [`ClusterHandle::others_have_more_room`].
     pub(crate) fn others_have_more_room(&self) -> bool {
         self.others.as_ref().is_some_and(|others| others.others_have_more_room())

@@ -73,7 +73,7 @@ impl Handle {
     pub fn filling_queue(&self) -> Option<FillingQueue> {
         let mut fullest: Option<(f64, Arc<str>)> = None;
         let mut count = 0;
-        self.for_each_stored_queue(|name, queue| {
+        self.for_each_crowded_queue(|name, queue| {
             let (messages, bytes) = queue.waiting();
             let limits = queue.limits();
             let fraction = (messages as f64 / limits.messages as f64).max(bytes as f64 / limits.bytes as f64);

@@ -115,7 +115,7 @@ impl Handle {
     #[must_use]
     pub fn full_queues(&self) -> Vec<FullQueue> {
         let mut found = Vec::new();
-        self.for_each_stored_queue(|name, queue| {
+        self.for_each_crowded_queue(|name, queue| {
             if found.len() < ENOUGH {
                 found.extend(if_full(name, stored_queue(queue)));
             }
@@ -131,6 +131,13 @@ impl Handle {
             found.extend(queue.filter(|queue| !queue.is_stored).and_then(|queue| if_full(&name, queue)));
         }
         found
+    }
+
+    /// Visits the fullest stored queues. The work does not depend on the number of sessions.
+    pub(super) fn for_each_crowded_queue(&self, mut visit: impl FnMut(&Arc<str>, &Session)) {
+        for shard in (0..self.broker.store.shard_count()).map(ShardId) {
+            self.broker.store.lock(shard).for_each_crowded_queue(ENOUGH, &mut visit);
+        }
     }
 
     /// Visits the queues of all shards that have messages.

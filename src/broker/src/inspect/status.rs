@@ -191,6 +191,13 @@ impl Handle {
         overload::has_held_publishers_back(&self.broker)
     }
 
+    /// Whether another node of the cluster applies no backpressure.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn others_accept_publishers(&self) -> bool {
+        self.broker.cluster.others_accept_publishers()
+    }
+
     /// Whether the broker is being stopped.
     #[must_use]
     pub fn is_stopping(&self) -> bool {

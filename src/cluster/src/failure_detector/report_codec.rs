@@ -36,6 +36,8 @@ const AWAITED_LEADER: u16 = u16::MAX - 11;
 const DISTANT: u16 = u16::MAX - 12;
 /// The node is a witness.
 const WITNESS: u16 = u16::MAX - 13;
+/// The node's publishers are blocked.
+const BLOCKS_PUBLISHERS: u16 = u16::MAX - 14;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -87,6 +89,9 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
         out.put_u16_le(LATE_SHARD);
         out.put_u16_le(shard.0);
     }
+    if report.condition.blocks_publishers {
+        out.put_u16_le(BLOCKS_PUBLISHERS);
+    }
     if report.condition.checkpoints_lag {
         out.put_u16_le(CHECKPOINTS_LAG);
     }
@@ -121,6 +126,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
             SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
             LACKS_QUORUM => report.condition.lacks_quorum = true,
             LATE_SHARD => drop(report.condition.late_shards.insert(ShardId(bytes.try_get_u16_le().ok()?))),
+            BLOCKS_PUBLISHERS => report.condition.blocks_publishers = true,
             CHECKPOINTS_LAG => report.condition.checkpoints_lag = true,
             SHORTAGE => report.condition.shortage = *SHORTAGES.get(usize::from(bytes.try_get_u8().ok()?))?,
             LARGE_ENTRY => report.large_entry_ms = bytes.try_get_u16_le().ok()?,
@@ -155,6 +161,7 @@ mod tests {
                 lacks_quorum: true,
                 late_shards: [ShardId(1), ShardId(2)].into(),
                 checkpoints_lag: true,
+                blocks_publishers: true,
                 shortage,
             },
             ..some.clone()

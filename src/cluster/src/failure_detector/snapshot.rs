@@ -2,7 +2,9 @@
 
 use crate::cluster_time;
 use crate::health::leadership::GroupHealth;
-use crate::health::report::{Condition, HealthReport, REPORTED_SINCE_PROTOCOL, Slowness};
+use crate::health::report::{
+    BLOCKING_REPORTED_SINCE_PROTOCOL, Condition, HealthReport, REPORTED_SINCE_PROTOCOL, Slowness,
+};
 use crate::health::serving::{LeaseLoss, ServingState};
 use crate::health::slow_leader;
 use crate::health::timeouts::Timeouts;
@@ -76,6 +78,8 @@ pub(super) fn report(member: &Member, running: &RunningCluster) -> HealthReport 
         own.condition.late_shards =
             awaited.into_iter().filter(|(_, waited_ms, _)| *waited_ms >= late_ms).map(|(shard, ..)| shard).collect();
         own.time = cluster_time::shared_time(member);
+        own.condition.blocks_publishers = member.protocol() >= BLOCKING_REPORTED_SINCE_PROTOCOL
+            && member.broker().is_some_and(|broker| broker.blocks_publishers());
         own.large_entry_ms = running.replicator_state.large_entries.own_ms(now);
     } else {
         own = HealthReport { unreachable: own.unreachable, is_witness: own.is_witness, ..HealthReport::default() };

@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 /// The protocol version since which a report has more than clock, unreachable nodes, led groups, `is_emptied` and
 /// `is_witness`.
 pub(crate) const REPORTED_SINCE_PROTOCOL: u16 = 3;
+/// The same for [`Condition::blocks_publishers`].
+pub(crate) const BLOCKING_REPORTED_SINCE_PROTOCOL: u16 = 5;
 
 /// What a node says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,6 +44,8 @@ pub(crate) struct Condition {
     pub(crate) late_shards: BTreeSet<ShardId>,
     /// Whether its checkpoints have recently caused backpressure.
     pub(crate) checkpoints_lag: bool,
+    /// Whether its publishers have been blocked for seconds.
+    pub(crate) blocks_publishers: bool,
     /// What it refuses for lack of memory or disk space.
     pub(crate) shortage: Shortage,
 }

@@ -50,6 +50,19 @@ pub(crate) fn roomier_nodes(view: &View, control: &Control) -> Vec<NodeId> {
     roomier.map(|(id, _)| id).filter(|id| serves(id) && Safeguard::LeaveToRoomier.is_on()).collect()
 }
 
+/// Whether another node accepts messages without delay, and does not send its own clients here for lack of room.
+pub(crate) fn another_accepts_publishers(view: &View, control: &Control) -> bool {
+    let own = view.node(view.own).report.condition.shortage;
+    view.reports().any(|(id, report)| {
+        let condition = &report.condition;
+        id != view.own
+            && condition.is_healthy()
+            && !condition.blocks_publishers
+            && condition.shortage <= own
+            && control.node(id).is_some_and(|node| view.accepts_clients(node))
+    })
+}
+
 /// Why clients should use other nodes, if that is for lack of memory or disk space.
 pub(crate) fn lack_of_room(view: &View, control: &Control) -> Option<&'static str> {
     let why = match view.node(view.own).report.condition.shortage {

@@ -57,6 +57,10 @@ impl ClusterHandle for Member {
         serving::lack_of_room(&snapshot::view(self), &self.control.lock()).is_some()
     }
 
+    fn others_accept_publishers(&self) -> bool {
+        serving::another_accepts_publishers(&snapshot::view(self), &self.control.lock())
+    }
+
     fn is_witness(&self) -> bool {
         self.options().is_witness
     }
