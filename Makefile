@@ -43,7 +43,7 @@ growth:
 # Benchmarks Nightjar against the installed brokers. Uses the dist build unless NIGHTJAR_BIN is set.
 # ARGS=--help shows how to select benchmarks and brokers.
 bench:
-	$(if $(NIGHTJAR_BIN)$(filter --list --help -h,$(ARGS)),,$(CARGO) build --profile dist --features post-quantum $(CARGOFLAGS))
+	$(if $(NIGHTJAR_BIN)$(filter --list --help -h,$(ARGS)),,$(CARGO) build --profile dist --features post-quantum,jemalloc $(CARGOFLAGS))
 	NIGHTJAR_BIN="$(or $(NIGHTJAR_BIN),$(or $(CARGO_TARGET_DIR),target)/dist/nightjar)" \
 		$(CARGO) run --release -p nightjar-bench $(CARGOFLAGS) -- $(ARGS)
 

@@ -11,7 +11,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 profile=${PROFILE:-dist}
-features=post-quantum
+features=post-quantum,jemalloc
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 here=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 out=$PWD/target/package

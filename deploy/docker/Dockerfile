@@ -68,7 +68,7 @@ ARG VERSION=unknown
 LABEL org.opencontainers.image.version="${VERSION}"
 COPY --from=binary /nightjar /usr/bin/nightjar
 
-# .cargo/config.toml is left out, because only the cluster simulation needs it.
+# .cargo/config.toml is left out, because only the cluster simulation needs its compiler flag.
 FROM ${BUILD_IMAGE} AS source
 WORKDIR /source
 COPY Cargo.toml Cargo.lock ./
@@ -84,17 +84,19 @@ WORKDIR /build
 # `release` builds faster and needs less memory than `dist`. `quick` is not optimised.
 ARG NIGHTJAR_PROFILE=dist
 ARG CARGO_BUILD_JOBS=default
+# As in .cargo/config.toml.
+ENV JEMALLOC_SYS_WITH_MALLOC_CONF=dirty_decay_ms:1000
 # The dependencies. The skeleton, and so this layer, is the same after an edit to the source code.
 COPY --from=source /skeleton .
 RUN touch -d 2000-01-01 /tmp/old && find src/stubs -exec touch -r /tmp/old {} + && \
-    cargo build --profile "$NIGHTJAR_PROFILE" --features post-quantum --locked --bin nightjar
+    cargo build --profile "$NIGHTJAR_PROFILE" --features post-quantum,jemalloc --locked --bin nightjar
 COPY --from=source /source .
 # The build context has no .git directory, so this argument supplies the commit for `nightjar --version`.
 ARG NIGHTJAR_COMMIT=unknown
 # Cargo compares modification times, and COPY preserves those of the host. The real sources must be newer than the
 # skeleton's build. The [patch] crates must be older, or the dependencies that use them would be rebuilt.
 RUN find src -exec touch {} + && find src/stubs -exec touch -r /tmp/old {} + && \
-    cargo build --profile "$NIGHTJAR_PROFILE" --features post-quantum --locked --bin nightjar && \
+    cargo build --profile "$NIGHTJAR_PROFILE" --features post-quantum,jemalloc --locked --bin nightjar && \
     mv "target/$NIGHTJAR_PROFILE/nightjar" /nightjar
 
 FROM base AS nightjar

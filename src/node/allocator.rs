@@ -1,4 +1,11 @@
-//! Tunes glibc's allocator for large messages.
+//! Tunes glibc's allocator for large messages, and makes it return freed memory.
+
+use nightjar_platform::{memory, task};
+use std::time::Duration;
+
+const TRIM_INTERVAL: Duration = Duration::from_secs(15);
+/// Less free memory than this is kept for reuse.
+const MIN_TRIM_BYTES: u64 = 32 << 20;
 
 /// Keeps the buffers of large messages mapped between messages, which saves about ten page faults for each 100 KB.
 ///
@@ -9,4 +16,22 @@
 pub(super) fn raise_thresholds() {
     const THRESHOLD_BYTES: usize = 2 << 20;
     drop(std::hint::black_box(Vec::<u8>::with_capacity(THRESHOLD_BYTES)));
+}
+
+/// Returns memory that has stayed free for a while. By itself, glibc shrinks each heap only from its end.
+pub(super) async fn trim_periodically() {
+    let mut previous = 0;
+    // Gaps that are smaller than a page survive a trim, and must not cause the next one.
+    let mut fragments = 0;
+    while memory::has_glibc_allocator() {
+        task::sleep(TRIM_INTERVAL).await;
+        let (resident, _) = memory::resident_bytes();
+        let freed = if resident > 2 * MIN_TRIM_BYTES { memory::freed_bytes() } else { 0 };
+        fragments = freed.min(fragments);
+        if freed.min(previous) > fragments + MIN_TRIM_BYTES.max(resident / 4) {
+            memory::trim();
+            fragments = memory::freed_bytes();
+        }
+        previous = freed;
+    }
 }

@@ -17,7 +17,7 @@
 //! | `config_status`, `preview` | reports values, failed reloads and unapplied edits; previews a reload |
 //! | `peers`, `peer_rules` | requests between nodes; exchanges access rules |
 //! | `backups` | backups of the running broker, and when they are due |
-//! | `allocator` | tunes the allocator for large messages |
+//! | `allocator` | tunes the allocator, and returns freed memory |
 //! | `private_files` | keeps others from the files of the data folder |
 //! | `admin_api`, `systemd` | what the admin API may do; readiness and watchdog |
 

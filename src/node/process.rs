@@ -35,6 +35,7 @@ pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
     let node = Running::start(ConfigSource::Layers(sources.clone()), loaded, exit_after_fault)?;
     drop(starting);
     allocator::raise_thresholds();
+    runtime.spawn(allocator::trim_periodically());
     let outcome = runtime.block_on(wait_for_stop(&node, signals));
     systemd::notify_stopping();
     match node.stop(STOP_MARGIN) {

@@ -225,7 +225,7 @@ fn tree(folder: &Path) -> PathBuf {
 fn images(engine: &Engine) {
     engine.debian(RUN, "ca-certificates", None, |_| ());
     // The other images share one root file system, because each takes minutes to install.
-    let packages = "ca-certificates,gcc,haproxy,libc6-dev,mosquitto,mosquitto-clients,prometheus,wget";
+    let packages = "ca-certificates,gcc,haproxy,libc6-dev,make,mosquitto,mosquitto-clients,prometheus,wget";
     for (image, entry) in [(TOOLS, None), (PROMETHEUS, Some("prometheus"))] {
         engine.debian(image, packages, entry, |root| {
             // As in mosquitto's own image.

@@ -3,11 +3,23 @@
 use crate::os;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+#[cfg(not(all(feature = "jemalloc", target_os = "linux", target_env = "gnu")))]
+#[doc(hidden)]
+pub use std::alloc::System as Allocator;
+#[cfg(all(feature = "jemalloc", target_os = "linux", target_env = "gnu"))]
+#[doc(hidden)]
+pub use tikv_jemallocator::Jemalloc as Allocator;
 
 /// The most memory that a process can count on addressing: 2 GiB on 32-bit systems. The kernel, stacks, code and the
 /// gaps between allocations take the other half of the address space.
 pub const ADDRESSABLE_BYTES: u64 = 1 << (usize::BITS - 1);
+
+static HAS_JEMALLOC: AtomicBool = AtomicBool::new(false);
+/// The highest resident size before a [`trim`], or 0.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+static TRIMMED_FROM: AtomicU64 = AtomicU64::new(0);
 
 /// Resident memory of the process in bytes, now and at its peak; zeros where the system does not report it.
 #[must_use]
@@ -31,7 +43,36 @@ fn portable_resident_bytes() -> (u64, u64) {
 /// Whether the allocator is glibc's. Only that one reports [`freed_bytes`] and reads the variables of mallopt(3).
 #[must_use]
 pub fn has_glibc_allocator() -> bool {
-    cfg!(target_env = "gnu") && os::is_linux()
+    cfg!(target_env = "gnu") && os::is_linux() && !has_jemalloc()
+}
+
+/// Records that the program's global allocator is [`Allocator`]. A library cannot find that out.
+#[doc(hidden)]
+pub fn declare_allocator() {
+    HAS_JEMALLOC.store(cfg!(all(feature = "jemalloc", target_os = "linux", target_env = "gnu")), Ordering::Relaxed);
+}
+
+/// Whether the program's global allocator is jemalloc.
+#[doc(hidden)]
+#[must_use]
+pub fn has_jemalloc() -> bool {
+    HAS_JEMALLOC.load(Ordering::Relaxed)
+}
+
+/// Returns the free pages of glibc's allocator to the system. It locks each arena in turn.
+#[doc(hidden)]
+pub fn trim() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        // SAFETY: This is the signature in <malloc.h>. The function is thread-safe, accepts any value, and changes no
+        // allocated memory. See malloc_trim(3).
+        #[allow(unsafe_code)]
+        unsafe extern "C" {
+            safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
+        }
+        TRIMMED_FROM.fetch_max(resident_bytes().0, Ordering::Relaxed);
+        malloc_trim(0);
+    }
 }
 
 /// Bytes that were freed, and that the allocator keeps for later: they still count as resident. It walks all of them, while
@@ -48,7 +89,9 @@ pub fn freed_bytes() -> u64 {
     {
         use malloc_info::info::TotalType::{Fast, Rest};
         let free = info.total.iter().filter(|total| matches!(total.r#type, Fast | Rest));
-        return free.map(|total| total.size as u64).sum();
+        // glibc still lists trimmed pages as free. They become resident again as the process grows back.
+        let trimmed = TRIMMED_FROM.load(Ordering::Relaxed).saturating_sub(resident_bytes().0);
+        return free.map(|total| total.size as u64).sum::<u64>().saturating_sub(trimmed);
     }
     0
 }
@@ -152,11 +195,14 @@ mod tests {
 
     #[test]
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    fn what_is_freed_between_what_stays_is_known() {
+    fn free_blocks_are_counted_until_they_are_trimmed() {
         let mut blocks: Vec<Vec<u8>> = (0..2_000).map(|_| vec![1; 10_000]).collect();
         let before = freed_bytes();
         blocks.iter_mut().step_by(2).for_each(|block| *block = Vec::new());
         assert!(freed_bytes() > before + 8_000_000, "{before}, then {}", freed_bytes());
+        let untrimmed = freed_bytes();
+        trim();
+        assert!(freed_bytes() + 3_000_000 < untrimmed, "{untrimmed}, then {}", freed_bytes());
         drop(std::hint::black_box(blocks));
     }
 
