@@ -1,7 +1,8 @@
 //! The texts between the slashes, each kept once and known by a number.
 
 use crate::slab::Slab;
-use hashbrown::{DefaultHashBuilder, HashTable};
+use crate::table::Table;
+use hashbrown::DefaultHashBuilder;
 use std::hash::BuildHasher;
 
 #[derive(Default)]
@@ -16,7 +17,7 @@ struct Level {
 /// Texts of topic levels to numbers and back, with a count of uses.
 pub(crate) struct Levels {
     entries: Slab<Level>,
-    table: HashTable<u32>,
+    table: Table,
     hasher: DefaultHashBuilder,
     text_bytes: usize,
 }
@@ -28,7 +29,7 @@ fn wide(hash: u32) -> u64 {
 
 impl Levels {
     pub(crate) fn new() -> Self {
-        Self { entries: Slab::new(), table: HashTable::new(), hasher: DefaultHashBuilder::default(), text_bytes: 0 }
+        Self { entries: Slab::new(), table: Table::default(), hasher: DefaultHashBuilder::default(), text_bytes: 0 }
     }
 
     #[inline]
@@ -44,7 +45,7 @@ impl Levels {
             let level = &self.entries[number];
             level.hash == hash && *level.text == *text
         };
-        self.table.find(wide(hash), same).copied()
+        self.table.find(wide(hash), same)
     }
 
     /// The text of a number.
@@ -67,7 +68,7 @@ impl Levels {
         self.text_bytes += text.len();
         let number = self.entries.insert(Level { text: text.into(), uses: 0, hash });
         let entries = &self.entries;
-        self.table.insert_unique(wide(hash), number, |&other| wide(entries[other].hash));
+        self.table.insert(number, |&other| wide(entries[other].hash));
         number
     }
 
@@ -84,9 +85,7 @@ impl Levels {
             return;
         }
         let hash = wide(level.hash);
-        if let Ok(entry) = self.table.find_entry(hash, |&other| other == number) {
-            entry.remove();
-        }
+        self.table.remove(hash, number);
         self.text_bytes -= self.entries.remove(number).text.len();
     }
 
@@ -107,10 +106,9 @@ impl Levels {
     pub(crate) fn compact(&mut self) -> Vec<u32> {
         let moved = self.entries.compact();
         let entries = &self.entries;
-        self.table = HashTable::with_capacity(entries.live());
+        self.table = Table::default();
         for &number in moved.iter().filter(|&&number| number != crate::slab::NONE) {
-            let hash = wide(entries[number].hash);
-            self.table.insert_unique(hash, number, |&other| wide(entries[other].hash));
+            self.table.insert(number, |&other| wide(entries[other].hash));
         }
         moved
     }

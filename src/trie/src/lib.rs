@@ -18,6 +18,7 @@
 
 mod levels;
 mod slab;
+mod table;
 mod trie;
 
 pub use slab::{NONE, Slab};

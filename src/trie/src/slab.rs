@@ -28,7 +28,7 @@ impl<T: Default> Slab<T> {
             self[number] = value;
             return number;
         }
-        // A quarter, not the usual double: a big allocation moves by remapping, and memory is what we are short of.
+        // Growing by a quarter wastes less memory than doubling.
         if self.entries.len() == self.entries.capacity() {
             self.entries.reserve_exact((self.entries.len() / 4).max(8));
         }

@@ -2,7 +2,8 @@
 
 use crate::levels::Levels;
 use crate::slab::{NONE, Slab};
-use hashbrown::{DefaultHashBuilder, HashTable};
+use crate::table::Table;
+use hashbrown::DefaultHashBuilder;
 use smallvec::{SmallVec, smallvec};
 use std::hash::BuildHasher;
 use std::ops::ControlFlow;
@@ -57,7 +58,7 @@ pub struct Trie {
     nodes: Slab<Node>,
     levels: Levels,
     /// Nodes by (parent, level), both read from the node itself.
-    edges: HashTable<u32>,
+    edges: Table,
     hasher: DefaultHashBuilder,
 }
 
@@ -92,13 +93,13 @@ impl Trie {
     pub fn new() -> Self {
         let mut nodes = Slab::new();
         nodes.insert(Node::default());
-        Self { nodes, levels: Levels::new(), edges: HashTable::new(), hasher: DefaultHashBuilder::default() }
+        Self { nodes, levels: Levels::new(), edges: Table::default(), hasher: DefaultHashBuilder::default() }
     }
 
     #[inline]
     fn child(&self, parent: u32, level: u32) -> Option<u32> {
         let same = |&number: &u32| self.nodes[number].parent == parent && self.nodes[number].level == level;
-        self.edges.find(edge_hash(&self.hasher, parent, level), same).copied()
+        self.edges.find(edge_hash(&self.hasher, parent, level), same)
     }
 
     /// Where `filter` is, if the trie has its path.
@@ -148,7 +149,7 @@ impl Trie {
     fn add_edge(&mut self, number: u32) {
         let (nodes, hasher) = (&self.nodes, &self.hasher);
         let hash = |&number: &u32| edge_hash(hasher, nodes[number].parent, nodes[number].level);
-        self.edges.insert_unique(hash(&number), number, hash);
+        self.edges.insert(number, hash);
     }
 
     /// The slot at `place`.
@@ -178,9 +179,7 @@ impl Trie {
                 self.nodes[parent].plus = NONE;
             } else {
                 let hash = edge_hash(&self.hasher, parent, level);
-                if let Ok(entry) = self.edges.find_entry(hash, |&other| other == number) {
-                    entry.remove();
-                }
+                self.edges.remove(hash, number);
                 self.nodes[parent].children -= 1;
                 self.levels.release(level);
             }
@@ -290,7 +289,7 @@ impl Trie {
         let live = u32::try_from(self.nodes.live()).expect("nodes are numbered by u32");
         let edges = (ROOT + 1..live).filter(|&number| self.nodes[number].level != PLUS);
         let edges: Vec<u32> = edges.collect();
-        self.edges = HashTable::with_capacity(edges.len());
+        self.edges = Table::default();
         for number in edges {
             self.add_edge(number);
         }

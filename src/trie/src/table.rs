@@ -1,0 +1,77 @@
+//! A hash table of numbers that grows in parts. A single table would stop routing while it moves millions of entries.
+
+use hashbrown::HashTable;
+
+/// A table is one part up to this length.
+const SPLIT_AT: usize = 1 << 13;
+const PARTS: usize = 64;
+/// hashbrown takes its tag from the top seven bits of a hash, and its bucket from the lowest bits.
+const PART_SHIFT: u32 = 64 - 7 - PARTS.ilog2();
+
+#[derive(Default)]
+pub(crate) struct Table {
+    /// Empty after the split.
+    small: HashTable<u32>,
+    parts: Option<Box<[HashTable<u32>; PARTS]>>,
+}
+
+#[inline]
+fn part_of(hash: u64) -> usize {
+    (hash >> PART_SHIFT) as usize % PARTS
+}
+
+impl Table {
+    #[inline]
+    pub(crate) fn find(&self, hash: u64, is_wanted: impl FnMut(&u32) -> bool) -> Option<u32> {
+        self.parts.as_ref().map_or(&self.small, |parts| &parts[part_of(hash)]).find(hash, is_wanted).copied()
+    }
+
+    fn part_mut(&mut self, hash: u64) -> &mut HashTable<u32> {
+        self.parts.as_mut().map_or(&mut self.small, |parts| &mut parts[part_of(hash)])
+    }
+
+    /// Adds a number that is not in the table.
+    pub(crate) fn insert(&mut self, number: u32, hash_of: impl Fn(&u32) -> u64 + Copy) {
+        if self.small.len() == SPLIT_AT {
+            self.parts = Some(Box::new(std::array::from_fn(|_| HashTable::new())));
+            std::mem::take(&mut self.small).into_iter().for_each(|moved| self.insert(moved, hash_of));
+        }
+        let hash = hash_of(&number);
+        self.part_mut(hash).insert_unique(hash, number, hash_of);
+    }
+
+    pub(crate) fn remove(&mut self, hash: u64, number: u32) {
+        if let Ok(entry) = self.part_mut(hash).find_entry(hash, |&other| other == number) {
+            entry.remove();
+        }
+    }
+
+    pub(crate) fn allocation_size(&self) -> usize {
+        self.parts.iter().flat_map(|parts| parts.iter()).chain([&self.small]).map(HashTable::allocation_size).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+    use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
+    #[test]
+    fn no_insertion_moves_the_whole_table() {
+        let calls = Cell::new(0);
+        let hash_of = |number: &u32| {
+            calls.set(calls.get() + 1);
+            BuildHasherDefault::<DefaultHasher>::new().hash_one(number)
+        };
+        let mut table = Table::default();
+        for number in 0..120_000 {
+            table.insert(number, hash_of);
+            assert!(calls.take() < 4 * SPLIT_AT, "at {number}");
+        }
+        (0..120_000).step_by(2).for_each(|number| table.remove(hash_of(&number), number));
+        for number in 0..120_000 {
+            assert_eq!(table.find(hash_of(&number), |&other| other == number).is_some(), number % 2 == 1);
+        }
+    }
+}
