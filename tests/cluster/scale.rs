@@ -63,6 +63,25 @@ fn a_retained_image_is_written_once_and_survives_its_replacement_and_a_crash() {
 }
 
 #[test]
+fn an_image_that_is_replicated_in_pieces_survives_a_crash() {
+    let mut cluster = Cluster::with(3, &["store.shards=1"]);
+    let image: String = (0..800_000).map(|number| format!("{number:7}")).collect();
+    cluster[0].v5("publisher").retain("firmware", &image, 1);
+    let device = |node: usize| Connect::v5(&format!("device-{node}")).persistent();
+    let clients = [0, 1, 2].map(|node| subscriber(&cluster, node, &device(node).manual(), "firmware"));
+    for mut client in clients {
+        assert!(client.expect_publish().text() == image);
+    }
+    cluster[0].v5("publisher").retain("firmware", "newer", 1);
+    crash(&mut cluster);
+    for node in 0..3 {
+        let mut client = cluster.connect_client(node, &device(node));
+        assert!(client.expect_publish().text() == image);
+        client.expect_payload("newer");
+    }
+}
+
+#[test]
 fn a_node_stays_ready_for_the_consumer_when_a_backlog_fills_all_disks() {
     let mut cluster = Cluster::prepare_with(3, &["session.queue_bytes=unlimited"]);
     let _disks = [0, 1, 2].map(|node| Disk::tmpfs(&cluster[node].data(), 160).unwrap_or_else(|why| missing(&why)));

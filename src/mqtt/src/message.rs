@@ -78,6 +78,14 @@ impl Message {
         }
     }
 
+    /// A copy whose payload is the concatenation of `pieces`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_payload(&self, pieces: &[&[u8]]) -> Self {
+        let body = [&[self.topic_bytes(), self.properties()], pieces].concat().concat();
+        Self { body: body.into_boxed_slice(), ..*self }
+    }
+
     /// The topic name.
     #[must_use]
     pub fn topic(&self) -> &str {

@@ -83,8 +83,10 @@ impl Shard {
                 self.queue_retained(session, &filter, entries, after, effects)
             }
             Op::Pin { key, message, now } => self.pins.add(key, message, now),
+            Op::JoinPins { key, head, pieces, now } => self.pins.join(key, &head, &pieces, now),
             Op::Unpin { keys, now } => self.unpin(&keys, now),
             Op::QueuePinned { session, filter, key, qos, identifiers, now } => {
+                // The pin can be missing only after its replay has ended, and `queue_retained` ignores such a replay too.
                 if let Some(message) = self.pins.get(key, now) {
                     self.added.expect_reference(&message);
                     let after = Some(message.topic().into());

@@ -37,7 +37,7 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) {
         let Attachment { incarnation, user, expiry, epoch, will, limits } = attachment;
-        if let Some(&id) = self.by_client.get(&client_id)
+        if let Some(id) = self.session_id_by_client(&client_id)
             && let Some(session) = self.sessions.get_mut(&id)
         {
             // Another incarnation has the session, and its last operations may still be in flight. The broker closes
@@ -70,10 +70,10 @@ impl Shard {
                 self.crowded.update(session);
                 session.ledger.has_own_expiry = false;
                 session.set_login(None);
-                let was_attached = std::mem::replace(&mut session.attached, true);
+                session.attached = true;
                 session.rows.session_row_dirty = true;
                 mark_dirty(&mut self.dirty_sessions, session);
-                self.sessions.attached += usize::from(!was_attached);
+                self.sessions.attached.insert(id);
                 effects.push(Effect::Attached { session: id, client_id, incarnation, epoch, present: true });
                 return;
             }
@@ -88,7 +88,6 @@ impl Shard {
         let mut session = Box::new(Session { user, epoch, attached: true, incarnation, expiry, will, ..blank });
         mark_dirty(&mut self.dirty_sessions, &mut session);
         self.sessions.insert(id, session);
-        self.by_client.insert(client_id.clone(), id);
         effects.push(Effect::Attached { session: id, client_id, incarnation, epoch, present: false });
     }
 
@@ -187,8 +186,6 @@ impl Shard {
         if session.assignments.is_some() {
             self.groups.remove(&share_of(&session));
             self.groups_with_departed_members.remove(&id);
-        } else {
-            self.by_client.remove(&session.client_id);
         }
         if let Some(at) = session.queue.deadline {
             self.deadlines.clear(at, Deadline::Messages(id));

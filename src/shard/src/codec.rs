@@ -154,7 +154,8 @@ fn options() -> impl Options {
 
 /// Appends `value` to `out`.
 pub(crate) fn write(value: &impl Serialize, out: &mut Vec<u8>) {
-    options().serialize_into(&mut *out, value).expect("a Vec takes all, and no value comes near the limit");
+    // With a limit, bincode would first measure the value.
+    options().with_no_limit().serialize_into(&mut *out, value).expect("a Vec accepts every write");
 }
 
 /// Encodes `value`, with the format version in front.

@@ -18,6 +18,12 @@ pub(crate) struct CrowdedQueues(BTreeSet<(u8, SessionId)>);
 impl CrowdedQueues {
     #[inline]
     pub(crate) fn update(&mut self, session: &mut Session) {
+        if session.queue.len() >= session.limits.messages / 2 || session.queue.bytes() >= session.limits.bytes / 2 {
+            self.move_up(session);
+        }
+    }
+
+    fn move_up(&mut self, session: &mut Session) {
         let used = [(session.queue.len(), session.limits.messages), (session.queue.bytes(), session.limits.bytes)];
         let next = u64::from(MIN_TENTHS.max(session.crowded_tenths + 1));
         if next <= 10

@@ -268,8 +268,8 @@ impl Shard {
     }
 
     pub(crate) fn set_own_expiry(&mut self, client_id: &str, epoch: u64) {
-        let Some(id) = self.by_client.get(client_id) else { return };
-        let Some(session) = self.sessions.get_mut(id).filter(|session| session.epoch == epoch) else { return };
+        let Some(id) = self.session_id_by_client(client_id) else { return };
+        let Some(session) = self.sessions.get_mut(&id).filter(|session| session.epoch == epoch) else { return };
         session.ledger.has_own_expiry = true;
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);

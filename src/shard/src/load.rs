@@ -183,7 +183,7 @@ impl Loader {
         let another = match share {
             _ if dead_letters.is_some() => None,
             Some(share) => self.shard.groups.insert(share, id),
-            None => self.shard.by_client.insert(session_row.client_id.clone(), id),
+            None => self.shard.session_id_by_client(&session_row.client_id),
         };
         if another.is_some() {
             return Err(TablesError::corrupt(key, "its client has another session"));

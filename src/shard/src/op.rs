@@ -516,6 +516,17 @@ pub enum Op {
         /// When.
         now: Wall,
     },
+    /// Replaces pinned pieces of a payload with the whole message. Does nothing if a piece is missing.
+    JoinPins {
+        /// The key of the new pin.
+        key: u64,
+        /// The message without its payload.
+        head: Arc<Message>,
+        /// The keys of the pieces, in order.
+        pieces: Vec<u64>,
+        /// When.
+        now: Wall,
+    },
 }
 
 /// The parts of a publication that most do without.

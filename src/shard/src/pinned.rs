@@ -38,6 +38,21 @@ impl Pins {
         self.by_key.entry(key).or_insert(Pin { message: loaded::share(message, None), parts: 0, used_at: now });
     }
 
+    pub(crate) fn join(&mut self, key: u64, head: &Message, pieces: &[u64], now: Wall) {
+        let payloads: Option<Vec<_>> =
+            pieces.iter().map(|piece| Some(self.by_key.get(piece)?.message.payload())).collect();
+        let Some(whole) = payloads.map(|payloads| head.with_payload(&payloads)) else { return };
+        pieces.iter().for_each(|piece| self.remove(*piece));
+        self.add(key, Arc::new(whole), now);
+    }
+
+    fn remove(&mut self, key: u64) {
+        match self.by_key.remove(&key) {
+            Some(Pin { parts: 0, message, .. }) => self.unwritten_bytes -= message.size(),
+            written => self.removed.extend(written.map(|pin| (key, pin.parts))),
+        }
+    }
+
     pub(crate) fn get(&mut self, key: u64, now: Wall) -> Option<Arc<Message>> {
         let pin = self.by_key.get_mut(&key)?;
         pin.used_at = now;
@@ -80,14 +95,14 @@ impl Shard {
     }
 
     pub(crate) fn unpin(&mut self, keys: &[u64], now: Wall) {
-        let connected = self.sessions.values().filter(|session| session.attached).take(self.sessions.attached);
+        let connected = self.sessions.connected();
         let replaying: Vec<_> =
             connected.flat_map(Session::subscriptions).filter(|(_, state)| state.replay.is_some()).collect();
         for &key in keys {
             let is_needed =
                 |message: Arc<Message>| replaying.iter().any(|(filter, _)| topic::matches(filter, message.topic()));
             if !self.pins.get(key, now).is_some_and(is_needed) {
-                self.pins.removed.extend(self.pins.by_key.remove(&key).map(|pin| (key, pin.parts)));
+                self.pins.remove(key);
             }
         }
     }

@@ -280,7 +280,9 @@ impl Queue {
     /// Moves waiting entries into the window, as far as it has room.
     fn fill_window(&mut self) {
         while self.free_window() > 0 {
-            let Some((sequence, weight)) = self.live_from(self.in_flight.end).next() else {
+            let waiting =
+                if self.len > self.in_flight.messages { self.live_from(self.in_flight.end).next() } else { None };
+            let Some((sequence, weight)) = waiting else {
                 self.in_flight.end = self.next;
                 return;
             };
@@ -369,6 +371,7 @@ impl Queue {
     }
 
     /// Adds an entry, which must carry the sequence `next`.
+    #[inline]
     pub(crate) fn push(&mut self, entry: StoredEntry, weight: Weight) {
         debug_assert_eq!(entry.sequence, self.next, "entries are numbered in order");
         if self.has_window() {
@@ -381,6 +384,10 @@ impl Queue {
             self.qos0_end = self.next + 1;
         }
         self.expiring.extend(entry.message.expires.map(|at| (at, entry.sequence)));
+        if self.tail.capacity() == 0 {
+            // After a broadcast, every offline session has a short tail. The default capacity would double their memory.
+            self.tail.reserve_exact(2);
+        }
         self.tail.push_back(Some(entry));
         self.weights.push_back(weight);
         self.next += 1;

@@ -14,7 +14,7 @@ use crate::publication_dedup::PublicationKind;
 use crate::queue::Released;
 use crate::session::Session;
 use crate::shard::{Shard, Totals};
-use crate::stored_entry::StoredEntry;
+use crate::stored_entry::{ArrivalTime, StoredEntry};
 use crate::weight::Weight;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
@@ -60,21 +60,24 @@ impl Shard {
 
     pub(crate) fn enqueue_one(&mut self, message: &Arc<Message>, target: Target, effects: &mut Vec<Effect>) {
         let Target { session: id, qos, retain, identifiers, share } = target;
-        let Some(session) = self.sessions.get(&id) else {
-            let message = Arc::clone(message);
-            let entry =
-                Entry { sequence: u64::MAX, message, qos, retain, identifiers: None, share, pubrec_received: false };
-            return effects.extend(orphaned(id, &entry));
-        };
         let weight = Weight::of_entry(message, &identifiers);
-        let sequence = session.queue.next();
-        if !has_room(session, weight) && !self.make_room(id, weight, effects) {
-            return;
-        }
         let identifiers = (!identifiers.is_empty()).then(|| Arc::from(identifiers));
-        let entry =
-            Entry { sequence, message: message.clone(), qos, retain, identifiers, share, pubrec_received: false };
-        self.push(id, entry.clone(), weight);
+        let message = Arc::clone(message);
+        let mut entry = Entry { sequence: u64::MAX, message, qos, retain, identifiers, share, pubrec_received: false };
+        let arrived = self.last_arrival();
+        let is_queued = self.push_with(id, weight, |session| {
+            entry.sequence = session.queue.next();
+            has_room(session, weight).then(|| StoredEntry { entry: entry.clone(), arrived, history: None })
+        });
+        if !is_queued {
+            if self.sessions.get(&id).is_none() {
+                return effects.extend(orphaned(id, &Entry { identifiers: None, ..entry }));
+            }
+            if !self.make_room(id, weight, effects) {
+                return;
+            }
+            self.push(id, entry.clone(), weight);
+        }
         effects.push(Effect::Queued { session: id, entry });
     }
 
@@ -162,13 +165,28 @@ impl Shard {
         }
     }
 
+    fn last_arrival(&self) -> Option<ArrivalTime> {
+        self.ledger.as_ref()?.last_arrival
+    }
+
     fn push(&mut self, id: SessionId, entry: Entry, weight: Weight) {
-        let arrived = self.ledger.as_ref().and_then(|ledger| ledger.last_arrival);
-        self.push_stored(id, StoredEntry { entry, arrived, history: None }, weight);
+        self.push_stored(id, StoredEntry { entry, arrived: self.last_arrival(), history: None }, weight);
     }
 
     pub(crate) fn push_stored(&mut self, id: SessionId, entry: StoredEntry, weight: Weight) {
-        let Some((session, freezer)) = self.sessions.get_unwritten(&id) else { return };
+        self.push_with(id, weight, |_| Some(entry));
+    }
+
+    /// Appends the entry that `entry_for` returns, with one lookup of the session. Returns whether it did.
+    #[inline]
+    fn push_with(
+        &mut self,
+        id: SessionId,
+        weight: Weight,
+        entry_for: impl FnOnce(&Session) -> Option<StoredEntry>,
+    ) -> bool {
+        let Some((session, freezer)) = self.sessions.get_unwritten(&id) else { return false };
+        let Some(entry) = entry_for(session) else { return false };
         let expires = entry.message.expires;
         self.added.add(&entry.message, weight);
         session.queue.push(entry, weight);
@@ -188,6 +206,7 @@ impl Shard {
         if let Some(at) = expires {
             self.expect_expiry(id, at);
         }
+        true
     }
 
     /// Messages of a queue expire at `at`, maybe before all others.
@@ -346,8 +365,8 @@ impl Shard {
     }
 
     pub(crate) fn set_window(&mut self, client_id: &str, epoch: u64, window: u16) {
-        let Some(id) = self.by_client.get(client_id) else { return };
-        let Some(session) = self.sessions.get_mut(id).filter(|session| session.epoch == epoch) else { return };
+        let Some(id) = self.session_id_by_client(client_id) else { return };
+        let Some(session) = self.sessions.get_mut(&id).filter(|session| session.epoch == epoch) else { return };
         session.queue.open_window(window);
         if !session.attached {
             session.queue.close_window(session.first_unsent());

@@ -1,54 +1,52 @@
 //! All sessions of a shard. One that a freeze has still to write is written before it changes.
+//!
+//! The indexes are B-trees. A hash table moves all its entries when it grows. With a million sessions, that would pause every
+//! node at the same log entry, for long enough to lose the quorum.
 
 use crate::freezer::Freezer;
 use crate::session::Session;
 use nightjar_base::{SessionId, ShardId};
-use std::collections::{BTreeMap, HashMap};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
 
-/// Hashes session ids. We assign them ourselves, so no client can make them collide.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct IdHasher(u64);
-
-impl Hasher for IdHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        for &byte in bytes {
-            self.write_u64(self.0 ^ u64::from(byte));
-        }
-    }
-
-    fn write_u64(&mut self, number: u64) {
-        // The map takes its buckets from the low bits and its tags from the high ones; an odd factor serves both.
-        const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
-        const TAG: u64 = 0xff << 56;
-        // Eight consecutive ids get adjacent buckets. That saves most cache misses when all sessions are loaded.
-        let bucket = (number >> 3).wrapping_mul(FACTOR) << 3 | number & 7;
-        self.0 = number.wrapping_mul(FACTOR) & TAG | bucket & !TAG;
-    }
-}
-
-/// Sessions by id. Never iterated where the order could show.
 #[derive(Debug)]
 pub(crate) struct Sessions {
-    by_id: HashMap<SessionId, Box<Session>, BuildHasherDefault<IdHasher>>,
+    by_id: BTreeMap<SessionId, Box<Session>>,
+    /// The sessions of clients, by the hash of the client ID. Comparing the IDs themselves would miss the CPU cache at each step.
+    by_client: BTreeSet<(u64, SessionId)>,
+    hasher: RandomState,
     /// Kept apart, so that a late operation for an ended session cannot reach its dead letters.
     pub(crate) dead_letters: BTreeMap<SessionId, Box<Session>>,
     pub(crate) freezer: Freezer,
-    /// How many of them a connection has. Whoever attaches one that was there counts it.
-    pub(crate) attached: usize,
+    /// The sessions that have a connection. The code that resumes a session adds it.
+    pub(crate) attached: BTreeSet<SessionId>,
 }
 
 impl Sessions {
     pub(crate) fn new(shard: ShardId) -> Self {
-        Self { by_id: HashMap::default(), dead_letters: BTreeMap::new(), freezer: Freezer::new(shard), attached: 0 }
+        Self {
+            by_id: BTreeMap::new(),
+            by_client: BTreeSet::new(),
+            hasher: RandomState::new(),
+            dead_letters: BTreeMap::new(),
+            freezer: Freezer::new(shard),
+            attached: BTreeSet::new(),
+        }
     }
 
     pub(crate) fn get(&self, id: &SessionId) -> Option<&Session> {
         self.by_id.get(id).map(|session| &**session)
+    }
+
+    pub(crate) fn of_client(&self, client_id: &str) -> Option<&Session> {
+        let hash = self.hasher.hash_one(client_id);
+        let candidates = self.by_client.range((hash, SessionId(0))..).take_while(|(other, _)| *other == hash);
+        candidates.filter_map(|(_, id)| self.get(id)).find(|session| *session.client_id == *client_id)
+    }
+
+    /// The sessions that have a connection, in the order of their IDs.
+    pub(crate) fn connected(&self) -> impl Iterator<Item = &Session> {
+        self.attached.iter().filter_map(|id| self.get(id))
     }
 
     /// For a change: the session's rows are as they were when the freeze began that is under way.
@@ -78,22 +76,27 @@ impl Sessions {
         let session = self.by_id.get_mut(&id).filter(|session| session.attached && session.epoch == epoch)?;
         self.freezer.write_before_change(session);
         session.attached = false;
-        self.attached -= 1;
+        self.attached.remove(&id);
         Some(session)
     }
 
     pub(crate) fn insert(&mut self, id: SessionId, session: Box<Session>) {
-        self.attached += usize::from(session.attached);
+        self.attached.extend(session.attached.then_some(id));
+        if session.assignments.is_none() && session.dead_letters.is_none() {
+            self.by_client.insert((self.hasher.hash_one(&*session.client_id), id));
+        }
         self.by_id.insert(id, session);
     }
 
     pub(crate) fn remove(&mut self, id: &SessionId) -> Option<Box<Session>> {
         let mut session = self.by_id.remove(id)?;
-        self.attached -= usize::from(session.attached);
+        self.attached.remove(id);
+        self.by_client.remove(&(self.hasher.hash_one(&*session.client_id), *id));
         self.freezer.write_before_change(&mut session);
         Some(session)
     }
 
+    /// In the order of their IDs.
     pub(crate) fn values(&self) -> impl Iterator<Item = &Session> {
         self.by_id.values().map(|session| &**session)
     }

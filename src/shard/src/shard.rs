@@ -24,7 +24,7 @@ use crate::users::Users;
 use nightjar_base::{FrozenRows, SessionId, ShardId, Tables, TablesError, Wall};
 use nightjar_dynsec::Directory;
 use nightjar_mqtt::Message;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -63,7 +63,6 @@ pub struct Shard {
     pub(crate) id: ShardId,
     pub(crate) applied: u64,
     pub(crate) sessions: Sessions,
-    pub(crate) by_client: HashMap<Arc<str>, SessionId>,
     /// The queues of shared subscriptions, by `$share/group/filter`. They are among the sessions.
     pub(crate) groups: BTreeMap<Arc<str>, SessionId>,
     /// Queues of shared subscriptions that still hold messages for sessions that have unsubscribed.
@@ -113,7 +112,6 @@ impl Shard {
             id,
             applied: 0,
             sessions: Sessions::new(id),
-            by_client: HashMap::new(),
             groups: BTreeMap::new(),
             groups_with_departed_members: BTreeSet::new(),
             next_session: 1,
@@ -250,13 +248,13 @@ impl Shard {
     /// The session of a client.
     #[must_use]
     pub fn session_id_by_client(&self, client_id: &str) -> Option<SessionId> {
-        self.by_client.get(client_id).copied()
+        self.sessions.of_client(client_id).map(Session::id)
     }
 
     /// The head of a client's session.
     #[must_use]
     pub fn session_by_client(&self, client_id: &str) -> Option<&Session> {
-        self.session(self.session_id_by_client(client_id)?)
+        self.sessions.of_client(client_id)
     }
 
     /// A session's head.
@@ -292,28 +290,28 @@ impl Shard {
         self.sessions_where(|_| true)
     }
 
-    /// The sessions that `is_wanted` accepts, in the order of their ids. Only those are sorted.
+    /// The sessions that `is_wanted` accepts, in the order of their ids.
     pub fn sessions_where(&self, mut is_wanted: impl FnMut(&&Session) -> bool) -> impl Iterator<Item = &Session> {
         let wanted = self.sessions.values().filter(|session| is_wanted(session) && session.assignments.is_none());
-        // With the id beside the reference, sorting does not touch the sessions.
-        let mut found: Vec<_> = wanted.map(|session| (session.id, session)).collect();
-        found.sort_unstable_by_key(|(id, _)| *id);
-        found.into_iter().map(|(_, session)| session)
+        // Collected, so that the iterator does not hold the predicate.
+        wanted.collect::<Vec<_>>().into_iter()
     }
 
     /// The sessions that are connected at `incarnation`, in the order of their ids.
     pub fn sessions_at(&self, incarnation: u64) -> impl Iterator<Item = &Session> {
-        let all = self.sessions.values();
-        let mut found: Vec<&Session> =
-            all.filter(|session| session.attached && session.incarnation == incarnation).collect();
-        found.sort_unstable_by_key(|session| session.id);
-        found.into_iter()
+        self.connected_sessions().filter(move |session| session.incarnation == incarnation)
+    }
+
+    /// The sessions that have a connection. It does not visit the others.
+    #[doc(hidden)]
+    pub fn connected_sessions(&self) -> impl Iterator<Item = &Session> {
+        self.sessions.connected()
     }
 
     /// How many sessions a connection has.
     #[must_use]
     pub fn attached_count(&self) -> usize {
-        self.sessions.attached
+        self.sessions.attached.len()
     }
 
     /// How many sessions there are.

@@ -5,6 +5,7 @@
 //! memory waits for no disk either. Only one of them all reads for a connection at a time: [`Reading`] is set under its
 //! lock meanwhile, and entries that are applied in between only mark the connection as lagging.
 
+mod pin_pieces;
 pub(crate) mod pins;
 pub(crate) mod replay;
 pub(crate) mod waiting_memory;

@@ -1,6 +1,7 @@
 //! Pins large retained messages in the shard of the sessions that fetch them, so that the journal has each one once.
 //! `shard/pinned.rs` explains why a replay can rely on a pin.
 
+use super::pin_pieces::{Upload, is_piece};
 use crate::Broker;
 use nightjar_base::{Position, ShardId};
 use nightjar_mqtt::Message;
@@ -32,29 +33,38 @@ struct Submitted {
 
 /// The pins that are not applied yet. Later operations of this node for the same shard follow them in the log.
 #[derive(Default)]
-pub(crate) struct PendingPins(Mutex<Vec<Submitted>>);
+pub(crate) struct PendingPins {
+    whole: Mutex<Vec<Submitted>>,
+    /// One at a time, which bounds the memory of the pieces.
+    upload: Mutex<Option<Upload>>,
+}
 
 fn forget_finished(broker: &Broker, pending: &mut Vec<Submitted>) {
     pending.retain(|pin| pin.position > broker.store.applied() && pin.incarnation == broker.cluster.incarnation());
 }
 
-/// The key under which `shard` has or will have the message. `None` if the message must travel in its operation.
-pub(super) fn key_for(broker: &Broker, shard: ShardId, message: &Arc<Message>) -> Option<u64> {
+enum Lookup {
+    Pinned(u64),
+    Missing,
+    Unavailable,
+}
+
+fn look_up(broker: &Broker, pending: &mut Vec<Submitted>, shard: ShardId, message: &Arc<Message>) -> Lookup {
     if !broker.store.lock(shard).has_ledger() {
-        return None;
+        return Lookup::Unavailable;
     }
-    let mut pending = broker.pending_pins.0.lock();
-    forget_finished(broker, &mut pending);
+    forget_finished(broker, pending);
     let mut known: Vec<_> = pending.iter().map(|pin| (pin.shard, pin.key, Arc::clone(&pin.message))).collect();
     for other in (0..broker.store.shard_count()).map(ShardId) {
         known.extend(broker.store.lock(other).pinned().map(|(key, message)| (other, key, Arc::clone(message))));
     }
+    known.retain(|(.., pinned)| !is_piece(pinned));
     let own = || known.iter().filter(|(other, ..)| *other == shard);
     if let Some((_, key, _)) = own().find(|(.., pinned)| pinned == message) {
-        return Some(*key);
+        return Lookup::Pinned(*key);
     }
     if own().count() >= if message.size() < LARGE_BYTES { MAX_PINS / 2 } else { MAX_PINS } {
-        return None;
+        return Lookup::Unavailable;
     }
     // Shards share the memory of equal messages.
     known.sort_unstable_by_key(|(.., pinned)| Arc::as_ptr(pinned));
@@ -62,7 +72,39 @@ pub(super) fn key_for(broker: &Broker, shard: ShardId, message: &Arc<Message>) -
     let bytes =
         known.iter().map(|(.., pinned)| pinned).chain([message]).map(|pinned| pinned.size() as u64).sum::<u64>();
     if bytes > MAX_BYTES.min(broker.limits.load().memory_mark / MEMORY_PART) {
-        return None;
+        return Lookup::Unavailable;
+    }
+    Lookup::Missing
+}
+
+/// Takes one step towards pinning a message in pieces. Returns the position to wait for, or `None` when [`key_for`] may follow.
+pub(super) fn prepare(broker: &Broker, shard: ShardId, message: &Arc<Message>) -> Option<Position> {
+    let mut slot = broker.pending_pins.upload.lock();
+    loop {
+        let is_missing =
+            matches!(look_up(broker, &mut broker.pending_pins.whole.lock(), shard, message), Lookup::Missing);
+        if !is_missing {
+            slot.take_if(|upload| upload.shard == shard && upload.message == *message);
+            return None;
+        }
+        // This may continue the upload of another replay, whose client may have left.
+        let upload = slot.get_or_insert_with(|| Upload::new(shard, Arc::clone(message)));
+        if let Some(position) = upload.step(&broker.store, broker.clock.now()) {
+            return Some(position);
+        }
+        // After a failed upload, this pins the message in one operation.
+        key_for(broker, upload.shard, &upload.message);
+        *slot = None;
+    }
+}
+
+/// The key under which `shard` has or will have the message. `None` if the message must travel in its operation.
+pub(super) fn key_for(broker: &Broker, shard: ShardId, message: &Arc<Message>) -> Option<u64> {
+    let mut pending = broker.pending_pins.whole.lock();
+    match look_up(broker, &mut pending, shard, message) {
+        Lookup::Pinned(key) => return Some(key),
+        Lookup::Unavailable => return None,
+        Lookup::Missing => {}
     }
     let key = entropy::u64();
     let incarnation = broker.cluster.incarnation();
@@ -76,7 +118,8 @@ pub(super) fn key_for(broker: &Broker, shard: ShardId, message: &Arc<Message>) -
 pub(crate) async fn remove_idle(broker: Arc<Broker>) {
     loop {
         task::sleep(Duration::from_millis(IDLE_MS)).await;
-        forget_finished(&broker, &mut broker.pending_pins.0.lock());
+        broker.pending_pins.upload.lock().take_if(|upload| std::mem::replace(&mut upload.is_idle, true));
+        forget_finished(&broker, &mut broker.pending_pins.whole.lock());
         for shard in (0..broker.store.shard_count()).map(ShardId).filter(|shard| broker.cluster.leads(*shard)) {
             let now = broker.clock.now();
             let keys = broker.store.lock(shard).idle_pins(now, IDLE_MS);

@@ -116,6 +116,13 @@ impl RetainedReplay {
         if lane != Lane::Store && (is_paced || bytes >= LARGE_PAGE && broker.store.congested()) {
             return Step::Move(Lane::Store);
         }
+        if is_paced && let Some(subscriber) = client.subscriber.upgrade() {
+            let mut very_large = self.pinnable(&subscriber, &page).filter(|(_, message)| message.size() >= PACED_PAGE);
+            if let Some(position) = very_large.find_map(|(shard, message)| pins::prepare(broker, shard, message)) {
+                broker.backlog_reader.pace_by(position);
+                return Step::Move(Lane::Store);
+            }
+        }
         let complete = self.send_page(broker, client, &page, now);
         if is_paced {
             broker.backlog_reader.pace_by(self.position);
@@ -154,12 +161,9 @@ impl RetainedReplay {
         let subscriber = client.subscriber.upgrade();
         let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
         let overlaps = subscriber.as_ref().map(|of| of.overlapping_rules(&self.filter)).unwrap_or_default();
-        // A bridge gets each message with its own stamp.
-        let pinned = subscriber
-            .as_ref()
-            .filter(|_| !is_bridge)
-            .map(|subscriber| self.pin(broker, subscriber, page))
-            .unwrap_or_default();
+        let pinnable = subscriber.iter().flat_map(|subscriber| self.pinnable(subscriber, page));
+        let pinned: Vec<_> =
+            pinnable.filter_map(|(shard, message)| Some((message, pins::key_for(broker, shard, message)?))).collect();
         let mut state = client.lock();
         let (mut complete, mut last) = (true, None);
         for RetainedMessage { message, present_since_index, at } in page {
@@ -221,20 +225,19 @@ impl RetainedReplay {
         complete
     }
 
-    /// Pins the large messages of a page that will go through the session's queue. Returns them with their keys.
-    fn pin<'p>(
+    /// The large messages of a page that will go through the session's queue, with the shard of that queue.
+    fn pinnable<'p>(
         &self,
-        broker: &Broker,
-        subscriber: &Subscriber,
+        subscriber: &'p Subscriber,
         page: &'p [RetainedMessage],
-    ) -> Vec<(&'p Arc<Message>, u64)> {
-        let Some((shard, _)) = subscriber.session.filter(|_| self.queued_bytes(page) > 0) else { return Vec::new() };
-        let queued = page.iter().map(|found| &found.message).filter(|message| {
+    ) -> impl Iterator<Item = (ShardId, &'p Arc<Message>)> + use<'p> {
+        // A bridge gets each message with its own stamp.
+        let session = subscriber.session.filter(|_| self.queued_bytes(page) > 0 && !subscriber.is_bridge_connection());
+        page.iter().filter_map(move |found| Some((session?.0, &found.message))).filter(|(_, message)| {
             message.qos > QoS::AtMostOnce
                 && message.size() >= pins::MIN_BYTES
                 && subscriber.may_receive(message.topic())
-        });
-        queued.filter_map(|message| Some((message, pins::key_for(broker, shard, message)?))).collect()
+        })
     }
 
     /// The operations that queue `entries` in order. Each one moves the durable cursor only past its own messages.

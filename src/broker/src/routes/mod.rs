@@ -7,13 +7,14 @@ use crate::outbound::local_group::GroupMembers;
 use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::{SubscriptionOptions, topic};
-use nightjar_platform::collections::{FastState, HashMap};
 use nightjar_router::Router;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-type Subscribers = HashMap<SessionId, Arc<Subscriber>, FastState>;
+/// A B-tree grows without pauses, and a broadcast visits it in order.
+type Subscribers = BTreeMap<SessionId, Arc<Subscriber>>;
 
 /// The subscriptions of this node's connections and of all persistent sessions.
 pub(crate) struct Routes {

@@ -235,9 +235,7 @@ fn detach_orphaned_sessions(member: &Arc<Member>, leads: &BTreeSet<ShardId>, led
             incarnations.extend(latest.iter().filter(|incarnation| !store.is_fenced(incarnation.0)));
             if is_new {
                 // The former leader may have gone before it did this.
-                let attached = store
-                    .sessions_where(|session| session.attached())
-                    .map(|session| IncarnationId(session.incarnation()));
+                let attached = store.connected_sessions().map(|session| IncarnationId(session.incarnation()));
                 incarnations.extend(attached.filter(|incarnation| fenced.contains(incarnation)));
             }
             incarnations

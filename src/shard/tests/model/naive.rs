@@ -358,6 +358,7 @@ impl Naive {
             | Op::SetLogin { .. }
             | Op::Pin { .. }
             | Op::QueuePinned { .. }
+            | Op::JoinPins { .. }
             | Op::Unpin { .. }
             | Op::DelayFor { .. }
             | Op::SetDelayedAside { .. }

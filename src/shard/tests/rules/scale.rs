@@ -81,6 +81,23 @@ fn a_pin_survives_a_restart_and_stays_while_a_replay_needs_it() {
 }
 
 #[test]
+fn pieces_are_joined_across_a_restart_but_only_if_all_are_there() {
+    let (mut bench, _) = fleet(0);
+    let now = Wall(1);
+    let piece = |key, payload: &[u8]| Op::Pin { key, message: Arc::new(Message::new("", &[], payload)), now };
+    let join = |key| Op::JoinPins { key, head: Arc::new(Message::new("image", &[1, 1], &[])), pieces: vec![2, 1], now };
+    bench.apply(piece(1, b"ware"));
+    bench.apply(join(7));
+    bench.reload();
+    for op in [piece(2, b"firm"), join(8), join(9)] {
+        bench.apply(op);
+    }
+    bench.reload();
+    let whole = Arc::new(Message::new("image", &[1, 1], b"firmware"));
+    assert_eq!(bench.shard.pinned().collect::<Vec<_>>(), [(8, &whole)]);
+}
+
+#[test]
 fn a_start_needs_no_payloads_but_a_check_reads_them() {
     let (mut bench, sessions) = fleet(1);
     let sizes: Vec<usize> = [300; 200].into_iter().chain([20_000, 100_000]).collect();

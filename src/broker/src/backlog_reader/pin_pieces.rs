@@ -1,0 +1,64 @@
+//! Replicates a very large pin in pieces, so that other clients' operations can commit in between.
+//!
+//! A piece is a pin without a topic, and has its index in place of properties. Nodes that need the same message take
+//! its pieces in random order, and reuse each other's.
+
+use nightjar_base::{Position, ShardId, Wall};
+use nightjar_mqtt::Message;
+use nightjar_platform::entropy;
+use nightjar_shard::internal::Op;
+use nightjar_store::Store;
+use std::sync::Arc;
+
+const PIECE_BYTES: usize = 256 << 10;
+
+pub(super) fn is_piece(message: &Message) -> bool {
+    message.topic_bytes().is_empty()
+}
+
+pub(super) struct Upload {
+    pub(super) shard: ShardId,
+    pub(super) message: Arc<Message>,
+    /// The indexes of the pieces that have no key yet.
+    missing: Vec<usize>,
+    keys: Vec<u64>,
+    /// The position of the operation that joins the pieces, once it is submitted.
+    joined_at: Option<Position>,
+    /// Set by the periodic cleanup, and cleared by each step.
+    pub(super) is_idle: bool,
+}
+
+impl Upload {
+    pub(super) fn new(shard: ShardId, message: Arc<Message>) -> Self {
+        let count = message.payload().len().div_ceil(PIECE_BYTES);
+        Self { shard, message, missing: (0..count).collect(), keys: vec![0; count], joined_at: None, is_idle: false }
+    }
+
+    /// Submits the next operation, and returns the position to wait for. `None` when the upload is over. It has failed then if a
+    /// piece was lost or has expired.
+    pub(super) fn step(&mut self, store: &Store, now: Wall) -> Option<Position> {
+        self.is_idle = false;
+        if let Some(position) = self.joined_at {
+            return (store.applied() < position).then_some(position);
+        }
+        let pinned: Vec<_> = store.lock(self.shard).pinned().map(|(key, message)| (key, Arc::clone(message))).collect();
+        if pinned.iter().any(|(_, message)| *message == self.message) {
+            return None;
+        }
+        let key = entropy::u64();
+        let submit = |op| Some(store.submit_ops(&mut vec![(self.shard, op)], None));
+        while !self.missing.is_empty() {
+            let index = self.missing.swap_remove(entropy::u64() as usize % self.missing.len());
+            let payload = self.message.payload().chunks(PIECE_BYTES).nth(index)?;
+            let piece = Message::new("", &(index as u64).to_le_bytes(), payload);
+            let known = pinned.iter().find(|(_, message)| **message == piece);
+            self.keys[index] = known.map_or(key, |(key, _)| *key);
+            if known.is_none() {
+                return submit(Op::Pin { key, message: Arc::new(piece), now });
+            }
+        }
+        let head = Arc::new(self.message.with_payload(&[]));
+        self.joined_at = submit(Op::JoinPins { key, head, pieces: std::mem::take(&mut self.keys), now });
+        self.joined_at
+    }
+}
