@@ -161,6 +161,9 @@ pub(crate) struct Core {
     pub(crate) overlay_bytes: AtomicUsize,
     /// The part of the overlays that only backpressure can limit.
     pub(crate) unbounded_overlay_bytes: AtomicUsize,
+    /// What the running checkpoint has taken from that part, and holds until it has written the tables. At most the size of one
+    /// checkpoint, so that publishers always have as much again.
+    pub(crate) frozen_bytes: AtomicUsize,
     pub(crate) account: Account,
     /// The token under which places in queues are reserved.
     pub(crate) reservations: AtomicU64,
@@ -292,11 +295,14 @@ impl Core {
             && self.counters.bytes.load(Ordering::Relaxed) + self.pending_bytes.load(Ordering::Relaxed) as u64 > planned
     }
 
-    /// Whether the overlays are twice as large as the size that starts a checkpoint: then the tables cannot keep up,
+    /// Whether the changes in memory are twice the size that starts a checkpoint. The tables cannot keep up then,
     /// and publishers must be slowed down before memory runs out.
     pub(crate) fn is_overlay_too_large(&self) -> bool {
         !self.is_memory()
-            && self.unbounded_overlay_bytes.load(Ordering::Relaxed)
+            && self
+                .unbounded_overlay_bytes
+                .load(Ordering::Relaxed)
+                .saturating_add(self.frozen_bytes.load(Ordering::Relaxed))
                 > self.config.checkpoint_overlay_bytes.saturating_mul(2)
     }
 

@@ -403,6 +403,7 @@ fn new_core(
         durable: AtomicU64::new(0),
         pending_bytes: AtomicUsize::new(0),
         journal_bytes: AtomicU64::new(0),
+        frozen_bytes: AtomicUsize::new(0),
         finished_journal_bytes: AtomicU64::new(0),
         planned_journal_bytes: AtomicU64::new(u64::MAX),
         checkpoint_signal: Mutex::new(CheckpointSignal::default()),

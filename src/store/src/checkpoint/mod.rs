@@ -28,6 +28,8 @@ const MAX_PART_BYTES: usize = 512 << 10;
 /// Entries or KiB that are encoded while a shard is locked, roughly: a millisecond or two, in which nothing durable is
 /// acknowledged.
 const FREEZE_WORK: usize = 1000;
+/// The pause between such steps during a large fan-out. It needs the same lock, and all acknowledgements wait for it.
+const FAN_OUT_PAUSE: Duration = Duration::from_millis(20);
 /// How much more may be stored where space is scarce: a few values that are a little longer stop nobody.
 const MAX_GROWTH: u64 = 1 << 20;
 /// Space that the journal needs besides twice the changes, of which a part may fill a segment only half: other records are
@@ -79,6 +81,7 @@ impl Checkpointer {
                 self.previous[group] = self.checkpointed(group);
             } else if !held && self.core.begin_writing(group) {
                 let done = self.checkpoint_group(group);
+                self.core.frozen_bytes.store(0, Ordering::Relaxed);
                 self.core.end_writing(group);
                 done?;
             }
@@ -158,7 +161,10 @@ impl Checkpointer {
 
     fn checkpoint_group(&mut self, number: usize) -> Result<(), CheckpointAborted> {
         let id = ShardId(u16::try_from(number).expect("there are at most 1025 groups"));
+        let [_, unbounded] = &self.core.overlay_sizes[number];
+        let frozen_bytes = unbounded.load(Ordering::Relaxed).min(self.core.config.checkpoint_overlay_bytes);
         let (applied_state, totals, changes) = self.freeze_group(number)?;
+        self.core.frozen_bytes.store(frozen_bytes, Ordering::Relaxed);
         let applied_states = [applied_state.to_row(id)];
         if !self.core.is_memory() {
             // A standalone node derives this row from the index and does not write it.
@@ -202,6 +208,9 @@ impl Checkpointer {
         let (mut pause, mut rows) = (MIN_RETRY_DELAY, FetchedRows::default());
         loop {
             self.go_on()?;
+            if self.core.with_state(number, |state, _| state.is_within_entry()) {
+                thread::sleep(FAN_OUT_PAUSE);
+            }
             let (frozen, (applied_state, totals)) = self.core.with_state(number, |state, applied| {
                 let frozen = state.continue_freeze(&rows, FREEZE_WORK);
                 self.core.note_state(number, state);

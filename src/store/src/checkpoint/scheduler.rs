@@ -70,7 +70,9 @@ impl Scheduler {
             if wakeup == Wakeup::Stop {
                 self.compactor.cancel();
                 // Whatever the last checkpoint cannot write stays in the journal.
-                return self.checkpointer.checkpoint_groups(true);
+                self.checkpointer.checkpoint_groups(true)?;
+                // One more round frees the segments that it has passed, so that the next start need not read them.
+                return self.checkpointer.checkpoint_groups(false);
             }
             let began = self.clock.tick();
             if wakeup == Wakeup::Request || self.elapsed(self.last_round) >= round_interval {

@@ -4,6 +4,7 @@ use super::*;
 use crate::files::Files;
 use crate::segment::HEADER_BLOCK;
 use crate::{Health, segment};
+use std::sync::atomic::Ordering;
 
 fn fresh(seed: u64) -> (SimDisk, Arc<SimTables>) {
     let disk = SimDisk::new(seed);
@@ -262,6 +263,24 @@ fn checkpoints_wait_for_disk_space_and_slow_publishers_down() {
     assert_eq!(store.stats().checkpoints, 0);
     disk.set_capacity(u64::MAX);
     until("the journal is trimmed", || !store.congested());
+    store.stop();
+}
+
+#[test]
+fn the_rows_of_a_running_checkpoint_count_towards_backpressure() {
+    let (disk, tables) = fresh(1);
+    let config = StoreConfig { checkpoint_overlay_bytes: 100_000, journal_budget: 64 << 20, ..without_checkpoints() };
+    let store = start(config, &disk, &tables);
+    tables.set_paused(true);
+    let add = |bytes| submit_and_wait(&store, vec![retain(&store, "t", &vec![1; bytes])]);
+    add(120_000);
+    until("the checkpoint is in the journal", || store.core.counters.bytes.load(Ordering::Relaxed) > 240_000);
+    add(50_000);
+    assert!(!store.is_behind_with_checkpoints());
+    add(120_000);
+    assert!(store.is_behind_with_checkpoints());
+    tables.set_paused(false);
+    until("backpressure ends", || !store.congested());
     store.stop();
 }
 
