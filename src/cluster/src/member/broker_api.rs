@@ -3,6 +3,7 @@
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::eviction;
 use crate::failure_detector::snapshot;
+use crate::health::report::BLOCKING_REPORTED_SINCE_PROTOCOL;
 use crate::health::serving::{self, ServingState};
 use crate::health::timeouts::{COMMIT_TIMEOUT, RETRY_INTERVAL};
 use crate::member::Member;
@@ -58,7 +59,9 @@ impl ClusterHandle for Member {
     }
 
     fn others_accept_publishers(&self) -> bool {
-        serving::another_accepts_publishers(&snapshot::view(self), &self.control.lock())
+        // Before this protocol, nodes do not report backpressure. All of them could become unready at once.
+        self.protocol() >= BLOCKING_REPORTED_SINCE_PROTOCOL
+            && serving::another_accepts_publishers(&snapshot::view(self), &self.control.lock())
     }
 
     fn is_witness(&self) -> bool {

@@ -1,6 +1,7 @@
 //! How many chunks of a snapshot are in flight. The window grows while that adds no delay, so that a distant link is used
 //! fully, and chunks do not queue up in front of heartbeats on a slow one.
 
+use crate::raft::timing::MIN_HEARTBEAT;
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -22,10 +23,10 @@ impl Window {
 
     /// Records how long a chunk took until it was answered.
     pub(super) fn record(&mut self, round_trip: Duration) {
-        /// Beyond this, one more chunk in the queue of a link could make heartbeats late.
-        const SLOW: Duration = Duration::from_millis(100);
+        // Beyond this, one more chunk in the queue of a link could make heartbeats late.
+        let slow = MIN_HEARTBEAT * 2 / 3;
         self.fastest = self.fastest.min(round_trip);
-        let has_room = round_trip <= self.fastest * 3 / 2 && round_trip <= SLOW;
+        let has_room = round_trip <= self.fastest * 3 / 2 && round_trip <= slow;
         self.size = if has_room { self.size + 1 } else { self.size - 1 }.clamp(1, self.limit);
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// openraft gives a heartbeat three quarters of its interval for the answer, and a leader that gets none takes no proposals. This
 /// is enough for all round trips at which leases work.
-const MIN_HEARTBEAT: Duration = Duration::from_millis(150);
+pub(super) const MIN_HEARTBEAT: Duration = Duration::from_millis(150);
 
 /// The settings of openraft. `may_lose_entries` if a member may come back without its newest entries.
 pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Config> {
