@@ -106,6 +106,15 @@ fn nightjar(tables: &str) -> Broker {
     Broker::configured(&config(tables), &[])
 }
 
+/// Without stamps, a message may arrive three times until its broker has evidence of the loop.
+fn wait_for_loop_detection(brokers: &[&Broker], version: &str) {
+    wait_until("all brokers have detected the loop", WAIT_TIMEOUT, || {
+        let topic = format!("joined/{}", super::support::broker::free_port());
+        brokers.iter().for_each(|broker| publish(broker.port(), &topic, &broker.port().to_string(), 1));
+        version == "5" || brokers.iter().all(|broker| broker.log().contains("bridge loop detected"))
+    });
+}
+
 /// Three brokers in a ring, each with a bridge to the next.
 fn ring(version: &str) {
     let lines = format!("version = \"{version}\"");
@@ -122,12 +131,7 @@ fn ring(version: &str) {
     for (from, to) in [(0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)] {
         wait_until_bridged(ports[from], ports[to], &format!("joined/{from}/{to}"), &format!("joined/{from}/{to}"));
     }
-    // Without stamps a message may arrive three times until its broker has evidence of the loop.
-    wait_until("all know the loop", WAIT_TIMEOUT, || {
-        let topic = format!("joined/{}", super::support::broker::free_port());
-        ports.iter().for_each(|port| publish(*port, &topic, &port.to_string(), 1));
-        version == "5" || brokers.iter().all(|broker| broker.log().contains("bridge loop detected"))
-    });
+    wait_for_loop_detection(&brokers, version);
     each_message_once(&ports, version == "3.1.1");
 }
 
@@ -149,6 +153,7 @@ fn run_two_bridges_to_one_hub(version: &str) {
     wait_until("both bridges are there", WAIT_TIMEOUT, || broker.log().matches("connected bridge=").count() > 1);
     wait_until_bridged(broker.port(), hub.port(), "joined/1", "joined/1");
     wait_until_bridged(hub.port(), broker.port(), "joined/2", "joined/2");
+    wait_for_loop_detection(&[&broker, &hub], version);
     each_message_once(&[broker.port(), hub.port()], version == "3.1.1");
 }
 
