@@ -21,6 +21,8 @@ have mosquitto_pub || need mosquitto-clients
 if [ "${1:-}" != --core ]; then
     have pkill || need procps
     have sqlite3 || need sqlite3
+    have strace || need strace
+    have valgrind || need valgrind
     have nft || [ -x /usr/sbin/nft ] || need nftables
     have keepalived || [ -x /usr/sbin/keepalived ] || need keepalived
     have haproxy || [ -x /usr/sbin/haproxy ] || need haproxy

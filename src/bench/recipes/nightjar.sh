@@ -6,6 +6,7 @@
 # syncs-metric: nightjar_journal_syncs_total
 # checkpoints-metric: nightjar_store_checkpoints_total
 # journal-metric: nightjar_journal_written_bytes_total
+# ready-path: /readyz
 #
 # The defaults: what is acknowledged is synced to disk. Variables such as NIGHTJAR_NODE__WORKERS change them.
 

@@ -70,6 +70,7 @@ static ROWS: &[Row] = &[
 
     row("storage", "refill", Load::Storage(Storage::Refill)),
     row("storage", "backlog", Load::Storage(Storage::Backlog { messages: 50_000 })),
+    row("storage", "backlog-restarts", Load::Storage(Storage::Restarts { messages: 1_000_000 })),
     row("storage", "abandoned", Load::Storage(Storage::Abandoned { messages: 2_000_000 })),
     row("storage", "home-qos0", Load::Storage(Storage::Home { qos: 0 })),
     row("storage", "home-qos1", Load::Storage(Storage::Home { qos: 1 })),
@@ -86,9 +87,11 @@ static ROWS: &[Row] = &[
     cluster("cluster-follower", Cluster::At(Role::Follower, persistent(1, 1, 256, InFlight(1)))),
     cluster("cluster-slow-disk", Cluster::SlowDisk(persistent(10, 1, 256, PerSecond(200)))),
     cluster("cluster-churn", Cluster::Churn { at_once: 1 }),
-    cluster("cluster-downloads", Cluster::Downloads { clients: 10, traffic: persistent(10, 1, 256, PerSecond(100)) }),
+    cluster("cluster-downloads", downloads(false)),
+    cluster("cluster-downloads-clean", downloads(true)),
     row("cluster", "cluster-broadcast", broadcast(Setup::Cluster, 200_000, 2)),
     row("cluster", "cluster-firmware", Load::Firmware { clients: 300 }),
+    row("cluster", "cluster-snapshot", Load::Storage(Storage::Snapshot { messages: 500_000 })),
 
     row(LONG, "weekend", Load::Outage { messages: 20_000_000 }),
     row(LONG, "cluster-fleet", broadcast(Setup::Replace, 1_000_000, 1)),
@@ -112,6 +115,10 @@ const fn persistent(pairs: u32, qos: u8, size: usize, pace: Pace) -> Traffic {
 
 const fn queues(sessions: u32, messages: u32, interruption: Interruption) -> Load {
     Load::Queues(Queues { sessions, messages, interruption })
+}
+
+const fn downloads(clean: bool) -> Cluster {
+    Cluster::Downloads { clients: 10, clean, traffic: persistent(10, 1, 256, PerSecond(100)) }
 }
 
 const fn broadcast(setup: Setup, sessions: u32, messages: u32) -> Load {
@@ -142,7 +149,7 @@ pub(crate) fn select(words: &[String]) -> Result<Vec<&'static Row>, String> {
 pub(crate) fn list() -> String {
     let line = |row: &Row| {
         let goal = row.goal.map(|goal| format!(". Goal: {} beside {}", goal.ratio, goal.beside.join(" and ")));
-        format!("{:9}{:22}{}{}\n", row.group, row.name, row.load, goal.unwrap_or_default())
+        format!("{:9}{:24}{}{}\n", row.group, row.name, row.load, goal.unwrap_or_default())
     };
     ROWS.iter().map(line).collect()
 }

@@ -45,6 +45,8 @@ pub(crate) struct Instance {
     checkpoints_metric: Option<String>,
     /// The metric that counts the bytes written to a node's journal.
     journal_metric: Option<String>,
+    /// The HTTP path of the readiness check.
+    ready_path: Option<String>,
     /// The broker to which the bridge connects. Its CPU and memory are not measured.
     remote: Option<Box<Instance>>,
     start_timeout: Duration,
@@ -69,6 +71,7 @@ impl Instance {
             syncs_metric: None,
             checkpoints_metric: None,
             journal_metric: None,
+            ready_path: None,
             remote: None,
             start_timeout: START_AND_STOP,
             certificate: None,
@@ -92,6 +95,7 @@ impl Instance {
         instance.counts_instructions = conditions.counts_instructions;
         instance.checkpoints_metric = recipe.fact("checkpoints-metric").map(str::to_owned);
         instance.journal_metric = recipe.fact("journal-metric").map(str::to_owned);
+        instance.ready_path = recipe.fact("ready-path").map(str::to_owned);
         if setup == Setup::Bridge {
             let remote = Self::start(recipe, Setup::Remote, Conditions::default(), below)?;
             instance.launches[0].variables.push(("REMOTE_PORT", remote.launches[0].port.to_string()));
@@ -169,6 +173,15 @@ impl Instance {
             thread::sleep(SLOW_POLL);
         }
         Ok(())
+    }
+
+    /// A check whether all nodes that currently get new connections are ready.
+    pub(crate) fn readiness_check(&self) -> Option<impl Fn() -> bool + use<>> {
+        let path = self.ready_path.clone()?;
+        let serving =
+            self.launches.iter().filter(|launch| self.addresses.iter().any(|address| address.port() == launch.port));
+        let ports: Vec<u16> = serving.map(|launch| launch.admin_port).collect();
+        Some(move || ports.iter().all(|&port| metrics::is_ok(port, &path)))
     }
 
     pub(crate) fn take_remote(&mut self) -> Option<Box<Self>> {

@@ -21,6 +21,7 @@ pub(crate) struct Usage {
     pub(crate) peak_memory: u64,
     /// Minor faults: pages that were mapped without reading the disk.
     pub(crate) page_faults: u64,
+    pub(crate) read_bytes: u64,
 }
 
 impl Usage {
@@ -36,6 +37,7 @@ impl Usage {
                 usage.page_faults += stat.page_faults;
             }
             usage.processes += 1;
+            usage.read_bytes += read(&format!("/proc/{id}/io")).strip_prefix("rchar:").map_or(0, first_number);
             let status = read(&format!("/proc/{id}/status"));
             let bytes = |field| status.split_once(field).map_or(0, |(_, rest)| first_number(rest)) * 1024;
             usage.memory += bytes("VmRSS:");

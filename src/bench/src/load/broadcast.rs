@@ -2,7 +2,6 @@
 
 use super::batch::Batch;
 use super::bystanders::Bystanders;
-use super::clients::AT_ONCE;
 use super::meter::{Measurement, Meter};
 use super::stamp::Stamp;
 use super::traffic::Traffic;
@@ -15,6 +14,8 @@ use std::fmt;
 use std::time::Duration;
 
 const SIZE: usize = 1_000;
+/// Concurrent connections share their syncs, which a million sessions need to finish in minutes.
+const MAX_AT_ONCE: u32 = 1_500;
 /// A long stall is the result of this load, and must not void it.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -44,8 +45,7 @@ impl Broadcast {
         if let Some(node) = replaced {
             let part =
                 bystanders.measure(broker, "copied session", self.sessions, |broker| broker.replace_node(node))?;
-            // These counters are sums over the nodes, and the old node's share is gone.
-            parts.push(Measurement { syncs_each: None, page_faults_each: None, ..part });
+            parts.push(part.after_replacement());
         }
         drop(bystanders);
 
@@ -55,12 +55,16 @@ impl Broadcast {
         Ok(parts)
     }
 
+    pub(super) fn at_once(self) -> u32 {
+        self.sessions.min(MAX_AT_ONCE)
+    }
+
     fn visit(self, broker: &Instance, errand: Errand) -> Result<(), Fault> {
         let mut network = broker.network()?;
         network.timeout = TIMEOUT;
         // The lower client identifiers belong to the traffic.
         let first = self.traffic.subscribers();
-        visits::run(&mut network, errand, AT_ONCE, first..first + self.sessions).map(drop)
+        visits::run(&mut network, errand, self.at_once(), first..first + self.sessions).map(drop)
     }
 
     fn publish(self, broker: &Instance) -> Result<(), Fault> {

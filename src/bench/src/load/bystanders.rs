@@ -2,16 +2,19 @@
 
 use super::WARM_UP;
 use super::flow::Flow;
+use super::latency::Latencies;
 use super::meter::Measurement;
 use super::traffic::Traffic;
 use crate::broker::Instance;
 use crate::client::Network;
 use crate::fault::Fault;
-use std::time::Duration;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
 use std::{panic, thread};
 
 /// How often the traffic checks whether the work has finished.
 const POLL: Duration = Duration::from_millis(20);
+const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Bystanders {
     network: Network,
@@ -37,18 +40,41 @@ impl Bystanders {
         let Self { network, flow } = self;
         flow.run_for(network, WARM_UP)?;
         let meter = flow.start_meter(broker);
-        thread::scope(|scope| {
+        let check = broker.readiness_check();
+        let readiness = thread::scope(|scope| {
+            let (running, finished) = mpsc::channel();
+            let watcher = scope.spawn(move || check.map(|check| watch(check, &finished)));
             // In its own thread, so that the work does not delay the clients that are timed.
             let worker = scope.spawn(|| work(broker));
             loop {
                 flow.run_for(network, POLL)?;
                 if worker.is_finished() {
-                    break worker.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
+                    drop(running);
+                    break join(worker).map(|()| join(watcher));
                 }
             }
         })?;
         flow.settle(network)?;
-        let measurement = meter.stop_done(broker, unit, count.into());
+        let (unready, ready_p50) = readiness.unzip();
+        let measurement =
+            Measurement { unready, ready_p50: ready_p50.flatten(), ..meter.stop_done(broker, unit, count.into()) };
         Ok(measurement.with(&flow.latencies).with_acknowledgements(&flow.acknowledgements))
+    }
+}
+
+fn join<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
+}
+
+/// Checks readiness until `finished` is closed. Returns the number of failed checks, and the median duration of a check.
+fn watch(is_ready: impl Fn() -> bool, finished: &mpsc::Receiver<()>) -> (f64, Option<f64>) {
+    let (mut failures, mut durations) = (0, Latencies::new());
+    loop {
+        let began = Instant::now();
+        failures += u32::from(!is_ready());
+        durations.add(began.elapsed());
+        if finished.recv_timeout(READINESS_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+            return (failures.into(), durations.quantile(0.5));
+        }
     }
 }

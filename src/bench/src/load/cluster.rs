@@ -25,7 +25,7 @@ pub(crate) enum Cluster {
     /// Clean sessions that connect, subscribe, publish and disconnect.
     Churn { at_once: u32 },
     /// Like `Spread`, while other clients fetch a large message.
-    Downloads { clients: u32, traffic: Traffic },
+    Downloads { clients: u32, clean: bool, traffic: Traffic },
 }
 
 impl Cluster {
@@ -41,7 +41,7 @@ impl Cluster {
                 traffic.measure(broker, network, flow.timing_acknowledgements(), warm_up, duration)
             }
             Self::Churn { at_once } => churn::run(broker, at_once, Handshake::None, duration),
-            Self::Downloads { clients, traffic } => downloads::run(broker, clients, traffic),
+            Self::Downloads { clients, clean, traffic } => downloads::run(broker, clients, clean, traffic),
         }
     }
 
@@ -51,7 +51,7 @@ impl Cluster {
             Self::At(role, traffic) => Self::At(role, traffic.scaled(times)),
             Self::SlowDisk(traffic) => Self::SlowDisk(traffic.scaled(times)),
             Self::Churn { at_once } => Self::Churn { at_once: times(at_once) },
-            Self::Downloads { clients, traffic } => Self::Downloads { clients: times(clients), traffic },
+            Self::Downloads { clients, clean, traffic } => Self::Downloads { clients: times(clients), clean, traffic },
         }
     }
 
@@ -59,7 +59,7 @@ impl Cluster {
         match self {
             Self::Spread(traffic) | Self::At(_, traffic) | Self::SlowDisk(traffic) => traffic.connections(),
             Self::Churn { at_once } => at_once,
-            Self::Downloads { clients, traffic } => clients + traffic.connections(),
+            Self::Downloads { clients, traffic, .. } => clients + traffic.connections(),
         }
     }
 }
@@ -74,8 +74,14 @@ impl fmt::Display for Cluster {
                 write!(formatter, "{traffic}; syncs delayed by {} ms", slow_disk::SYNC_DELAY.as_millis())
             }
             Self::Churn { at_once } => write!(formatter, "{}", Load::Churn { at_once, handshake: Handshake::None }),
-            Self::Downloads { clients, traffic } => {
-                write!(formatter, "{traffic}; {} others fetch {} MB each", count(clients), downloads::SIZE / 1_000_000)
+            Self::Downloads { clients, clean, traffic } => {
+                let kind = if clean { "clean" } else { "persistent" };
+                write!(
+                    formatter,
+                    "{traffic}; {} {kind} sessions fetch {} MB each",
+                    count(clients),
+                    downloads::SIZE / 1_000_000
+                )
             }
         }
     }

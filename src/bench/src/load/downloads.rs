@@ -17,10 +17,10 @@ const TOPIC: &str = "bench/firmware";
 /// A long stall is the result of this load, and must not void it.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) fn run(broker: &mut Instance, clients: u32, traffic: Traffic) -> Result<Measurement, Fault> {
+pub(super) fn run(broker: &mut Instance, clients: u32, clean: bool, traffic: Traffic) -> Result<Measurement, Fault> {
     store(broker, SIZE)?;
     Bystanders::connect(broker, traffic, TIMEOUT)?
-        .measure(broker, "download", clients, |broker| fetch(broker, clients, SIZE))
+        .measure(broker, "download", clients, |broker| fetch(broker, clients, clean, SIZE))
 }
 
 /// Downloads without other traffic, so that they cause all writes. The second part has the journal writes per node.
@@ -30,7 +30,7 @@ pub(super) fn firmware(broker: &mut Instance, clients: u32, settle: Duration) ->
     store(broker, FIRMWARE_SIZE)?;
     let before = broker.journal_bytes();
     let meter = Meter::start(broker);
-    fetch(broker, clients, FIRMWARE_SIZE)?;
+    fetch(broker, clients, false, FIRMWARE_SIZE)?;
     let downloads = Measurement { memory_each: None, ..meter.stop_stored(broker, "download", clients.into(), settle) };
     let nodes = broker.node_count() as f64;
     let journal = Measurement {
@@ -54,12 +54,12 @@ fn store(broker: &Instance, size: usize) -> Result<(), Fault> {
     })
 }
 
-/// The sessions are persistent, which is the expensive case: a broker may copy the message to their queues.
-fn fetch(broker: &Instance, clients: u32, size: usize) -> Result<(), Fault> {
+/// Persistent sessions are the expensive case: a broker may copy the message to their queues.
+fn fetch(broker: &Instance, clients: u32, clean: bool, size: usize) -> Result<(), Fault> {
     let mut network = broker.network()?;
     network.timeout = TIMEOUT;
     for client in 0..clients {
-        packet::connect(network.open(client)?, &format!("bench-d{client}"), false);
+        packet::connect(network.open(client)?, &format!("bench-d{client}"), clean);
     }
     let mut has_message = vec![false; clients as usize];
     while has_message.contains(&false) {

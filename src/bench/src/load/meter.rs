@@ -35,12 +35,22 @@ pub(crate) struct Measurement {
     pub(crate) puback_max: Option<f64>,
     /// User-space instructions, with `--instructions`.
     pub(crate) instructions_each: Option<f64>,
+    /// Bytes that the broker's `read` calls have returned, from the page cache or not.
+    pub(crate) read_each: Option<f64>,
+    /// Failed readiness checks, and the median duration of a check. Only loads with unrelated traffic have them.
+    pub(crate) unready: Option<f64>,
+    pub(crate) ready_p50: Option<f64>,
 }
 
 impl Measurement {
     /// Discards the figures that Valgrind distorts.
     pub(crate) fn instructions_only(self) -> Self {
         Self { unit: self.unit, count: self.count, instructions_each: self.instructions_each, ..Self::default() }
+    }
+
+    /// Discards the sums over all nodes, which have lost the share of the replaced one.
+    pub(super) fn after_replacement(self) -> Self {
+        Self { syncs_each: None, page_faults_each: None, read_each: None, memory_each: None, ..self }
     }
 
     /// The figure by which brokers are compared.
@@ -132,6 +142,7 @@ impl Meter {
             page_faults_each: figure(&|before, after| {
                 after.page_faults.saturating_sub(before.page_faults) as f64 / count
             }),
+            read_each: figure(&|before, after| after.read_bytes.saturating_sub(before.read_bytes) as f64 / count),
             disk: broker.allocated_bytes().map(|bytes| bytes as f64),
             written_each: device.map(|(before, after)| (after.written_bytes - before.written_bytes) as f64 / count),
             flushes_each: device.map(|(before, after)| (after.flushes - before.flushes) as f64 / count),

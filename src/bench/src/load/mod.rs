@@ -121,6 +121,7 @@ impl Load {
             Self::Cluster(_) | Self::Firmware { .. } => Setup::Cluster,
             Self::Broadcast(broadcast) => broadcast.setup,
             Self::Outage { .. } => Setup::Bridge,
+            Self::Storage(Storage::Snapshot { .. }) => Setup::Replace,
             Self::Churn { handshake: Handshake::Full | Handshake::Resumed, .. } => Setup::Tls,
             Self::Queues(Queues { interruption: Interruption::Stop | Interruption::Kill, .. }) | Self::Storage(_) => {
                 Setup::Restart
@@ -140,7 +141,7 @@ impl Load {
             Self::Traffic(traffic) | Self::Storage(Storage::Warm(traffic)) => traffic.connections(),
             Self::Churn { at_once: clients, .. } | Self::Pings { clients } | Self::Filters { clients } => clients,
             Self::Queues(_) => clients::AT_ONCE,
-            Self::Broadcast(broadcast) => clients::AT_ONCE + broadcast.traffic.connections(),
+            Self::Broadcast(broadcast) => broadcast.at_once() + broadcast.traffic.connections(),
             Self::Firmware { clients } => clients,
             Self::Idle | Self::Retained { .. } | Self::Outage { .. } | Self::Storage(_) => 0,
         })

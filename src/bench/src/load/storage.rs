@@ -20,6 +20,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const WARM_UP: Duration = Duration::from_secs(15);
 const BACKLOG_MESSAGE_SIZE: usize = 10_000;
 const ABANDONED_MESSAGE_SIZE: usize = 16;
+const READING_SIZE: usize = 300;
 const IN_FLIGHT: u32 = 100;
 /// The largest file system that `Refill` fills.
 pub(crate) const MAX_REFILL_BYTES: u64 = 1 << 30;
@@ -33,6 +34,10 @@ pub(crate) enum Storage {
     Refill,
     /// A backlog is stored and delivered. A minute later the broker restarts.
     Backlog { messages: u32 },
+    /// The broker restarts twice with a backlog.
+    Restarts { messages: u32 },
+    /// An empty node replaces a follower of a cluster with a backlog.
+    Snapshot { messages: u32 },
     /// A session that never returns gets this many messages, four times.
     Abandoned { messages: u32 },
     /// A few retained messages a second. At QoS 1 the subscriber has a persistent session.
@@ -52,6 +57,8 @@ impl Storage {
         match self {
             Self::Refill => refill(broker),
             Self::Backlog { messages } => backlog(broker, messages, settle),
+            Self::Restarts { messages } => restarts(broker, messages),
+            Self::Snapshot { messages } => snapshot(broker, messages, settle),
             Self::Abandoned { messages } => abandoned(broker, messages, settle),
             Self::Home { qos } => home(broker, qos, duration.max(MINUTE), settle),
             Self::Warm(traffic) => {
@@ -64,6 +71,8 @@ impl Storage {
     pub(super) fn scaled(self, times: impl Fn(u32) -> u32) -> Self {
         match self {
             Self::Backlog { messages } => Self::Backlog { messages: times(messages) },
+            Self::Restarts { messages } => Self::Restarts { messages: times(messages) },
+            Self::Snapshot { messages } => Self::Snapshot { messages: times(messages) },
             Self::Abandoned { messages } => Self::Abandoned { messages: times(messages) },
             Self::Warm(traffic) => Self::Warm(traffic.scaled(times)),
             Self::Refill | Self::Home { .. } => self,
@@ -123,6 +132,32 @@ fn backlog(broker: &mut Instance, messages: u32, settle: Duration) -> Result<Vec
     let meter = Meter::start_from_nothing(broker);
     broker.start_nodes()?;
     Ok(vec![stored, delivered, meter.stop_stored(broker, "start", 1.0, Duration::from_secs(2))])
+}
+
+fn restarts(broker: &mut Instance, messages: u32) -> Result<Vec<Measurement>, Fault> {
+    visit(broker, Errand::Subscribe)?;
+    enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, READING_SIZE)?;
+    let mut parts = Vec::new();
+    for unit in ["message at the first start", "message at the second start"] {
+        broker.stop_nodes()?;
+        let meter = Meter::start_from_nothing(broker);
+        broker.start_nodes()?;
+        parts.push(meter.stop_done(broker, unit, messages.into()));
+    }
+    visit(broker, Errand::Collect { messages, size: READING_SIZE })?;
+    Ok(parts)
+}
+
+fn snapshot(broker: &mut Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+    let follower = broker.reserve_follower()?;
+    visit(broker, Errand::Subscribe)?;
+    enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, READING_SIZE)?;
+    thread::sleep(settle);
+    let meter = Meter::start(broker);
+    broker.replace_node(follower)?;
+    let copied = meter.stop_stored(broker, "copied message", messages.into(), settle).after_replacement();
+    visit(broker, Errand::Collect { messages, size: READING_SIZE })?;
+    Ok(vec![copied])
 }
 
 fn abandoned(broker: &Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
@@ -200,6 +235,12 @@ impl fmt::Display for Storage {
             Self::Refill => write!(formatter, "a queue of 10 KB messages fills the disk and is drained, three times"),
             Self::Backlog { messages } => {
                 write!(formatter, "{} × 10 KB are queued and delivered; a restart a minute later", count(messages))
+            }
+            Self::Restarts { messages } => {
+                write!(formatter, "two restarts with {} × {READING_SIZE} B queued", count(messages))
+            }
+            Self::Snapshot { messages } => {
+                write!(formatter, "three nodes: one is replaced with {} × {READING_SIZE} B queued", count(messages))
             }
             Self::Abandoned { messages } => {
                 write!(formatter, "an offline session gets 4 × {} × {ABANDONED_MESSAGE_SIZE} B", count(messages))

@@ -4,7 +4,8 @@ use super::results::Results;
 
 const HEAD: &str = "row\tunit\tbroker\tround\tcpu_seconds_each\tper_second\ttook_seconds\tp50_seconds\tp99_seconds\t\
                     memory_bytes\tmemory_bytes_each\tcount\tpage_faults_each\tdisk_bytes\twritten_bytes_each\t\
-                    flushes_each\tsyncs_each\tpuback_p50_seconds\tpuback_max_seconds\tinstructions_each\n";
+                    flushes_each\tsyncs_each\tpuback_p50_seconds\tpuback_max_seconds\tinstructions_each\t\
+                    read_bytes_each\tfailed_readiness_checks\treadiness_p50_seconds\n";
 
 pub(super) fn tsv(rows: &[Results]) -> String {
     let mut text = HEAD.to_owned();
@@ -28,6 +29,9 @@ pub(super) fn tsv(rows: &[Results]) -> String {
                     run.puback_p50,
                     run.puback_max,
                     run.instructions_each,
+                    run.read_each,
+                    run.unready,
+                    run.ready_p50,
                 ];
                 let figures = figures.map(|figure| figure.map(|value| format!("{value:.4e}")).unwrap_or_default());
                 text += &format!("{row}\t{}\t{}\t{round}\t{}\n", run.unit, series.broker, figures.join("\t"));

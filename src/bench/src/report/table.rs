@@ -13,12 +13,13 @@ const INSTRUCTIONS_LEGEND: &str = "**Instructions** are those of the broker in u
                                    **ratio** is the count of the first broker divided by that of this one, with its \
                                    range over the rounds.";
 
-const DISK_HEAD: [&str; 9] =
-    ["row", "for each", "broker", "count", "written", "flushes", "syncs", "disk", "PUBACK p50, max"];
+const DISK_HEAD: [&str; 11] =
+    ["row", "for each", "broker", "count", "written", "flushes", "syncs", "disk", "PUBACK p50, max", "read", "unready"];
 
 const DISK_LEGEND: &str = "**Written** and **flushes** are counted at the block device, so they include other programs. \
                            **Syncs** are counted by the broker, on all nodes together. \
-                           **Disk** is the space of the broker's directory at the end.";
+                           **Disk** is the space of the broker's directory at the end. \
+                           **Read** includes the page cache. **Unready** counts failed readiness checks.";
 
 pub(super) fn markdown(caption: &str, rows: &[Results], counts_instructions: bool) -> String {
     let mut lines = vec![HEAD.map(str::to_owned), HEAD.map(|_| "---".to_owned())];
@@ -61,6 +62,8 @@ fn disk_table(rows: &[Results]) -> String {
                     series.median(part, |run| run.syncs_each).map(rounded).unwrap_or_default(),
                     series.median(part, |run| run.disk).map(bytes)?,
                     puback.map(|(p50, max)| format!("{}, {}", time(p50), time(max))).unwrap_or_default(),
+                    series.median(part, |run| run.read_each).map(bytes).unwrap_or_default(),
+                    series.median(part, |run| run.unready).map(whole).unwrap_or_default(),
                 ])
             }));
         }

@@ -119,8 +119,7 @@ fn instructions_are_counted_for_each_interval() {
     let (code, printed) = finish(bench(&folder, &["crash", "--instructions", "--broker", &nightjar()]));
     assert!(code == 0 && printed.contains("| instructions | ratio |"), "{printed}");
     if printed.contains("is skipped: needs Valgrind") {
-        eprintln!("skipped: needs Valgrind and strace");
-        return;
+        nightjar_test_support::missing("Valgrind and strace");
     }
     let counts = column(&folder, "instructions_each");
     assert!(counts.len() == 3 && counts.iter().all(|&count| count > 100.0), "{printed}");
@@ -153,6 +152,7 @@ fn a_broadcast_times_other_publishers() {
     let folder = smallest("broadcast");
     assert_eq!(column(&folder, "count"), [200.0; 2]);
     assert_eq!(column(&folder, "puback_max_seconds").len(), 1);
+    assert_eq!(column(&folder, "failed_readiness_checks"), [0.0]);
 }
 
 #[test]
@@ -160,6 +160,17 @@ fn a_replaced_node_delivers_the_broadcast() {
     let folder = smallest("cluster-fleet");
     assert_eq!(column(&folder, "count"), [1_000.0; 3]);
     assert_eq!(column(&folder, "puback_max_seconds").len(), 2);
+}
+
+#[test]
+fn restarts_report_their_reads() {
+    let reads = column(&smallest("backlog-restarts"), "read_bytes_each");
+    assert!(reads.len() == 2 && reads[0] > 300.0, "{reads:?}");
+}
+
+#[test]
+fn a_replaced_node_delivers_the_backlog() {
+    assert_eq!(column(&smallest("cluster-snapshot"), "count"), [500.0]);
 }
 
 #[test]
