@@ -53,6 +53,34 @@ fn unmatched_messages_return_when_the_rule_is_corrected() {
 }
 
 #[test]
+fn messages_queued_at_the_remote_survive_a_wrong_incoming_rule_and_a_crash() {
+    for nodes in [1, 3] {
+        let remote = Site::start(&[""]);
+        let port = remote.cluster.port(0);
+        let correct = format!(
+            "[bridges.out]\naddress = 'mqtt://127.0.0.1:{port}'\ntopics = ['# both 2 t/ us/']\n\
+             client_id = 'site'\nlocal_user = 'site'\n"
+        );
+        let mut site = Site::start(&vec![&*correct; nodes]);
+        site.subscribe(&reader());
+        remote.wait("sessions show site", |session| session.to_string().contains("us/#"));
+        site.reload(&format!("{correct}mode = 'paused'"), ALLOW);
+        remote.wait("clients list", |clients| *clients == json!([]));
+        remote.publish("us/n", 0..50);
+        remote.publish("us/secret", 0..1);
+        let rules = format!("deny user site to publish on t/secret\n{ALLOW}");
+        site.reload(&correct.replace("us/", "uss/"), &rules);
+        site.wait_dead("unmatched", 51);
+        remote.wait("queue site", |account| account["delivered"] == 51);
+        site.crash();
+        site.reload(&correct, &rules);
+        expect_numbers(&mut site.connect(&reader()), 0..50);
+        site.wait_dead("unmatched", 1);
+        assert_eq!(site.ctl(QUEUE)["accepted"], 0, "nothing returns to the remote");
+    }
+}
+
+#[test]
 fn a_bridge_waits_while_the_remote_rejects_everything() {
     let mut remote = remote_with_reader("");
     remote.reload("", &format!("deny everyone to publish on t/#\n{ALLOW}"));

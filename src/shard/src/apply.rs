@@ -150,6 +150,7 @@ impl Shard {
                 }
             }
             Op::SetAside { queue, reason, entries, now } => self.set_aside(queue, reason, entries, now),
+            Op::KeepUnmatched { destination, messages, now } => self.keep_unmatched(destination, messages, now),
             Op::Requeue { source, target, entries } => self.requeue(source, &target, entries, effects),
             Op::RemoveDeadLetters { queue, sequences, reason } => self.remove_dead_letters(queue, &sequences, reason),
             Op::SetWindow { client_id, epoch, window } => self.set_window(&client_id, epoch, window),
@@ -179,7 +180,7 @@ impl Shard {
     }
 
     /// Sets the arrival time of the entries that are queued next.
-    fn record_arrival(&mut self, now: Wall) {
+    pub(crate) fn record_arrival(&mut self, now: Wall) {
         if let Some(ledger) = &mut self.ledger {
             ledger.last_arrival = ArrivalTime::next(ledger.last_arrival, now);
         }

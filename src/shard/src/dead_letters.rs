@@ -4,7 +4,7 @@
 //! becomes one without copying its pages. Single messages travel in their operation, because applying reads no tables.
 
 use crate::apply::mark_dirty;
-use crate::effect::{Effect, GroupEntry};
+use crate::effect::{Effect, Entry, GroupEntry};
 use crate::ledger::{self, Reason};
 use crate::op::{QueueLimits, STANDALONE};
 use crate::queue::Released;
@@ -15,6 +15,7 @@ use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
 use nightjar_base::{SessionId, Wall};
+use nightjar_mqtt::Message;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -169,6 +170,24 @@ impl Shard {
         if let Some(session) = self.session(queue).filter(|_| !entries.is_empty()) {
             self.add_dead_letters(share_of(session), session.user.clone(), reason, entries, now);
         }
+    }
+
+    pub(crate) fn keep_unmatched(&mut self, destination: Arc<str>, messages: Vec<Arc<Message>>, now: Wall) {
+        let stored = |message: Arc<Message>| {
+            self.record_arrival(now);
+            let entry = Entry {
+                sequence: 0,
+                qos: message.qos,
+                message,
+                retain: false,
+                identifiers: None,
+                share: None,
+                pubrec_received: false,
+            };
+            StoredEntry { entry, arrived: self.last_arrival(), history: None }
+        };
+        let entries = messages.into_iter().map(stored).collect();
+        self.add_dead_letters(destination, None, Reason::Unmatched, entries, now);
     }
 
     /// Turns the queue of a session that has ended into a dead-letter queue.

@@ -527,6 +527,15 @@ pub enum Op {
         /// When.
         now: Wall,
     },
+    /// Stores incoming messages of a bridge that match none of its rules, as dead letters.
+    KeepUnmatched {
+        /// The name of their dead-letter queue.
+        destination: Arc<str>,
+        /// The messages, with the remote's topics.
+        messages: Vec<Arc<Message>>,
+        /// When.
+        now: Wall,
+    },
 }
 
 /// The parts of a publication that most do without.
@@ -580,6 +589,9 @@ impl Op {
                 PLAIN + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
             }
             Self::Discard { sequences, .. } | Self::RemoveDeadLetters { sequences, .. } => PLAIN + sequences.len() * 8,
+            Self::KeepUnmatched { messages, .. } => {
+                PLAIN + messages.iter().map(|message| message.size()).sum::<usize>()
+            }
             Self::RemoveDelayed { ids } => PLAIN + ids.len() * 16,
             Self::Take { entries, .. } => PLAIN + entries.len() * 16,
             Self::SetPacketIds { packet_ids, .. } => PLAIN + packet_ids.len() * 16,

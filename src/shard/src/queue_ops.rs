@@ -165,7 +165,7 @@ impl Shard {
         }
     }
 
-    fn last_arrival(&self) -> Option<ArrivalTime> {
+    pub(crate) fn last_arrival(&self) -> Option<ArrivalTime> {
         self.ledger.as_ref()?.last_arrival
     }
 

@@ -15,6 +15,7 @@ use nightjar_broker::{
 };
 use nightjar_mqtt::{Message, Version};
 use nightjar_platform::task;
+use nightjar_policy::Direction;
 use std::future::pending;
 use std::io;
 use std::pin::pin;
@@ -280,6 +281,22 @@ impl MqttRemote {
         Ok(())
     }
 
+    /// Stores all pending unmatched messages with one sync, and then acknowledges them.
+    async fn store_unmatched(&mut self, queue: &mut Queue) -> Result<(), String> {
+        let (mut finished, mut messages) = (Vec::new(), Vec::new());
+        for action in std::mem::take(&mut self.link.io.actions) {
+            if let Action::KeepUnmatched { packet_id, message } = action {
+                finished.push((packet_id, message.qos));
+                messages.push(Arc::new(message));
+            } else {
+                self.link.io.actions.push_back(action);
+            }
+        }
+        queue.node.handle.keep_unmatched(&queue.client_id, messages).await?;
+        finished.into_iter().for_each(|(packet_id, qos)| self.link.unmatched_stored(packet_id, qos));
+        Ok(())
+    }
+
     /// Performs the pending actions. After an error, the remaining ones stay pending.
     async fn perform(&mut self, queue: &mut Queue, sockets: &mut Sockets) -> Result<(), End> {
         let handle = queue.node.handle.clone();
@@ -292,6 +309,9 @@ impl MqttRemote {
                 Action::Attach { window, nightjar } => {
                     let connected = queue.connect(window, nightjar, &mut self.link.io.input.local).await;
                     (sockets.local, sockets.window) = (Some(connected.map_err(End::Lost)?), window.into());
+                    let rules = &queue.config.rules;
+                    let local_topic = |topic: &str| rules.map(Direction::In, topic).map(|(_, local)| local);
+                    handle.publish_unmatched(&queue.client_id, local_topic).await.map_err(End::Lost)?;
                 }
                 Action::Save(note @ Note::Values(_), payload) => handle.note(&topic_of(queue, note), &payload),
                 Action::Save(note, payload) => queue.retain(&topic_of(queue, note), &payload).await,
@@ -306,6 +326,10 @@ impl MqttRemote {
                         self.link.io.actions.retain(|action| !matches!(action, Action::DeadLetter { .. }));
                         return Err(End::Lost(error));
                     }
+                }
+                Action::KeepUnmatched { .. } => {
+                    self.link.io.actions.push_front(action);
+                    self.store_unmatched(queue).await.map_err(End::Lost)?;
                 }
                 Action::ResendRetained { topic, qos, older } => {
                     handle.send_retained_again(&queue.client_id, &topic, qos, older);

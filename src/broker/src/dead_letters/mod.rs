@@ -6,8 +6,10 @@
 //! | `scan` | Selects and reads dead letters |
 //! | `replay` | Returns dead letters to a queue |
 //! | `reschedule` | Makes delayed messages pending again |
+//! | `incoming` | Keeps a remote's messages until a bridge rule matches them |
 //! | `retention` | Evicts and erases dead letters |
 
+mod incoming;
 pub(crate) mod replay;
 mod reschedule;
 mod retention;
@@ -66,7 +68,14 @@ pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Resu
     // Moved messages stay in memory until a checkpoint, so they get a publisher's backpressure. A full disk is exempt,
     // because a bridge must pass its dead letters to free any space.
     let copies = ops.iter().any(|(_, op)| {
-        matches!(op, Op::SetAside { .. } | Op::Requeue { .. } | Op::SetDelayedAside { .. } | Op::DelayFor { .. })
+        matches!(
+            op,
+            Op::SetAside { .. }
+                | Op::Requeue { .. }
+                | Op::SetDelayedAside { .. }
+                | Op::DelayFor { .. }
+                | Op::KeepUnmatched { .. }
+        )
     });
     while copies && broker.store.congested() && !broker.store.lacks_space() {
         task::sleep(BACKPRESSURE_INTERVAL).await;

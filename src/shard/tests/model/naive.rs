@@ -358,6 +358,7 @@ impl Naive {
             | Op::SetLogin { .. }
             | Op::Pin { .. }
             | Op::QueuePinned { .. }
+            | Op::KeepUnmatched { .. }
             | Op::JoinPins { .. }
             | Op::Unpin { .. }
             | Op::DelayFor { .. }

@@ -87,6 +87,8 @@ pub(crate) enum Action {
     Announce(BridgeState),
     /// Store a dead letter, then call [`Link::dead_letter_stored`](super::Link::dead_letter_stored).
     DeadLetter { packet_id: u16, qos: QoS, why: DeadLetterReason, message: Option<Message> },
+    /// Store an incoming message, then call [`Link::unmatched_stored`](super::Link::unmatched_stored).
+    KeepUnmatched { packet_id: u16, message: Message },
     /// Queue the retained message of `topic` again, or its deletion. `older` is the stamp of the remote's value.
     ResendRetained { topic: String, qos: QoS, older: Option<Stamp> },
     /// Advance this broker's logical clock to that of the remote.

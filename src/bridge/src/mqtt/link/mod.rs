@@ -219,6 +219,13 @@ impl Link {
         Splice::ack_dropped(packet_id, qos, &mut self.io.output);
     }
 
+    /// Reports that an [`Action::KeepUnmatched`] is complete, so the remote may forget the message.
+    pub(super) fn unmatched_stored(&mut self, packet_id: u16, qos: QoS) {
+        if let Phase::Relay(relay) = &mut self.phase {
+            relay.splice.ack_unmatched(packet_id, qos, &mut self.io.output);
+        }
+    }
+
     /// Reports that the remote has a bridge to this broker, which may forward the same messages.
     pub(super) fn watch_reverse_bridge(&mut self) {
         if let Phase::Relay(relay) = &mut self.phase {

@@ -212,6 +212,9 @@ impl Relay {
                     }
                     io.actions.push_back(Action::DeadLetter { packet_id, qos, why, message });
                 }
+                SpliceEvent::Unmatched { packet_id, message } => {
+                    io.actions.push_back(Action::KeepUnmatched { packet_id, message })
+                }
                 SpliceEvent::WithoutQos2 => {
                     tracing::warn!(bridge, "the remote does not support QoS 2: messages are sent with QoS 1");
                     cx.status.update(|status| status.add_limitation("QoS 2 (messages are sent with QoS 1)"));

@@ -326,6 +326,7 @@ impl Bridge {
                 Action::DeadLetter { packet_id, qos, why, .. } if !why.is_rejection() => {
                     self.link.dead_letter_stored(packet_id, qos)
                 }
+                Action::KeepUnmatched { packet_id, message } => self.link.unmatched_stored(packet_id, message.qos),
                 Action::RecordRoundTrip(round_trip) => here.record_round_trip(round_trip, time),
                 // The model does not restart the process.
                 Action::Save(..) | Action::Announce(_) => {}

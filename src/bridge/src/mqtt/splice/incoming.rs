@@ -3,6 +3,7 @@
 use crate::mqtt::backlog::MAY_BE_FULL;
 use crate::mqtt::memory::{hash_topic, hash_value};
 use crate::mqtt::retained_sync::Replayed;
+use crate::mqtt::splice::outgoing::original_message;
 use crate::mqtt::splice::refusals::Answer;
 use crate::mqtt::splice::{Buffers, Forwarding, Splice, SpliceError, SpliceEvent};
 use nightjar_broker::{STAMP_PROPERTY, bridge_of};
@@ -38,8 +39,18 @@ impl Splice {
                     self.events.push(SpliceEvent::RemoteBridge { client_id, connected: there });
                 }
                 None if self.read_back.on_publish(name, &publish, self.wall) => {}
-                // It was sent before the remote has removed the subscription of a deleted rule.
-                None => self.counts.unmatched.add(1),
+                // The remote queued it for a rule that has changed since. A retained value stays available there.
+                None => {
+                    self.counts.unmatched.add(1);
+                    if publish.qos > QoS::AtMostOnce && !publish.retain {
+                        let mut message = original_message(&publish, name);
+                        message.expires =
+                            publish.properties.message_expiry.map(|seconds| self.wall.plus_seconds(seconds.into()));
+                        self.ack_order.forwarded(publish.packet_id);
+                        self.events.push(SpliceEvent::Unmatched { packet_id: publish.packet_id, message });
+                        return Ok(());
+                    }
+                }
             }
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
@@ -274,6 +285,15 @@ impl Splice {
         self.events
             .push(SpliceEvent::Rejected { topic, why: "the message exceeds the local broker's size limit".to_owned() });
         self.ack_remote(packet_id, qos, out);
+    }
+
+    /// Acknowledges a [`SpliceEvent::Unmatched`] that is now a durable dead letter.
+    pub(in crate::mqtt) fn ack_unmatched(&mut self, packet_id: u16, qos: QoS, out: &mut Buffers) {
+        let kind = if qos == QoS::ExactlyOnce { PacketType::PubRec } else { PacketType::PubAck };
+        if kind == PacketType::PubAck {
+            self.replay.backlog.completed(packet_id, self.now);
+        }
+        self.ack_order.acknowledged(kind, packet_id, self.remote.version, &mut out.remote);
     }
 
     /// Acknowledges a message to the remote that this broker does not get. At QoS 2 the remote's PUBREL is passed on,

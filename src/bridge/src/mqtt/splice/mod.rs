@@ -119,6 +119,8 @@ pub(super) enum SpliceEvent {
     /// The remote will never accept a message of this broker's queue. Call [`Splice::ack_dropped`] when it is stored as
     /// a dead letter. `message` is `None` if it is still in the queue.
     DeadLetter { packet_id: u16, qos: QoS, why: DeadLetterReason, message: Option<Message> },
+    /// No rule matches a message of the remote. Call [`Splice::ack_unmatched`] when it is stored.
+    Unmatched { packet_id: u16, message: Message },
     /// The remote has accepted the control message with this sequence.
     ControlAccepted { sequence: u64 },
     /// The remote answered SUBSCRIBE.

@@ -447,8 +447,8 @@ fn seconds_left(at: u64, now: Wall) -> u32 {
     u32::try_from(now.seconds_until(Wall(at))).unwrap_or(u32::MAX)
 }
 
-/// The message as this broker stored it.
-fn original_message(publish: &PublishRef<'_>, name: &str) -> Message {
+/// The message as its sender stored it, without an expiry time.
+pub(super) fn original_message(publish: &PublishRef<'_>, name: &str) -> Message {
     let mut scratch = Vec::new();
     let mut message = Message::new(name, publish.properties.forwarded(&mut scratch), publish.payload);
     (message.qos, message.retain) = (publish.qos, publish.retain);

@@ -391,7 +391,11 @@ fn messages_without_a_rule_are_not_forwarded() {
     let mut splice = splice(&["x out 2"], remote(V5));
     assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::AtLeastOnce, 3, b"")), (vec![], vec![]));
     assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { why: DeadLetterReason::Unmatched, .. })));
-    assert_eq!(pass(&mut splice, false, &publish(V5, "a", QoS::ExactlyOnce, 4, b"")).1, ["PUBREC 4"]);
+    assert_eq!(pass(&mut splice, false, &publish(V5, "a", QoS::ExactlyOnce, 4, b"")), (vec![], vec![]));
+    assert!(matches!(splice.events.pop(), Some(SpliceEvent::Unmatched { packet_id: 4, .. })));
+    let mut out = Buffers::default();
+    splice.ack_unmatched(4, QoS::ExactlyOnce, &mut out);
+    assert_eq!(out.remote, ack(PacketType::PubRec, 4, ReasonCode::Success));
     assert_eq!(pass(&mut splice, false, &ack(PacketType::PubRel, 4, ReasonCode::Success)).0, ["PUBREL 4"]);
     let unknown = ack(PacketType::PubComp, 4, ReasonCode::PacketIdentifierNotFound);
     assert_eq!(pass(&mut splice, true, &unknown).1, ["PUBCOMP 4"]);

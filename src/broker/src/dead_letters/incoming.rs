@@ -1,0 +1,123 @@
+//! Keeps the messages that a remote had queued for a bridge rule that no longer exists, until a rule matches them again.
+
+use super::scan::{Cursor, Selection};
+use super::{BACKPRESSURE_INTERVAL, NO_QUORUM, commit, enable};
+use crate::access::MayPublish;
+use crate::consumer::PAGE_ENTRIES;
+use crate::message::MessageView;
+use crate::outbound::flush;
+use crate::publish::Outcome;
+use crate::{Handle, loops, publish};
+use nightjar_base::{ShardId, fnv1a};
+use nightjar_mqtt::{Message, topic};
+use nightjar_platform::task;
+use nightjar_shard::internal::{Op, Reason};
+use std::sync::Arc;
+
+/// No client may use this name, and a replay of the bridge's outgoing messages does not select it.
+fn destination(client_id: &str) -> String {
+    format!("{client_id}/in")
+}
+
+impl Handle {
+    /// Stores incoming messages of a bridge as dead letters, durably.
+    ///
+    /// # Errors
+    /// When the disk is full, or this node has lost contact with its cluster. The caller must then not acknowledge them.
+    #[doc(hidden)]
+    pub async fn keep_unmatched(&self, client_id: &str, messages: Vec<Arc<Message>>) -> Result<(), String> {
+        let broker = &*self.broker;
+        if broker.store.lacks_space() {
+            return Err("the local disk is full".to_owned());
+        }
+        let destination = destination(client_id);
+        let shard = broker.store.shard_of(&destination);
+        let mut ops = Vec::new();
+        if enable(broker, shard, &mut ops) {
+            ops.push((shard, Op::KeepUnmatched { destination: destination.into(), messages, now: broker.clock.now() }));
+        }
+        commit(broker, ops).await
+    }
+
+    /// Publishes those that `local_topic` maps, as the connected bridge. Refused ones remain dead letters.
+    ///
+    /// # Errors
+    /// When the messages cannot be read, or this node has lost contact with its cluster.
+    #[doc(hidden)]
+    pub async fn publish_unmatched(
+        &self,
+        client_id: &str,
+        local_topic: impl Fn(&str) -> Option<String>,
+    ) -> Result<(), String> {
+        let broker = &*self.broker;
+        let selection = Selection {
+            destination: Some(destination(client_id)),
+            reason: Some(Reason::Unmatched),
+            ..Selection::default()
+        };
+        let mut cursor = Cursor::default();
+        while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, PAGE_ENTRIES).await? {
+            while broker.store.congested() {
+                if broker.store.lacks_space() {
+                    // The bridge must go on, because its outgoing queue may be what fills the disk.
+                    return Ok(());
+                }
+                task::sleep(BACKPRESSURE_INTERVAL).await;
+            }
+            // Without its lease, this node may not know all subscriptions.
+            let incarnation = broker.cluster.leased_incarnation().await.ok_or(NO_QUORUM)?;
+            let mut ops = Vec::new();
+            let sequences: Vec<u64> = page
+                .iter()
+                .filter_map(|entry| {
+                    let outcome =
+                        self.publish_as(client_id, &local_topic(entry.message.topic())?, &entry.message, &mut ops)?;
+                    (!matches!(outcome, Outcome::Refused(_))).then_some(entry.sequence)
+                })
+                .collect();
+            if sequences.is_empty() {
+                continue;
+            }
+            let position = broker.store.submit_ops(&mut ops, None);
+            flush::flush();
+            // The recipients may be in other shards, so their copies become durable first.
+            broker.store.wait(position).await;
+            if incarnation != broker.cluster.incarnation() {
+                return Err(NO_QUORUM.to_owned());
+            }
+            let remove = Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: None };
+            commit(broker, vec![(source.id.shard, remove)]).await?;
+        }
+        Ok(())
+    }
+
+    /// `None` if the message has expired, or the bridge may not publish it.
+    fn publish_as(
+        &self,
+        client_id: &str,
+        sent: &str,
+        original: &Message,
+        ops: &mut Vec<(ShardId, Op)>,
+    ) -> Option<Outcome> {
+        let broker = &*self.broker;
+        let client = broker.registry.find(client_id)?;
+        let bridge = client.subscriber.upgrade()?;
+        let (limits, now) = (broker.limits.load(), broker.clock.now());
+        let name = limits.resolver(client.info.mount_point.as_deref()).topic(sent);
+        // Topics with `$` are reserved or are commands, which only a connection handles.
+        let is_valid = !sent.starts_with('$')
+            && topic::validate_name(name.topic().as_bytes()).is_ok()
+            && name.topic().len() <= topic::MAX_LENGTH
+            && limits.takes_topic(name.topic());
+        if !is_valid || original.is_expired(now) || !MayPublish::of(&bridge.rights(), &name).allows(original.qos, false)
+        {
+            return None;
+        }
+        let mut message = Message::new(name.topic(), original.properties(), original.payload());
+        (message.qos, message.expires) = (original.qos, original.expires);
+        let message = Arc::new(message);
+        let message = if loops::stamp_of(&message).is_some() { message } else { loops::stamped(broker, &message) };
+        let route = publish::route_for(broker, name.topic(), bridge.id, Some(fnv1a(client_id.as_bytes())));
+        Some(publish::deliver(broker, &MessageView::of_message(&message, now), &route, ops, now))
+    }
+}
