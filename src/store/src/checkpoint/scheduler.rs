@@ -71,8 +71,10 @@ impl Scheduler {
                 self.compactor.cancel();
                 // Whatever the last checkpoint cannot write stays in the journal.
                 self.checkpointer.checkpoint_groups(true)?;
-                // One more round frees the segments that it has passed, so that the next start need not read them.
-                return self.checkpointer.checkpoint_groups(false);
+                // One more round frees a long journal, so that the next start need not read it. A short one is worth more
+                // as a source of recycled segments.
+                let is_long = self.core.segments.size().finished > self.core.journal_budget() / 8;
+                return if is_long { self.checkpointer.checkpoint_groups(false) } else { Ok(()) };
             }
             let began = self.clock.tick();
             if wakeup == Wakeup::Request || self.elapsed(self.last_round) >= round_interval {
