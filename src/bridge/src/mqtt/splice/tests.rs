@@ -306,6 +306,9 @@ fn a_dropped_message_is_acknowledged_after_the_earlier_ones() {
         let bytes: Vec<u8> =
             messages.flat_map(|((topic, size), id)| publish(V5, topic, qos, id, &vec![0; size])).collect();
         assert_eq!(pass(&mut splice, false, &bytes).1, [""; 0]);
+        let mut out = Buffers::default();
+        splice.ack_unmatched(3, qos, &mut out);
+        assert!(out.remote.is_empty());
         assert_eq!(
             pass(&mut splice, true, &ack(kind, 1, ReasonCode::Success)).1,
             [1, 2, 3, 4].map(|id| format!("{name} {id}"))
