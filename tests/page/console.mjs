@@ -92,6 +92,10 @@ export async function consoleScreen(page, retained, picture) {
     });
   });
   check('every message was acknowledged', codes.length === 1200 && codes.every((code) => code === 0));
+  // The timeout applies to each step, because this test checks progress and not the browser's speed.
+  for (let wanted = 99; wanted < 1200; wanted += 100) {
+    await page.waitForFunction((n) => Number(document.querySelector('.log li pre')?.textContent) >= n, wanted, { polling: 100 });
+  }
   await page.locator('.place').filter({ hasText: /^1,200 messages/ }).waitFor();
   await page.waitForFunction(() => document.querySelector('.log li pre')?.textContent === '1199');
   const all = await shown(page);

@@ -40,7 +40,7 @@ export function console_(root) {
   const pause = h('button', { type: 'button', class: 'small', 'aria-pressed': 'false' }, 'Pause');
   const clear = h('button', { type: 'button', class: 'small' }, 'Clear');
   const number = h('span', { class: 'place' });
-  const log = bounded('Messages, newest first', line);
+  const log = bounded('Messages, newest first', line, showNumber);
   let client = null;
   let open = false;
   let paused = false;
@@ -69,9 +69,10 @@ export function console_(root) {
         open: () => showState('Connected', true),
         message(message) {
           seen += 1;
-          if (paused) missed += 1;
-          else log.add({ ...message, at: Date.now() });
-          showNumber();
+          if (paused) {
+            missed += 1;
+            showNumber();
+          } else log.add({ ...message, at: Date.now() });
         },
         close(why) {
           client = null;

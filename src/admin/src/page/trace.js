@@ -6,23 +6,32 @@ import { field, h, outcome, panel, say } from './ui.js';
 
 export const MOST = 500;
 
-/** A list that grows at its top and forgets at its end, drawn once a frame however much comes. */
-export function bounded(label, draw) {
+/** The minimum time between two drawings. Drawing every frame would leave a slow machine no time to receive messages. */
+const DRAW_INTERVAL_MS = 200;
+
+/** A list of the newest items, drawn in batches. `drawn` is called after each batch. */
+export function bounded(label, draw, drawn = () => {}) {
   const element = h('ol', { class: 'log', tabindex: '0', 'aria-label': label });
   let waiting = [];
   let planned = 0;
+  let next = 0;
+
+  function flush() {
+    planned = 0;
+    element.prepend(...waiting.reverse().map(draw));
+    waiting = [];
+    while (element.childElementCount > MOST) element.lastElementChild.remove();
+    drawn();
+    next = performance.now() + DRAW_INTERVAL_MS;
+  }
+
   return {
     element,
     add(item) {
       waiting.push(item);
+      // A hidden tab draws no frames, so the waiting items need a bound.
       if (waiting.length > MOST) waiting.shift();
-      // A hidden tab draws no frames; what waits is bounded.
-      if (!planned) planned = requestAnimationFrame(() => {
-        planned = 0;
-        element.prepend(...waiting.reverse().map(draw));
-        waiting = [];
-        while (element.childElementCount > MOST) element.lastElementChild.remove();
-      });
+      if (!planned) planned = setTimeout(() => requestAnimationFrame(flush), next - performance.now());
     },
     clear() {
       waiting = [];
