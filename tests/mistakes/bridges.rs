@@ -66,7 +66,8 @@ fn messages_queued_at_the_remote_survive_a_wrong_incoming_rule_and_a_crash() {
         remote.wait("sessions show site", |session| session.to_string().contains("us/#"));
         site.reload(&format!("{correct}mode = 'paused'"), ALLOW);
         remote.wait("clients list", |clients| *clients == json!([]));
-        remote.publish("us/n", 0..50);
+        remote.publish("us/n", 0..49);
+        remote.connect(&Connect::v5("sensor")).retain("us/n", "49", 1);
         remote.publish("us/secret", 0..1);
         let rules = format!("deny user site to publish on t/secret\n{ALLOW}");
         site.reload(&correct.replace("us/", "uss/"), &rules);
@@ -78,6 +79,26 @@ fn messages_queued_at_the_remote_survive_a_wrong_incoming_rule_and_a_crash() {
         site.wait_dead("unmatched", 1);
         assert_eq!(site.ctl(QUEUE)["accepted"], 0, "nothing returns to the remote");
     }
+}
+
+#[test]
+fn unmatched_incoming_messages_follow_a_renamed_bridge() {
+    let remote = Site::start(&[""]);
+    let port = remote.cluster.port(0);
+    let correct = format!(
+        "[bridges.out]\naddress = 'mqtt://127.0.0.1:{port}'\ntopics = ['# both 1 t/ us/']\nclient_id = 'site'\n"
+    );
+    let mut site = Site::start(&[&correct]);
+    site.subscribe(&reader());
+    remote.wait("sessions show site", |session| session.to_string().contains("us/#"));
+    site.reload(&format!("{correct}mode = 'paused'"), ALLOW);
+    remote.wait("clients list", |clients| *clients == json!([]));
+    remote.publish("us/n", 0..5);
+    site.reload(&correct.replace("us/", "uss/"), ALLOW);
+    remote.wait("queue site", |account| account["delivered"] == 5);
+    site.ctl("bridge rename out new");
+    site.reload(&correct, ALLOW);
+    expect_numbers(&mut site.connect(&reader()), 0..5);
 }
 
 #[test]

@@ -312,6 +312,7 @@ pub(crate) async fn rename_bridge(
     }
     let [from, to] = [name, to].map(|name| format!("{BRIDGE_PREFIX}{name}"));
     state.handle.hand_over_subscriptions(&from, &to).await.map_err(unavailable)?;
+    state.handle.move_unmatched(&from, &to).await.map_err(unavailable)?;
     let mut sequence = decode_cursor(&page)?;
     let is_late = timer(&state);
     let mut outcome = ReplayOutcome::default();

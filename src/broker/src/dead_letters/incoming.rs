@@ -9,7 +9,8 @@ use crate::outbound::flush;
 use crate::publish::Outcome;
 use crate::{Handle, loops, publish};
 use nightjar_base::{ShardId, fnv1a};
-use nightjar_mqtt::{Message, topic};
+use nightjar_config::ControlCharacters;
+use nightjar_mqtt::{Message, disallowed, topic};
 use nightjar_platform::task;
 use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
@@ -39,6 +40,33 @@ impl Handle {
         commit(broker, ops).await
     }
 
+    /// `None` if the bridge has none, which saves a scan of all dead letters.
+    fn select_unmatched(&self, client_id: &str) -> Option<Selection> {
+        let (store, destination) = (&self.broker.store, destination(client_id));
+        store
+            .lock(store.shard_of(&destination))
+            .dead_letters_for(&destination.as_str().into(), Reason::Unmatched)
+            .next()?;
+        Some(Selection { destination: Some(destination), reason: Some(Reason::Unmatched), ..Selection::default() })
+    }
+
+    /// Passes them to a renamed bridge.
+    ///
+    /// # Errors
+    /// When the disk is full, the messages cannot be read, or this node has lost contact with its cluster.
+    #[doc(hidden)]
+    pub async fn move_unmatched(&self, from: &str, to: &str) -> Result<(), String> {
+        let Some(selection) = self.select_unmatched(from) else { return Ok(()) };
+        let mut cursor = Cursor::default();
+        while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, PAGE_ENTRIES).await? {
+            let (sequences, messages) = page.into_iter().map(|stored| (stored.sequence, stored.entry.message)).unzip();
+            self.keep_unmatched(to, messages).await?;
+            let remove = Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: None };
+            commit(&self.broker, vec![(source.id.shard, remove)]).await?;
+        }
+        Ok(())
+    }
+
     /// Publishes those that `local_topic` maps, as the connected bridge. Refused ones remain dead letters.
     ///
     /// # Errors
@@ -50,11 +78,7 @@ impl Handle {
         local_topic: impl Fn(&str) -> Option<String>,
     ) -> Result<(), String> {
         let broker = &*self.broker;
-        let selection = Selection {
-            destination: Some(destination(client_id)),
-            reason: Some(Reason::Unmatched),
-            ..Selection::default()
-        };
+        let Some(selection) = self.select_unmatched(client_id) else { return Ok(()) };
         let mut cursor = Cursor::default();
         while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, PAGE_ENTRIES).await? {
             while broker.store.congested() {
@@ -108,7 +132,8 @@ impl Handle {
         let is_valid = !sent.starts_with('$')
             && topic::validate_name(name.topic().as_bytes()).is_ok()
             && name.topic().len() <= topic::MAX_LENGTH
-            && limits.takes_topic(name.topic());
+            && limits.takes_topic(name.topic())
+            && !(limits.control_characters == ControlCharacters::Reject && disallowed::in_text(sent.as_bytes()));
         if !is_valid || original.is_expired(now) || !MayPublish::of(&bridge.rights(), &name).allows(original.qos, false)
         {
             return None;

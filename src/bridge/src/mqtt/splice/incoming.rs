@@ -39,10 +39,10 @@ impl Splice {
                     self.events.push(SpliceEvent::RemoteBridge { client_id, connected: there });
                 }
                 None if self.read_back.on_publish(name, &publish, self.wall) => {}
-                // The remote queued it for a rule that has changed since. A retained value stays available there.
+                // The remote queued it for a rule that has changed since.
                 None => {
                     self.counts.unmatched.add(1);
-                    if publish.qos > QoS::AtMostOnce && !publish.retain {
+                    if publish.qos > QoS::AtMostOnce {
                         let mut message = original_message(&publish, name);
                         message.expires =
                             publish.properties.message_expiry.map(|seconds| self.wall.plus_seconds(seconds.into()));
