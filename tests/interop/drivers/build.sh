@@ -9,8 +9,6 @@ as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
 install_packages() {
     local missing=()
-    command -v javac >/dev/null || missing+=(default-jdk-headless)
-    command -v mvn >/dev/null || missing+=(maven)
     command -v go >/dev/null || missing+=(golang-go ca-certificates)
     [ ${#missing[@]} -gt 0 ] || return 0
     if ! command -v apt-get >/dev/null; then
@@ -44,17 +42,7 @@ build_go() {
     go -C go build -buildvcs=false -o "$output/go-driver" .
 }
 
-build_java() {
-    if ! cmp -s java/pom.xml "$output/jars/pom.xml"; then
-        rm -rf "$output/jars"
-        mvn --batch-mode --quiet --strict-checksums --file java/pom.xml -DoutputDirectory="$output/jars" \
-            org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies
-        cp java/pom.xml "$output/jars"
-    fi
-    javac -Xlint:all -Werror --release 17 --class-path "$output/jars/*" -d "$output/classes" java/*.java
-}
-
 install_packages
 select_go
 build_go
-build_java
+../../build-java.sh java "$output"
