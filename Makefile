@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: run test test-extended test-quick simulate test-long growth bench test-packages test-armv7 check-macos test-remotes test-clients test-containers test-kubernetes verify lint api-check audit fix docs config-docs openapi proto packages deb image
+.PHONY: run test test-extended test-quick simulate test-long growth bench test-packages test-armv7 check-macos test-remotes test-clients test-kafka test-containers test-kubernetes verify lint api-check audit fix docs config-docs openapi proto packages deb image
 
 # Runs the broker on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
@@ -69,6 +69,12 @@ test-clients:
 	tests/setup.sh
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/interop/clients.sh
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/interop/drivers/run.sh
+
+# Installs Apache Kafka and QuestDB from Maven Central, and tests the sinks against them, one server at a time.
+test-kafka:
+	tests/build-java.sh tests/sink/java target/sink-servers
+	NEXTEST_TEST_THREADS=1 RUST_TEST_THREADS=1 CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" \
+		tests/run.sh --test sink -- --ignored kafka:: questdb
 
 # Builds the image from source and tests it with docker-compose.yml, using the host's Docker daemon or a private one.
 test-containers:

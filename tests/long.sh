@@ -51,6 +51,9 @@ kill_delays() { NIGHTJAR_DELAYED_ROUNDS=${NIGHTJAR_DELAYED_ROUNDS:-60} cargo_tes
 delay_a_million() { cargo_test --test migration a_million -- --ignored; }
 # For meaningful figures, NIGHTJAR_BIN must name an optimised binary. NIGHTJAR_SINK_BACKLOG sets the number of messages.
 drain_a_sink() { cargo_test --test sink long::a_backlog -- --ignored; }
+with_kafka() { tests/build-java.sh tests/sink/java target/sink-servers && cargo_test --test sink "$1" -- --ignored; }
+drain_to_kafka() { NIGHTJAR_OPTIMISE_JAVA=1 with_kafka kafka_long::backlog; }
+kill_kafka() { NIGHTJAR_SINK_ROUNDS=${NIGHTJAR_SINK_ROUNDS:-50} with_kafka kafka_long::no_message; }
 kill_nodes() { NIGHTJAR_NODES_ROUNDS=60 cargo_test --test cluster long_run -- --ignored; }
 kill_two_of_five() { NIGHTJAR_NODES_ROUNDS=40 cargo_test --test cluster of_five -- --ignored; }
 keep_leaders() { NIGHTJAR_BUSY_SECONDS=600 cargo_test --test cluster busy -- --ignored; }
@@ -76,7 +79,7 @@ find_injected_faults() { simulate every_injected; }
 
 parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
     kill_two_of_five part_networks move_the_address slow_the_witness break_machines attack simulate_nodes simulate_lasting_faults repeat_seeds
-    kill_sinks drain_a_sink kill_delays delay_a_million find_injected_faults back_up model_queues find_old_faults upgrade roll_back interrupt_compactions soak)
+    kill_sinks drain_a_sink kill_kafka drain_to_kafka kill_delays delay_a_million find_injected_faults back_up model_queues find_old_faults upgrade roll_back interrupt_compactions soak)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do
     if [[ " ${parts[*]} " != *" $part "* ]]; then

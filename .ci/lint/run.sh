@@ -51,4 +51,5 @@ if [ ${#sources[@]} -gt 0 ]; then
 fi
 
 tests/interop/drivers/build.sh
+tests/build-java.sh tests/sink/java target/sink-servers
 echo "linted ${#shell[@]} shell, ${#python[@]} Python and ${#javascript[@]} JavaScript files, and the Java and Go drivers"

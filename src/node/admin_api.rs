@@ -6,7 +6,7 @@ use crate::node::files::Credential;
 use crate::node::reload::{ReloadError, ReloadOutcome};
 use futures_util::future;
 use hyper::body::Bytes;
-use nightjar_admin::internal::{ConfigReport, ReloadPreview};
+use nightjar_admin::internal::{BridgeTest, BridgeTested, ConfigReport, ReloadPreview};
 use nightjar_admin::{
     BridgeChange, BridgeChangeError, BridgeStatus, Concern, ListenerStatus, MappedTopic, NodeApi, ReloadableSettings,
     Reloaded, Validity, file_token,
@@ -125,6 +125,18 @@ impl NodeApi for NodeShared {
 
     fn map_topic(&self, bridge: &str, topic: &str) -> Option<MappedTopic> {
         self.bridges.inspect(bridge).map(|shown| crate::node::bridges::map_topic(&shown.config, topic))
+    }
+
+    fn test_bridge<'a>(
+        &'a self,
+        name: &'a str,
+        test: BridgeTest,
+    ) -> future::BoxFuture<'a, Result<BridgeTested, BridgeChangeError>> {
+        Box::pin(NodeShared::test_bridge(self, name, test))
+    }
+
+    fn filtered_by_bridge(&self) -> BTreeMap<String, u64> {
+        self.bridges.filtered()
     }
 
     fn rename_bridge<'a>(&'a self, old: &'a str, new: &'a str) -> future::BoxFuture<'a, Result<(), BridgeChangeError>> {

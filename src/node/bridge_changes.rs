@@ -12,6 +12,7 @@ use nightjar_cluster::Member;
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{BridgeOverrides, ConfigError, ConfigErrors, Durability, Origin, OverridesFile};
 use nightjar_platform::task;
+use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -107,6 +108,27 @@ impl NodeShared {
         wait_until(|| !self.is_bridge_in_cluster(old)).await;
         self.bridges.stopped(old).await;
         Ok(())
+    }
+
+    /// The configuration that a bridge would have after a reload, with these changes.
+    pub(super) fn candidate_bridge(
+        &self,
+        name: &str,
+        settings: &Map<String, Value>,
+    ) -> Result<BridgeConfig, BridgeChangeError> {
+        let old = self.current_overrides(&self.state.lock()).map_err(invalid_config)?;
+        let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config)?;
+        overrides.set(name, settings).map_err(invalid_config)?;
+        let new = OverridesFile { text: overrides.to_text(), ..old };
+        let loaded = self.load(new.clone()).map_err(|mistakes| invalid_change(mistakes, &new))?;
+        let keys: Vec<String> =
+            settings.iter().filter(|(_, value)| !value.is_null()).map(|(key, _)| key.clone()).collect();
+        let bridge =
+            loaded.config.bridges.iter().find(|bridge| bridge.name == name).ok_or(BridgeChangeError::Unknown)?;
+        check_effect(&loaded, &new, name, &keys).map_err(invalid_config)?;
+        build::build_bridge(bridge, &loaded.config).map_err(|(key, problem)| {
+            BridgeChangeError::InvalidConfig(vec![format!("bridges.{name}.{key}: {problem}")])
+        })
     }
 
     async fn edit_bridge(&self, name: &str, edit: Edit<'_>) -> Result<(), BridgeChangeError> {
@@ -216,16 +238,10 @@ impl NodeShared {
             Edit::RenameFrom(old) => self.rename_overrides(state, &mut overrides, old, name).map(|()| Vec::new())?,
         };
         let new = OverridesFile { text: overrides.to_text(), ..old };
-        let invalid_change = |mut mistakes: ConfigErrors| {
-            // The lines that the change would write are not there.
-            let is_new = |origin: &mut Origin| matches!(origin, Origin::File { path, .. } if *path == new.path);
-            mistakes.0.iter_mut().for_each(|mistake| drop(mistake.origin.take_if(is_new)));
-            invalid_config(mistakes)
-        };
         let loaded = if self.member.is_some() { self.load_bridges(state, new.clone()) } else { self.load(new.clone()) };
-        let loaded = loaded.map_err(invalid_change)?;
+        let loaded = loaded.map_err(|mistakes| invalid_change(mistakes, &new))?;
         if let Some(error) = bridge_error(state, &loaded, name) {
-            return Err(invalid_change(ConfigErrors(vec![error])));
+            return Err(invalid_change(ConfigErrors(vec![error]), &new));
         }
         if !removes {
             check_effect(&loaded, &new, name, &changed_keys).map_err(invalid_config)?;
@@ -330,6 +346,13 @@ pub(super) fn bridge_error(state: &State, loaded: &Loaded, name: &str) -> Option
     let new = loaded.config.bridges.iter().find(|bridge| bridge.name == name)?;
     let is_changed = !state.loaded.config.bridges.iter().any(|old| differs_only_in_mode(old, new));
     is_changed.then(|| build::build_bridges(loaded).1.remove(name))?
+}
+
+/// Omits the line numbers in `unsaved`, because that file does not exist yet.
+fn invalid_change(mut mistakes: ConfigErrors, unsaved: &OverridesFile) -> BridgeChangeError {
+    let is_new = |origin: &mut Origin| matches!(origin, Origin::File { path, .. } if *path == unsaved.path);
+    mistakes.0.iter_mut().for_each(|mistake| drop(mistake.origin.take_if(is_new)));
+    invalid_config(mistakes)
 }
 
 fn invalid_config(mistakes: ConfigErrors) -> BridgeChangeError {

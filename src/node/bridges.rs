@@ -1,9 +1,12 @@
 //! The bridges of a node: how their connections come in, and how they are shown.
 
 use super::NodeShared;
-use nightjar_admin::{BridgeQueue, BridgeRule, BridgeStatus, Carried, Mapped, MappedTopic, NotTaken, SetAside};
+use nightjar_admin::internal::{BridgeTest, BridgeTested};
+use nightjar_admin::{
+    BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus, Carried, Mapped, MappedTopic, NotTaken, SetAside,
+};
 use nightjar_base::Wall;
-use nightjar_bridge::internal::{BridgeConfig, BridgeSnapshot};
+use nightjar_bridge::internal::{BridgeConfig, BridgeSnapshot, Sample, Trial};
 use nightjar_bridge::{BridgeActivity, BridgeHost, BridgeState};
 use nightjar_broker::Listener;
 use nightjar_broker::inspect::Time;
@@ -54,6 +57,22 @@ impl NodeShared {
         self.bridges
             .inspect(name)
             .map(|snapshot| bridge_status(&snapshot, &self.overridden_settings(), self.clock.now()))
+    }
+
+    pub(super) async fn test_bridge(&self, name: &str, test: BridgeTest) -> Result<BridgeTested, BridgeChangeError> {
+        let config = self.candidate_bridge(name, &test.settings)?;
+        let sample = test.given.map(Sample::Given).or(test.stored.map(Sample::Stored));
+        let trial = self.bridges.test(config, sample, test.sends).await;
+        let Trial { connection, preview, is_sent } =
+            trial.map_err(|error| BridgeChangeError::Failed(error.to_string()))?;
+        let (outcome, preview) = preview.map(|preview| (preview.outcome, preview.text)).unzip();
+        Ok(BridgeTested {
+            credentials_checked: connection == Ok(true),
+            error: connection.err(),
+            outcome,
+            preview,
+            sent: is_sent,
+        })
     }
 
     /// The bridge settings that come from overrides, each as bridge and key.

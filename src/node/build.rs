@@ -139,6 +139,7 @@ pub(super) fn build_parts_with(
         auth.settings_warnings(&config.auth),
         rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
+        config.bridges.iter().filter_map(|one| filter_warning(&one.name, one.filter.as_ref()?, &one.topics)).collect(),
         broken_bridges
             .values()
             .filter(|_| config.cluster.role != nightjar_config::NodeRole::Witness)
@@ -301,7 +302,17 @@ pub(super) fn build_bridge(
         read.map_err(|problem| ("password_file", format!("{}: {problem}", path.display())))?;
     }
     let limits = Arc::new(Limits::for_bridge(config, bridge));
-    Ok(BridgeConfig { bridge: bridge.clone(), rules: Arc::new(rules), limits })
+    let selector = nightjar_bridge::internal::Selector::new(bridge)?.map(Arc::new);
+    Ok(BridgeConfig { bridge: bridge.clone(), rules: Arc::new(rules), selector, limits })
+}
+
+/// A filter for outgoing readings would also discard incoming commands.
+pub(crate) fn filter_warning(bridge: &str, filter: &str, rules: &[impl AsRef<str>]) -> Option<String> {
+    let carries =
+        |direction| rules.iter().any(|line| line.as_ref().parse().is_ok_and(|rule: TopicRule| rule.carries(direction)));
+    (carries(Direction::In) && carries(Direction::Out) && !filter.contains("direction")).then(|| {
+        format!("bridges.{bridge}.filter also discards incoming messages: to keep them, begin it with `direction == 'in' or`")
+    })
 }
 
 /// Reads the access rules. An error has the key of the file and all problems in it.

@@ -12,11 +12,13 @@ use super::{NodeShared, State, peers};
 use futures_util::future::join_all;
 use nightjar_admin::BridgeChangeError;
 use nightjar_cluster::Member;
+use nightjar_config::BridgeOverrides;
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{ConfigError, ConfigErrors, OverridesFile};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-const INLINE_SECRETS_PROTOCOL: u16 = 5;
+const NEW_SETTINGS_PROTOCOL: u16 = 5;
 
 /// Includes the misspelled table `[bridge.NAME]`.
 fn is_of_bridge(key: &str) -> bool {
@@ -87,12 +89,13 @@ pub(super) async fn check_on_other_nodes(
     name: &str,
     text: &str,
 ) -> Result<(), BridgeChangeError> {
-    let has_new_setting =
-        text.lines().any(|line| line.starts_with("token = ") || line.starts_with("signing_secret = "));
-    if has_new_setting && member.status().protocol < INLINE_SECRETS_PROTOCOL {
-        return Err(BridgeChangeError::Conflict(
-            "a node runs a release without token and signing_secret: finish the upgrade first".to_owned(),
-        ));
+    if member.status().protocol < NEW_SETTINGS_PROTOCOL
+        && let Ok(overrides) = BridgeOverrides::parse(&OverridesFile { path: PathBuf::new(), text: text.to_owned() })
+        && let Some(setting) = overrides.setting_of_protocol_5()
+    {
+        return Err(BridgeChangeError::Conflict(format!(
+            "{setting}: a node runs a release that does not support this: finish the upgrade first"
+        )));
     }
     let request = serde_json::json!({"kind": "check_bridge", "bridge": name, "overrides": text});
     let nodes = peers::reachable(member);

@@ -185,6 +185,7 @@ fn a_read_token_can_only_read_and_map() {
         ("DELETE", "/api/v1/bridges/hub"),
         ("DELETE", "/api/v1/bridges/hub/settings"),
         ("DELETE", "/api/v1/bridges/hub/settings/mode"),
+        ("POST", "/api/v1/bridges/hub/test"),
         ("POST", "/api/v1/bridges/hub/pause"),
         ("POST", "/api/v1/bridges/hub/resume"),
         ("POST", "/api/v1/bridges/hub/drain"),

@@ -44,7 +44,7 @@ impl Request {
     }
 }
 
-/// Returns the status and additional header lines.
+/// Returns the status, and either additional header lines or a JSON object as the body.
 type Script = Box<dyn FnMut(&Request) -> (u16, String) + Send>;
 
 struct State {
@@ -118,6 +118,7 @@ fn serve(socket: &mut BufReader<TcpStream>, connection: usize, state: &Mutex<Sta
     let mut state = state.lock().unwrap();
     let (status, lines) = (state.script)(&request);
     state.requests.push(Request { status, ..request });
+    let (lines, echo) = if lines.starts_with('{') { (String::new(), lines) } else { (lines, echo) };
     let response = format!("HTTP/1.1 {status} X\r\n{lines}Content-Length: {}\r\n\r\n{echo}", echo.len());
     if status == HANG { Some(()) } else { socket.get_mut().write_all(response.as_bytes()).ok() }
 }

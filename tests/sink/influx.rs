@@ -4,7 +4,7 @@ use crate::endpoint::Endpoint;
 use crate::servers::TimeSeries;
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish, wait_until};
-use crate::{TIMEOUT, bridge, config, ctl, start, wait_empty, wait_error};
+use crate::{TIMEOUT, account, bridge, config, ctl, publish, start, wait_empty, wait_error};
 use serde_json::{Value, json};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -52,9 +52,11 @@ fn influxdb_stores_every_point() {
         client.publish("plant/line 1/temp", payload, 1);
     }
     client.publish("plant/unmatched", "1e300", 1);
-    assert_eq!(wait_empty(&broker)["set_aside"]["refused"], 4);
+    let account = account(&broker);
+    assert_eq!((&account["dead"], &account["discarded"]), (&json!({}), &json!({"no_values": 2})));
     let row = |query| json!(influx.influxql(query)[0].as_array().expect(query)[1..]);
     assert_eq!(row("select count(value), sum(value) from temp where line = 'line 1'"), json!([3_000, 4_498_500]));
+    assert_eq!(row("select count(value_string) from temp"), json!([2]));
     assert_eq!(row("select text from temp"), json!(["offline"]));
     assert_eq!(row("select topic, value from mqtt"), json!(["plant/unmatched", 1e300]));
     let expected = json!([1.5, "a, b=_", "x\"\\\\ny,z=1 5", true, 2]);
@@ -80,5 +82,37 @@ fn victoria_metrics_stores_the_numbers() {
         let found: Vec<_> =
             series.map(|one| json!([one["metric"]["__name__"], one["metric"]["line"], one["values"]])).collect();
         expected.iter().all(|series| found.contains(series))
+    });
+}
+
+#[test]
+fn a_report_of_rejected_lines_replaces_the_search() {
+    let endpoint = Endpoint::start(200);
+    endpoint.script(|request| {
+        let bad = (1..).zip(request.text().lines()).filter(|(_, line)| line.contains("7 1"));
+        let data: Vec<_> = bad.map(|(number, _)| json!({"line_number": number, "error_message": "too old"})).collect();
+        (if data.is_empty() { 200 } else { 400 }, json!({"error": "partial write", "data": data}).to_string())
+    });
+    let broker = start(&endpoint.url, "format = 'influx'\nmode = 'paused'");
+    publish(&broker, 0..100);
+    ctl(&broker, &["bridge", "resume", "out"]);
+    assert_eq!(account(&broker)["dead"], json!({"rejected": 10}));
+    assert_eq!(Vec::from_iter(endpoint.requests().iter().map(|request| request.text().lines().count())), [100, 90]);
+}
+
+#[test]
+#[ignore = "needs Java: make test-kafka"]
+fn questdb_stores_each_reading_once() {
+    let server = TimeSeries::questdb();
+    let broker = start(&format!("{}/write", server.origin), &format!("{PLANT}\nmode = 'paused'"));
+    for payload in [r#"{"v":"a"}"#, r#"{"v":1,"PM2.5":2}"#, r#"{"PM2.5":"off","timestamp":3}"#] {
+        broker.v5("publisher").publish("plant/1/a:b", payload, 1);
+    }
+    ctl(&broker, &["bridge", "resume", "out"]);
+    assert_eq!(account(&broker)["delivered"], 3);
+    wait_until("the rows can be read", TIMEOUT, || {
+        let result = server.post("/exec?query=select+v,v_float,PM2_5,PM2_5_string,timestamp_+from+a_b", "");
+        let expected = r#"[["a",null,null,null,null],[null,1.0,2.0,null,null],[null,null,null,"off",3.0]]"#;
+        result.is_some_and(|result| result.contains(expected))
     });
 }

@@ -16,7 +16,7 @@ use tokio_postgres::{Client, NoTls};
 const PUBLISHERS: usize = 4;
 const BATCH: usize = 1_000;
 
-fn setting(variable: &str, default: usize) -> usize {
+pub(crate) fn setting(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |value| value.parse().expect(variable))
 }
 
@@ -31,7 +31,7 @@ impl Drop for Stop<'_> {
 
 /// Runs `fail` once for each round while clients publish. Returns how many messages each client has had acknowledged.
 /// They use QoS 2, so that their own retries cause no duplicates.
-fn publish_during(ports: &[u16], mut fail: impl FnMut(&mut Random)) -> Vec<usize> {
+pub(crate) fn publish_during(ports: &[u16], mut fail: impl FnMut(&mut Random)) -> Vec<usize> {
     let (is_over, mut random) = (&AtomicBool::new(false), Random(seed()));
     scope(|scope| {
         let publish = move |name: String| {
@@ -99,7 +99,7 @@ fn kills_of_the_owning_node_or_the_database_leave_each_message_once() {
     assert_stored_once(&database, &counts);
 }
 
-fn reading(number: usize) -> (String, String) {
+pub(crate) fn reading(number: usize) -> (String, String) {
     (format!("t/line{}/temp", number % 100), format!(r#"{{"n":{number},"value":21.5,"unit":"C"}}"#))
 }
 

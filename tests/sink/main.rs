@@ -17,12 +17,19 @@ mod retrying_publisher;
 mod commit_proxy;
 mod endpoint;
 mod exactly_once;
+mod expressions;
+mod hosted;
 mod http;
 mod influx;
+mod kafka;
+mod kafka_long;
+mod kafka_server;
 mod long;
 mod postgres;
+mod recipes;
 mod servers;
 mod settings;
+mod trial;
 
 use nightjar_test_support as support;
 use serde_json::Value;
@@ -86,6 +93,24 @@ fn wait_empty(broker: &Broker) -> Value {
 #[track_caller]
 fn wait_error(broker: &Broker, part: &str) -> Value {
     wait_status(broker, part, |status| status["last_error"].as_str().is_some_and(|error| error.contains(part)))
+}
+
+/// Waits until the queue is empty, and returns what has become of its messages.
+#[track_caller]
+fn account(broker: &Broker) -> Value {
+    wait_status(broker, "the queue is empty", |status| status["account"]["queued"] == 0)["account"].take()
+}
+
+/// Runs `ctl bridge test out`. Returns whether it has succeeded, and all output.
+fn test_bridge(broker: &Broker, arguments: &[&str]) -> (bool, String) {
+    let output = broker.ctl_command(&[&["bridge", "test", "out"], arguments].concat()).output().unwrap();
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[track_caller]
+fn assert_test(broker: &Broker, arguments: &[&str], succeeds: bool, expected: &str) {
+    let (has_succeeded, output) = test_bridge(broker, arguments);
+    assert!(has_succeeded == succeeds && output.contains(expected) && !output.contains("s3cret"), "{output}");
 }
 
 /// Publishes each number on `t/n` with QoS 1, and waits for the acknowledgements.

@@ -1,4 +1,4 @@
-//! PostgreSQL, InfluxDB and VictoriaMetrics as child processes on loopback.
+//! PostgreSQL, InfluxDB, QuestDB and VictoriaMetrics as child processes on loopback.
 
 use crate::TIMEOUT;
 use crate::support::broker::free_port;
@@ -88,8 +88,13 @@ impl Postgres {
     }
 
     fn try_query(&self, sql: &str) -> Result<String, String> {
+        self.query_in("postgres", sql)
+    }
+
+    pub(crate) fn query_in(&self, database: &str, sql: &str) -> Result<String, String> {
+        let url = self.url().replace("/postgres?", &format!("/{database}?client_encoding=UTF8&"));
         let mut psql = Command::new(postgres_program("psql"));
-        let output = psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql, &self.url()]).output().unwrap();
+        let output = psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql, &url]).output().unwrap();
         let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
@@ -144,6 +149,17 @@ fn postgres_program(name: &str) -> PathBuf {
     folder.unwrap_or_else(|| missing("postgresql")).join(name)
 }
 
+/// Runs a class of the servers that `make test-kafka` installs.
+pub(crate) fn java(class: &str) -> Command {
+    let directory = fs::canonicalize("target/sink-servers").unwrap_or_else(|_| missing("make test-kafka"));
+    let mut command = Command::new("java");
+    // Without the optimising compiler, a server starts sooner. The benchmark needs it.
+    command.args(std::env::var_os("NIGHTJAR_OPTIMISE_JAVA").is_none().then_some("-XX:TieredStopAtLevel=1"));
+    command.args(["-Xmx512m", "-XX:+UseSerialGC", "-Dfile.encoding=UTF-8", "-Dstdout.encoding=UTF-8", "-cp"]);
+    command.arg(format!("{0}/classes:{0}/jars/*", directory.display())).arg(class);
+    command
+}
+
 /// A time series database with an HTTP API.
 pub(crate) struct TimeSeries {
     child: Child,
@@ -162,7 +178,7 @@ impl TimeSeries {
              [http]\nbind-address = '127.0.0.1:{port}'\nauth-enabled = true\n"
         );
         fs::write(folder.path().join("config"), config).unwrap();
-        let server = Self::start("influxd", &["-config", "config"], folder, port);
+        let server = Self::start(Command::new("influxd").args(["-config", "config"]), folder, port);
         server.influxql("create user admin with password 'secret' with all privileges");
         server.influxql("create database plant");
         server
@@ -171,16 +187,22 @@ impl TimeSeries {
     pub(crate) fn victoria_metrics() -> Self {
         let port = free_port();
         Self::start(
-            "victoria-metrics",
-            &[&format!("-httpListenAddr=127.0.0.1:{port}")],
+            Command::new("victoria-metrics").arg(format!("-httpListenAddr=127.0.0.1:{port}")),
             tempfile::tempdir().unwrap(),
             port,
         )
     }
 
-    fn start(program: &str, arguments: &[&str], folder: TempDir, port: u16) -> Self {
-        let mut command = Command::new(program);
-        command.args(arguments).current_dir(&folder).stdout(Stdio::null()).stderr(Stdio::null());
+    pub(crate) fn questdb() -> Self {
+        let (mut command, port) = (java("io.questdb.ServerMain"), free_port());
+        let disabled = ["HTTP_MIN", "PG", "LINE_TCP", "TELEMETRY"].map(|part| (format!("QDB_{part}_ENABLED"), "false"));
+        command.args(["-d", "."]).envs(disabled).env("QDB_HTTP_NET_BIND_TO", format!("127.0.0.1:{port}"));
+        Self::start(&mut command, tempfile::tempdir().unwrap(), port)
+    }
+
+    fn start(command: &mut Command, folder: TempDir, port: u16) -> Self {
+        let program = &command.get_program().display().to_string();
+        command.current_dir(&folder).stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().unwrap_or_else(|_| missing(program));
         let server = Self { child, origin: format!("http://127.0.0.1:{port}"), _folder: folder };
         wait_until(program, TIMEOUT, || server.post("/ping", "").is_some());

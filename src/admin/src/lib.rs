@@ -40,5 +40,6 @@ pub use server::routes::document;
 /// Unstable items for the other crates of this workspace.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::model::bridge_test::{BridgeTest, BridgeTested};
     pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
 }

@@ -32,7 +32,12 @@ impl BridgeConfig {
     }
 
     fn into_internal(self) -> internal::BridgeConfig {
-        internal::BridgeConfig { bridge: self.bridge.to_internal(), rules: self.rules, limits: self.limits }
+        internal::BridgeConfig {
+            bridge: self.bridge.to_internal(),
+            rules: self.rules,
+            selector: None,
+            limits: self.limits,
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use nightjar_broker::Limits;
 use nightjar_config::internal::Bridge;
 use nightjar_mqtt::{QoS, RetainHandling, SubscriptionOptions};
 use nightjar_policy::{Direction, TopicRules};
+use nightjar_sink::internal::Selector;
 use std::sync::Arc;
 
 /// The configuration of one bridge.
@@ -13,6 +14,8 @@ pub struct BridgeConfig {
     pub bridge: Bridge,
     /// The parsed topic rules.
     pub rules: Arc<TopicRules>,
+    /// The compiled `exclude` and `filter`, if either is set.
+    pub selector: Option<Arc<Selector>>,
     /// Limits of the bridge's session at this broker.
     pub limits: Arc<Limits>,
 }

@@ -132,11 +132,11 @@ impl MqttConnection {
         }
     }
 
-    /// Waits for the next MQTT 5 packet, which must be smaller than [`MAX_ANSWER_BYTES`], and removes it from `input`.
-    pub(super) async fn receive(&mut self, input: &mut Vec<u8>) -> Result<Packet, ConnectionError> {
+    /// Waits for the next packet, which must be smaller than [`MAX_ANSWER_BYTES`], and removes it from `input`.
+    pub(super) async fn receive(&mut self, version: Version, input: &mut Vec<u8>) -> Result<Packet, ConnectionError> {
         loop {
-            if let Some(frame) = frame::peek(input, MAX_ANSWER_BYTES, Version::V5)? {
-                let (packet, size) = (decode(&frame, Version::V5)?, frame.size);
+            if let Some(frame) = frame::peek(input, MAX_ANSWER_BYTES, version)? {
+                let (packet, size) = (decode(&frame, version)?, frame.size);
                 input.drain(..size);
                 return Ok(packet);
             }

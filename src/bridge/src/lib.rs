@@ -13,7 +13,8 @@
 //! | `queue` | The session at this broker, the state topic and dead letters |
 //! | `destination` | The interface between the task and each kind of remote |
 //! | `mqtt` | Remotes that are MQTT brokers |
-//! | `sink` | Remotes that are HTTP endpoints or databases |
+//! | `sink` | Remotes that are HTTP endpoints, databases or Kafka |
+//! | `trial` | Tests settings without enabling them |
 //! | `look_ahead` | Tests whether failing messages or their remote are at fault |
 //! | `ways` | Selects one of several bridges to the same remote |
 //! | `connection` | A buffered socket |
@@ -32,6 +33,7 @@ mod queue;
 mod sink;
 mod status;
 mod task;
+mod trial;
 mod ways;
 
 #[allow(deprecated)]
@@ -52,6 +54,8 @@ pub mod internal {
     pub use crate::manager::BridgeSnapshot;
     pub use crate::mqtt::tls_settings;
     pub use crate::sink::check_sink;
+    pub use crate::trial::{Preview, Sample, Trial};
+    pub use nightjar_sink::internal::Selector;
 }
 
 /// Size limit for a response to one of the bridge's own packets.

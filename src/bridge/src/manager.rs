@@ -7,6 +7,7 @@ use super::{BridgeHost, Counts};
 use crate::mqtt::MqttRemote;
 use crate::queue::{self, Node, Queue, client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
+use crate::trial::{self, Sample, Trial};
 use nightjar_base::{Wall, millis};
 use nightjar_broker::{BRIDGE_PREFIX, BridgeQueue, Handle, Listener, LoopDrops, bridge_state_topic};
 use nightjar_config::Mode;
@@ -317,6 +318,30 @@ impl Bridges {
     #[doc(hidden)]
     pub fn inspect(&self, name: &str) -> Option<BridgeSnapshot> {
         self.state.lock().bridges.get(name).map(|one| self.take_snapshot(one))
+    }
+
+    /// How many messages each bridge has filtered on this node.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn filtered(&self) -> BTreeMap<String, u64> {
+        self.state.lock().bridges.iter().map(|(name, one)| (name.clone(), one.status.filtered.get())).collect()
+    }
+
+    /// Tests a configuration on its own thread, without affecting the bridge of that name.
+    ///
+    /// # Errors
+    /// When the thread cannot be started.
+    #[doc(hidden)]
+    pub async fn test(&self, config: BridgeConfig, sample: Option<Sample>, sends: bool) -> io::Result<Trial> {
+        let queue = Queue::new(self.node.clone(), config);
+        let run = move || {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let trial = runtime.block_on(trial::run(&queue, sample, sends));
+            // Do not wait for a name lookup that is still running.
+            runtime.shutdown_background();
+            Ok(trial)
+        };
+        task::blocking("bridge test", run).await?
     }
 
     fn take_snapshot(&self, one: &BridgeEntry) -> BridgeSnapshot {

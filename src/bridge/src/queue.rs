@@ -9,6 +9,7 @@ use crate::status::{BridgeState, BridgeStatus};
 use crate::ways::Ways;
 use nightjar_auth::Identity;
 use nightjar_base::millis;
+use nightjar_broker::internal::Reason;
 use nightjar_broker::{
     BRIDGE_PREFIX, BridgeQueue, BridgeSession, BridgeSessionState, Handle, Limits, Listener, ListenerSettings,
     bridge_state_topic,
@@ -128,7 +129,7 @@ impl Queue {
             let mut connection = MqttConnection::new(Socket::unix(ours));
             encode(&Packet::Connect(Box::new(connect)), Version::V5, &mut connection.output);
             connection.flush_all().await?;
-            Ok::<_, ConnectionError>((connection.receive(input).await?, connection))
+            Ok::<_, ConnectionError>((connection.receive(Version::V5, input).await?, connection))
         };
         match task::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok((Packet::ConnAck(connack), _))) if connack.reason.is_error() => {
@@ -142,10 +143,17 @@ impl Queue {
 
     /// Logs that the remote will never accept a message, and publishes the message under the `dead_letter` prefix if
     /// there is one. After an error, the caller must leave the message in the queue.
-    pub(crate) async fn announce_dead_letter(&mut self, why: &str, message: Option<&Message>) -> Result<(), String> {
+    pub(crate) async fn announce_dead_letter(
+        &mut self,
+        reason: Reason,
+        why: &str,
+        message: Option<&Message>,
+    ) -> Result<(), String> {
         if let Some(held_back) = self.log_throttle.admit(self.node.clock.tick()) {
             let (bridge, topic) = (&self.config.bridge.name, escape(message.map_or("?", Message::topic)));
-            tracing::warn!(bridge, %topic, why, held_back, "the remote permanently rejects this message: it becomes a dead letter");
+            let cause =
+                if reason == Reason::Expression { "an expression fails on" } else { "the remote permanently rejects" };
+            tracing::warn!(bridge, %topic, why, held_back, "{cause} this message: it becomes a dead letter");
         }
         let (Some(prefix), Some(message)) = (&self.config.bridge.dead_letter, message) else { return Ok(()) };
         let topic = format!("{prefix}{}", message.topic());

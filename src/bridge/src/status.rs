@@ -1,6 +1,6 @@
 //! What a bridge is doing, for the API.
 
-use super::counts::Counts;
+use super::counts::{Count, Counts};
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::BridgeQueue;
 use parking_lot::Mutex;
@@ -111,6 +111,8 @@ impl BridgeActivity {
 pub(super) struct BridgeStatus {
     activity: Mutex<BridgeActivity>,
     counts: Mutex<Arc<Counts>>,
+    /// Messages that `exclude` or `filter` has removed, in either direction.
+    pub(super) filtered: Arc<Count>,
     queue_ages: Mutex<QueueAges>,
 }
 
@@ -119,6 +121,7 @@ impl BridgeStatus {
         Self {
             activity: Mutex::default(),
             counts: Mutex::new(Arc::new(Counts::new(rules))),
+            filtered: Arc::default(),
             queue_ages: Mutex::default(),
         }
     }

@@ -126,13 +126,22 @@ impl Consumer {
 
     /// Removes delivered messages. They are read again if the process dies before that is durable.
     pub fn acknowledge(&self, sequences: Vec<u64>) {
-        if sequences.is_empty() {
-            return;
+        if !sequences.is_empty() {
+            self.remove(vec![(self.queue.0, Op::RemoveEntries { session: self.queue.1, sequences })]);
         }
+    }
+
+    /// Like [`Self::acknowledge`], for messages that are counted as discarded.
+    pub fn discard(&self, reason: Reason, sequences: Vec<u64>) {
+        if !sequences.is_empty() {
+            self.remove(discarding(&self.broker, self.queue, reason, sequences));
+        }
+    }
+
+    fn remove(&self, mut ops: Vec<(ShardId, Op)>) {
         let (shard, session) = self.queue;
         let store = &self.broker.store;
         let refuses = store.lock(shard).session(session).is_some_and(|queue| queue.limits().policy == Overflow::Refuse);
-        let mut ops = vec![(shard, Op::RemoveEntries { session, sequences })];
         // Until the removal is applied, the messages take up room in the queue.
         if refuses || self.has_unread() || self.broker.limits.load().may_refuse() {
             store.submit_ops_unsynced(&mut ops);
@@ -143,7 +152,26 @@ impl Consumer {
     }
 }
 
+fn discarding(broker: &Broker, (shard, queue): QueueId, reason: Reason, sequences: Vec<u64>) -> Vec<(ShardId, Op)> {
+    let mut ops = Vec::new();
+    let op = match crate::dead_letters::enable(broker, shard, &mut ops) {
+        true => Op::Discard { queue, reason, sequences },
+        false => Op::RemoveEntries { session: queue, sequences },
+    };
+    ops.push((shard, op));
+    ops
+}
+
 impl Handle {
+    /// Removes messages that an MQTT bridge has filtered. They are filtered again if the process dies before a sync.
+    #[doc(hidden)]
+    pub fn discard_filtered(&self, client_id: &str, sequences: Vec<u64>) {
+        if let Some(queue) = self.queue_id(client_id).filter(|_| !sequences.is_empty()) {
+            self.broker.store.submit_ops_unsynced(&mut discarding(&self.broker, queue, Reason::Filtered, sequences));
+            flush::flush();
+        }
+    }
+
     /// A consumer for the session of a sink, if that is connected to this node.
     #[doc(hidden)]
     #[must_use]

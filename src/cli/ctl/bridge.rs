@@ -4,6 +4,7 @@ use super::client::NOT_FOUND;
 use super::dead_letters::bridge_destination;
 use super::{AdminSession, table};
 use crate::cli::Failure;
+use crate::node::build::filter_warning;
 use clap::Subcommand;
 use hyper::Method;
 use nightjar_config::parse_argument;
@@ -124,6 +125,8 @@ pub(super) enum Bridge {
         #[arg(long)]
         yes: bool,
     },
+    /// Check the connection and credentials, and show what a bridge would write for a message
+    Test(super::bridge_test::Test),
     /// Show how a topic is mapped in each direction and which rule applies
     #[command(after_help = MAP_EXAMPLES)]
     Map {
@@ -136,14 +139,14 @@ pub(super) enum Bridge {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Secrets {
-    /// Read this secret from a line of standard input and store it on all nodes; can be repeated
+    /// Read this secret from a line of standard input; add and set store it on all nodes; can be repeated
     #[arg(long, value_name = "KEY", value_parser = ["password", "token", "signing_secret"])]
     stdin: Vec<String>,
 }
 
 impl Secrets {
     /// Adds the secrets to `settings`.
-    fn read(self, settings: Vec<(String, Value)>) -> Result<Map<String, Value>, Failure> {
+    pub(super) fn read(self, settings: Vec<(String, Value)>) -> Result<Map<String, Value>, Failure> {
         let mut all = Map::from_iter(settings);
         for key in self.stdin {
             let line = match std::io::stdin().is_terminal() {
@@ -162,7 +165,7 @@ impl Secrets {
     }
 }
 
-fn parse_setting(text: &str) -> Result<(String, Value), String> {
+pub(super) fn parse_setting(text: &str) -> Result<(String, Value), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as keep_alive=30s")?;
     let key = key.trim();
     Ok((key.to_owned(), parse_argument(key, value)))
@@ -195,6 +198,7 @@ impl AdminSession {
             Bridge::Drain { name } => self.change_bridge(Method::POST, &name, "/drain", None),
             Bridge::Rename { old, new } => self.rename_bridge(&old, &new),
             Bridge::Remove { name, yes } => self.remove_bridge(&name, yes),
+            Bridge::Test(test) => self.test_bridge(test),
             Bridge::Map { name, topic } => self.map_topic(&name, &topic),
         }
     }
@@ -230,13 +234,25 @@ impl AdminSession {
         self.print(&answer, format_mapping)
     }
 
-    fn call_bridge(&self, method: Method, name: &str, suffix: &str, body: Option<&Value>) -> Result<Value, Failure> {
+    pub(super) fn call_bridge(
+        &self,
+        method: Method,
+        name: &str,
+        suffix: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, Failure> {
         let answer = self.client.call(method, &(bridge_path(name) + suffix), body);
         answer.map_err(|failure| self.refer_to_bridge_owner(name, failure))
     }
 
     fn change_bridge(&self, method: Method, name: &str, suffix: &str, body: Option<&Value>) -> Result<(), Failure> {
         let mut status = self.call_bridge(method, name, suffix, body)?;
+        let rules: Vec<_> =
+            status["rules"].as_array().into_iter().flatten().filter_map(|rule| rule["line"].as_str()).collect();
+        let filter = body.and_then(|settings| settings["filter"].as_str()).filter(|filter| *filter != "none");
+        if let Some(warning) = filter.and_then(|filter| filter_warning(name, filter, &rules)) {
+            eprintln!("warning: {warning}");
+        }
         if !self.json && status["state"] == "elsewhere" {
             status = self.bridge_after_change(name, &status).unwrap_or(status);
         }

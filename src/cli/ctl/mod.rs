@@ -3,6 +3,7 @@
 mod backup;
 mod bridge;
 mod bridge_owner;
+mod bridge_test;
 pub(super) mod client;
 mod clients;
 mod cluster;

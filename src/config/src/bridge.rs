@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub(super) const ABOUT: &str = "Bridges forward messages to and from other brokers (see docs/bridges.md), \
-    or to HTTP endpoints and PostgreSQL (see docs/sinks.md). A bridge name consists of lower-case letters, digits, \
+    or to HTTP endpoints, PostgreSQL and Kafka (see docs/sinks.md). A bridge name consists of lower-case letters, digits, \
     `-` and `_`.";
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -27,6 +27,8 @@ const MAX_EXPIRY: Duration = Duration::from_secs(u32::MAX as u64 - 1);
 const MAX_PACKET_BYTES: u32 = 268_435_455;
 
 const RULES: Texts = Texts { each: |line| !line.trim().is_empty(), what: "lines, such as \"sensors/# out 1\"" };
+const FILTERS: Texts =
+    Texts { each: |filter| nightjar_mqtt::topic::validate_filter(filter).is_ok(), what: "topic filters" };
 const PROTOCOLS: Texts = Texts { each: |name| !name.is_empty() && name.len() < 256, what: "protocol names" };
 
 /// The operating mode of a bridge.
@@ -112,7 +114,7 @@ macro_rules! bridge {
         pub struct Bridge {
             /// Its name in the config, in the log and in its state topic.
             pub name: String,
-            /// The settings of an HTTP or PostgreSQL sink. If they are present, `address` is empty.
+            /// The settings of a sink. If they are present, `address` is empty.
             pub sink: Option<Sink>,
             $( $(#[doc = $doc])+ pub $field: $type, )+
         }
@@ -161,11 +163,16 @@ macro_rules! bridge {
 
 bridge! {
     /// URL of the remote broker, or a list of URLs to try in order. See docs/bridges.md for the schemes. An
-    /// `http://`, `https://` or `postgres://` URL makes the bridge a sink: see docs/sinks.md.
+    /// `http://`, `https://`, `postgres://` or `kafka://` URL makes the bridge a sink: see docs/sinks.md.
     address: Vec<Remote> = Vec::new(), BridgeAddresses;
     /// Forwarding rules in mosquitto's syntax. For example, `"sensors/# out 1"` forwards matching messages to the
     /// remote broker with QoS 1. See docs/bridges.md.
     topics: Vec<String> = Vec::new(), RULES;
+    /// Topic filters of messages that the bridge discards in either direction. They match the local topic.
+    exclude: Vec<String> = Vec::new(), FILTERS;
+    /// An [expression](expressions.md) that selects the messages to forward, such as `"payload.temperature > 80"`. The
+    /// bridge discards the others, in either direction.
+    filter: Option<String> = None, Or("none", Plain);
     /// Operating mode. `"running"` forwards messages. `"paused"` disconnects and queues messages. `"draining"` forwards
     /// the backlog but accepts no new messages.
     mode: Mode = Mode::Running, MODE;

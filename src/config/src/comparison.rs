@@ -3,6 +3,7 @@
 use crate::effective::{all_settings, needs_restart};
 use crate::internal::{Bridge, Config, Listener, Loaded};
 use crate::names::manual_name;
+use crate::sink_address::mask_http_paths;
 use crate::value::network::Secret;
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
@@ -66,8 +67,11 @@ impl Config {
         ];
         let of_bridge = |bridge: &Bridge| {
             let sink = bridge.sink.as_ref();
-            let paths =
-                bridge.address.iter().map(|remote| &*remote.path).chain(sink.map(|sink| &*sink.address.resource));
+            let paths = bridge
+                .address
+                .iter()
+                .map(|remote| remote.path.clone())
+                .chain(sink.map(|sink| sink.address.masked_parts()));
             let fields = [
                 ("address", Some(paths.collect())),
                 ("username", bridge.username.clone()),
@@ -115,6 +119,7 @@ impl Config {
         let shared =
             in_effect.filter(|(.., role)| !role.is_per_node || role.protects.is_some()).map(|(key, shown, role)| {
                 let exact = Zeroizing::new(format!("{shown}{}", masked.get(&key).map_or("", |text| text)));
+                let shown = if key.starts_with("bridges.") { mask_http_paths(&shown) } else { shown };
                 (manual_key(&key), SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
             });
         let tables =

@@ -8,6 +8,7 @@ use super::files;
 use super::names::released;
 use super::reader::{Origin, RawConfig, is_name, unknown_setting};
 use super::sections::Node;
+use crate::SinkAddress;
 use crate::error::{ConfigError, ConfigErrors};
 use crate::value::network::Texts;
 use crate::value::{RawValue, quote};
@@ -229,6 +230,21 @@ impl BridgeOverrides {
         }
         self.0.retain(|_, changed| *changed != BridgeOverride::default());
         if mistakes.is_empty() { Ok(()) } else { Err(ConfigErrors(mistakes)) }
+    }
+
+    /// A setting that releases before cluster protocol 5 would reject.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn setting_of_protocol_5(&self) -> Option<&str> {
+        let is_new = |(field, value): &(&String, &RawValue)| match field.as_str() {
+            "address" => {
+                SinkAddress::find(value).is_some_and(|url| url.parse().is_ok_and(|url: SinkAddress| url.is_extended))
+            }
+            "token" | "signing_secret" | "exclude" | "filter" | "time" | "body" | "each" | "measurement" | "tags"
+            | "fields" | "kafka_key" | "sasl_mechanism" | "compression" => true,
+            _ => false,
+        };
+        self.0.values().flat_map(|bridge| &bridge.settings).find(is_new).map(|(field, _)| field.as_str())
     }
 
     /// Removes the override of one setting of a bridge, or of all.

@@ -1,4 +1,4 @@
-//! Settings of bridges whose remote is an HTTP endpoint or a PostgreSQL database.
+//! Settings of bridges whose remote is an HTTP endpoint, a PostgreSQL database or a Kafka topic.
 
 use crate::bridge::Bridge;
 use crate::reader::Reader;
@@ -19,6 +19,8 @@ const MAX_IDENTIFIER_BYTES: usize = 63;
 const SHARED_KEYS: &[&str] = &[
     "address",
     "topics",
+    "exclude",
+    "filter",
     "mode",
     "start",
     "lazy_threshold",
@@ -72,15 +74,46 @@ pub enum SinkFormat {
 const FORMAT: Word<SinkFormat> =
     Word(&[("json", SinkFormat::Json), ("raw", SinkFormat::Raw), ("influx", SinkFormat::Influx)]);
 
+/// How a Kafka sink authenticates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SaslMechanism {
+    /// The password is sent as it is.
+    Plain,
+    /// SCRAM with SHA-256.
+    ScramSha256,
+    /// SCRAM with SHA-512.
+    ScramSha512,
+}
+
+const SASL: Word<SaslMechanism> = Word(&[
+    ("PLAIN", SaslMechanism::Plain),
+    ("SCRAM-SHA-256", SaslMechanism::ScramSha256),
+    ("SCRAM-SHA-512", SaslMechanism::ScramSha512),
+]);
+
+/// How a Kafka sink compresses its batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    /// gzip.
+    Gzip,
+    /// LZ4.
+    Lz4,
+    /// Snappy.
+    Snappy,
+}
+
+const COMPRESSION: Word<Compression> =
+    Word(&[("gzip", Compression::Gzip), ("lz4", Compression::Lz4), ("snappy", Compression::Snappy)]);
+
 macro_rules! sink {
-    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
+    ($( $(#[doc = $doc:literal])+ $([$hidden:meta])? $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
         /// The settings of a bridge that only sinks have.
         #[derive(Clone, Debug, PartialEq)]
         #[non_exhaustive]
         pub struct Sink {
             /// The endpoint or database.
             pub address: SinkAddress,
-            $( $(#[doc = $doc])+ pub $field: $type, )+
+            $( $(#[doc = $doc])+ $(#[doc($hidden)])? pub $field: $type, )+
         }
 
         pub(super) const KEYS: &[&str] = &[$(stringify!($field)),+];
@@ -120,7 +153,7 @@ macro_rules! sink {
 }
 
 sink! {
-    /// Sinks only. Maximum number of messages in one request or transaction. `"auto"` is 1000 for PostgreSQL and for
+    /// Sinks only. Maximum number of messages in one request or transaction. `"auto"` is 1000 for PostgreSQL, Kafka and
     /// `format = "influx"`, and otherwise 1.
     batch_messages: Option<u16> = None, Or("auto", Count(1..=30_000));
     /// Sinks only. Maximum size of a batch. A larger message is sent alone.
@@ -149,7 +182,7 @@ sink! {
     signing_secret_file: Option<PathBuf> = None, Or("none", FilePath) => protects("signatures");
     /// HTTP sinks only. Additional request headers.
     headers: Vec<String> = Vec::new(), Headers;
-    /// Sinks only. Keeps messages queued while an HTTP endpoint or a `statement` rejects all of them. With `false`,
+    /// HTTP and PostgreSQL sinks only. Keeps messages queued while the remote rejects all of them. With `false`,
     /// each rejected message becomes a dead letter immediately.
     hold_rejected: bool = true, Flag;
     /// PostgreSQL sinks only. The table for the messages, as `NAME` or `SCHEMA.NAME`. The sink creates it if it is
@@ -158,13 +191,35 @@ sink! {
     /// PostgreSQL sinks only. An SQL statement to execute for each message, as an alternative to `table`. Its
     /// parameters are `$1` (time), `$2` (topic), `$3` (payload) and `$4` (payload as JSON).
     statement: Option<String> = None, Or("none", Plain);
+    /// Sinks only. An [expression](expressions.md#times) for the time of a reading, such as `"payload.timestamp"`. By
+    /// default, it is the arrival time.
+    [hidden] time: Option<String> = None, Or("none", Plain);
+    /// Sinks only. An [expression](expressions.md#map-messages) whose result is written instead of the message.
+    [hidden] body: Option<String> = None, Or("none", Plain);
+    /// Sinks only. An [expression](expressions.md#map-messages) for a list, whose items become separate points, rows or
+    /// records.
+    [hidden] each: Option<String> = None, Or("none", Plain);
+    /// HTTP sinks only. An [expression](expressions.md#map-messages) for the measurement of `format = "influx"`.
+    [hidden] measurement: Option<String> = None, Or("none", Plain);
+    /// HTTP sinks only. An expression for additional tags of `format = "influx"`, such as `"{'room': payload.room}"`.
+    [hidden] tags: Option<String> = None, Or("none", Plain);
+    /// HTTP sinks only. An expression for the fields of `format = "influx"`, such as `"{'watts': payload.power}"`. By
+    /// default, the whole payload is stored.
+    [hidden] fields: Option<String> = None, Or("none", Plain);
+    /// Kafka sinks only. An [expression](expressions.md) for the record key. `"auto"` is the MQTT topic, and `"none"`
+    /// writes no key.
+    [hidden] kafka_key: Option<String> = None, Or("auto", Plain);
+    /// Kafka sinks only. The SASL mechanism for `username` and the password.
+    [hidden] sasl_mechanism: Option<SaslMechanism> = None, Or("none", SASL);
+    /// Kafka sinks only. The compression of record batches.
+    [hidden] compression: Option<Compression> = None, Or("none", COMPRESSION);
 }
 
 impl Sink {
     /// The maximum number of messages in a batch, with `"auto"` resolved.
     #[must_use]
     pub fn batch_size(&self) -> usize {
-        let is_bulk = self.address.kind == SinkKind::Postgres || self.format == SinkFormat::Influx;
+        let is_bulk = self.address.kind != SinkKind::Http || self.format == SinkFormat::Influx;
         self.batch_messages.unwrap_or(if is_bulk { FULL_BATCH } else { 1 }).into()
     }
 
@@ -202,6 +257,7 @@ impl Sink {
         let problems = match self.address.kind {
             SinkKind::Http => self.http_problems(bridge),
             SinkKind::Postgres => self.postgres_problems(bridge),
+            SinkKind::Kafka => self.kafka_problems(bridge),
         };
         // VictoriaMetrics answers JSON at these paths with success, and discards it.
         let path = self.address.resource.split('?').next().unwrap_or_default();
@@ -266,6 +322,16 @@ impl Sink {
                 "headers",
                 "must not contain Authorization: set token_file, or username and password_file",
             ),
+            (self.measurement.is_some() && !is_influx, "measurement", "requires format = \"influx\""),
+            (self.tags.is_some() && !is_influx, "tags", "requires format = \"influx\""),
+            (self.fields.is_some() && !is_influx, "fields", "requires format = \"influx\": use body instead"),
+            (self.body.is_some() && is_influx, "body", "does not apply to format = \"influx\": use fields instead"),
+            (self.each.is_some() && !is_influx, "each", "requires format = \"influx\": use body to send a list"),
+            (
+                self.each.is_some() && is_influx && [&self.time, &self.tags, &self.measurement] == [&None; 3],
+                "each",
+                "the points of a message would overwrite each other: set time, tags or measurement from item",
+            ),
             (self.influx_topic.is_some() && !is_influx, "influx_topic", "requires format = \"influx\""),
             (
                 is_influx && self.address.query().any(is_coarse),
@@ -276,6 +342,26 @@ impl Sink {
                 self.format == SinkFormat::Raw && self.batch_size() > 1,
                 "batch_messages",
                 "format = \"raw\" sends one message per request: remove this setting, or use format = \"json\"",
+            ),
+        ]
+    }
+
+    fn kafka_problems(&self, bridge: &Bridge) -> Vec<(bool, &'static str, &'static str)> {
+        let has_password = bridge.password.is_some() || bridge.password_file.is_some();
+        let uses_sasl = has_password || bridge.username.is_some() || self.sasl_mechanism.is_some();
+        vec![
+            (uses_sasl && bridge.username.is_none(), "username", "missing: SASL requires a user name"),
+            (uses_sasl && !has_password, "password_file", "missing: SASL requires password_file or password"),
+            (
+                uses_sasl && self.sasl_mechanism.is_none(),
+                "sasl_mechanism",
+                "missing: expected \"PLAIN\", \"SCRAM-SHA-256\" or \"SCRAM-SHA-512\"",
+            ),
+            (
+                !self.address.tls
+                    && (bridge.ca.is_some() || bridge.certificate.is_some() || bridge.fingerprint.is_some()),
+                "address",
+                "kafka:// does not use TLS: change it to kafkas://, or remove the TLS settings",
             ),
         ]
     }
@@ -314,7 +400,9 @@ impl Sink {
 pub(super) fn applies(key: &str, kind: Option<SinkKind>) -> bool {
     let field = key.rsplit('.').next().unwrap_or(key);
     match field {
-        "batch_messages" | "batch_bytes" | "hold_rejected" => kind.is_some(),
+        "batch_messages" | "batch_bytes" | "time" | "body" | "each" => kind.is_some(),
+        "hold_rejected" => matches!(kind, Some(SinkKind::Http | SinkKind::Postgres)),
+        "kafka_key" | "sasl_mechanism" | "compression" => kind == Some(SinkKind::Kafka),
         "table" | "statement" => kind == Some(SinkKind::Postgres),
         _ if KEYS.contains(&field) => kind == Some(SinkKind::Http),
         _ => {
@@ -330,6 +418,7 @@ fn refuse_inapplicable(kind: Option<SinkKind>, found: Vec<Described>, defaults: 
         None => "an MQTT bridge",
         Some(SinkKind::Http) => "an HTTP sink",
         Some(SinkKind::Postgres) => "a PostgreSQL sink",
+        Some(SinkKind::Kafka) => "a Kafka sink",
     };
     for (setting, Described { value: default, .. }) in found.into_iter().zip(defaults) {
         if setting.value != default && !applies(&setting.key, kind) {

@@ -1,10 +1,11 @@
-//! The address of a sink: an HTTP endpoint or a PostgreSQL database.
+//! The address of a sink: an HTTP endpoint, a PostgreSQL database or a Kafka topic.
 
 use crate::remote::{Remote, Remotes};
 use crate::value::network::{Texts, shown_address};
 use crate::value::{RawValue, ValueType};
 use percent_encoding::percent_decode_str;
 use std::fmt;
+use zeroize::Zeroizing;
 
 /// The protocol of a sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +15,8 @@ pub enum SinkKind {
     Http,
     /// Messages become rows.
     Postgres,
+    /// Messages become records of a Kafka topic.
+    Kafka,
 }
 
 /// Each scheme with its protocol, default port and whether it uses TLS by default.
@@ -22,7 +25,21 @@ const SCHEMES: &[(&str, SinkKind, u16, bool)] = &[
     ("https", SinkKind::Http, 443, true),
     ("postgres", SinkKind::Postgres, 5432, true),
     ("postgresql", SinkKind::Postgres, 5432, true),
+    ("kafka", SinkKind::Kafka, 9092, false),
+    ("kafkas", SinkKind::Kafka, 9093, true),
 ];
+
+/// Whether PostgreSQL's SCRAM authentication also verifies the TLS connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ChannelBinding {
+    /// Never, which suits proxies that terminate TLS.
+    #[default]
+    Disable,
+    /// If the server supports it.
+    Prefer,
+    /// Always.
+    Require,
+}
 
 /// The address of a sink. `Display` and `Debug` mask the query, which may contain a token.
 #[derive(Clone, PartialEq, Eq)]
@@ -36,10 +53,22 @@ pub struct SinkAddress {
     pub host: String,
     /// The TCP port.
     pub port: u16,
-    /// For HTTP, the path and the query. For PostgreSQL, the database name, which may be empty.
+    /// For HTTP, the path and the query. For PostgreSQL, the database name, which may be empty. For Kafka, the topic.
     pub resource: String,
     /// The PostgreSQL user.
     pub user: Option<String>,
+    other_hosts: Vec<(String, u16)>,
+    /// The password in a PostgreSQL URL.
+    #[doc(hidden)]
+    pub password: Option<Zeroizing<String>>,
+    /// The parameter `options` of a PostgreSQL URL.
+    #[doc(hidden)]
+    pub options: Option<String>,
+    /// The parameter `channel_binding` of a PostgreSQL URL.
+    #[doc(hidden)]
+    pub channel_binding: ChannelBinding,
+    /// Releases before cluster protocol 5 reject this URL.
+    pub(crate) is_extended: bool,
     shown: String,
 }
 
@@ -52,6 +81,13 @@ impl SinkAddress {
         } else {
             format!("{}:{}", self.host, self.port)
         }
+    }
+
+    /// All hosts with their ports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hosts(&self) -> Vec<(String, u16)> {
+        [&[(self.host.clone(), self.port)][..], &self.other_hosts].concat()
     }
 
     /// The `name=value` pairs in the query of an HTTP address, still percent-encoded.
@@ -67,53 +103,139 @@ impl SinkAddress {
         split_scheme(&text).is_some().then_some(text)
     }
 
-    fn read_postgres(&mut self, path: &str, query: &str) -> Result<(), String> {
-        self.resource = decode(path.trim_start_matches('/'))?;
-        for parameter in parameters(query) {
-            self.tls = match parameter {
-                ("sslmode", "disable") => false,
-                ("sslmode", "require" | "verify-ca" | "verify-full") => true,
-                ("sslmode", _) => return Err("expected sslmode=verify-full (the default) or sslmode=disable".into()),
-                ("password", _) => return Err(PASSWORD_IN_URL.to_owned()),
-                _ => {
-                    return Err("sslmode is the only supported parameter: remove the others, and use settings such \
-                                as ca, certificate and connect_timeout"
-                        .to_owned());
-                }
-            };
+    /// A text that differs whenever the masked parts do.
+    pub(super) fn masked_parts(&self) -> String {
+        let Self { resource, tls, user, password, options, channel_binding, .. } = self;
+        format!("{:?}", (resource, tls, user, password.as_deref(), options, channel_binding))
+    }
+
+    fn read_credentials(&mut self, credentials: &str) -> Result<(), String> {
+        let (user, password) =
+            credentials.split_once(':').map_or((credentials, None), |(user, rest)| (user, Some(rest)));
+        match (self.kind, password) {
+            (SinkKind::Postgres, _) => {}
+            (_, Some(_)) => return Err("the URL must not contain a password: remove it and set password_file".into()),
+            (SinkKind::Http, None) => {
+                return Err("the URL must not contain credentials: set username or token_file".into());
+            }
+            (SinkKind::Kafka, None) => return Err("the URL must not contain a user: set username".into()),
         }
+        self.user = Some(decode(user)?).filter(|user| !user.is_empty());
+        self.password = password.map(decode).transpose()?.map(Into::into);
+        Ok(())
+    }
+
+    fn read_postgres(&mut self, resource: &str) -> Result<(), String> {
+        let (path, query) = resource.split_once('?').unwrap_or((resource, ""));
+        self.resource = decode(path.trim_start_matches('/'))?;
+        self.is_extended = !self.other_hosts.is_empty()
+            || self.password.is_some()
+            || parameters(query).any(|(name, _)| name != "sslmode");
+        for parameter in parameters(query) {
+            match parameter {
+                ("sslmode", "disable") => self.tls = false,
+                ("sslmode", "require" | "verify-ca" | "verify-full") | ("ssl", "true") => self.tls = true,
+                ("sslmode", _) => return Err("expected sslmode=verify-full (the default) or sslmode=disable".into()),
+                ("channel_binding", "disable") => self.channel_binding = ChannelBinding::Disable,
+                ("channel_binding", "prefer") => self.channel_binding = ChannelBinding::Prefer,
+                ("channel_binding", "require") => self.channel_binding = ChannelBinding::Require,
+                ("channel_binding", _) => return Err("expected channel_binding=require, prefer or disable".into()),
+                ("user", user) => self.user = Some(decode(user)?),
+                ("password", password) => self.password = Some(decode(password)?.into()),
+                ("options", options) => self.options = Some(decode(options)?),
+                // The sink has its own name and timeout, and always selects a writable server.
+                ("application_name" | "connect_timeout", _)
+                | ("target_session_attrs", "any" | "read-write" | "primary")
+                | ("sslrootcert", "system") => {}
+                ("target_session_attrs", _) => return Err("expected target_session_attrs=read-write".into()),
+                ("sslrootcert" | "sslcert" | "sslkey", _) => {
+                    return Err(
+                        "remove sslrootcert, sslcert and sslkey, and set ca, certificate and key instead".into()
+                    );
+                }
+                _ => {
+                    return Err("the URL has an unsupported parameter: remove all except sslmode, channel_binding, \
+                                options, target_session_attrs, user and password"
+                        .into());
+                }
+            }
+        }
+        if self.channel_binding == ChannelBinding::Require && !self.tls {
+            return Err("channel_binding=require needs TLS: remove it or sslmode=disable".into());
+        }
+        Ok(())
+    }
+
+    fn read_kafka(&mut self, resource: &str) -> Result<(), String> {
+        let topic = resource.trim_matches('/');
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        if matches!(topic, "" | "." | "..") || topic.len() > MAX_KAFKA_TOPIC_BYTES || !topic.bytes().all(is_allowed) {
+            return Err("expected a Kafka topic after the hosts, as in \"kafka://HOST:9092/TOPIC\", with at most 249 \
+                        letters, digits, `.`, `_` and `-`"
+                .into());
+        }
+        (self.resource, self.is_extended) = (topic.to_owned(), true);
         Ok(())
     }
 }
 
-const PASSWORD_IN_URL: &str = "the URL must not contain a password: remove it and set password_file";
+const MAX_KAFKA_TOPIC_BYTES: usize = 249;
+
+/// Masks the path of an HTTP URL, or of each quoted one in `text`. It is the only credential of many webhooks.
+#[must_use]
+pub fn mask_http_paths(text: &str) -> String {
+    let mask = |word: &str| {
+        let (scheme, rest) = word.split_once("://")?;
+        let (authority, path) = rest.split_once('/')?;
+        let is_mqtt_or_database = ["mqtt", "ws", "postgres", "kafka"].iter().any(|known| scheme.starts_with(known));
+        // A misspelt scheme is masked too.
+        (!is_mqtt_or_database && !path.is_empty()).then(|| format!("{scheme}://{authority}/***"))
+    };
+    text.split('"').map(|word| mask(word).unwrap_or_else(|| word.to_owned())).collect::<Vec<_>>().join("\"")
+}
 
 impl std::str::FromStr for SinkAddress {
     /// The problem and its fix. It never quotes the URL.
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let ((kind, default_port, tls), rest) = split_scheme(text).ok_or("expected an HTTP or PostgreSQL URL")?;
+        let ((kind, default_port, tls), rest) =
+            split_scheme(text).ok_or("expected an HTTP, PostgreSQL or Kafka URL")?;
         if !text.chars().all(|character| character.is_ascii_graphic() && !"#\"<>`".contains(character)) {
             return Err("the URL contains a space, `#` or another special character: percent-encode it".to_owned());
         }
         let (authority, resource) = rest.find(['/', '?']).map_or((rest, ""), |at| rest.split_at(at));
-        let (user, authority) = authority.rsplit_once('@').map_or((None, authority), |(user, rest)| (Some(user), rest));
-        let user = match user {
-            Some(user) if user.contains(':') => return Err(PASSWORD_IN_URL.to_owned()),
-            Some(_) if kind == SinkKind::Http => {
-                return Err("the URL must not contain credentials: set username or token_file".to_owned());
-            }
-            user => user.filter(|user| !user.is_empty()).map(decode).transpose()?,
+        let (credentials, authority) =
+            authority.rsplit_once('@').map_or((None, authority), |(user, rest)| (Some(user), rest));
+        let split =
+            |authority| Remote::split_authority(authority, default_port).map(|(host, port)| (host.to_owned(), port));
+        let hosts: Option<Vec<_>> = authority.split(',').map(split).collect();
+        let mut hosts =
+            hosts.filter(|hosts| kind != SinkKind::Http || hosts.len() == 1).ok_or(if resource.contains('@') {
+                "the password in the URL contains `/` or `?`: percent-encode it, or set password_file"
+            } else {
+                "expected a host name or IP address in the URL, and optionally a port from 1 to 65535"
+            })?;
+        let (host, port) = hosts.remove(0);
+        let mut address = Self {
+            kind,
+            tls,
+            host,
+            port,
+            other_hosts: hosts,
+            resource: if resource.starts_with('/') { resource.to_owned() } else { format!("/{resource}") },
+            user: None,
+            password: None,
+            options: None,
+            channel_binding: ChannelBinding::default(),
+            is_extended: false,
+            shown: shown_address(text),
         };
-        let (host, port) = Remote::split_authority(authority, default_port)
-            .ok_or("expected a host name or IP address in the URL, and optionally a port from 1 to 65535")?;
-        let resource = if resource.starts_with('/') { resource.to_owned() } else { format!("/{resource}") };
-        let (host, shown) = (host.to_owned(), shown_address(text));
-        let mut address = Self { kind, tls, host, port, resource: resource.clone(), user, shown };
-        if kind == SinkKind::Postgres {
-            let (path, query) = resource.split_once('?').unwrap_or((&resource, ""));
-            address.read_postgres(path, query)?;
+        credentials.map_or(Ok(()), |credentials| address.read_credentials(credentials))?;
+        match kind {
+            SinkKind::Http => {}
+            SinkKind::Postgres => address.read_postgres(resource)?,
+            SinkKind::Kafka => address.read_kafka(resource)?,
         }
         Ok(address)
     }
@@ -143,7 +265,7 @@ fn parameters(query: &str) -> impl Iterator<Item = (&str, &str)> {
 
 fn decode(text: &str) -> Result<String, String> {
     let decoded = percent_decode_str(text).decode_utf8().ok().filter(|decoded| !decoded.contains('\0'));
-    decoded.map(Into::into).ok_or_else(|| "the user or database name in the URL is not valid UTF-8 text".to_owned())
+    decoded.map(Into::into).ok_or_else(|| "a percent-encoded part of the URL is not valid UTF-8 text".to_owned())
 }
 
 /// The `address` of a bridge. The URL of a sink is accepted, and results in no MQTT addresses.
@@ -159,7 +281,7 @@ impl ValueType<Vec<Remote>> for BridgeAddresses {
     }
 
     fn expected(&self) -> String {
-        format!("{}, or a single \"https://\" or \"postgres://\" URL for a sink", Remotes.expected())
+        format!("{}, or a single \"https://\", \"postgres://\" or \"kafka://\" URL for a sink", Remotes.expected())
     }
 }
 
@@ -173,6 +295,8 @@ mod tests {
             ("http://hook", false, "hook:80", "/", None),
             ("HTTPS://[::1]:8443?a=b,c", true, "[::1]:8443", "/?a=b,c", None),
             ("postgres://a%40b@db/plant%201", true, "db:5432", "plant 1", Some("a@b")),
+            ("postgres://a:b@one,two:2/db?sslmode=require&channel_binding=require", true, "one:5432", "db", Some("a")),
+            ("kafkas://one,[::1]:2/a.b", true, "one:9093", "a.b", None),
             ("postgresql://db:1?sslmode=disable", false, "db:1", "", None),
         ] {
             let address: SinkAddress = text.parse().expect(text);
@@ -188,9 +312,9 @@ mod tests {
         for text in [
             "https://user:secret@hook",
             "https://secret@hook",
-            "postgres://user:secret@db",
+            "kafka://user:secret@host/t",
             "postgres://user:secret/x@db",
-            "postgres://db?password=secret",
+            "postgres://db?secret=secret",
             "postgres://db?sslmode=prefer",
             "https://hook/#secret",
         ] {

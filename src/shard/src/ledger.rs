@@ -71,6 +71,12 @@ reasons! {
     Duplicate = "duplicate",
     /// An operator removed the user.
     UserRemoved = "user_removed",
+    /// The bridge's `exclude` or `filter` removed the message.
+    Filtered = "filtered",
+    /// The message contained nothing that the sink could write.
+    NoValues = "no_values",
+    /// An expression of the bridge failed on the message.
+    Expression = "expression",
 }
 
 impl Reason {
@@ -86,6 +92,8 @@ impl Reason {
                 | Self::Erased
                 | Self::Qos0Offline
                 | Self::Unconfirmed
+                | Self::Filtered
+                | Self::NoValues
         )
     }
 

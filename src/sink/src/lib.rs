@@ -1,4 +1,4 @@
-//! Sinks: write batches of messages to an HTTP endpoint or a PostgreSQL database.
+//! Sinks: write batches of messages to an HTTP endpoint, a PostgreSQL database or a Kafka topic.
 //!
 //! This crate knows nothing about queues. The bridge reads its queue, calls [`Writer::write`], and acknowledges the
 //! messages of a batch only after that has succeeded.
@@ -7,26 +7,46 @@
 //! | --- | --- |
 //! | `record` | A message with its stable time and ID |
 //! | `format` | JSON and InfluxDB line protocol, without I/O |
+//! | `expression` | Compiles and evaluates expressions |
+//! | `encoder` | Filters, maps and encodes a record |
 //! | `http` | Requests, credentials, signatures and the meaning of responses |
 //! | `postgres` | Transactions, the progress table and the meaning of errors |
+//! | `kafka` | Records, partitions and their leaders |
+//! | `trial` | Previews and connection tests |
 //! | `stream` | Lets the client libraries use the broker's TCP and TLS sockets |
 
 mod compat;
+mod encoder;
+mod expression;
 mod format;
 mod http;
+mod kafka;
 mod postgres;
 mod record;
 mod stream;
+mod trial;
 
 pub use postgres::Progress;
 pub use record::{Origin, Record};
 
-use format::Encoder;
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::encoder::NotWritten;
+    pub use crate::expression::{Input, Selector};
+    pub use crate::trial::readable;
+}
+
+use encoder::{Encoder, NotWritten};
 use nightjar_config::internal::Bridge;
 use nightjar_config::{SinkKind, access};
 use nightjar_platform::clock::Clock;
 use nightjar_transport::{DialTls, Target};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -40,7 +60,9 @@ pub type SettingError = (&'static str, String);
 pub struct Sink {
     bridge: Bridge,
     settings: nightjar_config::Sink,
-    encoder: Encoder,
+    // The wrappers keep the auto traits that `Sink` was released with. A panic leaves both values valid.
+    encoder: AssertUnwindSafe<Result<Encoder, SettingError>>,
+    names: AssertUnwindSafe<Arc<Mutex<http::Names>>>,
     /// The table existed at an earlier connection. If it is missing now, the operator has dropped it.
     has_seen_table: bool,
 }
@@ -64,6 +86,7 @@ pub struct Writer(WriterKind);
 enum WriterKind {
     Http(http::Client),
     Postgres(Box<postgres::Client>),
+    Kafka(Box<kafka::Client>),
 }
 
 /// Why a batch was not committed, or may not have been.
@@ -79,6 +102,12 @@ pub struct WriteError {
     /// The server has responded with this error, so the writer remains usable.
     #[doc(hidden)]
     pub is_response: bool,
+    /// The indexes of the records that the server has rejected, with its reasons. Empty if it has named none.
+    #[doc(hidden)]
+    pub blamed: BTreeMap<usize, String>,
+    /// Whether each record is committed despite the error. Empty if that is unknown.
+    #[doc(hidden)]
+    pub is_stored: Vec<bool>,
 }
 
 /// What is known about a rejected batch.
@@ -97,7 +126,14 @@ impl WriteError {
     /// An error after which the batch must be retried.
     #[must_use]
     pub fn retry(why: impl Into<String>) -> Self {
-        Self { why: why.into(), rejection: None, retry_after: None, is_response: false }
+        Self {
+            why: why.into(),
+            rejection: None,
+            retry_after: None,
+            is_response: false,
+            blamed: BTreeMap::new(),
+            is_stored: Vec::new(),
+        }
     }
 }
 
@@ -106,8 +142,8 @@ impl Sink {
     #[must_use]
     #[doc(hidden)]
     pub fn for_bridge(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
-        let encoder = Encoder::new(settings);
-        Self { bridge: bridge.clone(), settings: settings.clone(), encoder, has_seen_table: false }
+        let (encoder, names) = (AssertUnwindSafe(Encoder::new(bridge, settings)), AssertUnwindSafe::default());
+        Self { bridge: bridge.clone(), settings: settings.clone(), encoder, names, has_seen_table: false }
     }
 
     /// Checks the settings that the configuration cannot check by itself, and reads the files with secrets.
@@ -115,9 +151,7 @@ impl Sink {
     /// # Errors
     /// With the first setting that cannot be used.
     pub fn check(&self) -> Result<(), SettingError> {
-        if let Some(template) = &self.settings.influx_topic {
-            format::influx::check_template(template).map_err(|problem| ("influx_topic", problem))?;
-        }
+        self.encoder.as_ref().map_err(Clone::clone)?;
         if self.settings.address.kind == SinkKind::Http {
             http::Endpoint::new(&self.bridge, &self.settings)?;
         }
@@ -135,8 +169,21 @@ impl Sink {
     /// # Errors
     /// When the format cannot represent the message.
     pub fn encode(&self, record: &mut Record) -> Result<(), &'static str> {
-        record.encoded = self.encoder.encode(record)?;
-        Ok(())
+        self.prepare(record).map_err(|cause| match cause {
+            NotWritten::NoValues => "the payload contains no value for an InfluxDB field",
+            NotWritten::Expression(_) => "an expression has failed",
+            NotWritten::Filtered(why) | NotWritten::Format(why) => why,
+        })
+    }
+
+    /// Filters, maps and encodes a record. This must precede [`Writer::write`].
+    ///
+    /// # Errors
+    /// When the message must not be written.
+    #[doc(hidden)]
+    pub fn prepare(&self, record: &mut Record) -> Result<(), NotWritten> {
+        let invalid = |(setting, problem): &SettingError| NotWritten::Expression(format!("{setting}: {problem}"));
+        self.encoder.as_ref().map_err(invalid)?.encode(record)
     }
 
     /// Connects, and reads the files with secrets again. `broker` distinguishes the brokers that share a database. The
@@ -145,24 +192,51 @@ impl Sink {
     /// # Errors
     /// With a description that contains no secrets.
     pub async fn connect(&mut self, tls: Option<DialTls>, broker: u64, clock: &Clock) -> Result<Connection, String> {
-        let address = &self.settings.address;
-        let target = Target {
-            authority: address.authority(),
-            server_name: self.bridge.server_name.clone().unwrap_or_else(|| address.host.clone()),
-            tls,
+        let dialer = self.dialer(tls);
+        let (writers, protocol) = match self.settings.address.kind {
+            SinkKind::Postgres => {
+                let connection = postgres::connect(self, &dialer, broker).await?;
+                self.has_seen_table = true;
+                return Ok(connection);
+            }
+            SinkKind::Kafka => {
+                let client = kafka::Client::connect(self, dialer, true, clock).await?;
+                (vec![Writer(WriterKind::Kafka(Box::new(client)))], "Kafka")
+            }
+            _ => {
+                let client = http::connect(self, &dialer, clock).await?;
+                let writer = |_| Writer(WriterKind::Http(client.clone()));
+                ((0..self.settings.connection_count()).map(writer).collect(), "HTTP/1.1")
+            }
+        };
+        Ok(Connection { writers, progress: None, lost: None, protocol })
+    }
+
+    fn dialer(&self, tls: Option<DialTls>) -> Dialer {
+        Dialer { tls, server_name: self.bridge.server_name.clone() }
+    }
+
+    fn endpoint(&self) -> Result<http::Endpoint, String> {
+        http::Endpoint::new(&self.bridge, &self.settings).map_err(|(_, problem)| problem)
+    }
+}
+
+/// The transport settings for all hosts of a sink.
+struct Dialer {
+    tls: Option<DialTls>,
+    server_name: Option<String>,
+}
+
+impl Dialer {
+    fn target(&self, host: &str, port: u16) -> Target {
+        Target {
+            authority: if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") },
+            server_name: self.server_name.as_deref().unwrap_or(host).to_owned(),
+            tls: self.tls.clone(),
             path: None,
             subprotocol: "",
             max_frame: 0,
-        };
-        if address.kind == SinkKind::Postgres {
-            let connection = postgres::connect(self, &target, broker).await?;
-            self.has_seen_table = true;
-            return Ok(connection);
         }
-        let endpoint = http::Endpoint::new(&self.bridge, &self.settings).map_err(|(_, problem)| problem)?;
-        let client = http::connect(endpoint, target, clock).await?;
-        let writers = (0..self.settings.connection_count()).map(|_| Writer(WriterKind::Http(client.clone()))).collect();
-        Ok(Connection { writers, progress: None, lost: None, protocol: "HTTP/1.1" })
     }
 }
 
@@ -176,6 +250,7 @@ impl Writer {
         match &mut self.0 {
             WriterKind::Http(client) => client.write(batch).await,
             WriterKind::Postgres(client) => client.write(batch, true).await,
+            WriterKind::Kafka(client) => client.write(batch).await,
         }
     }
 
@@ -192,6 +267,7 @@ impl Writer {
     pub async fn probe(&mut self, batch: &[&Record]) -> Result<(), WriteError> {
         match &mut self.0 {
             WriterKind::Http(_) => Err(WriteError::retry("an HTTP request cannot be rolled back")),
+            WriterKind::Kafka(_) => Err(WriteError::retry("a Kafka record cannot be rolled back")),
             WriterKind::Postgres(client) => client.write(batch, false).await,
         }
     }

@@ -1,8 +1,10 @@
 //! A message on its way to a sink, with a time and an ID that are the same whenever it is sent.
 
+use crate::expression::Input;
 use nightjar_base::{Wall, fnv1a, hex};
 use nightjar_mqtt::Message;
-use nightjar_policy::Stamp;
+use nightjar_mqtt::property::{Forwarded, forwarded_in};
+use nightjar_policy::{Direction, Stamp};
 use ring::digest::{Context, SHA256};
 
 /// 2020-01-01. Stamps of early releases are counters, which would be read as times long before it.
@@ -47,7 +49,10 @@ impl Origin {
         self.first_position.unwrap_or((self.queue.1, self.sequence.unwrap_or(0)))
     }
 
-    fn time_ns(&self, now: Wall) -> Option<u64> {
+    /// The arrival time in nanoseconds since 1970, if the origin has one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn time_ns(&self, now: Wall) -> Option<u64> {
         let stamped = |stamp: Stamp| arrival_ns(&stamp, now);
         let Some(micros) = self.arrived else { return self.stamp.and_then(stamped) };
         // The sequence keeps messages apart even if the clocks of the nodes differ.
@@ -87,6 +92,27 @@ pub struct Record {
     pub time_ns: u64,
     /// Its part of a request body, unless the payload is sent as it is.
     pub(crate) encoded: Option<Vec<u8>>,
+    pub(crate) mapped: Option<Box<Mapped>>,
+    /// The bytes that the protocol adds to each reading.
+    pub(crate) overhead: usize,
+}
+
+/// What the expressions of a sink have made of a message.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Mapped {
+    /// The rows or Kafka records.
+    pub(crate) readings: Vec<Reading>,
+    /// The result of `kafka_key`, if that is set.
+    pub(crate) key: Option<Option<String>>,
+    /// Replaces the message's content type.
+    pub(crate) content_type: Option<&'static str>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Reading {
+    pub(crate) time_ns: u64,
+    /// Replaces the payload.
+    pub(crate) body: Option<Vec<u8>>,
 }
 
 impl Record {
@@ -94,7 +120,15 @@ impl Record {
     #[must_use]
     pub fn new(message: Message, topic: String, origin: Origin, now: Wall) -> Self {
         let time_ns = origin.time_ns(now);
-        Self { message, topic, origin, time_ns: time_ns.unwrap_or(now.0.saturating_mul(1_000_000)), encoded: None }
+        Self {
+            message,
+            topic,
+            origin,
+            time_ns: time_ns.unwrap_or(now.0.saturating_mul(1_000_000)),
+            encoded: None,
+            mapped: None,
+            overhead: 0,
+        }
     }
 
     /// The idempotency ID.
@@ -106,7 +140,43 @@ impl Record {
     /// Approximately how many bytes it adds to a batch.
     #[must_use]
     pub fn size(&self) -> usize {
-        self.encoded.as_ref().map_or(self.topic.len() + self.message.payload().len(), Vec::len)
+        let size = |body: &[u8]| self.topic.len() + body.len() + self.overhead;
+        match (&self.encoded, &self.mapped) {
+            (Some(encoded), _) => encoded.len(),
+            (None, Some(mapped)) if !mapped.readings.is_empty() => self.readings().map(|(_, body)| size(body)).sum(),
+            (None, _) => size(self.message.payload()),
+        }
+    }
+
+    /// The time and the body of each row or Kafka record.
+    pub(crate) fn readings(&self) -> impl ExactSizeIterator<Item = (u64, &[u8])> {
+        let (payload, mapped) = (self.message.payload(), self.mapped.as_deref());
+        (0..mapped.map_or(1, |mapped| mapped.readings.len())).map(move |index| match mapped {
+            Some(Mapped { readings, .. }) => {
+                (readings[index].time_ns, readings[index].body.as_deref().unwrap_or(payload))
+            }
+            None => (self.time_ns, payload),
+        })
+    }
+
+    /// The content type of the body, if it is known.
+    pub(crate) fn content_type(&self) -> Option<&str> {
+        let declared = |property| if let Forwarded::ContentType(text) = property { Some(text) } else { None };
+        let mapped = self.mapped.as_ref().and_then(|mapped| mapped.content_type);
+        mapped.or_else(|| forwarded_in(self.message.properties()).find_map(declared))
+    }
+
+    pub(crate) fn input(&self) -> Input<'_> {
+        let message = &self.message;
+        let (topic, payload, properties) = (message.topic(), message.payload(), message.properties());
+        Input {
+            topic,
+            payload,
+            properties,
+            retain: message.retain,
+            arrival_ns: self.time_ns,
+            direction: Direction::Out,
+        }
     }
 
     pub(crate) fn body(&self) -> &[u8] {

@@ -135,5 +135,9 @@ fn filter(level: Level) -> Targets {
         Level::Debug => (LevelFilter::DEBUG, LevelFilter::WARN),
         Level::Trace => (LevelFilter::TRACE, LevelFilter::DEBUG),
     };
-    Targets::new().with_default(nightjar).with_target("openraft", raft).with_target(AUDIT, LevelFilter::INFO)
+    Targets::new()
+        .with_default(nightjar)
+        .with_target("openraft", raft)
+        .with_target("rskafka", raft)
+        .with_target(AUDIT, LevelFilter::INFO)
 }

@@ -4,6 +4,7 @@ use super::tls::{CertificateId, CertificateUser};
 use nightjar_base::Wall;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, GeneralName, X509Certificate};
+use x509_parser::signature_algorithm::SignatureAlgorithm;
 
 /// The contents of a certificate, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,6 +120,27 @@ pub(super) fn is_name_of(common: &str, name: &str) -> bool {
 pub(super) fn fingerprint(der: &CertificateDer<'_>) -> [u8; 32] {
     let digest = ring::digest::digest(&ring::digest::SHA256, der);
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// The hash for the channel binding `tls-server-end-point`, which depends on the signature algorithm [RFC 5929, 4.1].
+pub(super) fn end_point_hash(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
+    use x509_parser::oid_registry as oid;
+    let certificate = parse(der).ok()?;
+    let name = match SignatureAlgorithm::try_from(&certificate.signature_algorithm) {
+        Ok(SignatureAlgorithm::RSASSA_PSS(parameters)) => parameters.hash_algorithm_oid().to_owned(),
+        _ => certificate.signature_algorithm.algorithm.to_owned(),
+    };
+    let algorithm = if [oid::OID_PKCS1_SHA384WITHRSA, oid::OID_SIG_ECDSA_WITH_SHA384, oid::OID_NIST_HASH_SHA384]
+        .contains(&name)
+    {
+        &ring::digest::SHA384
+    } else if [oid::OID_PKCS1_SHA512WITHRSA, oid::OID_SIG_ECDSA_WITH_SHA512, oid::OID_NIST_HASH_SHA512].contains(&name)
+    {
+        &ring::digest::SHA512
+    } else {
+        &ring::digest::SHA256
+    };
+    Some(ring::digest::digest(algorithm, der).as_ref().to_vec())
 }
 
 /// The alternative names.

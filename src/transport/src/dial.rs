@@ -59,6 +59,12 @@ pub enum DialError {
 fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::Other(why)) => why.0.to_string(),
+        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+            format!("{error}: set `ca` to a file with the certificate of the server's CA")
+        }
+        rustls::Error::InvalidCertificate(CertificateError::BadSignature) => {
+            format!("{error}: check that `ca` has the current certificate of the server's CA")
+        }
         error => error.to_string(),
     }
 }

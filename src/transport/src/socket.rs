@@ -132,6 +132,14 @@ impl Socket {
         CertificateNames::parse(layered.layers.lock().tls()?.peer_certificates()?.first()?)
     }
 
+    /// The channel binding `tls-server-end-point` of an outgoing TLS connection.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn channel_binding(&self) -> Option<Vec<u8>> {
+        let Inner::Layered(layered) = &self.0 else { return None };
+        crate::certificate::end_point_hash(layered.layers.lock().tls()?.peer_certificates()?.first()?)
+    }
+
     /// A socket without layers.
     pub(super) fn plain(raw: Raw) -> Self {
         Self(match raw {

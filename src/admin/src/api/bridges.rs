@@ -77,12 +77,15 @@ pub(crate) struct BridgeDetail {
     status: BridgeStatus,
     /// What has become of the outgoing messages. `null` until the bridge has a queue.
     account: Option<QueueAccount>,
+    /// The messages that `exclude` or `filter` has removed in either direction, since this node began to run the bridge.
+    filtered: u64,
 }
 
 /// Returns the status of one bridge.
 pub(crate) async fn bridge(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<BridgeDetail> {
     let status = state.node.bridge(&name).ok_or(BridgeChangeError::Unknown)?;
-    Ok(Json(BridgeDetail { status, account: QueueAccount::of(&state, &format!("{BRIDGE_PREFIX}{name}")) }))
+    let filtered = state.node.filtered_by_bridge().remove(&name).unwrap_or(0);
+    Ok(Json(BridgeDetail { status, filtered, account: QueueAccount::of(&state, &format!("{BRIDGE_PREFIX}{name}")) }))
 }
 
 /// Shows how a bridge's rules map a topic.

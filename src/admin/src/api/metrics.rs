@@ -60,6 +60,7 @@ pub(crate) struct MetricSources {
     pub(crate) snapshot: Snapshot,
     pub(crate) listeners: Vec<ListenerStatus>,
     pub(crate) bridges: Vec<BridgeStatus>,
+    pub(crate) filtered: std::collections::BTreeMap<String, u64>,
     pub(crate) cluster: Option<Status>,
     pub(crate) is_witness: bool,
     pub(crate) ready: bool,
@@ -278,6 +279,7 @@ metrics! {
         dead_letters;
     "nightjar_bridge_not_taken_total" Counter "" "bridge, reason" "Incoming messages that this broker rejected (`too_large` or `refused`)."
         |f| by_reason(f, |bridge| vec![("too_large", bridge.not_taken.too_large), ("refused", bridge.not_taken.refused)]);
+    "nightjar_bridge_filtered_total" Counter "" "bridge" "Messages that `exclude` or `filter` removed, in either direction." |f| by_bridge(f, |bridge| f.filtered.get(&bridge.name).copied().unwrap_or(0));
     "nightjar_bridge_unmatched_total" Counter "" "bridge" "Messages not forwarded because they no longer match a bridge rule." |f| by_bridge(f, |bridge| bridge.unmatched);
     "nightjar_bridge_echoes_total" Counter "" "bridge" "Forwarded messages that the remote broker sent back." |f| by_bridge(f, |bridge| bridge.echoes);
     "nightjar_bridge_loops_total" Counter "" "bridge" "Incoming messages dropped because they had already arrived by another route." |f| by_bridge(f, |bridge| bridge.loops);

@@ -2,6 +2,7 @@
 
 pub(crate) mod alerts;
 pub(crate) mod backup;
+pub(crate) mod bridge_test;
 pub(crate) mod bridges;
 pub(crate) mod clients;
 pub(crate) mod cluster;

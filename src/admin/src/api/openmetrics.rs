@@ -41,6 +41,7 @@ pub(crate) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
         snapshot,
         listeners,
         bridges: state.node.bridges(),
+        filtered: state.node.filtered_by_bridge(),
         cluster,
         backup: state.node.backup_status(),
         users: Summary::of(&state.handle),

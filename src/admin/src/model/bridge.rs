@@ -74,10 +74,12 @@ impl BridgeStatus {
         matches!(self.state, "connected" | "draining")
     }
 
-    /// Whether the remote is an HTTP endpoint or a database.
+    /// Whether the remote is an HTTP endpoint, a database or Kafka.
     pub(crate) fn is_sink(&self) -> bool {
         let has_scheme = |address: &String, scheme: &str| address.to_ascii_lowercase().starts_with(scheme);
-        self.addresses.iter().any(|address| has_scheme(address, "http") || has_scheme(address, "postgres"))
+        self.addresses
+            .iter()
+            .any(|address| ["http", "postgres", "kafka"].iter().any(|scheme| has_scheme(address, scheme)))
     }
 
     /// Whether the bridge should be connected but is not. The first connection attempt does not count until it fails.

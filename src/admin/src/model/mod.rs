@@ -1,6 +1,7 @@
 //! The public types, the interface to the node, and payload formats.
 
 mod bridge;
+pub(crate) mod bridge_test;
 pub(crate) mod config;
 mod missing;
 mod node_api;

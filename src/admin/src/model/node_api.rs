@@ -1,5 +1,6 @@
 //! What the admin API needs from the node that runs it.
 
+use super::bridge_test::{BridgeTest, BridgeTested};
 use super::config::{ConfigReport, ReloadPreview};
 use crate::model::bridge::{BridgeChange, BridgeChangeError, BridgeStatus, MappedTopic};
 use crate::model::validity::Validity;
@@ -78,6 +79,22 @@ pub trait NodeApi: Send + Sync {
 
     /// Maps a topic by the bridge's rules; `None` if there is no such bridge.
     fn map_topic(&self, bridge: &str, topic: &str) -> Option<MappedTopic>;
+
+    /// Tests a bridge from this node.
+    #[doc(hidden)]
+    fn test_bridge<'a>(
+        &'a self,
+        _name: &'a str,
+        _test: BridgeTest,
+    ) -> future::BoxFuture<'a, Result<BridgeTested, BridgeChangeError>> {
+        Box::pin(async { Err(BridgeChangeError::Unknown) })
+    }
+
+    /// How many messages each bridge has filtered on this node.
+    #[doc(hidden)]
+    fn filtered_by_bridge(&self) -> BTreeMap<String, u64> {
+        BTreeMap::new()
+    }
 
     /// Gives a bridge another name at all nodes. Its old queue remains, as that of a missing bridge.
     #[doc(hidden)]

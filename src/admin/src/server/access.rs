@@ -5,6 +5,7 @@
 
 use crate::http::caller::{Caller, CallerAddress, Scope};
 use crate::http::response::ApiError;
+use crate::server::masking;
 use crate::state::AdminState;
 use crate::state::logins::cookie_name;
 use crate::state::public_paths::is_public;
@@ -33,7 +34,9 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
                 return ApiError::new(StatusCode::FORBIDDEN, "this token is read-only").into_response();
             }
             request.extensions_mut().insert(caller);
-            next.run(request).await
+            let must_mask = !caller.is_full() && masking::has_addresses(request.uri().path());
+            let response = next.run(request).await;
+            if must_mask { masking::mask_addresses(response).await } else { response }
         }
         Ok(None) if is_public(&state, request.uri().path()) => next.run(request).await,
         Ok(None) => {

@@ -13,5 +13,6 @@ mod assets;
 mod console;
 pub(crate) mod forward;
 pub(crate) mod listener;
+mod masking;
 pub(crate) mod operations;
 pub(crate) mod routes;

@@ -16,9 +16,9 @@
 //! adds the responses common to all operations, such as 401. After a change, run `make openapi`.
 
 use crate::api::{
-    alerts, backup, bridges, clients, cluster, config, counts, dead_letters, delayed, explain, health, history, login,
-    node, nodes, openmetrics, publish, queues, retained, status, store, subscriptions, topic_history, topic_tree,
-    topics, trace, users,
+    alerts, backup, bridge_test, bridges, clients, cluster, config, counts, dead_letters, delayed, explain, health,
+    history, login, node, nodes, openmetrics, publish, queues, retained, status, store, subscriptions, topic_history,
+    topic_tree, topics, trace, users,
 };
 use crate::state::AdminState;
 use axum::Router;
@@ -430,6 +430,14 @@ operations! {
             404 => "No bridge with this name has a queue.",
             409 => "The new name cannot be used, or the nodes differ.",
             503 => LOST_TOUCH,
+        }
+    }
+    "/api/v1/bridges/{bridge}/test" in bridges {
+        /// Checks a bridge's connection from this node, and shows what it would write for a message.
+        post test_bridge = bridge_test::test {
+            200 => "The result, also if the connection failed. The bridge and its queue are unchanged.",
+            404 => "There is no such bridge, queued message or dead letter.",
+            422 => "The settings or the message are invalid.",
         }
     }
     "/api/v1/bridges/{bridge}/map" in bridges {

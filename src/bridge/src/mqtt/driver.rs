@@ -5,9 +5,11 @@ use crate::destination::Outcome;
 use crate::mqtt::ack_coalescer::AckCoalescer;
 use crate::mqtt::dial::{self, Dialer};
 use crate::mqtt::link::{Action, BrokerIdentity, End, Link, LocalBroker, Note, Now};
+use crate::mqtt::selection::objection;
 use crate::mqtt::splice::LocalLimits;
 use crate::queue::{Node, Queue};
 use crate::task::{BridgeCommand, Commands};
+use nightjar_broker::internal::Reason;
 use nightjar_broker::internal::StoredEntry;
 use nightjar_broker::{
     BridgeQueue, BridgeSessionState, Listener, OtherWay, RetainedValue, bridge_session_topic,
@@ -262,20 +264,30 @@ impl MqttRemote {
 
     /// Stores the dead letters at the front of the actions with one sync, and then acknowledges them.
     async fn store_dead_letters(&mut self, queue: &mut Queue) -> Result<(), String> {
-        let mut letters = Vec::new();
+        let (mut letters, mut filtered) = (Vec::new(), Vec::new());
         let mut finished = Vec::new();
         while let Some(Action::DeadLetter { packet_id, qos, why, message }) =
             self.link.io.actions.pop_front_if(|action| matches!(action, Action::DeadLetter { .. }))
         {
-            if why.is_rejection() {
-                queue.announce_dead_letter(&why.describe(), message.as_ref()).await?;
+            let reason = why.stored();
+            // The splice passes on no text, so the filter runs again for its error.
+            let (selector, now) = (queue.config.selector.as_deref(), queue.node.clock.now());
+            let failed = message.as_ref().filter(|_| reason == Reason::Expression);
+            let error =
+                failed.and_then(|message| objection(selector, Direction::Out, message.topic(), message, now).err());
+            let detail = error.unwrap_or_else(|| why.describe());
+            if why.is_rejection() || failed.is_some() {
+                queue.announce_dead_letter(reason, &detail, message.as_ref()).await?;
             }
             if qos > nightjar_mqtt::QoS::AtMostOnce {
-                let entry = queue.node.handle.bridge_entry(&queue.client_id, packet_id)?;
-                letters.extend(entry.map(|entry| (entry, why.stored(), why.describe())));
+                match queue.node.handle.bridge_entry(&queue.client_id, packet_id)? {
+                    Some(entry) if reason == Reason::Filtered => filtered.push(entry.sequence),
+                    entry => letters.extend(entry.map(|entry| (entry, reason, detail))),
+                }
             }
             finished.push((packet_id, qos));
         }
+        queue.node.handle.discard_filtered(&queue.client_id, filtered);
         queue.node.handle.set_aside(&queue.client_id, letters).await?;
         finished.into_iter().for_each(|(packet_id, qos)| self.link.dead_letter_stored(packet_id, qos));
         Ok(())
@@ -309,8 +321,12 @@ impl MqttRemote {
                 Action::Attach { window, nightjar } => {
                     let connected = queue.connect(window, nightjar, &mut self.link.io.input.local).await;
                     (sockets.local, sockets.window) = (Some(connected.map_err(End::Lost)?), window.into());
-                    let rules = &queue.config.rules;
-                    let local_topic = |topic: &str| rules.map(Direction::In, topic).map(|(_, local)| local);
+                    let (config, now) = (&queue.config, queue.node.clock.now());
+                    let local_topic = |message: &nightjar_mqtt::Message| {
+                        let (_, local) = config.rules.map(Direction::In, message.topic())?;
+                        (objection(config.selector.as_deref(), Direction::In, &local, message, now) == Ok(None))
+                            .then_some(local)
+                    };
                     handle.publish_unmatched(&queue.client_id, local_topic).await.map_err(End::Lost)?;
                 }
                 Action::Save(note @ Note::Values(_), payload) => handle.note(&topic_of(queue, note), &payload),

@@ -9,6 +9,8 @@
 //! | `link` | The phases of a connection, and the state that outlives it |
 //! | `capabilities` | Detects which features the remote lacks |
 //! | `splice`, `echo` | Translates the packets of one side into packets for the other |
+//! | `selection` | Applies `exclude` and `filter` |
+//! | `test_connection` | Checks the credentials without using the bridge's session |
 //! | `memory` | The persisted state of the remote session |
 //! | `replay`, `retained_sync`, `read_back` | Synchronizes retained messages |
 //! | `backlog` | Detects the end of the remote's queue |
@@ -28,7 +30,9 @@ mod progress;
 mod read_back;
 mod replay;
 mod retained_sync;
+pub(crate) mod selection;
 mod splice;
+pub(crate) mod test_connection;
 
 pub use dial::tls_settings;
 pub(crate) use driver::MqttRemote;

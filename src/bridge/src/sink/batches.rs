@@ -1,15 +1,15 @@
 //! Groups messages into batches, and isolates the messages that a sink rejects.
 //!
 //! Each topic belongs to one lane, and each lane has one batch in flight, which preserves the order per topic. A
-//! rejected batch is halved until a single message remains.
+//! rejected batch is halved until a single message remains, unless the server names the rejected messages.
 //!
 //! Some rejections do not show whether the message or the endpoint is at fault. Such a message is *held*: it stays in
 //! the queue while later messages are tried, and becomes a dead letter once the endpoint accepts one of them.
 
 use nightjar_base::fnv1a;
-use nightjar_broker::internal::StoredEntry;
+use nightjar_broker::internal::{Reason, StoredEntry};
 use nightjar_sink::{Record, Rejection};
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 
 /// Bytes that may be buffered in addition to two batches.
 const SPARE_BYTES: usize = 4 << 20;
@@ -45,7 +45,7 @@ impl Item {
 pub(super) struct DeadLetter {
     pub(super) item: Item,
     pub(super) why: String,
-    pub(super) is_too_large: bool,
+    pub(super) reason: Reason,
 }
 
 #[derive(Default)]
@@ -90,14 +90,14 @@ impl Batches {
     }
 
     /// Adds a message. `encoded` is the result of encoding it for the sink.
-    pub(super) fn push(&mut self, item: Item, encoded: Result<(), &str>) {
+    pub(super) fn push(&mut self, item: Item, encoded: Result<(), (Reason, String)>) {
         self.count += 1;
         self.memory += item.memory();
         self.unqueued += u64::from(item.entry.is_none());
         match encoded {
             Ok(()) if self.blocked.contains(&item.record.topic) => self.held.push((item, String::new())),
             Ok(()) => self.lane_of(&item).items.push_back(item),
-            Err(why) => self.dead.push_back(DeadLetter { item, why: why.to_owned(), is_too_large: false }),
+            Err((reason, why)) => self.dead.push_back(DeadLetter { item, why, reason }),
         }
     }
 
@@ -207,12 +207,34 @@ impl Batches {
     pub(super) fn rejected(&mut self, lane: usize, batch: Vec<Item>, rejection: Rejection, why: String) {
         match <[Item; 1]>::try_from(batch) {
             Ok([item]) if rejection == Rejection::Ambiguous && item.may_hold => self.held.push((item, why)),
-            Ok([item]) => self.dead.push_back(DeadLetter { item, why, is_too_large: rejection == Rejection::TooLarge }),
+            Ok([item]) => {
+                let reason = if rejection == Rejection::TooLarge { Reason::TooLarge } else { Reason::Rejected };
+                self.dead.push_back(DeadLetter { item, why, reason });
+            }
             Err(batch) => {
                 self.lanes[lane].sizes.extend([batch.len().div_ceil(2), batch.len() / 2]);
                 self.put_back(lane, batch);
             }
         }
+    }
+
+    /// Records that the sink has rejected the messages at these indexes. The others are written again.
+    pub(super) fn blamed(
+        &mut self,
+        lane: usize,
+        batch: Vec<Item>,
+        rejection: Rejection,
+        mut blamed: BTreeMap<usize, String>,
+    ) {
+        let mut others = Vec::new();
+        for (index, item) in batch.into_iter().enumerate() {
+            match blamed.remove(&index) {
+                Some(why) => self.rejected(lane, vec![item], rejection, why),
+                None => others.push(item),
+            }
+        }
+        self.lanes[lane].sizes.extend(Some(others.len()).filter(|size| *size > 0));
+        self.put_back(lane, others);
     }
 
     /// Returns a batch to the front of its lane.
@@ -231,7 +253,7 @@ impl Batches {
 
     /// Makes dead letters of the held messages.
     pub(super) fn give_up_held(&mut self) {
-        self.dead.extend(self.held.drain(..).map(|(item, why)| DeadLetter { item, why, is_too_large: false }));
+        self.dead.extend(self.held.drain(..).map(|(item, why)| DeadLetter { item, why, reason: Reason::Rejected }));
     }
 
     pub(super) fn next_dead_letter(&mut self) -> Option<DeadLetter> {

@@ -13,8 +13,10 @@ use futures_util::stream::FuturesUnordered;
 use nightjar_base::{Tick, millis};
 use nightjar_broker::internal::Reason;
 use nightjar_broker::{RateLimit, Rates};
-use nightjar_config::{Mode, Start};
+use nightjar_config::internal::mask_http_paths;
+use nightjar_config::{Mode, SinkKind, Start};
 use nightjar_platform::task;
+use nightjar_sink::internal::NotWritten;
 use nightjar_sink::{Connection, Record, WriteError, Writer};
 use std::time::Duration;
 
@@ -167,20 +169,30 @@ impl<'a> Forwarder<'a> {
         if room == 0 {
             return Ok(());
         }
+        let (mut filtered, mut without_values) = (Vec::new(), Vec::new());
         for mut item in self.reader.read(self.queue, room).await? {
-            let encoded = self.remote.sink.encode(&mut item.record);
-            self.batches.push(item, encoded);
+            match self.remote.sink.prepare(&mut item.record) {
+                Ok(()) => self.batches.push(item, Ok(())),
+                Err(NotWritten::Format(why)) => self.batches.push(item, Err((Reason::Rejected, why.to_owned()))),
+                Err(NotWritten::Expression(why)) => self.batches.push(item, Err((Reason::Expression, why))),
+                Err(NotWritten::NoValues) => without_values.extend(item.sequence()),
+                Err(NotWritten::Filtered(_)) => {
+                    self.queue.status.filtered.add(1);
+                    filtered.extend(item.sequence());
+                }
+            }
         }
+        self.reader.discard(Reason::Filtered, filtered);
+        self.reader.discard(Reason::NoValues, without_values);
         Ok(())
     }
 
     async fn store_dead_letters(&mut self) -> Result<(), String> {
         let mut letters = Vec::new();
-        while let Some(DeadLetter { item, why, is_too_large }) = self.batches.next_dead_letter() {
-            self.queue.announce_dead_letter(&why, Some(&item.record.message)).await?;
+        while let Some(DeadLetter { item, why, reason }) = self.batches.next_dead_letter() {
+            self.queue.announce_dead_letter(reason, &why, Some(&item.record.message)).await?;
             let counts = self.queue.status.counts();
-            let (count, reason) =
-                if is_too_large { (&counts.too_large, Reason::TooLarge) } else { (&counts.refused, Reason::Rejected) };
+            let count = if reason == Reason::TooLarge { &counts.too_large } else { &counts.refused };
             count.add(1);
             if item.is_last_attempt {
                 self.search_until = self.now().plus_millis(SEARCH_MS);
@@ -211,19 +223,31 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    fn on_written(&mut self, Written { lane, writer, batch, is_probe, result }: Written) -> Result<(), String> {
+    fn on_stored(&mut self, batch: &[Item]) {
+        let acknowledged = self.reader.acknowledge(batch);
+        self.queue.status.counts().acknowledged.add(acknowledged as u64);
+        if batch.iter().any(|item| item.has_failed) {
+            // The endpoint was at fault.
+            self.search_until = self.last_activity;
+        }
+        self.batches.accepted(batch);
+        self.record_success();
+    }
+
+    fn on_written(&mut self, Written { lane, writer, mut batch, is_probe, result }: Written) -> Result<(), String> {
         self.last_activity = self.now();
+        if let Err(WriteError { is_stored, .. }) = &result
+            && is_stored.contains(&true)
+        {
+            let mut is_stored = is_stored.iter();
+            self.on_stored(&batch.extract_if(.., |_| is_stored.next() == Some(&true)).collect::<Vec<_>>());
+        }
+        let is_http = self.remote.sink.settings().address.kind == SinkKind::Http;
         match result {
             Ok(()) if is_probe => self.batches.probed(lane, batch),
-            Ok(()) => {
-                let acknowledged = self.reader.acknowledge(&batch);
-                self.queue.status.counts().acknowledged.add(acknowledged as u64);
-                if batch.iter().any(|item| item.has_failed) {
-                    // The endpoint was at fault.
-                    self.search_until = self.last_activity;
-                }
-                self.batches.accepted(&batch);
-                self.record_success();
+            Ok(()) => self.on_stored(&batch),
+            Err(WriteError { blamed, rejection: Some(rejection), .. }) if !blamed.is_empty() => {
+                self.batches.blamed(lane, batch, rejection, blamed)
             }
             Err(WriteError { why, rejection: Some(rejection), .. }) => {
                 self.batches.rejected(lane, batch, rejection, why)
@@ -231,7 +255,7 @@ impl<'a> Forwarder<'a> {
             // Only an HTTP writer is usable without a response. Timeouts make the search slow, so an outage may well end
             // during it, and must not reorder a topic.
             Err(WriteError { why, is_response, retry_after: None, .. })
-                if (is_response || !writer.is_ordered()) && self.suspects(&batch) =>
+                if (is_response || is_http) && self.suspects(&batch) =>
             {
                 self.batches.failed(lane, batch, why, is_response);
             }
@@ -312,7 +336,7 @@ impl<'a> Forwarder<'a> {
         };
         let is_probe = writer.is_ordered();
         let timeout = self.queue.config.bridge.ack_timeout;
-        if self.remote.sink.encode(&mut item.record).is_err()
+        if self.remote.sink.prepare(&mut item.record).is_err()
             || write(writer, &[item], is_probe, timeout).await.is_err()
         {
             return Ok(false);
@@ -338,7 +362,8 @@ impl<'a> Forwarder<'a> {
         self.queue.status.counts().connects.add(1);
         self.queue.status.update(|status| status.protocol = Some(self.connection.protocol.to_owned()));
         self.queue.set_state(if is_draining { BridgeState::Draining } else { BridgeState::Connected });
-        let (bridge, address) = (&self.queue.config.bridge.name, &self.remote.sink.settings().address);
+        let bridge = &self.queue.config.bridge.name;
+        let address = mask_http_paths(&self.remote.sink.settings().address.to_string());
         tracing::info!(bridge, %address, "sink connected");
         self.queue.publish_state(true).await;
     }

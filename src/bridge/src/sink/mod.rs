@@ -1,4 +1,4 @@
-//! Bridges to HTTP endpoints and databases. A message leaves the queue only after the sink has committed it.
+//! Bridges to HTTP endpoints, databases and Kafka. A message leaves the queue only after the sink has committed it.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -11,6 +11,8 @@ mod batches;
 mod failures;
 mod forward;
 mod reader;
+
+pub(crate) use reader::{sample_record, stamp};
 
 use crate::destination::{Outcome, RetryHint};
 use crate::internal::tls_settings;
@@ -83,12 +85,16 @@ impl SinkRemote {
 
     async fn connect(&mut self, queue: &Queue) -> Result<Connection, String> {
         let (bridge, node) = (&queue.config.bridge, &queue.node);
-        let settings = tls_settings(bridge);
-        let load = || DialTls::new(&settings).or_else(|problem| node.host.last_valid_tls(&settings).ok_or(problem));
-        let tls = self.sink.settings().address.tls.then(load).transpose().map_err(|problem| problem.to_string())?;
+        let tls = load_tls(queue, &self.sink)?;
         let connecting = self.sink.connect(tls, broker_id(queue), &node.clock);
         task::timeout(bridge.connect_timeout, connecting).await.map_err(|_| "connection timed out".to_owned())?
     }
+}
+
+pub(crate) fn load_tls(queue: &Queue, sink: &Sink) -> Result<Option<DialTls>, String> {
+    let settings = tls_settings(&queue.config.bridge);
+    let load = || DialTls::new(&settings).or_else(|problem| queue.node.host.last_valid_tls(&settings).ok_or(problem));
+    sink.settings().address.tls.then(load).transpose().map_err(|problem| problem.to_string())
 }
 
 /// Identifies this broker or cluster, also after a restore or a conversion to a cluster.

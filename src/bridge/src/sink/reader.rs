@@ -128,6 +128,10 @@ impl Reader {
         count
     }
 
+    pub(super) fn discard(&self, reason: Reason, sequences: Vec<u64>) {
+        self.consumer.discard(reason, sequences);
+    }
+
     /// Writes the packets that the socket accepts now.
     pub(super) fn flush(&mut self) -> Result<(), String> {
         self.connection.flush().map_err(|error| format!("local broker error: {error}"))
@@ -163,6 +167,18 @@ fn item(queue: &Queue, source: &Message, entry: Option<&StoredEntry>, origin: Or
     Some(Item { record, entry: entry.cloned(), rule, may_hold, is_last_attempt: false, has_failed: false })
 }
 
+/// The record for a test. A queued message has the ID and time with which the bridge will send it.
+pub(crate) fn sample_record(queue: &Queue, message: &Message, entry: Option<&StoredEntry>) -> Option<Record> {
+    let mut unqueued = Origin::new(queue_id(queue), None, None);
+    unqueued.nonce = entropy::u64();
+    let origin = entry.map_or(unqueued, |entry| origin(unqueued.queue, entry));
+    item(queue, message, entry, origin).map(|item| item.record)
+}
+
+fn queue_id(queue: &Queue) -> (u64, u64) {
+    (broker_id(queue), queue.node.handle.bridge_session_id(&queue.client_id).map_or(0, |session| session.0))
+}
+
 fn origin(queue_id: (u64, u64), entry: &StoredEntry) -> Origin {
     let mut origin = Origin::new(queue_id, Some(entry.sequence), stamp(entry.message.properties()));
     origin.arrived = entry.arrived.map(|arrived| arrived.0.get());
@@ -174,14 +190,14 @@ fn origin(queue_id: (u64, u64), entry: &StoredEntry) -> Origin {
 /// nothing to skip once that message is gone.
 fn confirms(queue: &Queue, progress: &Progress) -> bool {
     let handle = &queue.node.handle;
-    let queue_id = (broker_id(queue), handle.bridge_session_id(&queue.client_id).map_or(0, |session| session.0));
+    let queue_id = queue_id(queue);
     let page = handle.browse(&queue.client_id, Start::Sequence(progress.upto), 1).unwrap_or_default();
     page.iter().any(|entry| {
         entry.sequence == progress.upto && origin(queue_id, entry).id(&entry.message) == progress.message_id
     })
 }
 
-fn stamp(properties: &[u8]) -> Option<Stamp> {
+pub(crate) fn stamp(properties: &[u8]) -> Option<Stamp> {
     forwarded_in(properties).find_map(|property| match property {
         Forwarded::User(STAMP_PROPERTY, text) => text.parse().ok(),
         _ => None,

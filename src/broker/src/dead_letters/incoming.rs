@@ -75,7 +75,7 @@ impl Handle {
     pub async fn publish_unmatched(
         &self,
         client_id: &str,
-        local_topic: impl Fn(&str) -> Option<String>,
+        local_topic: impl Fn(&Message) -> Option<String>,
     ) -> Result<(), String> {
         let broker = &*self.broker;
         let Some(selection) = self.select_unmatched(client_id) else { return Ok(()) };
@@ -95,7 +95,7 @@ impl Handle {
                 .iter()
                 .filter_map(|entry| {
                     let outcome =
-                        self.publish_as(client_id, &local_topic(entry.message.topic())?, &entry.message, &mut ops)?;
+                        self.publish_as(client_id, &local_topic(&entry.message)?, &entry.message, &mut ops)?;
                     (!matches!(outcome, Outcome::Refused(_))).then_some(entry.sequence)
                 })
                 .collect();

@@ -35,7 +35,7 @@ impl RawValue {
             Self::Text(text) | Self::Bare(text) => {
                 // A `#` alone is a topic wildcard, not part of a URL.
                 let shown = if text.contains("://") || text.contains(['@', '?']) {
-                    network::shown_address(text)
+                    crate::sink_address::mask_http_paths(&network::shown_address(text))
                 } else {
                     text.clone()
                 };

@@ -1,8 +1,6 @@
 //! InfluxDB line protocol: `MEASUREMENT,TAG=VALUE FIELD=VALUE TIME`.
 
-use crate::Record;
-use nightjar_base::internal::JsonSize;
-use serde::de::IgnoredAny;
+use crate::format::payload;
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
@@ -14,16 +12,14 @@ const RESERVED: [&str; 3] = ["time", MEASUREMENT, FIELD];
 const DEFAULT_MEASUREMENT: &str = "mqtt";
 /// Each field repeats the names of its parents, so a small payload could otherwise produce a huge line.
 const MAX_FIELD_BYTES: usize = 4 << 20;
-/// A parsed value can need a hundred times as much memory as its text.
-const MAX_JSON_VALUES: usize = 65_536;
 
-/// What a topic contributes to a point.
-struct Series<'a> {
-    measurement: &'a str,
+/// The identity of a point, apart from its time.
+pub(crate) struct Series<'a> {
+    pub(crate) measurement: &'a str,
     /// The name for a payload that is a single value.
     field: Option<&'a str>,
     /// Sorted by name, as InfluxDB prefers.
-    tags: BTreeMap<&'a str, &'a str>,
+    pub(crate) tags: BTreeMap<&'a str, &'a str>,
 }
 
 fn placeholder(level: &str) -> Option<&str> {
@@ -50,7 +46,7 @@ pub(crate) fn check_template(template: &str) -> Result<(), String> {
 }
 
 /// Matches `topic` against a template.
-fn series<'a>(template: &'a str, topic: &'a str) -> Option<Series<'a>> {
+fn match_template<'a>(template: &'a str, topic: &'a str) -> Option<Series<'a>> {
     let mut series = Series { measurement: DEFAULT_MEASUREMENT, field: None, tags: BTreeMap::new() };
     let mut levels = topic.split('/');
     for pattern in template.split('/') {
@@ -69,25 +65,34 @@ fn series<'a>(template: &'a str, topic: &'a str) -> Option<Series<'a>> {
     levels.next().is_none().then_some(series)
 }
 
-/// The line for one message, with its line feed.
-pub(crate) fn line(template: Option<&str>, record: &Record) -> Result<String, &'static str> {
-    let series = template.and_then(|template| series(template, &record.topic)).unwrap_or_else(|| Series {
-        measurement: DEFAULT_MEASUREMENT,
-        field: None,
-        tags: BTreeMap::from([("topic", record.topic.as_str())]),
-    });
-    let payload = parse(record.message.payload())?;
+impl<'a> Series<'a> {
+    pub(crate) fn of_topic(template: Option<&'a str>, topic: &'a str) -> Self {
+        template.and_then(|template| match_template(template, topic)).unwrap_or_else(|| Self {
+            measurement: DEFAULT_MEASUREMENT,
+            field: None,
+            tags: BTreeMap::from([("topic", topic)]),
+        })
+    }
+}
+
+/// Whether a tag or field needs the suffix `_`.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    name.is_empty() || RESERVED.contains(&name)
+}
+
+/// The line for one point, with its line feed. It is empty if the payload has no values.
+pub(crate) fn line(series: &Series<'_>, payload: &Value, time_ns: u64) -> Result<String, &'static str> {
     // A field keeps the type of its first value, so each type of single value has its own field.
-    let name = match &payload {
+    let name = match payload {
         Value::Object(_) => series.field.unwrap_or(""),
         Value::String(_) => series.field.unwrap_or("text"),
         Value::Bool(_) => series.field.unwrap_or("boolean"),
         _ => series.field.unwrap_or("value"),
     };
-    let mut fields = Fields { series: &series, values: BTreeMap::new(), bytes: 0 };
-    fields.add(name, &payload)?;
+    let mut fields = Fields { series, values: BTreeMap::new(), bytes: 0 };
+    fields.add(name, payload)?;
     if fields.values.is_empty() {
-        return Err("the payload contains no value for an InfluxDB field");
+        return Ok(String::new());
     }
     let mut line = escape(series.measurement, ", ");
     for (name, value) in &series.tags {
@@ -96,25 +101,12 @@ pub(crate) fn line(template: Option<&str>, record: &Record) -> Result<String, &'
     for (index, (name, value)) in fields.values.iter().enumerate() {
         let _ = write!(line, "{}{name}={value}", if index == 0 { ' ' } else { ',' });
     }
-    let _ = writeln!(line, " {}", record.time_ns);
+    let _ = writeln!(line, " {time_ns}");
     Ok(line)
 }
 
-fn parse(payload: &[u8]) -> Result<Value, &'static str> {
-    let text = str::from_utf8(payload).map_err(|_| "the payload is binary, which InfluxDB cannot store")?;
-    // Windows programs can start a text with a byte order mark, and C programs can send its terminating NUL.
-    let text = text.trim_start_matches('\u{feff}').trim_end_matches('\0').trim();
-    if text.len() > MAX_JSON_VALUES && JsonSize::of(text.as_bytes()).values > MAX_JSON_VALUES {
-        // Invalid JSON is text, but the parser would allocate everything before the error.
-        return match serde_json::from_str::<IgnoredAny>(text) {
-            Ok(_) => Err("the payload has more than 65,536 JSON values"),
-            Err(_) => Ok(text.into()),
-        };
-    }
-    // Devices also send numbers that are not JSON, such as `+5` and `007`.
-    let number = text.parse().ok().and_then(serde_json::Number::from_f64).map(Value::Number);
-    let other = || if text.is_empty() { Value::Null } else { text.into() };
-    Ok(number.or_else(|| serde_json::from_str(text).ok()).unwrap_or_else(other))
+pub(crate) fn parse(payload: &[u8]) -> Result<Value, &'static str> {
+    payload::parse(payload::text(payload).ok_or("the payload is binary, which InfluxDB cannot store")?)
 }
 
 /// The fields of a point, with escaped names and values.
@@ -144,7 +136,7 @@ impl Fields<'_> {
             Value::Number(number) => float(number.as_f64().unwrap_or_default()),
             Value::String(text) => quote(text),
         };
-        let is_taken = name.is_empty() || RESERVED.contains(&name) || self.series.tags.contains_key(name);
+        let is_taken = is_reserved(name) || self.series.tags.contains_key(name);
         // Some servers take a quote in a field's name for the start of a string.
         let name = escape(name, ",= ").replace('"', "_") + if is_taken { "_" } else { "" };
         self.values.insert(name, text);
@@ -179,11 +171,10 @@ fn quote(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::tests::record;
 
     fn point(template: &str, topic: &str, payload: &[u8]) -> Result<String, &'static str> {
         assert_eq!(check_template(template), Ok(()));
-        line(Some(template), &record(topic, payload)).map(|line| line.replace(" 1800000000000000000\n", ""))
+        line(&Series::of_topic(Some(template), topic), &parse(payload)?, 7).map(|line| line.replace(" 7\n", ""))
     }
 
     #[test]
@@ -204,15 +195,6 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_json_values_is_limited() {
-        let array = |count: usize| format!("[{}1]", "null,".repeat(count - 1));
-        assert!(matches!(parse(array(MAX_JSON_VALUES).as_bytes()), Ok(Value::Array(_))));
-        assert!(parse(array(MAX_JSON_VALUES + 1).as_bytes()).is_err());
-        assert!(matches!(parse((array(MAX_JSON_VALUES + 1) + "x").as_bytes()), Ok(Value::String(_))));
-        assert_eq!(JsonSize::of(br#"{"a":"\",[{\\","b":1}"#).values, 2);
-    }
-
-    #[test]
     fn payloads_become_fields() {
         for (payload, expected) in [
             (" +21.50\r\n", "value=21.5"),
@@ -228,7 +210,10 @@ mod tests {
             assert_eq!(point("{tag}", "t", payload.as_bytes()), Ok(format!("mqtt,tag=t {expected}")));
         }
         let huge = format!("{{\"{}\":[{}0]}}", "k".repeat(10_000), "0,".repeat(10_000));
-        for payload in [&b""[..], b"null", b"{}", b"{\"a\":[]}", b"\xff", huge.as_bytes()] {
+        for payload in [&b""[..], b"null", b"{}", b"{\"a\":[]}"] {
+            assert_eq!(point("{tag}", "t", payload).as_deref(), Ok(""));
+        }
+        for payload in [b"\xff", huge.as_bytes()] {
             assert!(point("{tag}", "t", payload).is_err());
         }
     }

@@ -90,6 +90,18 @@ pub(crate) fn portable(payload: &[u8], max_depth: usize) -> Option<&str> {
     Some(text)
 }
 
+/// Replaces the escapes of non-ASCII characters in [`portable`] JSON with the characters themselves.
+pub(crate) fn unescape(mut text: &str) -> Option<String> {
+    let mut out = String::with_capacity(text.len());
+    while let Some(start) = text.find('"') {
+        let end = start + string_length(&text[start..])?;
+        out += &text[..start];
+        out += &serde_json::from_str::<serde_json::Value>(&text[start..end]).ok()?.to_string();
+        text = &text[end..];
+    }
+    Some(out + text)
+}
+
 /// The length of the well-formed string at the start of `text`, if all its escapes are characters other than NUL.
 fn string_length(text: &str) -> Option<usize> {
     let unit = |at: usize| u16::from_str_radix(text.get(at..at + 6)?.strip_prefix("\\u")?, 16).ok();

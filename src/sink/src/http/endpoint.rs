@@ -10,9 +10,8 @@ use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION, USER_AGENT};
 use hyper::{Method, Request, Response, Uri};
 use nightjar_base::Wall;
-use nightjar_config::internal::Bridge;
+use nightjar_config::internal::{Bridge, mask_http_paths};
 use nightjar_config::{Sink, SinkAddress, SinkFormat, SinkKind, access};
-use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ const MIN_TOKEN_BYTES: usize = 8;
 
 /// What all requests to an endpoint have in common.
 pub(crate) struct Endpoint {
+    pub(super) bridge: String,
     pub(super) format: SinkFormat,
     pub(super) connect_timeout: Duration,
     address: SinkAddress,
@@ -43,6 +43,7 @@ impl Endpoint {
         let signer = signer.transpose().map_err(|problem| ("signing_secret", problem))?;
         let decoded = |(_, value)| percent_decode_str(value).decode_utf8_lossy().into_owned();
         let mut endpoint = Self {
+            bridge: bridge.name.clone(),
             format: settings.format,
             connect_timeout: bridge.connect_timeout,
             address: address.clone(),
@@ -58,6 +59,10 @@ impl Endpoint {
         for (name, value) in settings.headers.iter().filter_map(|line| line.split_once(':')) {
             endpoint.set_header("headers", name, value)?;
             endpoint.secrets.push(value.trim().to_owned());
+        }
+        let path = endpoint.uri.path();
+        for part in path.split('/').chain([path]).rev() {
+            endpoint.secrets.extend([part.to_owned(), percent_decode_str(part).decode_utf8_lossy().into_owned()]);
         }
         endpoint.secrets.retain(|value| value.len() >= MIN_TOKEN_BYTES);
         // InfluxDB 1 takes its password, of any length, in the parameter `p`.
@@ -96,13 +101,28 @@ impl Endpoint {
         Ok(())
     }
 
-    /// The request for a batch, signed for an attempt at `now`.
-    pub(super) fn request(&self, batch: &[&Record], now: Wall) -> Request<Full<Bytes>> {
+    pub(super) fn body(&self, batch: &[&Record]) -> Vec<u8> {
         let parts: Vec<&[u8]> = batch.iter().map(|record| record.body()).collect();
-        let body = match self.format {
+        match self.format {
             SinkFormat::Json if self.is_batched => [&b"["[..], &parts.join(&b","[..]), b"]"].concat(),
             _ => parts.concat(),
-        };
+        }
+    }
+
+    /// The request for a record as text, without credentials.
+    pub(crate) fn preview(&self, record: &Record, now: Wall) -> String {
+        let body = Bytes::from(self.body(&[record]));
+        let mut text = format!("POST {}\n", mask_http_paths(&self.address.to_string()));
+        for (name, value) in self.request(&[record], body.clone(), now).headers() {
+            let is_configured = self.headers.contains_key(name) && ![HOST, USER_AGENT, CONTENT_TYPE].contains(name);
+            let value = if is_configured || name == "webhook-signature" { b"***" } else { value.as_bytes() };
+            text += &format!("{name}: {}\n", String::from_utf8_lossy(value));
+        }
+        format!("{text}\n{}", crate::trial::readable(&body).trim_end_matches('\n'))
+    }
+
+    /// The request for a batch, signed for an attempt at `now`.
+    pub(super) fn request(&self, batch: &[&Record], body: Bytes, now: Wall) -> Request<Full<Bytes>> {
         let id = match batch {
             [record] if !self.is_batched => record.id(),
             _ => batch_id(batch),
@@ -123,23 +143,19 @@ impl Endpoint {
             set("mqtt-retain", &record.message.retain.to_string());
         }
         headers.entry(CONTENT_TYPE).or_insert_with(|| self.content_type(batch));
-        let mut request = Request::new(Full::new(body.into()));
+        let mut request = Request::new(Full::new(body));
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (Method::POST, self.uri.clone(), headers);
         request
     }
 
     fn content_type(&self, batch: &[&Record]) -> HeaderValue {
-        let declared = |property| match property {
-            Forwarded::ContentType(text) if (1..=256).contains(&text.len()) => HeaderValue::try_from(text).ok(),
-            _ => None,
-        };
         match self.format {
             SinkFormat::Json => HeaderValue::from_static("application/json"),
             SinkFormat::Influx => HeaderValue::from_static("text/plain; charset=utf-8"),
             _ => batch
                 .iter()
-                .flat_map(|record| forwarded_in(record.message.properties()))
-                .find_map(declared)
+                .filter_map(|record| record.content_type().filter(|text| (1..=256).contains(&text.len())))
+                .find_map(|text| HeaderValue::try_from(text).ok())
                 .unwrap_or(HeaderValue::from_static("application/octet-stream")),
         }
     }

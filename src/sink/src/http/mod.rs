@@ -3,29 +3,38 @@
 //! It always connects to the configured host. It uses no proxy, and follows redirects only within the same origin.
 
 mod endpoint;
+mod names;
+mod report;
 mod response;
 mod signature;
 
 pub(crate) use endpoint::Endpoint;
+pub(crate) use names::Names;
 
+use crate::format::lines;
 use crate::stream::Stream;
-use crate::{Record, WriteError, with_causes};
+use crate::{Dialer, Record, Sink, WriteError, excerpt, with_causes};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use nightjar_config::SinkFormat;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task::{self, AbortOnDrop};
 use nightjar_transport::{Target, dial};
 use parking_lot::Mutex;
+use report::Report;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 const MAX_REDIRECTS: usize = 3;
-/// A longer response body is not read to its end, and its connection is closed.
-const MAX_BODY_BYTES: usize = 64 * 1024;
+/// A longer response body is not read to its end, and its connection is closed. InfluxDB 3 lists every rejected line.
+const MAX_BODY_BYTES: usize = 1 << 20;
+/// How often one batch is sent with other names. Most servers report one conflict per response.
+const MAX_RENAMES: usize = 100;
 /// The status alone decides about a batch, so a slow body must not delay the sink.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -36,6 +45,7 @@ pub(crate) struct Client {
     target: Target,
     clock: Clock,
     idle: Arc<Mutex<Vec<Open>>>,
+    names: Arc<Mutex<Names>>,
 }
 
 struct Open {
@@ -44,8 +54,10 @@ struct Open {
 }
 
 /// Creates a client after checking that the endpoint is reachable.
-pub(crate) async fn connect(endpoint: Endpoint, target: Target, clock: &Clock) -> Result<Client, String> {
-    let client = Client { endpoint: Arc::new(endpoint), target, clock: clock.clone(), idle: Arc::default() };
+pub(crate) async fn connect(sink: &Sink, dialer: &Dialer, clock: &Clock) -> Result<Client, String> {
+    let (endpoint, address, names) = (sink.endpoint()?, &sink.settings.address, Arc::clone(&sink.names));
+    let target = dialer.target(&address.host, address.port);
+    let client = Client { endpoint: Arc::new(endpoint), target, clock: clock.clone(), idle: Arc::default(), names };
     // This connection is not kept: a single-threaded server would wait for its request, and serve nobody else.
     client.dial().await?;
     Ok(client)
@@ -53,13 +65,74 @@ pub(crate) async fn connect(endpoint: Endpoint, target: Target, clock: &Clock) -
 
 impl Client {
     pub(crate) async fn write(&self, batch: &[&Record]) -> Result<(), WriteError> {
-        let mut request = self.endpoint.request(batch, self.clock.now());
+        let encode = || Bytes::from(self.names.lock().apply(self.endpoint.body(batch)));
+        let (mut body, mut renames, mut has_set_types) = (encode(), 0, false);
+        loop {
+            let response = self.post(batch, body.clone()).await?;
+            let error = match response::interpret(&response, &self.endpoint, self.clock.now()) {
+                Err(error) if self.endpoint.format == SinkFormat::Influx => error,
+                result => return result,
+            };
+            let reports = report::reports(response.body());
+            self.learn(&reports, &body, renames == 0);
+            // Points that a partial write has stored overwrite themselves.
+            let renamed = encode();
+            // InfluxDB 1 and 2 do not name a field that is new and has several types within the request.
+            if renamed == body
+                && !has_set_types
+                && reports.iter().any(|report| report.text.contains("field type conflict"))
+                && let Some(first) = lines::with_first_types(&String::from_utf8_lossy(&body))
+            {
+                self.post(batch, first.into()).await?;
+                has_set_types = true;
+                continue;
+            }
+            if renamed == body || renames == MAX_RENAMES {
+                let blamed = if renamed == body { self.blame(batch, &reports) } else { BTreeMap::new() };
+                return Err(WriteError { blamed, ..error });
+            }
+            (body, renames, has_set_types) = (renamed, renames + 1, false);
+        }
+    }
+
+    /// Checks the credentials with an empty write. Returns false if the format has no such request.
+    pub(crate) async fn check_credentials(&self) -> Result<bool, WriteError> {
+        if self.endpoint.format != SinkFormat::Influx {
+            return Ok(false);
+        }
+        match self.write(&[]).await {
+            Err(error) if error.rejection.is_none() => Err(error),
+            // Some servers reject an empty body, after they have accepted the credentials.
+            _ => Ok(true),
+        }
+    }
+
+    fn learn(&self, reports: &[Report], body: &[u8], may_log: bool) {
+        let (body, mut names) = (String::from_utf8_lossy(body), self.names.lock());
+        let lines: Vec<&str> = body.split_terminator('\n').collect();
+        let fields: Vec<String> = reports.iter().filter_map(|report| names.learn(report, &lines)).collect();
+        if may_log && !fields.is_empty() {
+            let (bridge, fields) = (&self.endpoint.bridge, excerpt(&fields.join(" ")));
+            tracing::info!(bridge, fields, "fields exist with another type: the sink appends the type to their names");
+        }
+    }
+
+    /// The indexes of the records whose lines the server has named, with its complaints.
+    fn blame(&self, batch: &[&Record], reports: &[Report]) -> BTreeMap<usize, String> {
+        let lines = |index: usize| batch[index].body().iter().filter(|byte| **byte == b'\n').map(move |_| index);
+        let records: Vec<usize> = (0..batch.len()).flat_map(lines).collect();
+        let blame = |report: &Report| Some((*records.get(report.line?)?, excerpt(&self.endpoint.mask(&report.text))));
+        reports.iter().filter_map(blame).collect()
+    }
+
+    async fn post(&self, batch: &[&Record], body: Bytes) -> Result<Response<Vec<u8>>, WriteError> {
+        let mut request = self.endpoint.request(batch, body, self.clock.now());
         let mut redirects = 0;
         loop {
             let response = self.send(&request).await.map_err(WriteError::retry)?;
             match self.endpoint.redirect(&response).filter(|_| redirects < MAX_REDIRECTS) {
                 Some(uri) => *request.uri_mut() = uri,
-                None => return response::interpret(&response, &self.endpoint, self.clock.now()),
+                None => return Ok(response),
             }
             redirects += 1;
         }

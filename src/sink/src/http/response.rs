@@ -40,10 +40,10 @@ pub(super) fn interpret(response: &Response<Vec<u8>>, endpoint: &Endpoint, now: 
     let quoted = excerpt(&endpoint.mask(&body));
     let why = format!("HTTP {status}{advice}{}{quoted}", if quoted.is_empty() { "" } else { ": " });
     Err(WriteError {
-        why,
         rejection,
         is_response: true,
         retry_after: header(RETRY_AFTER).and_then(|value| retry_after(value, now)),
+        ..WriteError::retry(why)
     })
 }
 

@@ -15,7 +15,7 @@ pub(super) fn describe(error: Error) -> String {
 /// Only errors that a row has caused reject a batch. With any other error, the sink waits and loses nothing.
 pub(super) fn classify(error: Error, is_table: bool) -> WriteError {
     let rejection = error.as_db_error().and_then(|error| rejection(error, is_table));
-    WriteError { is_response: error.as_db_error().is_some(), why: describe(error), rejection, retry_after: None }
+    WriteError { is_response: error.as_db_error().is_some(), rejection, ..WriteError::retry(describe(error)) }
 }
 
 fn rejection(error: &DbError, is_table: bool) -> Option<Rejection> {
@@ -26,6 +26,8 @@ fn rejection(error: &DbError, is_table: bool) -> Option<Rejection> {
         "23502" if is_table && error.column() != Some("json") => None,
         // Nobody has created the partition for this time yet.
         "23514" if error.routine() == Some("ExecFindPartition") => None,
+        // A row-level security policy rejects this row, or all rows.
+        "42501" if error.routine() == Some("ExecWithCheckOptions") => Some(Rejection::Ambiguous),
         // For example, the value is too large for an index.
         "54000" => Some(Rejection::TooLarge),
         code if !code.starts_with("22") && !code.starts_with("23") => None,

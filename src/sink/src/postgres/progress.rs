@@ -4,18 +4,12 @@
 //! all give old sequences to new messages. The row therefore also identifies the message at that sequence, and the
 //! bridge skips messages only if its queue still has that message there. Any doubt results in a duplicate.
 
-use crate::postgres::{BEGIN, create_if_missing};
+use crate::postgres::tables::{create_if_missing, find_progress};
 use crate::{Origin, Record};
 use tokio_postgres::{Client, Error, Statement};
 
 const COLUMNS: &str = "bridge text not null, broker text not null, upto bigint not null default 0, \
     message_id text not null default '', newest_stamp bigint not null default 0, primary key (bridge, broker)";
-const INSERT: &str = "insert into nightjar_progress (bridge, broker) values ($1, $2) on conflict do nothing";
-/// The lock waits for a commit of an earlier connection that is still running.
-const SELECT: &str =
-    "select upto, message_id, newest_stamp from nightjar_progress where bridge = $1 and broker = $2 for update";
-const UPDATE: &str = "update nightjar_progress set upto = $3, message_id = $4, newest_stamp = $5 \
-    where bridge = $1 and broker = $2 and upto = $6 and message_id = $7";
 
 /// The position up to which a queue's messages are stored, or are dead letters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,16 +59,29 @@ pub(super) struct ProgressRow {
 }
 
 impl ProgressRow {
-    /// Reads the row, after creating it and its table if necessary.
-    pub(super) async fn open(client: &Client, bridge: &str, broker: String) -> Result<Self, Error> {
-        client.batch_execute(BEGIN).await?;
-        create_if_missing(client, "nightjar_progress", COLUMNS).await?;
-        client.execute(INSERT, &[&bridge, &broker]).await?;
-        let row = client.query_one(SELECT, &[&bridge, &broker]).await?;
-        client.batch_execute("commit").await?;
+    /// Reads the row in the current transaction, after creating it and its table if necessary. `messages` is the setting
+    /// `table`.
+    pub(super) async fn open(
+        client: &Client,
+        messages: Option<&str>,
+        bridge: &str,
+        broker: String,
+    ) -> Result<Self, Error> {
+        let table = find_progress(client, messages, bridge, &broker).await?;
+        create_if_missing(client, &table, COLUMNS).await?;
+        let insert = format!("insert into {table} (bridge, broker) values ($1, $2) on conflict do nothing");
+        client.execute(&insert, &[&bridge, &broker]).await?;
+        // The lock waits for a commit of an earlier connection that is still running.
+        let select =
+            format!("select upto, message_id, newest_stamp from {table} where bridge = $1 and broker = $2 for update");
+        let row = client.query_one(&select, &[&bridge, &broker]).await?;
+        let update = format!(
+            "update {table} set upto = $3, message_id = $4, newest_stamp = $5 \
+             where bridge = $1 and broker = $2 and upto = $6 and message_id = $7"
+        );
         let number = |column| row.try_get(column).map(i64::cast_unsigned);
         let stored = Progress { upto: number(0)?, message_id: row.try_get(1)?, newest_stamp: number(2)? };
-        Ok(Self { bridge: bridge.to_owned(), broker, stored, update: client.prepare(UPDATE).await? })
+        Ok(Self { bridge: bridge.to_owned(), broker, stored, update: client.prepare(&update).await? })
     }
 
     pub(super) fn stored(&self) -> &Progress {

@@ -1,9 +1,8 @@
 //! Turns messages into rows, with binary COPY or with the operator's statement. No message ever becomes SQL text.
 
-use crate::Record;
-use crate::format::json;
-use crate::postgres::create_if_missing;
 use crate::postgres::errors::describe;
+use crate::postgres::tables::{create_if_missing, quote_name};
+use crate::postgres::values::Row;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::SinkExt as _;
 use futures_util::future::{join, join_all};
@@ -23,12 +22,12 @@ const CHUNK_BYTES: usize = 16 * 1024;
 /// 2000-01-01, from which PostgreSQL counts time, in microseconds since 1970.
 const EPOCH_MICROS: i64 = 946_684_800_000_000;
 const JSONB_VERSION: &[u8] = &[1];
-/// Deeper JSON could exceed the server's stack limit.
-const MAX_JSON_DEPTH: usize = 500;
 
 /// The prepared statement that stores messages.
 pub(super) enum Rows {
     Copy(Statement),
+    /// For a table with row-level security, which COPY does not support.
+    Insert(Statement),
     Execute(Statement),
 }
 
@@ -57,19 +56,24 @@ impl Rows {
                 ));
             }
         }
+        let has_policies = client.query_one("select row_security_active($1::text)", &[&table]).await;
+        if has_policies.and_then(|row| row.try_get(0)).map_err(describe)? {
+            let insert = format!("insert into {table} ({COLUMNS}) values ($1, $2, $3, $4)");
+            return client.prepare_typed(&insert, &TYPES).await.map(Self::Insert).map_err(describe);
+        }
         let copy = format!("copy {table} ({COLUMNS}) from stdin (format binary)");
         client.prepare(&copy).await.map(Self::Copy).map_err(describe)
     }
 
     pub(super) fn is_table(&self) -> bool {
-        matches!(self, Self::Copy(_))
+        !matches!(self, Self::Execute(_))
     }
 
     /// Starts an insertion without sending any row, so that it can share a round trip with BEGIN.
     pub(super) async fn start(&self, client: &Client) -> Result<Insert<'_>, Error> {
         Ok(match self {
             Self::Copy(statement) => Insert::Copy(Box::pin(client.copy_in(statement).await?)),
-            Self::Execute(statement) => Insert::Execute(statement),
+            Self::Insert(statement) | Self::Execute(statement) => Insert::Execute(statement),
         })
     }
 }
@@ -83,18 +87,23 @@ pub(super) enum Insert<'a> {
 impl Insert<'_> {
     /// Inserts the batch in order, and ends the transaction. After an error, COMMIT rolls it back. Deferred constraints
     /// fail at the COMMIT itself. Without `commits`, the transaction is always rolled back.
-    pub(super) async fn finish(self, client: &Client, batch: &[&Record], commits: bool) -> Result<(), Error> {
+    pub(super) async fn finish(
+        self,
+        client: &Client,
+        rows: impl Iterator<Item = Row<'_>>,
+        commits: bool,
+    ) -> Result<(), Error> {
         let end = if commits { "commit" } else { "rollback" };
         let (inserted, committed) = match self {
             // The library queues the COMMIT behind the end of the COPY, which saves a round trip.
-            Self::Copy(sink) => join(copy(sink, batch), client.batch_execute(end)).await,
+            Self::Copy(sink) => join(copy(sink, rows), client.batch_execute(end)).await,
             Self::Execute(statement) => {
-                let execute = |record| async move {
-                    let time = time(record);
-                    client.execute_raw(statement, values(record, &time)).await
+                let execute = |row| async move {
+                    let time = time(&row);
+                    client.execute_raw(statement, values(&row, &time)).await
                 };
                 // The executions are pipelined. Only the first error is a cause: it aborts the transaction.
-                let results = join_all(batch.iter().copied().map(execute)).await;
+                let results = join_all(rows.map(execute)).await;
                 let inserted = results.into_iter().try_for_each(|result| result.map(drop));
                 let end = if inserted.is_ok() { end } else { "rollback" };
                 (inserted, client.batch_execute(end).await)
@@ -105,12 +114,12 @@ impl Insert<'_> {
 }
 
 /// Sends the rows. If this ends early, dropping `sink` fails the COPY, and with it the transaction.
-async fn copy(mut sink: Pin<Box<CopyInSink<Bytes>>>, batch: &[&Record]) -> Result<(), Error> {
+async fn copy(mut sink: Pin<Box<CopyInSink<Bytes>>>, rows: impl Iterator<Item = Row<'_>>) -> Result<(), Error> {
     let mut data = BytesMut::with_capacity(2 * CHUNK_BYTES);
     data.put_slice(COPY_HEADER);
-    for record in batch {
+    for row in rows {
         data.put_i16(TYPES.len() as i16);
-        for value in values(record, &time(record)) {
+        for value in values(&row, &time(&row)) {
             // MQTT limits a packet to 256 MiB, so the length fits.
             data.put_i32(value.0.map_or(-1, |[prefix, bytes]| (prefix.len() + bytes.len()) as i32));
             value.put(&mut data);
@@ -124,19 +133,15 @@ async fn copy(mut sink: Pin<Box<CopyInSink<Bytes>>>, batch: &[&Record]) -> Resul
     sink.as_mut().finish().await.map(drop)
 }
 
-fn quote_name(name: &str) -> String {
-    name.split('.').map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect::<Vec<_>>().join(".")
-}
-
-fn time(record: &Record) -> [u8; 8] {
-    ((record.time_ns / 1_000).cast_signed() - EPOCH_MICROS).to_be_bytes()
+fn time(row: &Row<'_>) -> [u8; 8] {
+    ((row.time_ns / 1_000).cast_signed() - EPOCH_MICROS).to_be_bytes()
 }
 
 /// The values of a row, in the order of [`TYPES`].
-fn values<'a>(record: &'a Record, time: &'a [u8]) -> [Binary<'a>; 4] {
-    let (plain, payload) = (|bytes| Binary(Some([&[], bytes])), record.message.payload());
-    let json = json::portable(payload, MAX_JSON_DEPTH).map(|_| [JSONB_VERSION, payload]);
-    [plain(time), plain(record.topic.as_bytes()), plain(payload), Binary(json)]
+fn values<'a>(row: &'a Row<'_>, time: &'a [u8]) -> [Binary<'a>; 4] {
+    let plain = |bytes| Binary(Some([&[], bytes]));
+    let json = row.json.as_ref().map(|text| [JSONB_VERSION, text.as_bytes()]);
+    [plain(time), plain(row.topic.as_bytes()), plain(row.payload), Binary(json)]
 }
 
 /// A value in PostgreSQL's binary format, as a prefix and the rest. `None` is NULL.

@@ -334,6 +334,6 @@ impl Link {
 }
 
 /// How many seconds the remote should keep the session.
-fn session_expiry(bridge: &Bridge) -> u32 {
+pub(in crate::mqtt) fn session_expiry(bridge: &Bridge) -> u32 {
     bridge.session_expiry.map_or(u32::MAX, |time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX))
 }

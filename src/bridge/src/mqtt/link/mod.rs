@@ -44,6 +44,7 @@ use crate::mqtt::replay::Unmarked;
 use crate::mqtt::splice::{Handover, RefusalTracker, Splice};
 use crate::status::BridgeStatus;
 use crate::ways::Ways;
+pub(super) use handshake::session_expiry;
 use handshake::{Attempt, RemoteInfo};
 use leave::Leave;
 use nightjar_base::{Tick, millis};

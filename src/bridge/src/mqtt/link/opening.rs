@@ -381,7 +381,7 @@ impl Relay {
         let (bridge, way) = (&cx.config.bridge, &self.splice.way);
         let is_draining = bridge.mode == Mode::Draining;
         // Another bridge may rely on this one only if this one receives every message.
-        if !self.opening.has_refused && !is_draining && !bridge.clean_start {
+        if !self.opening.has_refused && !is_draining && !bridge.clean_start && cx.config.selector.is_none() {
             way.ways.connected(&way.bridge, &way.remote, &cx.config.rules, self.splice.sends_retain());
         }
         cx.save_subscriptions(self.opening.filters.iter().map(|(filter, _)| (filter.clone(), true)).collect(), io);

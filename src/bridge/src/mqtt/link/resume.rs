@@ -104,6 +104,7 @@ impl Link {
             Splice::new(Arc::clone(&cx.config.rules), cx.status.counts(), limits, cx.broker.limits(), retained);
         splice.rate_limit = SendRateLimit::new(bridge.publish_rate, bridge.publish_bytes);
         (splice.pacer, splice.way) = (Pacer::new(bridge), way);
+        (splice.selector, splice.filtered) = (cx.config.selector.clone(), Arc::clone(&cx.status.filtered));
         (splice.refusals, splice.handover) = (take(&mut self.refusals), take(&mut self.handover));
         (splice.identifiers, splice.gaps) = (take(&mut self.memory.identifiers), self.memory.gaps);
         splice.refusals.start_connection();
@@ -205,8 +206,8 @@ impl Link {
                 || (matches!(end, End::Finished) && relay.role == Role::DrainOld);
             self.disconnect(&mut relay, ends_session);
         }
-        // If the retain flag was cleared by mistake, the next connection resends the values.
-        relay.splice.gaps.has_dropped |= !self.may_retain();
+        // If the retain flag was cleared or a value was filtered by mistake, the next connection resends the values.
+        relay.splice.gaps.has_dropped |= !self.may_retain() || relay.splice.has_withheld_value;
         self.run.synced_at = relay.synced_until().filter(|_| !relay.opening.has_refused);
         self.run.has_unsubscribed = matches!(end, End::Drained);
         self.judge(&relay, end);

@@ -121,7 +121,7 @@ impl Bridge {
             ..nightjar_config::internal::Bridge::default()
         };
         let rules = Arc::new(TopicRules::new(Vec::new()).expect("none make no loop"));
-        let config = BridgeConfig { bridge, rules, limits: Arc::clone(&LIMITS) };
+        let config = BridgeConfig { bridge, rules, selector: None, limits: Arc::clone(&LIMITS) };
         let view =
             Arc::new(View { id: here.id, fault, retained: Arc::clone(&here.retained), session: Mutex::default() });
         let status = Arc::new(BridgeStatus::new(super::MAX_RULES));

@@ -42,14 +42,8 @@ impl Splice {
                 // The remote queued it for a rule that has changed since.
                 None => {
                     self.counts.unmatched.add(1);
-                    if publish.qos > QoS::AtMostOnce {
-                        let mut message = original_message(&publish, name);
-                        message.expires =
-                            publish.properties.message_expiry.map(|seconds| self.wall.plus_seconds(seconds.into()));
-                        self.ack_order.forwarded(publish.packet_id);
-                        self.events.push(SpliceEvent::Unmatched { packet_id: publish.packet_id, message });
-                        return Ok(());
-                    }
+                    self.keep_unmatched(&publish, name);
+                    return Ok(());
                 }
             }
             self.ack_remote(publish.packet_id, publish.qos, out);
@@ -64,6 +58,11 @@ impl Splice {
         if self.echoes.as_mut().is_some_and(is_echo) {
             self.counts.echoes.add(1);
             self.ack_remote(publish.packet_id, publish.qos, out);
+            return Ok(());
+        }
+        let objection = self.objection(Direction::In, &renamed, &publish);
+        if objection != Ok(None) {
+            self.filter_out(&publish, (name, &renamed), objection.err(), out);
             return Ok(());
         }
         let Some(Passing { retain, loses_stamp }) = self.passing(&publish, (name, &renamed), retain) else {
@@ -112,6 +111,34 @@ impl Splice {
             self.reject_oversized(topic, packet_id, qos, out);
         }
         Ok(())
+    }
+
+    /// Makes a dead letter of a message with QoS 1 or 2, which returns when the settings are corrected.
+    fn keep_unmatched(&mut self, publish: &PublishRef<'_>, remote_topic: &str) {
+        if publish.qos > QoS::AtMostOnce {
+            let mut message = original_message(publish, remote_topic);
+            message.expires = publish.properties.message_expiry.map(|seconds| self.wall.plus_seconds(seconds.into()));
+            self.ack_order.forwarded(publish.packet_id);
+            self.events.push(SpliceEvent::Unmatched { packet_id: publish.packet_id, message });
+        }
+    }
+
+    /// Handles a message that `exclude` or `filter` has removed, or on which the filter has failed with `error`.
+    fn filter_out(&mut self, publish: &PublishRef<'_>, names: (&str, &str), error: Option<String>, out: &mut Buffers) {
+        if publish.retain {
+            // Otherwise the value would seem lost, and an older local one would replace it.
+            self.retained.values.record_shown(hash_topic(names));
+        }
+        if publish.retain && publish.properties.identifiers().any(|id| self.overlaps.is_replay(id)) {
+            self.record_replayed(names, publish, true, Replayed::Overtaken);
+        } else if let Some(why) = error {
+            self.counts.refused_here.add(1);
+            self.events.push(SpliceEvent::Rejected { topic: names.0.to_owned(), why });
+            return self.keep_unmatched(publish, names.0);
+        } else {
+            self.filtered.add(1);
+        }
+        self.ack_remote(publish.packet_id, publish.qos, out);
     }
 
     /// Whether and how a message is passed on, by its topic at the remote and here. `retain`: whether it may be retained here.

@@ -32,10 +32,12 @@ use self::pacer::Outgoing;
 pub(super) use self::pacer::Pacer;
 use super::echo::Echoes;
 use super::retained_sync::RetainedHere;
+use crate::Count;
 use crate::counts::Counts;
 use crate::mqtt::memory::{Gaps, Identifiers};
 use crate::mqtt::read_back::ReadBack;
 use crate::mqtt::replay::Replay;
+use crate::mqtt::selection;
 pub(super) use crate::mqtt::splice::rate_limit::SendRateLimit;
 pub(super) use crate::mqtt::splice::refusals::RefusalTracker;
 pub(super) use crate::mqtt::splice::trial::Trial;
@@ -48,6 +50,7 @@ use nightjar_mqtt::{
     decode_publish_from_server, encode_ack, frame,
 };
 use nightjar_policy::{Direction, Stamp, TopicRules};
+use nightjar_sink::internal::Selector;
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
@@ -156,6 +159,10 @@ pub(crate) enum DeadLetterReason {
     Unmatched,
     /// It expired while it waited for a retry.
     Expired,
+    /// `exclude` or `filter` has removed it.
+    Filtered,
+    /// The filter has failed on it.
+    Expression,
 }
 
 impl DeadLetterReason {
@@ -165,16 +172,18 @@ impl DeadLetterReason {
             Self::Refused(_) | Self::ClosedAt => Reason::Rejected,
             Self::Unmatched => Reason::Unmatched,
             Self::Expired => Reason::Expired,
+            Self::Filtered => Reason::Filtered,
+            Self::Expression => Reason::Expression,
         }
     }
 
     pub(super) fn is_rejection(self) -> bool {
-        !matches!(self, Self::Unmatched | Self::Expired)
+        !matches!(self, Self::Unmatched | Self::Expired | Self::Filtered | Self::Expression)
     }
 
     pub(super) fn describe(self) -> String {
         match self {
-            Self::Unmatched | Self::Expired => String::new(),
+            Self::Unmatched | Self::Expired | Self::Filtered | Self::Expression => String::new(),
             Self::TooLarge => "the packet or its topic is larger than the remote accepts".to_owned(),
             Self::Refused(reason) => format!("the remote refused it: {reason}"),
             Self::ClosedAt => "the remote closed the connection repeatedly after receiving this message".to_owned(),
@@ -249,6 +258,10 @@ pub(super) struct Splice {
     pub(super) trial: Option<Trial>,
     /// This bridge among others to the same remote.
     pub(super) way: OwnWay,
+    pub(super) selector: Option<Arc<Selector>>,
+    pub(super) filtered: Arc<Count>,
+    /// The selector has withheld a retained value, which other settings may pass.
+    pub(super) has_withheld_value: bool,
     /// Packet identifiers that the remote may hold.
     pub(super) identifiers: Identifiers,
     /// Those that it was told to release: its PUBCOMP for them is not passed on.
@@ -334,6 +347,9 @@ impl Splice {
             read_back: ReadBack::default(),
             trial: None,
             way: OwnWay::default(),
+            selector: None,
+            filtered: Arc::default(),
+            has_withheld_value: false,
             identifiers: Identifiers::default(),
             released_ids: HashSet::new(),
             unreleased: 0,
@@ -482,6 +498,22 @@ impl Splice {
             QoS::ExactlyOnce => (PacketType::PubRec, ReasonCode::UnspecifiedError),
         };
         encode_ack(kind, Version::V5, packet_id, reason, &mut out.local);
+    }
+
+    /// Why `exclude` or `filter` removes a message with the local topic `name`.
+    #[inline]
+    fn objection(
+        &self,
+        direction: Direction,
+        name: &str,
+        publish: &PublishRef<'_>,
+    ) -> Result<Option<&'static str>, String> {
+        match self.selector.as_deref() {
+            None => Ok(None),
+            selector => {
+                selection::objection(selector, direction, name, &outgoing::original_message(publish, ""), self.wall)
+            }
+        }
     }
 
     /// The properties of a message that is passed on in this `direction`. The response topic is renamed by the rules of

@@ -2,6 +2,7 @@
 
 use super::rejections::Held;
 use crate::mqtt::memory::{OUT_ONLY, hash_topic, hash_value};
+use crate::mqtt::selection;
 use crate::mqtt::splice::pacer::Outgoing;
 use crate::mqtt::splice::refusals::Answer;
 use crate::mqtt::splice::{Buffers, DeadLetterReason, Sent, Splice, SpliceError, SpliceEvent};
@@ -90,6 +91,17 @@ impl Splice {
         };
         let retain = publish.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
         let is_replayed = publish.properties.identifiers > 0;
+        let objection = self.objection(Direction::Out, &name, &publish);
+        if objection != Ok(None) {
+            let (count, why) = match objection {
+                Ok(_) => (&*self.filtered, DeadLetterReason::Filtered),
+                Err(_) => (&self.counts.refused, DeadLetterReason::Expression),
+            };
+            count.add(u64::from(!is_replayed));
+            self.has_withheld_value |= retain;
+            self.skip(&publish, &name, why, out);
+            return Ok(());
+        }
         if (is_replayed && !self.needs_replayed(&publish, (&renamed, &name), retain))
             || self.way.has_better(&self.rules, Direction::Out, (&name, &renamed), retain)
         {
@@ -173,7 +185,12 @@ impl Splice {
     ) -> Result<(), SpliceError> {
         let Some((number, _)) = self.rules.map(Direction::Out, entry.message.topic()) else { return Ok(()) };
         let mut stored = Message::clone(&entry.message);
-        stored.qos = QoS::AtLeastOnce;
+        (stored.qos, stored.retain) = (QoS::AtLeastOnce, entry.retain);
+        if selection::objection(self.selector.as_deref(), Direction::Out, stored.topic(), &stored, self.wall)
+            != Ok(None)
+        {
+            return Ok(());
+        }
         let retain = entry.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
         let events = self.events.len();
         self.send_paced(Outgoing { topic: fnv1a(stored.topic_bytes()), retain, ..held }, &stored, out)?;

@@ -1,0 +1,36 @@
+//! Hides the paths of webhook URLs from read-only users. It edits the response, because another node may have produced it.
+
+use crate::http::response::ApiError;
+use axum::body::{Body, to_bytes};
+use axum::http::header::CONTENT_LENGTH;
+use axum::response::{IntoResponse as _, Response};
+use nightjar_config::internal::mask_http_paths;
+use serde_json::Value;
+
+/// Whether responses for this path contain the addresses of bridges.
+pub(super) fn has_addresses(path: &str) -> bool {
+    path.starts_with("/api/v1/bridges") || path == "/api/v1/config"
+}
+
+pub(super) async fn mask_addresses(response: Response) -> Response {
+    let (mut head, body) = response.into_parts();
+    let bytes = match to_bytes(body, usize::MAX).await {
+        Ok(bytes) => bytes,
+        Err(error) => return ApiError::internal(&error).into_response(),
+    };
+    let Ok(mut value) = serde_json::from_slice(&bytes) else { return Response::from_parts(head, bytes.into()) };
+    mask("", &mut value);
+    head.headers.remove(CONTENT_LENGTH);
+    Response::from_parts(head, Body::from(value.to_string()))
+}
+
+fn mask(key: &str, value: &mut Value) {
+    let mask_line = |line: &str| if line.starts_with("address = ") { mask_http_paths(line) } else { line.to_owned() };
+    match (key, value) {
+        (_, Value::Array(items)) => items.iter_mut().for_each(|item| mask(key, item)),
+        (_, Value::Object(members)) => members.iter_mut().for_each(|(key, member)| mask(key, member)),
+        ("address" | "addresses", Value::String(text)) => *text = mask_http_paths(text),
+        ("toml", Value::String(text)) => *text = text.split_inclusive('\n').map(mask_line).collect(),
+        _ => {}
+    }
+}

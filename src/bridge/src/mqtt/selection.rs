@@ -1,0 +1,23 @@
+//! Applies `exclude` and `filter` to the messages of an MQTT bridge.
+
+use crate::sink::stamp;
+use nightjar_base::Wall;
+use nightjar_mqtt::Message;
+use nightjar_policy::Direction;
+use nightjar_sink::Origin;
+use nightjar_sink::internal::{Input, Selector};
+
+/// Why the bridge does not forward a message that has the local topic `topic`. `None` if it does.
+pub(crate) fn objection(
+    selector: Option<&Selector>,
+    direction: Direction,
+    topic: &str,
+    message: &Message,
+    now: Wall,
+) -> Result<Option<&'static str>, String> {
+    let Some(selector) = selector else { return Ok(None) };
+    let (payload, properties, retain) = (message.payload(), message.properties(), message.retain);
+    let arrival_ns =
+        Origin::new((0, 0), None, stamp(properties)).time_ns(now).unwrap_or(now.0.saturating_mul(1_000_000));
+    selector.check(Input { topic, payload, properties, retain, arrival_ns, direction })
+}

@@ -1,0 +1,97 @@
+//! Tests the settings of a bridge without enabling them, and without changing its queue.
+
+use crate::mqtt::selection::objection;
+use crate::mqtt::test_connection;
+use crate::queue::Queue;
+use crate::sink::{load_tls, sample_record};
+use nightjar_broker::internal::StoredEntry;
+use nightjar_mqtt::Message;
+use nightjar_platform::task;
+use nightjar_policy::Direction;
+use nightjar_sink::internal::{NotWritten, readable};
+use nightjar_sink::{Record, Sink};
+use std::time::Duration;
+
+/// Shorter than the timeout of an API request.
+const TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The message of a test.
+pub enum Sample {
+    /// One that the operator has supplied.
+    Given(Message),
+    /// One from the queue or the dead letters.
+    Stored(StoredEntry),
+}
+
+/// What the bridge would do with a message.
+pub struct Preview {
+    /// `written`, or the reason with which the message would leave the queue.
+    pub outcome: &'static str,
+    /// What would be written, or why nothing would.
+    pub text: String,
+}
+
+/// The result of a test.
+pub struct Trial {
+    /// Whether the remote has checked the credentials, or why the connection or the write has failed.
+    pub connection: Result<bool, String>,
+    /// `None` without a sample.
+    pub preview: Option<Preview>,
+    /// Whether the remote has accepted the sample.
+    pub is_sent: bool,
+}
+
+pub(crate) async fn run(queue: &Queue, sample: Option<Sample>, sends: bool) -> Trial {
+    let bridge = &queue.config.bridge;
+    let sink = bridge.sink.as_ref().map(|settings| Sink::for_bridge(bridge, settings));
+    let (record, preview) = match sample.map(|sample| prepare(queue, sink.as_ref(), &sample)) {
+        Some(Ok((record, text))) => (sends.then_some(record), Some(Preview { outcome: "written", text })),
+        other => (None, other.and_then(Result::err)),
+    };
+    let connect = async {
+        match &sink {
+            Some(sink) => sink.test(load_tls(queue, sink)?, record.as_ref(), &queue.node.clock).await,
+            None => test_connection::run(queue, record.as_ref()).await.map(|()| true),
+        }
+    };
+    let connection =
+        task::timeout(TIMEOUT, connect).await.unwrap_or_else(|_| Err("the remote did not respond".to_owned()));
+    Trial { is_sent: record.is_some() && connection.is_ok(), connection, preview }
+}
+
+/// The record and its preview, or why the message would not be written.
+fn prepare(queue: &Queue, sink: Option<&Sink>, sample: &Sample) -> Result<(Record, String), Preview> {
+    let record = match sample {
+        Sample::Given(message) => sample_record(queue, message, None),
+        Sample::Stored(entry) => sample_record(queue, &entry.message, Some(entry)),
+    };
+    let mut record =
+        record.ok_or(Preview { outcome: "unmatched", text: "no outgoing rule matches the topic".to_owned() })?;
+    let (config, now) = (&queue.config, queue.node.clock.now());
+    if let Some(sink) = sink {
+        sink.prepare(&mut record)?;
+        let text = sink.preview(&record, now).unwrap_or_else(|why| why);
+        return Ok((record, text));
+    }
+    let message = &mut record.message;
+    if let Some(why) = objection(config.selector.as_deref(), Direction::Out, message.topic(), message, now)
+        .map_err(NotWritten::Expression)?
+    {
+        return Err(NotWritten::Filtered(why).into());
+    }
+    message.retain &= config.bridge.outgoing_retain && config.bridge.retain_available;
+    let text = format!("topic: {}\nretain: {}\npayload: {}", record.topic, message.retain, readable(message.payload()));
+    Ok((record, text))
+}
+
+impl From<NotWritten> for Preview {
+    fn from(cause: NotWritten) -> Self {
+        let (outcome, text) = match cause {
+            NotWritten::Filtered(why) => ("filtered", why.to_owned()),
+            NotWritten::NoValues => ("no_values", "the message has no values to write".to_owned()),
+            NotWritten::Expression(why) => ("expression", why),
+            NotWritten::Format(why) => ("rejected", why.to_owned()),
+        };
+        Self { outcome, text }
+    }
+}

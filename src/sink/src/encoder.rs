@@ -1,0 +1,262 @@
+//! Applies the expressions of a sink to a message, and encodes the results in the sink's format.
+
+use crate::expression::{Expression, Failure, Missing, Scope, Selector, time};
+use crate::format::influx::{self, Series};
+use crate::format::{json, lines, payload};
+use crate::record::{Mapped, Reading};
+use crate::{Record, SettingError};
+use minijinja::Value;
+use minijinja::value::ValueKind;
+use nightjar_config::internal::Bridge;
+use nightjar_config::{Sink, SinkFormat, SinkKind};
+
+const MAX_ITEMS: usize = 10_000;
+
+/// Why a message is not written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NotWritten {
+    /// `exclude` or `filter` has removed it, for this reason.
+    Filtered(&'static str),
+    /// It contains nothing to write.
+    NoValues,
+    /// An expression has failed.
+    Expression(String),
+    /// The format cannot represent it.
+    Format(&'static str),
+}
+
+/// A [`NotWritten`] that may depend on the payload.
+enum Error {
+    Expression(Failure),
+    Other(NotWritten),
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::Expression(failure)
+    }
+}
+
+impl From<&'static str> for Error {
+    fn from(why: &'static str) -> Self {
+        Self::Other(NotWritten::Format(why))
+    }
+}
+
+/// The encoding of one sink.
+pub(crate) struct Encoder {
+    kind: SinkKind,
+    format: SinkFormat,
+    influx_topic: Option<String>,
+    selector: Option<Selector>,
+    each: Option<Expression>,
+    time: Option<Expression>,
+    /// The setting `body` or `fields`.
+    content: Option<Expression>,
+    measurement: Option<Expression>,
+    tags: Option<Expression>,
+    key: Option<Expression>,
+}
+
+impl Encoder {
+    pub(crate) fn new(bridge: &Bridge, settings: &Sink) -> Result<Self, SettingError> {
+        if let Some(template) = &settings.influx_topic {
+            influx::check_template(template).map_err(|problem| ("influx_topic", problem))?;
+        }
+        let per_item =
+            |name, source: &Option<String>| Expression::compile(name, source.as_deref(), settings.each.is_some());
+        let kind = settings.address.kind;
+        Ok(Self {
+            kind,
+            format: if kind == SinkKind::Kafka { SinkFormat::Raw } else { settings.format },
+            influx_topic: settings.influx_topic.clone(),
+            selector: Selector::new(bridge)?,
+            each: Expression::compile("each", settings.each.as_deref(), false)?,
+            time: per_item("time", &settings.time)?,
+            content: per_item("body", &settings.body)?.or(per_item("fields", &settings.fields)?),
+            measurement: per_item("measurement", &settings.measurement)?,
+            tags: per_item("tags", &settings.tags)?,
+            key: Expression::compile("kafka_key", settings.kafka_key.as_deref(), false)?,
+        })
+    }
+
+    pub(crate) fn encode(&self, record: &mut Record) -> Result<(), NotWritten> {
+        self.try_encode(record).map_err(|error| match error {
+            // An empty payload usually deletes a retained message, which needs no attention.
+            Error::Expression(failure)
+                if failure.is_missing && matches!(payload::text(record.message.payload()), Some("" | "null")) =>
+            {
+                NotWritten::NoValues
+            }
+            Error::Expression(failure) => NotWritten::Expression(failure.to_string()),
+            Error::Other(other) => other,
+        })
+    }
+
+    fn maps(&self) -> bool {
+        [&self.each, &self.time, &self.content, &self.measurement, &self.tags, &self.key]
+            .iter()
+            .any(|one| one.is_some())
+    }
+
+    fn try_encode(&self, record: &mut Record) -> Result<(), Error> {
+        let no_values = Err(Error::Other(NotWritten::NoValues));
+        if self.selector.is_some() || self.maps() {
+            let mut scope = Scope::new(record.input());
+            if let Some(why) = self.selector.as_ref().map_or(Ok(None), |selector| selector.objection(&mut scope))? {
+                return Err(Error::Other(NotWritten::Filtered(why)));
+            }
+            record.mapped = self.maps().then(|| self.map(record, &mut scope).map(Box::new)).transpose()?;
+        }
+        if let Some(mapped) = &mut record.mapped {
+            let Some(first) = mapped.readings.first() else { return no_values };
+            if self.kind == SinkKind::Http {
+                record.time_ns = first.time_ns;
+                let bodies: Option<Vec<_>> = mapped.readings.drain(..).map(|reading| reading.body).collect();
+                record.encoded = bodies.map(|bodies| match bodies.concat() {
+                    points if bodies.len() > 1 => lines::separate_times(&String::from_utf8_lossy(&points)).into_bytes(),
+                    body => body,
+                });
+            }
+        }
+        match (self.kind, self.format, &record.encoded) {
+            (SinkKind::Http, SinkFormat::Json, None) => record.encoded = Some(json::object(record)),
+            (SinkKind::Http, SinkFormat::Influx, None) => {
+                let line =
+                    influx::line(&self.series(record), &influx::parse(record.message.payload())?, record.time_ns)?;
+                if line.is_empty() {
+                    return no_values;
+                }
+                record.encoded = Some(line.into_bytes());
+            }
+            (SinkKind::Kafka, ..) => record.overhead = crate::kafka::overhead(record),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn series<'a>(&'a self, record: &'a Record) -> Series<'a> {
+        Series::of_topic(self.influx_topic.as_deref(), &record.topic)
+    }
+
+    fn map(&self, record: &Record, scope: &mut Scope<'_>) -> Result<Mapped, Error> {
+        let mut mapped = Mapped::default();
+        if let Some(key) = &self.key {
+            let value = scope.evaluate(key)?;
+            mapped.key = Some((!value.is_none()).then(|| scope.name(key, &value)).transpose()?);
+        }
+        let Some(each) = &self.each else {
+            return self.add_reading(record, scope, None, &mut mapped).map(|()| mapped);
+        };
+        let list = scope.evaluate(each)?;
+        let is_list = matches!(list.kind(), ValueKind::Seq | ValueKind::Iterable | ValueKind::None);
+        let items = list.try_iter().ok().filter(|_| is_list);
+        let items = items.ok_or_else(|| each.error(&format!("expected a list, found {}", list.kind())))?;
+        // Each point, row or record repeats these parts.
+        let repeated = record.topic.len()
+            + record.message.properties().len()
+            + mapped.key.iter().flatten().map(String::len).sum::<usize>();
+        for (index, item) in items.enumerate() {
+            if index == MAX_ITEMS {
+                return Err(each.error(&format!("the list has more than {MAX_ITEMS} items")).into());
+            }
+            if !item.is_none() {
+                scope.charge(each, repeated)?;
+                scope.set_item(item.clone());
+                self.add_reading(record, scope, Some((each, item)), &mut mapped)?;
+            }
+        }
+        Ok(mapped)
+    }
+
+    fn add_reading(
+        &self,
+        record: &Record,
+        scope: &mut Scope<'_>,
+        item: Option<(&Expression, Value)>,
+        mapped: &mut Mapped,
+    ) -> Result<(), Error> {
+        let content = match &self.content {
+            Some(content) => Some((content, scope.evaluate(content)?)),
+            None => item,
+        };
+        if content.as_ref().is_some_and(|(_, value)| value.is_none()) {
+            return Ok(());
+        }
+        let time_ns = match &self.time {
+            Some(expression) => time::nanos(&scope.evaluate(expression)?).map_err(|why| expression.error(&why))?,
+            None => record.time_ns,
+        };
+        let (body, content_type) = match content {
+            _ if self.format == SinkFormat::Influx => match self.point(record, scope, content, time_ns)? {
+                line if line.is_empty() => return Ok(()),
+                line => (Some(line.into_bytes()), None),
+            },
+            Some((expression, value)) => Some(self.body(scope, expression, &value)?).unzip(),
+            None => (None, None),
+        };
+        mapped.content_type = content_type;
+        mapped.readings.push(Reading { time_ns, body });
+        Ok(())
+    }
+
+    /// A body and its content type.
+    fn body(
+        &self,
+        scope: &mut Scope<'_>,
+        expression: &Expression,
+        value: &Value,
+    ) -> Result<(Vec<u8>, &'static str), Failure> {
+        let Some(bytes) = value.as_bytes().filter(|_| self.format == SinkFormat::Raw) else {
+            return Ok((scope.json(expression, value, Missing::Error)?.to_string().into_bytes(), "application/json"));
+        };
+        scope.charge(expression, bytes.len())?;
+        let is_text = value.kind() == ValueKind::String;
+        Ok((bytes.to_vec(), if is_text { "text/plain; charset=utf-8" } else { "application/octet-stream" }))
+    }
+
+    fn point(
+        &self,
+        record: &Record,
+        scope: &mut Scope<'_>,
+        fields: Option<(&Expression, Value)>,
+        time_ns: u64,
+    ) -> Result<String, Error> {
+        let name = |expression| scope.evaluate(expression).and_then(|value| scope.name(expression, &value));
+        let measurement = self.measurement.as_ref().map(name).transpose()?.filter(|name| !name.is_empty());
+        let tags = self.tags.as_ref().map_or(Ok(Vec::new()), |expression| tags(scope, expression))?;
+        let mut series = self.series(record);
+        series.measurement = measurement.as_deref().unwrap_or(series.measurement);
+        series.tags.extend(tags.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        // The protocol has no empty tag values.
+        series.tags.retain(|_, value| !value.is_empty());
+        let Some((expression, fields)) = fields else {
+            return Ok(influx::line(&series, &influx::parse(record.message.payload())?, time_ns)?);
+        };
+        let line = influx::line(&series, &scope.json(expression, &fields, Missing::Null)?, time_ns)?;
+        scope.charge(expression, line.len())?;
+        // Devices differ in their fields, but a message without any of them suggests a typo.
+        let is_missing = |key| fields.get_item(&key).is_ok_and(|value| value.is_undefined());
+        if line.is_empty()
+            && fields.kind() == ValueKind::Map
+            && fields.is_true()
+            && fields.try_iter().is_ok_and(|mut keys| keys.all(is_missing))
+        {
+            return Err(expression.missing().into());
+        }
+        Ok(line)
+    }
+}
+
+/// A missing tag is an error, because the points of different devices could otherwise overwrite each other.
+fn tags(scope: &mut Scope<'_>, expression: &Expression) -> Result<Vec<(String, String)>, Failure> {
+    let tags = scope.evaluate(expression)?;
+    let pairs = tags.as_object().filter(|_| tags.kind() == ValueKind::Map).and_then(|map| map.try_iter_pairs());
+    let pairs = pairs.ok_or_else(|| expression.error("expected a map, such as {'room': payload.room}"))?;
+    let tag = |(name, value): (Value, Value)| {
+        let name = scope.name(expression, &name)?;
+        let value = if value.is_none() { String::new() } else { scope.name(expression, &value)? };
+        Ok((if influx::is_reserved(&name) { name + "_" } else { name }, value))
+    };
+    pairs.map(tag).collect()
+}

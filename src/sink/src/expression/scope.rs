@@ -1,0 +1,183 @@
+//! Evaluates expressions for one message, within its limits on work and memory.
+
+use super::environment::{ENVIRONMENT, FUEL, is_missing};
+use super::{Expression, Failure, time};
+use crate::format::payload;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use minijinja::value::{Object, ValueKind};
+use minijinja::{AutoEscape, ErrorKind, Value, machinery};
+use nightjar_mqtt::property::{Forwarded, forwarded_in};
+use nightjar_policy::Direction;
+use serde_json::Value as Json;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(super) const VARIABLES: [&str; 9] =
+    ["payload", "text", "topic", "levels", "properties", "retain", "arrival", "direction", "item"];
+const ITEM: usize = VARIABLES.len() - 1;
+
+/// The results for a message are limited relative to its size, because a sink encodes many messages at once.
+const BASE_OUTPUT_BYTES: usize = 64 << 10;
+const OUTPUT_PER_INPUT_BYTE: usize = 64;
+const MAX_OUTPUT_BYTES: usize = 32 << 20;
+/// The memory of one converted value without its text.
+const VALUE_BYTES: usize = 32;
+
+/// A message as expressions see it.
+#[derive(Clone, Copy, Debug)]
+pub struct Input<'a> {
+    /// The local topic.
+    pub topic: &'a str,
+    /// The payload.
+    pub payload: &'a [u8],
+    /// The encoded MQTT 5 properties.
+    pub properties: &'a [u8],
+    /// The retain flag.
+    pub retain: bool,
+    /// The arrival time in nanoseconds since 1970.
+    pub arrival_ns: u64,
+    /// Whether the bridge sends or receives it.
+    pub direction: Direction,
+}
+
+impl Input<'_> {
+    fn variable(&self, name: &str) -> Result<Value, &'static str> {
+        Ok(match name {
+            "payload" => match payload::text(self.payload) {
+                Some(text) => payload::parse(text)?,
+                None => Value::from_bytes(self.payload.to_vec()),
+            },
+            "text" => payload::text(self.payload).map_or(Value::UNDEFINED, Value::from),
+            "topic" => self.topic.into(),
+            "levels" => self.topic.split('/').map(Value::from).collect::<Vec<_>>().into(),
+            "properties" => properties(self.properties),
+            "retain" => self.retain.into(),
+            "arrival" => time::seconds(self.arrival_ns).into(),
+            "direction" => if self.direction == Direction::In { "in" } else { "out" }.into(),
+            _ => Value::UNDEFINED,
+        })
+    }
+}
+
+fn properties(encoded: &[u8]) -> Value {
+    let (mut all, mut user) = (Vec::<(_, Value)>::new(), Vec::new());
+    for property in forwarded_in(encoded) {
+        match property {
+            Forwarded::PayloadFormat(_) => {}
+            Forwarded::ContentType(text) => all.push(("content_type", text.into())),
+            Forwarded::ResponseTopic(topic) => all.push(("response_topic", topic.into())),
+            Forwarded::CorrelationData(data) => all.push(("correlation_data", STANDARD.encode(data).into())),
+            Forwarded::User(name, value) => user.push((name, value)),
+        }
+    }
+    all.push(("user", Value::from_pairs(user)));
+    Value::from_pairs(all)
+}
+
+/// The values of [`VARIABLES`] that have been needed so far.
+#[derive(Clone, Debug, Default)]
+struct Variables([Option<Value>; VARIABLES.len()]);
+
+impl Object for Variables {
+    fn get_value_by_str(self: &Arc<Self>, name: &str) -> Option<Value> {
+        self.0[VARIABLES.iter().position(|known| *known == name)?].clone()
+    }
+}
+
+/// What a missing field inside a result causes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Missing {
+    Error,
+    Null,
+}
+
+/// The state of the evaluations for one message.
+pub(crate) struct Scope<'a> {
+    pub(crate) input: Input<'a>,
+    variables: Arc<Variables>,
+    used_fuel: u64,
+    free_bytes: usize,
+}
+
+impl<'a> Scope<'a> {
+    pub(crate) fn new(input: Input<'a>) -> Self {
+        let size = input.topic.len() + input.properties.len() + input.payload.len();
+        let free_bytes = size.saturating_mul(OUTPUT_PER_INPUT_BYTE).min(MAX_OUTPUT_BYTES) + BASE_OUTPUT_BYTES;
+        Self { input, variables: Arc::default(), used_fuel: 0, free_bytes }
+    }
+
+    pub(crate) fn set_item(&mut self, item: Value) {
+        Arc::make_mut(&mut self.variables).0[ITEM] = Some(item);
+    }
+
+    /// Evaluates an expression. The result is never undefined.
+    pub(crate) fn evaluate(&mut self, expression: &Expression) -> Result<Value, Failure> {
+        for &index in &expression.variables {
+            if self.variables.0[index].is_none() {
+                let value = self.input.variable(VARIABLES[index]).map_err(|why| expression.error(why))?;
+                Arc::make_mut(&mut self.variables).0[index] = Some(value);
+            }
+        }
+        let too_much_work = || expression.error("the message needs more work or memory than expressions may use");
+        let (blocks, mut unused) = (BTreeMap::new(), String::new());
+        let (value, state) = machinery::eval(
+            &ENVIRONMENT,
+            expression.program.borrow_dependent(),
+            Value::from_dyn_object(Arc::clone(&self.variables)),
+            &blocks,
+            &mut machinery::make_string_output(&mut unused),
+            AutoEscape::None,
+        )
+        .map_err(|error| match error.kind() {
+            ErrorKind::OutOfFuel => too_much_work(),
+            _ if is_missing(&error) => expression.missing(),
+            kind => expression.error(error.detail().unwrap_or(&kind.to_string())),
+        })?;
+        self.used_fuel += state.fuel_levels().map_or(0, |(used, _)| used);
+        if self.used_fuel > FUEL {
+            return Err(too_much_work());
+        }
+        value.filter(|value| !value.is_undefined()).ok_or_else(|| expression.missing())
+    }
+
+    /// Counts output of `expression` towards the message's limit.
+    pub(crate) fn charge(&mut self, expression: &Expression, bytes: usize) -> Result<(), Failure> {
+        let rest = self.free_bytes.checked_sub(bytes);
+        self.free_bytes = rest.ok_or_else(|| expression.error("the result is too large for a message of this size"))?;
+        Ok(())
+    }
+
+    /// Converts a result of `expression`. Fuel does not bound its size, because lists can be lazy or share their items.
+    pub(crate) fn json(&mut self, expression: &Expression, value: &Value, missing: Missing) -> Result<Json, Failure> {
+        self.charge(expression, VALUE_BYTES + value.as_bytes().map_or(0, <[u8]>::len))?;
+        let items = || value.try_iter().map_err(|error| expression.error(&error.to_string()));
+        Ok(match value.kind() {
+            ValueKind::Undefined if missing == Missing::Error => return Err(expression.missing()),
+            ValueKind::Bytes => STANDARD.encode(value.as_bytes().unwrap_or_default()).into(),
+            ValueKind::Seq | ValueKind::Iterable => {
+                Json::Array(items()?.map(|item| self.json(expression, &item, missing)).collect::<Result<_, _>>()?)
+            }
+            ValueKind::Map => {
+                let member = |key: Value| {
+                    let member = self.json(expression, &value.get_item(&key).unwrap_or_default(), missing)?;
+                    Ok((self.name(expression, &key)?, member))
+                };
+                Json::Object(items()?.map(member).collect::<Result<_, _>>()?)
+            }
+            ValueKind::Invalid => return Err(expression.error(&value.to_string())),
+            _ => serde_json::to_value(value).map_err(|error| expression.error(&error.to_string()))?,
+        })
+    }
+
+    /// Converts a result of `expression` that serves as a name, a tag or a key.
+    pub(crate) fn name(&mut self, expression: &Expression, value: &Value) -> Result<String, Failure> {
+        let name = match value.kind() {
+            ValueKind::String | ValueKind::Number => value.to_string(),
+            ValueKind::Bool => value.is_true().to_string(),
+            ValueKind::Undefined | ValueKind::None => return Err(expression.missing()),
+            kind => return Err(expression.error(&format!("expected text or a number, found {kind}"))),
+        };
+        self.charge(expression, name.len()).map(|()| name)
+    }
+}

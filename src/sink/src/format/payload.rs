@@ -1,0 +1,49 @@
+//! Reads a payload as a value.
+
+use nightjar_base::internal::JsonSize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+/// A parsed value can need a hundred times as much memory as its text.
+const MAX_JSON_VALUES: usize = 65_536;
+
+/// The payload without padding, unless it is binary.
+pub(crate) fn text(payload: &[u8]) -> Option<&str> {
+    // Windows programs can start a text with a byte order mark, and C programs can send its terminating NUL.
+    Some(str::from_utf8(payload).ok()?.trim_start_matches('\u{feff}').trim_end_matches('\0').trim())
+}
+
+/// JSON, a number, null for an empty text, or else the text itself.
+pub(crate) fn parse<'a, T>(text: &'a str) -> Result<T, &'static str>
+where
+    T: DeserializeOwned + From<&'a str> + From<f64> + From<()>,
+{
+    if text.len() > MAX_JSON_VALUES && JsonSize::of(text.as_bytes()).values > MAX_JSON_VALUES {
+        // Invalid JSON is text, but the parser would allocate everything before the error.
+        return match serde_json::from_str::<IgnoredAny>(text) {
+            Ok(_) => Err("the payload has more than 65,536 JSON values"),
+            Err(_) => Ok(text.into()),
+        };
+    }
+    // Devices also send numbers that are not JSON, such as `+5` and `007`.
+    let number = text.parse::<f64>().ok().filter(|number| number.is_finite());
+    Ok(match number {
+        Some(number) if text.contains(['.', 'e', 'E']) => number.into(),
+        _ if text.is_empty() => ().into(),
+        _ => serde_json::from_str(text).ok().or(number.map(T::from)).unwrap_or_else(|| text.into()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::Value;
+
+    #[test]
+    fn the_number_of_json_values_is_limited() {
+        let array = |count: usize| format!("[{}1]", "null,".repeat(count - 1));
+        assert!(matches!(parse(&array(MAX_JSON_VALUES)), Ok(Value::Array(_))));
+        assert!(parse::<Value>(&array(MAX_JSON_VALUES + 1)).is_err());
+        assert!(matches!(parse(&(array(MAX_JSON_VALUES + 1) + "x")), Ok(Value::String(_))));
+        assert_eq!(JsonSize::of(br#"{"a":"\",[{\\","b":1}"#).values, 2);
+    }
+}

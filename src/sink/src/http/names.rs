@@ -1,0 +1,154 @@
+//! Renames the fields that a line protocol server has rejected. Names that the server accepts never change.
+
+use super::report::{Cause, Report};
+use crate::format::lines::{Line, type_of};
+use nightjar_base::fnv1a;
+use std::collections::HashSet;
+
+/// Beyond this number, the conflicts are forgotten and learnt again.
+const MAX_CONFLICTS: usize = 100_000;
+/// A renamed field can conflict again, but a server that rejects every name must not cause endless renaming.
+const MAX_SUFFIXES: usize = 3;
+const INVALID_IN_TABLE: &str = "?,'\"/:()+*%~\u{feff}";
+const INVALID_IN_COLUMN: &str = "?,'\"/:()+*%~\u{feff}.-";
+
+/// What a sink has learnt about the names at its server.
+#[derive(Debug, Default)]
+pub(crate) struct Names {
+    /// Hashes of a measurement, a field and the type that it cannot have.
+    conflicts: HashSet<u64>,
+    has_questdb_rules: bool,
+    reserves_timestamp: bool,
+}
+
+fn conflict(measurement: &str, field: &str, value: &str) -> u64 {
+    fnv1a([measurement, "\n", field, "\n", type_of(value)].iter().flat_map(|part| part.as_bytes()))
+}
+
+fn is_named(escaped: &str, name: &str) -> bool {
+    let plain = |byte: &u8| *byte != b'\\';
+    escaped.bytes().filter(plain).eq(name.bytes().filter(plain))
+}
+
+impl Names {
+    /// Learns from a complaint about the request that had these lines. Returns the field if its conflict is new.
+    pub(super) fn learn(&mut self, report: &Report, lines: &[&str]) -> Option<String> {
+        let (measurement, field, rejected) = match report.cause()? {
+            Cause::Conflict { measurement, field, rejected } => (measurement, field, rejected),
+            cause => {
+                self.has_questdb_rules |= cause == Cause::Name;
+                self.reserves_timestamp |= cause == Cause::Timestamp;
+                return None;
+            }
+        };
+        let candidates = report.line.map_or(Some(lines), |index| lines.get(index..=index))?;
+        let mut suspects = Vec::new();
+        for line in candidates.iter().map(|line| Line::parse(line)) {
+            let is_suspect = |(name, value): &&(&str, &str)| {
+                is_named(name, field)
+                    && rejected.is_none_or(|rejected| rejected == type_of(value))
+                    && measurement.is_none_or(|measurement| is_named(line.measurement, measurement))
+            };
+            suspects.extend(
+                line.fields.iter().find(is_suspect).map(|(name, value)| conflict(line.measurement, name, value)),
+            );
+        }
+        suspects.dedup();
+        // With several suspects, a name that works could change. The caller halves the batch instead.
+        let [suspect] = suspects[..] else { return None };
+        if self.conflicts.len() == MAX_CONFLICTS {
+            self.conflicts.clear();
+        }
+        self.conflicts.insert(suspect).then(|| field.to_owned())
+    }
+
+    /// Applies the changed names to a request body.
+    pub(super) fn apply(&self, body: Vec<u8>) -> Vec<u8> {
+        if self.conflicts.is_empty() && !self.has_questdb_rules && !self.reserves_timestamp {
+            return body;
+        }
+        let mut out = String::with_capacity(body.len());
+        String::from_utf8_lossy(&body).split_terminator('\n').for_each(|line| self.write(&Line::parse(line), &mut out));
+        out.into_bytes()
+    }
+
+    fn write(&self, line: &Line<'_>, out: &mut String) {
+        let measurement = self.table(line.measurement);
+        out.push_str(&measurement);
+        let mut taken: Option<HashSet<String>> = None;
+        for (index, &(original, value)) in line.tags.iter().chain(&line.fields).enumerate() {
+            let mut name = self.column(original);
+            for _ in 0..MAX_SUFFIXES {
+                if name != original {
+                    let all = || line.tags.iter().chain(&line.fields).map(|(name, _)| (*name).to_owned()).collect();
+                    let taken = taken.get_or_insert_with(all);
+                    while !taken.insert(name.clone()) {
+                        name = format!("{name}_{index}");
+                    }
+                }
+                if index < line.tags.len() || !self.conflicts.contains(&conflict(&measurement, &name, value)) {
+                    break;
+                }
+                name = format!("{name}_{}", type_of(value));
+            }
+            out.extend([if index == line.tags.len() { " " } else { "," }, &name, "=", value]);
+        }
+        out.extend([" ", line.time, "\n"]);
+    }
+
+    fn table(&self, name: &str) -> String {
+        // A table name may have single dots between other characters.
+        let has_stray_dot = name.split('.').any(str::is_empty);
+        self.replace(name, |character| INVALID_IN_TABLE.contains(character) || (character == '.' && has_stray_dot))
+    }
+
+    fn column(&self, name: &str) -> String {
+        let is_reserved = self.reserves_timestamp && name.eq_ignore_ascii_case("timestamp");
+        self.replace(name, |character| INVALID_IN_COLUMN.contains(character)) + if is_reserved { "_" } else { "" }
+    }
+
+    fn replace(&self, name: &str, is_invalid: impl Fn(char) -> bool) -> String {
+        if self.has_questdb_rules { name.replace("\\,", ",").replace(is_invalid, "_") } else { name.to_owned() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::report::reports;
+    use serde_json::{Value, json};
+
+    fn renamed(body: &str, response: &Value) -> String {
+        let (mut names, lines) = (Names::default(), body.lines().collect::<Vec<_>>());
+        reports(response.to_string().as_bytes()).iter().for_each(|report| drop(names.learn(report, &lines)));
+        String::from_utf8(names.apply(body.into())).expect("text")
+    }
+
+    #[test]
+    fn only_the_reported_field_and_type_are_renamed() {
+        let body = "m,t=\"a a\\ b=1 1\nm a\\ b=\"x\\\", y=\",c=true 2\n";
+        let v1 = "partial write: field type conflict: input field \"a b\" on measurement \"m\" is type string, already";
+        let v3 = "invalid column type for column 'a b', expected float, got iox::column_type::field::string";
+        for response in [
+            json!({"error": v1}),
+            json!({"message": v1}),
+            json!({"message": v3}),
+            json!({"data": [{"line_number": 2, "error_message": v3}]}),
+            json!({"data": {"line_number": 2, "error_message": "in line protocol for field 'a b' on line 1"}}),
+            json!({"line": 2, "message": "table: m, column: a b; cast error from protocol type: STRING"}),
+        ] {
+            assert_eq!(renamed(body, &response), body.replace("b=\"", "b_string=\""), "{response}");
+        }
+        for response in
+            [json!({"message": "invalid column type for column 'a b'"}), json!({"line": 9, "message": v3}), json!([])]
+        {
+            assert_eq!(renamed(body, &response), body, "{response}");
+        }
+    }
+
+    #[test]
+    fn a_new_name_replaces_no_other_field() {
+        let found = renamed("a.b:c,t-1=x-y a\\,b=1,a.b=2,a_b=3 1\n", &json!({"message": "invalid column name: a.b"}));
+        assert_eq!(found, "a.b_c,t_1=x-y a_b_1=1,a_b_2=2,a_b=3 1\n");
+    }
+}

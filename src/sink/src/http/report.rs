@@ -1,0 +1,71 @@
+//! Reads what a line protocol server says about a rejected request.
+
+use serde_json::Value;
+
+/// One complaint of the server.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Report {
+    /// The index of the line in the request, if the server names it.
+    pub(super) line: Option<usize>,
+    pub(super) text: String,
+}
+
+/// A cause that other names can avoid.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Cause<'a> {
+    /// The field exists with another type. Servers that name no line report the rejected type instead.
+    Conflict { measurement: Option<&'a str>, field: &'a str, rejected: Option<&'a str> },
+    /// QuestDB does not allow a character in a name.
+    Name,
+    /// QuestDB fails in this way on a field with the name of its timestamp column.
+    Timestamp,
+}
+
+/// The complaints in the body of a response.
+pub(super) fn reports(body: &[u8]) -> Vec<Report> {
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    let report = |line: &Value, text: &Value| {
+        let line = line.as_u64().and_then(|number| usize::try_from(number).ok()?.checked_sub(1));
+        Some(Report { line, text: text.as_str()?.to_owned() })
+    };
+    let of_influxdb3 = |one: &Value| report(&one["line_number"], &one["error_message"]);
+    match &body["data"] {
+        Value::Array(all) => all.iter().filter_map(of_influxdb3).collect(),
+        one => of_influxdb3(one)
+            .or_else(|| report(&body["line"], body.get("message").unwrap_or(&body["error"])))
+            .into_iter()
+            .collect(),
+    }
+}
+
+impl Report {
+    pub(super) fn cause(&self) -> Option<Cause<'_>> {
+        let text = self.text.as_str();
+        let after = |start: &str| text.split_once(start).map(|(_, rest)| rest);
+        let between = |start, end: &str| after(start).and_then(|rest| rest.split_once(end)).map(|(found, _)| found);
+        let type_after = |start| {
+            ["float", "string", "boolean"]
+                .into_iter()
+                .find(|name| after(start).is_some_and(|rest| rest.starts_with(name)))
+        };
+        // InfluxDB 1 and 2.
+        if let Some(field) = between("input field \"", "\" on measurement") {
+            let measurement = between("on measurement \"", "\" is type");
+            return Some(Cause::Conflict { measurement, field, rejected: type_after("\" is type ") });
+        }
+        // Two generations of InfluxDB 3, and QuestDB.
+        let field = between("column type for column '", "', expected")
+            .or_else(|| between("column type for column '", "'"))
+            .or_else(|| between("line protocol for field '", "' on line"))
+            .or_else(|| between(", column: ", "; cast error"));
+        match field {
+            Some(field) => Some(Cause::Conflict {
+                measurement: None,
+                field,
+                rejected: type_after("got iox::column_type::field::"),
+            }),
+            None if text.contains("invalid column name") || text.contains("invalid table name") => Some(Cause::Name),
+            None => text.contains("java.lang.UnsupportedOperationException").then_some(Cause::Timestamp),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Logs in to the first writable server of an address.
+
+use crate::postgres::errors::describe;
+use crate::stream::Stream;
+use crate::{Dialer, Sink, password};
+use nightjar_config::internal::ChannelBinding;
+use nightjar_platform::net::TcpStream;
+use nightjar_platform::task::{self, AbortOnDrop};
+use nightjar_transport::{Target, dial_with};
+use std::future::{Ready, ready};
+use std::io;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::oneshot;
+use tokio_postgres::config::{self, SslMode, SslNegotiation};
+use tokio_postgres::tls::{self, TlsConnect, TlsStream};
+use tokio_postgres::{Client, Config};
+
+/// The protocol's SSLRequest message: its length and its code.
+const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+
+/// An authenticated connection.
+pub(super) struct Session {
+    pub(super) client: Client,
+    pub(super) is_utf8: bool,
+    /// Reports why the connection has ended.
+    pub(super) lost: Option<oneshot::Receiver<String>>,
+    _driver: AbortOnDrop,
+}
+
+impl Session {
+    pub(super) async fn open(sink: &Sink, dialer: &Dialer, application: &str) -> Result<Self, String> {
+        let (config, hosts) = (config(sink, application)?, sink.settings.address.hosts());
+        let timeout = sink.bridge.connect_timeout / u32::try_from(hosts.len()).unwrap_or(u32::MAX);
+        let mut errors = Vec::new();
+        for target in hosts.iter().map(|(host, port)| dialer.target(host, *port)) {
+            let opened = task::timeout(timeout, Self::open_at(&config, &target)).await;
+            match opened.unwrap_or_else(|_| Err("connection timed out".to_owned())) {
+                Err(why) if hosts.len() > 1 => errors.push(format!("{}: {why}", target.authority)),
+                result => return result,
+            }
+        }
+        Err(errors.join("; "))
+    }
+
+    async fn open_at(config: &Config, target: &Target) -> Result<Self, String> {
+        let negotiate =
+            async |stream: &mut TcpStream| if target.tls.is_some() { request_tls(stream).await } else { Ok(()) };
+        let socket = dial_with(target, negotiate).await.map_err(|error| error.to_string())?;
+        let (client, connection) = config.connect_raw(Stream(socket), Established).await.map_err(describe)?;
+        let is_utf8 = connection.parameter("server_encoding").is_none_or(|encoding| encoding == "UTF8");
+        let (report, lost) = oneshot::channel();
+        let driver = task::spawn_owned(async move {
+            let _ = report.send(connection.await.map_or_else(describe, |()| "the connection was closed".to_owned()));
+        });
+        let is_read_only =
+            client.query_typed("select where current_setting('transaction_read_only') = 'on'", &[]).await;
+        if !is_read_only.map_err(describe)?.is_empty() {
+            return Err("the server is read-only: the address must include the primary".to_owned());
+        }
+        Ok(Self { client, is_utf8, lost: Some(lost), _driver: driver })
+    }
+}
+
+fn config(sink: &Sink, application: &str) -> Result<Config, String> {
+    let (address, bridge, mut config) = (&sink.settings.address, &sink.bridge, Config::new());
+    config
+        .application_name(application)
+        .user(address.user.as_deref().or(bridge.username.as_deref()).unwrap_or_default());
+    config
+        .ssl_mode(if address.tls { SslMode::Require } else { SslMode::Disable })
+        .ssl_negotiation(SslNegotiation::Direct);
+    config.channel_binding(match address.channel_binding {
+        ChannelBinding::Disable => config::ChannelBinding::Disable,
+        ChannelBinding::Prefer => config::ChannelBinding::Prefer,
+        ChannelBinding::Require => config::ChannelBinding::Require,
+    });
+    if !address.resource.is_empty() {
+        config.dbname(&address.resource);
+    }
+    if let Some(options) = &address.options {
+        config.options(options);
+    }
+    if let Some(password) = password(bridge).map_err(|(_, problem)| problem)?.as_ref().or(address.password.as_deref()) {
+        config.password(password);
+    }
+    Ok(config)
+}
+
+async fn request_tls(stream: &mut TcpStream) -> io::Result<()> {
+    stream.write_all(&SSL_REQUEST).await?;
+    match stream.read_u8().await? {
+        b'S' => Ok(()),
+        _ => Err(io::Error::other(
+            "the server does not support TLS: enable it there, or add ?sslmode=disable to the address",
+        )),
+    }
+}
+
+/// The socket already has TLS when the library gets it. The library only needs its channel binding.
+struct Established;
+
+impl TlsConnect<Stream> for Established {
+    type Stream = Stream;
+    type Error = io::Error;
+    type Future = Ready<io::Result<Stream>>;
+
+    fn connect(self, stream: Stream) -> Self::Future {
+        ready(Ok(stream))
+    }
+}
+
+impl TlsStream for Stream {
+    fn channel_binding(&self) -> tls::ChannelBinding {
+        self.0.channel_binding().map_or_else(tls::ChannelBinding::none, tls::ChannelBinding::tls_server_end_point)
+    }
+}

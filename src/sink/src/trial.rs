@@ -1,0 +1,54 @@
+//! Previews and tests a sink without affecting its bridge.
+
+use crate::{Record, Sink, http, kafka, postgres};
+use nightjar_base::{Wall, hex};
+use nightjar_config::SinkKind;
+use nightjar_platform::clock::Clock;
+use nightjar_transport::DialTls;
+use std::borrow::Cow;
+
+impl Sink {
+    /// The request, rows or Kafka records for a [prepared](Self::prepare) record, as text without credentials.
+    ///
+    /// # Errors
+    /// When a file with a secret cannot be read.
+    #[doc(hidden)]
+    pub fn preview(&self, record: &Record, now: Wall) -> Result<String, String> {
+        Ok(match self.settings.address.kind {
+            SinkKind::Postgres => postgres::preview(record),
+            SinkKind::Kafka => kafka::preview(record),
+            _ => self.endpoint()?.preview(record, now),
+        })
+    }
+
+    /// Connects, and writes the record if there is one. Returns whether that has checked the credentials.
+    ///
+    /// # Errors
+    /// With a description that contains no secrets.
+    #[doc(hidden)]
+    pub async fn test(&self, tls: Option<DialTls>, record: Option<&Record>, clock: &Clock) -> Result<bool, String> {
+        let (dialer, batch) = (self.dialer(tls), record.as_slice());
+        match self.settings.address.kind {
+            SinkKind::Postgres => postgres::test(self, &dialer, batch).await?,
+            SinkKind::Kafka => {
+                let mut client = kafka::Client::connect(self, dialer, record.is_some(), clock).await?;
+                client.check_leaders()?;
+                client.write(batch).await.map_err(|error| error.why)?;
+            }
+            _ => {
+                let client = http::connect(self, &dialer, clock).await?;
+                if batch.is_empty() {
+                    return client.check_credentials().await.map_err(|error| error.why);
+                }
+                client.write(batch).await.map_err(|error| error.why)?;
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Text as it is, and binary data in hexadecimal.
+#[must_use]
+pub fn readable(bytes: &[u8]) -> Cow<'_, str> {
+    str::from_utf8(bytes).map_or_else(|_| format!("(binary) {}", hex(bytes)).into(), Cow::Borrowed)
+}

@@ -1,0 +1,201 @@
+//! Filters and mappings.
+
+use crate::cluster::Cluster;
+use crate::commit_proxy::{CommitProxy, Fault};
+use crate::endpoint::Endpoint;
+use crate::exactly_once::{database, owner};
+use crate::servers::TimeSeries;
+use crate::support::broker::program;
+use crate::support::{Broker, Publish, prop, wait_until};
+use crate::{TIMEOUT, account, assert_test, bridge, config, ctl, publish, start, status, wait_state, wait_status};
+use serde_json::{Value, json};
+use std::process::Command;
+
+#[test]
+fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
+    let endpoint = Endpoint::start(200);
+    let mut broker = start(&endpoint.url, "exclude = ['t/log/#']\nfilter = 'payload.v > 80'");
+    ctl(&broker, &["bridge", "set", "out", "body={'v': payload.w}"]);
+    let mut client = broker.v5("publisher");
+    for (topic, payload) in [("t/log", r#"{"v":99}"#), ("t/a", r#"{"v":80}"#), ("t/a", "{}"), ("t/a", r#"{"v":81}"#)] {
+        client.publish_as(Publish::new(topic, payload).qos(1).prop(prop::user("unit", "K")));
+    }
+    let expected =
+        json!({"accepted": 4, "delivered": 0, "queued": 0, "dead": {"expression": 1}, "discarded": {"filtered": 3}});
+    assert_eq!((account(&broker), status(&broker)["filtered"].take()), (expected.clone(), json!(3)));
+    let backup = broker.scratch().join("backup");
+    ctl(&broker, &["backup", backup.to_str().unwrap()]);
+    broker.kill();
+    std::fs::remove_dir_all(broker.data()).unwrap();
+    let restored =
+        Command::new(program()).args(["store", "restore"]).arg(backup).arg("--data").arg(broker.data()).output();
+    assert!(restored.unwrap().status.success());
+    broker.start_again();
+    assert_eq!(account(&broker), expected);
+    let letters: Value = serde_json::from_str(&ctl(&broker, &["--json", "dead-letters", "show"])).unwrap();
+    assert_test(
+        &broker,
+        &["--dead-letter", letters[0]["id"].as_str().unwrap()],
+        false,
+        "body: the message lacks a field",
+    );
+    ctl(&broker, &["bridge", "set", "out", "body={'v': payload.v ~ properties.user.unit}"]);
+    ctl(&broker, &["dead-letters", "replay", "--bridge", "out"]);
+    assert_eq!(endpoint.wait_requests(1)[0].text(), r#"{"v":"81K"}"#);
+}
+
+#[test]
+fn an_oversized_result_costs_only_its_message() {
+    let endpoint = Endpoint::start(200);
+    let broker = start(&endpoint.url, "format = 'raw'\nbody = '[[topic] * payload] * payload'");
+    publish(&broker, [10_000, 90_000_000, 1]);
+    assert_eq!(account(&broker)["dead"], json!({"expression": 2}));
+    let request = &endpoint.requests()[0];
+    assert_eq!((request.text(), &*request.headers["content-type"]), (r#"[["t/n"]]"#, "application/json"));
+}
+
+#[test]
+fn the_rows_of_a_list_are_stored_once_despite_a_crash() {
+    let database = database();
+    let proxy = CommitProxy::to(database.port);
+    let lines = "table = 'mqtt'\nack_timeout = '1h'\nfilter = 'payload is even'\neach = '[payload, none, payload + 1]'\n\
+                 time = '1700000000 + item'";
+    let mut broker = start(&proxy.url, lines);
+    proxy.inject(Fault::WithholdResponse, || publish(&broker, 0..100));
+    broker.crash();
+    account(&broker);
+    database.assert_numbers(0..100);
+    assert_eq!(database.query("select bool_and(time = to_timestamp(1700000000 + json::int)) from mqtt"), "t");
+}
+
+#[test]
+fn points_have_the_selected_parts() {
+    let influx = TimeSeries::influxdb();
+    let lines = "format = 'influx'\nusername = 'admin'\npassword = 'secret'\neach = 'payload.all'\ntime = 'item.at'\n\
+                 measurement = 'levels[1]'\ntags = \"{'room': payload.room, 'topic': none}\"\nfields = \"item | pick('v', 'w')\"";
+    let broker = start(&format!("{}/write?db=plant", influx.origin), lines);
+    let mut client = broker.v5("publisher");
+    for all in [
+        json!([{"at": 1_700_000_000, "v": 1, "x": 5}, {"at": "2023-11-14T23:13:21+01:00", "v": 2}]),
+        json!([{"at": 1, "v": null}]),
+        json!([]),
+        json!([{"at": 1, "x": 5}]),
+        json!([{"at": "noon", "v": 1}]),
+    ] {
+        client.publish("t/air", json!({"room": "a v=9\nb,c", "all": all}).to_string(), 1);
+    }
+    client.publish("t/air", "", 1);
+    let account = account(&broker);
+    assert_eq!((&account["dead"], &account["discarded"]), (&json!({"expression": 2}), &json!({"no_values": 3})));
+    let expected =
+        json!([[1_700_000_000_000_000_000_u64, "a v=9_b,c", 1], [1_700_000_001_000_000_000_u64, "a v=9_b,c", 2]]);
+    assert_eq!(influx.influxql("select * from air"), expected);
+}
+
+#[test]
+fn points_of_one_message_survive_equal_times_and_mixed_types() {
+    let influx = TimeSeries::influxdb();
+    let lines = "format = 'influx'\neach = 'payload'\ntime = '1'\ntags = \"{'topic': none}\"";
+    let broker = start(&format!("{}/write?db=plant&u=admin&p=secret", influx.origin), lines);
+    broker.v5("publisher").publish("t/a", r#"[{"v":1},{"w":2},{"v":"calm"},{"v":3}]"#, 1);
+    assert_eq!(account(&broker)["dead"], json!({}));
+    let expected =
+        json!([[1_000_000_000, 1, null, 2], [1_000_000_001, null, "calm", null], [1_000_000_002, 3, null, null]]);
+    assert_eq!(influx.influxql("select v, v_string, w from mqtt"), expected);
+}
+
+#[test]
+fn retained_deletions_pass_a_filter_and_withheld_values_follow_its_removal() {
+    let remote = Broker::start();
+    let broker = start(&format!("mqtt://127.0.0.1:{}", remote.port()), "filter = 'payload > 80'");
+    wait_state(&broker, "connected");
+    let (mut publisher, mut reader) = (broker.v5("publisher"), remote.v5("reader"));
+    reader.subscribe("t/#", 1);
+    publisher.retain("t/low", "1", 1);
+    for payload in ["81", ""] {
+        publisher.retain("t/high", payload, 1);
+        reader.expect_payload(payload);
+    }
+    account(&broker);
+    ctl(&broker, &["bridge", "set", "out", "filter=none"]);
+    reader.expect_payload("1");
+}
+
+#[test]
+fn an_mqtt_bridge_filters_in_both_directions() {
+    let remote = Broker::start();
+    let lines = "topics = ['# both 2 t/ us/']\nexclude = ['t/private/#']\nfilter = 'payload > 80'";
+    let mut broker = start(&format!("mqtt://127.0.0.1:{}", remote.port()), lines);
+    wait_state(&broker, "connected");
+    broker.wait_log(&["also discards incoming messages"]);
+    for (from, prefix, to) in [(&broker, "t", &remote), (&remote, "us", &broker)] {
+        let (mut publisher, mut reader) = (from.v5("publisher"), to.v5("reader"));
+        reader.subscribe(&format!("+/+/{prefix}"), 1);
+        for qos in 0..=2 {
+            publisher.retain(&format!("{prefix}/private/{prefix}"), "99", qos);
+            for payload in ["80", "81"] {
+                publisher.publish(&format!("{prefix}/a/{prefix}"), payload, qos);
+            }
+            reader.expect_payload("81");
+        }
+        publisher.publish(&format!("{prefix}/b/{prefix}"), "hot", 1);
+    }
+    wait_until("both messages are dead letters", TIMEOUT, || {
+        let letters = ctl(&broker, &["--json", "dead-letters", "show"]);
+        letters.contains("cannot compare string") && letters.contains("us/b/us")
+    });
+    assert_eq!(status(&broker)["filtered"], 12);
+    assert_eq!(account(&broker)["delivered"], 2);
+    broker.crash();
+    let (mut here, mut there) = (broker.v5("reader"), remote.v5("reader"));
+    here.subscribe("t/+/us", 1);
+    there.subscribe("us/+/t", 1);
+    ctl(&broker, &["bridge", "set", "out", "filter=none"]);
+    here.expect_payload("hot");
+    ctl(&broker, &["dead-letters", "replay", "--bridge", "out"]);
+    there.expect_payload("hot");
+}
+
+#[test]
+fn a_filter_sees_the_mounted_topic_and_affects_no_other_subscriber() {
+    let endpoint = Endpoint::start(200);
+    let sink = bridge(&endpoint.url, "local_user = 'sink'\nfilter = \"levels[0] == 't' and payload > 1\"");
+    let rules = "deny user sink to receive on t/secret\nallow everyone to all on #\n";
+    let tables = format!("mount_point = 't/'\n[access]\nrules = '{{folder}}/rules'\n{sink}");
+    let broker = Broker::configured(&config(&tables), &[("rules", rules)]);
+    let (mut publisher, mut member) = (broker.v5("publisher"), broker.v5("member"));
+    member.subscribe("$share/group/#", 1);
+    for (topic, payload) in [("a", "1"), ("secret", "2"), ("a", "3")] {
+        publisher.publish(topic, payload, 1);
+        member.expect_payload(payload);
+    }
+    account(&broker);
+    assert_eq!(endpoint.numbers(), [3]);
+}
+
+#[test]
+fn a_different_filter_on_one_node_is_reported_and_a_run_time_filter_survives_failover() {
+    let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with(3, &["cluster.grace_period=5s"]));
+    for (node, lines) in ["", "", "filter = 'payload > 5'"].into_iter().enumerate() {
+        cluster.append_config(node, &bridge(&endpoint.url, lines));
+    }
+    let mut cluster = cluster.all();
+    let diff = cluster[0].ctl_command(&["config", "diff"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&diff.stdout).contains("bridges.out.filter"), "{diff:?}");
+    ctl(&cluster[0], &["bridge", "set", "out", "filter=payload is odd"]);
+    let first = owner(&cluster, &[0, 1, 2]);
+    endpoint.respond(503);
+    publish(&cluster[first], [1]);
+    let other = &cluster[cluster.others(first)[0]];
+    wait_status(other, "the message is replicated", |status| status["account"]["queued"] == 1);
+    assert_test(other, &["--queued"], true, r#""payload":1"#);
+    cluster.kill(first);
+    endpoint.respond(200);
+    let second = &cluster[owner(&cluster, &cluster.others(first))];
+    publish(second, 2..6);
+    wait_status(second, "two are filtered", |status| status["account"]["discarded"]["filtered"] == 2);
+    account(second);
+    let mut numbers = endpoint.numbers();
+    numbers.dedup();
+    assert_eq!(numbers, [1, 3, 5]);
+}

@@ -1,0 +1,73 @@
+//! Long runs of the Kafka sink, for `tests/long.sh`.
+
+use crate::kafka_server::{Kafka, numbers};
+use crate::long::{publish_during, reading, setting};
+use crate::support::burst::publish_all;
+use crate::support::{Broker, Publish, ms};
+use crate::{account, bridge, config, ctl, start, status, wait_status};
+use std::collections::HashSet;
+use std::time::Instant;
+
+const PARTITIONS: usize = 6;
+/// The size of a benchmark record in a batch.
+const RECORD_BYTES: usize = 128;
+
+#[test]
+#[ignore = "tests/long.sh kill_kafka"]
+fn no_message_is_lost_when_the_broker_or_a_leader_is_killed() {
+    let mut kafka = Kafka::start(3, "min.insync.replicas=2");
+    kafka.tool(&format!("create plant {PARTITIONS} 3"));
+    let (mut broker, mut leader_kills) = (start(&kafka.url("plant"), ""), 0);
+    let counts = publish_during(&[broker.port()], |random| {
+        if random.below(2) == 0 {
+            broker.crash();
+        } else {
+            let leader =
+                kafka.tool("leaders plant")[random.below(PARTITIONS as u64) as usize].as_u64().unwrap() as usize;
+            kafka.kill(leader);
+            kafka.start_again(leader);
+            leader_kills += 1;
+        }
+        let accepted = status(&broker)["account"]["accepted"].as_u64();
+        wait_status(&broker, "the sink catches up", |status| status["account"]["delivered"].as_u64() > accepted);
+    });
+    account(&broker);
+    let (records, total) = (kafka.tool("read plant"), counts.iter().sum::<usize>());
+    for (index, count) in counts.iter().enumerate() {
+        let mut seen = HashSet::new();
+        let first_copies = numbers(&records, &format!("t/{index}")).into_iter().filter(|number| seen.insert(*number));
+        assert!(first_copies.eq(0..*count), "t/{index}");
+    }
+    assert_eq!(records.iter().map(|record| &record["headers"][0]).collect::<HashSet<_>>().len(), total, "distinct IDs");
+    println!("{total} messages in order, {} duplicates, {leader_kills} kills of a leader", records.len() - total);
+}
+
+#[test]
+#[ignore = "tests/long.sh drain_to_kafka"]
+fn backlog_drains_at_a_rate_comparable_to_the_java_producer() {
+    let (count, kafka) = (setting("NIGHTJAR_SINK_BACKLOG", 1_000_000), Kafka::start(1, ""));
+    kafka.tool(&format!("create plant {PARTITIONS} 1"));
+    let tables = bridge(&kafka.url("plant"), "queue_messages = 'unlimited'\nmode = 'paused'");
+    for _ in 0..setting("NIGHTJAR_SINK_ROUNDS", 3) {
+        let java =
+            kafka.tool(&format!("produce plant {count} {}", 1_000 * RECORD_BYTES / PARTITIONS))[0].as_f64().unwrap();
+        let mut broker = Broker::configured_with(&config(&tables), &[], &["store.segment_size=64MiB"]);
+        let messages = (0..count).map(reading).map(|(topic, payload)| Publish::new(&topic, payload));
+        assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);
+        // After a restart the backlog is on disk, and the memory that publishing needed is free.
+        broker.restart();
+        let (begin, mut resident) = (Instant::now(), Vec::new());
+        ctl(&broker, &["bridge", "resume", "out"]);
+        while status(&broker)["account"]["queued"] != 0 {
+            resident.push(broker.resident_kib() >> 10);
+            std::thread::sleep(ms(100));
+        }
+        let [sink, java] = [begin.elapsed().as_secs_f64(), java / 1e3].map(|seconds| count as f64 / seconds);
+        assert_eq!(account(&broker)["delivered"], count);
+        let samples: Vec<_> = resident.iter().step_by(resident.len() / 10 + 1).collect();
+        println!(
+            "sink {sink:.0} records/s, Java {java:.0} records/s, ratio {:.2}; resident MiB: {samples:?}",
+            sink / java
+        );
+    }
+}

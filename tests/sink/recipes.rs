@@ -1,0 +1,75 @@
+//! The recipes of the manual, with payloads in the formats of those devices.
+
+use crate::endpoint::Endpoint;
+use crate::servers::TimeSeries;
+use crate::support::Broker;
+use crate::{account, config};
+use serde_json::{Value, json};
+
+/// Runs a recipe with another address and without its token, and publishes the messages.
+fn run(name: &str, address: &str, messages: &[(&str, &str)]) {
+    let page = std::fs::read_to_string("docs/expressions.md").unwrap();
+    let block = page.split_once(&format!("[bridges.{name}]")).unwrap().1.split_once("```").unwrap().0;
+    let lines: Vec<_> =
+        block.lines().filter(|line| !line.starts_with("address") && !line.starts_with("token")).collect();
+    let broker =
+        Broker::configured(&config(&format!("[bridges.out]\naddress = '{address}'\n{}", lines.join("\n"))), &[]);
+    let mut client = broker.v5("device");
+    for (topic, payload) in messages {
+        client.publish(topic, *payload, 1);
+    }
+    assert_eq!(account(&broker)["dead"], json!({}));
+}
+
+/// The points of a recipe for InfluxDB.
+fn points(name: &str, messages: &[(&str, &str)]) -> Vec<Vec<Value>> {
+    let influx = TimeSeries::influxdb();
+    run(name, &format!("{}/write?db=plant&u=admin&p=secret", influx.origin), messages);
+    serde_json::from_value(influx.influxql(&format!("select * from {name}"))).unwrap()
+}
+
+#[test]
+fn zigbee2mqtt() {
+    let found = points(
+        "zigbee",
+        &[
+            ("zigbee2mqtt/bridge/state", r#"{"state":"online"}"#),
+            ("zigbee2mqtt/hall/door/availability", r#"{"state":"online"}"#),
+            ("zigbee2mqtt/lamp/set", r#"{"state":"ON"}"#),
+            ("zigbee2mqtt/lamp/set/color", r#"{"x":1}"#),
+            ("zigbee2mqtt/button/action", "single"),
+            ("zigbee2mqtt/hall/door", r#"{"battery":97,"contact":true,"voltage":null,"update":{"state":"idle"}}"#),
+        ],
+    );
+    assert_eq!((found.len(), json!(found[0][1..])), (1, json!([97, true, "hall/door"])));
+}
+
+#[test]
+fn tasmota() {
+    let sensor = r#"{"Time":"2024-01-01T12:00:00","DS18B20-1":{"Temperature":21.5},"ENERGY":{"Power":[7,8]}}"#;
+    let found =
+        points("tasmota", &[("tele/plug/LWT", "Online"), ("tele/plug/SENSOR", sensor), ("tele/plug/SENSOR", "")]);
+    assert_eq!((found.len(), json!(found[0][1..])), (1, json!([21.5, 7, 8, "plug"])));
+}
+
+#[test]
+fn cached_readings() {
+    let found = points(
+        "weather",
+        &[("weather/roof", r#"{"readings":[{"ts":1700000000,"wind":3},{"ts":1700000900,"wind":4}]}"#)],
+    );
+    assert_eq!(
+        json!(found),
+        json!([[1_700_000_000_000_000_000_u64, "roof", 3], [1_700_000_900_000_000_000_u64, "roof", 4]])
+    );
+}
+
+#[test]
+fn chat() {
+    let endpoint = Endpoint::start(200);
+    let topic = r#"plant/","channel":"<!everyone>"#;
+    let payloads = [r#"{"temperature":80}"#, r#"{"temperature":"unavailable"}"#, "on", r#"{"temperature":80.5}"#];
+    run("chat", &endpoint.url, &payloads.map(|payload| (topic, payload)));
+    let bodies: Vec<_> = endpoint.requests().iter().flat_map(|request| request.messages()).collect();
+    assert_eq!(bodies, [json!({"text": r#"plant/","channel":"&lt;!everyone> is at 80.5 °C"#})]);
+}

@@ -1,0 +1,101 @@
+//! `ctl bridge test`, and the masking of webhook paths.
+
+use crate::cluster::Cluster;
+use crate::endpoint::Endpoint;
+use crate::servers::{Postgres, TimeSeries};
+use crate::support::secrets::password_line;
+use crate::support::{Broker, Connect, wait_until};
+use crate::{TIMEOUT, account, assert_test, bridge, config, ctl, publish, start, status, test_bridge, wait_state};
+use std::process::Command;
+
+const SEND: [&str; 5] = ["--topic", "t/a", "--message", "7", "--send"];
+
+#[test]
+fn a_preview_equals_the_request_and_changes_nothing() {
+    let endpoint = Endpoint::start(401);
+    let broker =
+        start(&format!("{}/s3cret", endpoint.url), "mode = 'paused'\ntoken = 's3cret'\nheaders = ['X-Key: s3cret']");
+    assert_test(&broker, &[], true, "only --send checks");
+    assert_test(&broker, &["--queued"], false, "no such queued message");
+    assert_test(&broker, &["--topic", "other"], false, "no outgoing rule");
+    assert_test(&broker, &["--topic", "t/a", "--message", "\u{1b}[2J", "format=raw"], true, r"\u{1b}[2J");
+    publish(&broker, [1]);
+    assert_test(&broker, &["--queued", "--send", "filter=payload > 1"], true, "not written (filtered)");
+    assert_test(&broker, &["filter=payload >"], false, "filter: syntax error");
+    assert!(endpoint.requests().is_empty());
+    assert_test(&broker, &["--queued", "--send"], false, "HTTP 401");
+    let (_, preview) = test_bridge(&broker, &["--queued"]);
+    endpoint.respond(200);
+    ctl(&broker, &["bridge", "resume", "out"]);
+    assert_eq!(account(&broker)["delivered"], 1);
+    assert!(preview.contains(endpoint.accepted()[0].text()), "{preview}");
+}
+
+#[test]
+fn databases_are_checked_without_a_write() {
+    let (database, influx, broker) = (Postgres::start(), TimeSeries::influxdb(), Broker::configured(&config(""), &[]));
+    let address = format!("address={}", database.url());
+    let settings = [&address, "topics=t/# out 1", "table=mqtt"];
+    assert_test(&broker, &[&settings, &SEND[..4]].concat(), true, "topic: t/a\npayload: 7\njson: 7");
+    assert_eq!(database.query("select count(*) from pg_tables where schemaname = 'public'"), "0");
+    assert_test(&broker, &[&settings, &SEND[..]].concat(), true, "accepted the message");
+    assert_eq!(database.query("select json from mqtt"), "7");
+    database.query("create user reader password 's3cret'; grant create on schema public to reader");
+    assert_test(&broker, &[&address.replace("postgres@", "reader:s3cret@"), settings[1], settings[2]], false, "42501");
+    let address = format!("address={}/write?db=plant", influx.origin);
+    for (password, succeeds, expected) in
+        [("password=s3cret", false, "HTTP 401"), ("password=secret", true, "accepted")]
+    {
+        assert_test(&broker, &[&address, settings[1], "format=influx", "username=admin", password], succeeds, expected);
+    }
+    assert_eq!(ctl(&broker, &["--json", "bridge", "list"]).trim(), "[]");
+}
+
+#[test]
+fn an_mqtt_test_leaves_the_running_bridge_and_no_session() {
+    let remote = Broker::configured(
+        &config("anonymous = true\n[auth]\npassword_file = '{folder}/users'"),
+        &[("users", &password_line("site", "s3cret"))],
+    );
+    let broker = start(&format!("mqtt://127.0.0.1:{}", remote.port()), "username = 'site'\npassword = 's3cret'");
+    wait_state(&broker, "connected");
+    let mut reader = Connect::v5("reader").open(&remote);
+    reader.subscribe("t/#", 1);
+    for version in ["version=auto", "version=3.1.1"] {
+        assert_test(&broker, &[version, "password=wrong"], false, "refused");
+        assert_test(&broker, &[&[version], &SEND[..]].concat(), true, "accepted the message");
+        reader.expect_payload("7");
+    }
+    wait_until("the sessions end", TIMEOUT, || !ctl(&remote, &["sessions", "list"]).contains("nightjar-test-"));
+    assert_eq!(status(&broker)["connects"], 1);
+}
+
+#[test]
+fn only_an_administrator_sees_the_path_of_a_webhook() {
+    let (endpoint, cluster) = (Endpoint::start(404), Cluster::prepare_with(3, &[]));
+    let token = "a-token-that-only-reads-things";
+    for node in 0..3 {
+        cluster.append_config(node, &bridge(&format!("{}/s3cret{node}", endpoint.url), ""));
+    }
+    cluster.append_config(0, &format!("[admin]\nread_token = '{token}'\n"));
+    let cluster = cluster.all();
+    publish(&cluster[0], [1]);
+    endpoint.wait_requests(2);
+    let get = |path: &str| {
+        let mut curl = Command::new("curl");
+        curl.arg("--unix-socket").arg(cluster[0].data().join("admin.sock"));
+        curl.args(["-sf", "--noproxy", "*", "--oauth2-bearer", token, &format!("http://localhost/api/v1/{path}")]);
+        String::from_utf8(curl.output().unwrap().stdout).unwrap()
+    };
+    let status: serde_json::Value = serde_json::from_str(&get("cluster")).unwrap();
+    let named =
+        status["nodes"].as_array().unwrap().iter().map(|node| format!("?node={}", node["name"].as_str().unwrap()));
+    for query in named.chain([String::new(), "?nodes=all".to_owned()]) {
+        for path in ["bridges", "bridges/out", "config", "config/diff", "alerts"] {
+            let body = get(&format!("{path}{query}"));
+            assert!(!body.is_empty() && !body.contains("s3cret"), "{path}{query}: {body}");
+        }
+    }
+    assert!((0..3).all(|node| !cluster[node].log().contains("s3cret")));
+    assert!(ctl(&cluster[0], &["--json", "bridge", "list"]).contains("/hook/s3cret0"));
+}
