@@ -49,6 +49,8 @@ pub(crate) struct Encoder {
     format: SinkFormat,
     influx_topic: Option<String>,
     selector: Option<Selector>,
+    /// Whether any of the following expressions is set.
+    maps: bool,
     each: Option<Expression>,
     time: Option<Expression>,
     /// The setting `body` or `fields`.
@@ -66,22 +68,45 @@ impl Encoder {
         let per_item =
             |name, source: &Option<String>| Expression::compile(name, source.as_deref(), settings.each.is_some());
         let kind = settings.address.kind;
+        let Sink { each, time, body, fields, measurement, tags, kafka_key, .. } = settings;
         Ok(Self {
             kind,
             format: if kind == SinkKind::Kafka { SinkFormat::Raw } else { settings.format },
             influx_topic: settings.influx_topic.clone(),
             selector: Selector::new(bridge)?,
-            each: Expression::compile("each", settings.each.as_deref(), false)?,
-            time: per_item("time", &settings.time)?,
-            content: per_item("body", &settings.body)?.or(per_item("fields", &settings.fields)?),
-            measurement: per_item("measurement", &settings.measurement)?,
-            tags: per_item("tags", &settings.tags)?,
-            key: Expression::compile("kafka_key", settings.kafka_key.as_deref(), false)?,
+            maps: [each, time, body, fields, measurement, tags, kafka_key].into_iter().any(Option::is_some),
+            each: Expression::compile("each", each.as_deref(), false)?,
+            time: per_item("time", time)?,
+            content: per_item("body", body)?.or(per_item("fields", fields)?),
+            measurement: per_item("measurement", measurement)?,
+            tags: per_item("tags", tags)?,
+            key: Expression::compile("kafka_key", kafka_key.as_deref(), false)?,
         })
     }
 
     pub(crate) fn encode(&self, record: &mut Record) -> Result<(), NotWritten> {
-        self.try_encode(record).map_err(|error| match error {
+        if self.selector.is_some() || self.maps {
+            self.evaluate(record)?;
+        }
+        match (self.kind, self.format, &record.encoded) {
+            (SinkKind::Http, SinkFormat::Json, None) => record.encoded = Some(json::object(record)),
+            (SinkKind::Http, SinkFormat::Influx, None) => {
+                let payload = influx::parse(record.message.payload()).map_err(NotWritten::Format)?;
+                let line = influx::line(&self.series(record), &payload, record.time_ns).map_err(NotWritten::Format)?;
+                if line.is_empty() {
+                    return Err(NotWritten::NoValues);
+                }
+                record.encoded = Some(line.into_bytes());
+            }
+            (SinkKind::Kafka, ..) => record.overhead = crate::kafka::overhead(record),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn evaluate(&self, record: &mut Record) -> Result<(), NotWritten> {
+        self.try_evaluate(record).map_err(|error| match error {
             // An empty payload usually deletes a retained message, which needs no attention.
             Error::Expression(failure)
                 if failure.is_missing && matches!(payload::text(record.message.payload()), Some("" | "null")) =>
@@ -93,45 +118,25 @@ impl Encoder {
         })
     }
 
-    fn maps(&self) -> bool {
-        [&self.each, &self.time, &self.content, &self.measurement, &self.tags, &self.key]
-            .iter()
-            .any(|one| one.is_some())
-    }
-
-    fn try_encode(&self, record: &mut Record) -> Result<(), Error> {
-        let no_values = Err(Error::Other(NotWritten::NoValues));
-        if self.selector.is_some() || self.maps() {
-            let mut scope = Scope::new(record.input());
-            if let Some(why) = self.selector.as_ref().map_or(Ok(None), |selector| selector.objection(&mut scope))? {
-                return Err(Error::Other(NotWritten::Filtered(why)));
-            }
-            record.mapped = self.maps().then(|| self.map(record, &mut scope).map(Box::new)).transpose()?;
+    fn try_evaluate(&self, record: &mut Record) -> Result<(), Error> {
+        let mut scope = Scope::new(record.input());
+        if let Some(why) = self.selector.as_ref().map_or(Ok(None), |selector| selector.objection(&mut scope))? {
+            return Err(Error::Other(NotWritten::Filtered(why)));
         }
-        if let Some(mapped) = &mut record.mapped {
-            let Some(first) = mapped.readings.first() else { return no_values };
-            if self.kind == SinkKind::Http {
-                record.time_ns = first.time_ns;
-                let bodies: Option<Vec<_>> = mapped.readings.drain(..).map(|reading| reading.body).collect();
-                record.encoded = bodies.map(|bodies| match bodies.concat() {
-                    points if bodies.len() > 1 => lines::separate_times(&String::from_utf8_lossy(&points)).into_bytes(),
-                    body => body,
-                });
-            }
+        if !self.maps {
+            return Ok(());
         }
-        match (self.kind, self.format, &record.encoded) {
-            (SinkKind::Http, SinkFormat::Json, None) => record.encoded = Some(json::object(record)),
-            (SinkKind::Http, SinkFormat::Influx, None) => {
-                let line =
-                    influx::line(&self.series(record), &influx::parse(record.message.payload())?, record.time_ns)?;
-                if line.is_empty() {
-                    return no_values;
-                }
-                record.encoded = Some(line.into_bytes());
-            }
-            (SinkKind::Kafka, ..) => record.overhead = crate::kafka::overhead(record),
-            _ => {}
+        let mut mapped = self.map(record, &mut scope)?;
+        let first = mapped.readings.first().ok_or(Error::Other(NotWritten::NoValues))?;
+        if self.kind == SinkKind::Http {
+            record.time_ns = first.time_ns;
+            let bodies: Option<Vec<_>> = mapped.readings.drain(..).map(|reading| reading.body).collect();
+            record.encoded = bodies.map(|bodies| match bodies.concat() {
+                points if bodies.len() > 1 => lines::separate_times(&String::from_utf8_lossy(&points)).into_bytes(),
+                body => body,
+            });
         }
+        record.mapped = Some(Box::new(mapped));
         Ok(())
     }
 

@@ -139,13 +139,18 @@ impl Record {
 
     /// Approximately how many bytes it adds to a batch.
     #[must_use]
+    #[inline]
     pub fn size(&self) -> usize {
-        let size = |body: &[u8]| self.topic.len() + body.len() + self.overhead;
         match (&self.encoded, &self.mapped) {
             (Some(encoded), _) => encoded.len(),
-            (None, Some(mapped)) if !mapped.readings.is_empty() => self.readings().map(|(_, body)| size(body)).sum(),
-            (None, _) => size(self.message.payload()),
+            (None, Some(mapped)) if !mapped.readings.is_empty() => self.size_of_readings(),
+            (None, _) => self.topic.len() + self.message.payload().len() + self.overhead,
         }
+    }
+
+    #[inline(never)]
+    fn size_of_readings(&self) -> usize {
+        self.readings().map(|(_, body)| self.topic.len() + body.len() + self.overhead).sum()
     }
 
     /// The time and the body of each row or Kafka record.

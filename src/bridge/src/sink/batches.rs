@@ -89,6 +89,11 @@ impl Batches {
         self.memory < 2 * self.max_bytes + SPARE_BYTES
     }
 
+    /// Whether further messages could not enlarge the next batch of any lane.
+    pub(super) fn has_full_batch(&self) -> bool {
+        self.lanes.iter().all(|lane| lane.items.len() >= self.max_messages)
+    }
+
     /// Adds a message. `encoded` is the result of encoding it for the sink.
     pub(super) fn push(&mut self, item: Item, encoded: Result<(), (Reason, String)>) {
         self.count += 1;

@@ -116,8 +116,16 @@ impl<'a> Forwarder<'a> {
 
     async fn forward(&mut self, mut commands: Commands) -> Result<(), String> {
         let mut poll = task::interval(POLL_INTERVAL);
+        let mut has_written = false;
         loop {
-            self.read().await?;
+            // The settings may have changed while the session was opened, and an outdated filter would discard messages.
+            if commands.has_changed().unwrap_or(true) {
+                return Ok(());
+            }
+            // A full batch is sent first, so that the server works on it while the next one is read.
+            if !(std::mem::take(&mut has_written) && self.batches.has_full_batch()) {
+                self.read().await?;
+            }
             let stall = self.batches.search_error(self.remote.failures.max_attempts()).or_else(|| self.resolve_held());
             if let Some(why) = stall.as_ref().filter(|_| self.writes.is_empty()) {
                 self.remote.is_failing = tokio::select! {
@@ -144,7 +152,10 @@ impl<'a> Forwarder<'a> {
             tokio::select! {
                 biased;
                 _ = commands.changed() => return Ok(()),
-                Some(written) = self.writes.next() => self.on_written(written)?,
+                Some(written) = self.writes.next() => {
+                    has_written = written.result.is_ok();
+                    self.on_written(written)?;
+                }
                 Some(why) = async { lost?.await.ok() } => return Err(why),
                 _ = poll.tick() => if self.poll() {
                     return Ok(());
