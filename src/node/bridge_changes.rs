@@ -1,6 +1,5 @@
-//! Bridges changed while the node runs, for good. A change goes the way of a reload: it is laid over the config file, the
-//! whole is understood, and only then it is written and put in force. In a cluster the node that is asked understands it, all
-//! agree on it, and each puts it in force.
+//! Persistent run-time changes of bridges. A change overrides the configuration file, and is validated like a reload before
+//! it is stored and applied. In a cluster, it is replicated first, and each node then applies it.
 
 use crate::node::cluster_bridges::check_on_other_nodes;
 use crate::node::reload::{Cause, ReloadError, differs_only_in_mode};

@@ -176,7 +176,7 @@ fn a_filter_sees_the_mounted_topic_and_affects_no_other_subscriber() {
 #[test]
 fn a_different_filter_on_one_node_is_reported_and_a_run_time_filter_survives_failover() {
     let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with(3, &["cluster.grace_period=5s"]));
-    for (node, lines) in ["", "", "filter = 'payload > 5'"].into_iter().enumerate() {
+    for (node, lines) in ["", "", "filter = 'payload < 5'"].into_iter().enumerate() {
         cluster.append_config(node, &bridge(&endpoint.url, lines));
     }
     let mut cluster = cluster.all();

@@ -97,7 +97,11 @@ fn row_level_security_can_be_enabled_while_the_sink_runs() {
     database.query("alter table mqtt enable row level security");
     publish(&broker, 0..10);
     wait_error(&broker, "violates row-level security");
+    // The sink would blame a message that is rejected just before the policy accepts the next one.
+    ctl(&broker, &["bridge", "pause", "out"]);
+    wait_state(&broker, "paused");
     database.query("create policy small on mqtt for insert to writer with check (json <> '5')");
+    ctl(&broker, &["bridge", "resume", "out"]);
     assert_eq!(account(&broker)["dead"], json!({"rejected": 1}));
     database.assert_numbers((0..10).filter(|number| *number != 5));
 }

@@ -60,7 +60,7 @@ fn backlog_drains_at_a_rate_comparable_to_the_java_producer() {
         ctl(&broker, &["bridge", "resume", "out"]);
         while status(&broker)["account"]["queued"] != 0 {
             resident.push(broker.resident_kib() >> 10);
-            std::thread::sleep(ms(100));
+            std::thread::sleep(ms(250));
         }
         let [sink, java] = [begin.elapsed().as_secs_f64(), java / 1e3].map(|seconds| count as f64 / seconds);
         assert_eq!(account(&broker)["delivered"], count);
