@@ -71,6 +71,8 @@ impl Reader {
         if let Some(value) = kind.read(found) {
             return value;
         }
+        let is_remote = key.starts_with("bridges.") && key.ends_with(".address");
+        let describe = if is_remote { RawValue::describe_address } else { RawValue::describe };
         let shown = if effective::is_secret(key) {
             "another value (hidden because it is a secret)".to_owned()
         } else if let RawValue::List(entries) = found
@@ -78,9 +80,9 @@ impl Reader {
             && let Some(entry) =
                 entries.iter().find(|entry| kind.read(&RawValue::List(vec![(*entry).clone()])).is_none())
         {
-            format!("the entry {}", RawValue::Text(entry.clone()).describe())
+            format!("the entry {}", describe(&RawValue::Text(entry.clone())))
         } else {
-            found.describe()
+            describe(found)
         };
         let problem = format!("expected {}, found {shown}", kind.expected());
         self.mistake(key, problem);

@@ -46,6 +46,15 @@ impl RawValue {
         }
     }
 
+    /// Like [`Self::describe`], for an invalid address. Without `://`, it can be a webhook's path or a connection string.
+    pub(crate) fn describe_address(&self) -> String {
+        let cut = self.text().filter(|text| !text.contains("://")).and_then(|text| {
+            let shown = network::shown_address(text);
+            Some(format!("{}***", &shown[..=shown.find(['/', '=', ' '])?]))
+        });
+        cut.map_or_else(|| self.describe(), |text| Self::Text(text).describe())
+    }
+
     pub(crate) fn text(&self) -> Option<&str> {
         match self {
             Self::Text(text) | Self::Bare(text) => Some(text),
