@@ -139,6 +139,10 @@ impl NodeApi for NodeShared {
         self.bridges.filtered()
     }
 
+    fn filter_warnings(&self) -> BTreeMap<String, String> {
+        self.bridges.filter_warnings()
+    }
+
     fn rename_bridge<'a>(&'a self, old: &'a str, new: &'a str) -> future::BoxFuture<'a, Result<(), BridgeChangeError>> {
         Box::pin(NodeShared::rename_bridge(self, old, new))
     }

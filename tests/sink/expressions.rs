@@ -37,11 +37,60 @@ fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
         &broker,
         &["--dead-letter", letters[0]["id"].as_str().unwrap()],
         false,
-        "body: the message lacks a field",
+        "body: the message lacks payload.w",
     );
     ctl(&broker, &["bridge", "set", "out", "body={'v': payload.v ~ properties.user.unit}"]);
     ctl(&broker, &["dead-letters", "replay", "--bridge", "out"]);
     assert_eq!(endpoint.wait_requests(1)[0].text(), r#"{"v":"81K"}"#);
+}
+
+#[test]
+fn a_misspelled_filter_is_reported_before_it_discards_a_backlog() {
+    let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with(3, &[]));
+    (0..3).for_each(|node| cluster.append_config(node, &bridge(&endpoint.url, "")));
+    let cluster = cluster.all();
+    let node = owner(&cluster, &[0, 1, 2]);
+    let (running, other) = (&cluster[node], &cluster[cluster.others(node)[0]]);
+    ctl(other, &["bridge", "pause", "out"]);
+    wait_state(running, "paused");
+    let mut client = other.v5("publisher");
+    for _ in 0..30 {
+        client.publish("t/a", r#"{"temperature":91}"#, 1);
+    }
+    wait_status(running, "the backlog is replicated", |status| status["queue"]["messages"] == 30);
+    let output = other.ctl_command(&["bridge", "set", "out", "filter=payload.temprature > 80"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("lack payload.temprature"), "{output:?}");
+    assert!(ctl(other, &["bridge", "show", "out"]).contains("lack payload.temprature"));
+    assert_test(running, &["--queued"], true, "(no payload.temprature)\ntopic: t/a\npayload: {");
+    wait_until("an alert names the field", TIMEOUT, || alerts(other).contains("lack payload.temprature"));
+
+    ctl(running, &["bridge", "set", "out", "filter=payload.temperature > 80", "mode=running"]);
+    assert_eq!(
+        (account(running)["delivered"].take(), status(running)["filter_warning"].take()),
+        (json!(30), json!(null))
+    );
+}
+
+#[test]
+fn a_misspelled_filter_raises_an_alert_until_a_message_has_the_field() {
+    let endpoint = Endpoint::start(200);
+    let broker = start(&endpoint.url, "filter = 'payload.v is number and payload.v > 80'");
+    publish(&broker, 0..20);
+    wait_until("an alert names the field", TIMEOUT, || alerts(&broker).contains("lack payload.v"));
+    ctl(&broker, &["reload"]);
+    assert!(status(&broker)["filter_warning"].is_string());
+    broker.v5("publisher").publish("t/a", r#"{"v":1}"#, 1);
+    wait_until("the alert clears", TIMEOUT, || !alerts(&broker).contains("lack payload.v"));
+    assert_test(
+        &broker,
+        &["--topic", "t/a", "--message", "{\"v\":nan}", "filter=none", "body=payload.v"],
+        false,
+        "not a valid JSON",
+    );
+}
+
+fn alerts(broker: &Broker) -> String {
+    String::from_utf8(broker.ctl_command(&["alerts"]).output().unwrap().stdout).unwrap()
 }
 
 #[test]

@@ -37,6 +37,7 @@ fn zigbee2mqtt() {
             ("zigbee2mqtt/hall/door/availability", r#"{"state":"online"}"#),
             ("zigbee2mqtt/lamp/set", r#"{"state":"ON"}"#),
             ("zigbee2mqtt/lamp/set/color", r#"{"x":1}"#),
+            ("zigbee2mqtt/lamp/get/state", r#"{"state":""}"#),
             ("zigbee2mqtt/button/action", "single"),
             ("zigbee2mqtt/hall/door", r#"{"battery":97,"contact":true,"voltage":null,"update":{"state":"idle"}}"#),
         ],

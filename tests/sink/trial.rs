@@ -48,6 +48,9 @@ fn databases_are_checked_without_a_write() {
     {
         assert_test(&broker, &[&address, settings[1], "format=influx", "username=admin", password], succeeds, expected);
     }
+    let without_database =
+        [&address.replace("?db=plant", ""), settings[1], "format=influx", "username=admin", "password=secret"];
+    assert_test(&broker, &without_database, false, "database is required");
     assert_eq!(ctl(&broker, &["--json", "bridge", "list"]).trim(), "[]");
 }
 
@@ -68,6 +71,21 @@ fn an_mqtt_test_leaves_the_running_bridge_and_no_session() {
     }
     wait_until("the sessions end", TIMEOUT, || !ctl(&remote, &["sessions", "list"]).contains("nightjar-test-"));
     assert_eq!(status(&broker)["connects"], 1);
+}
+
+#[test]
+fn the_error_for_an_invalid_address_quotes_no_secret() {
+    let broker = Broker::configured(&config(""), &[]);
+    for address in [
+        "host=db password=s3cret",
+        "hooks.example/s3cret",
+        "http:/hook/s3cret",
+        "http//hook/s3cret",
+        "htps://hook/s3cret",
+    ] {
+        let (_, output) = test_bridge(&broker, &[&format!("address={address}"), "topics=t/# out 1"]);
+        assert!(output.contains("address: expected") && !output.contains("s3cret"), "{output}");
+    }
 }
 
 #[test]

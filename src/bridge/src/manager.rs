@@ -5,10 +5,12 @@ use super::internal::BridgeConfig;
 use super::status::{BridgeActivity, BridgeState, BridgeStatus};
 use super::{BridgeHost, Counts};
 use crate::mqtt::MqttRemote;
+use crate::mqtt::selection::objection;
 use crate::queue::{self, Node, Queue, client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use crate::trial::{self, Sample, Trial};
 use nightjar_base::{Wall, millis};
+use nightjar_broker::internal::Start;
 use nightjar_broker::{BRIDGE_PREFIX, BridgeQueue, Handle, Listener, LoopDrops, bridge_state_topic};
 use nightjar_config::Mode;
 use nightjar_mqtt::{Message, QoS};
@@ -30,6 +32,8 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often [`Bridges::stop`] checks whether a thread has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How many queued messages a changed filter is tried on.
+const BACKLOG_SAMPLE: usize = 100;
 
 /// The bridges of a node.
 pub struct Bridges {
@@ -169,12 +173,19 @@ impl Bridges {
                 let _ = one.commands.send(command);
             }
         }
-        for plan in configs {
+        for mut plan in configs {
             let owns = state.is_assigned(&plan.bridge.name);
             match state.bridges.get_mut(&plan.bridge.name) {
                 Some(one) => {
                     let (is_same, has_same_limits) =
                         (one.config.bridge == plan.bridge, one.config.limits == plan.limits);
+                    let (old, new) = (&one.config.bridge, &plan.bridge);
+                    if (&old.filter, &old.exclude) == (&new.filter, &new.exclude) {
+                        // It knows which fields the messages have had.
+                        plan.selector.clone_from(&one.config.selector);
+                    } else if one.runs_here {
+                        self.sample_backlog(&plan);
+                    }
                     one.config = plan.clone();
                     if !is_same && one.runs_here {
                         let _ = one.commands.send(BridgeCommand::Run(Box::new(plan)));
@@ -193,6 +204,16 @@ impl Bridges {
             }
         }
         Ok(())
+    }
+
+    /// Evaluates a new filter for the oldest queued messages, so that a misspelled field is reported before the backlog is
+    /// discarded.
+    fn sample_backlog(&self, config: &BridgeConfig) {
+        let Some(selector) = config.selector.as_deref() else { return };
+        let page = self.node.handle.browse(&client_id(&config.bridge.name), Start::Sequence(0), BACKLOG_SAMPLE);
+        for message in page.iter().flatten().map(|entry| &entry.message) {
+            let _ = objection(Some(selector), Direction::Out, message.topic(), message, self.node.clock.now());
+        }
     }
 
     fn start_bridge(&self, state: &mut BridgeSet, config: BridgeConfig, startup_guard: StartupGuard) -> io::Result<()> {
@@ -325,6 +346,15 @@ impl Bridges {
     #[doc(hidden)]
     pub fn filtered(&self) -> BTreeMap<String, u64> {
         self.state.lock().bridges.iter().map(|(name, one)| (name.clone(), one.status.filtered.get())).collect()
+    }
+
+    /// The bridges on this node whose filter probably has a misspelled field, each with a description.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn filter_warnings(&self) -> BTreeMap<String, String> {
+        let state = self.state.lock();
+        let running = state.bridges.iter().filter(|(_, one)| one.runs_here);
+        running.filter_map(|(name, one)| Some((name.clone(), one.config.selector.as_ref()?.warning()?))).collect()
     }
 
     /// Tests a configuration on its own thread, without affecting the bridge of that name.

@@ -44,7 +44,8 @@ pub struct Trial {
 pub(crate) async fn run(queue: &Queue, sample: Option<Sample>, sends: bool) -> Trial {
     let bridge = &queue.config.bridge;
     let sink = bridge.sink.as_ref().map(|settings| Sink::for_bridge(bridge, settings));
-    let (record, preview) = match sample.map(|sample| prepare(queue, sink.as_ref(), &sample)) {
+    let explained = |sample| prepare(queue, sink.as_ref(), &sample).map_err(|preview| explain(preview, queue, &sample));
+    let (record, preview) = match sample.map(explained) {
         Some(Ok((record, text))) => (sends.then_some(record), Some(Preview { outcome: "written", text })),
         other => (None, other.and_then(Result::err)),
     };
@@ -69,7 +70,7 @@ fn prepare(queue: &Queue, sink: Option<&Sink>, sample: &Sample) -> Result<(Recor
         record.ok_or(Preview { outcome: "unmatched", text: "no outgoing rule matches the topic".to_owned() })?;
     let (config, now) = (&queue.config, queue.node.clock.now());
     if let Some(sink) = sink {
-        sink.prepare(&mut record)?;
+        sink.prepare(&mut record, config.selector.as_deref())?;
         let text = sink.preview(&record, now).unwrap_or_else(|why| why);
         return Ok((record, text));
     }
@@ -82,6 +83,17 @@ fn prepare(queue: &Queue, sink: Option<&Sink>, sample: &Sample) -> Result<(Recor
     message.retain &= config.bridge.outgoing_retain && config.bridge.retain_available;
     let text = format!("topic: {}\nretain: {}\npayload: {}", record.topic, message.retain, readable(message.payload()));
     Ok((record, text))
+}
+
+/// Adds what the operator needs to compare the settings with a message that is not written.
+fn explain(mut preview: Preview, queue: &Queue, sample: &Sample) -> Preview {
+    if let Some(field) = queue.config.selector.as_ref().and_then(|selector| selector.absent_field(1)) {
+        preview.text += &format!(" (no {field})");
+    }
+    if let Sample::Stored(entry) = sample {
+        preview.text += &format!("\ntopic: {}\npayload: {}", entry.message.topic(), readable(entry.message.payload()));
+    }
+    preview
 }
 
 impl From<NotWritten> for Preview {

@@ -213,7 +213,7 @@ impl AdminSession {
     fn show_bridge(&self, name: &str, all: bool) -> Result<(), Failure> {
         let asks_owner = (all || !self.json) && self.client.node.is_none();
         if asks_owner && let Some(status) = self.bridge_at_owner(name) {
-            return self.print(&status, table::lines);
+            return self.print(&self.with_details(status), table::lines);
         }
         // The owner may be among the nodes that do not answer.
         self.report_silent_nodes(all)?;
@@ -221,6 +221,17 @@ impl AdminSession {
         self.print(&status, table::lines)?;
         self.note_bridge_owner(&status);
         Ok(())
+    }
+
+    /// Adds the fields that lists and the responses to changes omit, from the node that reported `status`.
+    fn with_details(&self, mut status: Value) -> Value {
+        let path = bridge_path(status["name"].as_str().unwrap_or_default());
+        if let (Ok(Value::Object(details)), Some(fields)) =
+            (self.client.get_at(status["node"].as_str().or(self.client.node.as_deref()), &path), status.as_object_mut())
+        {
+            fields.extend(details);
+        }
+        status
     }
 
     fn map_topic(&self, name: &str, topic: &str) -> Result<(), Failure> {
@@ -255,6 +266,12 @@ impl AdminSession {
         }
         if !self.json && status["state"] == "elsewhere" {
             status = self.bridge_after_change(name, &status).unwrap_or(status);
+        }
+        // The node that runs the bridge has tried the filter on the backlog.
+        if filter.is_some()
+            && let Some(warning) = self.with_details(status.clone())["filter_warning"].as_str()
+        {
+            eprintln!("warning: {warning}");
         }
         self.print(&status, |status| table::table_with_nodes(COLUMNS, &json!([status])))?;
         self.note_bridge_owner(&status);

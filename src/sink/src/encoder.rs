@@ -7,7 +7,6 @@ use crate::record::{Mapped, Reading};
 use crate::{Record, SettingError};
 use minijinja::Value;
 use minijinja::value::ValueKind;
-use nightjar_config::internal::Bridge;
 use nightjar_config::{Sink, SinkFormat, SinkKind};
 
 const MAX_ITEMS: usize = 10_000;
@@ -48,7 +47,6 @@ pub(crate) struct Encoder {
     kind: SinkKind,
     format: SinkFormat,
     influx_topic: Option<String>,
-    selector: Option<Selector>,
     /// Whether any of the following expressions is set.
     maps: bool,
     each: Option<Expression>,
@@ -61,7 +59,7 @@ pub(crate) struct Encoder {
 }
 
 impl Encoder {
-    pub(crate) fn new(bridge: &Bridge, settings: &Sink) -> Result<Self, SettingError> {
+    pub(crate) fn new(settings: &Sink) -> Result<Self, SettingError> {
         if let Some(template) = &settings.influx_topic {
             influx::check_template(template).map_err(|problem| ("influx_topic", problem))?;
         }
@@ -73,7 +71,6 @@ impl Encoder {
             kind,
             format: if kind == SinkKind::Kafka { SinkFormat::Raw } else { settings.format },
             influx_topic: settings.influx_topic.clone(),
-            selector: Selector::new(bridge)?,
             maps: [each, time, body, fields, measurement, tags, kafka_key].into_iter().any(Option::is_some),
             each: Expression::compile("each", each.as_deref(), false)?,
             time: per_item("time", time)?,
@@ -84,9 +81,9 @@ impl Encoder {
         })
     }
 
-    pub(crate) fn encode(&self, record: &mut Record) -> Result<(), NotWritten> {
-        if self.selector.is_some() || self.maps {
-            self.evaluate(record)?;
+    pub(crate) fn encode(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
+        if selector.is_some() || self.maps {
+            self.evaluate(record, selector)?;
         }
         match (self.kind, self.format, &record.encoded) {
             (SinkKind::Http, SinkFormat::Json, None) => record.encoded = Some(json::object(record)),
@@ -105,8 +102,8 @@ impl Encoder {
     }
 
     #[inline(never)]
-    fn evaluate(&self, record: &mut Record) -> Result<(), NotWritten> {
-        self.try_evaluate(record).map_err(|error| match error {
+    fn evaluate(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
+        self.try_evaluate(record, selector).map_err(|error| match error {
             // An empty payload usually deletes a retained message, which needs no attention.
             Error::Expression(failure)
                 if failure.is_missing && matches!(payload::text(record.message.payload()), Some("" | "null")) =>
@@ -118,9 +115,9 @@ impl Encoder {
         })
     }
 
-    fn try_evaluate(&self, record: &mut Record) -> Result<(), Error> {
+    fn try_evaluate(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), Error> {
         let mut scope = Scope::new(record.input());
-        if let Some(why) = self.selector.as_ref().map_or(Ok(None), |selector| selector.objection(&mut scope))? {
+        if let Some(why) = selector.map_or(Ok(None), |selector| selector.objection(&mut scope))? {
             return Err(Error::Other(NotWritten::Filtered(why)));
         }
         if !self.maps {
@@ -247,7 +244,7 @@ impl Encoder {
             && fields.is_true()
             && fields.try_iter().is_ok_and(|mut keys| keys.all(is_missing))
         {
-            return Err(expression.missing().into());
+            return Err(scope.missing(expression).into());
         }
         Ok(line)
     }

@@ -38,6 +38,7 @@ pub mod internal {
 }
 
 use encoder::{Encoder, NotWritten};
+use expression::Selector;
 use nightjar_config::internal::Bridge;
 use nightjar_config::{SinkKind, access};
 use nightjar_platform::clock::Clock;
@@ -142,7 +143,7 @@ impl Sink {
     #[must_use]
     #[doc(hidden)]
     pub fn for_bridge(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
-        let (encoder, names) = (AssertUnwindSafe(Encoder::new(bridge, settings)), AssertUnwindSafe::default());
+        let (encoder, names) = (AssertUnwindSafe(Encoder::new(settings)), AssertUnwindSafe::default());
         Self { bridge: bridge.clone(), settings: settings.clone(), encoder, names, has_seen_table: false }
     }
 
@@ -169,7 +170,7 @@ impl Sink {
     /// # Errors
     /// When the format cannot represent the message.
     pub fn encode(&self, record: &mut Record) -> Result<(), &'static str> {
-        self.prepare(record).map_err(|cause| match cause {
+        self.prepare(record, None).map_err(|cause| match cause {
             NotWritten::NoValues => "the payload contains no value for an InfluxDB field",
             NotWritten::Expression(_) => "an expression has failed",
             NotWritten::Filtered(why) | NotWritten::Format(why) => why,
@@ -181,9 +182,9 @@ impl Sink {
     /// # Errors
     /// When the message must not be written.
     #[doc(hidden)]
-    pub fn prepare(&self, record: &mut Record) -> Result<(), NotWritten> {
+    pub fn prepare(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
         let invalid = |(setting, problem): &SettingError| NotWritten::Expression(format!("{setting}: {problem}"));
-        self.encoder.as_ref().map_err(invalid)?.encode(record)
+        self.encoder.as_ref().map_err(invalid)?.encode(record, selector)
     }
 
     /// Connects, and reads the files with secrets again. `broker` distinguishes the brokers that share a database. The

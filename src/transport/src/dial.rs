@@ -65,6 +65,9 @@ fn describe(error: &rustls::Error) -> String {
         rustls::Error::InvalidCertificate(CertificateError::BadSignature) => {
             format!("{error}: check that `ca` has the current certificate of the server's CA")
         }
+        rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
+            format!("{error}: the server does not seem to use TLS on this port")
+        }
         error => error.to_string(),
     }
 }

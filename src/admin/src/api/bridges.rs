@@ -79,13 +79,17 @@ pub(crate) struct BridgeDetail {
     account: Option<QueueAccount>,
     /// The messages that `exclude` or `filter` has removed in either direction, since this node began to run the bridge.
     filtered: u64,
+    /// Names a field of `filter` that is probably misspelled. `null` if there is none.
+    filter_warning: Option<String>,
 }
 
 /// Returns the status of one bridge.
 pub(crate) async fn bridge(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<BridgeDetail> {
     let status = state.node.bridge(&name).ok_or(BridgeChangeError::Unknown)?;
     let filtered = state.node.filtered_by_bridge().remove(&name).unwrap_or(0);
-    Ok(Json(BridgeDetail { status, filtered, account: QueueAccount::of(&state, &format!("{BRIDGE_PREFIX}{name}")) }))
+    let filter_warning = state.node.filter_warnings().remove(&name);
+    let account = QueueAccount::of(&state, &format!("{BRIDGE_PREFIX}{name}"));
+    Ok(Json(BridgeDetail { status, account, filtered, filter_warning }))
 }
 
 /// Shows how a bridge's rules map a topic.

@@ -60,6 +60,8 @@ pub(crate) struct Facts {
     pub(crate) queues: QueueFacts,
     /// Why a bridge's `local_user` keeps it from forwarding, by bridge.
     pub(crate) denied_bridges: BTreeMap<String, String>,
+    /// The probably misspelled field of a filter, by bridge.
+    pub(crate) filter_warnings: BTreeMap<String, String>,
     pub(crate) foreign_prefixes: Vec<PrefixNotice>,
     pub(crate) control_character_publishers: Vec<Notice>,
 }
@@ -353,16 +355,17 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
                 .push(alert.of_bridge(&bridge.name).since(trends.and_then(|of| of.down_since).unwrap_or(bridge.since)));
         }
         let denied = facts.denied_bridges.get(&bridge.name);
-        let mut wrongs = Vec::from_iter(denied.map(|problem| plain(problem).to_string()));
+        let misspelled = facts.filter_warnings.get(&bridge.name);
+        let mut wrongs = Vec::from_iter(denied.into_iter().chain(misspelled).map(|problem| plain(problem).to_string()));
         if bridge.suspect.is_some() && bridge.is_connected() {
             wrongs.extend(bridge.last_error.as_deref().map(|error| plain(error).to_string()));
         }
         if let Some(filter) = bridge.refused_filters.first().filter(|_| bridge.is_connected()) {
             wrongs.push(format!("the remote broker rejected the subscription to {}", named(filter)));
         }
-        let rejected = if is_sink { "the sink rejected" } else { "the remote broker rejected" };
-        for (counter, what) in
-            trends.iter().flat_map(|of| [(&of.set_aside, rejected), (&of.not_taken, "the local broker rejected")])
+        for (counter, what) in trends
+            .iter()
+            .flat_map(|of| [(&of.set_aside, "it could not deliver"), (&of.not_taken, "the local broker rejected")])
         {
             let streak = counter.going_on(facts.now);
             wrongs.extend(
@@ -373,10 +376,12 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
             let text = format!("The bridge {name} is not forwarding all messages: {}.", wrongs.join("; "));
             let next = if denied.is_some() {
                 "Allow that user to subscribe to these topics, or change local_user."
+            } else if misspelled.is_some() {
+                "Correct the filter. If the field is only rare, test it with `is defined` first."
             } else if is_sink {
-                "Check the payloads against what the sink accepts. The log has examples with their reasons."
+                "The log has examples with their reasons. Check any expressions, and what the sink accepts."
             } else {
-                "Check the access rules and limits on both brokers. The log lists the affected topics."
+                "The log lists the affected topics and reasons. Check any filter, and the access rules and limits on both brokers."
             };
             found.push(alert("bridge_refused", text, next).of_bridge(&bridge.name));
         }
@@ -436,6 +441,7 @@ mod tests {
             failed_backup: None,
             queues: QueueFacts::default(),
             denied_bridges: BTreeMap::new(),
+            filter_warnings: BTreeMap::new(),
             foreign_prefixes: Vec::new(),
             control_character_publishers: Vec::new(),
         }

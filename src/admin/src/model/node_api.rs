@@ -96,6 +96,12 @@ pub trait NodeApi: Send + Sync {
         BTreeMap::new()
     }
 
+    /// The bridges on this node whose filter probably has a misspelled field, each with a description.
+    #[doc(hidden)]
+    fn filter_warnings(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
     /// Gives a bridge another name at all nodes. Its old queue remains, as that of a missing bridge.
     #[doc(hidden)]
     fn rename_bridge<'a>(

@@ -110,6 +110,7 @@ impl AdminState {
                 missing_bridges: self.node.missing_bridges(),
             },
             denied_bridges: self.handle.denied_bridges(),
+            filter_warnings: self.node.filter_warnings(),
             foreign_prefixes: self.handle.foreign_prefixes(),
             control_character_publishers: self.handle.control_character_publishers(),
         }

@@ -182,7 +182,7 @@ impl<'a> Forwarder<'a> {
         }
         let (mut filtered, mut without_values) = (Vec::new(), Vec::new());
         for mut item in self.reader.read(self.queue, room).await? {
-            match self.remote.sink.prepare(&mut item.record) {
+            match self.remote.sink.prepare(&mut item.record, self.queue.config.selector.as_deref()) {
                 Ok(()) => self.batches.push(item, Ok(())),
                 Err(NotWritten::Format(why)) => self.batches.push(item, Err((Reason::Rejected, why.to_owned()))),
                 Err(NotWritten::Expression(why)) => self.batches.push(item, Err((Reason::Expression, why))),
@@ -347,7 +347,7 @@ impl<'a> Forwarder<'a> {
         };
         let is_probe = writer.is_ordered();
         let timeout = self.queue.config.bridge.ack_timeout;
-        if self.remote.sink.prepare(&mut item.record).is_err()
+        if self.remote.sink.prepare(&mut item.record, self.queue.config.selector.as_deref()).is_err()
             || write(writer, &[item], is_probe, timeout).await.is_err()
         {
             return Ok(false);

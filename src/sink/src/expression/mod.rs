@@ -3,11 +3,13 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `environment` | The filters and operators that expressions can use |
+//! | `field` | The fields that an expression reads by name |
 //! | `scope` | The variables of one message, and its limits on work and memory |
 //! | `selector` | The settings `exclude` and `filter` |
 //! | `time` | Reads the times that devices send |
 
 mod environment;
+mod field;
 mod scope;
 mod selector;
 #[cfg(test)]
@@ -19,6 +21,7 @@ pub(crate) use scope::{Missing, Scope};
 pub use selector::Selector;
 
 use crate::{SettingError, excerpt};
+use field::Field;
 use minijinja::machinery::{CodeGenerator, Instruction, Instructions, Token, parse_expr, tokenize};
 use scope::VARIABLES;
 use std::fmt;
@@ -41,6 +44,8 @@ pub(crate) struct Expression {
     program: Program,
     /// The indexes in [`VARIABLES`] that it reads. The others are never computed.
     variables: Vec<usize>,
+    /// The fields for which it has no fallback.
+    fields: Vec<Field>,
 }
 
 /// Why an expression has no usable result.
@@ -76,41 +81,53 @@ impl Expression {
             }
             Ok(instructions)
         });
-        Ok(Some(Self { setting, program: program.map_err(|problem| (setting, problem))?, variables }))
+        let program = program.map_err(|problem| (setting, problem))?;
+        Ok(Some(Self { setting, fields: field::required(program.borrow_dependent()), program, variables }))
     }
 
     pub(crate) fn error(&self, why: &str) -> Failure {
         Failure { setting: self.setting, why: excerpt(why), is_missing: false }
     }
-
-    pub(crate) fn missing(&self) -> Failure {
-        let why = "the message lacks a field that the expression needs: check its name, or add `| default(VALUE)`";
-        Failure { is_missing: true, ..self.error(why) }
-    }
 }
 
-fn parse(source: &str) -> Result<Instructions<'_>, String> {
-    let mut nesting = 0_usize;
+/// Enforces the limits, and rejects keys without quotes. In `{text: topic}`, the key would be the payload.
+fn check_tokens(source: &str) -> Result<(), String> {
+    // Whether each open bracket is a brace.
+    let mut brackets = Vec::new();
+    let (mut expects_key, mut bare_key) = (false, None);
     for (index, (token, _)) in tokenize(source, true, Default::default()).map_while(Result::ok).enumerate() {
-        match token {
-            Token::ParenOpen | Token::BracketOpen | Token::BraceOpen => nesting += 1,
-            Token::ParenClose | Token::BracketClose | Token::BraceClose => nesting = nesting.saturating_sub(1),
+        match (&token, bare_key.take()) {
+            (Token::ParenOpen | Token::BracketOpen, _) => brackets.push(false),
+            (Token::BraceOpen, _) => brackets.push(true),
+            (Token::ParenClose | Token::BracketClose | Token::BraceClose, _) => drop(brackets.pop()),
+            (Token::Ident(name), _) if expects_key => bare_key = Some(*name),
+            (Token::Colon, Some(name)) => {
+                return Err(format!("a key needs quotes: write '{name}', or ({name}) for the value of a variable"));
+            }
             _ => {}
         }
-        if index == MAX_TOKENS || nesting > MAX_NESTING {
+        expects_key = matches!(token, Token::BraceOpen | Token::Comma) && brackets.last() == Some(&true);
+        if index == MAX_TOKENS || brackets.len() > MAX_NESTING {
             return Err(format!(
                 "an expression may have at most {MAX_TOKENS} tokens and {MAX_NESTING} levels of brackets"
             ));
         }
     }
+    Ok(())
+}
+
+fn parse(source: &str) -> Result<Instructions<'_>, String> {
+    check_tokens(source)?;
     if source.contains("{{") || source.trim_start().starts_with("{%") {
         return Err(
             "expected an expression, not a template: remove the double braces, and join text with `~`".to_owned()
         );
     }
     let tree = parse_expr(source).map_err(|error| {
-        let advice = if ["&&", "||", " = "].iter().any(|typo| source.contains(typo)) {
+        let advice = if ["&&", "||", " = ", " AND ", " OR "].iter().any(|typo| source.contains(typo)) {
             ": write `and`, `or` and `==`"
+        } else if source.contains(['‘', '’', '“', '”']) {
+            ": replace the typographic quotes with ' or \""
         } else {
             ""
         };

@@ -1,6 +1,7 @@
 //! Evaluates expressions for one message, within its limits on work and memory.
 
 use super::environment::{ENVIRONMENT, FUEL, is_missing};
+use super::field::Field;
 use super::{Expression, Failure, time};
 use crate::format::payload;
 use base64::Engine as _;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 
 pub(super) const VARIABLES: [&str; 9] =
     ["payload", "text", "topic", "levels", "properties", "retain", "arrival", "direction", "item"];
+const PAYLOAD: usize = 0;
 const ITEM: usize = VARIABLES.len() - 1;
 
 /// The results for a message are limited relative to its size, because a sink encodes many messages at once.
@@ -131,14 +133,33 @@ impl<'a> Scope<'a> {
         )
         .map_err(|error| match error.kind() {
             ErrorKind::OutOfFuel => too_much_work(),
-            _ if is_missing(&error) => expression.missing(),
+            _ if is_missing(&error) => self.missing(expression),
             kind => expression.error(error.detail().unwrap_or(&kind.to_string())),
         })?;
         self.used_fuel += state.fuel_levels().map_or(0, |(used, _)| used);
         if self.used_fuel > FUEL {
             return Err(too_much_work());
         }
-        value.filter(|value| !value.is_undefined()).ok_or_else(|| expression.missing())
+        value.filter(|value| !value.is_undefined()).ok_or_else(|| self.missing(expression))
+    }
+
+    /// Whether the message has a field of an expression that was evaluated for it.
+    pub(super) fn has(&self, field: &Field) -> bool {
+        self.variables.0[field.variable].as_ref().is_some_and(|variable| field.is_in(variable))
+    }
+
+    /// The failure of an expression that has read a missing field.
+    pub(crate) fn missing(&self, expression: &Expression) -> Failure {
+        let field = expression.fields.iter().find(|field| !self.has(field));
+        let payload = self.variables.0[PAYLOAD].as_ref().filter(|_| expression.variables.contains(&PAYLOAD));
+        let is_text = payload.is_some_and(|payload| matches!(payload.kind(), ValueKind::String | ValueKind::Bytes));
+        let why = if is_text && field.is_none_or(|field| field.variable == PAYLOAD) {
+            "the payload is not a valid JSON object, so it has no fields".to_owned()
+        } else {
+            let field = field.map_or("a field that the expression needs", |field| &field.name);
+            format!("the message lacks {field}: check its name, or add `| default(VALUE)`")
+        };
+        Failure { setting: expression.setting, why, is_missing: true }
     }
 
     /// Counts output of `expression` towards the message's limit.
@@ -153,7 +174,7 @@ impl<'a> Scope<'a> {
         self.charge(expression, VALUE_BYTES + value.as_bytes().map_or(0, <[u8]>::len))?;
         let items = || value.try_iter().map_err(|error| expression.error(&error.to_string()));
         Ok(match value.kind() {
-            ValueKind::Undefined if missing == Missing::Error => return Err(expression.missing()),
+            ValueKind::Undefined if missing == Missing::Error => return Err(self.missing(expression)),
             ValueKind::Bytes => STANDARD.encode(value.as_bytes().unwrap_or_default()).into(),
             ValueKind::Seq | ValueKind::Iterable => {
                 Json::Array(items()?.map(|item| self.json(expression, &item, missing)).collect::<Result<_, _>>()?)
@@ -175,7 +196,7 @@ impl<'a> Scope<'a> {
         let name = match value.kind() {
             ValueKind::String | ValueKind::Number => value.to_string(),
             ValueKind::Bool => value.is_true().to_string(),
-            ValueKind::Undefined | ValueKind::None => return Err(expression.missing()),
+            ValueKind::Undefined | ValueKind::None => return Err(self.missing(expression)),
             kind => return Err(expression.error(&format!("expected text or a number, found {kind}"))),
         };
         self.charge(expression, name.len()).map(|()| name)

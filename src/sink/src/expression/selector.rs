@@ -1,16 +1,26 @@
 //! Decides which messages a bridge forwards.
 
+use super::field::Field;
 use super::{Expression, Failure, Input, Scope};
 use crate::SettingError;
 use nightjar_config::internal::Bridge;
 use nightjar_mqtt::topic;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 const MISSING_FIELD: &str = "the message lacks a field that the filter needs";
+/// A field is probably misspelled if this many rejected messages have lacked it, and no message has had it.
+const SUSPICIOUS_MISSES: u64 = 20;
+/// In place of a number of misses.
+const FOUND: u64 = u64::MAX;
 
 /// The settings `exclude` and `filter` of a bridge.
 pub struct Selector {
+    bridge: String,
     exclude: Vec<String>,
     filter: Option<Expression>,
+    /// For each field of the filter, how many messages were rejected without it, until one has it. Only one thread at a
+    /// time evaluates messages.
+    misses: Vec<AtomicU64>,
 }
 
 impl Selector {
@@ -24,7 +34,9 @@ impl Selector {
         if !is_flag && filter.as_ref().is_some_and(|filter| filter.variables.is_empty()) {
             return Err(("filter", "the result does not depend on the message: remove any extra quotes".to_owned()));
         }
-        Ok((filter.is_some() || !bridge.exclude.is_empty()).then(|| Self { exclude: bridge.exclude.clone(), filter }))
+        let misses = filter.iter().flat_map(|filter| &filter.fields).map(|_| AtomicU64::new(0)).collect();
+        let is_needed = filter.is_some() || !bridge.exclude.is_empty();
+        Ok(is_needed.then(|| Self { bridge: bridge.name.clone(), exclude: bridge.exclude.clone(), filter, misses }))
     }
 
     /// Why an MQTT bridge does not forward the message. `None` if it does.
@@ -38,13 +50,57 @@ impl Selector {
         Ok(objection.filter(|why| !(is_deletion && *why == MISSING_FIELD)))
     }
 
+    /// The name of a field that at least `min_misses` rejected messages have lacked, and that no message has had.
+    #[must_use]
+    pub fn absent_field(&self, min_misses: u64) -> Option<&str> {
+        let is_absent = |misses: &AtomicU64| (min_misses..FOUND).contains(&misses.load(Relaxed));
+        self.fields().find(|(_, misses)| is_absent(misses)).map(|(field, _)| field.name.as_str())
+    }
+
+    /// Reports a field that is probably misspelled.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let field = self.absent_field(SUSPICIOUS_MISSES)?;
+        Some(format!("the filter discards messages that lack {field}, and no message has had that field"))
+    }
+
     pub(crate) fn objection(&self, scope: &mut Scope<'_>) -> Result<Option<&'static str>, Failure> {
         if self.exclude.iter().any(|filter| topic::matches(filter, scope.input.topic)) {
             return Ok(Some("the topic is excluded"));
         }
-        match self.filter.as_ref().map(|filter| scope.evaluate(filter)).transpose() {
+        let Some(filter) = &self.filter else { return Ok(None) };
+        let result = match scope.evaluate(filter) {
             Err(failure) if failure.is_missing => Ok(Some(MISSING_FIELD)),
-            result => Ok(result?.is_some_and(|value| !value.is_true()).then_some("the filter is false")),
+            result => result.map(|value| (!value.is_true()).then_some("the filter is false")),
+        };
+        if !scope.input.payload.is_empty() {
+            self.count_misses(scope, *result.as_ref().unwrap_or(&None));
+        }
+        result
+    }
+
+    fn fields(&self) -> impl Iterator<Item = (&Field, &AtomicU64)> {
+        self.filter.iter().flat_map(|filter| &filter.fields).zip(&self.misses)
+    }
+
+    fn count_misses(&self, scope: &Scope<'_>, objection: Option<&str>) {
+        // The evaluation ends at the first missing field.
+        let mut is_unexplained = objection == Some(MISSING_FIELD);
+        for (field, misses) in self.fields() {
+            let count = misses.load(Relaxed);
+            if count == FOUND && !is_unexplained {
+                continue;
+            }
+            if scope.has(field) {
+                misses.store(FOUND, Relaxed);
+            } else if (std::mem::take(&mut is_unexplained) || (field.is_first && objection.is_some())) && count != FOUND
+            {
+                misses.store(count + 1, Relaxed);
+                if count + 1 == SUSPICIOUS_MISSES {
+                    let (bridge, field) = (&self.bridge, &field.name);
+                    tracing::warn!(bridge, field, "no message has had this field, so the filter discards them");
+                }
+            }
         }
     }
 }

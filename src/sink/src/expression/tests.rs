@@ -19,6 +19,7 @@ fn filters_see_the_message() {
         ("payload == 'ON' and topic == 'a/b' and levels[-1] == 'b' and not retain and direction == 'out'", "ON"),
         ("arrival | timestamp_utc | as_timestamp == 1800000000 and not properties.user", ""),
         ("payload.t is not defined and payload.t | default(1) == 1", "{}"),
+        ("{(topic): [text, levels[1:]]}['a/b'][0] == 'x'", "x"),
         ("payload | pick('a') == payload | omit(['b'])", r#"{"a":1,"b":2}"#),
     ] {
         assert_eq!(selects(filter, payload), Ok(true), "{filter}");
@@ -63,6 +64,36 @@ fn a_missing_field_makes_a_filter_false() {
 }
 
 #[test]
+fn a_field_that_no_message_has_is_reported() {
+    for (filter, expected) in [
+        ("payload.tmp > 80", Some("payload.tmp")),
+        ("payload.tmp is number and payload.tmp > 80", Some("payload.tmp")),
+        ("payload.t > 0 and payload['PM2.5'].max > 1", Some("payload['PM2.5'].max")),
+        ("payload.t > 80", None),
+        ("topic == 'rare' and payload.code > 1", None),
+        ("payload.alarm is defined and payload.alarm.level > 1", None),
+        ("payload.alarm | default(0) > 1", None),
+    ] {
+        let bridge = Bridge { filter: Some(filter.to_owned()), ..Bridge::default() };
+        let selector = Selector::new(&bridge).expect("valid").expect("there is a filter");
+        let check = |payload: &str| selector.check(record("a/b", payload.as_bytes()).input()).expect("no error");
+        for _ in 0..20 {
+            assert_eq!(selector.warning(), None, "{filter}");
+            check("");
+            check(r#"{"t":1}"#);
+        }
+        assert_eq!(
+            (selector.absent_field(1), selector.warning().is_some()),
+            (expected, expected.is_some()),
+            "{filter}"
+        );
+        check(r#"{"t":1,"tmp":1,"PM2.5":{"max":1}}"#);
+        (0..40).for_each(|_| _ = check("{}"));
+        assert_eq!(selector.warning(), None, "{filter}");
+    }
+}
+
+#[test]
 fn errors_name_their_cause() {
     for (filter, expected) in [
         ("payload.t > 80", "cannot compare string with number"),
@@ -72,6 +103,9 @@ fn errors_name_their_cause() {
         ("payload is numbr", "unknown test numbr"),
         ("topic.startswith('a')", "unknown function startswith"),
         ("item", "requires each"),
+        ("{'a': 1, text: topic}", "a key needs quotes: write 'text'"),
+        ("payload.a AND payload.b", "write `and`"),
+        ("text == “on”", "typographic quotes"),
         ("{{ payload.t }}", "not a template"),
         ("text == '{{ topic }} hot'", "not a template"),
         ("'payload.t > 80'", "extra quotes"),

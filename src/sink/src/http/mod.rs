@@ -35,6 +35,8 @@ const MAX_REDIRECTS: usize = 3;
 const MAX_BODY_BYTES: usize = 1 << 20;
 /// How often one batch is sent with other names. Most servers report one conflict per response.
 const MAX_RENAMES: usize = 100;
+/// InfluxDB names one of these if the query of the address is incomplete.
+const ADDRESS_PARTS: [&str; 5] = ["database", "bucket", "orgID", "'db'", "precision"];
 /// The status alone decides about a batch, so a slow body must not delay the sink.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -95,13 +97,15 @@ impl Client {
         }
     }
 
-    /// Checks the credentials with an empty write. Returns false if the format has no such request.
+    /// Checks the credentials and the address with an empty write. Returns false if the format has no such request.
     pub(crate) async fn check_credentials(&self) -> Result<bool, WriteError> {
         if self.endpoint.format != SinkFormat::Influx {
             return Ok(false);
         }
         match self.write(&[]).await {
-            Err(error) if error.rejection.is_none() => Err(error),
+            Err(error) if error.rejection.is_none() || ADDRESS_PARTS.iter().any(|part| error.why.contains(part)) => {
+                Err(error)
+            }
             // Some servers reject an empty body, after they have accepted the credentials.
             _ => Ok(true),
         }

@@ -8,7 +8,12 @@ use tokio_postgres::error::DbError;
 pub(super) fn describe(error: Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("PostgreSQL error {}: {}", error.code().code(), excerpt(error.message())),
-        None => with_causes(&error),
+        None => match with_causes(&error) {
+            text if text.ends_with("password missing") => {
+                "the server requires a password: set password_file".to_owned()
+            }
+            text => text,
+        },
     }
 }
 

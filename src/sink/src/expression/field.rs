@@ -1,0 +1,63 @@
+//! Finds the fields that an expression reads by name, so that messages can name a misspelled one.
+
+use super::scope::VARIABLES;
+use minijinja::Value;
+use minijinja::machinery::{Instruction, Instructions};
+
+/// A variable with at least one constant key, such as `payload.meter['L1']`.
+pub(super) struct Field {
+    /// The index in [`VARIABLES`].
+    pub(super) variable: usize,
+    keys: Vec<Value>,
+    /// As an expression would write it.
+    pub(super) name: String,
+    /// Every evaluation reads it, because the expression begins with it.
+    pub(super) is_first: bool,
+}
+
+impl Field {
+    pub(super) fn is_in(&self, variable: &Value) -> bool {
+        let found = self.keys.iter().try_fold(variable.clone(), |value, key| value.get_item(key).ok());
+        found.is_some_and(|value| !value.is_undefined())
+    }
+
+    /// Whether `self` is `other` or a part of it.
+    fn is_within(&self, other: &Self) -> bool {
+        self.variable == other.variable && self.keys.starts_with(&other.keys)
+    }
+}
+
+/// The fields of a program, except those for which it has `is defined` or `default`.
+pub(super) fn required(program: &Instructions<'_>) -> Vec<Field> {
+    let instructions: Vec<_> = (0..).map_while(|index| program.get(index)).collect();
+    let (mut required, mut optional) = (Vec::new(), Vec::new());
+    for (field, rest) in (0..instructions.len()).filter_map(|index| parse(&instructions[index..], index == 0)) {
+        match rest.iter().find(|next| !matches!(next, Instruction::LoadConst(_) | Instruction::Lookup(_))) {
+            Some(
+                Instruction::PerformTest("defined" | "undefined", ..) | Instruction::ApplyFilter("default" | "d", ..),
+            ) => optional.push(field),
+            _ => required.push(field),
+        }
+    }
+    required.retain(|field| !optional.iter().any(|tested| field.is_within(tested)));
+    required
+}
+
+/// The field that the instructions begin with, and the remaining instructions.
+fn parse<'a, 's>(all: &'a [&'a Instruction<'s>], is_first: bool) -> Option<(Field, &'a [&'a Instruction<'s>])> {
+    let (Instruction::Lookup(name), mut rest) = all.split_first()? else { return None };
+    let variable = VARIABLES.iter().position(|known| known == name)?;
+    let mut field = Field { variable, keys: Vec::new(), name: (*name).to_owned(), is_first };
+    loop {
+        let (key, text, after) = match rest {
+            [Instruction::GetAttr(key), after @ ..] => (Value::from(*key), format!(".{key}"), after),
+            [Instruction::LoadConst(key), Instruction::GetItem, after @ ..] => {
+                (key.clone(), format!("[{key:?}]"), after)
+            }
+            _ => return (!field.keys.is_empty()).then_some((field, rest)),
+        };
+        field.keys.push(key);
+        field.name += &text;
+        rest = after;
+    }
+}
