@@ -96,6 +96,7 @@ fn unmatched_incoming_messages_follow_a_renamed_bridge() {
     remote.publish("us/n", 0..5);
     site.reload(&correct.replace("us/", "uss/"), ALLOW);
     remote.wait("queue site", |account| account["delivered"] == 5);
+    assert_eq!(site.ctl("dead-letters replay --all")["kept"], json!({"incoming": 5}));
     site.ctl("bridge rename out new");
     site.reload(&correct, ALLOW);
     expect_numbers(&mut site.connect(&reader()), 0..5);

@@ -132,6 +132,7 @@ pub use nightjar_proposals::{Forwarded, Publication};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::consumer::{Consumer, Start};
+    pub use crate::dead_letters::incoming::is_incoming;
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
     pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
     pub use crate::inspect::access::AccessTest;

@@ -110,6 +110,7 @@ impl Selection {
 fn advice(cause: &str) -> &str {
     match cause {
         "no_destination" => "the session or bridge does not exist: create it first, or use --to or --to-bridge",
+        "incoming" => "they came from a remote broker: correct the bridge's rules or filter, and it publishes them",
         "not_subscribed" => "the destination has no subscription or bridge rule for their topics",
         "denied" => "the destination is not authorized to receive them",
         "publish_denied" => "they are delayed messages whose user does not exist or may not publish them",

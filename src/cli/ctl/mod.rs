@@ -630,7 +630,7 @@ impl AdminSession {
             Sessions::Delete { client } => {
                 let path = format!("/api/v1/sessions/{}", percent_encode(&client));
                 let (queued, fate) = match self.queue_length(&client) {
-                    Some(queued) => (queued, "kept as dead letters"),
+                    Some(queued) => (queued, "kept as dead letters, unless the disk is nearly full"),
                     None => (self.client.call(Method::GET, &path, None)?["queued"].as_u64().unwrap_or(0), "lost"),
                 };
                 let backlog =

@@ -142,14 +142,14 @@ fn clients_served(facts: &Facts, found: &mut Vec<Alert>) {
             alert("not_serving", "The node is not serving clients: an event loop is stalled.", next).command(FIGURES),
         );
     } else if facts.listeners.is_empty() && !facts.is_stopping && !is_draining {
-        let next = "Check that a majority of the nodes is reachable. A cluster node opens its listeners only \
-             after it has quorum.";
+        let next = "Check that a majority of the nodes is reachable and has free disk space. A cluster node opens its \
+             listeners only after it has quorum and has caught up.";
         found.push(alert("not_serving", "Clients cannot connect: no listener is open.", next).command(FIGURES));
     }
     if let Some(why) = facts.cluster.as_ref().filter(|_| !is_draining).and_then(Status::unready) {
         let text = format!("This node cannot acknowledge messages: {}.", plain(&why));
-        let next = "Start any offline nodes, or repair the network. This node disconnects its clients after \
-             cluster.grace_period.";
+        let next = "Start any offline nodes, and check the network and the free disk space of each node. This node \
+             disconnects its clients after cluster.grace_period.";
         found.push(alert("not_acknowledging", text, next).command("nightjar ctl cluster status").link("#/nodes"));
     }
 }

@@ -3,7 +3,7 @@
 use crate::diagnostics::alerts::{Alert, alert, word};
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{DeadLetterSummary, FillingQueue};
+use nightjar_broker::internal::{DeadLetterSummary, FillingQueue, is_incoming};
 use nightjar_diagnostics::{messages, named, queue_settings};
 use std::collections::BTreeMap;
 
@@ -42,7 +42,12 @@ fn dead_letters(summary: &DeadLetterSummary) -> Option<Alert> {
         named(&oldest.destination),
         oldest.info.reason.name()
     );
-    let alert = alert("dead_letters", text, "Fix the cause and replay the dead letters, or discard them.");
+    let next = if is_incoming(&oldest.destination) {
+        "Correct the incoming rules or the filter of the bridge. It then publishes these dead letters."
+    } else {
+        "Fix the cause and replay the dead letters, or discard them."
+    };
+    let alert = alert("dead_letters", text, next);
     Some(alert.command("nightjar ctl dead-letters list").link("#/dead-letters").since(Time(oldest.info.since)))
 }
 

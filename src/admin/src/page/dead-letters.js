@@ -18,6 +18,7 @@ import { confirm, facts, field, h, outcome, panel, run } from './ui.js';
  */
 const CAUSES = {
   no_destination: 'The destination does not exist. Connect the client with a persistent session, or configure the bridge.',
+  incoming: 'The messages came from a remote broker. Correct the rules or the filter of the bridge, and it publishes them.',
   not_subscribed: 'The destination is not subscribed to the topic. Subscribe it, or add a bridge rule.',
   denied: 'The destination is not authorized. Allow it to receive the topic.',
   other_user: 'The client ID now belongs to another user. If that is intended, enter it in “Replay to”.',

@@ -7,7 +7,7 @@ use crate::consumer::PAGE_ENTRIES;
 use crate::message::MessageView;
 use crate::outbound::flush;
 use crate::publish::Outcome;
-use crate::{Handle, loops, publish};
+use crate::{BRIDGE_PREFIX, Handle, loops, publish};
 use nightjar_base::{ShardId, fnv1a};
 use nightjar_config::ControlCharacters;
 use nightjar_mqtt::{Message, disallowed, topic};
@@ -18,6 +18,12 @@ use std::sync::Arc;
 /// No client may use this name, and a replay of the bridge's outgoing messages does not select it.
 fn destination(client_id: &str) -> String {
     format!("{client_id}/in")
+}
+
+/// Whether the dead letters with this destination are incoming messages of a bridge.
+#[must_use]
+pub fn is_incoming(destination: &str) -> bool {
+    destination.strip_suffix("/in").and_then(|client_id| client_id.strip_prefix(BRIDGE_PREFIX)).is_some()
 }
 
 impl Handle {

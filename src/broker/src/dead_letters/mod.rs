@@ -9,7 +9,7 @@
 //! | `incoming` | Keeps a remote's messages until a bridge rule matches them |
 //! | `retention` | Evicts and erases dead letters |
 
-mod incoming;
+pub(crate) mod incoming;
 pub(crate) mod replay;
 mod reschedule;
 mod retention;

@@ -68,6 +68,9 @@ fn matches(filter: &str, entry: &StoredEntry) -> bool {
 impl Target {
     /// `owner` is the user that the session must have, if any.
     fn find(broker: &Broker, name: &str, owner: Option<&Arc<str>>) -> Result<Self, &'static str> {
+        if super::incoming::is_incoming(name) {
+            return Err("incoming");
+        }
         let shard = broker.store.shard_of(name);
         if topic::is_shared(name) {
             let members = broker.routes.members_of(name).ok_or(NO_DESTINATION)?;
