@@ -3,7 +3,7 @@
 use crate::kafka_server::{Kafka, numbers};
 use crate::long::{publish_during, reading, setting};
 use crate::support::burst::publish_all;
-use crate::support::{Broker, Publish, ms};
+use crate::support::{Broker, Publish, ms, processor_time};
 use crate::{account, bridge, config, ctl, start, status, wait_status};
 use std::collections::HashSet;
 use std::time::Instant;
@@ -42,32 +42,38 @@ fn no_message_is_lost_when_the_broker_or_a_leader_is_killed() {
     println!("{total} messages in order, {} duplicates, {leader_kills} kills of a leader", records.len() - total);
 }
 
+/// Drains a backlog of `count` messages with these settings, and prints the rate, the CPU time and the memory.
+fn drain(kafka: &Kafka, count: usize, lines: &str) -> f64 {
+    let tables = bridge(&kafka.url("plant"), &format!("queue_messages = 'unlimited'\nmode = 'paused'\n{lines}"));
+    let mut broker = Broker::configured_with(&config(&tables), &[], &["store.segment_size=64MiB"]);
+    let messages = (0..count).map(reading).map(|(topic, payload)| Publish::new(&topic, payload));
+    assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);
+    // After a restart the backlog is on disk, and the memory that publishing needed is free.
+    broker.restart();
+    let (begin, cpu_before) = (Instant::now(), processor_time(broker.pid()));
+    let mut resident = Vec::new();
+    ctl(&broker, &["bridge", "resume", "out"]);
+    while status(&broker)["account"]["queued"] != 0 {
+        resident.push(broker.resident_kib() >> 10);
+        std::thread::sleep(ms(250));
+    }
+    let rate = count as f64 / begin.elapsed().as_secs_f64();
+    let cpu = (processor_time(broker.pid()) - cpu_before).as_secs_f64() * 1e6 / count as f64;
+    assert_eq!(account(&broker)["delivered"], count);
+    let samples: Vec<_> = resident.iter().step_by(resident.len() / 10 + 1).collect();
+    println!("sink [{lines}]: {rate:.0} records/s, {cpu:.2} µs of CPU each; resident MiB: {samples:?}");
+    rate
+}
+
 #[test]
 #[ignore = "tests/long.sh drain_to_kafka"]
 fn backlog_drains_at_a_rate_comparable_to_the_java_producer() {
     let (count, kafka) = (setting("NIGHTJAR_SINK_BACKLOG", 1_000_000), Kafka::start(1, ""));
     kafka.tool(&format!("create plant {PARTITIONS} 1"));
-    let tables = bridge(&kafka.url("plant"), "queue_messages = 'unlimited'\nmode = 'paused'");
     for _ in 0..setting("NIGHTJAR_SINK_ROUNDS", 3) {
-        let java =
-            kafka.tool(&format!("produce plant {count} {}", 1_000 * RECORD_BYTES / PARTITIONS))[0].as_f64().unwrap();
-        let mut broker = Broker::configured_with(&config(&tables), &[], &["store.segment_size=64MiB"]);
-        let messages = (0..count).map(reading).map(|(topic, payload)| Publish::new(&topic, payload));
-        assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);
-        // After a restart the backlog is on disk, and the memory that publishing needed is free.
-        broker.restart();
-        let (begin, mut resident) = (Instant::now(), Vec::new());
-        ctl(&broker, &["bridge", "resume", "out"]);
-        while status(&broker)["account"]["queued"] != 0 {
-            resident.push(broker.resident_kib() >> 10);
-            std::thread::sleep(ms(250));
-        }
-        let [sink, java] = [begin.elapsed().as_secs_f64(), java / 1e3].map(|seconds| count as f64 / seconds);
-        assert_eq!(account(&broker)["delivered"], count);
-        let samples: Vec<_> = resident.iter().step_by(resident.len() / 10 + 1).collect();
-        println!(
-            "sink {sink:.0} records/s, Java {java:.0} records/s, ratio {:.2}; resident MiB: {samples:?}",
-            sink / java
-        );
+        let java_ms = kafka.tool(&format!("produce plant {count} {}", 1_000 * RECORD_BYTES / PARTITIONS))[0].as_f64();
+        let java = count as f64 * 1e3 / java_ms.unwrap();
+        println!("Java: {java:.0} records/s; ratio {:.2}", drain(&kafka, count, "") / java);
+        drain(&kafka, count, "filter = 'payload.value > 20'");
     }
 }
