@@ -49,10 +49,10 @@ pub(crate) fn queue_by_name<'a>(shard: &'a Shard, name: &str) -> Option<&'a Sess
 
 /// Consumes the queue of a sink's session. It depends on the session's connection for ownership and permissions.
 pub struct Consumer {
-    broker: Arc<Broker>,
+    pub(crate) broker: Arc<Broker>,
     subscriber: Arc<Subscriber>,
     client: Arc<ClientHandle>,
-    queue: QueueId,
+    pub(crate) queue: QueueId,
     next: u64,
 }
 
@@ -131,14 +131,7 @@ impl Consumer {
         }
     }
 
-    /// Like [`Self::acknowledge`], for messages that are counted as discarded.
-    pub fn discard(&self, reason: Reason, sequences: Vec<u64>) {
-        if !sequences.is_empty() {
-            self.remove(discarding(&self.broker, self.queue, reason, sequences));
-        }
-    }
-
-    fn remove(&self, mut ops: Vec<(ShardId, Op)>) {
+    pub(crate) fn remove(&self, mut ops: Vec<(ShardId, Op)>) {
         let (shard, session) = self.queue;
         let store = &self.broker.store;
         let refuses = store.lock(shard).session(session).is_some_and(|queue| queue.limits().policy == Overflow::Refuse);
@@ -152,26 +145,7 @@ impl Consumer {
     }
 }
 
-fn discarding(broker: &Broker, (shard, queue): QueueId, reason: Reason, sequences: Vec<u64>) -> Vec<(ShardId, Op)> {
-    let mut ops = Vec::new();
-    let op = match crate::dead_letters::enable(broker, shard, &mut ops) {
-        true => Op::Discard { queue, reason, sequences },
-        false => Op::RemoveEntries { session: queue, sequences },
-    };
-    ops.push((shard, op));
-    ops
-}
-
 impl Handle {
-    /// Removes messages that an MQTT bridge has filtered. They are filtered again if the process dies before a sync.
-    #[doc(hidden)]
-    pub fn discard_filtered(&self, client_id: &str, sequences: Vec<u64>) {
-        if let Some(queue) = self.queue_id(client_id).filter(|_| !sequences.is_empty()) {
-            self.broker.store.submit_ops_unsynced(&mut discarding(&self.broker, queue, Reason::Filtered, sequences));
-            flush::flush();
-        }
-    }
-
     /// A consumer for the session of a sink, if that is connected to this node.
     #[doc(hidden)]
     #[must_use]
