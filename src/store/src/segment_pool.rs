@@ -364,6 +364,20 @@ impl SegmentPool {
         }
     }
 
+    /// Preallocates a segment, which is shorter than `wanted` if other programs have filled the disk since that was chosen.
+    /// It could otherwise take the space of the checkpoint that has to free the journal.
+    fn add_spare(&self, wanted: u64, free: u64) -> io::Result<()> {
+        let length = wanted.min(1 << (free / 4).max(MIN_SEGMENT_BYTES).ilog2());
+        let name = self.create(length, Pace::InSteps)?;
+        if length > MIN_SEGMENT_BYTES && self.files.free_space().is_ok_and(|free| free < length) {
+            // The disk has filled up meanwhile.
+            self.delete(name, length);
+        } else {
+            self.state.lock().ready.push((name, length));
+        }
+        Ok(())
+    }
+
     /// Allocates missing files. Returns whether the pool is full now.
     fn fill_pool(&self) -> io::Result<bool> {
         let (ready, length, reserve) = {
@@ -372,8 +386,7 @@ impl SegmentPool {
         };
         let space = self.files.free_space()?;
         if ready < MIN_READY_FILES && space > length + self.floor() / 2 {
-            let name = self.create(length, Pace::InSteps)?;
-            self.state.lock().ready.push((name, length));
+            self.add_spare(length, space)?;
         }
         if !reserve && space > self.reserve_length() + self.floor() {
             let length = self.reserve_length();
@@ -410,6 +423,18 @@ mod tests {
         pool.stop();
         assert!(pool.create(LENGTH, Pace::InSteps).is_err());
         assert_eq!(disk.used(), 2 * LENGTH);
+    }
+
+    #[test]
+    fn a_spare_leaves_room_for_a_checkpoint_on_a_disk_that_others_have_filled() {
+        let disk = SimDisk::new(1);
+        let pool = SegmentPool::open(Arc::new(disk.clone()), LENGTH, 0, 0, 0).unwrap();
+        pool.state.lock().next_length = LENGTH;
+        disk.set_capacity(LENGTH + LENGTH / 4);
+        pool.add_spare(LENGTH, 8 * LENGTH).unwrap();
+        assert_eq!(disk.used(), 0, "it was filled during the allocation");
+        pool.fill_pool().unwrap();
+        assert_eq!(disk.used(), LENGTH / 4);
     }
 
     #[test]
