@@ -34,6 +34,7 @@ simulate:
 # tests/long.sh lists the parts; PART=kill_nodes runs one of them.
 test-long:
 	tests/setup.sh
+	$(if $(if $(PART),$(findstring kafka,$(PART)),all),tests/build-java.sh tests/sink/java target/sink-servers)
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/long.sh $(PART)
 
 # Prints how costs scale with ten times as many sessions, messages or filters.
@@ -71,10 +72,11 @@ test-clients:
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/interop/drivers/run.sh
 
 # Installs Apache Kafka and QuestDB from Maven Central, and tests the sinks against them, one server at a time.
+test-kafka: export NEXTEST_TEST_THREADS = 1
+test-kafka: export RUST_TEST_THREADS = 1
 test-kafka:
 	tests/build-java.sh tests/sink/java target/sink-servers
-	NEXTEST_TEST_THREADS=1 RUST_TEST_THREADS=1 CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" \
-		tests/run.sh --test sink -- --ignored kafka:: questdb
+	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test sink -- --ignored kafka:: questdb
 
 # Builds the image from source and tests it with docker-compose.yml, using the host's Docker daemon or a private one.
 test-containers:

@@ -51,9 +51,9 @@ kill_delays() { NIGHTJAR_DELAYED_ROUNDS=${NIGHTJAR_DELAYED_ROUNDS:-60} cargo_tes
 delay_a_million() { cargo_test --test migration a_million -- --ignored; }
 # For meaningful figures, NIGHTJAR_BIN must name an optimised binary. NIGHTJAR_SINK_BACKLOG sets the number of messages.
 drain_a_sink() { cargo_test --test sink long::a_backlog -- --ignored; }
-with_kafka() { tests/build-java.sh tests/sink/java target/sink-servers && cargo_test --test sink "$1" -- --ignored; }
-drain_to_kafka() { NIGHTJAR_OPTIMISE_JAVA=1 with_kafka kafka_long::backlog; }
-kill_kafka() { NIGHTJAR_SINK_ROUNDS=${NIGHTJAR_SINK_ROUNDS:-50} with_kafka kafka_long::no_message; }
+# `make test-long` installs Kafka for these two.
+drain_to_kafka() { NIGHTJAR_OPTIMISE_JAVA=1 cargo_test --test sink kafka_long::backlog -- --ignored; }
+kill_kafka() { NIGHTJAR_SINK_ROUNDS=${NIGHTJAR_SINK_ROUNDS:-50} cargo_test --test sink kafka_long::no_message -- --ignored; }
 kill_nodes() { NIGHTJAR_NODES_ROUNDS=60 cargo_test --test cluster long_run -- --ignored; }
 kill_two_of_five() { NIGHTJAR_NODES_ROUNDS=40 cargo_test --test cluster of_five -- --ignored; }
 keep_leaders() { NIGHTJAR_BUSY_SECONDS=600 cargo_test --test cluster busy -- --ignored; }

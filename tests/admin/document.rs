@@ -329,6 +329,10 @@ const CHANGE: &str = r##"
     409 PUT /api/v1/bridges/hub {"address": "mqtt://127.0.0.1:1"}
     422 PATCH /api/v1/bridges/hub {"mode": "asleep"}
     200 PATCH /api/v1/bridges/hub {"mode": "paused"}
+    200 POST /api/v1/bridges/hub/test {}
+    200 POST /api/v1/bridges/hub/test {"topic": "t/a", "payload": "1"}
+    404 POST /api/v1/bridges/nobody/test {}
+    422 POST /api/v1/bridges/hub/test {"send": true}
     200 POST /api/v1/bridges/hub/resume
     200 POST /api/v1/bridges/hub/drain
     200 POST /api/v1/bridges/hub/pause
