@@ -3,6 +3,7 @@
 use crate::node::NodeShared;
 use crate::node::config_watch::ConfigWatch;
 use crate::node::files::Credential;
+use crate::node::peer_rules::Announced;
 use crate::node::reload::{ReloadError, ReloadOutcome};
 use futures_util::future;
 use hyper::body::Bytes;
@@ -69,8 +70,10 @@ impl NodeApi for NodeShared {
     fn reload_others_with_warnings(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>> {
         match &self.member {
             Some(member) => {
-                let both =
-                    future::join(Arc::clone(member).reload_others_with_warnings(ask), self.peer_rules.announced());
+                let both = future::join(
+                    Arc::clone(member).reload_others_with_warnings(ask),
+                    self.peer_rules.announced(Announced::ToAll),
+                );
                 Box::pin(async { both.await.0 })
             }
             None => Box::pin(future::ready(Vec::new())),

@@ -247,7 +247,7 @@ pub(super) async fn prepare_bridges(
         tracing::warn!("this node has not caught up with the cluster: its users, groups and roles may be outdated");
     }
     shared.peer_rules.announce();
-    shared.peer_rules.announced().await;
+    shared.peer_rules.announced(super::peer_rules::Announced::ToReachable).await;
     shared.make_first_administrator().await;
     Ok(())
 }

@@ -19,6 +19,8 @@ use tokio::sync::{Notify, watch};
 
 /// How often the node looks for peers that lack its rules.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while a reload waits.
+const WAITING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A node's rules outlast its restart, but a lost node must not keep a revoked permission queueing.
 const MAX_POLLS_DOWN: u32 = 300;
 /// A reload or a start does not wait longer than this for a stalled peer.
@@ -30,8 +32,17 @@ const MAX_TEXT_BYTES: usize = 2 << 20;
 pub(super) struct PeerRules {
     known: Mutex<Known>,
     wake: Notify,
-    /// False from a change of this node's rules until all reachable peers have been asked.
-    is_announced: watch::Sender<bool>,
+    announced: watch::Sender<Announced>,
+}
+
+/// Which peers have been sent this node's current rules.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Announced {
+    #[default]
+    NotYet,
+    ToReachable,
+    /// A node that has just started can acknowledge messages before this node hears from it.
+    ToAll,
 }
 
 #[derive(Default)]
@@ -94,16 +105,16 @@ impl PeerRules {
 
     /// Starts an exchange without waiting for the next poll.
     pub(super) fn announce(&self) {
-        self.is_announced.send_replace(false);
+        self.announced.send_replace(Announced::NotYet);
         self.wake.notify_one();
     }
 
-    /// Waits until the reachable peers have this node's rules.
-    pub(super) fn announced(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut is_announced = self.is_announced.subscribe();
+    /// Waits until these peers have this node's rules.
+    pub(super) fn announced(&self, wanted: Announced) -> impl Future<Output = ()> + Send + use<> {
+        let mut announced = self.announced.subscribe();
         async move {
-            let _ = task::timeout(ANNOUNCE_TIMEOUT, async { is_announced.wait_for(|is_done| *is_done).await.is_ok() })
-                .await;
+            let _ =
+                task::timeout(ANNOUNCE_TIMEOUT, async { announced.wait_for(|to| *to >= wanted).await.is_ok() }).await;
         }
     }
 
@@ -121,8 +132,10 @@ impl PeerRules {
     pub(super) async fn run(&self, member: Option<&Arc<Member>>, broker: &Broker) {
         let Some(member) = member else { return std::future::pending().await };
         loop {
-            let _ = task::timeout(POLL_INTERVAL, self.wake.notified()).await;
-            let nodes = peers::reachable(member);
+            let interval = if self.announced.receiver_count() > 0 { WAITING_POLL_INTERVAL } else { POLL_INTERVAL };
+            let _ = task::timeout(interval, self.wake.notified()).await;
+            let others = member.status().nodes.into_iter().filter(|node| !node.this);
+            let (nodes, unreachable): (Vec<_>, Vec<_>) = others.partition(|node| node.up);
             let digest = {
                 let mut known = self.known.lock();
                 known.peers.retain(|id, peer| {
@@ -141,7 +154,12 @@ impl PeerRules {
                 }
             }
             let known = self.known.lock();
-            self.is_announced.send_replace(known.own["digest"] == digest);
+            let has_ours = |node: &NodeStatus| known.peers.get(&node.id).is_some_and(|peer| peer.has_ours);
+            self.announced.send_replace(match known.own["digest"] == digest {
+                false => Announced::NotYet,
+                true if unreachable.iter().all(has_ours) => Announced::ToAll,
+                true => Announced::ToReachable,
+            });
         }
     }
 

@@ -98,7 +98,7 @@ pub(super) fn for_other_node(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<S
         let reloading = Arc::clone(&shared);
         let reload = move || reloading.reload().map_err(|why| why.to_string());
         let outcome = task::blocking("reload", reload).await.map_err(|error| error.to_string())??;
-        shared.peer_rules.announced().await;
+        shared.peer_rules.announced(super::peer_rules::Announced::ToAll).await;
         let pending = outcome.changes.needs_restart.iter().map(|key| format!("{key} takes effect after a restart"));
         Ok(outcome.warnings.into_iter().chain(pending).collect())
     })
