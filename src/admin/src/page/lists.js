@@ -82,6 +82,8 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
   }
 
   async function refresh() {
+    // A periodic refresh can precede the timer. Its rows must match the address, or Back would lose the filter.
+    if (timer) applyFilters();
     const question = (asked += 1);
     const answer = await ask({ ...request(), limit: PAGE, cursor });
     // An answer to what was typed before must not overwrite the one to what was typed since.
@@ -102,7 +104,9 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
 
   const now = () => refresh().catch((error) => result.show(error.message, true));
 
-  function filtered() {
+  function applyFilters() {
+    clearTimeout(timer);
+    timer = undefined;
     before.length = 0;
     first = 0;
     cursor = null;
@@ -110,6 +114,10 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
     const pairs = Object.entries(wanted()).filter(([, value]) => value !== '');
     const query = pairs.length ? '?' + new URLSearchParams(pairs) : '';
     history.replaceState(null, '', location.hash.split('?')[0] + query);
+  }
+
+  function filtered() {
+    applyFilters();
     now();
   }
 
