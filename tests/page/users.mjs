@@ -25,7 +25,7 @@ async function begin() {
   const answer = (name) => page.getByRole('dialog').getByRole('button', { name }).click();
   for (const [choice, outcome] of [['Cancel', 'Cancelled: nothing changed.'], ['Enable', 'Dynamic security is on.']]) {
     await main.locator('button[aria-disabled]').waitFor({ state: 'detached' });
-    await send('Set up dynamic security', { 'User name': 'admin', Password: 'first' }, 'Create administrator');
+    await send('Set up dynamic security', { 'User name': 'admin', Password: 'first' }, 'Create MQTT administrator');
     await page.getByRole('dialog').getByText('Anonymous clients lose access').waitFor();
     await answer(choice);
     await main.getByText(outcome).waitFor();

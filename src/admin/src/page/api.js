@@ -38,7 +38,7 @@ export function item(kind, name) {
 }
 
 /** Asks and gives back the open answer; throws for anything but success. */
-export async function open(path, { method = 'GET', parameters = {}, body, signal } = {}) {
+export async function open(path, { method = 'GET', parameters = {}, body, signal, expects401 = false } = {}) {
   const options = { method, signal, credentials: 'same-origin', cache: 'no-store', headers: { Accept: 'application/json' } };
   if (body !== undefined) {
     options.headers['Content-Type'] = 'application/json';
@@ -55,7 +55,7 @@ export async function open(path, { method = 'GET', parameters = {}, body, signal
   compareClocks(answer.headers.get('Date'), sentAt);
   if (answer.ok) return answer;
   const told = await answer.json().catch(() => ({}));
-  if (answer.status === 401 && !(path === 'login' && method === 'POST')) onLogin();
+  if (answer.status === 401 && !expects401) await onLogin();
   throw new ApiError(answer.status, told.error || `the broker returned HTTP ${answer.status}`, told);
 }
 

@@ -11,6 +11,7 @@ import { deadLetterQueue, deadLetters } from './dead-letters.js';
 import { disconnected } from './devices.js';
 import { visible } from './format.js';
 import { clients, sessions, subscriptions } from './lists.js';
+import { currentLogin, isLoggedOut, logOut, loginPage, may, ownAccount, setLogin } from './login.js';
 import { node, nodes } from './nodes.js';
 import { overview } from './overview.js';
 import { message, retained } from './retained.js';
@@ -18,13 +19,16 @@ import { explain } from './story.js';
 import { topicPage } from './topic.js';
 import { trace } from './trace.js';
 import { topicTree } from './tree.js';
-import { field, h, outcome, run, say } from './ui.js';
+import { h, say } from './ui.js';
 import { group, role, roles, user, users } from './users.js';
 
 const EVERY = 2000;
 const SLOWEST = 30_000;
 
-/** Section, path, title, the screen of the whole list, and the screen of one item. A section opens with its first screen. */
+/**
+ * Section, path, title, the screen of the whole list, the screen of one item, and the role that they require. A section opens
+ * with its first screen.
+ */
 const SCREENS = [
   ['Overview', '', 'Overview', overview],
   ['Clients', 'clients', 'Connected', clients, client],
@@ -33,7 +37,7 @@ const SCREENS = [
   ['Clients', 'subscriptions', 'Subscriptions', subscriptions],
   ['Topics', 'topics', 'Explorer', topicTree, topicPage],
   ['Topics', 'retained', 'Retained', retained, message],
-  ['Topics', 'console', 'Console', console_],
+  ['Topics', 'console', 'Console', console_, null, 'operator'],
   ['Diagnose', 'explain', 'Explain', explain],
   ['Diagnose', 'trace', 'Trace', trace],
   ['Diagnose', 'alerts', 'Alert history', alertHistory],
@@ -41,10 +45,11 @@ const SCREENS = [
   ['Broker', 'nodes', 'Nodes', nodes, node],
   ['Broker', 'bridges', 'Bridges', bridges, bridge],
   ['Broker', 'config', 'Config', config],
-  ['Access', 'users', 'Users', users, user],
-  ['Access', 'roles', 'Roles', roles, role],
+  ['Access', 'users', 'MQTT users', users, user],
+  ['Access', 'roles', 'MQTT roles', roles, role],
   ['Access', 'groups', null, users, group],
-].map(([section, path, title, all, one]) => ({ section, path, title, all, one }));
+  [null, 'account', null, ownAccount],
+].map(([section, path, title, all, one, needs = 'viewer']) => ({ section, path, title, all, one, needs }));
 
 const main = document.getElementById('main');
 const nav = document.getElementById('nav');
@@ -60,13 +65,13 @@ let failures = 0;
 // Counts the screens, so that an answer for one that was left is not shown on the next.
 let turn = 0;
 
-const sections = SCREENS.filter((entry, index) => entry.section !== SCREENS[index - 1]?.section);
+const sections = SCREENS.filter((entry, index) => entry.section && entry.section !== SCREENS[index - 1]?.section);
 nav.append(...sections.map(({ section, path }) => h('a', { href: `#/${path}` }, section)));
 
 function showNavigation(current) {
   const mark = (link, isCurrent) => (isCurrent ? link.setAttribute('aria-current', 'page') : link.removeAttribute('aria-current'));
   sections.forEach(({ section }, index) => mark(nav.children[index], section === current?.section));
-  const pages = SCREENS.filter((entry) => entry.title && entry.section === current?.section);
+  const pages = SCREENS.filter((entry) => entry.title && entry.section === current?.section && may(entry.needs));
   subnav.replaceChildren(...pages.map((entry) => h('a', { href: `#/${entry.path}`, 'aria-current': entry === current && 'page' }, entry.title)));
   subnav.hidden = pages.length < 2;
 }
@@ -92,7 +97,10 @@ function route(moved) {
     rest = cut < 0 ? '' : decodeURIComponent(path.slice(cut + 1));
   } catch { /* an address that nobody made here */ }
   const parameters = new URLSearchParams(query);
-  if (!entry || (rest && !entry.one)) show(nowhere);
+  // The screens depend on the role, so the first refresh routes again when it has read the login.
+  if (!currentLogin()) show(() => ({ title: 'Loading' }));
+  else if (!entry || (rest && !entry.one)) show(nowhere);
+  else if (!may(entry.needs)) show((root) => forbidden(root, entry.needs), entry);
   else show((root) => (rest ? entry.one : entry.all)(root, rest, parameters), entry);
   if (moved) {
     main.focus({ preventScroll: true });
@@ -103,6 +111,11 @@ function route(moved) {
 function nowhere(root) {
   root.append(h('p', { class: 'panel empty' }, 'Page not found. ', h('a', { href: '#/' }, 'Go to the overview')));
   return { title: 'Not found' };
+}
+
+function forbidden(root, role) {
+  root.append(h('h1', {}, 'Access denied'), h('p', { class: 'panel empty' }, `This page requires the ${role} role.`));
+  return { title: 'Access denied' };
 }
 
 function schedule(delay) {
@@ -118,9 +131,15 @@ async function ask() {
   let known = false;
   try {
     const begun = Date.now();
-    const [status, attention] = await Promise.all([asking.status && api('status'), api('alerts')]);
+    const before = currentLogin();
+    const [login, status, attention] = await Promise.all([api('login'), asking.status && api('status'), before && api('alerts')]);
     known = true;
     if (mine !== turn) return;
+    setLogin(login);
+    if (currentLogin().role !== before?.role || currentLogin().account !== before.account) {
+      route(false);
+      return;
+    }
     showHealth(attention);
     asking.status?.(status, attention);
     await asking.refresh?.();
@@ -158,40 +177,16 @@ function showHealth(attention) {
   ownNode().then((node) => say(where, node ? `on ${visible(node)}` : ''), () => {});
 }
 
-/** Hides the destructive actions from a read-only user. The broker refuses all changes anyway. */
-function showScope() {
-  api('login').then(({ scope }) => document.body.classList.toggle('read-only', scope === 'read'), () => {});
-}
-
-function login(root) {
-  const token = field('Token', { type: 'password', required: true, autocomplete: 'current-password',
-    hint: 'Enter the token from the admin.token file in the data directory. If the configuration sets admin.token, enter that value.' });
-  const button = h('button', {}, 'Log in');
-  const result = outcome();
-  const form = h('form', { class: 'panel login' }, h('h1', {}, 'Nightjar'), token.element, button, result.element);
-  form.addEventListener('submit', (event) => {
-    event.preventDefault();
-    run(button, result, async () => {
-      try {
-        await api('login', { method: 'POST', body: { token: token.input.value.trim() } });
-      } catch (error) {
-        throw error.status === 401 || error.status === 403 ? new Error('invalid token') : error;
-      }
-      document.body.classList.remove('out');
-      showScope();
-      route(true);
-    });
-  });
-  root.append(form);
-  setTimeout(() => token.input.focus(), 0);
-  return { title: 'Log in', login: true };
-}
-
-whenLoggedOut(() => {
-  if (screen?.login) return;
+whenLoggedOut(async () => {
+  if (screen?.login || !(await isLoggedOut()) || screen?.login) return;
+  setLogin(null);
   document.body.classList.add('out');
   health.hidden = trouble.hidden = unheard.hidden = true;
-  show(login);
+  for (const dialog of document.querySelectorAll('dialog')) dialog.close();
+  show((root) => loginPage(root, () => {
+    document.body.classList.remove('out');
+    route(true);
+  }));
 });
 
 document.getElementById('skip').addEventListener('click', (event) => {
@@ -205,7 +200,7 @@ document.getElementById('search').addEventListener('keydown', (event) => {
   location.hash = `#/explain?${new URLSearchParams({ about: input.value })}`;
   input.value = '';
 });
-document.getElementById('logout').addEventListener('click', () => api('login', { method: 'DELETE' }).then(() => location.reload(), (error) => {
+document.getElementById('logout').addEventListener('click', () => logOut().catch((error) => {
   say(trouble, `Logout failed: ${error.message}.`);
   trouble.hidden = false;
 }));
@@ -213,5 +208,4 @@ window.addEventListener('hashchange', () => {
   if (!screen?.login) route(true);
 });
 document.addEventListener('visibilitychange', () => schedule(0));
-showScope();
 route(false);

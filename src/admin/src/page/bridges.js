@@ -192,7 +192,7 @@ export function bridge(root, id) {
   const mistakes = h('ul', { class: 'mistakes' });
   const state = h('span', { class: 'state' });
   const buttons = Object.fromEntries(Object.entries(ACTIONS).map(([kind, [, action]]) => {
-    const button = h('button', { type: 'button', class: kind === 'remove' ? 'danger' : '', hidden: true }, action);
+    const button = h('button', { type: 'button', class: { remove: 'danger needs-administrator', reset: 'needs-administrator' }[kind] ?? 'needs-operator', hidden: true }, action);
     button.addEventListener('click', async () => { if (await act(kind, id, queued, button, result, mistakes)) refresh().catch(() => {}); });
     return [kind, button];
   }));

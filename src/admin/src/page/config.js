@@ -2,6 +2,7 @@
 
 import { api, ownNode } from './api.js';
 import { visible } from './format.js';
+import { may } from './login.js';
 import { differencesPanel, reloadPanel } from './reload.js';
 import { field, h, outcome, panel, run, say } from './ui.js';
 
@@ -12,14 +13,12 @@ export function config(root) {
   const differences = differencesPanel();
   const level = field('Log level', { hint: 'Applies until the next restart or reload.' }, LEVELS);
   const set = outcome();
-  const scope = h('p', { class: 'note' });
+  level.input.disabled = !may('operator');
   const heading = h('h1', {}, 'Configuration');
   root.append(
     heading,
     h('div', { class: 'columns' }, reloadPanel(refresh), differences.element),
-    h('div', { class: 'columns' },
-      panel('Logging', level.element, set.element),
-      panel('Dashboard access', scope)),
+    panel('Logging', level.element, set.element),
     panel('Effective configuration', h('p', { class: 'note' }, 'All settings and their current values. Secrets are masked.'), text));
 
   // An answer asked for before a choice does not undo it.
@@ -33,8 +32,7 @@ export function config(root) {
 
   async function read() {
     const before = choices;
-    const [effective, log, who] = await Promise.all([api('config'), api('log'), api('login')]);
-    say(scope, who.scope === 'read' ? 'You have read-only access.' : 'You have read and write access.');
+    const [effective, log] = await Promise.all([api('config'), api('log')]);
     say(text, effective.toml);
     ownNode().then((node) => node && say(heading, `Configuration of ${visible(node)}`), () => {});
     const now = String(log.level).toLowerCase();

@@ -137,7 +137,6 @@ export function console_(root) {
 
   root.append(
     h('div', { class: 'heading' }, h('h1', {}, 'Console'), h('div', { class: 'row' }, state, connect)),
-    h('p', { class: 'is-warn if-read-only' }, 'The console needs the admin token. You have read-only access.'),
     result.element,
     h('div', { class: 'columns' },
       panel('Subscribe', subscribing, subscriptions),

@@ -104,7 +104,7 @@ export function deadLetterQueue(root, id, parameters) {
   });
   const actions = panel('Replay or discard', h('div', { class: 'stack' },
     h('p', { class: 'note' }, 'To replay to another destination, enter a client ID, $bridge/NAME or $share/GROUP/FILTER.'), form));
-  actions.classList.add('writes');
+  actions.classList.add('needs-operator');
   const known = h('div', { class: 'columns', hidden: true }, panel('Queue', summary.element), actions);
   // The list has no filters, because the actions apply to the whole queue.
   root.querySelector('.filters')?.replaceWith(known, result.element);

@@ -124,9 +124,11 @@ export function reloadPanel(refresh) {
     });
     return button;
   });
-  return panel('Reload',
+  const element = panel('Reload',
     h('p', { class: 'note' }, 'Reloads the configuration and the files that it references, first on this node and then on all others. A node that finds an error keeps its settings.'),
     h('div', { class: 'row' }, buttons), result.element, report);
+  element.classList.add('needs-operator');
+  return element;
 }
 
 /** @param {Difference} difference */

@@ -85,7 +85,7 @@ export function message(root, topic) {
   const about = facts();
   const body = payloadView();
   const button = h('button', { type: 'button', class: 'danger' }, 'Delete');
-  const edit = h('button', { type: 'button', class: 'writes' }, 'Edit');
+  const edit = h('button', { type: 'button', class: 'needs-operator' }, 'Edit');
   const text = field('New payload', { rows: 6 });
   const save = h('button', {}, 'Publish');
   const leave = h('button', { type: 'button', class: 'small' }, 'Cancel');

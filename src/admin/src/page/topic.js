@@ -125,7 +125,7 @@ function publishPanel(topic, current, onPublished) {
     });
   });
   const element = panel('Publish', form, result.element);
-  element.classList.add('writes');
+  element.classList.add('needs-operator');
   return element;
 }
 

@@ -229,7 +229,7 @@ function fill(cell, value) {
  * narrow screen each row is a card, unless the table is `compact` (the roles keep it a table to those who listen).
  * Columns: `{ title, value(item), number, sort, minor }`, where `sort` names what the broker sorts by, and a card omits a
  * `minor` column unless the rows are sorted by it; actions:
- * `{ title, danger, run(item, button) }`. `onSort(field)` is called when the heading of a column is chosen.
+ * `{ title, danger, needs, run(item, button) }`, where `needs` is the required role. `onSort(field)` is called when the heading of a column is chosen.
  */
 export function table(caption, columns, { key, actions = [], empty = 'No entries.', compact = false, onSort = null }) {
   const heads = columns.map((c) => {
@@ -255,6 +255,7 @@ export function table(caption, columns, { key, actions = [], empty = 'No entries
     if (actions.length) {
       row.append(h('td', { role: 'cell', class: 'actions' }, actions.map((a) => {
         const button = h('button', { type: 'button', class: a.danger ? 'small danger' : 'small' }, a.title);
+        if (a.needs) button.classList.add(`needs-${a.needs}`);
         button.addEventListener('click', () => a.run(row.item, button));
         return button;
       })));

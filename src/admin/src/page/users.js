@@ -40,7 +40,9 @@ function form(title, fields, button, result, action) {
     event.preventDefault();
     run(submit, result, action);
   });
-  return panel(title, element);
+  const section = panel(title, element);
+  section.classList.add('needs-administrator');
+  return section;
 }
 
 /** Sends a command and throws if it fails. Returns its `no_effect` reason, if any, and its `warnings`. */
@@ -132,7 +134,7 @@ async function switchOff(result) {
 function beginning(result, refresh) {
   const user = field('User name', { value: 'admin', required: true });
   const password = field('Password', { type: 'password', required: true, autocomplete: 'new-password' });
-  const element = form('Set up dynamic security', [user, password], 'Create administrator', result, async () => {
+  const element = form('Set up dynamic security', [user, password], 'Create MQTT administrator', result, async () => {
     await enable(result, { username: user.input.value, password: password.input.value });
     password.input.value = '';
     await refresh();
@@ -166,8 +168,8 @@ export function users(root, _rest, parameters) {
       roles: (row) => held(row.roles, 'role'), groups: (row) => held(row.groups, 'group'),
       disabled: (row) => `${Boolean(row.disabled)} ${row.expires || 'never'}`, connections: (row) => (row.connections || []).length,
     }),
-    title: 'Users', parameters, filters: NAME_FILTER, key: (row) => row.username, empty: 'No users found.',
-    note: 'Dynamic security users and groups. Users from a password file are not listed.',
+    title: 'MQTT users', parameters, filters: NAME_FILTER, key: (row) => row.username, empty: 'No users found.',
+    note: 'The users and groups of dynamic security, with which MQTT clients connect. They cannot log in to the dashboard. Users from a password file are not listed.',
     columns: [
       { title: 'User', sort: 'username', value: (row) => link('user', row.username) },
       { title: 'Roles', sort: 'roles', value: (row) => ({ name: held(row.roles, 'role') || null }) },
@@ -203,7 +205,7 @@ export function users(root, _rest, parameters) {
     report(result, effect, 'Saved.');
   });
   let isOn = false;
-  const toggle = h('button', { type: 'button', hidden: true });
+  const toggle = h('button', { type: 'button', class: 'needs-administrator', hidden: true });
   toggle.addEventListener('click', () => run(toggle, result, async () => {
     await (isOn ? switchOff(result) : enable(result));
     await refresh();
@@ -224,8 +226,8 @@ export function user(root, name) {
   const result = outcome();
   const shown = facts();
   const place = h('div');
-  const disable = h('button', { type: 'button' }, 'Disable');
-  const gone = h('button', { type: 'button', class: 'danger' }, 'Delete');
+  const disable = h('button', { type: 'button', class: 'needs-administrator' }, 'Disable');
+  const gone = h('button', { type: 'button', class: 'danger needs-administrator' }, 'Delete');
   let now = null;
   disable.addEventListener('click', () => run(disable, result, async () => {
     const effect = await send({ command: now.disabled ? 'enableClient' : 'disableClient', username: name });
@@ -265,7 +267,7 @@ export function user(root, name) {
 export function group(root, name) {
   const result = outcome();
   const shown = facts();
-  const gone = h('button', { type: 'button', class: 'danger' }, 'Delete group');
+  const gone = h('button', { type: 'button', class: 'danger needs-administrator' }, 'Delete group');
   gone.addEventListener('click', async () => { if (await remove('group', name, gone, result)) location.hash = '#/users'; });
   root.append(h('h1', {}, `Group ${visibleName(name)}`), panel('Details', shown.element, h('div', { class: 'row' }, gone)), result.element);
   return {
@@ -285,8 +287,8 @@ export function roles(root, _rest, parameters) {
   const result = listOutcome();
   const all = list(root, {
     ask: byName('role', { acls: (row) => (row.acls || []).length }),
-    title: 'Roles', parameters, filters: NAME_FILTER, key: (row) => row.rolename, empty: 'No roles found.',
-    note: 'A role is a set of ACLs that allow or deny access to topics. Assign roles to users and groups.',
+    title: 'MQTT roles', parameters, filters: NAME_FILTER, key: (row) => row.rolename, empty: 'No roles found.',
+    note: 'A role is a set of ACLs that allow or deny access to topics. Assign roles to MQTT users and groups.',
     columns: [
       { title: 'Role', sort: 'rolename', value: (row) => link('role', row.rolename) },
       { title: 'ACLs', sort: 'acls', number: true, value: (row) => count((row.acls || []).length) },
@@ -320,13 +322,13 @@ export function role(root, name) {
     { title: 'Priority', number: true, value: (row) => row.priority },
   ], {
     key: (row) => `${row.acltype}\u0001${row.topic}`, empty: 'This role has no ACLs.',
-    actions: [{ title: 'Remove', danger: true, run: removeAcl }],
+    actions: [{ title: 'Remove', danger: true, needs: 'administrator', run: removeAcl }],
   });
   const decision = field('Decision', {}, ['allow', 'deny']);
   const action = field('Action', {}, ACTIONS);
   const topic = field('Topic filter', { required: true, placeholder: 'plant/%u/#' });
   const priority = field('Priority', { type: 'number', value: 0 });
-  const gone = h('button', { type: 'button', class: 'danger' }, 'Delete role');
+  const gone = h('button', { type: 'button', class: 'danger needs-administrator' }, 'Delete role');
   gone.addEventListener('click', async () => { if (await remove('role', name, gone, result)) location.hash = '#/roles'; });
   root.append(
     h('h1', {}, `Role ${visibleName(name)}`),
