@@ -294,7 +294,7 @@ export function fake(broker, many = 120) {
         const [kind, subject] = ['client', 'topic', 'about'].map((name) => [name, query.get(name)]).find(([, value]) => value);
         return subject === 'nobody' ? { ...none, missing: attention().missing } : stories(kind === 'about' ? 'client' : kind, subject);
       }
-      case 'GET config': return { toml: `data = "/var/lib/nightjar"\ndurability = "sync"\n\n[admin]\naddress = "127.0.0.1:9883"\ntoken = "***"\n# ${ODD.markup}\n${'origins = ["' + 'x'.repeat(160) + '"]'}\n` };
+      case 'GET config': return { toml: `data = "/var/lib/nightjar"\ndurability = "sync"\nworkers = "cores" # default\n\n[sys]\npresence = false # default\n\n[admin]\naddress = "127.0.0.1:9883"\ntoken = "***"\n# ${ODD.markup}\n${'origins = ["' + 'x'.repeat(160) + '"]'}\n` };
       case 'GET log': return { level: state.level };
       case 'PUT log':
         state.level = body.level;

@@ -42,8 +42,9 @@ async function preview(page, state) {
 
 async function reload(page, state) {
   const n2 = { node: 'n2', reloaded: true };
-  state.reload = { applied: [], needs_restart: [], others: [n2] };
-  await press(page, 'Reload configuration', 'All nodes reloaded', ['Node n1: reloaded', 'No changes', 'Node n2: reloaded']);
+  // The request reaches n3, although n1 has answered the others.
+  state.reload = { applied: [], needs_restart: [], others: [{ node: 'n1', reloaded: true }, n2] };
+  await press(page, 'Reload configuration', 'All nodes reloaded', ['Node n3: reloaded', 'No changes', 'Node n1: reloaded', 'Node n2: reloaded']);
   equal('the reloaded nodes', state.reloadedNodes, 'all');
 
   state.reload = { applied: ['access.rules'], needs_restart: [], others: [n2, { node: 'n3', reloaded: false, why: ODD.markup }], warnings: ['unused rule'] };

@@ -45,6 +45,7 @@ pub const ASSETS: &[Asset] = &[
     asset!(SCRIPT, "forms.js"),
     asset!(SCRIPT, "history.js"),
     asset!(SCRIPT, "lists.js"),
+    asset!(SCRIPT, "local-node.js"),
     asset!(SCRIPT, "login.js"),
     asset!(SCRIPT, "mqtt.js"),
     asset!(SCRIPT, "nodes.js"),

@@ -1,8 +1,8 @@
 // The history of the alerts.
 
-import { api } from './api.js';
 import { brokerTime, duration, fullTime, told, visible } from './format.js';
 import { inBrowser, list } from './lists.js';
+import { readLocal } from './local-node.js';
 
 /**
  * @typedef {{ began_at: string, cleared_at: string | null, kind: string, severity: string, text: string, node: string | null,
@@ -24,7 +24,7 @@ const text = (row) => (row.node ? `${visible(row.node)}: ` : '') + told(row.text
  * @param {URLSearchParams} parameters
  */
 export function alertHistory(root, _rest, parameters) {
-  const all = async () => (await api('alerts/history')).map((/** @type {any} */ { alert, ...times }) => ({ ...times, ...alert }));
+  const all = async () => (await readLocal('alerts/history')).map((/** @type {any} */ { alert, ...times }) => ({ ...times, ...alert }));
   return list(root, {
     title: 'Alert history', parameters, usual: '', empty: 'No alerts since this node started.',
     note: 'Active alerts, and the last 200 that have cleared since this node started.',

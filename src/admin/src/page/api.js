@@ -37,6 +37,19 @@ export function item(kind, name) {
   return /^\.\.?$/.test(name) ? `${kind}/-?name=${name}` : `${kind}/${segment(name)}`;
 }
 
+/** Sends a request. A read is repeated if it reaches no broker, because a load balancer sends the next attempt to another node. */
+async function send(url, options) {
+  for (let retries = options.method === 'GET' ? 2 : 0; ; retries -= 1) {
+    try {
+      const answer = await fetch(url, options);
+      const isFromProxy = [502, 503, 504].includes(answer.status) && !answer.headers.get('Content-Type')?.includes('json');
+      if (!isFromProxy || !retries) return answer;
+    } catch (error) {
+      if (error.name === 'AbortError' || !retries) throw error;
+    }
+  }
+}
+
 /** Asks and gives back the open answer; throws for anything but success. */
 export async function open(path, { method = 'GET', parameters = {}, body, signal, expects401 = false } = {}) {
   const options = { method, signal, credentials: 'same-origin', cache: 'no-store', headers: { Accept: 'application/json' } };
@@ -47,7 +60,7 @@ export async function open(path, { method = 'GET', parameters = {}, body, signal
   const sentAt = Date.now();
   let answer;
   try {
-    answer = await fetch(address('api/v1/' + path + query(path, parameters)), options);
+    answer = await send(address('api/v1/' + path + query(path, parameters)), options);
   } catch (error) {
     if (error.name === 'AbortError') throw error;
     throw new ApiError(0, 'the broker is not responding');
@@ -59,13 +72,15 @@ export async function open(path, { method = 'GET', parameters = {}, body, signal
   throw new ApiError(answer.status, told.error || `the broker returned HTTP ${answer.status}`, told);
 }
 
-/** Asks and reads the answer. A question without an answer after 15 seconds has failed. */
+/** Asks and reads the answer. A question without an answer after `options.seconds`, by default 15, has failed. */
 export async function api(path, options = {}) {
   const given = new AbortController();
-  const timer = setTimeout(() => given.abort(), 15000);
+  const timer = setTimeout(() => given.abort(), (options.seconds ?? 15) * 1000);
   try {
     const answer = await open(path, { ...options, signal: given.signal });
-    const text = await answer.text();
+    const text = await answer.text().catch((error) => {
+      throw error.name === 'AbortError' ? error : new ApiError(0, 'the connection to the broker was lost');
+    });
     return text ? JSON.parse(text) : {};
   } catch (error) {
     if (error.name === 'AbortError') throw new ApiError(0, 'the request timed out');
@@ -73,12 +88,4 @@ export async function api(path, options = {}) {
   } finally {
     clearTimeout(timer);
   }
-}
-
-let own = null;
-
-/** The name of the node that serves the page; `null` if it is standalone. */
-export function ownNode() {
-  own ||= api('nodes').then((all) => all.find((node) => node.this)?.name ?? null, (error) => { own = null; throw error; });
-  return own;
 }

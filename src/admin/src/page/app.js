@@ -1,7 +1,7 @@
 // Which screen is shown, how often it asks, and who may see it.
 
 import { alertHistory } from './alerts.js';
-import { api, ownNode, whenLoggedOut } from './api.js';
+import { api, whenLoggedOut } from './api.js';
 import { sign, verdict } from './attention.js';
 import { bridge, bridges } from './bridges.js';
 import { client } from './client.js';
@@ -11,6 +11,7 @@ import { deadLetterQueue, deadLetters } from './dead-letters.js';
 import { disconnected } from './devices.js';
 import { visible } from './format.js';
 import { clients, sessions, subscriptions } from './lists.js';
+import { avoidNodes, localNode, readLocal } from './local-node.js';
 import { currentLogin, isLoggedOut, logOut, loginPage, may, ownAccount, setLogin } from './login.js';
 import { node, nodes } from './nodes.js';
 import { overview } from './overview.js';
@@ -132,7 +133,7 @@ async function ask() {
   try {
     const begun = Date.now();
     const before = currentLogin();
-    const [login, status, attention] = await Promise.all([api('login'), asking.status && api('status'), before && api('alerts')]);
+    const [login, status, attention] = await Promise.all([api('login'), asking.status && readLocal('status'), before && api('alerts')]);
     known = true;
     if (mine !== turn) return;
     setLogin(login);
@@ -174,7 +175,7 @@ function showHealth(attention) {
   const silent = attention.missing.map((node) => `${node.node} ${node.why}`).join(', ');
   unheard.hidden = !silent || screen.title === 'Overview';
   say(unheard, unheard.hidden ? '' : visible(`Data is incomplete: ${silent}.`));
-  ownNode().then((node) => say(where, node ? `on ${visible(node)}` : ''), () => {});
+  avoidNodes(attention.missing.map((node) => node.node)).then(localNode).then((node) => say(where, node ? `on ${visible(node)}` : ''), () => {});
 }
 
 whenLoggedOut(async () => {

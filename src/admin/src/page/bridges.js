@@ -82,7 +82,7 @@ export function bridges(root, _rest, parameters) {
 }
 
 /** Asks what becomes of a topic. */
-function mapper(bridge) {
+function mapper(bridge, node) {
   const topic = field('Topic', { placeholder: 'plant/7/temperature', required: true });
   const result = outcome();
   const answer = facts();
@@ -93,7 +93,7 @@ function mapper(bridge) {
     event.preventDefault();
     run(button, result, async () => {
       result.show('');
-      const found = await api(`bridges/${segment(bridge)}/map`, { parameters: { topic: topic.input.value } });
+      const found = await api(`bridges/${segment(bridge)}/map`, { parameters: { topic: topic.input.value, node: node() } });
       const pairs = [['Outbound: remote topic', told(found.out)]];
       if (found.out) pairs.push([`Outbound: rule ${found.out.rule}`, { name: found.out.line }]);
       pairs.push(['Inbound: local topic', told(found.in)]);
@@ -188,6 +188,7 @@ function accountFacts(account) {
 
 export function bridge(root, id) {
   let queued = 0;
+  let node = null;
   const result = outcome();
   const mistakes = h('ul', { class: 'mistakes' });
   const state = h('span', { class: 'state' });
@@ -214,7 +215,7 @@ export function bridge(root, id) {
   const known = h('div', { class: 'stack' },
     h('div', { class: 'columns' }, panel('Connection', connection.element),
       h('div', { class: 'stack' }, panel('Outbound queue', queue.element), panel('Not forwarded', losses.element))),
-    countsPanel, panel('Rules', rules.element), mapper(id));
+    countsPanel, panel('Rules', rules.element), mapper(id, () => node));
   const unknown = h('p', { class: 'panel empty', hidden: true }, 'Bridge not found.');
   root.append(
     h('p', { class: 'path' }, h('a', { href: '#/bridges' }, 'Bridges'), ' / ', state),
@@ -235,8 +236,9 @@ export function bridge(root, id) {
     showBridge(found, connection, queue, losses);
     rules.update(found.rules.map((rule, i) => ({ ...rule, number: i + 1 })));
     queued = found.queue.messages;
+    ({ node } = found);
     // The bridge may be configured only on another node.
-    const { account } = await api(`bridges/${segment(id)}`).catch((error) => (error.status === 404 ? {} : Promise.reject(error)));
+    const { account } = await api(`bridges/${segment(id)}`, { parameters: { node } }).catch((error) => ([404, 502].includes(error.status) ? {} : Promise.reject(error)));
     countsPanel.hidden = !account;
     if (account) counts.update(accountFacts(account));
   }

@@ -4,6 +4,7 @@ import { api, segment } from './api.js';
 import { ago, bound, bytes, count, duration, fullTime, milliseconds, moment, perSecond, visible, words } from './format.js';
 import { recent } from './history.js';
 import { inBrowser, list, timeCell } from './lists.js';
+import { readLocal } from './local-node.js';
 import { facts, h, name, panel, table } from './ui.js';
 
 function state(node) {
@@ -94,7 +95,6 @@ function checked(check) {
 
 /** What one node drops and refuses, its listeners, checks and disk; `of` names another node than the one that is asked. */
 export function nodeDetails(of) {
-  const parameters = of ? { node: of } : {};
   const rates = recent();
   const drops = reasonTable('Dropped messages by reason', 'This node has not dropped any messages since startup.');
   const refusals = reasonTable('Rejected requests by reason', 'This node has not rejected any CONNECT, PUBLISH or SUBSCRIBE packets since startup.');
@@ -147,7 +147,7 @@ export function nodeDetails(of) {
       ]);
     },
     async refresh() {
-      listeners.update(await api('listeners', { parameters }));
+      listeners.update(await (of ? api('listeners', { parameters: { node: of } }) : readLocal('listeners')));
     },
   };
 }

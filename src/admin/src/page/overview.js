@@ -4,6 +4,7 @@ import { api } from './api.js';
 import { headline } from './attention.js';
 import { bytes, count, fullTime, perSecond, short, visible } from './format.js';
 import { SPANS, figures, series } from './history.js';
+import { localNode } from './local-node.js';
 import { nodeDetails, nodeTable } from './nodes.js';
 import { plot } from './plot.js';
 import { field, h, say } from './ui.js';
@@ -96,7 +97,7 @@ export function overview(root) {
       nodes.update(all);
       nodesPanel.hidden = all.length < 2;
       own.hidden = all.length < 2;
-      say(own, `This node: ${all.find((node) => node.this)?.name || ''}`);
+      say(own, `This node: ${visible((await localNode()) ?? '')}`);
       const of = all.map((node) => node.figures).filter(Boolean);
       const sum = (read) => of.reduce((total, node) => total + read(node), 0);
       const { clients = {}, queued = {} } = status;

@@ -1,6 +1,6 @@
 // The panels that preview a reload, reload all nodes, and compare their configurations.
 
-import { api, ownNode } from './api.js';
+import { api } from './api.js';
 import { count, visible, visibleName } from './format.js';
 import { h, outcome, panel, run } from './ui.js';
 
@@ -14,6 +14,8 @@ import { h, outcome, panel, run } from './ui.js';
  * @typedef {{ setting: string, deliberate: boolean, values: { nodes: string[], value: string | null }[] }} Difference
  * @typedef {{ node: string | null, error: string | null, not_applied: string | null }} NodeState
  */
+
+const RECEIVER = 'The node that received the request';
 
 /**
  * A list item with an optional nested list.
@@ -89,19 +91,24 @@ export function reloadPanel(refresh) {
   }
 
   async function reload() {
-    const own = await ownNode();
+    /** @type {{ name: string | null }[]} */
+    const nodes = await api('nodes');
     /** @type {Reloaded} */
     const done = await api('reload', { method: 'POST', parameters: { nodes: 'all' }, body: {} }).catch((error) => {
       /** @type {string[]} */
       const errors = error.body?.mistakes ?? [];
-      report.replaceChildren(...underNode(own, errors.map((text) => item(text, 'is-bad'))));
+      const items = errors.map((text) => item(text, 'is-bad'));
+      report.replaceChildren(...(nodes.length > 1 && items.length ? [item(RECEIVER, '', items)] : items));
       throw error;
     });
     const { others = [] } = done;
+    // Behind a load balancer, any node may have received the request. It is the one that is not among the others.
+    const rest = nodes.filter(({ name }) => !others.some(({ node }) => node === name));
+    const own = rest.length === 1 ? rest[0].name && `Node ${rest[0].name}` : RECEIVER;
     const changes = changeItems(done, 'Applied');
     if (!changes.length) changes.push(item('No changes'));
     report.replaceChildren(
-      ...(own ? [item(`Node ${own}: reloaded`, '', changes)] : changes),
+      ...(own ? [item(`${own}: reloaded`, '', changes)] : changes),
       ...others.map(({ node, reloaded, why }) => (reloaded ? item(`Node ${node}: reloaded`) : item(`Node ${node}: not reloaded: ${why}`, 'is-bad'))),
       ...warningItems(done));
     const failed = others.filter((node) => !node.reloaded).length;
@@ -125,7 +132,7 @@ export function reloadPanel(refresh) {
     return button;
   });
   const element = panel('Reload',
-    h('p', { class: 'note' }, 'Reloads the configuration and the files that it references, first on this node and then on all others. A node that finds an error keeps its settings.'),
+    h('p', { class: 'note' }, 'Reloads the configuration and the files that it references, first on one node and then on all others. A node that finds an error keeps its settings.'),
     h('div', { class: 'row' }, buttons), result.element, report);
   element.classList.add('needs-operator');
   return element;
