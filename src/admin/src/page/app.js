@@ -1,8 +1,10 @@
 // Which screen is shown, how often it asks, and who may see it.
 
+import { account, accounts, apiKeys } from './accounts.js';
 import { alertHistory } from './alerts.js';
 import { api, whenLoggedOut } from './api.js';
 import { sign, verdict } from './attention.js';
+import { auditLog } from './audit.js';
 import { bridge, bridges } from './bridges.js';
 import { client } from './client.js';
 import { config } from './config.js';
@@ -14,6 +16,7 @@ import { clients, sessions, subscriptions } from './lists.js';
 import { avoidNodes, localNode, readLocal } from './local-node.js';
 import { currentLogin, isLoggedOut, logOut, loginPage, may, ownAccount, setLogin } from './login.js';
 import { node, nodes } from './nodes.js';
+import { notifications } from './notifications.js';
 import { overview } from './overview.js';
 import { message, retained } from './retained.js';
 import { explain } from './story.js';
@@ -42,13 +45,17 @@ const SCREENS = [
   ['Diagnose', 'explain', 'Explain', explain],
   ['Diagnose', 'trace', 'Trace', trace],
   ['Diagnose', 'alerts', 'Alert history', alertHistory],
+  ['Diagnose', 'notifications', 'Notifications', notifications],
   ['Diagnose', 'dead-letters', 'Dead letters', deadLetters, deadLetterQueue],
+  ['Diagnose', 'audit', 'Audit log', auditLog],
   ['Broker', 'nodes', 'Nodes', nodes, node],
   ['Broker', 'bridges', 'Bridges', bridges, bridge],
   ['Broker', 'config', 'Config', config],
   ['Access', 'users', 'MQTT users', users, user],
   ['Access', 'roles', 'MQTT roles', roles, role],
   ['Access', 'groups', null, users, group],
+  ['Access', 'accounts', 'Dashboard accounts', accounts, account, 'administrator'],
+  ['Access', 'api-keys', 'API keys', apiKeys, null, 'administrator'],
   [null, 'account', null, ownAccount],
 ].map(([section, path, title, all, one, needs = 'viewer']) => ({ section, path, title, all, one, needs }));
 

@@ -37,14 +37,14 @@ export function inBrowser(all, text, values = {}) {
  * A list with filters, an order and pages. All of it is kept in the address of the screen, so that it can be sent to
  * another user. `filters`: `{ name, label, placeholder, number, toParameters(value), optional }`, where an `optional` filter is
  * shown only if the address has it; `fixed` are parameters that are always sent; `tools` are buttons
- * beside the pages. `usual` is the column that the list is sorted by unless the user chooses another one. `ask(parameters)` gives a
+ * beside the pages, and `actions` are buttons in each row. `usual` is the column that the list is sorted by unless the user chooses another one. `ask(parameters)` gives a
  * page, if that is not what `path` answers.
  */
-export function list(root, { title, note = '', path = '', filters, columns, key, empty, parameters, fixed = {}, tools = () => [], usual = columns.find((c) => c.sort)?.sort,
+export function list(root, { title, note = '', path = '', filters, columns, key, empty, parameters, fixed = {}, tools = () => [], actions = [], usual = columns.find((c) => c.sort)?.sort,
   ask = (wanted) => api(path, { parameters: wanted }) }) {
   const result = outcome();
   const order = { sort: parameters.get('sort') || '', order: parameters.get('order') || '' };
-  const rows = table(title, columns, { key, empty, onSort: (wanted) => {
+  const rows = table(title, columns, { key, empty, actions, onSort: (wanted) => {
     order.order = (order.sort || usual) === wanted && order.order !== 'desc' ? 'desc' : '';
     order.sort = wanted;
     by.input.value = wanted;
