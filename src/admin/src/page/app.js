@@ -5,6 +5,7 @@ import { alertHistory } from './alerts.js';
 import { api, whenLoggedOut } from './api.js';
 import { sign, verdict } from './attention.js';
 import { auditLog } from './audit.js';
+import { editBridge, newBridge } from './bridge-form.js';
 import { bridge, bridges } from './bridges.js';
 import { client } from './client.js';
 import { config } from './config.js';
@@ -50,6 +51,7 @@ const SCREENS = [
   ['Diagnose', 'audit', 'Audit log', auditLog],
   ['Broker', 'nodes', 'Nodes', nodes, node],
   ['Broker', 'bridges', 'Bridges', bridges, bridge],
+  ['Broker', 'bridge-form', null, newBridge, editBridge, 'administrator'],
   ['Broker', 'config', 'Config', config],
   ['Access', 'users', 'MQTT users', users, user],
   ['Access', 'roles', 'MQTT roles', roles, role],
@@ -84,6 +86,12 @@ function showNavigation(current) {
   subnav.hidden = pages.length < 2;
 }
 
+/** Highlights the page that a screen without a link of its own belongs to. */
+function showTab() {
+  const path = screen.tab?.();
+  if (path && subnav.querySelector('[aria-current]')?.hash !== `#/${path}`) showNavigation(SCREENS.find((entry) => entry.path === path));
+}
+
 function show(make, entry) {
   turn += 1;
   screen?.close?.();
@@ -91,6 +99,7 @@ function show(make, entry) {
   main.classList.remove('stale');
   showNavigation(entry);
   screen = make(main);
+  showTab();
   document.title = screen.title === 'Overview' ? 'Nightjar' : `${screen.title} · Nightjar`;
   schedule(0);
 }
@@ -152,6 +161,7 @@ async function ask() {
     asking.status?.(status, attention);
     await asking.refresh?.();
     if (mine !== turn) return;
+    showTab();
     failures = 0;
     trouble.hidden = true;
     main.classList.remove('stale');

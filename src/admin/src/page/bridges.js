@@ -1,6 +1,8 @@
 // Bridges to other brokers: whether each is there, what waits for it, what its rules carry and what becomes of a topic.
 
 import { api, segment } from './api.js';
+import { isSink } from './bridge-kinds.js';
+import { testPanel } from './bridge-test.js';
 import { ago, bytes, count, duration, fullTime, perSecond, visible, words } from './format.js';
 import { inBrowser, keptAsDeadLetters, list } from './lists.js';
 import { confirm, facts, field, h, name, outcome, panel, run, say, table } from './ui.js';
@@ -62,10 +64,10 @@ const ask = () => api('bridges', { parameters: { nodes: 'all' } });
 
 export function bridges(root, _rest, parameters) {
   const flat = (one) => ({ ...one, ...rates(one), remote: one.address || one.addresses[0], queued: one.queue.messages, oldest_ms: one.queue.oldest_ms });
-  return list(root, {
+  const screen = list(root, {
     title: 'Bridges', parameters, key: (row) => row.name, ask: inBrowser(async () => (await ask()).map(flat), (row) => row.name),
     note: 'Connections to other brokers, HTTP endpoints and databases. Messages for an offline remote are queued on disk.',
-    empty: 'No bridges found. To create a bridge, add a [bridges.NAME] section to the configuration file or run nightjar ctl bridge add.',
+    empty: 'No bridges found. An administrator can create one here, with nightjar ctl bridge add, or in the configuration file.',
     filters: [{ name: 'match', label: 'Name', placeholder: 'partial match' }],
     columns: [
       { title: 'Bridge', sort: 'name', value: bridgeLink },
@@ -73,16 +75,18 @@ export function bridges(root, _rest, parameters) {
       { title: 'Remote', sort: 'remote', value: (row) => ({ name: row.remote }) },
       { title: 'Queued', sort: 'queued', number: true, value: (row) => ({ text: count(row.queued), mark: row.queued ? 'is-warn' : '' }) },
       { title: 'Oldest', sort: 'oldest_ms', number: true, value: (row) => oldest(row.queue) },
-      { title: 'Out', sort: 'sent', number: true, value: (row) => rate(row.sent) },
-      { title: 'In', sort: 'received', number: true, value: (row) => rate(row.received) },
+      { title: 'Out', sort: 'sent', number: true, value: (row) => ({ text: rate(row.sent), mark: 'nowrap' }) },
+      { title: 'In', sort: 'received', number: true, value: (row) => ({ text: isSink(row) ? '–' : rate(row.received), mark: 'nowrap' }) },
       { title: 'Node', sort: 'node', value: (row) => (row.node ? { name: row.node } : '–') },
       { title: 'Last error', sort: 'last_error', value: reason },
     ],
   });
+  root.querySelector('.row').append(h('a', { class: 'button needs-administrator', href: '#/bridge-form' }, 'New bridge'));
+  return screen;
 }
 
 /** Asks what becomes of a topic. */
-function mapper(bridge, node) {
+function mapper(bridge, status) {
   const topic = field('Topic', { placeholder: 'plant/7/temperature', required: true });
   const result = outcome();
   const answer = facts();
@@ -93,10 +97,10 @@ function mapper(bridge, node) {
     event.preventDefault();
     run(button, result, async () => {
       result.show('');
-      const found = await api(`bridges/${segment(bridge)}/map`, { parameters: { topic: topic.input.value, node: node() } });
+      const found = await api(`bridges/${segment(bridge)}/map`, { parameters: { topic: topic.input.value, node: status()?.node } });
       const pairs = [['Outbound: remote topic', told(found.out)]];
       if (found.out) pairs.push([`Outbound: rule ${found.out.rule}`, { name: found.out.line }]);
-      pairs.push(['Inbound: local topic', told(found.in)]);
+      if (!isSink(status())) pairs.push(['Inbound: local topic', told(found.in)]);
       if (found.in) pairs.push([`Inbound: rule ${found.in.rule}`, { name: found.in.line }]);
       answer.update(pairs);
     });
@@ -134,6 +138,7 @@ async function act(kind, bridge, queued, button, result, mistakes) {
 
 function showBridge(bridge, connection, queue, losses) {
   const moving = rates(bridge);
+  const unlessSink = (...pairs) => (isSink(bridge) ? [] : pairs);
   connection.update([
     ['State', { ...stateOf(bridge) }],
     ...(bridge.node ? [['Node', { name: bridge.node, href: `#/nodes/${segment(bridge.node)}` }]] : []),
@@ -144,7 +149,7 @@ function showBridge(bridge, connection, queue, losses) {
     ['Protocol', bridge.speaks || '–'],
     ...(bridge.certificate_expires ? [['Client certificate expires', fullTime(bridge.certificate_expires)]] : []),
     ['Remote limitations', bridge.limitations.length ? { name: bridge.limitations.join(', '), mark: 'is-warn' } : 'none'],
-    ['Messages out, in', `${rate(moving.sent)}, ${rate(moving.received)}`],
+    isSink(bridge) ? ['Messages out', rate(moving.sent)] : ['Messages out, in', `${rate(moving.sent)}, ${rate(moving.received)}`],
     ['Successful connections', count(bridge.connects)],
     ['Connection failures', count(bridge.failures)],
     ['Last error', lastError(bridge)],
@@ -166,11 +171,11 @@ function showBridge(bridge, connection, queue, losses) {
     loss('Dead letters: too large', bridge.set_aside.too_large),
     loss('Dead letters: rejected', bridge.set_aside.refused),
     loss('Dead letters: disconnects or timeouts', bridge.set_aside.closed_at),
-    loss('Inbound: too large', bridge.not_taken.too_large),
-    loss('Inbound: rejected', bridge.not_taken.refused),
+    ...unlessSink(loss('Inbound: too large', bridge.not_taken.too_large), loss('Inbound: rejected', bridge.not_taken.refused)),
     ['No longer matched by a rule', count(bridge.unmatched)],
-    ['Echoed by the remote broker', count(bridge.echoes)],
-    ['Rejected subscriptions', bridge.refused_filters.length ? { name: bridge.refused_filters.join(', '), mark: 'is-bad' } : 'none'],
+    ...unlessSink(
+      ['Echoed by the remote broker', count(bridge.echoes)],
+      ['Rejected subscriptions', bridge.refused_filters.length ? { name: bridge.refused_filters.join(', '), mark: 'is-bad' } : 'none']),
   ]);
 }
 
@@ -188,7 +193,7 @@ function accountFacts(account) {
 
 export function bridge(root, id) {
   let queued = 0;
-  let node = null;
+  let status = null;
   const result = outcome();
   const mistakes = h('ul', { class: 'mistakes' });
   const state = h('span', { class: 'state' });
@@ -204,22 +209,27 @@ export function bridge(root, id) {
   const countsPanel = panel('Outbound message counts', counts.element,
     h('a', { href: `#/dead-letters?${new URLSearchParams({ destination: `$bridge/${id}` })}` }, 'Show dead letters'));
   countsPanel.hidden = true;
-  const rules = table('Rules', [
+  const ruleColumns = [
     { title: 'No.', number: true, value: (row) => row.number },
     { title: 'Rule', value: (row) => ({ name: row.line }) },
     { title: 'Out', number: true, value: (row) => count(row.sent.messages) },
     { title: 'Bytes out', number: true, value: (row) => bytes(row.sent.bytes) },
     { title: 'In', number: true, value: (row) => count(row.received.messages) },
     { title: 'Bytes in', number: true, value: (row) => bytes(row.received.bytes) },
-  ], { key: (row) => String(row.number), empty: 'This bridge has no rules.' });
-  const known = h('div', { class: 'stack' },
+  ];
+  // A sink receives nothing.
+  const [rules, sinkRules] = [ruleColumns, ruleColumns.slice(0, -2)].map((columns) => table('Rules', columns, { key: (row) => String(row.number), empty: 'This bridge has no rules.' }));
+  const rulesPlace = h('div');
+  const edit = h('a', { class: 'button needs-administrator', href: `#/bridge-form/${segment(id)}`, hidden: true }, 'Edit');
+  const test = testPanel(async () => ({ name: id }), { note: 'Tests the connection, and shows what the bridge would write for a sample message.', hasQueue: true });
+  const known = h('div', { class: 'stack', hidden: true },
     h('div', { class: 'columns' }, panel('Connection', connection.element),
       h('div', { class: 'stack' }, panel('Outbound queue', queue.element), panel('Not forwarded', losses.element))),
-    countsPanel, panel('Rules', rules.element), mapper(id, () => node));
+    countsPanel, panel('Rules', rulesPlace), mapper(id, () => status), test);
   const unknown = h('p', { class: 'panel empty', hidden: true }, 'Bridge not found.');
   root.append(
     h('p', { class: 'path' }, h('a', { href: '#/bridges' }, 'Bridges'), ' / ', state),
-    h('div', { class: 'heading' }, h('h1', {}, name(id, { class: 'whole' })), h('div', { class: 'row' }, Object.values(buttons))),
+    h('div', { class: 'heading' }, h('h1', {}, name(id, { class: 'whole' })), h('div', { class: 'row' }, edit, Object.values(buttons))),
     result.element, mistakes, unknown, known);
 
   async function refresh() {
@@ -227,18 +237,21 @@ export function bridge(root, id) {
     unknown.hidden = found !== null;
     known.hidden = found === null;
     say(state, found ? found.state : 'unknown');
-    for (const button of Object.values(buttons)) button.hidden = found === null;
+    for (const button of [edit, ...Object.values(buttons)]) button.hidden = found === null;
     if (!found) return;
     buttons.pause.hidden = found.mode === 'paused';
     buttons.resume.hidden = found.mode === 'running';
     buttons.drain.hidden = found.mode === 'draining';
-    buttons.reset.hidden = found.changed.length === 0;
+    // A bridge that was created at run time has its address and rules among the changes, and nothing to return to.
+    buttons.reset.hidden = found.changed.length === 0 || ['address', 'topics'].every((key) => found.changed.includes(key));
     showBridge(found, connection, queue, losses);
-    rules.update(found.rules.map((rule, i) => ({ ...rule, number: i + 1 })));
+    const shownRules = isSink(found) ? sinkRules : rules;
+    if (!shownRules.element.isConnected) rulesPlace.replaceChildren(shownRules.element);
+    shownRules.update(found.rules.map((rule, i) => ({ ...rule, number: i + 1 })));
     queued = found.queue.messages;
-    ({ node } = found);
+    status = found;
     // The bridge may be configured only on another node.
-    const { account } = await api(`bridges/${segment(id)}`, { parameters: { node } }).catch((error) => ([404, 502].includes(error.status) ? {} : Promise.reject(error)));
+    const { account } = await api(`bridges/${segment(id)}`, { parameters: { node: found.node } }).catch((error) => ([404, 502].includes(error.status) ? {} : Promise.reject(error)));
     countsPanel.hidden = !account;
     if (account) counts.update(accountFacts(account));
   }
