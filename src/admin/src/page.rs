@@ -58,6 +58,7 @@ pub const ASSETS: &[Asset] = &[
     asset!(SCRIPT, "overview.js"),
     asset!(SCRIPT, "payload.js"),
     asset!(SCRIPT, "plot.js"),
+    asset!(SCRIPT, "queues.js"),
     asset!(SCRIPT, "reload.js"),
     asset!(SCRIPT, "retained.js"),
     asset!(SCRIPT, "story.js"),

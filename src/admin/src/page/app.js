@@ -19,6 +19,7 @@ import { currentLogin, isLoggedOut, logOut, loginPage, may, ownAccount, setLogin
 import { node, nodes } from './nodes.js';
 import { notifications } from './notifications.js';
 import { overview } from './overview.js';
+import { queuePage } from './queues.js';
 import { message, retained } from './retained.js';
 import { explain } from './story.js';
 import { topicPage } from './topic.js';
@@ -40,6 +41,7 @@ const SCREENS = [
   ['Clients', 'disconnected', 'Disconnected', disconnected],
   ['Clients', 'sessions', 'Sessions', sessions],
   ['Clients', 'subscriptions', 'Subscriptions', subscriptions],
+  ['Clients', 'queues', null, sessions, queuePage],
   ['Topics', 'topics', 'Explorer', topicTree, topicPage],
   ['Topics', 'retained', 'Retained', retained, message],
   ['Topics', 'console', 'Console', console_, null, 'operator'],

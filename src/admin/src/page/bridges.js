@@ -219,12 +219,13 @@ export function bridge(root, id) {
   ];
   // A sink receives nothing.
   const [rules, sinkRules] = [ruleColumns, ruleColumns.slice(0, -2)].map((columns) => table('Rules', columns, { key: (row) => String(row.number), empty: 'This bridge has no rules.' }));
+  const browse = h('p', { class: 'more' }, h('a', { href: `#/queues/${segment(`$bridge/${id}`)}` }, 'Browse the queue'));
   const rulesPlace = h('div');
   const edit = h('a', { class: 'button needs-administrator', href: `#/bridge-form/${segment(id)}`, hidden: true }, 'Edit');
   const test = testPanel(async () => ({ name: id }), { note: 'Tests the connection, and shows what the bridge would write for a sample message.', hasQueue: true });
   const known = h('div', { class: 'stack', hidden: true },
     h('div', { class: 'columns' }, panel('Connection', connection.element),
-      h('div', { class: 'stack' }, panel('Outbound queue', queue.element), panel('Not forwarded', losses.element))),
+      h('div', { class: 'stack' }, panel('Outbound queue', queue.element, browse), panel('Not forwarded', losses.element))),
     countsPanel, panel('Rules', rulesPlace), mapper(id, () => status), test);
   const unknown = h('p', { class: 'panel empty', hidden: true }, 'Bridge not found.');
   root.append(

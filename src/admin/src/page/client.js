@@ -3,6 +3,7 @@
 import { ApiError, api, item, segment } from './api.js';
 import { ago, bound, bytes, count, duration, fullTime, messageRate, visible, words } from './format.js';
 import { bridgeOf, endSession, ends, kick, options, timeCell } from './lists.js';
+import { queuePanel } from './queues.js';
 import { steps, storyPanel } from './story.js';
 import { facts, field, h, name, outcome, panel, run, say, table } from './ui.js';
 
@@ -70,6 +71,8 @@ export function client(root, id) {
   // What would be lost by an action.
   let its = null;
   const story = storyPanel('client', id);
+  const queue = queuePanel(id);
+  let tab = 'clients';
   const bridge = bridgeOf(id);
   const limitsPanel = panel('Limits', limits.element);
   const connected = h('div', { class: 'stack' },
@@ -77,7 +80,7 @@ export function client(root, id) {
   const dropsPanel = panel('Not delivered', drops.element);
   const known = h('div', { class: 'stack' }, connected,
     h('div', { class: 'columns' }, panel('Session', session.element), panel('Last will', will.element)),
-    panel('Subscriptions', subscriptions.element), dropsPanel, explainer(about));
+    queue.element, panel('Subscriptions', subscriptions.element), dropsPanel, explainer(about));
   const unknown = h('p', { class: 'panel empty', hidden: true }, 'This client is not connected, and has no persistent session.', h('span', {}));
   root.append(
     h('p', { class: 'path' }, h('a', { href: '#/clients' }, 'Clients'), ' / ', state),
@@ -104,6 +107,7 @@ export function client(root, id) {
     ]);
     flow.update([
       ['Last message', timeCell(c.last_message_at, 'none')],
+      ['Last topic', c.last_topic ? { name: c.last_topic, href: `#/topics/${segment(c.last_topic)}` } : 'none'],
       ['Message rate', messageRate(c.message_rate)],
       ['Messages received from client', count(c.received)],
       ['Messages sent to client', count(c.sent)],
@@ -126,6 +130,7 @@ export function client(root, id) {
       return error.status === 502 ? null : answerOf(error);
     });
     const s = c ? null : await api(item('sessions', id)).catch(answerOf);
+    tab = c || elsewhere ? 'clients' : s ? 'sessions' : 'disconnected';
     unknown.hidden = Boolean(c || s);
     known.hidden = !unknown.hidden;
     say(unknown.lastChild, elsewhere);
@@ -149,8 +154,8 @@ export function client(root, id) {
     will.update([...(lastWords ? plain(lastWords) : [['Last will', 'none']]), ...(s?.will_due ? [['Scheduled for publication', ago(s.will_due)]] : [])]);
     const rows = (c || s).subscriptions;
     subscriptions.update(Array.isArray(rows) ? rows : []);
-    return told;
+    return Promise.all([told, queue.refresh(its.persistent ? its.queued : 0)]);
   }
 
-  return { title: visible(id), refresh };
+  return { title: visible(id), refresh, tab: () => tab };
 }

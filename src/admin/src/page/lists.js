@@ -238,6 +238,11 @@ export function clients(root, _rest, parameters) {
   });
 }
 
+/** The number of queued messages, as a link to them. */
+function queuedCell(queue, queued) {
+  return queued ? { text: count(queued), href: `#/queues/${segment(queue)}`, title: 'Browse the queue', mark: 'is-warn' } : count(queued);
+}
+
 export function sessions(root, _rest, parameters) {
   const screen = list(root, {
     title: 'Sessions', path: 'sessions', parameters, key: (row) => row.client_id, empty: 'No persistent sessions found.',
@@ -248,7 +253,7 @@ export function sessions(root, _rest, parameters) {
       { title: 'User', sort: 'user', minor: true, value: (row) => ({ name: row.user }) },
       { title: 'Connected', sort: 'connected', value: (row) => (row.connected ? 'yes' : 'no') },
       { title: 'Expires', sort: 'expires_at', minor: true, value: ends },
-      { title: 'Queued', sort: 'queued', number: true, value: (row) => ({ text: count(row.queued), mark: row.queued ? 'is-warn' : '' }) },
+      { title: 'Queued', sort: 'queued', number: true, value: (row) => queuedCell(row.client_id, row.queued) },
       { title: 'Queued bytes', sort: 'queued_bytes', number: true, minor: true, value: (row) => bytes(row.queued_bytes) },
       { title: 'Subscriptions', sort: 'subscriptions', number: true, minor: true, value: (row) => count(row.subscriptions) },
       nodeColumn,
@@ -257,7 +262,7 @@ export function sessions(root, _rest, parameters) {
   // The Queued tile opens this page, and also counts these queues, which belong to no session.
   const shared = table('Queues of shared subscriptions', [
     { title: 'Shared subscription', value: (row) => ({ name: row.filter, href: `#/explain?${new URLSearchParams({ about: row.filter })}` }) },
-    { title: 'Queued', number: true, value: (row) => ({ text: count(row.queued), mark: 'is-warn' }) },
+    { title: 'Queued', number: true, value: (row) => queuedCell(row.filter, row.queued) },
   ], { key: (row) => row.filter, empty: 'No shared subscription has queued messages.' });
   const panel = h('section', { class: 'panel' }, shared.element);
   const filters = root.querySelector('.filters');
