@@ -50,7 +50,7 @@ function charts() {
     const answer = await source.get(Number(span.input.value));
     const step = answer.step_seconds * 1000;
     // After a start, the time axis covers only the time for which there are samples.
-    const view = { maxGap: 2.5 * step, marks: answer.marks.map((mark) => Date.parse(mark.at)) };
+    const view = { maxGap: 1.5 * step, marks: answer.marks.map((mark) => Date.parse(mark.at)) };
     for (const [chart, name] of all) chart.update(series(answer, name), view);
     say(lacking, gapsText(answer.gaps || [], step));
     const lines = answer.marks.slice(-6).map((mark) => visible(`${fullTime(mark.at)} ${mark.node ? `${mark.node} ` : ''}${mark.what}`));

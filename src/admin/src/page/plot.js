@@ -3,13 +3,17 @@
 import { clockTime, fullTime } from './format.js';
 import { h, say } from './ui.js';
 
-/** @typedef {[time: number, value: number]} Point */
+/**
+ * @typedef {[time: number, value: number]} Point
+ * @typedef {[from: number, until: number]} Gap
+ */
 
 /**
  * @typedef {object} View
  * @property {number} [from] The start of the time axis. By default, the axis covers the points.
  * @property {number} [to] The end of the time axis.
- * @property {number} [maxGap] The line is broken between points that are further apart.
+ * @property {number} [maxGap] Points that are further apart have a gap between them.
+ * @property {Gap[]} [gaps] Periods in which nothing was recorded. They are shaded, and break the line.
  * @property {number[]} [marks] Times that get a vertical line.
  */
 
@@ -18,6 +22,7 @@ const MARGIN = { top: 8, right: 8, bottom: 20 };
 const CHARACTER = 7;
 /** Up to this many points are drawn as dots, so that a single value is visible. */
 const MAX_DOTS = 40;
+const GAP_LABEL = 'Not recorded';
 const TIME_STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400].map((seconds) => seconds * 1000);
 
 /**
@@ -70,6 +75,33 @@ function timeTicks(from, to, count) {
     ticks.push([at, step >= 864e5 ? fullTime(at).slice(5, 10) : clockTime(at).slice(0, step < 60_000 ? 8 : 5)]);
   }
   return ticks;
+}
+
+/**
+ * @param {Point[]} points
+ * @param {View} view
+ * @returns {Gap[]}
+ */
+function gapsOf(points, { gaps = [], maxGap = Infinity }) {
+  /** @type {Gap[]} */
+  const intervals = points.slice(1).map(([at], index) => [points[index][0], at]);
+  return [...gaps, ...intervals.filter(([from, until]) => until - from > maxGap)];
+}
+
+/**
+ * The shading of a gap, with its label along the longer side. A gap that is too narrow for the label has only a tooltip.
+ * @param {Gap} gap
+ * @param {number} left
+ * @param {number} right
+ * @param {number} bottom
+ */
+function gapShape([from, until], left, right, bottom) {
+  const [x, y, width] = [(left + right) / 2, (MARGIN.top + bottom) / 2, Math.max(1, right - left)];
+  const shape = svg('g', { class: 'gap' });
+  shape.append(svg('title', {}, `${GAP_LABEL} from ${fullTime(from)} to ${fullTime(until)}`), svg('rect', { x: left, y: MARGIN.top, width, height: bottom - MARGIN.top }));
+  const transform = `rotate(${width < GAP_LABEL.length * CHARACTER ? -90 : 0} ${x} ${y})`;
+  if (width >= 2 * CHARACTER) shape.append(svg('text', { x, y, dy: 4, 'text-anchor': 'middle', transform }, GAP_LABEL));
+  return shape;
 }
 
 /**
@@ -126,10 +158,12 @@ export function plot(title, format, { height = 96, minStep = 0 } = {}) {
 
     /** @param {number} at */
     const vertical = (at) => `M${x(at)} ${MARGIN.top}V${bottom}`;
+    const gaps = gapsOf(points, view).filter(([start, end]) => start < to && end > from);
     /** @param {number} i */
-    const starts = (i) => i === 0 || points[i][0] - points[i - 1][0] > (view.maxGap ?? Infinity);
+    const starts = (i) => i === 0 || gaps.some(([start, end]) => start < points[i][0] && end > points[i - 1][0]);
     const times = timeTicks(from, to, Math.max(2, Math.floor((right - left) / 70)));
     drawing.replaceChildren(
+      ...gaps.map((gap) => gapShape(gap, Number(x(Math.max(gap[0], from))), Number(x(Math.min(gap[1], to))), bottom)),
       svg('path', { class: 'grid', d: ticks.map((tick) => `M${left} ${y(tick)}H${right}`).join('') + times.map(([at]) => `M${x(at)} ${bottom}v4`).join('') }),
       ...ticks.map((tick, i) => svg('text', { class: 'value-label', x: left - 6, y: y(tick), dy: 4, 'text-anchor': 'end' }, labels[i])),
       ...times.filter(([at, label]) => Number(x(at)) + (label.length * CHARACTER) / 2 <= width)

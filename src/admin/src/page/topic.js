@@ -12,12 +12,14 @@ import { field, h, name, outcome, panel, run, say, table } from './ui.js';
 /**
  * @typedef {{ at: string, client_id: string | null, is_will: boolean, qos: number, retain: boolean, bytes: number,
  *   payload_base64: string, node: string | null, sparkplug: string | null }} Received
+ * @typedef {import('./plot.js').Gap} Gap
  * @typedef {Received & { id: number, isStored: boolean, data: Uint8Array, fields: Map<string, number> }} Message
  */
 
 /** The page keeps this many messages, and this much of their payloads. */
 const MAX_MESSAGES = 2000;
 const MAX_BYTES = 16 << 20;
+const MAX_GAPS = 100;
 const LISTED_MESSAGES = 20;
 const LISTED_SUBSCRIPTIONS = 200;
 /** The field that is plotted first, and those that are not plotted unless the user chooses them. */
@@ -59,6 +61,8 @@ function plotPanel(chosen) {
   element.hidden = true;
   /** @type {Message[]} */
   let messages = [];
+  /** @type {Gap[]} */
+  let gaps = [];
   /** @type {string[]} */
   let offered = [];
 
@@ -75,7 +79,7 @@ function plotPanel(chosen) {
     // An old retained value would squeeze the live values into a corner.
     const live = messages.filter((message) => !message.isStored && message.fields.has(shown));
     const plotted = live.length > 1 ? live : messages.filter((message) => message.fields.has(shown));
-    chart.update(plotted.map((message) => [Date.parse(message.at), message.fields.get(shown) ?? 0]));
+    chart.update(plotted.map((message) => [Date.parse(message.at), message.fields.get(shown) ?? 0]), { gaps });
   }
 
   choice.input.addEventListener('change', () => {
@@ -85,9 +89,12 @@ function plotPanel(chosen) {
   });
   return {
     element,
-    /** @param {Message[]} all */
-    update(all) {
-      messages = all;
+    /**
+     * @param {Message[]} all
+     * @param {Gap[]} unrecorded
+     */
+    update(all, unrecorded) {
+      [messages, gaps] = [all, unrecorded];
       draw();
     },
   };
@@ -142,6 +149,8 @@ export function topicPage(root, topic, parameters) {
   /** @type {string | null} */
   let cursor = null;
   let ids = 0;
+  /** @type {Gap[]} */
+  let gaps = [];
   /** @type {Promise<void>} Requests run one after the other, because each needs the cursor of the previous one. */
   let polling = Promise.resolve();
   const current = () => pinned ?? messages.at(-1);
@@ -204,10 +213,11 @@ export function topicPage(root, topic, parameters) {
   }
 
   async function fetchMessages() {
-    /** @type {{ messages: Received[], retained: Received | null, cursor: string, missing: object[] }} */
+    /** @type {{ messages: Received[], retained: Received | null, cursor: string, missing: object[], gap?: { from: string, until: string } | null }} */
     const answer = await api(item('topic-history', topic), { parameters: { cursor } });
     const { retained } = answer;
     cursor = answer.cursor;
+    if (answer.gap) gaps = [...gaps.slice(1 - MAX_GAPS), [Date.parse(answer.gap.from), Date.parse(answer.gap.until)]];
     const kept = messages.filter((message) => !message.isStored || retained !== null);
     messages = [...kept, ...answer.messages.map((received) => decode(received, false))];
     if (retained && !messages.some((message) => covers(message, retained))) {
@@ -218,8 +228,9 @@ export function topicPage(root, topic, parameters) {
     let size = messages.reduce((sum, message) => sum + message.data.length, 0);
     while (messages.length > MAX_MESSAGES || size > MAX_BYTES) size -= messages.shift()?.data.length ?? 0;
     stored.hidden = deleteOne.hidden = retained === null;
-    say(note, without(answer.missing));
-    chart.update(messages);
+    const periods = gaps.slice(-3).map(([from, until]) => `from ${fullTime(from)} to ${fullTime(until)}`).join(', and ');
+    say(note, `${periods && `Messages may not have been recorded ${periods}.`} ${without(answer.missing)}`.trim());
+    chart.update(messages, gaps);
     draw();
   }
 

@@ -194,7 +194,7 @@ export function topicTree(root, _rest, parameters) {
     timer = setTimeout(changed, 250);
   });
   root.append(h('h1', {}, 'Topics'),
-    h('p', { class: 'note' }, 'Retained messages are always listed. Other topics appear when they are published while this page is open.'),
+    h('p', { class: 'note' }, 'Retained messages are always listed. Other topics appear when they are published while this page is open, or up to 5 minutes after you leave it.'),
     form, note, h('section', { class: 'panel' }, h('div', { class: 'table' }, grid), none));
   return { title: 'Topics', refresh, close: () => clearTimeout(timer) };
 }
