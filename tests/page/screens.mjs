@@ -153,6 +153,9 @@ async function clientsScreen() {
   equal('the button keeps the focus', await page.evaluate(() => document.activeElement.textContent), 'Copy as CSV');
   await page.setViewportSize({ width: 360, height: 740 });
   await visit(page, '#/sessions');
+  await page.getByRole('heading', { name: 'Sessions' }).waitFor();
+  check('a phone starts with collapsed filters', await page.getByLabel('Sort by').isHidden());
+  await page.getByRole('button', { name: 'Filters' }).click();
   await page.getByLabel('Sort by').selectOption('queued');
   await page.getByLabel('Order').selectOption('desc');
   await page.locator('tbody tr').first().getByText('1,204').waitFor();

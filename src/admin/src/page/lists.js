@@ -122,9 +122,18 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
   }
 
   let timer;
-  const form = h('form', { class: 'filters', role: 'search', onsubmit: (event) => { event.preventDefault(); filtered(); } },
+  const form = h('form', { class: 'filters collapsed', role: 'search', 'aria-label': title, onsubmit: (event) => { event.preventDefault(); filtered(); } },
     inputs.map(([, i]) => i.element), columns.some((c) => c.sort) ? [by.element, way.element] : '');
+  // On a phone, the filters would fill half of the screen.
+  const toggle = h('button', { type: 'button', class: 'small filter-toggle', 'aria-expanded': 'false', hidden: filters.length === 0 });
+  toggle.addEventListener('click', () => toggle.setAttribute('aria-expanded', String(!form.classList.toggle('collapsed'))));
+  const countFilters = () => {
+    const active = inputs.filter(([, i]) => i.input.value !== '').length;
+    say(toggle, active ? `Filters (${active})` : 'Filters');
+  };
+  countFilters();
   form.addEventListener('input', (event) => {
+    countFilters();
     if (event.target === by.input || event.target === way.input) [order.sort, order.order] = [by.input.value, way.input.value];
     clearTimeout(timer);
     timer = setTimeout(filtered, 250);
@@ -154,7 +163,7 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
   const copy = copyButton((from) => ask({ ...request(), limit: 1000, cursor: from }), key);
 
   root.append(
-    h('div', { class: 'row' }, h('h1', {}, title), size), note ? h('p', { class: 'note' }, note) : '',
+    h('div', { class: 'row' }, h('h1', {}, title), size, toggle), note ? h('p', { class: 'note' }, note) : '',
     form, result.element, missing,
     h('section', { class: 'panel' }, rows.element, h('div', { class: 'row pages' }, copy.button, tools(wanted, result, now), place, back, more), copy.told));
   back.hidden = more.hidden = true;

@@ -186,7 +186,7 @@ export function topicTree(root, _rest, parameters) {
     say(note, omitted + without(pages[0].missing));
   }
 
-  const form = h('form', { class: 'filters wide', role: 'search', onsubmit: (/** @type {Event} */ event) => event.preventDefault() }, search.element);
+  const form = h('form', { class: 'filters wide', role: 'search', 'aria-label': 'Topic tree', onsubmit: (/** @type {Event} */ event) => event.preventDefault() }, search.element);
   form.addEventListener('input', () => {
     cursors.clear();
     saveState();
