@@ -33,6 +33,13 @@ const CREATION_COLUMNS = [
 /** @param {Identity} row */
 const nameOf = (row) => row.name;
 
+/** @param {string} path */
+async function readByName(path) {
+  /** @type {{ items: Identity[] }} */
+  const { items } = await api(path);
+  return items.sort((one, other) => one.name.localeCompare(other.name));
+}
+
 /** @param {Account} account */
 const status = (account) => (account.disabled ? { text: '✕ disabled', mark: 'is-bad' } : 'enabled');
 
@@ -68,7 +75,7 @@ export function accounts(root, _rest, parameters) {
   const screen = list(root, {
     title: 'Dashboard accounts', parameters, filters: NAME_FILTER, key: nameOf, empty: 'No accounts found.',
     note: 'People log in to the dashboard with these accounts. MQTT clients cannot connect with them.',
-    ask: inBrowser(async () => (await api('accounts')).items, nameOf),
+    ask: inBrowser(() => readByName('accounts'), nameOf),
     columns: [
       { title: 'Account', sort: 'name', value: (/** @type {Account} */ row) => ({ name: row.name, href: `#/accounts/${segment(row.name)}` }) },
       roleColumn,
@@ -236,7 +243,7 @@ export function apiKeys(root, _rest, parameters) {
   const screen = list(root, {
     title: 'API keys', parameters, filters: NAME_FILTER, key: nameOf, empty: 'No API keys found.',
     note: 'Scripts and other programs send these keys to the API as bearer tokens. MQTT clients cannot connect with them.',
-    ask: inBrowser(async () => (await api('api-keys')).items, nameOf),
+    ask: inBrowser(() => readByName('api-keys'), nameOf),
     columns: [
       { title: 'Key', sort: 'name', value: (/** @type {ApiKey} */ row) => ({ name: row.name }) },
       roleColumn,

@@ -58,7 +58,7 @@ const SCREENS = [
   ['Access', 'users', 'MQTT users', users, user],
   ['Access', 'roles', 'MQTT roles', roles, role],
   ['Access', 'groups', null, users, group],
-  ['Access', 'accounts', 'Dashboard accounts', accounts, account, 'administrator'],
+  ['Access', 'accounts', 'Accounts', accounts, account, 'administrator'],
   ['Access', 'api-keys', 'API keys', apiKeys, null, 'administrator'],
   [null, 'account', null, ownAccount],
 ].map(([section, path, title, all, one, needs = 'viewer']) => ({ section, path, title, all, one, needs }));

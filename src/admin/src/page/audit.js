@@ -15,10 +15,10 @@ const MAX_REQUESTS = 5;
 
 /** @type {Record<string, { text: string, mark: string }>} */
 const RESULTS = {
-  ok: { text: '✓\u00a0ok', mark: 'is-good' },
-  denied: { text: '✕\u00a0denied', mark: 'is-bad' },
-  failed: { text: '✕\u00a0failed', mark: 'is-bad' },
-  unknown: { text: '?\u00a0unknown', mark: 'is-warn' },
+  ok: { text: '✓ ok', mark: 'is-good' },
+  denied: { text: '✕ denied', mark: 'is-bad' },
+  failed: { text: '✕ failed', mark: 'is-bad' },
+  unknown: { text: '? unknown', mark: 'is-warn' },
 };
 
 /**
@@ -47,7 +47,7 @@ const wrapped = (text) => (text ? { name: text, mark: 'wrapped' } : '–');
  * @param {URLSearchParams} parameters
  */
 export function auditLog(root, _rest, parameters) {
-  return list(root, {
+  const screen = list(root, {
     title: 'Audit log', parameters, ask: readPage, key: (/** @type {Entry} */ row) => row.id, empty: 'No entries found.',
     note: 'Logins and administrative changes on all nodes, newest first. An unknown result means that the request timed out, and may have taken effect.',
     filters: [
@@ -57,7 +57,7 @@ export function auditLog(root, _rest, parameters) {
     columns: [
       { title: 'Time', value: (/** @type {Entry} */ row) => ({ text: fullTime(row.at), mark: 'nowrap' }) },
       { title: 'Account', value: (/** @type {Entry} */ row) => wrapped(row.account) },
-      { title: 'Action', value: (/** @type {Entry} */ row) => ({ text: visible(row.action), mark: 'nowrap' }) },
+      { title: 'Action', value: (/** @type {Entry} */ row) => ({ text: visible(row.action), mark: 'words' }) },
       { title: 'Target', value: (/** @type {Entry} */ row) => wrapped(row.target) },
       { title: 'Result', value: (/** @type {Entry} */ row) => RESULTS[row.result] ?? visible(row.result) },
       { title: 'Detail', value: (/** @type {Entry} */ row) => wrapped(row.detail) },
@@ -66,4 +66,6 @@ export function auditLog(root, _rest, parameters) {
       { title: 'Node', minor: true, value: (/** @type {Entry} */ row) => (row.node ? { name: row.node } : '–') },
     ],
   });
+  root.querySelector('table')?.classList.add('audit');
+  return screen;
 }

@@ -39,7 +39,7 @@ function commonEditor({ key, label, unset, choices, isSecret, ...properties }, s
   const isSet = value !== unset;
   const before = choices || (isSet && !isSecret) ? [value].flat().join('\n') : '';
   const { element, input } = field(label, {
-    ...properties, autocapitalize: 'none', rows: isList && 2,
+    ...properties, autocapitalize: 'none', rows: isList && 3,
     ...(isSecret && { type: 'password', autocomplete: 'new-password', placeholder: isSet && 'unchanged', hint: isSet && 'To remove it, enter none.' }),
   }, choices && [...new Set([...choices, before])]);
   input.value = before;
@@ -181,6 +181,7 @@ function bridgeForm(id, settings) {
   const identity = id === null && h('div', { class: 'fields halves' }, bridgeName.element, kind.element);
   const content = [panel(id === null ? 'Settings' : `Settings: ${KINDS[kind.input.value].label}`, identity, wide, narrow), others.element];
   const form = actionForm({ id: 'bridge-form', class: 'stack' }, content, save, result, async () => {
+    mistakes.element.replaceChildren();
     const bridge = await subject();
     if (!Object.keys(bridge.settings).length) return 'There are no changes to save.';
     await mistakes.during(api(`bridges/${segment(bridge.name)}`, { method: id === null ? 'PUT' : 'PATCH', body: bridge.settings }));
@@ -207,7 +208,7 @@ export function newBridge(root) {
 export function editBridge(root, id) {
   const content = h('div', { class: 'stack' });
   let isLoaded = false;
-  root.append(breadcrumb(), h('h1', {}, 'Edit ', name(id, { class: 'whole' })), content);
+  root.append(breadcrumb(), h('h1', {}, 'Edit ', name(id)), content);
   return {
     title: `Edit ${visible(id)}`,
     tab: () => 'bridges',

@@ -54,6 +54,7 @@ export function testPanel(subject, { note, hasQueue }) {
   const content = [h('div', { class: 'fields halves' }, topic.element, payload.element), h('div', { class: 'filters' }, button, send.element, queued.element)];
   const form = actionForm({}, content, button, result, async () => {
     preview.hidden = true;
+    mistakes.element.replaceChildren();
     const bridge = await subject();
     if (!bridge) return;
     const body = { settings: bridge.settings, ...sample(), send: send.input.checked };

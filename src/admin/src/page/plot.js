@@ -166,7 +166,7 @@ export function plot(title, format, { height = 96, minStep = 0 } = {}) {
       ...gaps.map((gap) => gapShape(gap, Number(x(Math.max(gap[0], from))), Number(x(Math.min(gap[1], to))), bottom)),
       svg('path', { class: 'grid', d: ticks.map((tick) => `M${left} ${y(tick)}H${right}`).join('') + times.map(([at]) => `M${x(at)} ${bottom}v4`).join('') }),
       ...ticks.map((tick, i) => svg('text', { class: 'value-label', x: left - 6, y: y(tick), dy: 4, 'text-anchor': 'end' }, labels[i])),
-      ...times.filter(([at, label]) => Number(x(at)) + (label.length * CHARACTER) / 2 <= width)
+      ...times.filter(([at, label]) => (label.length * CHARACTER) / 2 <= Math.min(Number(x(at)), width - Number(x(at))))
         .map(([at, label]) => svg('text', { class: 'time-label', x: x(at), y: height - 4, 'text-anchor': 'middle' }, label)),
       svg('path', { class: 'marked', d: (view.marks ?? []).filter((at) => at >= from && at <= to).map(vertical).join('') }),
       svg('path', { class: 'line', d: points.map(([at, one], i) => `${starts(i) ? 'M' : 'L'}${x(at)} ${y(one)}${starts(i) ? 'h0' : ''}`).join('') }),

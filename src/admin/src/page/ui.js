@@ -277,7 +277,7 @@ export function table(caption, columns, { key, actions = [], empty = 'No entries
     /** Shows by which column the rows are sorted. */
     sorted(field, descending) {
       columns.forEach((c, i) => {
-        if (c.sort === field) heads[i].setAttribute('aria-sort', descending ? 'descending' : 'ascending');
+        if (c.sort && c.sort === field) heads[i].setAttribute('aria-sort', descending ? 'descending' : 'ascending');
         else heads[i].removeAttribute('aria-sort');
       });
     },
