@@ -36,6 +36,21 @@ fn every_screen_with_a_fake_broker() {
 }
 
 #[test]
+fn accounts_and_roles_with_a_fake_broker() {
+    run(script("accounts.mjs"));
+}
+
+#[test]
+fn bridge_forms_queues_and_gaps_with_a_fake_broker() {
+    run(script("tasks.mjs"));
+}
+
+#[test]
+fn load_balancing_with_a_fake_broker() {
+    run(script("balancer.mjs"));
+}
+
+#[test]
 fn users_and_roles_on_a_real_broker() {
     let mut command = script("users.mjs");
     let port = free_port();

@@ -7,10 +7,10 @@ import { chromium } from 'playwright-core';
 const EXECUTABLE = process.env.CHROMIUM || '/usr/bin/chromium';
 const FLAGS = ['--headless', '--no-sandbox', '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync'];
 
-/** A browser with a profile of its own; `close` removes it. */
-export async function browser() {
+/** A browser with a profile of its own; `close` removes it. `options` are passed to Playwright. */
+export async function browser(options = {}) {
   const profile = mkdtempSync(join(tmpdir(), 'nightjar-page-'));
-  const context = await chromium.launchPersistentContext(profile, { executablePath: EXECUTABLE, args: FLAGS, headless: true });
+  const context = await chromium.launchPersistentContext(profile, { executablePath: EXECUTABLE, args: FLAGS, headless: true, ...options });
   context.setDefaultTimeout(15_000);
   return {
     context,

@@ -5,7 +5,9 @@ import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { connect } from 'node:net';
 import { fileURLToPath } from 'node:url';
+import { bridgeSettingsAnswer, queueAnswer } from './fake-bridges.mjs';
 import { deadLetterAnswer, makeDeadLetters } from './fake-dead-letters.mjs';
+import { callerOf, isAllowed, loginAnswer, makeTeam, teamAnswer } from './fake-team.mjs';
 
 const FOLDER = new URL('../../src/admin/src/page/', import.meta.url);
 const KINDS = { html: 'text/html; charset=utf-8', css: 'text/css; charset=utf-8', js: 'text/javascript; charset=utf-8', svg: 'image/svg+xml' };
@@ -74,7 +76,7 @@ function makeBridges() {
 
 /** The server; `state` may be changed while it runs. `broker` is the port of a WebSocket listener. */
 export function fake(broker, many = 120) {
-  const state = { clients: makeClients(many), bridges: makeBridges(), retained: makeRetained(), deadLetters: makeDeadLetters(ODD), scope: 'full', mode: 'good', level: 'info', drops: 120, refusals: 0, gone: false };
+  const state = { clients: makeClients(many), bridges: makeBridges(), retained: makeRetained(), deadLetters: makeDeadLetters(ODD), team: makeTeam(ODD), sharedQueues: [], receiver: () => 'n1', mode: 'good', level: 'info', drops: 120, refusals: 0, gone: false };
 
   const CHECKS = {
     good: [['journal', true, 'written 12 ms ago'], ['disk', true, '61 GB free'], ['listeners', true, '3 open'], ['loops', true, '2 of 2 responding']],
@@ -103,7 +105,7 @@ export function fake(broker, many = 120) {
     return {
       ...c, method: 'password', tls: c.transport === 'tls' ? 'TLS 1.3' : null, session: { present: true, persistent: !c.clean_start, expiry_seconds: c.clean_start ? 0 : 86_400, expires_at: null, queued_bytes: c.queued * 180 },
       inflight_in: 0, inflight_out: c.inflight, window: 20, outbox_bytes: 1320, limits: { receive_maximum: 100, max_packet_size: 1_048_576, client_max_packet_size: null, max_subscriptions: 2 ** 63, queue_messages: 100_000, queue_bytes: 1_000_000_000 },
-      received: 120_331, sent: 98_120, subscriptions: subscriptionsOf(c),
+      last_topic: c.last_message_at && ODD.markup, received: 120_331, sent: 98_120, subscriptions: subscriptionsOf(c),
       drops: c.queued ? [{ at: at(-9000), topic: 'plant/3/temperature', reason: 'queue_full', count: 812 }, { at: at(-9500), topic: null, reason: 'expired', count: 1 }] : [],
       will: c.clean_start ? null : { topic: ODD.markup, qos: 1, retain: true, delay_seconds: 30, payload_bytes: 4 },
     };
@@ -124,9 +126,10 @@ export function fake(broker, many = 120) {
   }
 
   function nodes() {
+    const receiver = state.receiver();
     const figures = (more) => ({ version: '0.1.0', started_at: at(-3 * DAY), ready: true, clients: 63, sessions: 214, subscriptions: 4213, retained: state.retained.length, bridges: ['cloud'],
       messages_in: 2600.4, messages_out: 10_650.1, processors: 0.42, memory_bytes: 84_000_000, disk_free_bytes: 61_234_567_890, ...more });
-    const node = (name, more) => ({ name, this: name === 'n1', up: true, stage: 'active', leads: 5, address: `${name}:7883`, last_seen: null, why: null, figures: figures({}), ...more });
+    const node = (name, more) => ({ name, this: name === receiver, up: true, stage: 'active', leads: 5, address: `${name}:7883`, last_seen: null, why: null, figures: figures({}), ...more });
     const dead = { up: false, last_seen: at(-60_000), why: 'does not answer', figures: null, leads: 0 };
     return [node('n1'), node('n2', { figures: figures({ bridges: [ODD.markup], clients: 61 }) }), node('n3', state.mode === 'down' ? dead : {})];
   }
@@ -166,7 +169,7 @@ export function fake(broker, many = 120) {
       const data = Buffer.from(JSON.stringify({ [ODD.markup]: 21 + Math.sin(Date.now() / 9000 - age), unit: ODD.rtl }));
       return { at: at(-age * 2000), client_id: ODD.markup, is_will: false, qos: 1, retain: false, bytes: data.length, payload_base64: data.toString('base64'), node: 'n1', sparkplug: null };
     };
-    return { messages: (query.has('cursor') ? [0] : [3, 2, 1, 0]).map(message), retained: null, cursor: 'x', missing: [] };
+    return { messages: (query.has('cursor') ? [0] : [3, 2, 1, 0]).map(message), retained: null, cursor: 'x', gap: null, missing: [] };
   }
 
   const disconnected = (c) => ({ client_id: c.client_id, user: c.user, address: '192.0.2.7', disconnected_at: c.connected_at, reason: ODD.markup, last_message_at: c.last_message_at, persistent: !c.clean_start, node: c.node });
@@ -248,11 +251,15 @@ export function fake(broker, many = 120) {
       case 'GET nodes': return nodes();
       case 'GET history': return history(query);
       case 'GET alerts/:id': return [{ began_at: at(-DAY), cleared_at: at(-60_000), alert: { kind: 'client_refused', severity: 'warning', text: `${ODD.markup} was rejected.`, node: 'n1', subject: ODD.markup, link: null } }];
-      case 'GET counts': return { clients: state.clients.length, sessions: 214, subscriptions: 4213, retained: state.retained.length, queued: 13_244, shared_queues: [], missing: [] };
+      case 'GET counts': return { clients: state.clients.length, sessions: 214, subscriptions: 4213, retained: state.retained.length, queued: 13_244, shared_queues: state.sharedQueues, missing: [] };
       case 'GET disconnected-clients': return paged(state.clients.filter(isFound).slice(0, 12).map(disconnected), query);
       case 'GET topic-tree': return query.get('search') ? { items: [], next: null, missing: [] } : levels(query.get('under'));
       case 'GET topic-history/:id': return topicHistory(query);
       case 'GET users/:id': return { username: id, roles: [], groups: [], connections: [] };
+      case 'GET queues/:id': return queueAnswer(id, query, ODD);
+      case 'GET dynsec': return { on: false, users: 1, roles: 0 };
+      case 'GET users': case 'GET groups': case 'GET roles': return { items: [], next: null };
+      case 'GET roles/:id': return { rolename: id, acls: [{ acltype: 'publishClientSend', topic: '#', allow: true, priority: 0 }] };
       case 'GET listeners': return listeners();
       case 'GET bridges':
         for (const b of state.bridges) if (b.state === 'connected') b.rules[0].sent.messages += 37;
@@ -327,13 +334,16 @@ export function fake(broker, many = 120) {
     const parts = url.pathname.slice(8).split('/').map(decodeURIComponent);
     const body = text ? JSON.parse(text) : {};
     if (parts[0] === 'login') {
-      if (request.method === 'DELETE') return send(204, 'text/plain', '', { 'Set-Cookie': 'nightjar=; Max-Age=0; Path=/' });
-      if (request.method === 'GET') return json(200, { scope: state.scope });
-      return body.token === TOKEN ? json(200, {}, { 'Set-Cookie': 'nightjar=ok; HttpOnly; SameSite=Strict; Path=/' }) : json(401, { error: 'invalid token' });
+      const { code = 200, cookie, ...login } = loginAnswer(state.team, request, parts[1], body, TOKEN);
+      return json(code, login, cookie && { 'Set-Cookie': cookie });
     }
-    if (!/nightjar=ok/.test(request.headers.cookie || '')) return json(401, { error: 'authentication required' });
+    const caller = callerOf(state.team, request);
+    if (!caller) return json(401, { error: 'authentication required' });
+    if (!isAllowed(caller.role, request.method, parts, body)) return json(403, { error: 'your role does not allow this' });
+    if (state.mode === 'down' && url.searchParams.get('node') === 'n3') return json(502, { error: 'n3 does not answer' });
     if (parts[0] === 'trace') return trace(reply);
-    const value = answer(request.method, parts, url.searchParams, body);
+    const value = teamAnswer(state.team, request.method, parts, url.searchParams, body, caller)
+      ?? bridgeSettingsAnswer(state, request.method, parts, body) ?? answer(request.method, parts, url.searchParams, body);
     const { code, ...rest } = value;
     return Array.isArray(value) ? json(200, value) : json(code || 200, rest);
   });

@@ -314,13 +314,13 @@ async function deadLettersScreen() {
   await visit(page, '#/dead-letters?destination=pump-2');
   await page.getByText('No dead letters found.').waitFor();
 
-  state.scope = 'read';
+  state.team.role = 'viewer';
   await visit(page, '#/dead-letters/0-1');
   await page.reload();
   await page.locator('#read-only').waitFor();
   await row('lost/49').waitFor();
   equal('a read-only user is offered no changes', await page.getByRole('button', { name: /Replay|Discard/ }).count(), 0);
-  state.scope = 'full';
+  state.team.role = 'administrator';
   await page.reload();
 }
 
