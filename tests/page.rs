@@ -78,6 +78,17 @@ fn silent_devices_and_topics_on_a_cluster() {
 }
 
 #[test]
+fn a_team_works_over_https_behind_haproxy() {
+    let works = |program: &&str| Command::new(program).arg("-v").stdin(Stdio::null()).output().is_ok();
+    let haproxy = ["haproxy", "/usr/sbin/haproxy"].into_iter().find(works);
+    need("haproxy", haproxy.is_some());
+    let mut command = script("team.mjs");
+    command.env("HAPROXY", haproxy.unwrap());
+    command.arg(support::broker::program()).args((0..10).map(|_| free_port().to_string()));
+    run(command);
+}
+
+#[test]
 fn payloads_are_read_compared_and_plotted() {
     run(script("payloads.mjs"));
 }

@@ -70,7 +70,7 @@ const freePort = () => new Promise((found) => {
 });
 
 /** Starts three nodes that deny publishing to `hall/press/#`. Their `bridges` have no remote. */
-export async function startCluster(program, ports, { bridges = ['hub'], settings = '' } = {}) {
+export async function startCluster(program, ports, { bridges = ['hub'], settings = '', adminSettings = '' } = {}) {
   const folder = mkdtempSync(join(tmpdir(), 'nightjar-page-cluster-'));
   writeFileSync(join(folder, 'rules'), 'deny everyone to publish on hall/press/#\nallow everyone to all on #\n');
   // Prefer the caller's ports: one that the system has chosen may be taken by another test before its node listens.
@@ -85,6 +85,7 @@ export async function startCluster(program, ports, { bridges = ['hub'], settings
       `[listeners.main]\naddress = "127.0.0.1:${mqtt}"\nanonymous = true`,
       `[access]\nrules = "${folder}/rules"`,
       `[admin]\naddress = "127.0.0.1:${admin}"\ntoken = "${TOKEN}"\nread_token = "${READ_TOKEN}"`,
+      adminSettings,
       `[cluster]\nlisten = "${listen}"\nname = "${name}"\nnodes = ${JSON.stringify(members)}\ninsecure = true\nelection = "3s"`,
       ...bridges.map((bridge) => `[bridges.${bridge}]\naddress = "mqtt://127.0.0.1:1"\ntopics = ["far/${bridge}/# out 1"]`),
       settings,
