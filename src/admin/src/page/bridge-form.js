@@ -160,7 +160,7 @@ function bridgeForm(id, settings) {
 
   kind.input.addEventListener('change', showFields);
   showFields();
-  const others = otherSettings(settings, [...editors.keys()]);
+  const others = otherSettings(settings, [...editors.keys(), ...Object.keys(KINDS[kind.input.value].implied ?? {})]);
 
   /** The broker masks secrets, so only the settings that the user has changed may be sent. */
   async function subject() {
