@@ -345,14 +345,14 @@ async function traceAndConfig() {
   // The screen's own question about the level is answered, late, with the level of before the choice.
   let release;
   const chosen = new Promise((resolve) => { release = resolve; });
-  await page.route('**/log', async (route) => {
+  await page.route('**/log?*', async (route) => {
     const answer = await route.fetch();
     if (route.request().method() === 'GET') await chosen;
     else setTimeout(release, 0);
     await route.fulfill({ response: answer });
   });
-  const asked = page.waitForRequest((request) => request.url().endsWith('/log') && request.method() === 'GET');
-  const answered = page.waitForResponse((response) => response.url().endsWith('/log') && response.request().method() === 'GET');
+  const asked = page.waitForRequest((request) => request.url().includes('/log?') && request.method() === 'GET');
+  const answered = page.waitForResponse((response) => response.url().includes('/log?') && response.request().method() === 'GET');
   await visit(page, '#/config');
   await asked;
   await page.getByLabel('Log level').selectOption('debug');
@@ -360,7 +360,7 @@ async function traceAndConfig() {
   await answered;
   equal('the level', state.level, 'debug');
   equal('the choice', await page.getByLabel('Log level').inputValue(), 'debug');
-  await page.unroute('**/log');
+  await page.unroute('**/log?*');
   await page.getByRole('button', { name: 'Reload configuration' }).click();
   await page.getByText('is not a number').waitFor();
   await picture('config-mistakes');
