@@ -173,12 +173,12 @@ async function apiKeys() {
   await open('#/api-keys', 'expired');
   await fill({ 'Key name': 'backup', Role: 'administrator', 'Expires after (days)': '30' });
   equal('the new key', (await sent('Create API key', 'POST')).postData(), '{"name":"backup","role":"administrator","expires_in_seconds":2592000}');
-  await row('backup').waitFor();
+  await main.getByText('Created the API key backup.').waitFor();
   equal('the secret', await label('New API key').inputValue(), 'key-for-backup');
   await inspect('api-keys');
   await fill({ 'Key name': 'forever', 'Expires after (days)': '' });
   equal('a key that does not expire', (await sent('Create API key', 'POST')).postDataJSON().expires_in_seconds, undefined);
-  await row('forever').waitFor();
+  await main.getByText('Created the API key forever.').waitFor();
   await button('Revoke', row('backup')).click();
   await answer('Revoke');
   await row('backup').waitFor({ state: 'detached' });
