@@ -151,6 +151,10 @@ impl Shard {
             }
             Op::SetAside { queue, reason, entries, now } => self.set_aside(queue, reason, entries, now),
             Op::KeepUnmatched { destination, messages, now } => self.keep_unmatched(destination, messages, now),
+            Op::ChangeRecords { changes, now } => self.records.apply(changes, now),
+            Op::AppendToLog { log, messages, max_messages, now } => {
+                self.append_to_log(&log, messages, max_messages, now)
+            }
             Op::Requeue { source, target, entries } => self.requeue(source, &target, entries, effects),
             Op::RemoveDeadLetters { queue, sequences, reason } => self.remove_dead_letters(queue, &sequences, reason),
             Op::SetWindow { client_id, epoch, window } => self.set_window(&client_id, epoch, window),

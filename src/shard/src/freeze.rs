@@ -152,6 +152,7 @@ impl Shard {
         debug_assert!(self.fan_outs.is_empty(), "a freeze stands for whole operations");
         freezer.begin(mark, self.ledger.is_some());
         self.pins.begin_freeze(self.id, freezer);
+        self.records.begin_freeze(self.id, freezer);
         self.added.begin_freeze();
         let mut changes = Vec::new();
         self.batch_dedup.freeze(self.id, &mut changes);

@@ -25,11 +25,12 @@ pub(crate) enum Kind {
     Pinned = 12,
     /// The contents of a large page or message, whose own row is then only a summary. A start does not read these.
     Body = 13,
+    Record = 14,
 }
 
 impl Kind {
     pub(crate) fn from_u8(kind: u8) -> Option<Self> {
-        const KINDS: [Kind; 14] = [
+        const KINDS: [Kind; 15] = [
             Kind::Meta,
             Kind::Session,
             Kind::Queue,
@@ -44,6 +45,7 @@ impl Kind {
             Kind::Delayed,
             Kind::Pinned,
             Kind::Body,
+            Kind::Record,
         ];
         KINDS.get(usize::from(kind)).copied()
     }
@@ -59,6 +61,7 @@ impl Kind {
             | Self::Proposer
             | Self::Group
             | Self::User
+            | Self::Record
             | Self::Pinned => 8,
             Self::Publications => 10,
             Self::Subscription => 12,
@@ -166,6 +169,10 @@ pub(crate) fn proposer(shard: ShardId, incarnation: u64) -> Vec<u8> {
 /// A user, group or role, or the settings of them all.
 pub(crate) fn user(shard: ShardId, id: u64) -> Vec<u8> {
     numbered(shard, Kind::User, id)
+}
+
+pub(crate) fn record(shard: ShardId, row: u64) -> Vec<u8> {
+    numbered(shard, Kind::Record, row)
 }
 
 pub(crate) fn publications(shard: ShardId, (of, session): (ShardId, SessionId)) -> Vec<u8> {

@@ -30,6 +30,7 @@ mod ledger;
 mod load;
 mod loaded;
 mod login;
+mod logs;
 mod op;
 mod page;
 mod pinned;
@@ -37,6 +38,7 @@ mod publication_dedup;
 mod queue;
 mod queue_ops;
 mod queue_reader;
+mod records;
 mod reserve;
 mod restored;
 mod retained;
@@ -75,5 +77,6 @@ pub mod internal {
     pub use crate::ledger::{Account, BridgeOptions, Reason, ReasonCounts};
     pub use crate::login::{Login, PasswordEntry, Publisher};
     pub use crate::op::Op;
+    pub use crate::records::{Expected, Record, RecordChange};
     pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
 }

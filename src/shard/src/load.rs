@@ -6,6 +6,7 @@ use crate::deadlines::Deadline;
 use crate::keys::{self, Kind};
 use crate::large_messages::Place;
 use crate::ledger::QueueLedger;
+use crate::logs::LOG_PREFIX;
 use crate::page::{self, PageRef};
 use crate::queue::Queue;
 use crate::queue_ops::GROUP_PREFIX;
@@ -89,6 +90,8 @@ impl Shard {
         // everybody.
         if loaded.applied > 0 {
             self.users.exchange(&mut loaded.users);
+        } else {
+            loaded.records.answer_from(&mut self.records);
         }
         std::mem::swap(self, loaded);
         std::mem::swap(&mut self.users, &mut loaded.users);
@@ -144,6 +147,7 @@ impl Loader {
             Kind::Pinned => self.shard.pins.restore(base, value, parts)?,
             Kind::Body => self.check_body(base, value)?,
             Kind::User => self.shard.users.restore(base, value, parts)?,
+            Kind::Record => self.shard.records.restore(base, value, parts)?,
             Kind::Delayed => self.shard.delayed.restore(base, value, parts)?,
             Kind::Publications => self.shard.publication_dedup.restore(keys::publisher(base), parts, base, value)?,
             Kind::Retained => {
@@ -178,7 +182,8 @@ impl Loader {
         if let Some(at) = session_row.expires.filter(|_| session_row.expiry != 0) {
             self.shard.deadlines.set(at, Deadline::Expiry(id));
         }
-        let share = session_row.client_id.strip_prefix(GROUP_PREFIX).map(Arc::from);
+        let is_log = session_row.client_id.starts_with(LOG_PREFIX);
+        let share = session_row.client_id.strip_prefix(GROUP_PREFIX).filter(|_| !is_log).map(Arc::from);
         let assignments = share.is_some().then(Box::default);
         let another = match share {
             _ if dead_letters.is_some() => None,
@@ -340,6 +345,12 @@ impl Loader {
             if session.dead_letters.is_some() {
                 if let Some(queue) = self.shard.sessions.remove(id) {
                     self.shard.insert_dead_letter_queue(queue);
+                }
+                continue;
+            }
+            if session.client_id.starts_with(LOG_PREFIX) {
+                if let Some(log) = self.shard.sessions.remove(id) {
+                    self.shard.sessions.logs.insert(*id, log);
                 }
                 continue;
             }

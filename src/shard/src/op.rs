@@ -8,6 +8,7 @@ use crate::delayed::{DelayedId, DelayedMessage};
 use crate::large_messages::{MAX_COPIED, THRESHOLD};
 use crate::ledger::{BridgeOptions, Reason};
 use crate::login::{Login, Publisher};
+use crate::records::RecordChange;
 use crate::reserve::QueueKey;
 use crate::stored_entry::StoredEntry;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
@@ -536,6 +537,24 @@ pub enum Op {
         /// When.
         now: Wall,
     },
+    /// Removes the expired records. Then applies all changes if all their conditions hold.
+    ChangeRecords {
+        /// The changes.
+        changes: Vec<RecordChange>,
+        /// When.
+        now: Wall,
+    },
+    /// Appends messages to a log, which is created if necessary.
+    AppendToLog {
+        /// The name of the log.
+        log: Arc<str>,
+        /// The messages.
+        messages: Vec<Arc<Message>>,
+        /// The oldest messages beyond this number are removed.
+        max_messages: u64,
+        /// When.
+        now: Wall,
+    },
 }
 
 /// The parts of a publication that most do without.
@@ -589,7 +608,11 @@ impl Op {
                 PLAIN + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
             }
             Self::Discard { sequences, .. } | Self::RemoveDeadLetters { sequences, .. } => PLAIN + sequences.len() * 8,
-            Self::KeepUnmatched { messages, .. } => {
+            Self::ChangeRecords { changes, .. } => {
+                let values = changes.iter().filter_map(|change| change.record.as_ref());
+                PLAIN + changes.len() * 128 + values.map(|record| record.value.len()).sum::<usize>()
+            }
+            Self::KeepUnmatched { messages, .. } | Self::AppendToLog { messages, .. } => {
                 PLAIN + messages.iter().map(|message| message.size()).sum::<usize>()
             }
             Self::RemoveDelayed { ids } => PLAIN + ids.len() * 16,

@@ -52,6 +52,8 @@ impl Shard {
             session.rows.queue_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
+        // A login may have ended after the copy was made.
+        self.records.remove_expired(Wall(u64::MAX));
         self.next_session += SKIPPED_SESSIONS;
         self.batch_dedup.clear();
         self.applied += 1;

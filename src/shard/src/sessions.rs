@@ -17,6 +17,7 @@ pub(crate) struct Sessions {
     hasher: RandomState,
     /// Kept apart, so that a late operation for an ended session cannot reach its dead letters.
     pub(crate) dead_letters: BTreeMap<SessionId, Box<Session>>,
+    pub(crate) logs: BTreeMap<SessionId, Box<Session>>,
     pub(crate) freezer: Freezer,
     /// The sessions that have a connection. The code that resumes a session adds it.
     pub(crate) attached: BTreeSet<SessionId>,
@@ -29,6 +30,7 @@ impl Sessions {
             by_client: BTreeSet::new(),
             hasher: RandomState::new(),
             dead_letters: BTreeMap::new(),
+            logs: BTreeMap::new(),
             freezer: Freezer::new(shard),
             attached: BTreeSet::new(),
         }
@@ -61,14 +63,15 @@ impl Sessions {
         Some((self.by_id.get_mut(id)?, &mut self.freezer))
     }
 
-    /// A session or a dead-letter queue.
+    /// A session, a dead-letter queue or a log.
     pub(crate) fn stored(&self, id: &SessionId) -> Option<&Session> {
-        self.by_id.get(id).or_else(|| self.dead_letters.get(id)).map(|session| &**session)
+        self.by_id.get(id).or_else(|| self.dead_letters.get(id)).or_else(|| self.logs.get(id)).map(|session| &**session)
     }
 
     /// The same for a freeze.
     pub(crate) fn stored_unwritten(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
-        Some((self.by_id.get_mut(id).or_else(|| self.dead_letters.get_mut(id))?, &mut self.freezer))
+        let queue = self.by_id.get_mut(id).or_else(|| self.dead_letters.get_mut(id)).or_else(|| self.logs.get_mut(id));
+        Some((queue?, &mut self.freezer))
     }
 
     /// Takes a session from its connection of this `epoch`, if that still has it.

@@ -14,6 +14,7 @@ use crate::ledger::ShardLedger;
 use crate::pinned::Pins;
 use crate::publication_dedup::PublicationDedup;
 use crate::queue_reader;
+use crate::records::Records;
 use crate::reserve::Reservations;
 use crate::retained::{self, Found, RetainedAge, RetainedTopic};
 use crate::rows::RowReader;
@@ -93,6 +94,7 @@ pub struct Shard {
     pub(crate) generation: u64,
     pub(crate) reservations: Reservations,
     pub(crate) users: Users,
+    pub(crate) records: Records,
     /// `None` until all nodes speak cluster protocol 5.
     pub(crate) ledger: Option<ShardLedger>,
     pub(crate) dead_letters: DeadLetterIndex,
@@ -132,6 +134,7 @@ impl Shard {
             generation: 0,
             reservations: Reservations::default(),
             users: Users::default(),
+            records: Records::default(),
             ledger: None,
             dead_letters: DeadLetterIndex::default(),
             added: AddedBytes::default(),
@@ -189,6 +192,7 @@ impl Shard {
             + self.batch_dedup.overlay_bytes()
             + self.publication_dedup.overlay_bytes()
             + self.users.overlay_bytes()
+            + self.records.overlay_bytes()
     }
 
     /// The part of [`Self::overlay_bytes`] that cannot grow beyond a constant for each session. A broadcast changes every
@@ -217,8 +221,9 @@ impl Shard {
         let Totals { subscriptions, messages, bytes, unfrozen_bytes } = self.totals;
         let (users, groups, roles) = self.directory().read().counts();
         let dead: DeadLetterTotals = self.dead_letter_totals().into_iter().sum();
-        let messages = messages + dead.messages;
-        let bytes = bytes + dead.bytes;
+        let logs = || self.sessions.logs.values();
+        let messages = messages + dead.messages + logs().map(|log| log.queued()).sum::<u64>();
+        let bytes = bytes + dead.bytes + logs().map(|log| log.queued_bytes()).sum::<u64>();
         let sessions = self.sessions.len() as u64 + dead.queues;
         // A session has two rows, and at least one more if it has messages.
         let rows = 2 * sessions
@@ -352,7 +357,7 @@ impl Shard {
         self.read_stored(tables, session, from, max_entries, max_bytes, out)
     }
 
-    /// Like [`Self::read_queue`], but also for dead-letter queues, and optionally with arrival times.
+    /// Like [`Self::read_queue`], but also for dead-letter queues and logs, and optionally with arrival times.
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.

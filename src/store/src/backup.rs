@@ -40,15 +40,16 @@ pub struct ShardTotals {
     pub retained: u64,
     /// Their bytes.
     pub retained_bytes: u64,
-    /// Users, groups and roles.
+    /// Users, groups and roles, and the admin API's accounts, keys and webhooks.
     pub users: u64,
 }
 
 impl ShardTotals {
     pub(crate) fn of(shard: &Shard) -> Self {
         let (users, groups, roles) = shard.directory().read().counts();
+        let records = shard.records("").filter(|(_, record)| record.expires.is_none()).count();
         Self {
-            users: (users + groups + roles) as u64,
+            users: (users + groups + roles + records) as u64,
             sessions: shard.session_count() as u64,
             queued: shard.queued_messages() + shard.delayed_count() as u64 + shard.dead_letter_count(),
             queued_bytes: shard.queued_bytes(),

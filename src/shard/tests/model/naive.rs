@@ -358,6 +358,8 @@ impl Naive {
             | Op::SetLogin { .. }
             | Op::Pin { .. }
             | Op::QueuePinned { .. }
+            | Op::ChangeRecords { .. }
+            | Op::AppendToLog { .. }
             | Op::KeepUnmatched { .. }
             | Op::JoinPins { .. }
             | Op::Unpin { .. }

@@ -1,0 +1,149 @@
+//! A small key-value table for administrative data, such as dashboard accounts. Requires cluster protocol 5.
+//!
+//! The shard does not interpret keys or values, so a new kind of record needs no new operation or row format.
+
+use crate::freezer::Freezer;
+use crate::{Shard, codec, keys};
+use nightjar_base::{ShardId, TablesError, Wall, parts};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// The approximate size of a changed row.
+const ROW_BYTES: usize = 512;
+
+/// A stored value. This is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The value.
+    pub value: Arc<str>,
+    /// After this time, the next change to the table removes the record. A restore removes it at once.
+    pub expires: Option<Wall>,
+}
+
+/// What a key must contain for a change to be applied. This is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Expected {
+    /// Anything.
+    Any,
+    /// No record.
+    Absent,
+    /// A record with this value.
+    Value(Arc<str>),
+}
+
+/// A conditional change of one record. This is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordChange {
+    /// The key.
+    pub key: Arc<str>,
+    /// The condition.
+    pub expected: Expected,
+    /// The new record, or `None` to remove it.
+    pub record: Option<Record>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Records {
+    /// Each record with the number of its row.
+    by_key: BTreeMap<Arc<str>, (u64, Record)>,
+    by_row: BTreeMap<u64, Arc<str>>,
+    /// The number of parts of each row that is in the tables.
+    stored_parts: BTreeMap<u64, u16>,
+    changed_rows: BTreeSet<u64>,
+    /// The records from before a snapshot began to replace the shard. Only queries use them.
+    replaced: Option<Box<Records>>,
+}
+
+impl Records {
+    /// Applies all changes if all their conditions hold, and otherwise none.
+    pub(crate) fn apply(&mut self, changes: Vec<RecordChange>, now: Wall) {
+        self.replaced = None;
+        self.remove_expired(now);
+        let holds = |change: &RecordChange| match (&change.expected, self.by_key.get(&change.key)) {
+            (Expected::Any, _) | (Expected::Absent, None) => true,
+            (Expected::Value(value), Some((_, record))) => *value == record.value,
+            _ => false,
+        };
+        if changes.iter().all(holds) {
+            changes.into_iter().for_each(|change| self.set(change.key, change.record));
+        }
+    }
+
+    pub(crate) fn remove_expired(&mut self, now: Wall) {
+        let expired = self.by_key.iter().filter(|(_, (_, record))| record.expires.is_some_and(|at| at <= now));
+        for key in expired.map(|(key, _)| Arc::clone(key)).collect::<Vec<_>>() {
+            self.set(key, None);
+        }
+    }
+
+    fn set(&mut self, key: Arc<str>, record: Option<Record>) {
+        let old_row = self.by_key.remove(&key).map(|(row, _)| row);
+        if let Some(row) = old_row {
+            self.by_row.remove(&row);
+            self.changed_rows.insert(row);
+        }
+        let Some(record) = record else { return };
+        let row = old_row.unwrap_or_else(|| self.by_row.last_key_value().map_or(1, |(last, _)| last + 1));
+        self.by_row.insert(row, Arc::clone(&key));
+        self.by_key.insert(key, (row, record));
+        self.changed_rows.insert(row);
+    }
+
+    pub(crate) fn overlay_bytes(&self) -> usize {
+        self.changed_rows.len() * ROW_BYTES
+    }
+
+    pub(crate) fn begin_freeze(&mut self, shard: ShardId, freezer: &mut Freezer) {
+        let mut changes = Vec::new();
+        for row in std::mem::take(&mut self.changed_rows) {
+            let base = keys::record(shard, row);
+            let old_parts = self.stored_parts.remove(&row).unwrap_or(0);
+            match self.by_row.get(&row).and_then(|key| Some((key, &self.by_key.get(key)?.1))) {
+                Some(contents) => {
+                    self.stored_parts.insert(row, parts::put(&mut changes, &base, codec::encode(&contents), old_parts));
+                }
+                None => parts::remove(&mut changes, &base, old_parts),
+            }
+        }
+        freezer.write(changes);
+    }
+
+    pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
+        let row = keys::number(base, 3);
+        let (key, record): (Arc<str>, Record) = codec::decode(base, value)?;
+        if self.by_key.contains_key(&key) {
+            return Err(TablesError::corrupt(base, "another row has the same key"));
+        }
+        self.stored_parts.insert(row, parts);
+        self.by_row.insert(row, Arc::clone(&key));
+        self.by_key.insert(key, (row, record));
+        Ok(())
+    }
+
+    /// Answers queries from `old` while the shard is empty, so that operators stay logged in during a snapshot.
+    pub(crate) fn answer_from(&mut self, old: &mut Self) {
+        self.replaced = Some(old.replaced.take().unwrap_or_else(|| Box::new(std::mem::take(old))));
+    }
+}
+
+impl Shard {
+    fn visible_records(&self) -> &Records {
+        self.records.replaced.as_deref().filter(|_| self.applied == 0).unwrap_or(&self.records)
+    }
+
+    /// The record with this key. It may have expired.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn record(&self, key: &str) -> Option<&Record> {
+        self.visible_records().by_key.get(key).map(|(_, record)| record)
+    }
+
+    /// The records whose keys begin with `prefix`, in key order. Some may have expired.
+    #[doc(hidden)]
+    pub fn records<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Arc<str>, &'a Record)> {
+        let from = self.visible_records().by_key.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        from.take_while(move |(key, _)| key.starts_with(prefix)).map(|(key, (_, record))| (key, record))
+    }
+}
