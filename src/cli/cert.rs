@@ -1,10 +1,11 @@
-//! `nightjar cert`: certificates for trying out TLS, with clients and between nodes, and what is in one.
+//! `nightjar cert`: issues, revokes and shows certificates for servers, devices and cluster nodes.
 
 use super::{Failure, input_path};
 use clap::Subcommand;
 use nightjar_base::Wall;
 use nightjar_config::is_host;
 use nightjar_platform::clock::Clock;
+use nightjar_platform::{access, atomic_file};
 use nightjar_telemetry::escape;
 use nightjar_transport::certificate::{self, CertificateSummary};
 use nightjar_transport::dev_certificates::Authority;
@@ -14,22 +15,22 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// What can be done with certificates.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Generate a certificate authority (CA), a server certificate and a client certificate for testing TLS
+    /// Generate a certificate authority (CA), a server certificate and a client certificate. An existing CA is kept
     Dev {
         /// The output directory, which is created if necessary
         dir: PathBuf,
         /// A host name or IP address for the server certificate, in addition to localhost; can be repeated
         #[arg(long, value_name = "NAME")]
         name: Vec<String>,
-        /// The common name of the client certificate
-        #[arg(long, value_name = "NAME", default_value = "client")]
-        client: String,
+        /// The common name of the client certificate. If the directory has a CA, add only NAME.crt and NAME.key
+        #[arg(long, value_name = "NAME")]
+        client: Option<String>,
         /// Generate a cluster node certificate for HOST instead, and a cluster CA if the directory has none;
         /// can be repeated
         #[arg(long, value_name = "HOST", value_parser = parse_host, conflicts_with_all = ["name", "client"])]
@@ -37,12 +38,20 @@ pub(super) enum Command {
         /// With --node: add the DNS discovery name (cluster.dns without the port) to each certificate
         #[arg(long, value_name = "NAME", value_parser = parse_host, requires = "node")]
         dns: Option<String>,
-        /// With --node: generate a new cluster CA even if one exists; nodes with different CAs do not trust each other
-        #[arg(long, requires = "node")]
+        /// Generate a new CA even if one exists. It does not trust any certificate of the old CA
+        #[arg(long)]
         new_authority: bool,
         /// Overwrite existing files
         #[arg(long)]
         force: bool,
+    },
+    /// Add a certificate to the revocation list ca.crl
+    Revoke {
+        /// The directory with ca.crt and ca.key
+        dir: PathBuf,
+        /// The certificate to revoke
+        #[arg(value_parser = input_path())]
+        file: PathBuf,
     },
     /// Show the subject, issuer, names and expiry of each certificate in a file
     Show {
@@ -55,9 +64,14 @@ pub(super) enum Command {
 /// Runs the command.
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
     match command {
-        Command::Dev { dir, name, client, node, force, .. } if node.is_empty() => {
-            make_dev_certificates(dir, name, client, *force)
+        Command::Dev { dir, name, client, node, force, new_authority, .. } if node.is_empty() => {
+            let existing = if *new_authority { None } else { load_authority(dir, "ca", "crt")? };
+            match (existing, client) {
+                (Some(authority), Some(client)) if name.is_empty() => add_device(dir, &authority, client, *force),
+                (existing, client) => make_dev_certificates(dir, existing, name, client.as_deref(), *force),
+            }
         }
+        Command::Revoke { dir, file } => revoke(dir, file),
         Command::Dev { dir, node, dns, force, new_authority, .. } => {
             make_node_certificates(dir, node, dns.as_deref(), *new_authority, *force)
         }
@@ -82,25 +96,76 @@ fn parse_host(text: &str) -> Result<String, String> {
 /// A file to write: its name, text and mode.
 type OutputFile = (String, String, u32);
 
-fn make_dev_certificates(dir: &Path, names: &[String], client: &str, force: bool) -> Result<(), Failure> {
+/// Issues a server and a client certificate. With an existing CA and new host names, it issues only the former.
+fn make_dev_certificates(
+    dir: &Path,
+    existing: Option<Authority>,
+    names: &[String],
+    client: Option<&str>,
+    force: bool,
+) -> Result<(), Failure> {
+    let needs_client = existing.is_none() || names.is_empty() || client.is_some();
     let local = LOCAL_NAMES.iter().filter(|local| !names.iter().any(|name| name == *local));
     let names: Vec<String> = names.iter().cloned().chain(local.map(|&name| name.to_owned())).collect();
-    let authority = Authority::new("Nightjar development CA", Clock::machine().now()).map_err(generation_failure)?;
+    let mut files = Vec::new();
+    let authority =
+        existing.map_or_else(|| create_authority("Nightjar development CA", "ca", "crt", &mut files), Ok)?;
     let server = authority.server(&names).map_err(generation_failure)?;
-    let client = authority.client(client, &[]).map_err(generation_failure)?;
-    let mut files = certificate_files("ca", "crt", authority.certificate(), authority.key()).to_vec();
     files.extend(certificate_files("server", "crt", server.certificate, server.key));
-    files.extend(certificate_files("client", "crt", client.certificate, client.key));
+    if needs_client {
+        let client = authority.client(client.unwrap_or("client"), &[]).map_err(generation_failure)?;
+        files.extend(certificate_files("client", "crt", client.certificate, client.key));
+    }
     write_files(dir, &files, force)?;
+    let created = match files.iter().filter_map(|(name, ..)| name.strip_suffix(".crt")).collect::<Vec<_>>()[..] {
+        [ref first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        ref only => only.concat(),
+    };
     let dir = dir.display();
     super::print(&format!(
-        "Created ca, server and client (.crt and .key) in {dir}. The server certificate is valid for {}\n\nTry it:\n  \
+        "Created {created} (.crt and .key) in {dir}. The server certificate is valid for {}\n\nTry it:\n  \
          nightjar serve --set listeners.tls.address=127.0.0.1:8883 \\\n    \
          --set listeners.tls.certificate={dir}/server.crt --set listeners.tls.key={dir}/server.key\n  \
          mosquitto_pub -p 8883 --cafile {dir}/ca.crt -t hello -m world\n  \
          openssl s_client -connect 127.0.0.1:8883 -CAfile {dir}/ca.crt\n",
         names.join(", ")
     ))
+}
+
+/// Issues one more client certificate.
+fn add_device(dir: &Path, authority: &Authority, name: &str, force: bool) -> Result<(), Failure> {
+    let file = name.replace(|character: char| !character.is_alphanumeric() && !"-_.@".contains(character), "_");
+    if ["", "ca", "server", CLUSTER_CA_NAME].contains(&&*file.to_ascii_lowercase()) {
+        return Err(Failure::Other(format!("--client: the name {name:?} is reserved; choose another one").into()));
+    }
+    let signed = authority.client(name, &[]).map_err(generation_failure)?;
+    write_files(dir, &certificate_files(&file, "crt", signed.certificate, signed.key), force)?;
+    super::print(&format!("Created {file}.crt and {file}.key in {}, signed by its ca.crt.\n", dir.display()))
+}
+
+fn revoke(dir: &Path, file: &Path) -> Result<(), Failure> {
+    let missing = || Failure::Other(format!("{}: expected ca.crt and ca.key in this directory", dir.display()).into());
+    let authority = load_authority(dir, "ca", "crt")?.ok_or_else(missing)?;
+    let path = dir.join("ca.crl");
+    let previous = path.exists().then(|| read_text(&path)).transpose()?;
+    let list = authority.revoke(previous.as_deref(), &read_text(file)?);
+    let list = list.map_err(|why| Failure::Other(format!("cannot revoke {}: {why}", file.display()).into()))?;
+    // A broker may be watching the file, and may run as another user.
+    let written = atomic_file::write_atomic(&path, list.as_bytes())
+        .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o644)));
+    written.map_err(|error| Failure::Other(format!("{}: {error}", path.display()).into()))?;
+    super::print(&format!("Revoked. Each listener that trusts this CA needs crl = \"{}\".\n", path.display()))
+}
+
+fn create_authority(
+    name: &str,
+    file: &str,
+    extension: &str,
+    files: &mut Vec<OutputFile>,
+) -> Result<Authority, Failure> {
+    let authority = Authority::new(name, Clock::machine().now()).map_err(generation_failure)?;
+    files.extend(certificate_files(file, extension, authority.certificate(), authority.key()));
+    Ok(authority)
 }
 
 /// Makes certificates for the nodes of a cluster. Their authority is not the one of servers and clients, since nodes
@@ -114,16 +179,9 @@ fn make_node_certificates(
 ) -> Result<(), Failure> {
     const NAME: &str = "Nightjar development cluster CA";
     let nodes: BTreeSet<&str> = nodes.iter().map(String::as_str).collect();
-    let (now, mut files) = (Clock::machine().now(), Vec::new());
-    let existing = if new_authority { None } else { load_cluster_authority(dir)? };
-    let authority = match existing {
-        Some((certificate, key)) => Authority::load(NAME, certificate, &key, now).map_err(generation_failure)?,
-        None => {
-            let authority = Authority::new(NAME, now).map_err(generation_failure)?;
-            files.extend(certificate_files(CLUSTER_CA_NAME, "pem", authority.certificate(), authority.key()));
-            authority
-        }
-    };
+    let mut files = Vec::new();
+    let existing = if new_authority { None } else { load_authority(dir, CLUSTER_CA_NAME, "pem")? };
+    let authority = existing.map_or_else(|| create_authority(NAME, CLUSTER_CA_NAME, "pem", &mut files), Ok)?;
     for node in &nodes {
         // The local names are included, so that a whole cluster can be tried on one machine.
         let local = LOCAL_NAMES.iter().filter(|local| *local != node);
@@ -145,18 +203,19 @@ fn make_node_certificates(
     ))
 }
 
-/// Reads the certificate and key of the cluster's authority, if there is one.
-fn load_cluster_authority(dir: &Path) -> Result<Option<(String, String)>, Failure> {
-    let path = |extension: &str| dir.join(format!("{CLUSTER_CA_NAME}.{extension}"));
-    if !path("pem").exists() && !path("key").exists() {
+/// Loads the authority in a directory, if there is one.
+fn load_authority(dir: &Path, name: &str, extension: &str) -> Result<Option<Authority>, Failure> {
+    let [certificate, key] = [extension, "key"].map(|extension| dir.join(format!("{name}.{extension}")));
+    if !certificate.exists() && !key.exists() {
         return Ok(None);
     }
-    let read = |extension| {
-        let path = path(extension);
-        nightjar_platform::access::read_text(&path)
-            .map_err(|why| Failure::Other(format!("{}: {why}", path.display()).into()))
-    };
-    Ok(Some((read("pem")?, read("key")?)))
+    let authority = Authority::from_pem(read_text(&certificate)?, &read_text(&key)?, Clock::machine().now());
+    let unusable = |why| format!("cannot use the CA in {} and {}: {why}", certificate.display(), key.display());
+    authority.map(Some).map_err(|why| Failure::Other(unusable(why).into()))
+}
+
+fn read_text(path: &Path) -> Result<String, Failure> {
+    access::read_text(path).map_err(|why| Failure::Other(format!("{}: {why}", path.display()).into()))
 }
 
 fn generation_failure(error: rcgen::Error) -> Failure {
@@ -187,8 +246,7 @@ fn write_files(dir: &Path, files: &[OutputFile], force: bool) -> Result<(), Fail
 }
 
 fn show_certificates(file: &Path) -> Result<(), Failure> {
-    let text = nightjar_platform::access::read_text(file)
-        .map_err(|why| Failure::Other(format!("{}: {why}", file.display()).into()))?;
+    let text = read_text(file)?;
     let now = Clock::machine().now();
     let mut shown = String::new();
     for der in CertificateDer::pem_slice_iter(text.as_bytes()) {

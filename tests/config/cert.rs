@@ -121,9 +121,7 @@ fn files_are_only_replaced_with_force() {
     assert_eq!(fs::read(dir.join("cluster-ca.pem")).unwrap(), before);
     assert!(dev(dir, &["--node", "node1", "--new-authority", "--force"]).status.success());
     assert_ne!(fs::read(dir.join("cluster-ca.pem")).unwrap(), before);
-    for of_clusters in [&["--new-authority"][..], &["--dns", "nodes.example"]] {
-        assert_eq!(dev(dir, of_clusters).status.code(), Some(2), "{of_clusters:?}");
-    }
+    assert_eq!(dev(dir, &["--dns", "nodes.example"]).status.code(), Some(2));
 }
 
 #[test]

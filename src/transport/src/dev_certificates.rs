@@ -1,11 +1,15 @@
-//! Test certificates: an authority, and certificates for servers, clients and nodes.
+//! Issues certificates: an authority, and certificates for servers, clients and nodes.
 
 use nightjar_base::Wall;
 use nightjar_platform::entropy;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData as _, RevokedCertParams, SerialNumber,
 };
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
+use std::collections::BTreeSet;
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 /// Days of validity. Some systems reject server certificates with a longer validity.
 const VALID_DAYS: u64 = 825;
@@ -53,6 +57,49 @@ impl Authority {
     pub fn load(name: &str, certificate: String, key: &str, now: Wall) -> Result<Self, Error> {
         let issuer = Issuer::new(authority_params(name, now)?, KeyPair::from_pem(key)?);
         Ok(Self { issuer, certificate, now })
+    }
+
+    /// Loads any authority from the PEM of its certificate and its PKCS #8 key.
+    ///
+    /// # Errors
+    /// With the reason why it cannot issue certificates.
+    #[doc(hidden)]
+    pub fn from_pem(certificate: String, key: &str, now: Wall) -> Result<Self, String> {
+        let expected = "expected an unencrypted PKCS #8 key: convert it with `openssl pkcs8 -topk8 -nocrypt`";
+        let key = KeyPair::from_pem(key).map_err(|_| expected)?;
+        let der = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|_| "expected a PEM certificate")?;
+        if crate::certificate::public_key(&der)? != key.subject_public_key_info() {
+            return Err("the key does not belong to the certificate".to_owned());
+        }
+        if crate::certificate::summarize(&der)?.valid_until <= now {
+            return Err("the CA certificate has expired".to_owned());
+        }
+        let issuer = Issuer::from_ca_cert_der(&der, key).map_err(|error| error.to_string())?;
+        Ok(Self { issuer, certificate, now })
+    }
+
+    /// Returns a revocation list with the entries of `list` and with `certificate`. All three are PEM.
+    ///
+    /// # Errors
+    /// If one cannot be read, or this authority has not issued the certificate.
+    #[doc(hidden)]
+    pub fn revoke(&self, list: Option<&str>, certificate: &str) -> Result<String, String> {
+        let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| "expected a PEM certificate");
+        let (own, revoked) = (der(&self.certificate)?, der(certificate)?);
+        let (_, own) = parse_x509_certificate(&own).map_err(|error| error.to_string())?;
+        let (_, revoked) = parse_x509_certificate(&revoked).map_err(|error| error.to_string())?;
+        if revoked.is_ca() || revoked.verify_signature(Some(own.public_key())).is_err() {
+            return Err("expected a certificate that this CA has issued".to_owned());
+        }
+        let mut serials = BTreeSet::from([revoked.raw_serial().to_vec()]);
+        if let Some(list) = list {
+            let invalid = "the existing revocation list is not a valid PEM file of this CA";
+            let list = CertificateRevocationListDer::from_pem_slice(list.as_bytes()).map_err(|_| invalid)?;
+            let (_, list) = parse_x509_crl(&list).map_err(|_| invalid)?;
+            list.verify_signature(own.public_key()).map_err(|_| invalid)?;
+            serials.extend(list.iter_revoked_certificates().map(|entry| entry.raw_serial().to_vec()));
+        }
+        self.list_of(serials.iter().map(|serial| SerialNumber::from_slice(serial))).map_err(|error| error.to_string())
     }
 
     /// The authority's own certificate as PEM.
@@ -113,9 +160,13 @@ impl Authority {
     /// # Errors
     /// When it cannot be signed.
     pub fn revocations(&self, revoked: &[&Signed]) -> Result<String, Error> {
+        self.list_of(revoked.iter().map(|signed| signed.serial.clone()))
+    }
+
+    fn list_of(&self, serials: impl Iterator<Item = SerialNumber>) -> Result<String, Error> {
         let (today, later) = (date!(self.now, 0), date!(self.now, VALID_DAYS));
-        let revoke = |signed: &&Signed| RevokedCertParams {
-            serial_number: signed.serial.clone(),
+        let revoke = |serial_number| RevokedCertParams {
+            serial_number,
             revocation_time: today,
             reason_code: None,
             invalidity_date: None,
@@ -123,9 +174,9 @@ impl Authority {
         let list = CertificateRevocationListParams {
             this_update: today,
             next_update: later,
-            crl_number: SerialNumber::from(1),
+            crl_number: SerialNumber::from(self.now.0),
             issuing_distribution_point: None,
-            revoked_certs: revoked.iter().map(revoke).collect(),
+            revoked_certs: serials.map(revoke).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
         list.signed_by(&self.issuer)?.pem()

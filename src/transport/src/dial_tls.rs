@@ -74,6 +74,13 @@ impl DialTls {
         Ok(Self(Arc::new(config)))
     }
 
+    /// The configuration, for a client that does its own handshakes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn client_config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.0)
+    }
+
     /// The client side of a connection to the server `name`.
     pub(super) fn connection(&self, name: ServerName<'static>) -> Result<Connection, rustls::Error> {
         let mut connection = ClientConnection::new(Arc::clone(&self.0), name)?;

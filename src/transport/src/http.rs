@@ -134,7 +134,8 @@ fn is_own_page(origin: &str) -> bool {
 }
 
 /// An address in X-Forwarded-For. Some proxies add the port, and put IPv6 in brackets.
-fn parse_hop(text: &[u8]) -> Option<IpAddr> {
+#[must_use]
+pub fn parse_hop(text: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(text).ok()?.trim().trim_matches('"');
     let bracketed = || text.strip_prefix('[')?.strip_suffix(']')?.parse().ok();
     let ip: Option<IpAddr> = text.parse().ok().or_else(bracketed);

@@ -54,6 +54,8 @@ pub use compat::accept;
 pub use dial::{DialError, Target, dial, dial_with};
 pub use dial_tls::{DialTls, DialTlsSettings};
 pub use file_versions::{FileVersions, files_at};
+#[doc(hidden)]
+pub use http::parse_hop;
 pub use socket::Socket;
 pub use tls::{CertificateInfo, CertificateUser, Renewal, Tls, TlsInfo, TlsProblem, TlsSettings};
 pub use tls::{certificates, expiry, private_key, problem, unreadable_files};

@@ -194,6 +194,13 @@ impl Tls {
         Ok(Some(Renewal { tls: Arc::clone(self), loaded: load(&self.settings)? }))
     }
 
+    /// The current configuration, for a server that does its own handshakes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn server_config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.loaded.load().config)
+    }
+
     /// When the first of its certificates expires.
     #[must_use]
     pub fn expires(&self) -> Option<Wall> {
