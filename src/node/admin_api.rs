@@ -7,7 +7,7 @@ use crate::node::peer_rules::Announced;
 use crate::node::reload::{ReloadError, ReloadOutcome};
 use futures_util::future;
 use hyper::body::Bytes;
-use nightjar_admin::internal::{BridgeTest, BridgeTested, ConfigReport, ReloadPreview};
+use nightjar_admin::internal::{AccessSettings, BridgeTest, BridgeTested, ConfigReport, ReloadPreview};
 use nightjar_admin::{
     BridgeChange, BridgeChangeError, BridgeStatus, Concern, ListenerStatus, MappedTopic, NodeApi, ReloadableSettings,
     Reloaded, Validity, file_token,
@@ -16,9 +16,10 @@ use nightjar_backup::Backups;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{AdoptedSocket, BoxFuture, Handle, Listener};
 use nightjar_cluster::{ClusterCommand, CommandError, NodeReload, Status};
-use nightjar_config::internal::Config;
-use nightjar_config::{Changes, Level};
+use nightjar_config::internal::{Config, ShownSetting};
+use nightjar_config::{Changes, Durability, Level};
 use nightjar_policy::{Rights, Subject};
+use nightjar_transport::Tls;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
@@ -126,6 +127,11 @@ impl NodeApi for NodeShared {
         self.bridge_status(name)
     }
 
+    fn bridge_settings(&self, name: &str) -> Option<Vec<ShownSetting>> {
+        let state = self.state.lock();
+        state.loaded.config.bridges.iter().find(|bridge| bridge.name == name).map(|bridge| bridge.shown_settings())
+    }
+
     fn map_topic(&self, bridge: &str, topic: &str) -> Option<MappedTopic> {
         self.bridges.inspect(bridge).map(|shown| crate::node::bridges::map_topic(&shown.config, topic))
     }
@@ -175,8 +181,12 @@ impl NodeApi for NodeShared {
     }
 
     fn credential_errors(&self) -> BTreeMap<String, String> {
-        let download = self.broker.access().auth.key_download_error();
-        let download = download.map(|cause| (Credential::JwtKeys.section(), format!("key set download: {cause}")));
+        let auth = &self.broker.access().auth;
+        let downloads =
+            [(Credential::JwtKeys, auth.key_download_error()), (Credential::Admin, auth.sign_on_download_error())];
+        let download = downloads
+            .into_iter()
+            .filter_map(|(credential, cause)| Some((credential.section(), format!("key set download: {}", cause?))));
         let state = self.state.lock();
         let config = state.config_watch.as_ref().and_then(ConfigWatch::error);
         state.watcher.errors().chain(download).chain(config).collect()
@@ -236,8 +246,15 @@ fn listener_status(listener: &Listener) -> ListenerStatus {
     }
 }
 
-/// Starts the admin API, unless it is off.
-pub(super) fn start_admin_api(shared: &Arc<NodeShared>) -> io::Result<()> {
+impl NodeShared {
+    /// The certificates that the admin API uses.
+    pub(super) fn admin_tls(&self) -> Option<Arc<Tls>> {
+        self.admin.lock().as_ref()?.access().tls.clone()
+    }
+}
+
+/// Starts the admin API. Without an address or a socket, it still answers other nodes and sends alert notifications.
+pub(super) fn start_admin_api(shared: &Arc<NodeShared>, access: AccessSettings) -> io::Result<()> {
     let settings = {
         let state = shared.state.lock();
         let config = &state.loaded.config;
@@ -247,18 +264,21 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>) -> io::Result<()> {
             reloadable: reloadable_settings(config),
         }
     };
-    // Other nodes ask it too.
-    if settings.address.is_none() && settings.socket.is_none() && shared.member.is_none() {
-        return Ok(());
-    }
+    let directory = {
+        let config = &shared.state.lock().loaded.config;
+        (config.store.durability != Durability::Memory).then(|| config.node.data.clone())
+    };
     let is_socket_configured = shared.state.lock().loaded.config.admin.socket.is_some();
-    let node_api = || Arc::clone(shared) as Arc<dyn NodeApi>;
-    let handle = Handle::new(Arc::clone(&shared.broker));
-    let server = match nightjar_admin::start(settings.clone(), handle.clone(), node_api()) {
+    let start = |settings| {
+        let handle = Handle::new(Arc::clone(&shared.broker));
+        let node = Arc::clone(shared) as Arc<dyn NodeApi>;
+        nightjar_admin::internal::start(settings, access.clone(), directory.as_deref(), handle, node)
+    };
+    let server = match start(settings.clone()) {
         // The default socket is optional: where it cannot be opened (its path is too long) the address still works.
         Err(error) if settings.socket.is_some() && !is_socket_configured => {
             let rest = nightjar_admin::AdminSettings { socket: None, ..settings };
-            let server = nightjar_admin::start(rest, handle, node_api())?;
+            let server = start(rest)?;
             tracing::warn!(%error, "cannot open the admin API's Unix socket");
             server
         }
@@ -276,7 +296,8 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>) -> io::Result<()> {
 
 /// Logs the dashboard URL and where to find the admin token.
 fn log_admin_access(config: &Config, address: SocketAddr) {
-    let dashboard = config.admin.page.then(|| tracing::field::display(dashboard_url(address)));
+    let scheme = if config.admin.certificate.is_empty() { "http" } else { "https" };
+    let dashboard = config.admin.page.then(|| tracing::field::display(dashboard_url(scheme, address)));
     if config.admin.token.is_some() {
         tracing::info!(dashboard, "log in with the token from admin.token or admin.token_file in the configuration");
     } else {
@@ -285,11 +306,11 @@ fn log_admin_access(config: &Config, address: SocketAddr) {
 }
 
 /// Browsers cannot open a wildcard address, so the URL has the loopback address instead.
-fn dashboard_url(mut address: SocketAddr) -> String {
+fn dashboard_url(scheme: &str, mut address: SocketAddr) -> String {
     if address.ip().is_unspecified() {
         address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
-    format!("http://{address}/")
+    format!("{scheme}://{address}/")
 }
 
 /// The file that stores the generated admin token.
@@ -335,8 +356,8 @@ mod tests {
 
     #[test]
     fn the_dashboard_url_has_no_wildcard_address() {
-        assert_eq!(dashboard_url((Ipv4Addr::UNSPECIFIED, 9883).into()), "http://127.0.0.1:9883/");
-        assert_eq!(dashboard_url((Ipv6Addr::UNSPECIFIED, 9883).into()), "http://[::1]:9883/");
-        assert_eq!(dashboard_url(([192, 0, 2, 1], 9883).into()), "http://192.0.2.1:9883/");
+        assert_eq!(dashboard_url("http", (Ipv4Addr::UNSPECIFIED, 9883).into()), "http://127.0.0.1:9883/");
+        assert_eq!(dashboard_url("http", (Ipv6Addr::UNSPECIFIED, 9883).into()), "http://[::1]:9883/");
+        assert_eq!(dashboard_url("http", ([192, 0, 2, 1], 9883).into()), "http://192.0.2.1:9883/");
     }
 }

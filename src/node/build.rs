@@ -2,6 +2,7 @@
 //! started. `check-config`, the start and a reload all come by here, so they find the same mistakes.
 
 use crate::node::cluster;
+use nightjar_admin::internal::AccessSettings;
 use nightjar_auth::Auth;
 use nightjar_bridge::internal::{BridgeConfig, tls_settings};
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits, ListenerSettings};
@@ -32,6 +33,8 @@ pub(crate) struct Parts {
     pub(crate) limits: Limits,
     /// The listeners by name, in the configuration's order.
     pub(crate) listeners: Vec<(Arc<str>, ListenerSettings)>,
+    /// HTTPS, proxies and single sign-on of the admin API.
+    pub(crate) admin: AccessSettings,
     /// New certificates for the listeners in use whose files have changed.
     pub(crate) renewals: Vec<Renewal>,
     /// The bridges.
@@ -107,7 +110,7 @@ pub(super) fn build_parts_with(
     let (mut listeners, mut renewals) = (Vec::new(), Vec::new());
     for listener in &config.listeners {
         warn_of_useless_origins(listener);
-        match open_tls(listener, previous) {
+        match open_tls(tls_of(listener), previous) {
             Ok((tls, renewal)) => {
                 listeners.push((listener.name.as_str().into(), listener_settings(listener, config, tls)));
                 renewals.extend(renewal);
@@ -120,12 +123,22 @@ pub(super) fn build_parts_with(
             }
         }
     }
+    let pairs = config.admin.certificate.iter().cloned().zip(config.admin.key.iter().cloned()).collect();
+    let mut admin = AccessSettings { tls: None, config: config.admin.clone() };
+    match open_tls(TlsSettings { pairs, ..TlsSettings::default() }, previous) {
+        Ok((tls, renewal)) => {
+            admin.tls = tls;
+            renewals.extend(renewal);
+        }
+        Err(TlsProblem { key, text }) => mistake(format!("admin.{key}"), text),
+    }
     let cluster = cluster::settings(config);
     let cluster =
         cluster.map_err(|TlsProblem { key, text }| mistake(format!("cluster.{key}"), text)).unwrap_or_default();
     let certificates = config.listeners.iter().any(nightjar_config::internal::Listener::uses_certificate_names);
-    let auth =
-        Auth::from_settings(&config.auth, certificates, clock.clone(), previous.map(|previous| &previous.access.auth));
+    let previous_auth = previous.map(|previous| &previous.access.auth);
+    let auth = Auth::from_settings(&config.auth, certificates, clock.clone(), previous_auth)
+        .and_then(|auth| auth.with_single_sign_on(config, previous_auth));
     let auth =
         auth.map_err(|problems| problems.into_iter().for_each(|wrong| mistake(wrong.key.to_owned(), wrong.text)));
     let policy = read_policy(&config.access);
@@ -139,6 +152,7 @@ pub(super) fn build_parts_with(
         auth.settings_warnings(&config.auth),
         rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
+        auth.sign_on_warnings(config),
         config.bridges.iter().filter_map(|one| filter_warning(&one.name, one.filter.as_ref()?, &one.topics)).collect(),
         broken_bridges
             .values()
@@ -168,6 +182,7 @@ pub(super) fn build_parts_with(
         access,
         limits: Limits::for_clients(config, None),
         listeners,
+        admin,
         renewals,
         bridges,
         broken_bridges,
@@ -204,16 +219,15 @@ impl Parts {
     }
 }
 
-/// Opens the TLS settings of a listener. Returns the ones in use if they are equal, and a renewal if their files have
+/// Opens the TLS settings of a listener or the admin API. Returns the ones in use if they are equal, and a renewal if their files have
 /// changed.
 fn open_tls(
-    listener: &nightjar_config::internal::Listener,
+    settings: TlsSettings,
     previous: Option<&Previous<'_>>,
 ) -> Result<(Option<Arc<Tls>>, Option<Renewal>), TlsProblem> {
-    if !listener.is_tls() {
+    if settings.pairs.is_empty() {
         return Ok((None, None));
     }
-    let settings = tls_of(listener);
     // TLS settings in use keep their sessions for resumption, unless one of their files has changed.
     let in_use = previous.and_then(|previous| previous.tls.iter().find(|tls| *tls.settings() == settings));
     match in_use {

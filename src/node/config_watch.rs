@@ -146,6 +146,7 @@ impl NodeShared {
         }
         drop(state);
         self.report_reload(result.as_ref());
+        self.audit_reload("node.watch_config", result.as_ref());
     }
 
     /// Reloads from files that have these `versions`. Returns `None` if they describe the active configuration.

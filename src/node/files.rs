@@ -16,6 +16,7 @@ pub(super) enum Credential {
     Bridge(String),
     Cluster,
     JwtKeys,
+    Admin,
 }
 
 impl Credential {
@@ -26,6 +27,7 @@ impl Credential {
             Self::Bridge(name) => format!("bridges.{name}"),
             Self::Cluster => "cluster".to_owned(),
             Self::JwtKeys => "auth".to_owned(),
+            Self::Admin => "admin".to_owned(),
         }
     }
 }
@@ -39,7 +41,7 @@ pub(super) struct NamedFile {
 }
 
 pub(super) fn named_files(config: &Config) -> Vec<NamedFile> {
-    let Config { auth, access, cluster, .. } = config;
+    let Config { auth, access, admin, cluster, .. } = config;
     let mut files = Vec::new();
     let mut watched = |credential: Credential, settings: &[(&str, &[PathBuf])]| {
         for (key, paths) in settings {
@@ -52,6 +54,11 @@ pub(super) fn named_files(config: &Config) -> Vec<NamedFile> {
     };
     let jwks = auth.jwks_file().map(PathBuf::from);
     watched(Credential::JwtKeys, &[("jwt_jwks", jwks.as_slice()), ("jwt_public_key", auth.jwt_public_key.as_slice())]);
+    let jwks = admin.sso_jwks_file().map(PathBuf::from);
+    watched(
+        Credential::Admin,
+        &[("certificate", &admin.certificate), ("key", &admin.key), ("sso_jwks", jwks.as_slice())],
+    );
     let (ca, certificate, key) = (cluster.ca.as_slice(), cluster.certificate.as_slice(), cluster.key.as_slice());
     watched(Credential::Cluster, &[("ca", ca), ("certificate", certificate), ("key", key)]);
     watched(Credential::Cluster, &[("secret_file", cluster.secret_file.as_slice())]);
@@ -76,6 +83,7 @@ pub(super) fn named_files(config: &Config) -> Vec<NamedFile> {
     unwatched("access.mosquitto_acl", &access.mosquitto_acl);
     unwatched("auth.password_file", &auth.password_file);
     unwatched("auth.jwt_ca", &auth.jwt_ca);
+    unwatched("admin.sso_ca", &admin.sso_ca);
     unwatched("auth.http_ca", &auth.http_ca);
     for bridge in &config.bridges {
         unwatched(&format!("bridges.{}.password_file", bridge.name), &bridge.password_file);

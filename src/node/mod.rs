@@ -319,7 +319,7 @@ impl Node {
             node.shared.bridges.start_all(std::mem::take(bridges))?;
         }
         // Whoever is let in may ask the API as well.
-        crate::node::admin_api::start_admin_api(&node.shared)?;
+        crate::node::admin_api::start_admin_api(&node.shared, parts.admin)?;
         if is_standalone && node.shared.state.lock().loaded.config.auth.admin_password.is_none() {
             node.start_serving()?;
         }

@@ -96,7 +96,7 @@ async fn wait_for_stop(node: &Running, mut signals: Signals) -> Result<(), Error
                         systemd::notify_reloading();
                     }
                     // The result is logged. The threads that a reload starts must belong to the node.
-                    node.scope.run("reload", || shared.reload());
+                    node.scope.run("reload", || shared.audit_reload("SIGHUP", shared.reload().as_ref()));
                     if waiting.is_none() {
                         systemd::notify_ready();
                     }

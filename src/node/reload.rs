@@ -125,6 +125,16 @@ impl NodeShared {
         result
     }
 
+    /// Adds a reload to the audit log. The admin API records those that it has requested.
+    pub(super) fn audit_reload(&self, trigger: &str, result: Result<&ReloadOutcome, &ReloadError>) {
+        // The errors quote the configuration, so only the broker's log has them.
+        let outcome =
+            result.map(|outcome| outcome.changes.applied.join(" ")).map_err(|_| "see the node's log".to_owned());
+        if let Some(admin) = &*self.admin.lock() {
+            admin.audit_reload(trigger, outcome);
+        }
+    }
+
     /// Logs the result of a reload, and marks it in the dashboard's charts.
     pub(super) fn report_reload(&self, result: Result<&ReloadOutcome, &ReloadError>) {
         if let Ok(ReloadOutcome { changes, .. }) = result
@@ -180,7 +190,8 @@ impl NodeShared {
         let changes = state.changes(&loaded.config, &files);
         let texts = state.config_watch.is_some().then(|| FileTexts::read(&self.source, &loaded.config));
         let access = self.broker.access();
-        let previous = Previous { access: &access, tls: state.listeners.tls() };
+        let previous =
+            Previous { access: &access, tls: state.listeners.tls().into_iter().chain(self.admin_tls()).collect() };
         let (watcher, mut new) = Watcher::start(&loaded.config, || {
             build_parts_with(&loaded, &self.clock, Some(&previous), cause != Cause::Reload)
         })?;
@@ -194,6 +205,7 @@ impl NodeShared {
         new.access.warn_of_unproved_names();
         let listeners = std::mem::take(&mut new.listeners);
         let new_cluster = new.cluster.take();
+        let admin_access = std::mem::take(&mut new.admin);
         let bridges = std::mem::take(&mut new.bridges);
         let broken = std::mem::take(&mut new.broken_bridges);
         let backlog = loaded.config.limits.backlog;
@@ -218,6 +230,7 @@ impl NodeShared {
         nightjar_telemetry::set_level(loaded.config.log.level);
         if let Some(admin) = &*self.admin.lock() {
             admin.replace(reloadable_settings(&loaded.config));
+            admin.replace_access(admin_access);
         }
         (state.loaded, state.files, state.needs_restart) = (loaded, files, changes.needs_restart.clone());
         state.watcher = watcher;

@@ -206,6 +206,7 @@ impl NodeShared {
                     Credential::Bridge(name) => watched.load_bridge(config, name),
                     Credential::Cluster => self.load_cluster(config),
                     Credential::JwtKeys => self.load_jwt_keys(),
+                    Credential::Admin => self.load_admin(),
                 };
                 if result.is_ok() {
                     log_warnings(&self.mounts.warnings(&watched.paths));
@@ -236,12 +237,20 @@ impl NodeShared {
         Ok(())
     }
 
+    fn load_admin(&self) -> Result<(), String> {
+        self.admin_tls().map_or(Ok(()), |tls| self.load_listener(&tls))?;
+        self.broker.access().auth.reload_sign_on_keys().map_err(joined)
+    }
+
     fn load_jwt_keys(&self) -> Result<(), String> {
-        let result = self.broker.access().auth.reload_key_files();
-        result.map_err(|errors| errors.into_iter().map(|error| error.text).collect::<Vec<_>>().join("; "))?;
+        self.broker.access().auth.reload_key_files().map_err(joined)?;
         self.broker.recheck_credentials();
         Ok(())
     }
+}
+
+fn joined(errors: Vec<nightjar_auth::FileError>) -> String {
+    errors.into_iter().map(|error| error.text).collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]

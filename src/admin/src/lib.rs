@@ -9,15 +9,17 @@
 //! | --- | --- |
 //! | `model` | the public types, and the interface to the node |
 //! | `page` | the dashboard's files |
-//! | `http` | callers, tokens and responses |
-//! | `diagnostics` | alerts and `explain`, as pure functions |
+//! | `http` | callers, tokens, cookies and responses |
+//! | `diagnostics` | alerts, their notifications and `explain`, as pure functions |
 //! | `state` | the state that all requests share, and the queries between nodes |
 //! | `api` | the request handlers |
 //! | `server` | sockets, middleware and routes |
+//! | `compat` | released API that the product no longer uses |
 //!
 //! `openapi` is compiled only for `make openapi`. It generates `openapi.json` from the routes and the handlers' types.
 
 mod api;
+mod compat;
 mod diagnostics;
 mod http;
 mod model;
@@ -28,18 +30,22 @@ mod server;
 mod state;
 
 pub use api::metrics::{METRICS, Metric, MetricKind, manual};
+#[allow(deprecated)]
+pub use compat::start;
 pub use diagnostics::alerts::{Alert, AlertKind, KINDS as ALERT_KINDS, Other, Severity};
 pub use http::token::file_token;
 pub use model::{
     AdminSettings, BRIDGE_STATES, BridgeChange, BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus, Carried,
     Concern, ListenerStatus, Mapped, MappedTopic, NodeApi, NotTaken, ReloadableSettings, Reloaded, SetAside, Validity,
 };
-pub use server::listener::{Server, start};
+pub use server::listener::Server;
 pub use server::routes::document;
 
 /// Unstable items for the other crates of this workspace.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::model::access::AccessSettings;
     pub use crate::model::bridge_test::{BridgeTest, BridgeTested};
     pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
+    pub use crate::server::listener::start;
 }

@@ -3,6 +3,7 @@
 use crate::callout::Callout;
 use crate::file::PasswordFile;
 use crate::jwt::{Jwt, shown_user};
+use crate::operators::SingleSignOn;
 use crate::throttle::Throttle;
 use crate::verifier::Verifier;
 use crate::{AllowedMethods, FileError, Identity, Proof};
@@ -26,6 +27,8 @@ pub struct Auth {
     pub(super) file: Option<Arc<PasswordFile>>,
     pub(super) jwt: Option<Jwt>,
     pub(super) callout: Option<Callout>,
+    /// Only for the admin API.
+    pub(super) sso: Option<SingleSignOn>,
     /// Users that change while the broker runs.
     pub(super) directory: OnceLock<Directory>,
     pub(super) verifier: Verifier,
@@ -75,6 +78,7 @@ impl Auth {
             file: file.map(Arc::new),
             jwt,
             callout,
+            sso: None,
             directory: OnceLock::new(),
             verifier,
             throttle: Arc::new(Throttle::new(settings, clock.clone(), previous.map(|previous| &*previous.throttle))),
@@ -142,6 +146,7 @@ impl Auth {
     /// Keeps the downloaded key set in the file `path`, so that tokens work after a restart during a provider outage.
     pub fn use_key_cache(&self, path: &Path) {
         self.jwt.iter().for_each(|jwt| jwt.use_cache_file(path));
+        self.sso.iter().for_each(|sso| sso.jwt.use_cache_file(&path.with_extension("sso.json")));
     }
 
     /// Reads the files with token keys again.
@@ -155,6 +160,10 @@ impl Auth {
     /// Starts a download of the key set if one is due. Returns whether the downloaded keys have changed since the last call.
     #[must_use]
     pub fn poll_keys(&self) -> bool {
+        if let Some(sso) = &self.sso {
+            // The admin API verifies its tokens for each request, so it needs no notice of a change.
+            sso.jwt.poll_keys(self.clock.tick());
+        }
         self.jwt.as_ref().is_some_and(|jwt| jwt.poll_keys(self.clock.tick()))
     }
 

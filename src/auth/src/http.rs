@@ -1,4 +1,4 @@
-//! The HTTP client for the authentication service and for identity providers.
+//! The HTTP client for the authentication service, identity providers and alert webhooks.
 
 use crate::FileError;
 use nightjar_config::shown_address;
@@ -11,7 +11,10 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_p
 use ureq::{Agent, Body, Proxy};
 
 /// Checks a URL before it is used.
-pub(crate) fn check_url(url: &str) -> Result<(), String> {
+///
+/// # Errors
+/// If it is not an HTTP URL, or contains credentials.
+pub fn check_url(url: &str) -> Result<(), String> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     if rest.and_then(|rest| rest.split('/').next()).is_some_and(|authority| authority.contains('@')) {
         // The URL appears in logs and errors.
@@ -56,6 +59,17 @@ pub(crate) fn agent(
         config = config.tls_config(tls.build());
     }
     Ok(config.build().into())
+}
+
+/// Sends a POST request, and returns the status of the response. It blocks.
+///
+/// # Errors
+/// If there is no response. The error omits the path of the URL, which is the secret of many webhooks.
+pub fn post(url: &str, headers: &[(&str, String)], body: &str, timeout: Duration) -> Result<u16, String> {
+    let request = agent(url, timeout, "", None).map_err(|error| error.text)?.post(url);
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
+    let response = request.send(body).map_err(|error| error.to_string().replace(url, "the URL"))?;
+    Ok(response.status().as_u16())
 }
 
 /// The status and body of the response from `url`. An error contains no secret.

@@ -14,6 +14,7 @@
 //! | `jwt`, `callout`, `scram` | tokens; an HTTP service; MQTT 5's enhanced authentication |
 //! | `permissions`, `http` | permissions in JSON and the HTTP client, for `jwt` and `callout` |
 //! | `assignment` | mount points and other connection settings from the same two methods |
+//! | `operators` | passwords and single sign-on for the admin API |
 //! | `throttle` | limits on password guessing |
 //! | `pool`, `cache` | threads for slow checks; bounded caches |
 
@@ -27,6 +28,7 @@ pub mod hash;
 mod http;
 mod jwt;
 mod login;
+mod operators;
 mod permissions;
 mod pool;
 mod scram;
@@ -40,6 +42,14 @@ pub use chain::Auth;
 pub use jwt::shown_user;
 pub use scram::{Exchange, Step};
 pub use users::check_hashes;
+
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::http::{check_url, post};
+    pub use crate::jwt::is_token;
+    pub use crate::operators::SignedOn;
+}
 
 use nightjar_base::Wall;
 use nightjar_dynsec::KeptOut;

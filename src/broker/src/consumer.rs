@@ -42,6 +42,16 @@ pub(crate) async fn read_page(
     read.await.map_err(|error| format!("cannot read queued messages: {error}"))
 }
 
+/// Part of a queue.
+pub struct QueuePage {
+    /// The messages.
+    pub entries: Vec<StoredEntry>,
+    /// The sequence of the next message, if there is one.
+    pub next: Option<u64>,
+    /// The number of messages in the whole queue.
+    pub total: u64,
+}
+
 /// The queue of a client or a shared subscription.
 pub(crate) fn queue_by_name<'a>(shard: &'a Shard, name: &str) -> Option<&'a Session> {
     shard.group(name).or_else(|| shard.session_by_client(name))
@@ -182,6 +192,22 @@ impl Handle {
             Ok(page)
         });
         read.map_err(|error| format!("cannot read queued messages: {error}"))
+    }
+
+    /// Like [`Self::browse`], without blocking the thread. Returns `None` if there is no such queue.
+    ///
+    /// # Errors
+    /// When the queue cannot be read.
+    #[doc(hidden)]
+    pub async fn queue_page(&self, name: &str, from: u64, limit: usize) -> Result<Option<QueuePage>, String> {
+        let Some(queue) = self.queue_id(name) else { return Ok(None) };
+        let (entries, end) = read_page(&self.broker, queue, from, limit).await?;
+        let shard = self.broker.store.lock(queue.0);
+        Ok(shard.session(queue.1).map(|queue| QueuePage {
+            entries,
+            next: queue.entries_from(end).next(),
+            total: queue.queued(),
+        }))
     }
 
     /// Reads a page of a session's queue without consuming it, and omits denied and expired messages. Also returns the

@@ -16,6 +16,13 @@ impl Handle {
         Self { broker }
     }
 
+    /// The authentication methods and access rules that are in effect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn access(&self) -> Arc<crate::Access> {
+        self.broker.access.load_full()
+    }
+
     /// Registers counters for this thread. Called once, by each thread that uses a handle.
     pub fn enter_thread(&self) {
         crate::stats::set_thread_counters(self.broker.counters.register_thread());

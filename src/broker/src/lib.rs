@@ -13,7 +13,7 @@
 //! | --- | --- |
 //! | `time`, `names`, `message` | deadlines and timestamps; shortened names; a message on its way |
 //! | `trouble`, `drop_reason`, `stats` | what needs attention; why a receiver does not get a message; counters |
-//! | `topic_history`, `topics`, `sys_topics` | the messages of a watched topic; who publishes what; the broker's own topics |
+//! | `births`, `topic_history`, `topics`, `sys_topics` | Sparkplug BIRTHs; a watched topic's messages; who publishes what; the broker's own topics |
 //! | `cluster`, `ids` | the other nodes, if there are any; the numbers of brokers, subscribers and connections |
 //! | `handle` | the broker for code in the same process |
 //! | `limits`, `listener`, `access` | limits, quotas and overload; listeners; authentication and access rules in force |
@@ -32,6 +32,7 @@
 //! | `publish` | one message to all recipients, if there is room |
 //! | `backlog_reader` | the threads that read queues and retained messages for clients that are behind |
 //! | `consumer`, `dead_letters` | reads queues for code in this process; stores, replays and evicts dead letters |
+//! | `admin_data` | stores the admin API's accounts and the audit log |
 //! | `session` | takeover, wills, expiry, recovery, the sessions of bridges |
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
 //! | `event_topics` | publishes client events under `$events` |
@@ -45,8 +46,10 @@
 //! | `compat` | released API that the product no longer uses |
 
 mod access;
+mod admin_data;
 mod apply_effects;
 mod backlog_reader;
+mod births;
 mod broker;
 mod cluster;
 mod compat;
@@ -131,7 +134,8 @@ pub use nightjar_proposals::{Forwarded, Publication};
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::consumer::{Consumer, Start};
+    pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, user_changes};
+    pub use crate::consumer::{Consumer, QueuePage, Start};
     pub use crate::dead_letters::incoming::is_incoming;
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
     pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
@@ -139,7 +143,7 @@ pub mod internal {
     pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
     pub use crate::inspect::preview::Candidate;
     pub use crate::inspect::retained::preview;
-    pub use nightjar_shard::internal::{Account, Reason, ReasonCounts, StoredEntry};
+    pub use nightjar_shard::internal::{Account, Expected, Reason, ReasonCounts, Record, RecordChange, StoredEntry};
 }
 
 #[cfg(test)]
@@ -150,12 +154,12 @@ mod tests {
     /// Eight bytes of the socket are tokio's, whose multi-threaded scheduler openraft enables. Eight more in each of
     /// the two distinguish sessions of a cluster, and eight are for shared subscriptions. Eight keep the order of jobs,
     /// sixteen count packets that have arrived in part, and forty say how far the client lags and what it waits for. Eight
-    /// are for requests to change users, and sixteen for the mount point.
+    /// are for requests to change users, sixteen for the mount point, and 24 for the last topic.
     #[test]
     fn an_idle_connection_is_small() {
         assert!(size_of::<super::connection::Connection>() <= 312, "{}", size_of::<super::connection::Connection>());
         assert!(
-            size_of::<super::outbound::client::ClientHandle>() <= 640,
+            size_of::<super::outbound::client::ClientHandle>() <= 664,
             "{}",
             size_of::<super::outbound::client::ClientHandle>()
         );

@@ -25,9 +25,15 @@ pub(crate) fn is_presence(topic: &str) -> bool {
 /// The beginning of the topics of client events in EMQX's format.
 pub(crate) const EMQX_PREFIX: &str = "$SYS/brokers/";
 
+/// The beginning of the topics of alert notifications. One node publishes them for the cluster.
+pub(crate) const ALERT_PREFIX: &str = "$SYS/broker/alerts/";
+
 /// Whether each node of a cluster has its own values on this topic, so that they are not forwarded.
 pub(crate) fn is_of_one_node(topic: &str) -> bool {
-    is_reserved_topic(topic) && !is_presence(topic) && !topic.starts_with(EMQX_PREFIX)
+    is_reserved_topic(topic)
+        && !is_presence(topic)
+        && !topic.starts_with(EMQX_PREFIX)
+        && !topic.starts_with(ALERT_PREFIX)
 }
 
 /// The present values.

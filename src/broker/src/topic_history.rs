@@ -28,6 +28,8 @@ pub(crate) struct TopicHistory {
     pub(crate) topic: Box<str>,
     /// When an operator last asked for it.
     pub(crate) asked: Tick,
+    pub(crate) started: Tick,
+    pub(crate) last_evicted: Option<(u64, Wall)>,
     /// The messages with their sequence numbers, oldest first.
     messages: VecDeque<(u64, Recorded)>,
     bytes: usize,
@@ -35,7 +37,7 @@ pub(crate) struct TopicHistory {
 
 impl TopicHistory {
     pub(crate) fn new(topic: &str, now: Tick) -> Self {
-        Self { topic: topic.into(), asked: now, messages: VecDeque::new(), bytes: 0 }
+        Self { topic: topic.into(), asked: now, started: now, last_evicted: None, messages: VecDeque::new(), bytes: 0 }
     }
 
     pub(crate) fn push(&mut self, message: Recorded) {
@@ -44,7 +46,9 @@ impl TopicHistory {
         self.bytes += message.payload.len();
         self.messages.push_back((next.max(message.at.0.saturating_mul(1_000)), message));
         while self.messages.len() > MAX_MESSAGES || self.bytes > MAX_BYTES {
-            self.bytes -= self.messages.pop_front().map_or(0, |(_, oldest)| oldest.payload.len());
+            let Some((sequence, oldest)) = self.messages.pop_front() else { break };
+            self.bytes -= oldest.payload.len();
+            self.last_evicted = Some((sequence, oldest.at));
         }
     }
 

@@ -3,6 +3,7 @@
 //! The first is always known: each message compares a time, and at most once in a millisecond writes it. The second is
 //! collected only while somebody looks, and forgotten soon after.
 
+use crate::births::{Births, is_birth};
 use crate::names::short;
 use crate::topic_history::{MAX_PAYLOAD, Recorded, TopicHistory};
 use nightjar_base::{Tick, Wall};
@@ -27,8 +28,8 @@ const MAX_FOLLOWED: usize = 16_384;
 const SHARES: usize = 16;
 /// Topics in one share whose messages are recorded at a time.
 const MAX_WATCHED: usize = 4;
-/// For how many milliseconds after a question topics are followed.
-const FOLLOWED_MS: u64 = 15_000;
+/// Recording continues for this many milliseconds after a request. It outlasts a visit to another page or browser tab.
+const FOLLOWED_MS: u64 = 300_000;
 
 /// Who publishes what no client does. No connected client has such an identifier [MQTT-1.5.4-2].
 pub(crate) const BY_API: &str = "";
@@ -72,6 +73,7 @@ pub(crate) struct Topics {
     /// When somebody looked last.
     asked: Mutex<Tick>,
     shares: Box<[Mutex<Share>]>,
+    pub(crate) births: Births,
 }
 
 /// A message as those who look see it.
@@ -112,6 +114,7 @@ impl Default for Topics {
             has_forgotten: AtomicBool::new(false),
             asked: Mutex::new(Tick(0)),
             shares: (0..SHARES).map(|_| Mutex::default()).collect(),
+            births: Births::default(),
         }
     }
 }
@@ -149,6 +152,9 @@ impl Topics {
     /// Notes a message that was accepted, and that no client has sent.
     pub(crate) fn published_inside(&self, message: &Message, by: &str, now: Wall) {
         self.published(self.publisher(message.topic(), by), now);
+        if is_birth(message.topic()) {
+            self.births.record(&message.topic().into(), message.payload(), now);
+        }
         if self.is_followed() {
             let seen = Seen { qos: message.qos, retain: message.retain, payload: message.payload() };
             self.moved((&message.topic().into(), &by.into()), &seen, now);
@@ -192,6 +198,15 @@ impl Topics {
         watched.insert(0, history);
         watched.truncate(MAX_WATCHED);
         messages
+    }
+
+    /// For how many milliseconds a watched topic has been recorded, and the sequence number and time of the last
+    /// message that was evicted.
+    pub(crate) fn coverage(&self, topic: &str, now: Tick) -> Option<(u64, Option<(u64, Wall)>)> {
+        let topic = &*short(topic);
+        let share = self.share(topic).lock();
+        let history = share.watched.iter().find(|history| *history.topic == *topic)?;
+        Some((now.since(history.started), history.last_evicted))
     }
 
     /// Forgets the traffic that no operator has asked for recently.

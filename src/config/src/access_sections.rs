@@ -2,8 +2,9 @@
 
 use crate::reader::Reader;
 use crate::sections::{Described, Section, section};
-use crate::value::network::{Hidden, IpAddress, Secret, Texts, WebAddress};
+use crate::value::network::{Hidden, IpAddress, Networks, Paths, Secret, Texts, WebAddress};
 use crate::value::{Count, FilePath, Flag, Or, Plain, RawValue, Size, Span, ValueType, Word};
+use ipnet::IpNet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,6 +26,9 @@ const ALGORITHMS: Texts = Texts {
     },
     what: "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA",
 };
+
+const HOST_NAMES: Texts = Texts { each: crate::is_host, what: "host names without a port" };
+const GROUP_NAMES: Texts = Texts { each: |name| !name.is_empty(), what: "group names" };
 
 /// Where a client sends its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -333,5 +337,77 @@ section! {
         page: bool = true, Flag;
         /// Maximum size of an API request body.
         max_body: usize = 1 << 20, Size(1 << 10..=256 << 20);
+        /// Server certificate chain (PEM), or a list of chains. Enables HTTPS on `address`. Plain HTTP then serves only
+        /// the health checks, and `/metrics` if it needs no token.
+        certificate: Vec<PathBuf> = Vec::new(), Paths => per_node() => protects("HTTPS");
+        /// Private key (PEM) for each `certificate`, in the same order.
+        key: Vec<PathBuf> = Vec::new(), Paths => per_node();
+        /// Reverse proxies that are trusted to report a client's address in the `X-Forwarded-For` header. The audit log
+        /// and login throttling use that address.
+        trusted_proxies: Vec<IpNet> = Vec::new(), Networks => protects("the list of trusted proxies");
+        /// Host names that plain HTTP on a loopback `address` accepts besides `localhost`, such as the public name of a
+        /// reverse proxy on the same machine.
+        host_names: Vec<String> = Vec::new(), HOST_NAMES;
+        /// Issuer URL of the identity provider. Enables [single sign-on](team-access.md#single-sign-on) through a proxy.
+        sso_issuer: Option<String> = None, Or("off", Plain);
+        /// Audience that a single sign-on token must have, normally the proxy's client ID. It must not be in
+        /// `auth.jwt_audience`.
+        sso_audience: Option<String> = None, Or("none", Plain);
+        /// File or URL of the identity provider's JSON Web Key Set. `"discover"` finds it through OpenID Connect
+        /// discovery.
+        sso_jwks: Option<PathBuf> = None, Or("discover", PathOrUrl);
+        /// CA certificates (PEM) that verify the identity provider. `"system"` uses the system trust store.
+        sso_ca: Option<PathBuf> = None, Or("system", FilePath) => protects("the private CA of the identity provider");
+        /// Request header in which the proxy passes the token.
+        sso_header: String = "Authorization".to_owned(), Plain;
+        /// Claim with the name that the audit log records.
+        sso_user_claim: String = "email".to_owned(), Plain;
+        /// Claim with the user's groups.
+        sso_groups_claim: String = "groups".to_owned(), Plain => protects("a custom groups claim");
+        /// Groups whose members are viewers.
+        sso_viewers: Vec<String> = Vec::new(), GROUP_NAMES;
+        /// Groups whose members are operators.
+        sso_operators: Vec<String> = Vec::new(), GROUP_NAMES;
+        /// Groups whose members are administrators.
+        sso_administrators: Vec<String> = Vec::new(), GROUP_NAMES;
+        /// The proxy's sign-out URL, which the dashboard's *Log out* button opens.
+        sso_logout_url: Option<String> = None, Or("none", Plain);
+    }
+}
+
+impl Admin {
+    /// `sso_jwks`, if it names a file.
+    #[must_use]
+    pub fn sso_jwks_file(&self) -> Option<&Path> {
+        self.sso_jwks.as_deref().filter(|path| as_url(path).is_none())
+    }
+
+    /// Checks settings that depend on each other.
+    pub(super) fn check(&self, auth: &Auth, reader: &mut Reader) {
+        let mut require = |holds: bool, key: &str, problem: &str| {
+            // An invalid value was already reported.
+            if !holds && !reader.is_invalid(key) {
+                reader.mistake(key, problem.to_owned());
+            }
+        };
+        let problem = "expected as many keys as certificates, in the same order";
+        require(self.certificate.len() == self.key.len(), "admin.key", problem);
+        let has_groups = [&self.sso_viewers, &self.sso_operators, &self.sso_administrators].map(Vec::len) != [0; 3];
+        if self.sso_issuer.is_none() {
+            return;
+        }
+        let problem = "single sign-on needs its own audience: set this to the proxy's client ID";
+        require(self.sso_audience.is_some(), "admin.sso_audience", problem);
+        let is_of_devices = self.sso_audience.as_ref().is_some_and(|audience| auth.jwt_audience.0.contains(audience));
+        let problem = "this is also in auth.jwt_audience, so the tokens of devices would be accepted: \
+             register the dashboard as a separate application";
+        require(!is_of_devices, "admin.sso_audience", problem);
+        let problem = "no group has a role: set admin.sso_viewers, admin.sso_operators or admin.sso_administrators";
+        require(has_groups, "admin.sso_issuer", problem);
+        let is_header = self.sso_header.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        require(is_header, "admin.sso_header", "expected a header name, such as X-Forwarded-Access-Token");
+        let is_link = |url: &String| ["/", "https://", "http://"].iter().any(|start| url.starts_with(start));
+        let problem = "expected a path such as /oauth2/sign_out, or an http:// or https:// URL";
+        require(self.sso_logout_url.iter().all(is_link), "admin.sso_logout_url", problem);
     }
 }

@@ -326,7 +326,38 @@ pub(super) const KEYS: &[&str] = &{
     keys
 };
 
+/// A setting of a bridge, for a form.
+#[derive(Clone, Debug)]
+pub struct ShownSetting {
+    /// The name within the bridge's table.
+    pub key: String,
+    /// The value as in the configuration file, with secrets masked.
+    pub value: serde_json::Value,
+    /// Whether the whole value is a secret.
+    pub is_secret: bool,
+    /// Whether the value is the default.
+    pub is_default: bool,
+    /// The possible values.
+    pub expected: String,
+}
+
 impl Bridge {
+    /// The settings that apply to this kind of remote.
+    #[must_use]
+    pub fn shown_settings(&self) -> Vec<ShownSetting> {
+        let default = Self { name: self.name.clone(), ..Self::defaults(self.preset, self.sink.is_some()) };
+        let defaults = Self { preset: Preset::None, ..default }.describe_all();
+        let show = |Described { key, value, expected, .. }| ShownSetting {
+            is_secret: crate::effective::is_secret(&key),
+            is_default: defaults.iter().any(|default| default.key == key && default.value == value),
+            key: key.rsplit('.').next().unwrap_or_default().to_owned(),
+            // The TOML of every value is also JSON.
+            value: serde_json::from_str(&value).unwrap_or(serde_json::Value::String(value)),
+            expected,
+        };
+        self.describe().into_iter().map(show).collect()
+    }
+
     /// All settings with their values, for any kind of remote.
     pub(super) fn describe_all(&self) -> Vec<Described> {
         let mut settings = self.describe_own();

@@ -67,7 +67,7 @@ pub use topics::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPoli
 #[doc(hidden)]
 pub mod internal {
     pub use crate::access_sections::{Access, Admin, Audiences, Auth};
-    pub use crate::bridge::{Bridge, BridgeOverflow};
+    pub use crate::bridge::{Bridge, BridgeOverflow, ShownSetting};
     pub use crate::cluster::Cluster;
     pub use crate::comparison::SharedValue;
     pub use crate::limits::Limits;

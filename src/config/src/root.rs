@@ -172,6 +172,7 @@ impl Config {
         topics::check(&self.mqtt, reader);
         self.bridges.iter().for_each(|bridge| bridge.check(reader));
         self.cluster.check(self, reader);
+        self.admin.check(&self.auth, reader);
         if self.access.rules.is_some() && self.access.mosquitto_acl.is_some() {
             reader.mistake(
                 "access.mosquitto_acl",

@@ -3,7 +3,7 @@
 //! Each node words its own findings before it sends them, so nodes of different releases can merge each other's reports.
 //! The field names are therefore part of the protocol between nodes.
 
-use crate::finding::{Category, Finding, Findings, OtherReceivers};
+use crate::finding::{Category, Fact, Finding, Findings, OtherReceivers};
 use serde::{Deserialize, Serialize};
 
 /// One finding, as text.
@@ -37,7 +37,11 @@ impl Statement {
     #[must_use]
     pub fn of(Finding { fact, at, client_id }: Finding, node: Option<&str>) -> Self {
         let (at, node) = (at.map(|at| at.to_date_time()), node.map(str::to_owned));
-        Self { about: fact.category(), text: fact.to_string(), ok: fact.is_ok(), at, node, client_id }
+        let text = match (&fact, &at) {
+            (Fact::LastMessage, Some(at)) => format!("The client published its last message at {at}."),
+            _ => fact.to_string(),
+        };
+        Self { about: fact.category(), text, ok: fact.is_ok(), at, node, client_id }
     }
 }
 
@@ -76,7 +80,6 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::finding::Fact;
     use serde_json::json;
 
     #[test]

@@ -98,6 +98,13 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// The error, if the command failed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn error_text(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
     fn new<T>(asked: &Asked<T>, name: &str, result: Result<Option<Told>, Refusal>) -> Self {
         let (command, data, error) = match result {
             Ok(data) => (name.to_owned(), data, None),

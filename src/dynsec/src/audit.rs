@@ -81,7 +81,9 @@ fn counts(commands: &[Command]) -> String {
 
 impl Command {
     /// Its name, and all that it says.
-    fn describe(&self) -> (&'static str, String) {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe(&self) -> (&'static str, String) {
         match self {
             Self::CreateUser(name, details) => ("createClient", user(name, details)),
             Self::ModifyUser(name, details) => (name_of_change(details), user(name, details)),

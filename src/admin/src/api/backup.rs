@@ -1,9 +1,7 @@
 //! Streams full backups and reports the backup status.
 
-use crate::http::caller::Caller;
 use crate::http::response::{ApiError, Json};
 use crate::state::AdminState;
-use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
@@ -26,11 +24,7 @@ pub(crate) async fn status(State(state): State<Arc<AdminState>>) -> Json<BackupS
 }
 
 /// Creates a backup and streams it.
-pub(crate) async fn make(
-    State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Response, ApiError> {
-    caller.audit("make a backup", "");
+pub(crate) async fn make(State(state): State<Arc<AdminState>>) -> Result<Response, ApiError> {
     let missing = || ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "this binary does not support backups".to_owned());
     let backup = state.node.backups().ok_or_else(missing)?.begin().await.map_err(|error| match error {
         BackupError::Busy => ApiError::new(StatusCode::CONFLICT, error.to_string()),

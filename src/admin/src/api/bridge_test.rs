@@ -6,6 +6,7 @@ use crate::model::bridge_test::{BridgeTest, BridgeTested};
 use crate::state::AdminState;
 use axum::Extension;
 use axum::extract::{Path, State};
+use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_broker::BRIDGE_PREFIX;
@@ -83,12 +84,20 @@ pub(crate) async fn test(
     Path(name): Path<String>,
     Json(request): Json<TestRequest>,
 ) -> ApiResult<BridgeTested> {
+    // Other settings could send the bridge's secrets, or a file, to any address.
+    if !request.settings.is_empty() && !caller.is_administrator() {
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "only an administrator can test other settings"));
+    }
     let samples = [request.topic.is_some(), request.queued, request.dead_letter.is_some()].map(u8::from).iter().sum();
     if !(u8::from(request.send)..=1).contains(&samples) {
         return Err(ApiError::invalid("expected one of topic, queued and dead_letter"));
     }
     let (given, stored) = (request.given()?, request.stored(&state, &name).await?);
-    caller.audit("test bridge", &format!("{name}{}", if request.send { ": send a message" } else { "" }));
+    caller.audit_detail(if request.send { "send a message" } else { "" });
     let test = BridgeTest { settings: request.settings, given, stored, sends: request.send };
-    Ok(Json(state.node.test_bridge(&name, test).await?))
+    let tested = state.node.test_bridge(&name, test).await?;
+    if tested.error.is_some() {
+        caller.audit_failure("the remote could not be reached, or rejected the test");
+    }
+    Ok(Json(tested))
 }

@@ -12,6 +12,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_broker::inspect::Page;
+use nightjar_config::internal::ShownSetting;
 use nightjar_mqtt::topic;
 use nightjar_platform::task;
 use serde::{Deserialize, Serialize};
@@ -92,6 +94,38 @@ pub(crate) async fn bridge(State(state): State<Arc<AdminState>>, Path(name): Pat
     Ok(Json(BridgeDetail { status, account, filtered, filter_warning }))
 }
 
+/// One setting of a bridge.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct BridgeSetting {
+    /// The name of the setting.
+    key: String,
+    /// The value as in the configuration file, with secrets masked.
+    value: Value,
+    /// Whether the whole value is a secret.
+    is_secret: bool,
+    /// Whether the value is the default.
+    is_default: bool,
+    /// The possible values.
+    expected: String,
+}
+
+/// Lists the settings of a bridge.
+pub(crate) async fn settings(
+    State(state): State<Arc<AdminState>>,
+    Path(name): Path<String>,
+) -> ApiResult<Page<BridgeSetting>> {
+    let settings = state.node.bridge_settings(&name).ok_or(BridgeChangeError::Unknown)?;
+    let view = |ShownSetting { key, value, is_secret, is_default, expected }| BridgeSetting {
+        key,
+        value,
+        is_secret,
+        is_default,
+        expected,
+    };
+    Ok(Json(Page { items: settings.into_iter().map(view).collect(), next: None }))
+}
+
 /// Shows how a bridge's rules map a topic.
 pub(crate) async fn map_topic(
     State(state): State<Arc<AdminState>>,
@@ -110,13 +144,13 @@ const SETTLE_ROUNDS: u32 = 150;
 /// secrets.
 async fn apply_change(
     state: &AdminState,
-    caller: Caller,
+    caller: &Caller,
     name: &str,
     summary: &str,
     change: BridgeChange,
 ) -> ApiResult<BridgeStatus> {
+    caller.audit_detail(summary);
     state.node.change_bridge(name, change).await?;
-    caller.audit("change bridge", &format!("{name}: {summary}"));
     state.mark(format!("bridge {name}: {summary}"));
     let mut status = state.node.bridge(name);
     for _ in 0..SETTLE_ROUNDS {
@@ -136,7 +170,7 @@ pub(crate) async fn add(
     Path(name): Path<String>,
     Json(BridgeSettings(settings)): Json<BridgeSettings>,
 ) -> ApiResult<BridgeStatus> {
-    apply_change(&state, caller, &name, "added", BridgeChange::Add(settings)).await
+    apply_change(&state, &caller, &name, "added", BridgeChange::Add(settings)).await
 }
 
 /// Changes settings of a bridge and keeps the others. `null` restores the value of the config file.
@@ -148,7 +182,7 @@ pub(crate) async fn set(
 ) -> ApiResult<BridgeStatus> {
     let keys: Vec<&str> = settings.keys().map(String::as_str).collect();
     let summary = format!("set {}", keys.join(" "));
-    apply_change(&state, caller, &name, &summary, BridgeChange::Set(settings)).await
+    apply_change(&state, &caller, &name, &summary, BridgeChange::Set(settings)).await
 }
 
 /// Removes a bridge. A bridge of the config file stays removed until it is reset.
@@ -157,8 +191,8 @@ pub(crate) async fn remove(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
+    caller.audit_detail("removed");
     state.node.change_bridge(&name, BridgeChange::Remove).await?;
-    caller.audit("change bridge", &format!("{name}: removed"));
     state.mark(format!("bridge {name}: removed"));
     Ok(StatusCode::NO_CONTENT)
 }
@@ -169,7 +203,7 @@ pub(crate) async fn reset(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<BridgeStatus> {
-    apply_change(&state, caller, &name, "reset", BridgeChange::Reset(None)).await
+    apply_change(&state, &caller, &name, "reset", BridgeChange::Reset(None)).await
 }
 
 /// Restores one setting of a bridge from the config file.
@@ -179,11 +213,11 @@ pub(crate) async fn reset_setting(
     Path((name, setting)): Path<(String, String)>,
 ) -> ApiResult<BridgeStatus> {
     let summary = format!("reset {setting}");
-    apply_change(&state, caller, &name, &summary, BridgeChange::Reset(Some(setting))).await
+    apply_change(&state, &caller, &name, &summary, BridgeChange::Reset(Some(setting))).await
 }
 
 /// Sets the mode of a bridge.
-async fn set_mode(state: &AdminState, caller: Caller, name: &str, mode: &'static str) -> ApiResult<BridgeStatus> {
+async fn set_mode(state: &AdminState, caller: &Caller, name: &str, mode: &'static str) -> ApiResult<BridgeStatus> {
     let settings = Map::from_iter([("mode".to_owned(), Value::from(mode))]);
     apply_change(state, caller, name, mode, BridgeChange::Set(settings)).await
 }
@@ -194,7 +228,7 @@ pub(crate) async fn pause(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<BridgeStatus> {
-    set_mode(&state, caller, &name, "paused").await
+    set_mode(&state, &caller, &name, "paused").await
 }
 
 /// Reconnects a paused or draining bridge.
@@ -203,7 +237,7 @@ pub(crate) async fn resume(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<BridgeStatus> {
-    set_mode(&state, caller, &name, "running").await
+    set_mode(&state, &caller, &name, "running").await
 }
 
 /// Sends the queue of a bridge without accepting new messages, then disconnects.
@@ -212,5 +246,5 @@ pub(crate) async fn drain(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<BridgeStatus> {
-    set_mode(&state, caller, &name, "draining").await
+    set_mode(&state, &caller, &name, "draining").await
 }

@@ -121,14 +121,14 @@ pub(crate) async fn client(
 ) -> Result<Response, ApiError> {
     match state.handle.client_with_activity(&client_id) {
         Some(detail) => Ok(Json(detail).into_response()),
-        None => ask_its_node(&state, caller, &Method::GET, &uri, &client_id, "client is connected").await,
+        None => ask_its_node(&state, &caller, &Method::GET, &uri, &client_id, "client is connected").await,
     }
 }
 
 /// Forwards the request to the node that the client is connected to.
 async fn ask_its_node(
     state: &Arc<AdminState>,
-    caller: Caller,
+    caller: &Caller,
     method: &Method,
     uri: &Uri,
     client_id: &str,
@@ -159,19 +159,15 @@ pub(crate) async fn kick(
     uri: Uri,
     Name(client_id): Name,
 ) -> Result<Response, ApiError> {
-    forget_login(&state, caller, &uri, &client_id).await;
-    let answer = match state.handle.kick(&client_id) {
-        true => StatusCode::NO_CONTENT.into_response(),
-        false => ask_its_node(&state, caller, &Method::DELETE, &uri, &client_id, "client is connected").await?,
-    };
-    if answer.status().is_success() {
-        caller.audit("disconnect client", &client_id);
+    forget_login(&state, &caller, &uri, &client_id).await;
+    match state.handle.kick(&client_id) {
+        true => Ok(StatusCode::NO_CONTENT.into_response()),
+        false => ask_its_node(&state, &caller, &Method::DELETE, &uri, &client_id, "client is connected").await,
     }
-    Ok(answer)
 }
 
 /// Drops a client's cached login before it is disconnected, on every node that it might reconnect to.
-async fn forget_login(state: &Arc<AdminState>, caller: Caller, uri: &Uri, client_id: &str) {
+async fn forget_login(state: &Arc<AdminState>, caller: &Caller, uri: &Uri, client_id: &str) {
     if !state.handle.forget_login(client_id) || caller.is_peer() {
         return;
     }
@@ -230,11 +226,10 @@ pub(crate) async fn end_session(
     if client_id.starts_with(BRIDGE_PREFIX) {
         return Err(ApiError::new(StatusCode::CONFLICT, "this session belongs to a bridge: remove the bridge instead"));
     }
-    caller.audit("end session", &client_id);
-    forget_login(&state, caller, &uri, &client_id).await;
+    forget_login(&state, &caller, &uri, &client_id).await;
     if !caller.is_peer() && state.handle.node_of(&client_id).is_some() {
         // The client's node must close the connection before the session is deleted.
-        return ask_its_node(&state, caller, &Method::DELETE, &uri, &client_id, "session").await;
+        return ask_its_node(&state, &caller, &Method::DELETE, &uri, &client_id, "session").await;
     }
     if state.handle.end_session(&client_id).await {
         return Ok(StatusCode::NO_CONTENT.into_response());

@@ -75,16 +75,10 @@ pub(crate) async fn cluster(State(state): State<Arc<AdminState>>) -> ApiResult<C
 }
 
 /// Runs a command and returns the status after it.
-async fn run_command(
-    state: &AdminState,
-    caller: Caller,
-    audit: (&'static str, &str),
-    command: ClusterCommand,
-) -> ApiResult<ClusterStatus> {
+async fn run_command(state: &AdminState, command: ClusterCommand) -> ApiResult<ClusterStatus> {
     let Some(result) = state.node.run_cluster_command(command) else { return Err(standalone_error()) };
     let nodes = || state.node.cluster().map(|status| status.nodes).unwrap_or_default();
     let status = result.await.map_err(|error| command_error(&error, &nodes()))?;
-    caller.audit(audit.0, audit.1);
     Ok(Json(ClusterStatus { status, witnesses: state.node.witnesses() }))
 }
 
@@ -94,48 +88,33 @@ pub(crate) async fn join(
     Extension(caller): Extension<Caller>,
     Json(JoinBody { address }): Json<JoinBody>,
 ) -> ApiResult<ClusterStatus> {
-    run_command(&state, caller, ("join cluster", &address), ClusterCommand::Join(address.clone())).await
+    caller.audit_target(&address);
+    run_command(&state, ClusterCommand::Join(address)).await
 }
 
 /// Forms a new cluster with this node's data. This node must be waiting for manual cluster formation.
-pub(crate) async fn form(
-    State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
-) -> ApiResult<ClusterStatus> {
-    run_command(&state, caller, ("form cluster", ""), ClusterCommand::Form).await
+pub(crate) async fn form(State(state): State<Arc<AdminState>>) -> ApiResult<ClusterStatus> {
+    run_command(&state, ClusterCommand::Form).await
 }
 
 /// Moves leadership, votes and clients away from a node.
-pub(crate) async fn drain(
-    State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
-    Path(node): Path<String>,
-) -> ApiResult<ClusterStatus> {
-    run_command(&state, caller, ("drain node", &node), ClusterCommand::Drain(node.clone())).await
+pub(crate) async fn drain(State(state): State<Arc<AdminState>>, Path(node): Path<String>) -> ApiResult<ClusterStatus> {
+    run_command(&state, ClusterCommand::Drain(node)).await
 }
 
 /// Cancels a drain.
-pub(crate) async fn resume(
-    State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
-    Path(node): Path<String>,
-) -> ApiResult<ClusterStatus> {
-    run_command(&state, caller, ("resume node", &node), ClusterCommand::Resume(node.clone())).await
+pub(crate) async fn resume(State(state): State<Arc<AdminState>>, Path(node): Path<String>) -> ApiResult<ClusterStatus> {
+    run_command(&state, ClusterCommand::Resume(node)).await
 }
 
 /// Permanently removes a drained or offline node from the cluster.
-pub(crate) async fn leave(
-    State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
-    Path(node): Path<String>,
-) -> ApiResult<ClusterStatus> {
-    run_command(&state, caller, ("remove node", &node), ClusterCommand::Leave(node.clone())).await
+pub(crate) async fn leave(State(state): State<Arc<AdminState>>, Path(node): Path<String>) -> ApiResult<ClusterStatus> {
+    run_command(&state, ClusterCommand::Leave(node)).await
 }
 
 /// Permanently replaces an offline node with another node.
 pub(crate) async fn replace(
     State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
     Path(node): Path<String>,
     Json(ReplaceBody { by }): Json<ReplaceBody>,
 ) -> ApiResult<ClusterStatus> {
@@ -144,7 +123,7 @@ pub(crate) async fn replace(
             "this node is not a member of a cluster, as after the loss of its data: run this command on another node";
         return Err(ApiError::new(StatusCode::CONFLICT, advice));
     }
-    run_command(&state, caller, ("replace node", &node), ClusterCommand::Replace { old: node.clone(), new: by }).await
+    run_command(&state, ClusterCommand::Replace { old: node, new: by }).await
 }
 
 /// Sets how many nodes vote on each shard.
@@ -153,6 +132,6 @@ pub(crate) async fn replicas(
     Extension(caller): Extension<Caller>,
     Json(ReplicasBody { replicas }): Json<ReplicasBody>,
 ) -> ApiResult<ClusterStatus> {
-    let audit = ("set replicas", &*replicas.to_string());
-    run_command(&state, caller, audit, ClusterCommand::Replicas(replicas)).await
+    caller.audit_target(replicas.to_string());
+    run_command(&state, ClusterCommand::Replicas(replicas)).await
 }

@@ -60,7 +60,7 @@ impl SelectionQuery {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct PayloadQuery {
     /// Whether to include the whole payloads.
-    payloads: Option<bool>,
+    pub(crate) payloads: Option<bool>,
 }
 
 /// Where a replay goes.
@@ -160,16 +160,16 @@ pub(crate) struct Discarded {
     next: Option<String>,
 }
 
-fn decode_cursor<T: Default + DeserializeOwned>(page: &PageQuery) -> Result<T, ApiError> {
+pub(crate) fn decode_cursor<T: Default + DeserializeOwned>(page: &PageQuery) -> Result<T, ApiError> {
     let parsed = page.cursor()?.map_or(Ok(T::default()), |text| serde_json::from_str(&text));
     parsed.map_err(|_| ApiError::invalid("cursor: expected the value of next from the previous response"))
 }
 
-fn encode_cursor(cursor: impl Serialize) -> Option<String> {
+pub(crate) fn encode_cursor(cursor: impl Serialize) -> Option<String> {
     serde_json::to_string(&cursor).ok().map(encode_text)
 }
 
-fn unavailable(why: String) -> ApiError {
+pub(crate) fn unavailable(why: String) -> ApiError {
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
 }
 
@@ -239,7 +239,7 @@ pub(crate) async fn replay(
 ) -> ApiResult<Replayed> {
     let replay = Replay { selection: query.parse(true)?, to };
     let mut cursor = decode_cursor(&page)?;
-    caller.audit("replay dead letters", uri.query().unwrap_or_default());
+    caller.audit_target(uri.query().unwrap_or_default());
     state.handle.catch_up().await.map_err(unavailable)?;
     let is_late = timer(&state);
     let mut outcome = ReplayOutcome::default();
@@ -262,7 +262,7 @@ pub(crate) async fn discard(
 ) -> ApiResult<Discarded> {
     let selection = query.parse(true)?;
     let mut cursor = decode_cursor(&page)?;
-    caller.audit("discard dead letters", uri.query().unwrap_or_default());
+    caller.audit_target(uri.query().unwrap_or_default());
     state.handle.catch_up().await.map_err(unavailable)?;
     let is_late = timer(&state);
     let mut result = Discarded { discarded: 0, next: None };
@@ -300,7 +300,7 @@ pub(crate) async fn rename_bridge(
     if state.handle.account(&format!("{BRIDGE_PREFIX}{name}")).is_none() {
         return conflict("a node runs an older release: finish the upgrade first");
     }
-    caller.audit("rename bridge", &format!("{name} to {to}"));
+    caller.audit_detail(format!("to {to}"));
     if state.node.bridge(&name).is_some() {
         state.node.rename_bridge(&name, &to).await?;
     }

@@ -74,7 +74,7 @@ pub(crate) async fn cancel_all(
 ) -> ApiResult<Cancelled> {
     let missing = || ApiError::invalid("filter: expected a topic filter; use # to cancel all delayed messages");
     let filter = query.filter()?.ok_or_else(missing)?;
-    caller.audit("cancel delayed messages", filter);
+    caller.audit_target(filter);
     let (begun, mut result) = (state.handle.totals().0, Cancelled { cancelled: 0, next: after });
     loop {
         let page = state.handle.delayed(Some(filter), result.next.as_deref(), CANCELLED_TOGETHER).await;
@@ -89,14 +89,9 @@ pub(crate) async fn cancel_all(
 }
 
 /// Cancels one delayed message.
-pub(crate) async fn cancel(
-    State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
-    Name(id): Name,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn cancel(State(state): State<Arc<AdminState>>, Name(id): Name) -> Result<StatusCode, ApiError> {
     if cancel_ids(&state, &[&id]).await? == 0 {
         return Err(ApiError::not_found("delayed message"));
     }
-    caller.audit("cancel delayed message", &id);
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,5 +1,6 @@
 //! The handlers of `explain`, which ask all nodes about a client, user, address or topic.
 
+use crate::api::audit::recent_changes;
 use crate::api::clients::not_on_this_node;
 use crate::diagnostics::explain::{Answer, Checklist, Kind};
 use crate::http::caller::Caller;
@@ -14,11 +15,13 @@ use axum::http::Method;
 use futures_util::future::{join, join_all};
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::Subject;
+use nightjar_broker::internal::AuditEntry;
 use nightjar_diagnostics::{Report, Statement};
 use nightjar_mqtt::topic;
+use nightjar_policy::{Direction, TopicRule, overlaps};
 use nightjar_telemetry::percent_encode;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// The subject of the query: either `about` alone, or one or both of `client` and `topic`.
@@ -100,7 +103,7 @@ pub(crate) async fn explain(
 ) -> ApiResult<Explained> {
     let (about, kinds): (_, &[Kind]) = match (query.about, query.client, query.topic) {
         (None, Some(client), Some(topic)) => {
-            return Ok(Json(Explained::Delivery(check_delivery(&state, caller, &client, &topic).await?)));
+            return Ok(Json(Explained::Delivery(check_delivery(&state, &caller, &client, &topic).await?)));
         }
         (Some(about), None, None) => (about, &[Kind::Client, Kind::User, Kind::Address, Kind::Topic, Kind::Share]),
         (None, Some(client), None) => (client, &[Kind::Client]),
@@ -117,7 +120,9 @@ async fn diagnose_all(state: &Arc<AdminState>, about: String, kinds: &[Kind]) ->
     if kinds.len() > 1 && state.node.bridges().iter().any(|bridge| bridge.name == about) {
         subjects.insert(0, (Kind::Client, format!("{BRIDGE_PREFIX}{about}")));
     }
-    for (answer, unresponsive) in join_all(subjects.iter().map(|(kind, name)| diagnose(state, *kind, name))).await {
+    let changes = recent_changes(state).await;
+    let diagnoses = subjects.iter().map(|(kind, name)| diagnose(state, *kind, name, &changes));
+    for (answer, unresponsive) in join_all(diagnoses).await {
         answers.extend(answer);
         if !unresponsive.is_empty() {
             missing = unresponsive;
@@ -132,7 +137,12 @@ async fn diagnose_all(state: &Arc<AdminState>, about: String, kinds: &[Kind]) ->
 }
 
 /// Asks all nodes about one subject.
-async fn diagnose(state: &Arc<AdminState>, kind: Kind, name: &str) -> (Option<Answer>, Vec<Missing>) {
+async fn diagnose(
+    state: &Arc<AdminState>,
+    kind: Kind,
+    name: &str,
+    changes: &[AuditEntry],
+) -> (Option<Answer>, Vec<Missing>) {
     if subject(kind, name).is_none() {
         return (None, Vec::new());
     }
@@ -145,7 +155,8 @@ async fn diagnose(state: &Arc<AdminState>, kind: Kind, name: &str) -> (Option<An
     let filters = with_state.map(|(_, report)| report.filters.clone()).unwrap_or_default();
     let unresponsive = unresponsive_node_of(state, name, &missing).filter(|_| kind == Kind::Client);
     reports.iter_mut().for_each(|(_, report)| report.is_known |= unresponsive.is_some());
-    let Some(mut answer) = Answer::merge(kind, name, reports) else { return (None, missing) };
+    let answer = Answer::with_changes(Answer::merge(kind, name, reports), kind, name, changes);
+    let Some(mut answer) = answer else { return (None, missing) };
     if let Some(node) = unresponsive {
         answer.add_unresponsive_node(node);
     }
@@ -156,11 +167,37 @@ async fn diagnose(state: &Arc<AdminState>, kind: Kind, name: &str) -> (Option<An
             answer.add_last_match(filter, matches.iter().filter_map(|(_, of_node)| of_node.get(index)?.as_ref()));
         }
     }
-    if answer.depends_on_bridges(!state.node.bridges().is_empty()) {
+    let used = match answer.node_of_client().filter(|_| unresponsive.is_none()) {
+        Some(node) => bridges_of_client(state, node, name, &filters).await,
+        None => Vec::new(),
+    };
+    if !used.is_empty() || answer.depends_on_bridges() {
         let alerts = state.attention(FULL_TIMEOUT).await.alerts;
-        alerts.iter().filter(|alert| alert.kind.starts_with("bridge_")).for_each(|one| answer.add_bridge_alert(one));
+        alerts
+            .iter()
+            .filter(|alert| alert.kind.starts_with("bridge_"))
+            .for_each(|one| answer.add_bridge_alert(one, &used));
     }
     (Some(answer.conclude(state.handle.now().0)), missing)
+}
+
+/// The bridges that forward the client's last topic, or bring topics to which it has subscribed.
+async fn bridges_of_client(state: &Arc<AdminState>, node: &str, client: &str, filters: &[String]) -> Vec<String> {
+    let bridges = state.node.bridges();
+    if bridges.is_empty() {
+        return Vec::new();
+    }
+    let path =
+        |peer: Peer<'_>| (peer.name == node).then(|| format!("/api/v1/clients/-?name={}", percent_encode(client)));
+    let (details, _) = read_all::<Value>(state.ask_each(path, None).await);
+    let last_topic = details.first().and_then(|(_, details)| details["last_topic"].as_str());
+    let is_used = |rule: TopicRule| {
+        let local = rule.local_filter();
+        (rule.carries(Direction::Out) && last_topic.is_some_and(|name| topic::matches(local, name)))
+            || (rule.carries(Direction::In) && filters.iter().any(|filter| overlaps(local, filter)))
+    };
+    let used = bridges.into_iter().filter(|bridge| bridge.rules.iter().flat_map(|rule| rule.line.parse()).any(is_used));
+    used.map(|bridge| bridge.name).collect()
 }
 
 /// The node that `client` is connected to, if it did not respond.
@@ -171,7 +208,7 @@ fn unresponsive_node_of<'a>(state: &AdminState, client: &str, missing: &'a [Miss
 
 async fn check_delivery(
     state: &Arc<AdminState>,
-    caller: Caller,
+    caller: &Caller,
     client: &str,
     name: &str,
 ) -> Result<Checklist, ApiError> {
@@ -181,7 +218,7 @@ async fn check_delivery(
     }
     // Only the client's node knows the state of the connection.
     let remote = async { remote_checklist(state, &state.handle.node_of(client)?, client, name).await };
-    let (remote, (topic, missing)) = join(remote, diagnose(state, Kind::Topic, name)).await;
+    let (remote, (topic, missing)) = join(remote, diagnose(state, Kind::Topic, name, &[])).await;
     if let Some(node) = unresponsive_node_of(state, client, &missing).filter(|_| remote.is_none()) {
         return Ok(Checklist::of_unresponsive_node(node));
     }

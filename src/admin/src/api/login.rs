@@ -1,71 +1,207 @@
-//! The dashboard's login: the user enters the token once, then a cookie replaces it.
+//! Logging in and out: the user presents a password or a token once, and then a cookie replaces it.
 
-use crate::http::caller::{Caller, CallerAddress};
-use crate::http::response::{ApiError, Json};
+use crate::api::accounts::hash_password;
+use crate::http::caller::{Caller, CallerAddress, Credential, Principal};
+use crate::http::cookie::{self, Encrypted};
+use crate::http::response::{ApiError, ApiResult, Json};
+use crate::http::token::random;
+use crate::model::Role;
 use crate::state::AdminState;
-use crate::state::logins::{LOGIN_SECONDS, cookie_name};
+use crate::state::accounts::Account;
+use crate::state::logins::{LOGIN_SECONDS, Login, LoginQuery};
 use axum::Extension;
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use nightjar_auth::Denied;
+use nightjar_broker::internal::AuditLog;
 use nightjar_platform::task;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Delay before a login with a wrong token is answered.
-const WRONG_TOKEN_DELAY: Duration = Duration::from_millis(250);
+/// The delay before a request with a wrong token is answered.
+pub(crate) const WRONG_TOKEN_DELAY: Duration = Duration::from_millis(250);
+/// Stands for the name in a failed login, unless an account has it.
+pub(crate) const UNKNOWN_ACCOUNT: &str = "(unknown)";
+const WRONG_PASSWORD: &str = "wrong account name or password";
 
-/// The body of a login request.
+/// The credentials of a login: either `username` and `password`, or `token`.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct LoginBody {
-    /// The admin API token, either full-access or read-only.
-    token: String,
+    /// The name of an account.
+    username: Option<String>,
+    /// The account's password.
+    password: Option<String>,
+    /// `admin.token` or `admin.read_token`.
+    token: Option<String>,
 }
 
-/// The permissions of a login.
+/// The caller and its permissions.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct LoggedIn {
-    /// `full` for full access, or `read` for read-only access.
+    /// `full` for an administrator, `operate` for an operator, or `read` for a viewer.
     scope: &'static str,
+    /// The caller's role.
+    role: Role,
+    /// The name of the account, API key or single sign-on user. `null` for a shared token and the Unix socket.
+    account: Option<String>,
+    /// How the caller was identified: `password`, `api_key`, `sso`, `token` or `socket`.
+    method: &'static str,
+    /// Where a single sign-on user logs out. Otherwise `null`.
+    logout_url: Option<String>,
 }
 
-/// Logs in: returns a cookie that replaces the token.
+impl LoggedIn {
+    fn new(state: &AdminState, Principal { name, role, method }: &Principal) -> Self {
+        Self {
+            scope: role.scope(),
+            role: *role,
+            account: (!matches!(*method, "token" | "socket")).then(|| name.to_string()),
+            method,
+            logout_url: state.access.load().config.sso_logout_url.clone().filter(|_| *method == "sso"),
+        }
+    }
+}
+
+/// Returns the account if the password is its own, and the account is enabled.
+async fn verify_password(
+    state: &AdminState,
+    from: CallerAddress,
+    name: &str,
+    password: &str,
+) -> Result<Account, ApiError> {
+    state.accounts_ready().await;
+    let account = state.get::<Account>(name);
+    let shown = if account.is_some() { name } else { UNKNOWN_ACCOUNT };
+    let hash = account.as_ref().map(|account| account.password_hash.as_str());
+    let why = match state.handle.access().auth.check_account_password(name, hash, password, from.ip()).await {
+        Ok(()) => match account.filter(|account| !account.disabled) {
+            Some(account) => return Ok(account),
+            None => "this account is disabled: ask an administrator to enable it",
+        },
+        Err(Denied::Banned { millis }) => {
+            state.audit_rejection(shown, "password", from, "too many failed logins");
+            let text = format!("too many failed logins: try again in {} seconds", millis.div_ceil(1000));
+            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text));
+        }
+        Err(busy @ Denied::Busy) => return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy.to_string())),
+        Err(_) => WRONG_PASSWORD,
+    };
+    state.audit_failed_login(shown, "password", from, why.to_owned());
+    // A repeated wrong password is answered from a cache and is not throttled.
+    task::sleep(WRONG_TOKEN_DELAY).await;
+    Err(ApiError::new(StatusCode::UNAUTHORIZED, why))
+}
+
+/// Logs in, and returns a cookie that every node accepts.
 pub(crate) async fn login(
     State(state): State<Arc<AdminState>>,
     Extension(from): Extension<CallerAddress>,
+    Extension(encrypted): Extension<Encrypted>,
     headers: HeaderMap,
     Json(body): Json<LoginBody>,
 ) -> Result<Response, ApiError> {
-    let Some(scope) = state.tokens.load().scope_of(&body.token) else {
-        task::sleep(WRONG_TOKEN_DELAY).await;
-        return Err(ApiError::new(StatusCode::UNAUTHORIZED, "wrong token"));
+    let (principal, epoch) = match body {
+        LoginBody { token: Some(token), username: None, .. } => {
+            let Some(principal) = state.tokens.load().principal(&token) else {
+                state.audit_rejection(UNKNOWN_ACCOUNT, "token", from, "wrong token");
+                task::sleep(WRONG_TOKEN_DELAY).await;
+                return Err(ApiError::new(StatusCode::UNAUTHORIZED, "wrong token"));
+            };
+            (principal, String::new())
+        }
+        LoginBody { username: Some(name), password: Some(password), token: None } => {
+            let account = verify_password(&state, from, name.trim(), &password).await?;
+            (Principal { name: name.trim().into(), role: account.role, method: "password" }, account.login_epoch)
+        }
+        _ => return Err(ApiError::invalid("expected either username and password, or token")),
     };
-    let id = state.logins.lock().add(scope, state.handle.totals().0);
-    tracing::info!(address = %from, scope = scope.name(), "admin login");
-    let cookie = format!("{}={id}; Path=/; Max-Age={LOGIN_SECONDS}; HttpOnly; SameSite=Strict", cookie_name(&headers));
-    Ok((set_cookie(&cookie), Json(LoggedIn { scope: scope.name() })).into_response())
+    // The password may have changed while it was verified.
+    let value = state.begin_login(&principal.name, &epoch);
+    let value = value.ok_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, WRONG_PASSWORD))?;
+    let caller = Caller::new(from, principal, Credential::Connection);
+    state.audit(AuditLog::Logins, state.audit_entry(&caller, "log in"), Some(&caller));
+    state.flush_outbox().await;
+    let cookie = cookie::set(&headers, encrypted, &value, LOGIN_SECONDS);
+    Ok((cookie, Json(LoggedIn::new(&state, &caller.principal))).into_response())
 }
 
-/// The scope of the current caller.
-pub(crate) async fn current_login(caller: Option<Extension<Caller>>) -> Result<Json<LoggedIn>, ApiError> {
+/// The current caller.
+pub(crate) async fn current_login(
+    State(state): State<Arc<AdminState>>,
+    caller: Option<Extension<Caller>>,
+) -> ApiResult<LoggedIn> {
     let Some(Extension(caller)) = caller else { return Err(ApiError::new(StatusCode::UNAUTHORIZED, "not logged in")) };
-    Ok(Json(LoggedIn { scope: caller.scope.name() }))
+    Ok(Json(LoggedIn::new(&state, &caller.principal)))
 }
 
-/// Deletes the cookie. (A copy of it stays valid until the login expires.)
-pub(crate) async fn logout(headers: HeaderMap) -> Response {
-    let gone = format!("{}=; Path=/; Max-Age=0; HttpOnly; SameSite=Strict", cookie_name(&headers));
-    (StatusCode::NO_CONTENT, set_cookie(&gone)).into_response()
-}
-
-fn set_cookie(cookie: &str) -> HeaderMap {
-    let mut headers = HeaderMap::new();
-    // The cookie consists of ASCII letters, digits and separators, so it is a valid header.
-    if let Ok(value) = HeaderValue::from_str(cookie) {
-        headers.insert(header::SET_COOKIE, value);
+/// Ends the login on every node, and deletes the cookie.
+pub(crate) async fn logout(
+    State(state): State<Arc<AdminState>>,
+    caller: Option<Extension<Caller>>,
+    Extension(encrypted): Extension<Encrypted>,
+    headers: HeaderMap,
+) -> Response {
+    if let Some(Extension(caller)) = &caller
+        && let Credential::Cookie(value) = &caller.credential
+    {
+        state.audit(AuditLog::Logins, state.audit_entry(caller, "log out"), Some(caller));
+        state.end_login(value).await;
+        state.flush_outbox().await;
     }
-    headers
+    (StatusCode::NO_CONTENT, cookie::set(&headers, encrypted, "", 0)).into_response()
+}
+
+/// A change of the caller's own password.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct PasswordChange {
+    /// The current password.
+    current_password: String,
+    /// The new password, with at least 12 characters.
+    password: String,
+}
+
+/// Changes the caller's own password. Its other logins end.
+pub(crate) async fn change_password(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Extension(encrypted): Extension<Encrypted>,
+    headers: HeaderMap,
+    Json(change): Json<PasswordChange>,
+) -> Result<Response, ApiError> {
+    let name = &*caller.principal.name;
+    caller.audit_target(name);
+    if caller.principal.method != "password" {
+        return Err(ApiError::invalid("only a caller who has logged in with a password can change it"));
+    }
+    let verified = verify_password(&state, caller.from, name, &change.current_password).await;
+    // A 401 would say that the login has ended.
+    let verified = verified.map_err(|error| match error.status() {
+        StatusCode::UNAUTHORIZED => ApiError::new(StatusCode::FORBIDDEN, "the current password is wrong"),
+        _ => error,
+    })?;
+    let (password_hash, epoch) = (hash_password(&state, change.password).await?, random());
+    let update = |account: Option<Account>| {
+        let unchanged = account.filter(|account| account.login_epoch == verified.login_epoch);
+        let account = unchanged.ok_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, "this login has ended"))?;
+        Ok(Some(Account { password_hash, login_epoch: epoch.clone(), ..account }))
+    };
+    state.update(name, update).await?;
+    let value = state.begin_login(name, &epoch).unwrap_or_default();
+    Ok((StatusCode::NO_CONTENT, cookie::set(&headers, encrypted, &value, LOGIN_SECONDS)).into_response())
+}
+
+/// Records another node's logout, and tells that node what this one knows of the login.
+pub(crate) async fn known_login(
+    State(state): State<Arc<AdminState>>,
+    Json(LoginQuery { key, ended }): Json<LoginQuery>,
+) -> Json<Option<Login>> {
+    if let Some(ended) = ended {
+        state.outbox.add_login(key.clone(), ended);
+    }
+    Json(state.known_login(&key))
 }

@@ -1,6 +1,8 @@
 //! The request handlers, one file for each resource. `sorting` merges the lists of several nodes.
 
+pub(crate) mod accounts;
 pub(crate) mod alerts;
+pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod bridge_test;
 pub(crate) mod bridges;
@@ -30,3 +32,4 @@ pub(crate) mod topic_tree;
 pub(crate) mod topics;
 pub(crate) mod trace;
 pub(crate) mod users;
+pub(crate) mod webhooks;

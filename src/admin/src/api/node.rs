@@ -59,8 +59,9 @@ pub(crate) async fn reload(
         Some("all") => true,
         Some(_) => return Err(ApiError::invalid("nodes: expected all")),
     };
-    caller.audit("reload", if all { "all nodes" } else { "" });
+    caller.audit_target(if all { "all nodes" } else { "" });
     let (here, mut warnings) = state.node.reload_with_warnings().map_err(ApiError::not_reloaded)?;
+    caller.audit_detail(here.applied.join(" "));
     let mut others = Vec::new();
     for (other, other_warnings) in state.node.reload_others_with_warnings(all).await {
         warnings.extend(other_warnings.iter().map(|warning| format!("node {}: {warning}", other.node)));
@@ -91,7 +92,7 @@ pub(crate) async fn set_level(
     if !state.node.set_log_level(&level) {
         return Err(ApiError::invalid("level: expected error, warn, info, debug or trace"));
     }
-    caller.audit("set log level", &level);
+    caller.audit_target(&level);
     state.mark("changed log.level".to_owned());
     Ok(Json(LogLevel { level: state.node.log_level().to_owned() }))
 }

@@ -48,14 +48,17 @@ pub(crate) async fn publish(
 ) -> ApiResult<Published> {
     let name =
         topic::validate_name(body.topic.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
+    caller.audit_target(name);
     state.handle.check_topic(name).map_err(|why| ApiError::invalid(format!("topic: {why}")))?;
     check_not_reserved(&state, name)?;
     let payload = payload_of(body.payload, body.payload_base64)?;
     let mut message = Message::new(name, &[], &payload);
     message.qos = QoS::from_bits(body.qos).ok_or_else(|| ApiError::invalid("qos: expected 0, 1 or 2"))?;
     message.retain = body.retain;
-    caller.audit("publish", name);
     let reason = state.handle.publish(message).await;
+    if reason.is_error() {
+        caller.audit_failure(reason.text());
+    }
     Ok(Json(Published::new(reason)))
 }
 

@@ -1,8 +1,13 @@
-//! What has become of the messages of a queue.
+//! The messages in a queue, and what has become of the earlier ones.
 
-use crate::http::response::{ApiError, ApiResult, Json, Name};
+use crate::api::dead_letters::{PayloadQuery, decode_cursor, encode_cursor, unavailable};
+use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
 use crate::state::AdminState;
 use axum::extract::State;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use nightjar_broker::inspect::Time;
+use nightjar_broker::internal::{StoredEntry, preview};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,4 +52,62 @@ impl QueueAccount {
 /// The message counts of a session, a bridge or a shared subscription.
 pub(crate) async fn account(State(state): State<Arc<AdminState>>, Name(name): Name) -> ApiResult<QueueAccount> {
     QueueAccount::of(&state, &name).map(Json).ok_or_else(|| ApiError::not_found("queue"))
+}
+
+/// A message that is waiting or in flight.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct QueuedMessage {
+    /// The message's position in the queue. It increases with each message.
+    sequence: u64,
+    /// When the message reached the broker. `null` if an older release queued it.
+    arrived_at: Option<Time>,
+    /// The topic, including any mount point.
+    topic: String,
+    /// The QoS level of the delivery: 0, 1 or 2.
+    qos: u8,
+    /// Whether the message is delivered with the retain flag.
+    retain: bool,
+    /// The payload size, in bytes.
+    bytes: usize,
+    /// Up to the first 120 bytes of the payload. `null` if they are not text.
+    payload_preview: Option<String>,
+    /// The payload in Base64. `null` without `payloads=true`.
+    payload_base64: Option<String>,
+}
+
+/// A page of a queue.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct QueuedMessages {
+    /// The messages, oldest first.
+    items: Vec<QueuedMessage>,
+    /// The `cursor` of the next page. `null` on the last page.
+    next: Option<String>,
+    /// The number of messages in the whole queue.
+    total: u64,
+}
+
+/// Reads a page of a queue without consuming it.
+pub(crate) async fn messages(
+    State(state): State<Arc<AdminState>>,
+    Name(name): Name,
+    Query(PayloadQuery { payloads }): Query<PayloadQuery>,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<QueuedMessages> {
+    let read = state.handle.queue_page(&name, decode_cursor(&page)?, page.limit()).await.map_err(unavailable)?;
+    let missing = "queue: only persistent sessions, bridges and shared subscriptions have a stored queue";
+    let read = read.ok_or_else(|| ApiError::not_found(missing))?;
+    let view = |entry: &StoredEntry| QueuedMessage {
+        sequence: entry.sequence,
+        arrived_at: entry.arrived.map(|arrived| Time(arrived.wall())),
+        topic: entry.message.topic().to_owned(),
+        qos: entry.qos as u8,
+        retain: entry.retain,
+        bytes: entry.message.payload().len(),
+        payload_preview: preview(entry.message.payload()),
+        payload_base64: (payloads == Some(true)).then(|| STANDARD.encode(entry.message.payload())),
+    };
+    let items = read.entries.iter().map(view).collect();
+    Ok(Json(QueuedMessages { items, next: read.next.and_then(encode_cursor), total: read.total }))
 }

@@ -57,7 +57,6 @@ pub(crate) struct EditBody {
 /// Replaces the payload of a retained message. Its other fields are kept, and subscribers receive the update.
 pub(crate) async fn edit(
     State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
     Name(topic): Name,
     Json(body): Json<EditBody>,
 ) -> ApiResult<Published> {
@@ -69,7 +68,6 @@ pub(crate) async fn edit(
     let edited = state.handle.edit_retained(&topic, &payload).await.map_err(|error| ApiError::internal(&error))?;
     let reason = edited.ok_or_else(|| ApiError::not_found("retained message"))?;
     check_done(reason, "the message was not changed")?;
-    caller.audit("edit retained message", &topic);
     Ok(Json(Published::new(reason)))
 }
 
@@ -143,7 +141,7 @@ pub(crate) async fn delete_all(
     if filter.starts_with('$') {
         check_not_reserved(&state, &filter)?;
     }
-    caller.audit("remove retained messages", &filter);
+    caller.audit_target(&filter);
     let begun = state.handle.totals().0;
     let (mut deleted, mut cursor) = (0, None);
     loop {
@@ -170,7 +168,6 @@ pub(crate) async fn read(State(state): State<Arc<AdminState>>, Name(topic): Name
 /// Deletes the retained message of a topic. Subscribers are notified only with `notify=true`.
 pub(crate) async fn delete(
     State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
     Query(NotifyQuery { notify }): Query<NotifyQuery>,
     Name(topic): Name,
 ) -> Result<StatusCode, ApiError> {
@@ -180,6 +177,5 @@ pub(crate) async fn delete(
     if !delete_one(&state, &topic, notify).await? {
         return Err(ApiError::not_found("retained message"));
     }
-    caller.audit("remove retained message", &topic);
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,9 +1,7 @@
 //! Endpoints for the store's disk usage and compaction.
 
-use crate::http::caller::Caller;
 use crate::http::response::Json;
 use crate::state::AdminState;
-use axum::Extension;
 use axum::extract::State;
 use serde::Serialize;
 use std::sync::Arc;
@@ -39,8 +37,7 @@ pub(crate) async fn status(State(state): State<Arc<AdminState>>) -> Json<StoreSt
 }
 
 /// Starts a compaction. Does not wait for the result, because a compaction can outlast the request timeout.
-pub(crate) async fn compact(state: State<Arc<AdminState>>, Extension(caller): Extension<Caller>) -> Json<StoreStatus> {
-    caller.audit("compact store", "");
+pub(crate) async fn compact(state: State<Arc<AdminState>>) -> Json<StoreStatus> {
     state.handle.compact_store();
     status(state).await
 }

@@ -2,14 +2,16 @@
 
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, encode_text};
-use crate::model::{Missing, sparkplug};
+use crate::model::Missing;
+use crate::model::sparkplug::{self, Birth, Definition};
 use crate::state::AdminState;
 use crate::state::peers::{Peer, read_all};
 use axum::Extension;
 use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nightjar_broker::inspect::TopicMessage;
+use nightjar_base::Wall;
+use nightjar_broker::inspect::{Time, TopicMessage};
 use nightjar_mqtt::topic;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -18,6 +20,11 @@ use std::sync::Arc;
 
 /// The sequence number of the last message that the reader has received from each node.
 type Positions = BTreeMap<String, u64>;
+
+/// The key under which a cursor has the time of its response. No node has this name.
+const RESPONSE_TIME: &str = "\0";
+/// A recording that began at most this many milliseconds after a response has no gap, because the nodes' clocks differ.
+const CLOCK_TOLERANCE_MS: u64 = 2_000;
 
 /// The reader's position in the history.
 #[derive(Debug, Deserialize)]
@@ -37,8 +44,20 @@ pub(crate) struct TopicHistory {
     retained: Option<DecodedMessage>,
     /// The `cursor` value that requests the messages after these.
     cursor: String,
+    /// A period since the previous response in which messages may not have been recorded. `null` if there is none.
+    gap: Option<Unrecorded>,
     /// The nodes that did not respond. Their messages are missing.
     missing: Vec<Missing>,
+}
+
+/// A period without a complete recording.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+struct Unrecorded {
+    /// The time of the previous response.
+    from: Time,
+    /// When the recording is complete again.
+    until: Time,
 }
 
 /// A message, with its decoded payload if the topic defines the format.
@@ -52,10 +71,10 @@ struct DecodedMessage {
 }
 
 impl DecodedMessage {
-    fn new(name: &str, message: TopicMessage) -> Self {
+    fn new(name: &str, message: TopicMessage, birth: &Birth<'_>) -> Self {
         let payload = sparkplug::is_sparkplug(name).then(|| STANDARD.decode(&message.payload_base64).ok()).flatten();
         let whole = payload.filter(|payload| payload.len() == message.bytes);
-        Self { sparkplug: whole.and_then(|payload| sparkplug::decode(&payload)), message }
+        Self { sparkplug: whole.and_then(|payload| sparkplug::decode(&payload, birth)), message }
     }
 }
 
@@ -63,6 +82,29 @@ impl DecodedMessage {
 #[derive(Debug, Deserialize)]
 pub(crate) struct AfterQuery {
     after: u64,
+    /// The time of the previous response, in Unix milliseconds.
+    since: Option<u64>,
+}
+
+/// What a node knows about a topic besides its messages.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TopicContext {
+    end_of_gap: Option<Wall>,
+    birth: Option<(Time, Vec<Definition>)>,
+}
+
+/// Returns this node's gap and Sparkplug BIRTH for a topic to a peer node.
+pub(crate) async fn own_context(
+    State(state): State<Arc<AdminState>>,
+    Query(AfterQuery { after, since }): Query<AfterQuery>,
+    Json(name): Json<String>,
+) -> Json<TopicContext> {
+    let since = since.map(|since| Wall(since.saturating_add(CLOCK_TOLERANCE_MS)));
+    let birth = sparkplug::birth_topic(&name).and_then(|topic| state.handle.last_birth(&topic));
+    Json(TopicContext {
+        end_of_gap: since.and_then(|since| state.handle.end_of_gap(&name, after, since)),
+        birth: birth.map(|(at, payload)| (Time(at), sparkplug::definitions(&payload))),
+    })
 }
 
 /// Returns the messages that this node has recorded to a peer node. The topic is in the body, because it can be long.
@@ -84,18 +126,37 @@ pub(crate) async fn history(
     topic::validate_name(name.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
     let cursor = PageQuery { cursor: position.cursor, limit: None }.cursor()?;
     let mut positions: Positions = cursor.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-    let path = |node: Peer<'_>| {
-        let after = positions.get(node.name).copied().unwrap_or_default();
-        (node.this || !caller.is_peer()).then(|| format!("/peer/topic-history?after={after}"))
+    let since = positions.get(RESPONSE_TIME).copied();
+    let ask = async |resource: &str| {
+        let path = |node: Peer<'_>| {
+            let after = positions.get(node.name).copied().unwrap_or_default();
+            let since = since.map(|since| format!("&since={since}")).unwrap_or_default();
+            (node.this || !caller.is_peer()).then(|| format!("/peer/{resource}?after={after}{since}"))
+        };
+        state.ask_each(path, Some(&json!(name))).await
     };
-    let (answers, missing) = read_all::<Vec<(u64, TopicMessage)>>(state.ask_each(path, Some(&json!(name))).await);
+    let (answers, missing) = read_all::<Vec<(u64, TopicMessage)>>(ask("topic-history").await);
+    // A separate query, which the nodes of earlier releases reject.
+    let (contexts, _) = read_all::<TopicContext>(ask("topic-context").await);
+    let end_of_gap = contexts.iter().filter_map(|(_, context)| context.end_of_gap).max();
+    let gap = since
+        .zip(end_of_gap)
+        .map(|(from, until)| Unrecorded { from: Time(Wall(from)), until: Time(until.max(Wall(from))) });
+    let last_birth = contexts.iter().filter_map(|(_, context)| context.birth.as_ref()).max_by_key(|(at, _)| *at);
+    let last_birth = last_birth.map(|(at, definitions)| (*at, Birth::new(definitions)));
+    let no_birth = Birth::default();
+    let decode = |message: TopicMessage| {
+        // An earlier message may belong to a BIRTH with other aliases.
+        let birth = last_birth.as_ref().filter(|(at, _)| *at <= message.at).map_or(&no_birth, |(_, birth)| birth);
+        DecodedMessage::new(&name, message, birth)
+    };
     let mut messages = Vec::new();
     for (node, recorded) in answers {
         positions.extend(recorded.last().map(|(sequence, _)| (node.unwrap_or_default(), *sequence)));
-        messages.extend(recorded.into_iter().map(|(_, message)| DecodedMessage::new(&name, message)));
+        messages.extend(recorded.into_iter().map(|(_, message)| decode(message)));
     }
     messages.sort_by_key(|decoded| decoded.message.at);
-    let retained = state.handle.retained_topic_message(&name).map_err(|error| ApiError::internal(&error))?;
-    let retained = retained.map(|message| DecodedMessage::new(&name, message));
-    Ok(Json(TopicHistory { messages, retained, cursor: encode_text(json!(positions).to_string()), missing }))
+    let retained = state.handle.retained_topic_message(&name).map_err(|error| ApiError::internal(&error))?.map(decode);
+    positions.insert(RESPONSE_TIME.to_owned(), state.handle.now().0.0);
+    Ok(Json(TopicHistory { messages, retained, cursor: encode_text(json!(positions).to_string()), gap, missing }))
 }

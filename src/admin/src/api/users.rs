@@ -9,6 +9,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use nightjar_broker::inspect::Page;
+use nightjar_broker::internal::user_changes;
 use nightjar_broker::{Enabling, Handle, Impact};
 use nightjar_dynsec::{
     Change, Command, Edition, File, GroupView, LoginMethod, ObjectKind, Query as Question, Refusal, RefusalKind,
@@ -100,11 +101,14 @@ pub(crate) async fn request(
     Json(DynsecRequest(request)): Json<DynsecRequest>,
 ) -> ApiResult<nightjar_dynsec::Response> {
     let (payload, origin) = (text_of(request).into_bytes(), caller.origin());
+    let commands = nightjar_dynsec::read_typed_request(&payload);
     let response = match query.explain {
         Some(true) => state.handle.serve_and_explain_users_request(payload, origin).await,
         _ => state.handle.serve_users_request(payload, origin).await,
     };
-    response.map(Json).map_err(refused)
+    let response = response.map_err(refused)?;
+    caller.notes.lock().parts = Some(user_changes(&commands, &response));
+    Ok(Json(response))
 }
 
 /// Returns the body as unparsed text, because it may be too large to parse into a tree of values.
@@ -195,6 +199,7 @@ pub(crate) async fn initialize(
     Query(keep): Query<KeepQuery>,
     Json(first): Json<FirstAdministrator>,
 ) -> ApiResult<Summary> {
+    caller.audit_target(&first.username);
     enable(&state, &caller, &keep, Change::initialize(&first.username, &first.password).map_err(refused)?).await
 }
 
@@ -213,6 +218,7 @@ pub(crate) async fn switch(
     Query(keep): Query<KeepQuery>,
     Json(Switch { on }): Json<Switch>,
 ) -> ApiResult<Summary> {
+    caller.audit_target(if on { "on" } else { "off" });
     let change = Change { command: Command::Switch(on), password: None };
     if on {
         return enable(&state, &caller, &keep, change).await;
@@ -255,13 +261,11 @@ pub(crate) async fn export(
         Some("2.0") => Edition::V20,
         Some(_) => return Err(ApiError::invalid("mosquitto: expected 2.0 or 2.1")),
     };
-    if !caller.is_full() {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
-            "a read-only token cannot export the file, because it contains password hashes",
-        ));
+    // Another node may have forwarded the request for a viewer.
+    if !caller.is_administrator() {
+        let text = "the file contains password hashes: request it as an administrator, without naming a node";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, text));
     }
-    caller.audit("export users", "");
     let (file, notes) = state.handle.directory().read().to_file(edition, state.handle.now().0);
     Ok(Json(ExportedFile { file, notes: notes.notes }))
 }
@@ -434,6 +438,8 @@ async fn put(
     fields: &Value,
 ) -> Result<Response, ApiError> {
     let change = Change::put(kind, name, fields).map_err(refused)?;
+    caller
+        .audit_detail(fields.as_object().into_iter().flat_map(|all| all.keys().cloned()).collect::<Vec<_>>().join(" "));
     state.handle.change_users(change, caller.origin()).await.map_err(refused)?;
     read(state, kind, name).await
 }

@@ -5,6 +5,7 @@ use crate::model::Missing;
 use nightjar_base::Wall;
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::DroppedRun;
+use nightjar_broker::internal::{AuditEntry, AuditResult};
 use nightjar_diagnostics::{Category, Check, Delivery, OtherReceivers, Report, Statement, caveat_summary, named};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -37,6 +38,9 @@ const VERDICT_ORDER: [Category; 10] = [
     Category::Dropped,
     Category::Disconnected,
 ];
+
+/// The number of administrative changes that a diagnosis lists.
+const MAX_CHANGES: usize = 5;
 
 /// How long an event counts as a current problem.
 const CURRENT_FOR_MS: u64 = 600_000;
@@ -174,27 +178,40 @@ impl Answer {
         self.name.strip_prefix(BRIDGE_PREFIX).filter(|_| self.kind == Kind::Client)
     }
 
-    /// The topics on which a client publishes are unknown, so any bridge may forward its messages.
-    fn may_use_any_bridge(&self) -> bool {
-        self.kind == Kind::Client && self.connected == Some(true) && self.bridge().is_none()
+    /// The node that the subject is connected to, if it is a connected client. The name is empty on a standalone broker.
+    pub(crate) fn node_of_client(&self) -> Option<&str> {
+        let is_client = self.kind == Kind::Client && self.connected == Some(true) && self.bridge().is_none();
+        is_client.then(|| self.node.as_deref().unwrap_or_default())
     }
 
-    /// Whether [`Self::add_bridge_alert`] could add anything.
-    pub(crate) fn depends_on_bridges(&self, has_bridges: bool) -> bool {
-        self.bridge().is_some()
-            || (has_bridges && self.may_use_any_bridge())
-            || self.sentences.iter().any(|statement| receiving_bridge(statement).is_some())
+    /// Whether [`Self::add_bridge_alert`] could add anything for a subject that is not a connected client.
+    pub(crate) fn depends_on_bridges(&self) -> bool {
+        self.bridge().is_some() || self.sentences.iter().any(|statement| receiving_bridge(statement).is_some())
     }
 
-    /// Adds an alert of a bridge. A bridge queues messages even if its remote broker is down.
-    pub(crate) fn add_bridge_alert(&mut self, alert: &Alert) {
+    /// Adds the latest administrative changes to a subject. If the nodes do not know the subject, they are the whole answer.
+    pub(crate) fn with_changes(answer: Option<Self>, kind: Kind, name: &str, changes: &[AuditEntry]) -> Option<Self> {
+        let statements = changes.iter().rev().filter_map(|change| change_statement(kind, name, change));
+        let statements: Vec<_> = statements.take(MAX_CHANGES).collect();
+        let mut answer = answer.or_else(|| {
+            let connected = matches!(kind, Kind::Client | Kind::User).then_some(false);
+            let (name, summary, sentences) = (name.to_owned(), String::new(), Vec::new());
+            (!statements.is_empty()).then_some(Self { kind, name, node: None, connected, ok: None, summary, sentences })
+        })?;
+        answer.sentences.extend(statements);
+        Some(answer)
+    }
+
+    /// Adds an alert of a bridge. A bridge queues messages even if its remote broker is down. `used` are the bridges that
+    /// forward a topic of the client.
+    pub(crate) fn add_bridge_alert(&mut self, alert: &Alert, used: &[String]) {
         let Some(name) = alert.subject.as_deref() else { return };
         for statement in self.sentences.iter_mut().filter(|statement| receiving_bridge(statement) == Some(name)) {
             (statement.ok, statement.text) = (Some(false), format!("{} {}", statement.text, alert.text));
         }
         if self.bridge() == Some(name) {
             self.add(Category::Connection, Some(false), &alert.text);
-        } else if self.may_use_any_bridge() {
+        } else if used.iter().any(|bridge| bridge == name) {
             self.add(Category::Receivers, None, format!("A bridge problem may affect this client: {}", alert.text));
         }
     }
@@ -225,7 +242,10 @@ impl Answer {
                 None
             }
             Some(false) => {
-                let known = [Category::Disconnected, Category::Session].iter().find_map(|about| self.latest(*about));
+                let [disconnect, session] = [Category::Disconnected, Category::Session].map(|about| self.latest(about));
+                // Only an administrative change to the session has a time.
+                let later_change = session.filter(|change| change.at > disconnect.and_then(|event| event.at.clone()));
+                let known = later_change.or(disconnect).or(session);
                 Some(known.map_or("No client is connected.", |statement| &statement.text))
             }
             None => self.latest(Category::Published).filter(|last| last.ok.is_none()).map(|last| &*last.text),
@@ -248,6 +268,37 @@ impl Answer {
             _ => is_recent,
         }
     }
+}
+
+/// Describes an audit entry, if it is a successful change to this subject.
+fn change_statement(kind: Kind, name: &str, change: &AuditEntry) -> Option<Statement> {
+    let AuditEntry { action, target, account, address, detail, .. } = change;
+    let is_target = target == name;
+    let (category, what) = match (kind, action.as_str()) {
+        _ if change.result != AuditResult::Ok => return None,
+        (Kind::Client, "end session") if is_target => (Category::Session, "deleted the session".to_owned()),
+        (Kind::Client, "disconnect client") if is_target => (Category::Session, "disconnected the client".to_owned()),
+        (Kind::Client, "change bridge") if name.strip_prefix(BRIDGE_PREFIX) == Some(target) => {
+            (Category::Session, format!("changed the bridge ({})", named(detail.as_deref().unwrap_or_default())))
+        }
+        (Kind::Topic, "edit retained message") if is_target => {
+            (Category::Retained, "edited the retained message".into())
+        }
+        (Kind::Topic, "remove retained message") if is_target => {
+            (Category::Retained, "deleted the retained message".into())
+        }
+        (Kind::User, "change user") if is_target => (Category::Session, "changed the user".to_owned()),
+        (Kind::User, "remove user") if is_target => (Category::Session, "removed the user".to_owned()),
+        // The description of a dynamic security command.
+        (Kind::User, _) if target.split(", ").next()?.strip_prefix("user ") == Some(name) => {
+            (Category::Session, format!("ran {action} on the user"))
+        }
+        _ => return None,
+    };
+    let mut statement =
+        Statement::new(category, None, format!("The account {} {what}, from {address}.", named(account)));
+    (statement.at, statement.node) = (Some(change.at.to_string()), change.node.clone());
+    Some(statement)
 }
 
 fn receiving_bridge(statement: &Statement) -> Option<&str> {

@@ -13,6 +13,8 @@ pub(crate) mod cluster_alerts;
 pub(crate) mod drift;
 pub(crate) mod explain;
 pub(crate) mod node_alerts;
+pub(crate) mod notices;
 pub(crate) mod queue_alerts;
 mod topic_alerts;
 pub(crate) mod trends;
+pub(crate) mod webhook;

@@ -233,6 +233,9 @@ fn certificates(facts: &Facts, found: &mut Vec<Alert>) {
         let alert = check(&format!("bridges.{name}"), *certificate_expires, format!("the bridge {}", named(name)));
         found.extend(alert.map(|alert| alert.of_bridge(name)));
     }
+    let admin = facts.validities.get("admin").map(|validity| Time(validity.until));
+    let alert = check("admin", admin, "the dashboard (admin.certificate)".to_owned());
+    found.extend(alert.map(|alert| alert.subject("admin.certificate").command("nightjar ctl config")));
     let alert = check("cluster", facts.node_certificate, "this node (cluster.certificate)".to_owned());
     found.extend(alert.map(|alert| alert.subject("cluster.certificate").command("nightjar ctl config")));
 }

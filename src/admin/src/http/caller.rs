@@ -1,15 +1,21 @@
 //! Who sends a request, and what that caller may do.
 
 use crate::http::token::Token;
+use crate::model::Role;
 use nightjar_broker::Origin;
-use nightjar_telemetry::escape;
+use parking_lot::Mutex;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// The names of the two shared tokens in the audit log. No account may have them.
+pub(crate) const FULL_TOKEN: &str = "admin.token";
+pub(crate) const READ_TOKEN: &str = "admin.read_token";
 
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CallerAddress {
-    /// An address.
+    /// A TCP peer, or with port 0 the address that a trusted proxy has reported.
     Address(SocketAddr),
     /// A process on this machine that runs as this user.
     User(u32),
@@ -17,9 +23,16 @@ pub(crate) enum CallerAddress {
     Node,
 }
 
+impl CallerAddress {
+    pub(crate) fn ip(self) -> Option<IpAddr> {
+        if let Self::Address(address) = self { Some(address.ip()) } else { None }
+    }
+}
+
 impl fmt::Display for CallerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Address(address) if address.port() == 0 => address.ip().fmt(f),
             Self::Address(address) => address.fmt(f),
             Self::User(uid) => write!(f, "unix (uid {uid})"),
             Self::Node => f.write_str("another node"),
@@ -27,80 +40,126 @@ impl fmt::Display for CallerAddress {
     }
 }
 
-/// What a caller may do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Scope {
-    /// Read only.
-    Read,
-    /// Read and change.
-    Full,
-    /// What another node asks for one of its callers, whose rights it has checked: it may have been one who only reads, so
-    /// this opens nothing that reading does not.
-    Node,
+/// What a request presents. An open stream checks it again until the stream ends.
+#[derive(Clone)]
+pub(crate) enum Credential {
+    /// The Unix socket or the cluster has identified the caller.
+    Connection,
+    /// A shared token or an API key.
+    Bearer(Arc<str>),
+    /// A login cookie.
+    Cookie(Arc<str>),
+    /// The token of a single sign-on proxy.
+    SignOn(Arc<str>),
 }
 
-impl Scope {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Full => "full",
-            Self::Node => "node",
-        }
-    }
-}
-
-/// An authenticated caller.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Caller {
-    pub(crate) from: CallerAddress,
-    pub(crate) scope: Scope,
-    /// `token`, `login` or `user`.
+/// The owner of a valid credential.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Principal {
+    pub(crate) name: Arc<str>,
+    pub(crate) role: Role,
+    /// `password`, `api_key`, `sso`, `token`, `socket` or `node`.
     pub(crate) method: &'static str,
 }
 
+/// What a handler adds to the audit entry of its request.
+#[derive(Default)]
+pub(crate) struct AuditNotes {
+    /// Replaces the parameters of the path.
+    pub(crate) target: Option<String>,
+    pub(crate) detail: Option<String>,
+    /// The request failed, although its status says otherwise.
+    pub(crate) has_failed: bool,
+    /// The action, target and error of each part of the request. They replace the single entry.
+    pub(crate) parts: Option<Vec<(&'static str, String, Option<String>)>>,
+}
+
+/// An authenticated caller.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub(crate) from: CallerAddress,
+    pub(crate) principal: Principal,
+    pub(crate) credential: Credential,
+    pub(crate) notes: Arc<Mutex<AuditNotes>>,
+}
+
 impl Caller {
-    /// Whether it may change things.
-    pub(crate) fn is_full(&self) -> bool {
-        self.scope == Scope::Full
+    pub(crate) fn new(from: CallerAddress, principal: Principal, credential: Credential) -> Self {
+        Self { from, principal, credential, notes: Arc::default() }
     }
 
-    /// Who it is, for the log of changes to users.
-    pub(crate) fn origin(&self) -> Origin {
-        Origin { who: format!("operator ({})", self.method), address: self.from.to_string() }
-    }
-
-    /// Another node of the cluster, which has authorized its caller.
+    /// Another node, which has checked its caller's role. That caller may be a viewer, so the node gets no secrets.
     pub(crate) fn peer() -> Self {
-        Self { from: CallerAddress::Node, scope: Scope::Node, method: "node" }
+        let principal = Principal { name: "node".into(), role: Role::Viewer, method: "node" };
+        Self::new(CallerAddress::Node, principal, Credential::Connection)
     }
 
-    /// Whether another node, or this one for the whole cluster, wants to know only what this node has itself.
+    /// Whether another node, or this one for the whole cluster, asks only for this node's part.
     pub(crate) fn is_peer(&self) -> bool {
         matches!(self.from, CallerAddress::Node)
     }
 
-    /// Logs who changed what.
-    pub(crate) fn audit(&self, action: &'static str, what: &str) {
-        let what = escape(what);
-        tracing::info!(who = self.method, scope = self.scope.name(), address = %self.from, action, %what, "admin change");
+    pub(crate) fn is_administrator(&self) -> bool {
+        self.principal.role == Role::Administrator
+    }
+
+    /// The kind of credential, as the log's field `who` has always named it.
+    pub(crate) fn credential_name(&self) -> &'static str {
+        match (&self.credential, self.principal.method) {
+            (Credential::Cookie(_), _) => "login",
+            (_, "socket") => "user",
+            (_, method) => method,
+        }
+    }
+
+    /// The caller, for the log of changes to users.
+    pub(crate) fn origin(&self) -> Origin {
+        let who = match self.principal.method {
+            "token" | "socket" => format!("operator ({})", self.credential_name()),
+            method => format!("{} ({method})", self.principal.name),
+        };
+        Origin { who, address: self.from.to_string() }
+    }
+
+    /// Names the target in the audit log, if the path does not. It must contain no secret.
+    pub(crate) fn audit_target(&self, target: impl Into<String>) {
+        self.notes.lock().target = Some(target.into());
+    }
+
+    /// Adds a detail to the audit entry. It must contain no secret.
+    pub(crate) fn audit_detail(&self, detail: impl Into<String>) {
+        self.notes.lock().detail = Some(detail.into());
+    }
+
+    /// Records a failure that the response reports in its body.
+    pub(crate) fn audit_failure(&self, detail: impl Into<String>) {
+        self.audit_detail(detail);
+        self.notes.lock().has_failed = true;
     }
 }
 
-/// The accepted tokens.
-#[derive(Clone, PartialEq, Eq)]
+/// The two shared tokens.
 pub(crate) struct Tokens {
     pub(crate) full: Option<Token>,
     pub(crate) read: Option<Token>,
 }
 
 impl Tokens {
-    /// The scope of a token, if it is accepted.
-    pub(crate) fn scope_of(&self, token: &str) -> Option<Scope> {
-        let token = Token::new(token);
-        if self.full.as_ref().is_some_and(|full| full.matches(&token)) {
-            return Some(Scope::Full);
-        }
-        self.read.as_ref().is_some_and(|read| read.matches(&token)).then_some(Scope::Read)
+    /// The token with this name, and its principal.
+    pub(crate) fn named(&self, name: &str) -> Option<(&Token, Principal)> {
+        let (token, role) = match name {
+            FULL_TOKEN => (&self.full, Role::Administrator),
+            READ_TOKEN => (&self.read, Role::Viewer),
+            _ => return None,
+        };
+        Some((token.as_ref()?, Principal { name: name.into(), role, method: "token" }))
+    }
+
+    /// The principal of a token, if it is one of the two.
+    pub(crate) fn principal(&self, text: &str) -> Option<Principal> {
+        let presented = Token::new(text);
+        let mut tokens = [FULL_TOKEN, READ_TOKEN].into_iter().filter_map(|name| self.named(name));
+        tokens.find(|(token, _)| token.matches(&presented)).map(|(_, principal)| principal)
     }
 }
 
@@ -109,16 +168,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_node_opens_nothing_that_reading_does_not() {
-        assert!(Caller::peer().is_peer() && !Caller::peer().is_full());
+    fn another_node_is_no_administrator() {
+        assert!(Caller::peer().is_peer() && !Caller::peer().is_administrator());
     }
 
     #[test]
-    fn each_token_has_its_scope() {
+    fn each_token_has_its_role() {
         let tokens = Tokens { full: Some(Token::new("all of it, please")), read: Some(Token::new("just looking")) };
-        assert_eq!(tokens.scope_of("all of it, please"), Some(Scope::Full));
-        assert_eq!(tokens.scope_of("just looking"), Some(Scope::Read));
-        assert_eq!(tokens.scope_of(""), None);
-        assert_eq!(Tokens { full: None, read: None }.scope_of(""), None);
+        let role = |text| tokens.principal(text).map(|principal| principal.role);
+        assert_eq!(
+            ["all of it, please", "just looking", ""].map(role),
+            [Some(Role::Administrator), Some(Role::Viewer), None]
+        );
+        assert_eq!(Tokens { full: None, read: None }.principal(""), None);
     }
 }

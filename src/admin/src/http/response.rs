@@ -1,5 +1,6 @@
 //! Common parts of all responses: JSON, errors as `{"error":"…"}`, lists in pages.
 
+use crate::http::caller::Caller;
 use crate::model::Missing;
 use axum::extract::rejection::{JsonRejection, QueryRejection};
 use axum::extract::{FromRequest, FromRequestParts, Path, Request};
@@ -38,12 +39,24 @@ pub(crate) struct ApiError {
     body: ErrorBody,
 }
 
+/// The message of an error response, for the audit log.
+#[derive(Clone)]
+pub(crate) struct ErrorText(pub(crate) String);
+
 /// The result of a handler.
 pub(crate) type ApiResult<T> = Result<Json<T>, ApiError>;
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, error: impl Into<String>) -> Self {
         Self { status, body: ErrorBody { error: error.into(), mistakes: None, missing: Vec::new() } }
+    }
+
+    pub(crate) fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    pub(crate) fn text(&self) -> &str {
+        &self.body.error
     }
 
     pub(crate) fn not_found(what: &str) -> Self {
@@ -88,7 +101,9 @@ impl ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
+        let text = ErrorText(self.body.error.clone());
         let mut response = (self.status, Json(self.body)).into_response();
+        response.extensions_mut().insert(text);
         if self.status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
@@ -168,6 +183,9 @@ impl<S: Send + Sync> FromRequestParts<S> for Name {
             Path::<String>::from_request_parts(parts, state).await.map_err(IntoResponse::into_response)?;
         let Query(query) =
             Query::<NameQuery>::from_request_parts(parts, state).await.map_err(IntoResponse::into_response)?;
+        if let (Some(name), Some(caller)) = (&query.name, parts.extensions.get::<Caller>()) {
+            caller.audit_target(name);
+        }
         Ok(Self(query.name.unwrap_or(segment)))
     }
 }

@@ -19,6 +19,10 @@ impl Token {
         Self(bytes)
     }
 
+    pub(crate) fn to_hex(&self) -> String {
+        nightjar_base::hex(&self.0)
+    }
+
     pub(crate) fn matches(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
     }

@@ -23,10 +23,6 @@ impl<I> TimedWriter<I> {
         Self { inner, deadline: None, timeout: WRITE_TIMEOUT }
     }
 
-    pub(crate) fn into_inner(self) -> I {
-        self.inner
-    }
-
     /// Returns the result of a write, or an error if it has been pending for too long.
     fn limit_wait<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {

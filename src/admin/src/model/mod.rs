@@ -1,10 +1,12 @@
 //! The public types, the interface to the node, and payload formats.
 
+pub(crate) mod access;
 mod bridge;
 pub(crate) mod bridge_test;
 pub(crate) mod config;
 mod missing;
 mod node_api;
+mod role;
 mod settings;
 pub(crate) mod sparkplug;
 mod validity;
@@ -15,5 +17,6 @@ pub use bridge::{
 };
 pub(crate) use missing::Missing;
 pub use node_api::{Concern, ListenerStatus, NodeApi, Reloaded};
+pub(crate) use role::Role;
 pub use settings::{AdminSettings, ReloadableSettings};
 pub use validity::Validity;

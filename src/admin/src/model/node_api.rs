@@ -77,6 +77,12 @@ pub trait NodeApi: Send + Sync {
     /// The bridge `name`.
     fn bridge(&self, name: &str) -> Option<BridgeStatus>;
 
+    /// The settings of the bridge `name`, with secrets masked.
+    #[doc(hidden)]
+    fn bridge_settings(&self, _name: &str) -> Option<Vec<nightjar_config::internal::ShownSetting>> {
+        None
+    }
+
     /// Maps a topic by the bridge's rules; `None` if there is no such bridge.
     fn map_topic(&self, bridge: &str, topic: &str) -> Option<MappedTopic>;
 
@@ -142,7 +148,7 @@ pub trait NodeApi: Send + Sync {
         None
     }
 
-    /// The validity of the certificates in use, by section: `listeners.NAME`, `bridges.NAME` or `cluster`. For a listener with
+    /// The validity of the certificates in use, by section: `listeners.NAME`, `bridges.NAME`, `admin` or `cluster`. For a listener with
     /// several certificates, this is the one that most urgently needs renewal.
     fn certificate_validities(&self) -> BTreeMap<String, Validity> {
         BTreeMap::new()

@@ -5,7 +5,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::{Message, Oneof};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::HashMap;
 
 const NODE_MESSAGES: [&str; 4] = ["NBIRTH", "NDEATH", "NDATA", "NCMD"];
 const DEVICE_MESSAGES: [&str; 4] = ["DBIRTH", "DDEATH", "DDATA", "DCMD"];
@@ -25,9 +27,77 @@ pub(crate) fn is_sparkplug(topic: &str) -> bool {
     }
 }
 
+/// The topic of the BIRTH that defines the metrics of a DATA or CMD topic.
+pub(crate) fn birth_topic(topic: &str) -> Option<String> {
+    let mut levels: Vec<&str> = topic.split('/').collect();
+    let (from_end, birth) = match levels[..] {
+        [.., "spBv1.0", _, "NDATA" | "NCMD", _] => (2, "NBIRTH"),
+        [.., "spBv1.0", _, "DDATA" | "DCMD", _, _] => (3, "DBIRTH"),
+        _ => return None,
+    };
+    let position = levels.len() - from_end;
+    levels[position] = birth;
+    Some(levels.join("/"))
+}
+
+/// What a BIRTH says about one metric. Nodes exchange the field names.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Definition {
+    name: Option<String>,
+    alias: Option<u64>,
+    datatype: Option<u32>,
+    /// The metrics of a template instance.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    members: Vec<Definition>,
+}
+
+/// The metrics of a BIRTH. A malformed one defines none.
+pub(crate) fn definitions(birth: &[u8]) -> Vec<Definition> {
+    fn define(Metric { name, alias, datatype, value, .. }: Metric) -> Definition {
+        let members = if let Some(Datum::Template(template)) = value { template.metrics } else { Vec::new() };
+        Definition { name, alias, datatype, members: members.into_iter().map(define).collect() }
+    }
+    Payload::decode(birth).map(|birth| birth.metrics.into_iter().map(define).collect()).unwrap_or_default()
+}
+
+/// Finds the definitions of one BIRTH by alias or by name.
+#[derive(Default)]
+pub(crate) struct Birth<'a> {
+    by_alias: HashMap<u64, &'a Definition>,
+    by_name: HashMap<&'a str, &'a Definition>,
+}
+
+impl<'a> Birth<'a> {
+    pub(crate) fn new(definitions: &'a [Definition]) -> Self {
+        Self {
+            by_alias: definitions.iter().filter_map(|one| Some((one.alias?, one))).collect(),
+            by_name: definitions.iter().filter_map(|one| Some((one.name.as_deref()?, one))).collect(),
+        }
+    }
+
+    /// Adds the names and data types that the metrics omit.
+    fn complete(&self, metrics: &mut [Metric]) {
+        for metric in metrics {
+            // Some libraries encode an absent name as an empty one, and an absent data type as 0.
+            let name = metric.name.take().filter(|name| !name.is_empty());
+            let definition = match &name {
+                Some(name) => self.by_name.get(name.as_str()),
+                None => metric.alias.and_then(|alias| self.by_alias.get(&alias)),
+            };
+            metric.name = name.or_else(|| definition?.name.clone());
+            let Some(definition) = definition else { continue };
+            metric.datatype = metric.datatype.filter(|number| *number != 0).or(definition.datatype);
+            if let Some(Datum::Template(template)) = &mut metric.value {
+                Birth::new(&definition.members).complete(&mut template.metrics);
+            }
+        }
+    }
+}
+
 /// The payload as JSON text, or `None` if it is malformed.
-pub(crate) fn decode(payload: &[u8]) -> Option<String> {
-    let Payload { timestamp, metrics, seq, uuid, body } = Payload::decode(payload).ok()?;
+pub(crate) fn decode(payload: &[u8], birth: &Birth<'_>) -> Option<String> {
+    let Payload { timestamp, mut metrics, seq, uuid, body } = Payload::decode(payload).ok()?;
+    birth.complete(&mut metrics);
     let (metrics, body) = (metrics_json(metrics), body.map(|bytes| STANDARD.encode(bytes)));
     let payload = json!({"timestamp": timestamp, "seq": seq, "uuid": uuid, "body": body, "metrics": metrics});
     Some(without_nulls(payload).to_string())
@@ -238,7 +308,7 @@ mod tests {
             "CIDG/9asNBIPCgR0ZW1wEAcgCWVmZqpBEgggAVD7////DxIIIAJQ1P3//w8SCCADUJDd+/8PEgQgC3ABEgYgDHoCb24SBCAKOAES\
              ICAQigEbCAISAW4SAXMYAxgMIg0KBgj/////DwoDMgFhEiAgE5IBGxIQCgNycG0gCmkAAAAAAAD4PyIFbW90b3IoABgA",
         );
-        let decoded = decode(&payload.expect("it is base64")).expect("it is valid");
+        let decoded = decode(&payload.expect("it is base64"), &Birth::default()).expect("it is valid");
         let decoded: Value = serde_json::from_str(&decoded).expect("it is JSON");
         assert_eq!((&decoded["timestamp"], &decoded["seq"]), (&json!(1_798_700_000_000_u64), &json!(0)));
         assert_eq!(decoded["metrics"][0], json!({"name": "temp", "alias": 7, "datatype": "Float", "value": 21.3}));
@@ -247,6 +317,37 @@ mod tests {
         let template =
             json!({"template_ref": "motor", "metrics": [{"name": "rpm", "datatype": "Double", "value": 1.5}]});
         assert_eq!(json!(values), json!([-5, -300, -70_000, true, "on", null, data_set, template]));
+    }
+
+    #[test]
+    fn data_gets_names_and_types_from_its_birth() {
+        assert_eq!(birth_topic("NDATA/spBv1.0/g/DDATA/n/NDATA").as_deref(), Some("NDATA/spBv1.0/g/DBIRTH/n/NDATA"));
+        assert_eq!(birth_topic("spBv1.0/g/NBIRTH/n"), None);
+        let encode = |metrics| Payload { metrics, ..Payload::default() }.encode_to_vec();
+        let minus_five = |name: Option<&str>, alias, datatype| Metric {
+            name: name.map(str::to_owned),
+            alias,
+            datatype,
+            value: Some(Datum::Int((-5_i32).cast_unsigned())),
+            ..Metric::default()
+        };
+        let motor = |member, name: Option<&str>| Metric {
+            value: Some(Datum::Template(Template { metrics: vec![member], reference: None })),
+            ..minus_five(name, Some(8), None)
+        };
+        let birth =
+            vec![minus_five(Some("temp"), Some(7), Some(3)), motor(minus_five(Some("rpm"), None, Some(2)), Some("m"))];
+        let data = vec![
+            minus_five(None, Some(7), None),
+            minus_five(Some("temp"), None, None),
+            motor(minus_five(Some("rpm"), None, None), None),
+            minus_five(None, Some(9), None),
+        ];
+        let decoded = decode(&encode(data), &Birth::new(&definitions(&encode(birth)))).expect("it is valid");
+        let metrics = &serde_json::from_str::<Value>(&decoded).expect("it is JSON")["metrics"];
+        assert_eq!(metrics[0], json!({"name": "temp", "alias": 7, "datatype": "Int32", "value": -5}));
+        assert_eq!((&metrics[1]["value"], &metrics[2]["value"]["metrics"][0]["value"]), (&json!(-5), &json!(-5)));
+        assert_eq!(metrics[3], json!({"alias": 9, "value": 4_294_967_291_u32}));
     }
 
     #[test]
@@ -259,7 +360,7 @@ mod tests {
 
     #[test]
     fn malformed_payloads_and_arrays_are_not_decoded() {
-        assert_eq!(decode(b"\x12\x7fshort"), None);
+        assert_eq!(decode(b"\x12\x7fshort", &Birth::default()), None);
         assert_eq!(array_json(&[1, 2, 3], "Int16Array"), None);
         assert_eq!(array_json(&[255, 255, 255, 255, 1], "BooleanArray"), None);
     }

@@ -9,8 +9,10 @@ mod schemas;
 pub(crate) use bodies::{AtNode, Binary, Commands, Lines, MetricsText, TraceEvent};
 
 use crate::http::response::ErrorBody;
+use crate::model::Role;
 use crate::server::forward::NodeQuery;
 use crate::server::operations;
+use crate::server::operations::Requirement;
 use crate::server::operations::meanings::PATH_PARAMETERS;
 use crate::state::peers::is_answered;
 use crate::state::public_paths::PUBLIC_PATHS;
@@ -22,8 +24,9 @@ use serde_json::{Map, Value, json};
 
 const ABOUT: &str = "Health checks, metrics and broker administration. Errors have the form `{\"error\": \"…\"}`. \
      Lists have the form `{\"items\": […], \"next\": …}`; pass `next` as `cursor=` until it is \
-     `null`. In a cluster, `node=` forwards a request to another node. Authenticate with a token \
-     or a login cookie. On the Unix socket, root and the broker's own user need neither.";
+     `null`. In a cluster, `node=` forwards a request to another node. Authenticate with a token, \
+     an API key or a login cookie. On the Unix socket, root and the broker's own user need none. \
+     `x-role` is the lowest role that may call an operation.";
 
 /// An error that does not depend on the handler.
 struct CommonError {
@@ -50,8 +53,8 @@ const COMMON_ERRORS: &[CommonError] = &[
     CommonError {
         status: "403",
         name: "ReadOnly",
-        meaning: "The token is read-only.",
-        applies: |operation| operation.method != "get" && !PUBLIC_PATHS.contains(&operation.path),
+        meaning: "The caller's role does not allow this operation.",
+        applies: |operation| operation.role() > Some(Role::Viewer),
     },
     CommonError {
         status: "404",
@@ -171,6 +174,10 @@ impl Operation<'_> {
         self.method.to_uppercase().parse::<Method>().is_ok_and(|method| is_answered(&method, self.path))
     }
 
+    fn role(&self) -> Option<Role> {
+        Requirement::of(&self.method.to_uppercase().parse().ok()?, self.path).role
+    }
+
     /// Lists the values of the parameter `sort`.
     pub(crate) fn sorts_by(&mut self, columns: &[&str]) {
         let sort = self.parameters.iter_mut().find(|parameter| parameter["name"] == "sort");
@@ -212,8 +219,8 @@ impl Operation<'_> {
     /// Puts the operation into the document. The first sentence of `about` is its summary.
     pub(crate) fn finish(mut self, id: &str, tag: &str, about: &str) {
         self.add_common_errors();
-        let mut operation =
-            json!({"operationId": id, "tags": [tag], "summary": about.trim(), "responses": self.responses});
+        let role = self.role().map_or("anyone", Role::name);
+        let mut operation = json!({"operationId": id, "tags": [tag], "summary": about.trim(), "x-role": role, "responses": self.responses});
         if let Some((summary, description)) = about.trim().split_once(". ") {
             (operation["summary"], operation["description"]) = (format!("{summary}.").into(), description.into());
         }

@@ -1,144 +1,138 @@
-//! Authorization of requests.
-//!
-//! A token gives full access or read-only access. It comes with each request (`Authorization: Bearer …`), or once at
-//! the login, after which a cookie replaces it. On the Unix socket the broker's own user needs none.
+//! Authenticates requests, and checks the caller's role against the table of operations.
 
-use crate::http::caller::{Caller, CallerAddress, Scope};
+use crate::api::login::{UNKNOWN_ACCOUNT, WRONG_TOKEN_DELAY};
+use crate::http::caller::{Caller, CallerAddress, Credential, Principal};
+use crate::http::cookie;
 use crate::http::response::ApiError;
-use crate::server::masking;
+use crate::http::token::Token;
+use crate::model::Role;
+use crate::server::operations::Requirement;
+use crate::server::{audited, masking, origin, revocable};
 use crate::state::AdminState;
-use crate::state::logins::cookie_name;
+use crate::state::logins::MAX_LOGINS;
 use crate::state::public_paths::is_public;
-use axum::extract::{Request, State};
-use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::extract::{MatchedPath, Request, State};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use nightjar_auth::internal::is_token;
+use nightjar_broker::internal::AuditLog;
 use nightjar_platform::task;
-use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// Delay before a request with a wrong token is answered.
-const WRONG_TOKEN_DELAY: Duration = Duration::from_millis(250);
+/// The number of single sign-on tokens that a node remembers having recorded as logins.
+const MAX_SIGN_ONS: usize = 16 * MAX_LOGINS;
 
 /// Middleware that authorizes a request.
 pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request: Request, next: Next) -> Response {
-    let from = request.extensions().get::<CallerAddress>().copied().unwrap_or(CallerAddress::User(u32::MAX));
-    if let Err(failure) = check_host(&state, from, request.headers()) {
-        return failure.into_response();
-    }
-    match identify(&state, from, request.headers()) {
-        Ok(Some(caller)) => {
-            let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-            if !is_read && caller.scope == Scope::Read && !is_public(&state, request.uri().path()) {
-                return ApiError::new(StatusCode::FORBIDDEN, "this token is read-only").into_response();
-            }
-            request.extensions_mut().insert(caller);
-            let must_mask = !caller.is_full() && masking::has_addresses(request.uri().path());
-            let response = next.run(request).await;
-            if must_mask { masking::mask_addresses(response).await } else { response }
-        }
-        Ok(None) if is_public(&state, request.uri().path()) => next.run(request).await,
+    let from = match origin::check(&state, &request) {
+        Ok(from) => from,
+        Err(failure) => return failure.into_response(),
+    };
+    request.extensions_mut().insert(from);
+    let is_public = is_public(&state, request.uri().path());
+    let caller = match identify(&state, from, request.headers(), is_public).await {
+        Ok(Some(caller)) => caller,
+        Ok(None) if is_public => return next.run(request).await,
         Ok(None) => {
-            ApiError::new(StatusCode::UNAUTHORIZED, "a token is required: Authorization: Bearer …").into_response()
+            let text = "a token is required: Authorization: Bearer …";
+            return ApiError::new(StatusCode::UNAUTHORIZED, text).into_response();
         }
-        Err(failure) => {
+        Err((method, failure)) => {
+            state.audit_rejection(UNKNOWN_ACCOUNT, method, from, failure.text());
             task::sleep(WRONG_TOKEN_DELAY).await;
-            failure.into_response()
+            return failure.into_response();
         }
+    };
+    request.extensions_mut().insert(caller.clone());
+    let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
+    let requirement = Requirement::of(request.method(), route.unwrap_or_default());
+    if let Some(role) = requirement.role.filter(|role| !is_public && caller.principal.role < *role) {
+        return audited::deny(&state, &caller, requirement, request, forbidden(&caller, role)).await;
     }
+    let must_mask = !caller.is_administrator() && masking::has_addresses(request.uri().path());
+    let response = match requirement.action {
+        Some(action) => audited::run(&state, &caller, action, request, next).await,
+        None => next.run(request).await,
+    };
+    if must_mask { masking::mask_addresses(response).await } else { revocable::guard(state, caller, response) }
 }
 
-/// Authenticates the caller; `None` if the request has no credentials.
-fn identify(state: &AdminState, from: CallerAddress, headers: &HeaderMap) -> Result<Option<Caller>, ApiError> {
-    let caller = |scope, by| Some(Caller { from, scope, method: by });
-    let wrong = || ApiError::new(StatusCode::UNAUTHORIZED, "wrong token");
+/// The error for a caller who lacks a role.
+pub(crate) fn forbidden(caller: &Caller, needed: Role) -> ApiError {
+    let Principal { name, role, method } = &caller.principal;
+    let text = match *method {
+        "token" => "this token is read-only".to_owned(),
+        _ => format!("this request needs the role {}, but {name} has the role {}", needed.name(), role.name()),
+    };
+    ApiError::new(StatusCode::FORBIDDEN, text)
+}
+
+fn bearer(value: &header::HeaderValue) -> Option<&str> {
+    let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
+
+/// The token that the single sign-on proxy has added.
+fn sign_on_token<'h>(state: &AdminState, headers: &'h HeaderMap) -> Option<&'h str> {
+    let value = headers.get(state.access.load().sso_header()?)?;
+    bearer(value).or(value.to_str().ok()).filter(|token| is_token(token))
+}
+
+/// Authenticates the caller. Returns `None` if the request has no credentials, and the method with an error.
+async fn identify(
+    state: &Arc<AdminState>,
+    from: CallerAddress,
+    headers: &HeaderMap,
+    is_public: bool,
+) -> Result<Option<Caller>, (&'static str, ApiError)> {
+    let sign_on = sign_on_token(state, headers);
     if let Some(value) = headers.get(header::AUTHORIZATION) {
-        let text = value.to_str().ok().and_then(|text| text.split_once(' '));
-        let token = text.filter(|(kind, _)| kind.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
-        let scope = token.and_then(|token| state.tokens.load().scope_of(token)).ok_or_else(wrong)?;
-        return Ok(caller(scope, "token"));
+        let text = bearer(value).unwrap_or_default();
+        match state.principal_of_bearer(text).await {
+            Ok(principal) => return Ok(Some(Caller::new(from, principal, Credential::Bearer(text.into())))),
+            Err(error) if sign_on.is_none() => return Err(("token", error)),
+            // The header is the proxy's.
+            Err(_) => {}
+        }
     }
     if let CallerAddress::User(uid) = from
         && (uid == state.uid || uid == 0)
     {
-        return Ok(caller(Scope::Full, "user"));
+        let principal = Principal { name: format!("uid {uid}").into(), role: Role::Administrator, method: "socket" };
+        return Ok(Some(Caller::new(from, principal, Credential::Connection)));
     }
-    let Some(id) = cookie(headers) else { return Ok(None) };
-    // Browsers send the cookie by themselves, so only accept it from our own pages.
-    let same_origin = headers.get(header::ORIGIN).is_none_or(|origin| is_same_origin(origin.as_bytes(), headers));
-    // An expired login is not an error: the page asks for the token again.
-    Ok(state
-        .logins
-        .lock()
-        .scope_of(id, state.handle.totals().0)
-        .filter(|_| same_origin)
-        .and_then(|scope| caller(scope, "login")))
-}
-
-fn cookie(headers: &HeaderMap) -> Option<&str> {
-    let all = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
-    let name = cookie_name(headers);
-    all.flat_map(|value| value.split(';')).find_map(|pair| pair.trim().strip_prefix(&*name)?.strip_prefix('='))
-}
-
-/// Whether `origin` is the address that the request was sent to.
-fn is_same_origin(origin: &[u8], headers: &HeaderMap) -> bool {
-    let host = headers.get(header::HOST).map(header::HeaderValue::as_bytes);
-    ["http://", "https://"]
-        .iter()
-        .any(|scheme| origin.strip_prefix(scheme.as_bytes()).is_some_and(|own| Some(own) == host))
-}
-
-/// On a loopback address, accepts only host names of this machine. Any other name was made to resolve to it, so that a
-/// foreign page can send requests from the user's browser (DNS rebinding). Browsers always name a host; load balancers that
-/// probe by HTTP/1.0 do not.
-fn check_host(state: &AdminState, from: CallerAddress, headers: &HeaderMap) -> Result<(), ApiError> {
-    if !state.loopback || !matches!(from, CallerAddress::Address(_)) {
-        return Ok(());
+    // Browsers send our cookie and the proxy's by themselves, so both count only on requests from our own pages.
+    if !origin::is_same_origin(headers) {
+        return Ok(None);
     }
-    let Some(host) = headers.get(header::HOST) else { return Ok(()) };
-    if host.to_str().is_ok_and(is_local) {
-        return Ok(());
-    }
-    Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, "unknown host name for the admin API: use localhost"))
-}
-
-fn is_local(host: &str) -> bool {
-    let bare = |host: &str| host.trim_start_matches('[').trim_end_matches(']').to_owned();
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) && !name.ends_with(':') => bare(name),
-        _ => bare(host),
-    };
-    name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_names_of_this_machine_are_local() {
-        for host in ["localhost", "localhost:9883", "127.0.0.1", "127.0.0.1:9883", "[::1]:9883", "[::1]", "LOCALHOST:1"]
-        {
-            assert!(is_local(host), "{host}");
-        }
-        for host in ["", "evil.example", "evil.example:9883", "localhost.evil.example", "127.0.0.1.evil.example:9883"] {
-            assert!(!is_local(host), "{host}");
+    if let Some(value) = cookie::read(headers) {
+        state.accounts_ready().await;
+        // An ended login is not an error: the page asks the user to log in again.
+        if let Some(principal) = state.principal_of_cookie(value).await {
+            return Ok(Some(Caller::new(from, principal, Credential::Cookie(value.into()))));
         }
     }
-
-    #[test]
-    fn the_cookie_is_found_among_others() {
-        let mut headers = HeaderMap::new();
-        headers.append(header::COOKIE, "a=b; nightjar=xyz; c=d".parse().expect("it is a header"));
-        assert_eq!(cookie(&headers), Some("xyz"));
-        headers.insert(header::COOKIE, "nightjars=xyz".parse().expect("it is a header"));
-        assert_eq!(cookie(&headers), None);
-        headers.insert(header::COOKIE, "nightjar-9881=one; nightjar-9882=two".parse().expect("it is a header"));
-        for (host, expected) in [("localhost:9882", Some("two")), ("[::1]:9881", Some("one")), ("[::1]", None)] {
-            headers.insert(header::HOST, host.parse().expect("it is a header"));
-            assert_eq!(cookie(&headers), expected, "{host}");
+    let Some(token) = sign_on else { return Ok(None) };
+    match state.principal_of_sign_on(token).await {
+        Ok(principal) => {
+            let caller = Caller::new(from, principal, Credential::SignOn(token.into()));
+            record_sign_on(state, &caller, token);
+            Ok(Some(caller))
         }
+        // The page must load, so that it can show the error of its first request.
+        Err(_) if is_public => Ok(None),
+        Err(error) => Err(("sso", error)),
+    }
+}
+
+/// Records a login when this node first sees a token.
+fn record_sign_on(state: &AdminState, caller: &Caller, token: &str) {
+    let digest = Token::new(token);
+    let mut seen = state.sign_ons.lock();
+    if !seen.contains(&digest) {
+        seen.truncate(MAX_SIGN_ONS - 1);
+        seen.push_front(digest);
+        state.audit(AuditLog::Logins, state.audit_entry(caller, "log in"), Some(caller));
     }
 }

@@ -1,8 +1,7 @@
 //! The dashboard's MQTT console: accepts a WebSocket on the admin API and hands it to the broker.
 
-use crate::http::caller::{Caller, CallerAddress, Scope};
+use crate::http::caller::{Caller, CallerAddress};
 use crate::http::response::ApiError;
-use crate::http::write_timeout::TimedWriter;
 use crate::state::AdminState;
 use axum::Extension;
 use axum::body::Body;
@@ -11,20 +10,19 @@ use axum::http::{HeaderMap, HeaderName, Response, StatusCode, header};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use nightjar_broker::AdoptedSocket;
-use nightjar_platform::net::TcpStream;
-use nightjar_platform::task;
+use nightjar_platform::{net, task};
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use tungstenite::handshake::derive_accept_key;
 
-/// Accepts a dashboard WebSocket as an MQTT client. Requires the full-access token; access rules do not apply.
+/// Accepts a dashboard WebSocket as an MQTT client. Access rules do not apply.
 pub(crate) async fn mqtt(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     mut request: Request,
 ) -> Result<Response<Body>, ApiError> {
-    if caller.scope != Scope::Full {
-        return Err(ApiError::new(StatusCode::FORBIDDEN, "this token is read-only"));
-    }
     let CallerAddress::Address(address) = caller.from else {
         return Err(ApiError::invalid("WebSockets require admin.address and are not supported on the Unix socket"));
     };
@@ -32,13 +30,13 @@ pub(crate) async fn mqtt(
     let Some(upgrade) = request.extensions_mut().remove::<OnUpgrade>() else {
         return Err(ApiError::invalid("this connection cannot be upgraded to a WebSocket"));
     };
-    caller.audit("console", "MQTT connection");
+    caller.audit_target("MQTT connection");
     task::spawn_isolated(async move {
         // Completes after the response is sent; fails if the client does not read it.
-        if let Ok(upgraded) = upgrade.await
-            && let Some((stream, rest)) = into_socket(upgraded)
-        {
-            state.node.adopt(AdoptedSocket::WebSocket { stream, address, rest });
+        let Ok(upgraded) = upgrade.await else { return };
+        tokio::select! {
+            () = Arc::clone(&state).revoked(caller) => {}
+            result = relay(&state, upgraded, address) => tracing::debug!(?result, %address, "a console connection ended"),
         }
     });
     Response::builder()
@@ -64,10 +62,17 @@ fn websocket_key(headers: &HeaderMap) -> Option<Vec<u8>> {
     key.filter(|_| upgrades && mqtt)
 }
 
-/// The socket of an upgraded connection, and the bytes already read from it.
-fn into_socket(upgraded: Upgraded) -> Option<(std::net::TcpStream, Vec<u8>)> {
-    let parts = upgraded.downcast::<TimedWriter<TokioIo<TcpStream>>>().ok()?;
-    // Another thread's runtime will use it.
-    let stream = parts.io.into_inner().into_inner().into_std().ok()?;
-    Some((stream, parts.read_buf.to_vec()))
+/// Copies the WebSocket frames between the browser and the broker. The browser's socket stays on this thread, which has its
+/// TLS state, and closes it on a revocation.
+async fn relay(state: &AdminState, upgraded: Upgraded, address: SocketAddr) -> io::Result<()> {
+    let (mut ours, theirs) = net::socket_pair()?;
+    // The broker only reads and writes this stream, so the address family does not matter.
+    let stream = OwnedFd::from(theirs).into();
+    state.node.adopt(AdoptedSocket::WebSocket { stream, address, rest: Vec::new() });
+    let (mut from_browser, mut to_browser) = tokio::io::split(TokioIo::new(upgraded));
+    let (mut from_broker, mut to_broker) = ours.split();
+    tokio::select! {
+        result = tokio::io::copy(&mut from_browser, &mut to_broker) => result.map(drop),
+        result = tokio::io::copy(&mut from_broker, &mut to_browser) => result.map(drop),
+    }
 }

@@ -5,7 +5,7 @@ use crate::state::AdminState;
 use crate::state::peers::is_answered;
 use axum::body::to_bytes;
 use axum::extract::{Query, Request, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
@@ -19,12 +19,13 @@ pub(crate) struct NodeQuery {
     node: Option<String>,
 }
 
+pub(super) fn named_node(uri: &Uri) -> Option<String> {
+    Query::<NodeQuery>::try_from_uri(uri).ok()?.0.node.filter(|name| !name.is_empty())
+}
+
 /// Middleware that forwards a request with `?node=`.
 pub(crate) async fn to_named_node(State(state): State<Arc<AdminState>>, request: Request, next: Next) -> Response {
-    let query = Query::<NodeQuery>::try_from_uri(request.uri()).ok();
-    let Some(name) = query.and_then(|query| query.0.node).filter(|name| !name.is_empty()) else {
-        return next.run(request).await;
-    };
+    let Some(name) = named_node(request.uri()) else { return next.run(request).await };
     // A stream cannot be forwarded: the handler polls the named node instead.
     if request.uri().path() == "/api/v1/trace" {
         return next.run(request).await;

@@ -2,34 +2,40 @@
 
 use crate::api::history;
 use crate::http::caller::CallerAddress;
+use crate::http::cookie::Encrypted;
 use crate::http::response::ApiError;
 use crate::http::write_timeout::TimedWriter;
+use crate::model::access::AccessSettings;
 use crate::model::{AdminSettings, NodeApi, ReloadableSettings};
+use crate::server::origin::HEALTH_PATHS;
+use crate::server::revocable::is_trace;
 use crate::server::routes::{peer_router, router};
 use crate::state::peers::{self, Asked};
-use crate::state::{AdminState, attention};
+use crate::state::{AdminState, attention, audit, credentials, notifier};
 use axum::Router;
-use axum::http::{Method, StatusCode, header};
+use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use nightjar_broker::Handle;
+use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
 use nightjar_cluster::QueryHandler;
 use nightjar_platform::clock;
-use nightjar_platform::net::{self, TcpListener, UnixListener};
+use nightjar_platform::net::{self, TcpListener, TcpStream, UnixListener};
 use nightjar_platform::task;
 use parking_lot::Mutex;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener as StdUnixListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio_rustls::TlsAcceptor;
 
 /// Maximum number of TCP connections, and of Unix socket connections. Others wait to be accepted.
 const MAX_CONNECTIONS: usize = 128;
@@ -38,8 +44,10 @@ const MAX_CONNECTIONS: usize = 128;
 const BRIEF_CONNECTIONS: usize = 64;
 /// So many may have an answer that goes on, as a trace does. Some of the brief ones are left beside them.
 const MAX_STREAMS: usize = BRIEF_CONNECTIONS - 16;
-/// The paths of probes. HAProxy asks with OPTIONS unless it is told otherwise.
-const HEALTH_PATHS: [&str; 3] = ["/livez", "/readyz", "/startupz"];
+/// The first byte of a TLS handshake.
+const TLS_HANDSHAKE: u8 = 0x16;
+/// The time limit for a TLS handshake, and for saving the audit entries at shutdown.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Length of the system's queue for connections.
 const BACKLOG: i32 = 64;
 /// Time limit for the head of a request, counted from the connection or the previous request.
@@ -63,11 +71,17 @@ pub struct Server {
     thread: JoinHandle<()>,
 }
 
-/// Starts the admin API.
+/// Starts the admin API. `directory` is for the files that outlast a restart.
 ///
 /// # Errors
 /// When it cannot listen on the address or the socket. The error names it and the setting to change.
-pub fn start(settings: AdminSettings, handle: Handle, node: Arc<dyn NodeApi>) -> io::Result<Server> {
+pub fn start(
+    settings: AdminSettings,
+    access: AccessSettings,
+    directory: Option<&Path>,
+    handle: Handle,
+    node: Arc<dyn NodeApi>,
+) -> io::Result<Server> {
     let explain = |what: String, key: &str, error: &io::Error| {
         let text = format!("cannot open the admin API on {what}: {error} (the setting is admin.{key})");
         io::Error::new(error.kind(), text)
@@ -89,7 +103,7 @@ pub fn start(settings: AdminSettings, handle: Handle, node: Arc<dyn NodeApi>) ->
     };
     let address = tcp.as_ref().and_then(|socket| socket.local_addr().ok());
     let loopback = address.is_some_and(|address| address.ip().is_loopback());
-    let state = Arc::new(AdminState::new(handle, node, settings.reloadable, loopback, peer_router));
+    let state = Arc::new(AdminState::new(handle, node, settings.reloadable, access, directory, loopback, peer_router));
     let (stop, stopped) = watch::channel(false);
     state.mark("started".to_owned());
     let (queries, asked) = peers::channel();
@@ -125,6 +139,28 @@ impl Server {
         self.state.update_settings(rules);
     }
 
+    /// The settings for HTTPS, proxies and single sign-on that are in use.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn access(&self) -> Arc<AccessSettings> {
+        self.state.access.load_full()
+    }
+
+    /// Replaces those settings. Open connections keep their certificates.
+    #[doc(hidden)]
+    pub fn replace_access(&self, access: AccessSettings) {
+        self.state.access.store(Arc::new(access));
+    }
+
+    /// Records a reload that no request has caused, with the changed settings or the error.
+    #[doc(hidden)]
+    pub fn audit_reload(&self, trigger: &str, outcome: Result<String, String>) {
+        let result = if outcome.is_ok() { AuditResult::Ok } else { AuditResult::Failed };
+        let detail = Some(outcome.unwrap_or_else(|error| error)).filter(|text| !text.is_empty());
+        let entry = self.state.handle.new_audit_entry(trigger, "system", "local", "reload");
+        self.state.audit(AuditLog::Changes, AuditEntry { result, detail, ..entry }, None);
+    }
+
     /// Stops the admin API. Responses in progress are cut off.
     pub fn stop(self) {
         // Fails only if the thread has already ended.
@@ -153,7 +189,7 @@ fn run(
         // Separate limits, so that a full TCP listener leaves the Unix socket usable.
         let new_permits = || Arc::new(Semaphore::new(MAX_CONNECTIONS));
         if let Some(socket) = tcp.and_then(|socket| TcpListener::from_std(socket).ok()) {
-            task::spawn(accept_tcp(socket, router.clone(), new_permits()));
+            task::spawn(accept_tcp(Arc::clone(state), socket, router.clone(), new_permits()));
         }
         if let Some(socket) = unix.and_then(|socket| UnixListener::from_std(socket).ok()) {
             task::spawn(accept_unix(socket, router, new_permits()));
@@ -162,8 +198,12 @@ fn run(
         task::spawn(history::exchange(Arc::clone(state)));
         task::spawn(attention::record_history(Arc::clone(state)));
         task::spawn(attention::end_presence(Arc::clone(state)));
+        task::spawn(credentials::catch_up(Arc::clone(state)));
+        task::spawn(audit::empty_outbox(Arc::clone(state)));
+        task::spawn(notifier::run(Arc::clone(state)));
         task::spawn(peers::answer_all(Arc::clone(state), asked));
         let _ = stopped.wait_for(|stopped| *stopped).await;
+        let _ = task::timeout(STEP_TIMEOUT, state.outbox.save()).await;
     });
     runtime.shutdown_background();
 }
@@ -184,14 +224,15 @@ async fn sample_rates(state: Arc<AdminState>) {
     }
 }
 
-async fn accept_tcp(socket: TcpListener, router: Router, permits: Arc<Semaphore>) {
+async fn accept_tcp(state: Arc<AdminState>, socket: TcpListener, router: Router, permits: Arc<Semaphore>) {
     let streams = Arc::new(Semaphore::new(MAX_STREAMS));
     // The semaphore is never closed.
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match socket.accept().await {
             Ok((stream, address)) => {
                 let from = CallerAddress::Address(address);
-                task::spawn_isolated(serve(TokioIo::new(stream), from, router.clone(), permit, Arc::clone(&streams)));
+                let connection = Connection { from, router: router.clone(), permit, streams: Arc::clone(&streams) };
+                task::spawn_isolated(serve_tcp(stream, Arc::clone(&state), connection));
             }
             Err(error) => {
                 tracing::warn!(%error, "the admin API cannot accept");
@@ -208,13 +249,8 @@ async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphor
             Ok((stream, _)) => match net::peer_uid(&stream) {
                 Ok(uid) => {
                     let from = CallerAddress::User(uid);
-                    task::spawn_isolated(serve(
-                        TokioIo::new(stream),
-                        from,
-                        router.clone(),
-                        permit,
-                        Arc::clone(&streams),
-                    ));
+                    let connection = Connection { from, router: router.clone(), permit, streams: Arc::clone(&streams) };
+                    task::spawn_isolated(serve(TokioIo::new(stream), Encrypted(false), connection));
                 }
                 Err(error) => tracing::warn!(%error, "cannot identify the caller on the admin socket"),
             },
@@ -226,22 +262,65 @@ async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphor
     }
 }
 
-/// Refuses an answer that goes on if there are too many. Otherwise its connection has a place among them until it ends.
+/// Rejects a trace if there are too many. Otherwise its connection holds a permit until it ends.
 fn limit_streams(answer: Response, streams: Arc<Semaphore>, place: &OnceLock<OwnedSemaphorePermit>) -> Response {
-    let goes_on = answer.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/x-ndjson");
-    if !goes_on || place.get().is_some() || streams.try_acquire_owned().is_ok_and(|free| place.set(free).is_ok()) {
+    if !is_trace(&answer)
+        || place.get().is_some()
+        || streams.try_acquire_owned().is_ok_and(|free| place.set(free).is_ok())
+    {
         return answer;
     }
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{MAX_STREAMS} traces are running: end one")).into_response()
 }
 
-async fn serve<I>(io: I, from: CallerAddress, router: Router, permit: OwnedSemaphorePermit, streams: Arc<Semaphore>)
+/// An accepted connection, without its socket.
+struct Connection {
+    from: CallerAddress,
+    router: Router,
+    permit: OwnedSemaphorePermit,
+    streams: Arc<Semaphore>,
+}
+
+impl Connection {
+    fn is_brief(&self) -> bool {
+        self.permit.semaphore().available_permits() < BRIEF_CONNECTIONS
+    }
+
+    fn head_timeout(&self) -> Duration {
+        if self.is_brief() { BRIEF_HEAD_TIMEOUT } else { HEAD_TIMEOUT }
+    }
+}
+
+/// With HTTPS, the first byte selects the protocol, so that health checks can keep using plain HTTP.
+async fn serve_tcp(stream: TcpStream, state: Arc<AdminState>, connection: Connection) {
+    let Some(tls) = state.access.load().tls.clone() else {
+        return serve(TokioIo::new(stream), Encrypted(false), connection).await;
+    };
+    let mut first = [0];
+    let Ok(Ok(_)) = task::timeout(connection.head_timeout(), stream.peek(&mut first)).await else { return };
+    if first != [TLS_HANDSHAKE] {
+        return serve(TokioIo::new(stream), Encrypted(false), connection).await;
+    }
+    match task::timeout(STEP_TIMEOUT, TlsAcceptor::from(tls.server_config()).accept(stream)).await {
+        Ok(Ok(stream)) => serve(TokioIo::new(stream), Encrypted(true), connection).await,
+        Ok(Err(error)) => {
+            tracing::debug!(%error, from = %connection.from, "the TLS handshake of an admin connection failed")
+        }
+        Err(_) => tracing::debug!(from = %connection.from, "the TLS handshake of an admin connection timed out"),
+    }
+}
+
+async fn serve<I>(io: I, encrypted: Encrypted, connection: Connection)
 where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
+    let (is_brief, head_timeout) = (connection.is_brief(), connection.head_timeout());
+    let Connection { from, router, permit, streams } = connection;
     let (inner, place) = (TowerToHyperService::new(router), Arc::new(OnceLock::new()));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(from);
+        request.extensions_mut().insert(encrypted);
+        // HAProxy probes with OPTIONS by default.
         if request.method() == Method::OPTIONS && HEALTH_PATHS.contains(&request.uri().path()) {
             *request.method_mut() = Method::GET;
         }
@@ -249,8 +328,6 @@ where
         async move { answer.await.map(|answer| limit_streams(answer, streams, &place)) }
     });
     let mut server = http1::Builder::new();
-    let is_brief = permit.semaphore().available_permits() < BRIEF_CONNECTIONS;
-    let head_timeout = if is_brief { BRIEF_HEAD_TIMEOUT } else { HEAD_TIMEOUT };
     server.timer(TokioTimer::new()).header_read_timeout(head_timeout).max_buf_size(BUFFER_BYTES).keep_alive(!is_brief);
     if let Err(error) = server.serve_connection(TimedWriter::new(io), service).with_upgrades().await {
         tracing::debug!(%error, %from, "an admin connection ended");

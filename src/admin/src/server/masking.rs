@@ -1,4 +1,4 @@
-//! Hides the paths of webhook URLs from read-only users. It edits the response, because another node may have produced it.
+//! Hides the paths of webhook URLs from everyone but administrators. It edits the response, because another node may have produced it.
 
 use crate::http::response::ApiError;
 use axum::body::{Body, to_bytes};
@@ -28,6 +28,10 @@ fn mask(key: &str, value: &mut Value) {
     let mask_line = |line: &str| if line.starts_with("address = ") { mask_http_paths(line) } else { line.to_owned() };
     match (key, value) {
         (_, Value::Array(items)) => items.iter_mut().for_each(|item| mask(key, item)),
+        // A setting of a bridge.
+        (_, Value::Object(members)) if members.get("key").is_some_and(|key| key == "address") => {
+            members.get_mut("value").into_iter().for_each(|value| mask("address", value));
+        }
         (_, Value::Object(members)) => members.iter_mut().for_each(|(key, member)| mask(key, member)),
         ("address" | "addresses", Value::String(text)) => *text = mask_http_paths(text),
         ("toml", Value::String(text)) => *text = text.split_inclusive('\n').map(mask_line).collect(),

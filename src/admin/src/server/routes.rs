@@ -1,7 +1,9 @@
 //! The routers for operators and for other nodes. The public API paths are in `operations`.
 
 use crate::api::trace::polled;
-use crate::api::{alerts, clients, config, counts, explain, history, nodes, topic_history, topic_tree, topics};
+use crate::api::{
+    alerts, clients, config, counts, explain, history, login, nodes, topic_history, topic_tree, topics, webhooks,
+};
 use crate::http::response::{ApiError, Json};
 use crate::server::access::authorize;
 use crate::server::forward::to_named_node;
@@ -38,10 +40,13 @@ pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
         .route("/peer/counts", get(counts::own_counts))
         .route("/peer/figures", get(nodes::figures))
         .route("/peer/history", get(history::known_past))
+        .route("/peer/login", get(login::known_login))
+        .route("/peer/notifier", get(webhooks::own_report))
         .route("/peer/report", get(alerts::report))
         .route("/peer/story", get(explain::own_report))
         .route("/peer/matched", get(explain::own_matches))
         .route("/peer/topic-history", get(topic_history::own_messages))
+        .route("/peer/topic-context", get(topic_history::own_context))
         .route("/peer/topic-tree", get(topic_tree::own_levels))
         .route("/peer/topics", get(topics::own_levels))
         .route("/peer/trace", get(polled::poll))
@@ -57,7 +62,7 @@ pub(crate) fn router(state: Arc<AdminState>) -> Router {
     let description = || async { Json(document()).into_response() };
     operations::routes()
         .route("/api/openapi.json", get(description))
-        .route("/mqtt", get(console::mqtt))
+        .route(operations::CONSOLE, get(console::mqtt))
         .route("/", get(assets::asset))
         .route("/page/{file}", get(assets::asset))
         .fallback(|| async { ApiError::not_found("path") })

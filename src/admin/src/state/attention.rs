@@ -38,7 +38,7 @@ pub(crate) struct Attention {
     /// The number of nodes.
     nodes: usize,
     /// The nodes that did not respond.
-    missing: Vec<Missing>,
+    pub(crate) missing: Vec<Missing>,
 }
 
 impl AdminState {

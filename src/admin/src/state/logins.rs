@@ -1,82 +1,143 @@
-//! The dashboard's active logins, and the name of their cookie.
+//! The dashboard's logins.
+//!
+//! A cookie is `SECRET.OWNER`. Its record is named after a digest of the secret and the owner's credential. A backup
+//! therefore contains nothing that opens a login, and a changed password or token ends all logins of its owner.
+//!
+//! A login must also begin and end without a quorum. So it first goes into the node's [`Outbox`](super::outbox), and nodes
+//! ask each other for logins that they do not know. A login only ever changes from active to ended, so the order in which a
+//! node hears of the two does not matter.
 
-use crate::http::caller::Scope;
+use crate::http::caller::Principal;
 use crate::http::token::{Token, random};
-use axum::http::{HeaderMap, header};
-use nightjar_base::Tick;
-use std::collections::VecDeque;
+use crate::state::AdminState;
+use crate::state::accounts::Account;
+use crate::state::peers::read_all;
+use nightjar_base::Wall;
+use nightjar_broker::internal::{Expected, Record, RecordChange};
+use nightjar_platform::task;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
 
-/// The cookie's name, before the port.
-const COOKIE: &str = "nightjar";
 /// How long a login is valid, in seconds.
 pub(crate) const LOGIN_SECONDS: u64 = 12 * 3_600;
-/// The maximum number of logins. Beyond it, the oldest login is revoked.
-const MAX_LOGINS: usize = 64;
+/// The number of logins that are kept for one account or token. A further login ends the oldest.
+pub(crate) const MAX_LOGINS: usize = 64;
+/// How long a request waits for the other nodes.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The cookie's name, which includes the port that the browser sees. Browsers share cookies between all ports of a host
-/// (RFC 6265 section 8.5), so logging in to one node would otherwise overwrite the cookie of another.
-pub(crate) fn cookie_name(headers: &HeaderMap) -> String {
-    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    match host.rsplit_once(':') {
-        Some((_, port)) if !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit()) => {
-            format!("{COOKIE}-{port}")
+const PREFIX: &str = "login/";
+const ENDED: &str = "ended";
+
+/// The state of one login. Nodes exchange the field names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Login {
+    /// `ended`, or the owner's `login_epoch`, which is empty for a token.
+    state: String,
+    pub(crate) expires: Wall,
+}
+
+/// One node's request to another: it reports a logout, or asks for a login.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LoginQuery {
+    pub(crate) key: String,
+    pub(crate) ended: Option<Login>,
+}
+
+impl Login {
+    pub(crate) fn has_ended(&self) -> bool {
+        self.state == ENDED
+    }
+
+    fn of(record: Record) -> Option<Self> {
+        Some(Self { state: record.value.to_string(), expires: record.expires? })
+    }
+}
+
+/// The beginning of the keys of all logins with the same owner as `key`.
+pub(crate) fn owner_prefix(key: &str) -> &str {
+    key.rfind('/').map_or(key, |slash| &key[..=slash])
+}
+
+impl AdminState {
+    /// The key of a cookie's record, its principal and the owner's epoch. `None` if the owner cannot log in.
+    fn locate_login(&self, cookie: &str) -> Option<(String, Principal, String)> {
+        let (secret, owner) = cookie.split_once('.')?;
+        let (credential, principal, epoch) = match self.tokens.load().named(owner) {
+            Some((token, principal)) => (token.to_hex(), principal, String::new()),
+            None => {
+                let account = self.get::<Account>(owner).filter(|account| !account.disabled)?;
+                let principal = Principal { name: owner.into(), role: account.role, method: "password" };
+                (account.login_epoch.clone(), principal, account.login_epoch)
+            }
+        };
+        let digest = Token::new(&format!("{secret}.{credential}")).to_hex();
+        Some((format!("{PREFIX}{owner}/{digest}"), principal, epoch))
+    }
+
+    /// What this node knows of a login.
+    pub(crate) fn known_login(&self, key: &str) -> Option<Login> {
+        // In this order, because a login leaves the outbox after it is stored.
+        let pending = self.outbox.login(key).filter(|login| login.expires > self.handle.now().0);
+        let stored = self.handle.record(key).filter(|_| key.starts_with(PREFIX)).and_then(Login::of);
+        pending.into_iter().chain(stored).max_by_key(Login::has_ended)
+    }
+
+    async fn ask_about_login(self: &Arc<Self>, query: LoginQuery) -> Option<Login> {
+        let query = json!(query);
+        let asked =
+            self.ask_each(|node| (!node.this && !node.name.is_empty()).then(|| "/peer/login".into()), Some(&query));
+        let (answers, _) = read_all::<Option<Login>>(task::timeout(PEER_TIMEOUT, asked).await.ok()?);
+        answers.into_iter().filter_map(|(_, login)| login).max_by_key(Login::has_ended)
+    }
+
+    /// The principal of a cookie, if its login is active.
+    pub(crate) async fn principal_of_cookie(self: &Arc<Self>, cookie: &str) -> Option<Principal> {
+        let (key, principal, _) = self.locate_login(cookie)?;
+        if self.known_login(&key).is_none() {
+            // Anyone can send an unknown cookie, so these queries must not crowd out others.
+            let _permit = self.login_lookups.acquire().await;
+            let login = self.ask_about_login(LoginQuery { key: key.clone(), ended: None }).await?;
+            self.outbox.add_login(key.clone(), login);
         }
-        _ => COOKIE.to_owned(),
-    }
-}
-
-/// The active logins.
-#[derive(Default)]
-pub(crate) struct Logins(VecDeque<Login>);
-
-struct Login {
-    id: Token,
-    scope: Scope,
-    until: Tick,
-}
-
-impl Logins {
-    pub(crate) fn add(&mut self, scope: Scope, now: Tick) -> String {
-        let id = random();
-        if self.0.len() >= MAX_LOGINS {
-            self.0.pop_front();
-        }
-        self.0.push_back(Login { id: Token::new(&id), scope, until: now.plus_millis(LOGIN_SECONDS * 1000) });
-        id
+        self.known_login(&key).filter(|login| !login.has_ended()).map(|_| principal)
     }
 
-    /// The scope of the login with this id, if it is valid.
-    pub(crate) fn scope_of(&mut self, id: &str, now: Tick) -> Option<Scope> {
-        self.0.retain(|login| login.until > now);
-        let id = Token::new(id);
-        self.0.iter().find(|login| login.id.matches(&id)).map(|login| login.scope)
+    /// Begins a login, and returns its cookie. `epoch` is that of the account whose password was verified.
+    pub(crate) fn begin_login(&self, owner: &str, epoch: &str) -> Option<String> {
+        let cookie = format!("{}.{owner}", random());
+        let (key, _, state) = self.locate_login(&cookie).filter(|(_, _, current)| current == epoch)?;
+        let expires = Wall(self.handle.now().0.0 + LOGIN_SECONDS * 1000);
+        self.outbox.add_login(key, Login { state, expires });
+        Some(cookie)
     }
 
-    /// Revokes all logins. Called when the tokens change.
-    pub(crate) fn clear(&mut self) {
-        self.0.clear();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_login_expires() {
-        let mut logins = Logins::default();
-        let id = logins.add(Scope::Read, Tick(0));
-        assert_eq!(logins.scope_of(&id, Tick(LOGIN_SECONDS * 1000 - 1)), Some(Scope::Read));
-        assert_eq!(logins.scope_of("another", Tick(0)), None);
-        assert_eq!(logins.scope_of(&id, Tick(LOGIN_SECONDS * 1000)), None);
+    /// Ends a login on every node that responds. The others learn of it from the replicated record.
+    pub(crate) async fn end_login(self: &Arc<Self>, cookie: &str) {
+        let Some((key, ..)) = self.locate_login(cookie) else { return };
+        let Some(login) = self.known_login(&key) else { return };
+        let ended = Login { state: ENDED.to_owned(), ..login };
+        self.outbox.add_login(key.clone(), ended.clone());
+        self.ask_about_login(LoginQuery { key, ended: Some(ended) }).await;
     }
 
-    #[test]
-    fn the_oldest_login_ends_at_the_limit() {
-        let mut logins = Logins::default();
-        let first = logins.add(Scope::Full, Tick(0));
-        let rest: Vec<_> = (0..MAX_LOGINS).map(|_| logins.add(Scope::Full, Tick(0))).collect();
-        assert_eq!(logins.scope_of(&first, Tick(1)), None);
-        assert!(rest.iter().all(|id| logins.scope_of(id, Tick(1)).is_some()));
+    /// The number of an account's active logins.
+    pub(crate) fn count_logins(&self, name: &str, account: &Account) -> usize {
+        let logins = self.handle.records(&format!("{PREFIX}{name}/"));
+        logins.iter().filter(|(_, record)| *record.value == account.login_epoch).count()
+    }
+
+    /// The changes that store a login, and remove its owner's oldest ones beyond the limit.
+    pub(crate) fn changes_for_login(&self, key: &str, login: &Login) -> Vec<RecordChange> {
+        let mut others = self.handle.records(owner_prefix(key));
+        others.retain(|(other, _)| **other != *key);
+        others.sort_by_key(|(_, record)| Reverse(record.expires));
+        let surplus = others.into_iter().skip(MAX_LOGINS - 1);
+        let removals = surplus.map(|(key, _)| RecordChange { key, expected: Expected::Any, record: None });
+        let record = Some(Record { value: login.state.as_str().into(), expires: Some(login.expires) });
+        let expected = if login.has_ended() { Expected::Any } else { Expected::Absent };
+        removals.chain([RecordChange { key: key.into(), expected, record }]).collect()
     }
 }

@@ -2,21 +2,30 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `logins`, `rates`, `history`, `traces`, `alert_cache`, `alert_history` | the parts of the state |
+//! | `rates`, `history`, `traces`, `alert_cache`, `alert_history`, `outbox`, `local_file` | the parts of the state |
 //! | `shared` | [`AdminState`], which holds the parts |
 //! | `public_paths`, `body_limits` | request rules that depend on the settings |
 //! | `peers` | queries to and from other nodes |
-//! | `attention` | collects the inputs of the alerts from all nodes |
+//! | `records`, `accounts`, `logins` | replicated records; accounts and API keys; logins |
+//! | `credentials`, `audit` | finds the owner of a credential; writes the audit log |
+//! | `attention`, `notifier` | collects the inputs of the alerts from all nodes; sends notifications |
 
+pub(crate) mod accounts;
 mod alert_cache;
 pub(crate) mod alert_history;
 pub(crate) mod attention;
+pub(crate) mod audit;
 pub(crate) mod body_limits;
+pub(crate) mod credentials;
 pub(crate) mod history;
+mod local_file;
 pub(crate) mod logins;
+pub(crate) mod notifier;
+mod outbox;
 pub(crate) mod peers;
 pub(crate) mod public_paths;
 pub(crate) mod rates;
+pub(crate) mod records;
 mod shared;
 pub(crate) mod traces;
 

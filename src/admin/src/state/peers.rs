@@ -113,7 +113,8 @@ pub(crate) async fn answer_all(state: Arc<AdminState>, mut asked: mpsc::Receiver
 pub(crate) fn is_answered(method: &Method, path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default();
     if *method == Method::GET {
-        let own = ["/api/v1/trace", "/api/v1/login"].contains(&path);
+        // A node of an older release would forward a viewer's request for the last two.
+        let own = ["/api/v1/trace", "/api/v1/login", "/api/v1/accounts", "/api/v1/api-keys"].contains(&path);
         return (path.starts_with("/api/v1/") && !own) || path.starts_with("/peer/");
     }
     let of_client = ["/api/v1/clients/", "/api/v1/sessions/"].iter().any(|begin| path.starts_with(begin));

@@ -2,11 +2,14 @@
 
 use crate::http::caller::Tokens;
 use crate::http::token::Token;
+use crate::model::access::AccessSettings;
 use crate::model::{NodeApi, ReloadableSettings};
 use crate::state::alert_cache::AlertCache;
 use crate::state::alert_history::AlertHistory;
 use crate::state::history::History;
-use crate::state::logins::Logins;
+use crate::state::local_file::LocalFile;
+use crate::state::notifier::Notifications;
+use crate::state::outbox::Outbox;
 use crate::state::rates::Samples;
 use crate::state::traces::PolledTraces;
 use arc_swap::ArcSwap;
@@ -14,8 +17,16 @@ use axum::Router;
 use nightjar_base::Tick;
 use nightjar_broker::Handle;
 use nightjar_broker::inspect::Time;
+use nightjar_telemetry::LogThrottle;
 use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+
+/// The number of unknown logins that a node asks the others about at a time.
+const MAX_LOGIN_LOOKUPS: usize = 4;
 
 /// Builds the router that answers the queries of nodes.
 pub(crate) type PeerRouter = fn(Arc<AdminState>) -> Router;
@@ -26,7 +37,19 @@ pub(crate) struct AdminState {
     pub(crate) node: Arc<dyn NodeApi>,
     pub(crate) settings: ArcSwap<ReloadableSettings>,
     pub(crate) tokens: ArcSwap<Tokens>,
-    pub(crate) logins: Mutex<Logins>,
+    pub(crate) access: ArcSwap<AccessSettings>,
+    pub(crate) outbox: Outbox,
+    /// Whether the node has the accounts that changed while it was offline, or has given up waiting for them.
+    pub(crate) has_caught_up: watch::Sender<bool>,
+    pub(crate) login_lookups: Semaphore,
+    /// The single sign-on tokens that this node has recorded as logins, newest first.
+    pub(crate) sign_ons: Mutex<VecDeque<Token>>,
+    /// Limits the audit entries for wrong tokens.
+    pub(crate) rejections: LogThrottle,
+    pub(crate) notifications: Mutex<Notifications>,
+    pub(crate) notices_file: LocalFile,
+    /// Whether notices from before the start may concern this node.
+    pub(crate) has_earlier_notices: bool,
     pub(crate) samples: Mutex<Samples>,
     pub(crate) history: Mutex<History>,
     pub(crate) alerts: Mutex<AlertCache>,
@@ -48,16 +71,28 @@ impl AdminState {
         handle: Handle,
         node: Arc<dyn NodeApi>,
         settings: ReloadableSettings,
+        access: AccessSettings,
+        directory: Option<&Path>,
         loopback: bool,
         peer_router: PeerRouter,
     ) -> Self {
         let (since, _) = handle.totals();
+        let notices_file = LocalFile::new(directory, "alert-notices.json");
+        let notices = notices_file.read().unwrap_or_default();
         Self {
             started_at: handle.now(),
             started_tick: since,
             tokens: ArcSwap::from_pointee(parse_tokens(&settings)),
             settings: ArcSwap::from_pointee(settings),
-            logins: Mutex::default(),
+            access: ArcSwap::from_pointee(access),
+            outbox: Outbox::open(LocalFile::new(directory, "audit-outbox.json")),
+            has_caught_up: watch::Sender::new(false),
+            login_lookups: Semaphore::new(MAX_LOGIN_LOOKUPS),
+            sign_ons: Mutex::default(),
+            rejections: LogThrottle::new(Duration::from_secs(1)),
+            notifications: Mutex::new(Notifications { notices, ..Notifications::default() }),
+            has_earlier_notices: notices_file.exists(),
+            notices_file,
             samples: Mutex::default(),
             history: Mutex::default(),
             alerts: Mutex::default(),
@@ -77,15 +112,10 @@ impl AdminState {
         self.history.lock().mark(self.handle.now(), what, node);
     }
 
-    /// Applies settings that a reload can change. If a token has changed, all logins end.
+    /// Applies settings that a reload can change. The logins and streams of a changed token end.
     pub(crate) fn update_settings(&self, settings: ReloadableSettings) {
-        let tokens = Arc::new(parse_tokens(&settings));
-        let changed = *self.tokens.swap(Arc::clone(&tokens)) != *tokens;
+        self.tokens.store(Arc::new(parse_tokens(&settings)));
         self.settings.store(Arc::new(settings));
-        if changed {
-            self.logins.lock().clear();
-            self.handle.close_consoles();
-        }
     }
 }
 

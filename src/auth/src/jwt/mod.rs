@@ -34,7 +34,8 @@ pub fn shown_user(name: &str) -> &str {
 }
 
 /// Whether `text` is a token, or the beginning of one: its header is a JSON object in base64.
-pub(super) fn is_token(text: &str) -> bool {
+#[must_use]
+pub fn is_token(text: &str) -> bool {
     let start = text.get(..TOKEN_START).and_then(|start| URL_SAFE_NO_PAD.decode(start).ok());
     // Many words decode to something that begins with a brace, but to no name in quotes behind it.
     let names = start.as_ref().and_then(|json| json.trim_ascii_start().strip_prefix(b"{"));
@@ -94,16 +95,17 @@ impl Jwt {
         if settings.jwt_audience.0.is_empty() {
             warnings.push("auth.jwt_audience is not set: tokens that were issued for other services are accepted");
         }
-        if let Some(url) = self.provider.as_ref().map(Provider::url) {
-            if settings.jwt_issuer.is_none() {
-                warnings
-                    .push("auth.jwt_issuer is not set: a provider may sign other tenants' tokens with the same keys");
-            }
-            if !http::is_https(url) && !http::is_loopback(url) {
-                warnings.push("the JWT key set is downloaded without TLS, so it can be forged in transit: use https");
-            }
+        if self.provider.is_some() && settings.jwt_issuer.is_none() {
+            warnings.push("auth.jwt_issuer is not set: a provider may sign other tenants' tokens with the same keys");
+        }
+        if self.has_unprotected_download() {
+            warnings.push("the JWT key set is downloaded without TLS, so it can be forged in transit: use https");
         }
         warnings
+    }
+
+    pub(crate) fn has_unprotected_download(&self) -> bool {
+        self.provider.as_ref().map(Provider::url).is_some_and(|url| !http::is_https(url) && !http::is_loopback(url))
     }
 
     /// Whether tokens come as user names.

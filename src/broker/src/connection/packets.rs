@@ -194,6 +194,9 @@ impl Connection {
     fn note_published(&self, route: &Route, publish: &PublishRef<'_>, now: Wall) {
         let topics = &self.broker.topics;
         topics.published(route.source, now);
+        if route.is_birth {
+            topics.births.record(&route.topic, publish.payload, now);
+        }
         // A request to change users may hold a password.
         if topics.is_followed() && !self.broker.dynsec.is_reserved(&route.topic) {
             let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload);

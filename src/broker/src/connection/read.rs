@@ -109,6 +109,9 @@ impl Connection {
             if count > 0 {
                 self.process_input(&buffer[..count])?;
                 self.note_unfinished();
+                if let Some(route) = self.routes.last() {
+                    self.client.activity.set_last_topic(&route.topic);
+                }
             }
             self.note_progress();
             Ok(count)

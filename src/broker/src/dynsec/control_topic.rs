@@ -2,6 +2,7 @@
 //! retained messages.
 
 use crate::Broker;
+use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, append, new_entry, user_changes};
 use crate::dynsec::requests::{Asking, Origin};
 use crate::dynsec::{audit, requests};
 use crate::listener::Listener;
@@ -11,17 +12,22 @@ use crate::outbound::send_state::DeliveryOptions;
 use crate::outbound::subscriber::Subscriber;
 use nightjar_config::ListenAddress;
 use nightjar_dynsec::{
-    Act, AskingClient, Endpoint, OpenListener, Refusal, Response, answer_about_broker, read_request,
+    Act, Asked, AskingClient, Endpoint, OpenListener, Refusal, Response, answer_about_broker, read_request,
 };
 use nightjar_mqtt::{Message, QoS};
+use nightjar_platform::task;
 use nightjar_router::Recipient;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 /// Bytes of a PUBLISH beside its payload, for an answer.
 const HEAD_BYTES: usize = 256;
 /// What an asker gets in place of an answer that is larger than it takes.
 const TOO_LARGE: &str = r#"{"responses":[{"command":"Unknown command","error":"Response exceeds the client's maximum packet size: use count and offset"}]}"#;
+
+/// How long a response waits for its audit entries. They are still stored after a timeout.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The requests of one connection, which are served in order.
 pub(crate) type ControlRequests = Sender<(Endpoint, Box<[u8]>)>;
@@ -43,7 +49,10 @@ pub(crate) async fn serve(
         let response = match endpoint {
             Endpoint::Users => {
                 let asking = Asking { origin: &origin, client: Some(&client) };
-                requests::serve(&broker, read_request(&request), asking, false).await
+                let mut commands = read_request(&request);
+                let response = requests::serve(&broker, &mut commands, asking, false).await;
+                record_changes(&broker, &client, &commands, &response).await;
+                response
             }
             Endpoint::Broker => {
                 let listeners: Vec<_> = broker.listeners.all().iter().flat_map(|one| entries_of(one)).collect();
@@ -52,6 +61,21 @@ pub(crate) async fn serve(
         };
         answer(&broker, &client, own, endpoint, response);
         broker.dynsec.answered(&client);
+    }
+}
+
+async fn record_changes(broker: &Broker, client: &ClientHandle, commands: &[Asked], response: &Response) {
+    let user = client.info.identity.user.as_deref().map(nightjar_auth::shown_user).unwrap_or(&client.client_id);
+    let address = client.info.ingress.client_address.to_string();
+    let entry = |(action, target, detail): (&str, String, Option<String>)| {
+        let result = if detail.is_some() { AuditResult::Failed } else { AuditResult::Ok };
+        let entry = AuditEntry { target, result, detail, ..new_entry(broker, user, "mqtt", &address, action) };
+        (AuditLog::Changes, entry.bounded())
+    };
+    let entries: Vec<_> = user_changes(commands, response).into_iter().map(entry).collect();
+    if !entries.is_empty() {
+        // This fails only during a rolling upgrade or without a quorum. The broker's log has the changes in any case.
+        let _ = task::timeout(AUDIT_TIMEOUT, append(broker, &entries)).await;
     }
 }
 

@@ -62,9 +62,9 @@ struct Outcomes {
 }
 
 /// Serves a request: its changes are one entry of the log, and a question sees those before it.
-pub(super) async fn serve(broker: &Broker, mut all: Vec<Asked>, asking: Asking<'_>, explain: bool) -> Response {
+pub(super) async fn serve(broker: &Broker, all: &mut [Asked], asking: Asking<'_>, explain: bool) -> Response {
     let (mut commands, mut questions, mut fallbacks) = (Vec::new(), Questions::new(), Vec::new());
-    for asked in &mut all {
+    for asked in all.iter_mut() {
         match asked.task.clone() {
             Ok(Task::Query(query)) => questions.push((commands.len(), query)),
             Ok(Task::Change(change)) => match with_hash(broker, change).await {
@@ -255,7 +255,8 @@ impl Handle {
 
     async fn serve_operator(&self, payload: Vec<u8>, origin: Origin, explain: bool) -> Result<Response, Refusal> {
         self.to_the_end(|broker| async move {
-            serve(&broker, read_typed_request(&payload), Asking { origin: &origin, client: None }, explain).await
+            let asking = Asking { origin: &origin, client: None };
+            serve(&broker, &mut read_typed_request(&payload), asking, explain).await
         })
         .await
     }

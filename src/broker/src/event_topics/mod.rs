@@ -14,10 +14,11 @@ use crate::events::event::EventKind;
 use crate::limits::overload::Shortage;
 use crate::outbound::client::ClientHandle;
 use crate::publish::internal::{self, InternalPublish};
-use crate::{Broker, incidents, loops, publish};
+use crate::sys_topics::ALERT_PREFIX;
+use crate::{Broker, Handle, incidents, loops, publish};
 use nightjar_base::Position;
 use nightjar_config::ClientEventFormat;
-use nightjar_mqtt::Message;
+use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::task;
 use nightjar_store::Durability;
 use parking_lot::Mutex;
@@ -181,4 +182,20 @@ fn publish(broker: &Broker, message: &Message) -> Option<Position> {
     let (options, mut ops) = (InternalPublish { skip_full_queues: true, ..InternalPublish::default() }, Vec::new());
     internal::publish_stamped(broker, &message, options, &mut ops, broker.clock.now());
     (!ops.is_empty()).then(|| broker.store.submit_ops(&mut ops, None))
+}
+
+impl Handle {
+    /// Publishes an alert notification like a client event. Returns false if the node cannot do so at present.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn publish_alert(&self, kind: &str, payload: &str) -> bool {
+        let mut message = Message::new(&format!("{ALERT_PREFIX}{kind}"), &[], payload.as_bytes());
+        message.qos = QoS::AtLeastOnce;
+        let is_possible = self.broker.cluster.may_acknowledge() && !lacks_storage_for(&self.broker, &message);
+        if is_possible {
+            publish(&self.broker, &message);
+            crate::outbound::flush::flush();
+        }
+        is_possible
+    }
 }

@@ -52,12 +52,19 @@ pub struct WithActivity<T> {
     pub last_message_at: Option<Time>,
     /// The messages per second that the client publishes, averaged over up to two minutes or two of its intervals.
     pub message_rate: f64,
+    /// The topic of the last message on this connection, including any mount point. `null` if there is none.
+    pub last_topic: Option<String>,
 }
 
 impl<T> WithActivity<T> {
     fn new(client: T, handle: &ClientHandle, now: Wall) -> Self {
         let activity = &handle.activity;
-        Self { client, last_message_at: activity.last_message().map(Time), message_rate: activity.rate(now) }
+        Self {
+            client,
+            last_message_at: activity.last_message().map(Time),
+            message_rate: activity.rate(now),
+            last_topic: activity.last_topic().map(|topic| crate::names::short(&topic).into_owned()),
+        }
     }
 }
 
@@ -453,8 +460,11 @@ impl Handle {
 impl ClientSearch {
     fn matches(&self, client: &ClientHandle, now: Wall) -> bool {
         let info = &client.info;
-        let is_silent =
-            |time| client.activity.last_message().unwrap_or(info.since).0.saturating_add(millis(time)) < now.0;
+        // A bridge's connection is not a device, and publishes nothing unless it has incoming rules.
+        let is_silent = |time| {
+            !nightjar_policy::is_bridge(&client.client_id)
+                && client.activity.last_message().unwrap_or(info.since).0.saturating_add(millis(time)) < now.0
+        };
         let has_words = || {
             let user = info.identity.user.as_deref().map(shown_user).unwrap_or_default();
             self.words.matches(&[&client.client_id, user, &host(&info.ingress.client_address)])

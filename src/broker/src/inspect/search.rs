@@ -19,7 +19,9 @@ impl Search {
         self.0.is_empty()
     }
 
-    pub(super) fn matches(&self, fields: &[&str]) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn matches(&self, fields: &[&str]) -> bool {
         self.0.iter().all(|word| fields.iter().any(|field| field.to_lowercase().contains(word)))
     }
 }

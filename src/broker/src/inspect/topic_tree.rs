@@ -153,6 +153,24 @@ impl Handle {
         recorded.iter().map(|(sequence, message)| (*sequence, TopicMessage::new(message, node.clone()))).collect()
     }
 
+    /// The time from which this node has every message on a watched topic after the sequence number `after`. `None` if
+    /// there is no gap since `since`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn end_of_gap(&self, name: &str, after: u64, since: Wall) -> Option<Wall> {
+        let now = self.broker.clock.now();
+        let (recorded_ms, last_evicted) = self.broker.topics.coverage(name, self.broker.clock.tick())?;
+        let started = Some(Wall(now.0.saturating_sub(recorded_ms))).filter(|started| *started > since);
+        started.max(last_evicted.filter(|(sequence, _)| *sequence > after).map(|(_, at)| at))
+    }
+
+    /// The arrival time and payload of the last Sparkplug BIRTH that this node received on a topic.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_birth(&self, name: &str) -> Option<(Wall, std::sync::Arc<[u8]>)> {
+        self.broker.topics.births.last(name)
+    }
+
     /// The retained message of a topic, in the form of a recorded message.
     ///
     /// # Errors

@@ -3,12 +3,14 @@
 //! The rate comes from two checkpoints that the client's own messages advance. An idle client therefore costs nothing.
 
 use nightjar_base::Wall;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The minimum time between two checkpoints, in milliseconds.
 const WINDOW_MS: u32 = 60_000;
 
-/// Only the connection's task writes these values, so no locked instruction is needed.
+/// Only the connection's task writes these values, so the counters need no locked instruction.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     count: AtomicU64,
@@ -16,6 +18,7 @@ pub(crate) struct Activity {
     last: AtomicU64,
     /// The older and the newer [`Checkpoint`].
     checkpoints: [AtomicU64; 2],
+    last_topic: Mutex<Option<Arc<str>>>,
 }
 
 /// The low 32 bits of a message's time and number. Only their differences are used.
@@ -59,6 +62,18 @@ impl Activity {
             current.store(newer);
         }
         self.last.store(now.0, Relaxed);
+    }
+
+    /// Records the topic of the last message. This takes a lock, so it is called once per read and not per message.
+    pub(crate) fn set_last_topic(&self, topic: &Arc<str>) {
+        let mut last = self.last_topic.lock();
+        if !last.as_ref().is_some_and(|last| Arc::ptr_eq(last, topic)) {
+            *last = Some(Arc::clone(topic));
+        }
+    }
+
+    pub(crate) fn last_topic(&self) -> Option<Arc<str>> {
+        self.last_topic.lock().clone()
     }
 
     /// Takes over the time of the last message from the client's previous connection.

@@ -98,6 +98,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         source: crate::topics::Publisher::default(),
         plan,
         is_reserved_topic: is_reserved_topic(topic),
+        is_birth: crate::births::is_birth(topic),
         may_publish: MayPublish::ALL,
         group_queues,
         queue_qos0: limits.queue_qos0,

@@ -49,6 +49,8 @@ pub(crate) struct Route {
     pub(crate) plan: Recipients<Arc<Subscriber>>,
     /// Clients may not publish here.
     pub(crate) is_reserved_topic: bool,
+    /// Whether the topic is that of a Sparkplug BIRTH.
+    pub(crate) is_birth: bool,
     /// The rights of the publisher on this topic.
     pub(crate) may_publish: MayPublish,
     /// The room in the queue of each group of the plan, if that is in the store.
@@ -183,6 +185,11 @@ impl RouteCache {
         self.routes.iter_mut().for_each(|routes| routes.clear());
     }
 
+    /// The route that was used last.
+    pub(crate) fn last(&self) -> Option<&Route> {
+        self.last.as_deref()
+    }
+
     /// The remembered route of the topic with these bytes.
     #[inline(always)]
     pub(crate) fn get(&mut self, topic: &[u8]) -> Option<Arc<Route>> {
@@ -236,6 +243,7 @@ mod tests {
             source: Source::default(),
             plan: Recipients { receivers: Vec::new(), groups: Vec::new() },
             is_reserved_topic: false,
+            is_birth: false,
             may_publish: MayPublish::ALL,
             group_queues: Vec::new(),
             queue_qos0: false,

@@ -4,10 +4,8 @@ mod collect;
 pub(crate) mod polled;
 
 use crate::api::sorting::NodesQuery;
-use crate::http::caller::{Caller, CallerAddress, Tokens};
 use crate::http::response::{ApiError, Query};
 use crate::state::AdminState;
-use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::header;
@@ -67,7 +65,6 @@ impl TraceQuery {
 /// Streams events as they happen, one JSON object per line.
 pub(crate) async fn trace(
     State(state): State<Arc<AdminState>>,
-    Extension(caller): Extension<Caller>,
     Query(query): Query<TraceQuery>,
     Query(nodes): Query<NodesQuery>,
 ) -> Result<Response, ApiError> {
@@ -78,7 +75,6 @@ pub(crate) async fn trace(
         None => Vec::new(),
     };
     let seconds = query.seconds.unwrap_or(DEFAULT_SECONDS).clamp(1, MAX_SECONDS);
-    let tokens = matches!(caller.from, CallerAddress::Address(_)).then(|| state.tokens.load_full());
     // The first line tells the reader that the trace has started: an empty line, or a node's `tracing` event.
     let (source, first_keep_alive) = if nodes.is_empty() {
         let end = Box::pin(task::sleep(Duration::from_secs(seconds)));
@@ -86,7 +82,7 @@ pub(crate) async fn trace(
     } else {
         (Source::Nodes(collect::start(&state, nodes, &filter, seconds)), KEEP_ALIVE_INTERVAL)
     };
-    let lines = TraceBody { state, tokens, source, keep_alive: Box::pin(task::sleep(first_keep_alive)) };
+    let lines = TraceBody { source, keep_alive: Box::pin(task::sleep(first_keep_alive)) };
     let headers = [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")];
     Ok((headers, Body::new(lines)).into_response())
 }
@@ -113,9 +109,6 @@ impl Source {
 
 /// The body of a trace response: one line per event, until the trace's duration has elapsed.
 struct TraceBody {
-    state: Arc<AdminState>,
-    /// The tokens at the time of the request, unless it needed none. The trace ends when they change.
-    tokens: Option<Arc<Tokens>>,
     source: Source,
     keep_alive: Sleep,
 }
@@ -128,10 +121,6 @@ impl hyper::body::Body for TraceBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let replaced = |tokens: &Arc<Tokens>| **tokens != **self.state.tokens.load();
-        if self.tokens.as_ref().is_some_and(replaced) {
-            return Poll::Ready(None);
-        }
         let line = match self.source.poll_line(context) {
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Ready(Some(line)) => line,

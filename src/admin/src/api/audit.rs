@@ -1,0 +1,106 @@
+//! Reads the audit log, newest entry first.
+
+use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_text};
+use crate::state::AdminState;
+use axum::extract::State;
+use axum::http::StatusCode;
+use nightjar_broker::inspect::{Page, Search};
+use nightjar_broker::internal::{AuditEntry, AuditLog};
+use serde::Deserialize;
+use serde_json::json;
+use std::sync::Arc;
+
+/// The number of entries that are read at a time, and that one request examines at most.
+const CHUNK: u64 = 256;
+const MAX_EXAMINED: usize = 20_000;
+/// `explain` looks at this many of the latest changes.
+const EXPLAINED_CHANGES: u64 = 5_000;
+
+/// Selects the entries that meet all given conditions.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct AuditQuery {
+    /// The exact name of the account, API key or user.
+    account: Option<String>,
+    /// Words that the action, target or address must contain, ignoring case.
+    search: Option<String>,
+}
+
+/// Reads one part of the log backwards.
+struct Reader {
+    log: AuditLog,
+    /// The sequence after the newest entry that has not been taken.
+    end: u64,
+    chunk: Vec<(u64, AuditEntry)>,
+}
+
+impl Reader {
+    async fn fill(&mut self, state: &AdminState) -> Result<(), String> {
+        let stored = state.handle.audit_range(self.log);
+        self.end = self.end.min(stored.end);
+        if self.chunk.is_empty() && self.end > stored.start {
+            let start = self.end.saturating_sub(CHUNK).max(stored.start);
+            self.chunk = state.handle.read_audit(self.log, start..self.end).await?;
+        }
+        Ok(())
+    }
+
+    fn take(&mut self) -> Option<AuditEntry> {
+        let (sequence, entry) = self.chunk.pop()?;
+        self.end = sequence;
+        Some(entry)
+    }
+}
+
+/// Returns a page of the audit log.
+pub(crate) async fn entries(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<AuditQuery>,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Page<AuditEntry>> {
+    let ends = page.cursor()?.map(|text| serde_json::from_str::<[u64; AuditLog::ALL.len()]>(&text)).transpose();
+    let ends = ends.map_err(|_| ApiError::invalid("cursor: expected the value of next from the previous response"))?;
+    let words = Search::new(query.search.as_deref().unwrap_or_default());
+    let is_selected = |entry: &AuditEntry| {
+        query.account.as_ref().is_none_or(|account| account.is_empty() || *account == entry.account)
+            && words.matches(&[&entry.action, &entry.target, &entry.address])
+    };
+    let mut items: Vec<AuditEntry> = Vec::new();
+    if ends.is_none() {
+        // Behind a load balancer, the caller's last change may have been committed through another node.
+        if state.handle.can_store_admin_data() {
+            let _ = state.handle.catch_up().await;
+        }
+        // Without a quorum, the latest entries are only here.
+        items.extend(state.outbox.contents().audit.into_iter().rev().map(|(_, entry)| entry).filter(is_selected));
+    }
+    let readers = AuditLog::ALL.into_iter().zip(ends.unwrap_or([u64::MAX; AuditLog::ALL.len()]));
+    let mut readers: Vec<Reader> = readers.map(|(log, end)| Reader { log, end, chunk: Vec::new() }).collect();
+    for examined in 0.. {
+        for reader in readers.iter_mut().filter(|reader| reader.chunk.is_empty()) {
+            reader.fill(&state).await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+        }
+        if readers.iter().all(|reader| reader.chunk.is_empty()) {
+            return Ok(Json(Page { items, next: None }));
+        }
+        if items.len() >= page.limit() || examined == MAX_EXAMINED {
+            break;
+        }
+        let newest = readers.iter_mut().max_by_key(|reader| reader.chunk.last().map(|(_, entry)| entry.at));
+        // An entry is stored again if its node lost contact before it learned of the commit.
+        let entry = newest.and_then(Reader::take).filter(is_selected);
+        let entry = entry.filter(|entry| items.iter().all(|listed| listed.id != entry.id));
+        items.extend(entry);
+    }
+    let ends: Vec<u64> = readers.iter().map(|reader| reader.end).collect();
+    Ok(Json(Page { items, next: Some(encode_text(json!(ends).to_string())) }))
+}
+
+/// The latest administrative changes, oldest first.
+pub(crate) async fn recent_changes(state: &AdminState) -> Vec<AuditEntry> {
+    let stored = state.handle.audit_range(AuditLog::Changes);
+    let start = stored.end.saturating_sub(EXPLAINED_CHANGES).max(stored.start);
+    // The rest of a diagnosis is useful without them.
+    let entries = state.handle.read_audit(AuditLog::Changes, start..stored.end).await.unwrap_or_default();
+    entries.into_iter().map(|(_, entry)| entry).collect()
+}

@@ -1,0 +1,147 @@
+//! Endpoints for the webhooks that receive alert notifications.
+
+use crate::diagnostics::alerts::{Alert, Severity};
+use crate::diagnostics::notices::Notice;
+use crate::diagnostics::webhook::{Format, Webhook};
+use crate::http::caller::Caller;
+use crate::http::response::{ApiError, ApiResult, Json, Query};
+use crate::state::AdminState;
+use crate::state::notifier::{Attempt, NotifierReport};
+use crate::state::records::check_name;
+use axum::Extension;
+use axum::extract::{Path, State};
+use axum::http::{HeaderValue, StatusCode};
+use nightjar_broker::inspect::{Page, Time};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+const MAX_TEXT_BYTES: usize = 4_096;
+
+/// A webhook, without its secrets.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct WebhookView {
+    /// The webhook's name.
+    name: String,
+    /// The URL, masked after the host.
+    url: String,
+    /// The format of the requests.
+    format: Format,
+    /// The lowest severity that is sent.
+    severity: Severity,
+    /// Whether the requests have an `Authorization` header.
+    has_authorization: bool,
+    /// When a request last succeeded. `null` if none has since the nodes started.
+    last_sent_at: Option<Time>,
+    /// Why the last request failed. `null` if it did not.
+    last_error: Option<String>,
+}
+
+impl WebhookView {
+    fn new(name: String, webhook: &Webhook, attempts: &[&Attempt]) -> Self {
+        Self {
+            name,
+            url: webhook.masked_url(),
+            format: webhook.format,
+            severity: webhook.severity,
+            has_authorization: webhook.authorization.is_some(),
+            last_sent_at: attempts.iter().filter_map(|attempt| attempt.last_sent_at).max(),
+            last_error: attempts.iter().max_by_key(|attempt| attempt.at).and_then(|last| last.error.clone()),
+        }
+    }
+}
+
+/// Lists all webhooks, each with its last request from any node.
+pub(crate) async fn list(State(state): State<Arc<AdminState>>) -> Json<Page<WebhookView>> {
+    let mut by_node: Vec<_> = state.other_notifiers().await.into_iter().map(|report| report.attempts).collect();
+    by_node.push(state.notifications.lock().attempts.clone());
+    let view = |(name, webhook): (String, Webhook)| {
+        let attempts: Vec<_> = by_node.iter().filter_map(|attempts| attempts.get(&name)).collect();
+        WebhookView::new(name, &webhook, &attempts)
+    };
+    Json(Page { items: state.list().into_iter().map(view).collect(), next: None })
+}
+
+/// Creates or replaces a webhook.
+pub(crate) async fn put(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Json(mut webhook): Json<Webhook>,
+) -> ApiResult<WebhookView> {
+    check_name(&name)?;
+    webhook.url = webhook.url.trim().to_owned();
+    webhook.authorization =
+        webhook.authorization.map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
+    // The library's error quotes the URL, which would reach the audit log.
+    if webhook.url.len() > MAX_TEXT_BYTES || nightjar_auth::internal::check_url(&webhook.url).is_err() {
+        return Err(ApiError::invalid(
+            "url: expected an http:// or https:// URL without spaces, a user name or a password; \
+             put credentials into authorization",
+        ));
+    }
+    let is_header = |value: &String| value.len() <= MAX_TEXT_BYTES && HeaderValue::from_str(value).is_ok();
+    if !webhook.authorization.iter().all(is_header) {
+        return Err(ApiError::invalid("authorization: expected one line of up to 4,096 bytes, such as `Bearer TOKEN`"));
+    }
+    caller.audit_detail(webhook.masked_url());
+    state.update(&name, |_| Ok(Some(webhook.clone()))).await?;
+    Ok(Json(WebhookView::new(name, &webhook, &[])))
+}
+
+/// Removes a webhook.
+pub(crate) async fn remove(
+    State(state): State<Arc<AdminState>>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    state.remove::<Webhook>(&name).await.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// The result of a test notification.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct WebhookTested {
+    /// Why the request failed. `null` on success.
+    error: Option<String>,
+}
+
+/// Sends a test notification from this node.
+pub(crate) async fn test(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> ApiResult<WebhookTested> {
+    let webhook: Webhook = state.get(&name).ok_or_else(|| ApiError::not_found("webhook"))?;
+    let alert = Alert {
+        kind: "test".to_owned(),
+        severity: Severity::Warning,
+        text: format!("This is a test of the webhook {name}."),
+        next: "No action is needed.".to_owned(),
+        command: None,
+        link: None,
+        subject: None,
+        others: Vec::new(),
+        node: None,
+        since: None,
+        manual: "docs/alerts.md#notifications".to_owned(),
+    };
+    let now = state.handle.now();
+    let notice = Notice { key: "test".to_owned(), number: 1, at: now, began_at: now, alert, undelivered: [].into() };
+    let error = state.call_webhook(&name, &webhook, &notice).await.err();
+    error.iter().for_each(|error| caller.audit_failure(error));
+    Ok(Json(WebhookTested { error }))
+}
+
+/// The digest of the notices that another node has.
+#[derive(Deserialize)]
+pub(crate) struct DigestQuery {
+    digest: u64,
+}
+
+/// Returns this node's notices to another node.
+pub(crate) async fn own_report(
+    State(state): State<Arc<AdminState>>,
+    Query(DigestQuery { digest }): Query<DigestQuery>,
+) -> Json<NotifierReport> {
+    Json(state.notifier_report(digest))
+}

@@ -1,0 +1,269 @@
+//! Decides when an alert is announced as begun or cleared, and remembers which destinations still need the announcement.
+//!
+//! The notices are not replicated through Raft, because the most important ones concern the loss of the quorum. Nodes merge
+//! each other's lists instead. Merging is idempotent and commutative, so both sides of a partition may add to theirs.
+
+use crate::diagnostics::alerts::Alert;
+use crate::model::Missing;
+use nightjar_base::{Tick, Wall, fnv1a};
+use nightjar_broker::inspect::Time;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// An alert must last this long to be announced, in milliseconds.
+const BEGIN_AFTER_MS: u64 = 9_000;
+/// An alert must be absent this long to be cleared. Each recurrence within an hour doubles the time, up to the maximum.
+const CLEAR_AFTER_MS: u64 = 19_000;
+const MAX_CLEAR_AFTER_MS: u64 = 900_000;
+const HOUR_MS: u64 = 3_600_000;
+/// Notices are kept and retried for this long, and up to this number. Those of active alerts are always kept.
+const KEPT_MS: u64 = 24 * HOUR_MS;
+const MAX_NOTICES: usize = 500;
+
+/// The announcement that an alert has begun or cleared. Nodes exchange the field names.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Notice {
+    pub(crate) key: String,
+    /// Counts the notices of this key from 1, so it is odd if the alert has begun.
+    pub(crate) number: u64,
+    pub(crate) at: Time,
+    pub(crate) began_at: Time,
+    pub(crate) alert: Alert,
+    /// The destinations that have not received it yet.
+    pub(crate) undelivered: BTreeSet<String>,
+}
+
+impl Notice {
+    pub(crate) fn has_begun(&self) -> bool {
+        self.number % 2 == 1
+    }
+
+    pub(crate) fn state(&self) -> &'static str {
+        if self.has_begun() { "began" } else { "cleared" }
+    }
+}
+
+/// Identifies an alert over time. An alert about clients or queues names the worst one, so its subject is not part of that.
+fn key_of(alert: &Alert) -> String {
+    let has_fixed_subject = ["bridge_", "node_", "certificate_"].iter().any(|start| alert.kind.starts_with(start));
+    let subject = alert.subject.as_deref().filter(|_| has_fixed_subject).unwrap_or_default();
+    // A bridge that fails over keeps its alert.
+    let node = alert.node.as_deref().filter(|_| !alert.kind.starts_with("bridge_")).unwrap_or_default();
+    format!("{}/{node}/{subject}", alert.kind)
+}
+
+/// Since when each alert has differed from its last notice.
+#[derive(Default)]
+pub(crate) struct Debounce(BTreeMap<String, Tick>);
+
+/// The result of one check of the alerts.
+pub(crate) struct Observation<'a> {
+    pub(crate) alerts: &'a [Alert],
+    pub(crate) missing: &'a [Missing],
+    /// False after a start, while alerts that need some time to appear may be missing.
+    pub(crate) may_clear: bool,
+    pub(crate) tick: Tick,
+    pub(crate) now: Time,
+}
+
+/// The recent notices, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Notices(Vec<Notice>);
+
+impl Notices {
+    fn latest(&self) -> BTreeMap<&str, &Notice> {
+        let mut latest: BTreeMap<&str, &Notice> = BTreeMap::new();
+        for notice in &self.0 {
+            let known = latest.entry(&notice.key).or_insert(notice);
+            if notice.number > known.number {
+                *known = notice;
+            }
+        }
+        latest
+    }
+
+    fn clear_after(&self, key: &str, now: Time) -> u64 {
+        let is_recent = |notice: &&Notice| notice.key == key && now.0.0.saturating_sub(notice.at.0.0) < HOUR_MS;
+        let recurrences = self.0.iter().filter(is_recent).filter(|notice| !notice.has_begun()).count();
+        (CLEAR_AFTER_MS << recurrences.min(8)).min(MAX_CLEAR_AFTER_MS)
+    }
+
+    /// Adds and returns the notices that are due. `destinations` selects who gets an alert.
+    pub(crate) fn observe(
+        &mut self,
+        debounce: &mut Debounce,
+        seen: &Observation<'_>,
+        destinations: impl Fn(&Alert) -> BTreeSet<String>,
+    ) -> Vec<Notice> {
+        let latest = self.latest();
+        let current: BTreeMap<String, &Alert> = seen.alerts.iter().rev().map(|alert| (key_of(alert), alert)).collect();
+        let is_active = |key: &str| latest.get(key).is_some_and(|notice| notice.has_begun());
+        let begun = current.iter().filter(|(key, _)| !is_active(key));
+        let begun = begun.map(|(key, alert)| (key.as_str(), *alert, BEGIN_AFTER_MS));
+        // The problems of an unresponsive node are unknown, not solved.
+        let is_unknown = |alert: &Alert| {
+            !alert.kind.starts_with("bridge_")
+                && seen.missing.iter().any(|silent| alert.node.as_ref() == Some(&silent.node))
+        };
+        let gone = latest.values().filter(|notice| {
+            seen.may_clear && notice.has_begun() && !current.contains_key(&notice.key) && !is_unknown(&notice.alert)
+        });
+        let gone = gone.map(|notice| (notice.key.as_str(), &notice.alert, self.clear_after(&notice.key, seen.now)));
+        let previous = std::mem::take(&mut debounce.0);
+        let mut due = Vec::new();
+        for (key, alert, delay) in begun.chain(gone) {
+            let since = previous.get(key).copied().unwrap_or(seen.tick);
+            let waited = seen.tick.since(since);
+            if waited < delay {
+                debounce.0.insert(key.to_owned(), since);
+                continue;
+            }
+            let last = latest.get(key);
+            // The list is sorted by time, and the last notice may come from a node with a faster clock.
+            let at = last.map_or(seen.now, |last| seen.now.max(Time(Wall(last.at.0.0 + 1))));
+            let first_seen = Time(Wall(seen.now.0.0.saturating_sub(waited)));
+            due.push(Notice {
+                key: key.to_owned(),
+                number: last.map_or(1, |last| last.number + 1),
+                at,
+                began_at: last.filter(|last| last.has_begun()).map_or(first_seen, |last| last.began_at),
+                alert: alert.clone(),
+                undelivered: destinations(alert),
+            });
+        }
+        self.merge(Self(due.clone()));
+        due
+    }
+
+    /// Adds another node's notices. A destination has received a notice if either node has delivered it.
+    pub(crate) fn merge(&mut self, other: Self) {
+        for notice in other.0 {
+            match self.0.iter_mut().find(|known| (&known.key, known.number) == (&notice.key, notice.number)) {
+                Some(known) => known.undelivered.retain(|name| notice.undelivered.contains(name)),
+                None => self.0.push(notice),
+            }
+        }
+        self.0.sort_by_key(|notice| notice.at);
+    }
+
+    /// Removes old notices. Returns how many of them had not reached every destination.
+    pub(crate) fn prune(&mut self, now: Time) -> usize {
+        let active = self.latest().into_values().filter(|notice| notice.has_begun());
+        let active: BTreeSet<(String, u64)> = active.map(|notice| (notice.key.clone(), notice.number)).collect();
+        let mut surplus = self.0.len().saturating_sub(MAX_NOTICES);
+        let removed = self.0.extract_if(.., |notice| {
+            let is_old = surplus > 0 || now.0.0.saturating_sub(notice.at.0.0) > KEPT_MS;
+            let is_removed = is_old && !active.contains(&(notice.key.clone(), notice.number));
+            surplus = surplus.saturating_sub(is_removed.into());
+            is_removed
+        });
+        removed.filter(|notice| !notice.undelivered.is_empty()).count()
+    }
+
+    /// Equal on nodes whose lists need no merge.
+    pub(crate) fn digest(&self) -> u64 {
+        let of = |notice: &Notice| fnv1a(format!("{:?}", (&notice.key, notice.number, &notice.undelivered)).as_bytes());
+        self.0.iter().map(of).fold(0, u64::wrapping_add)
+    }
+
+    /// The oldest notice that a destination has not received.
+    pub(crate) fn next_for(&self, destination: &str) -> Option<Notice> {
+        self.0.iter().find(|notice| notice.undelivered.contains(destination)).cloned()
+    }
+
+    pub(crate) fn mark_delivered(&mut self, delivered: &Notice, destination: &str) {
+        let same =
+            self.0.iter_mut().filter(|notice| (&notice.key, notice.number) == (&delivered.key, delivered.number));
+        same.for_each(|notice| drop(notice.undelivered.take(destination)));
+    }
+
+    /// Forgets the destinations that no longer exist.
+    pub(crate) fn retain_destinations(&mut self, exists: impl Fn(&str) -> bool) {
+        self.0.iter_mut().for_each(|notice| notice.undelivered.retain(|name| exists(name)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnostics::alerts::alert;
+
+    #[derive(Default)]
+    struct Node {
+        notices: Notices,
+        debounce: Debounce,
+        missing: Vec<Missing>,
+    }
+
+    impl Node {
+        /// Checks every five seconds, and returns the second and state of each notice.
+        fn run(
+            &mut self,
+            seconds: std::ops::Range<u64>,
+            alerts: impl Fn(u64) -> Vec<Alert>,
+        ) -> Vec<(u64, &'static str)> {
+            let mut announced = Vec::new();
+            for second in seconds.step_by(5) {
+                let (tick, now) = (Tick(second * 1000), Time(Wall(second * 1000)));
+                let seen = Observation { alerts: &alerts(second), missing: &self.missing, may_clear: true, tick, now };
+                let due = self.notices.observe(&mut self.debounce, &seen, |_| ["chat".to_owned()].into());
+                announced.extend(due.iter().map(|notice| (second, notice.state())));
+                self.notices.prune(now);
+            }
+            announced
+        }
+    }
+
+    fn down_if(is_down: bool) -> Vec<Alert> {
+        is_down.then(|| alert("bridge_down", "down", "").of_bridge("hub")).into_iter().collect()
+    }
+
+    #[test]
+    fn a_lasting_alert_is_announced_once_and_a_brief_one_never() {
+        assert_eq!(Node::default().run(0..600, |second| down_if(second < 100)), [(10, "began"), (120, "cleared")]);
+        assert_eq!(Node::default().run(0..600, |second| down_if(second % 30 < 10)), []);
+    }
+
+    #[test]
+    fn a_flapping_alert_stays_active() {
+        let announced = Node::default().run(0..3_000, |second| down_if(second % 120 < 30));
+        assert!(announced.len() <= 7 && announced.last().is_some_and(|(_, state)| *state == "began"), "{announced:?}");
+    }
+
+    #[test]
+    fn another_worst_client_is_the_same_alert() {
+        let alerts = |second: u64| vec![alert("queue_full", "", "").subject((second / 15).to_string())];
+        assert_eq!(Node::default().run(0..600, alerts), [(10, "began")]);
+    }
+
+    #[test]
+    fn the_alert_of_an_unresponsive_node_is_not_cleared() {
+        let mut node = Node::default();
+        node.run(0..20, |_| vec![alert("disk_filling", "", "").at_node(Some("n2"))]);
+        node.missing.push(Missing { node: "n2".into(), why: "does not answer".into() });
+        assert_eq!(node.run(20..600, |_| Vec::new()), []);
+    }
+
+    #[test]
+    fn another_node_continues_without_repeating_a_notice() {
+        let (mut first, mut second) = (Node::default(), Node::default());
+        first.run(0..20, |_| down_if(true));
+        second.notices.merge(first.notices.clone());
+        let notice = first.notices.next_for("chat").expect("it is undelivered");
+        first.notices.mark_delivered(&notice, "chat");
+        assert_ne!(first.notices.digest(), second.notices.digest());
+        second.notices.merge(first.notices.clone());
+        assert_eq!((second.notices.digest(), second.notices.next_for("chat")), (first.notices.digest(), None));
+        assert_eq!(second.run(20..200, |second| down_if(second < 100)), [(120, "cleared")]);
+    }
+
+    #[test]
+    fn old_notices_are_removed_unless_their_alert_is_active() {
+        let mut node = Node::default();
+        let bridges = |second: u64| vec![alert("bridge_down", "", "").of_bridge(&(second / 20).to_string())];
+        node.run(0..8_000, |second| [bridges(second), vec![alert("disk_filling", "", "")]].concat());
+        assert_eq!(node.notices.0.len(), MAX_NOTICES);
+        node.notices.prune(Time(Wall(3 * KEPT_MS)));
+        assert!(node.notices.0.iter().all(Notice::has_begun) && node.notices.0[0].alert.kind == "disk_filling");
+    }
+}

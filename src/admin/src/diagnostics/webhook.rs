@@ -1,0 +1,128 @@
+//! The requests that tell a webhook about a notice.
+
+use crate::diagnostics::alerts::Severity;
+use crate::diagnostics::notices::Notice;
+use nightjar_base::fnv1a;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// ntfy treats a message of more than 4,096 bytes as an attachment.
+const MAX_TEXT_BYTES: usize = 3_000;
+
+/// The format of a webhook's requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "WebhookFormat"))]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Format {
+    /// The JSON object that is also published over MQTT.
+    #[default]
+    Json,
+    /// A message for a Slack incoming webhook.
+    Slack,
+    /// A message for an ntfy topic.
+    Ntfy,
+}
+
+/// A destination for notices. This is a stored format.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Webhook {
+    /// The `http://` or `https://` URL that receives the POST requests.
+    pub(crate) url: String,
+    /// The format of the requests. The default is `json`.
+    #[serde(default)]
+    pub(crate) format: Format,
+    /// The lowest severity that is sent. The default is `warning`.
+    #[serde(default = "lowest_severity")]
+    pub(crate) severity: Severity,
+    /// The value of the `Authorization` header, such as `Bearer …`.
+    #[serde(default)]
+    pub(crate) authorization: Option<String>,
+}
+
+fn lowest_severity() -> Severity {
+    Severity::Warning
+}
+
+impl Notice {
+    /// It contains no text from clients, so it is a valid HTTP header.
+    fn title(&self) -> String {
+        let severity = if self.alert.severity == Severity::Critical { "critical alert" } else { "warning" };
+        format!("Nightjar: {severity} {} {}", self.alert.kind, self.state())
+    }
+
+    fn description(&self, sender: &str) -> String {
+        let alert = &self.alert;
+        let node = alert.node.as_ref().map(|node| format!("{node}: ")).unwrap_or_default();
+        let mut text = match self.has_begun() {
+            true => format!("{node}{}\n{}", alert.text, alert.next),
+            false => format!("No longer true: {node}{}", alert.text),
+        };
+        text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+        format!("{text}\nBegan at {}. Sent by {sender}.", self.began_at)
+    }
+
+    /// The payload of the MQTT message, and the body in the format `json`.
+    pub(crate) fn to_event(&self, sender: &str) -> Value {
+        let id = fnv1a(format!("{}/{}/{}", self.key, self.number, self.began_at).as_bytes());
+        json!({
+            "id": format!("{id:016x}"), "state": self.state(), "at": self.at, "began_at": self.began_at,
+            "sender": sender, "text": format!("{}\n{}", self.title(), self.description(sender)), "alert": self.alert,
+        })
+    }
+}
+
+impl Webhook {
+    /// The headers and the body of the request for a notice.
+    pub(crate) fn request(&self, notice: &Notice, sender: &str) -> (Vec<(&'static str, String)>, String) {
+        let json_type = vec![("Content-Type", "application/json".to_owned())];
+        let (mut headers, body) = match self.format {
+            Format::Json => (json_type, notice.to_event(sender).to_string()),
+            Format::Slack => {
+                // Slack reads these three characters as links and mentions, and a client chooses its own ID.
+                let text = format!("{}\n{}", notice.title(), notice.description(sender));
+                let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+                (json_type, json!({"text": text, "mrkdwn": false}).to_string())
+            }
+            Format::Ntfy => {
+                let (priority, tag) = match (notice.has_begun(), notice.alert.severity) {
+                    (true, Severity::Critical) => ("urgent", "rotating_light"),
+                    (true, Severity::Warning) => ("default", "warning"),
+                    (false, _) => ("low", "white_check_mark"),
+                };
+                let headers = [("Content-Type", "text/plain; charset=utf-8"), ("Priority", priority), ("Tags", tag)];
+                let headers = headers.into_iter().map(|(name, value)| (name, value.to_owned()));
+                (headers.chain([("Title", notice.title())]).collect(), notice.description(sender))
+            }
+        };
+        headers.extend(self.authorization.clone().map(|value| ("Authorization", value)));
+        (headers, body)
+    }
+
+    /// The scheme and host. The rest of a webhook's URL is usually its only secret.
+    pub(crate) fn masked_url(&self) -> String {
+        let (scheme, rest) = self.url.split_once("://").unwrap_or_default();
+        format!("{scheme}://{}/***", rest.split(['/', '?', '#']).next().unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnostics::alerts::alert;
+    use nightjar_base::Wall;
+    use nightjar_broker::inspect::Time;
+
+    #[test]
+    fn a_client_id_is_no_markup_and_no_header() {
+        let alert = alert("client_refused", "<!channel> & \r\nTitle: x", "");
+        let at = Time(Wall(0));
+        let notice = Notice { key: String::new(), number: 1, at, began_at: at, alert, undelivered: [].into() };
+        let url = "https://chat.example?token=secret".to_owned();
+        let webhook = Webhook { url, format: Format::Slack, severity: Severity::Warning, authorization: None };
+        assert!(webhook.request(&notice, "n1").1.contains("&lt;!channel&gt; &amp;"));
+        assert_eq!(webhook.masked_url(), "https://chat.example/***");
+        let (headers, body) = Webhook { format: Format::Ntfy, ..webhook }.request(&notice, "n1");
+        assert!(body.contains("<!channel>") && headers.iter().all(|(_, value)| !value.contains("channel")));
+    }
+}

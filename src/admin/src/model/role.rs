@@ -1,0 +1,35 @@
+//! The roles of the admin API.
+
+use serde::{Deserialize, Serialize};
+
+/// What a caller may do. Each role includes the previous one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "AccountRole"))]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Role {
+    /// Reads everything except secrets and accounts.
+    Viewer,
+    /// Also manages clients, messages, the modes of bridges, and reloads.
+    Operator,
+    /// Also manages accounts, MQTT users, bridge settings, cluster membership and backups.
+    Administrator,
+}
+
+impl Role {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Viewer => "viewer",
+            Self::Operator => "operator",
+            Self::Administrator => "administrator",
+        }
+    }
+
+    /// The name that releases without roles used for the two tokens.
+    pub(crate) fn scope(self) -> &'static str {
+        match self {
+            Self::Viewer => "read",
+            Self::Operator => "operate",
+            Self::Administrator => "full",
+        }
+    }
+}

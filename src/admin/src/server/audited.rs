@@ -1,0 +1,102 @@
+//! Records each request that changes something or is denied. The table of operations names the action.
+
+use crate::http::caller::{AuditNotes, Caller};
+use crate::http::response::{ApiError, ErrorText};
+use crate::server::forward::named_node;
+use crate::server::operations::Requirement;
+use crate::state::AdminState;
+use axum::RequestExt as _;
+use axum::extract::{RawPathParams, Request};
+use axum::http::StatusCode;
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
+use nightjar_platform::task;
+use std::sync::Arc;
+
+/// The action of `POST /api/v1/publish`. Programs send it often, so its response does not wait for the entry.
+const PUBLISH: &str = "publish";
+
+/// The first parameter of the path, which names the object.
+async fn path_target(request: &mut Request) -> String {
+    let parameters = request.extract_parts::<RawPathParams>().await;
+    parameters.ok().and_then(|all| Some(all.iter().next()?.1.to_owned())).unwrap_or_default()
+}
+
+/// Records and rejects a request that the caller's role does not allow.
+pub(super) async fn deny(
+    state: &AdminState,
+    caller: &Caller,
+    requirement: Requirement,
+    mut request: Request,
+    error: ApiError,
+) -> Response {
+    let target = match requirement.action {
+        Some(_) => path_target(&mut request).await,
+        None => format!("{} {}", request.method(), request.uri().path()),
+    };
+    let entry = state.audit_entry(caller, requirement.action.unwrap_or("request"));
+    let detail = Some(error.text().to_owned());
+    state.audit(AuditLog::Denials, AuditEntry { target, result: AuditResult::Denied, detail, ..entry }, Some(caller));
+    error.into_response()
+}
+
+/// Runs a request, and returns its response when its entry is durable.
+pub(super) async fn run(
+    state: &Arc<AdminState>,
+    caller: &Caller,
+    action: &'static str,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let (state, caller) = (Arc::clone(state), caller.clone());
+    // In its own task, because a caller could otherwise avoid the entry by disconnecting.
+    let recorded = task::spawn_isolated(async move {
+        let (target, node) = (path_target(&mut request).await, named_node(request.uri()));
+        let response = next.run(request).await;
+        let mut notes = std::mem::take(&mut *caller.notes.lock());
+        notes.target.get_or_insert(target);
+        notes.detail = notes.detail.or(node.map(|node| format!("on node {node}")));
+        for entry in entries(&state, &caller, action, notes, &response) {
+            let log = match entry.result {
+                AuditResult::Denied => AuditLog::Denials,
+                _ if action == PUBLISH => AuditLog::Publishes,
+                _ => AuditLog::Changes,
+            };
+            state.audit(log, entry, Some(&caller));
+        }
+        if action != PUBLISH {
+            state.flush_outbox().await;
+        }
+        response
+    });
+    recorded.await.unwrap_or_else(|error| ApiError::internal(&error).into_response())
+}
+
+fn entries(
+    state: &AdminState,
+    caller: &Caller,
+    action: &str,
+    notes: AuditNotes,
+    response: &Response,
+) -> Vec<AuditEntry> {
+    let status = response.status();
+    let result = match status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => AuditResult::Denied,
+        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => AuditResult::Unknown,
+        _ if notes.has_failed || status.as_u16() >= 400 => AuditResult::Failed,
+        _ => AuditResult::Ok,
+    };
+    if let Some(parts) = notes.parts {
+        let entry = |(action, target, detail): (&str, String, Option<String>)| {
+            let result = if detail.is_some() { AuditResult::Failed } else { result };
+            AuditEntry { target, result, detail, ..state.audit_entry(caller, action) }
+        };
+        return parts.into_iter().map(entry).collect();
+    }
+    let error = response.extensions().get::<ErrorText>().map(|ErrorText(text)| text.clone());
+    let error = error.or_else(|| (status.as_u16() >= 400).then(|| format!("status {status}")));
+    let details: Vec<String> = notes.detail.into_iter().chain(error).filter(|text| !text.is_empty()).collect();
+    let detail = (!details.is_empty()).then(|| details.join(": "));
+    vec![AuditEntry { target: notes.target.unwrap_or_default(), result, detail, ..state.audit_entry(caller, action) }]
+}

@@ -1,0 +1,62 @@
+//! Personal accounts and API keys. They are separate from MQTT users, so neither grants the access of the other.
+
+use crate::http::token::{Token, random};
+use crate::model::Role;
+use crate::state::records::Stored;
+use nightjar_broker::inspect::Time;
+use serde::{Deserialize, Serialize};
+
+/// Begins every API key, so that secret scanners can recognize one.
+const KEY_PREFIX: &str = "njk_";
+
+/// A person's account. This is a stored format.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Account {
+    pub(crate) role: Role,
+    pub(crate) password_hash: String,
+    pub(crate) disabled: bool,
+    /// A random value that the account's logins depend on. Replacing it ends them all.
+    pub(crate) login_epoch: String,
+    pub(crate) created_at: Time,
+    pub(crate) created_by: String,
+}
+
+impl Stored for Account {
+    const PREFIX: &'static str = "account/";
+    const KIND: &'static str = "account";
+    const LIMIT: usize = 1_000;
+}
+
+/// An API key, without its secret. This is a stored format.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct ApiKey {
+    pub(crate) role: Role,
+    /// The SHA-256 of the whole key. The key is random, so it needs no slow hash.
+    pub(crate) digest: String,
+    pub(crate) expires_at: Option<Time>,
+    pub(crate) created_at: Time,
+    pub(crate) created_by: String,
+}
+
+impl Stored for ApiKey {
+    const PREFIX: &'static str = "api-key/";
+    const KIND: &'static str = "API key";
+    const LIMIT: usize = 1_000;
+}
+
+impl ApiKey {
+    /// The text of a new key. It contains the name, by which the record is found.
+    pub(crate) fn generate(name: &str) -> String {
+        format!("{KEY_PREFIX}{}.{name}", random())
+    }
+
+    /// The name in the text of a key.
+    pub(crate) fn name_in(text: &str) -> Option<&str> {
+        Some(text.strip_prefix(KEY_PREFIX)?.split_once('.')?.1)
+    }
+
+    pub(crate) fn matches(&self, text: &str) -> bool {
+        // Digests are compared, so the timing reveals nothing about the key.
+        Token::new(text).to_hex() == self.digest
+    }
+}

@@ -1,0 +1,110 @@
+//! Writes the audit log: to the broker's log at once, and through the outbox to the replicated log.
+
+use crate::http::caller::{Caller, CallerAddress};
+use crate::state::AdminState;
+use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
+use nightjar_platform::task;
+use nightjar_telemetry::{AUDIT, escape};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a response waits for replication before its entry is written to the outbox file instead.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a blocked outbox is tried again and saved.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl AdminState {
+    /// A successful entry for a caller, without a target.
+    pub(crate) fn audit_entry(&self, caller: &Caller, action: &str) -> AuditEntry {
+        let principal = &caller.principal;
+        let entry = self.handle.new_audit_entry(&principal.name, principal.method, &caller.from.to_string(), action);
+        AuditEntry { role: Some(principal.role.name().to_owned()), ..entry }
+    }
+
+    /// Records an entry, without waiting until it is durable.
+    pub(crate) fn audit(&self, log: AuditLog, entry: AuditEntry, caller: Option<&Caller>) {
+        let entry = entry.bounded();
+        let AuditEntry { account, address, action, target, detail, .. } = &entry;
+        let what = match detail.as_ref().filter(|_| entry.result == AuditResult::Ok) {
+            Some(detail) if !target.is_empty() => format!("{target}: {detail}"),
+            Some(detail) => detail.clone(),
+            None => target.clone(),
+        };
+        let error = detail.as_deref().filter(|_| entry.result != AuditResult::Ok).map(escape);
+        let message = match log {
+            AuditLog::Changes | AuditLog::Publishes => "admin change",
+            AuditLog::Logins => "admin login",
+            AuditLog::Denials => "admin request denied",
+        };
+        tracing::info!(
+            target: AUDIT,
+            who = caller.map(Caller::credential_name).unwrap_or(&entry.method),
+            scope = caller.map(|caller| caller.principal.role.scope()),
+            %address,
+            action = action.as_str(),
+            what = %escape(&what),
+            account = %escape(account),
+            result = serde_json::json!(entry.result).as_str(),
+            error = error.map(tracing::field::display),
+            "{message}"
+        );
+        self.outbox.add_entry(log, entry);
+    }
+
+    /// Records a failed login. `account` must not be text that the caller typed, which could be a misplaced password.
+    pub(crate) fn audit_failed_login(&self, account: &str, method: &str, from: CallerAddress, why: String) {
+        let entry = self.handle.new_audit_entry(account, method, &from.to_string(), "log in");
+        self.audit(AuditLog::Denials, AuditEntry { result: AuditResult::Denied, detail: Some(why), ..entry }, None);
+    }
+
+    /// The same for failures that anyone can cause at any rate. It records one per second, with a count of the others.
+    pub(crate) fn audit_rejection(&self, account: &str, method: &str, from: CallerAddress, why: &str) {
+        match self.rejections.admit(self.handle.totals().0) {
+            Some(0) => self.audit_failed_login(account, method, from, why.to_owned()),
+            Some(omitted) => {
+                self.audit_failed_login(account, method, from, format!("{why} ({omitted} earlier rejections omitted)"));
+            }
+            None => {}
+        }
+    }
+
+    /// Waits until everything in the outbox is durable: replicated if possible, and otherwise in the file.
+    pub(crate) async fn flush_outbox(&self) {
+        let version = self.outbox.version();
+        let mut stored = self.outbox.stored.subscribe();
+        let replicated = async { stored.wait_for(|stored| *stored >= version).await.is_ok() };
+        if !self.handle.can_store_admin_data() || task::timeout(REPLICATION_TIMEOUT, replicated).await.is_err() {
+            // The disk may be stalled, which must not keep an operator from logging in.
+            let _ = task::timeout(REPLICATION_TIMEOUT, self.outbox.save()).await;
+        }
+    }
+}
+
+/// Replicates the contents of the outbox.
+pub(crate) async fn empty_outbox(state: Arc<AdminState>) {
+    let mut saved_version = 0;
+    loop {
+        let pending = state.outbox.contents();
+        if pending.is_empty() {
+            state.outbox.stored.send_replace(pending.version);
+            state.outbox.added.notified().await;
+            continue;
+        }
+        let store = async {
+            let logins: Vec<_> =
+                pending.logins.iter().map(|(key, login)| state.changes_for_login(key, login)).collect();
+            // The logins come first, because repeating them after a failure creates no duplicates.
+            state.handle.change_records(logins).await?;
+            state.handle.append_audit(&pending.audit).await
+        };
+        if state.handle.can_store_admin_data() && store.await.is_ok() {
+            state.outbox.remove(&pending);
+            state.outbox.update_file().await;
+            continue;
+        }
+        if std::mem::replace(&mut saved_version, pending.version) != pending.version {
+            state.outbox.save().await;
+        }
+        task::sleep(RETRY_INTERVAL).await;
+    }
+}

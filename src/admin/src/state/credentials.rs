@@ -1,0 +1,82 @@
+//! Finds the principal of a credential, and notices when a credential is revoked.
+
+use crate::http::caller::{Caller, Credential, Principal};
+use crate::http::response::ApiError;
+use crate::state::AdminState;
+use crate::state::accounts::ApiKey;
+use axum::http::StatusCode;
+use nightjar_platform::task;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often an open stream checks its credential. Credentials also expire, so a notification would not be enough.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a cluster node that has just started waits for the revocations that it has missed.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn unauthorized(why: impl Into<String>) -> ApiError {
+    ApiError::new(StatusCode::UNAUTHORIZED, why)
+}
+
+impl AdminState {
+    /// Waits until this node's accounts are current after its start, or the node has found that it has no quorum.
+    pub(crate) async fn accounts_ready(&self) {
+        let _ = self.has_caught_up.subscribe().wait_for(|has_caught_up| *has_caught_up).await;
+    }
+
+    pub(crate) async fn principal_of_bearer(&self, text: &str) -> Result<Principal, ApiError> {
+        if let Some(principal) = self.tokens.load().principal(text) {
+            return Ok(principal);
+        }
+        let name = ApiKey::name_in(text).ok_or_else(|| unauthorized("wrong token"))?;
+        self.accounts_ready().await;
+        let key = self.get::<ApiKey>(name).filter(|key| key.matches(text));
+        let key = key.ok_or_else(|| unauthorized("this API key is wrong, or has been removed"))?;
+        match key.expires_at.filter(|at| *at <= self.handle.now()) {
+            Some(at) => Err(unauthorized(format!("this API key expired at {at}: ask an administrator for a new one"))),
+            None => Ok(Principal { name: name.into(), role: key.role, method: "api_key" }),
+        }
+    }
+
+    pub(crate) async fn principal_of_sign_on(&self, token: &str) -> Result<Principal, ApiError> {
+        let signed_on = self.handle.access().auth.sign_on(token).await;
+        let person = signed_on.map_err(|why| unauthorized(format!("single sign-on failed: {why}")))?;
+        let role = self.access.load().role_of_groups(&person.groups).ok_or_else(|| {
+            let text = format!(
+                "{} has no role: none of the token's {} groups is in admin.sso_viewers, admin.sso_operators or \
+                 admin.sso_administrators",
+                person.name,
+                person.groups.len()
+            );
+            ApiError::new(StatusCode::FORBIDDEN, text)
+        })?;
+        Ok(Principal { name: person.name, role, method: "sso" })
+    }
+
+    /// Completes when the caller's credential is no longer valid, or has a lower role.
+    pub(crate) async fn revoked(self: Arc<Self>, caller: Caller) {
+        loop {
+            task::sleep(RECHECK_INTERVAL).await;
+            let current = match &caller.credential {
+                Credential::Connection => return std::future::pending().await,
+                Credential::Bearer(text) => self.principal_of_bearer(text).await.ok(),
+                Credential::Cookie(cookie) => self.principal_of_cookie(cookie).await,
+                Credential::SignOn(token) => self.principal_of_sign_on(token).await.ok(),
+            };
+            if current.is_none_or(|current| current.role < caller.principal.role) {
+                return;
+            }
+        }
+    }
+}
+
+pub(crate) async fn catch_up(state: Arc<AdminState>) {
+    let caught_up = async {
+        while state.handle.catch_up().await.is_err() {
+            task::sleep(RECHECK_INTERVAL).await;
+        }
+    };
+    // Without a quorum, the node uses the accounts that it has.
+    let _ = task::timeout(CATCH_UP_TIMEOUT, caught_up).await;
+    state.has_caught_up.send_replace(true);
+}

@@ -1,0 +1,218 @@
+//! Sends alert notifications: a log line, an MQTT message, and a request to each webhook.
+//!
+//! One node sends them for all nodes that it can reach. Webhooks are called directly and not through a queue, so they also
+//! report a lost quorum and a full disk.
+
+use crate::diagnostics::alerts::Alert;
+use crate::diagnostics::notices::{Debounce, Notice, Notices, Observation};
+use crate::diagnostics::webhook::Webhook;
+use crate::state::AdminState;
+use crate::state::peers::read_all;
+use crate::state::records::Stored;
+use futures_util::future::join_all;
+use nightjar_base::Tick;
+use nightjar_broker::inspect::Time;
+use nightjar_platform::{net, task};
+use nightjar_telemetry::{AUDIT, escape_whole};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(5);
+/// A failing webhook is retried after a time that doubles up to this many milliseconds.
+const MAX_RETRY_MS: u64 = 60_000;
+/// One check sends at most this many notices to a webhook, because chat services limit the rate.
+const MAX_BURST: usize = 5;
+/// For this many milliseconds after a start, an absent alert may simply not have been detected again.
+const STARTUP_MS: u64 = 60_000;
+/// The destination that stands for the MQTT message. No webhook can have this name.
+const MQTT: &str = "$mqtt";
+
+impl Stored for Webhook {
+    const PREFIX: &'static str = "alert-webhook/";
+    const KIND: &'static str = "webhook";
+    const LIMIT: usize = 16;
+}
+
+/// The last request to a webhook.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Attempt {
+    pub(crate) at: Time,
+    pub(crate) last_sent_at: Option<Time>,
+    pub(crate) error: Option<String>,
+}
+
+/// What a node knows of notifications.
+#[derive(Default)]
+pub(crate) struct Notifications {
+    pub(crate) notices: Notices,
+    pub(crate) attempts: BTreeMap<String, Attempt>,
+}
+
+/// One node's answer to another.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NotifierReport {
+    /// The node with the lowest rank sends the notifications. Nodes with a quorum come first, because only they can publish.
+    rank: (bool, String),
+    /// `None` if the asking node has the same.
+    notices: Option<Notices>,
+    pub(crate) attempts: BTreeMap<String, Attempt>,
+}
+
+/// A failing webhook, its current delay, and when to try it again. A corrected definition is tried at once.
+type Backoffs = BTreeMap<String, (Webhook, u64, Tick)>;
+
+impl AdminState {
+    pub(crate) fn notifier_report(&self, known_digest: u64) -> NotifierReport {
+        let rank = self.node.cluster().map(|cluster| (!cluster.has_quorum, cluster.node)).unwrap_or_default();
+        let Notifications { notices, attempts } = &*self.notifications.lock();
+        let notices = (notices.digest() != known_digest).then(|| notices.clone());
+        NotifierReport { rank, notices, attempts: attempts.clone() }
+    }
+
+    /// The reports of the other nodes that respond and send notifications.
+    pub(crate) async fn other_notifiers(self: &Arc<Self>) -> Vec<NotifierReport> {
+        let path = format!("/peer/notifier?digest={}", self.notifications.lock().notices.digest());
+        let (reports, _) = read_all(self.ask_each(|node| (!node.this).then(|| path.clone()), None).await);
+        reports.into_iter().map(|(_, report)| report).collect()
+    }
+
+    fn sender(&self) -> String {
+        self.handle.own_node().unwrap_or_else(net::hostname)
+    }
+
+    /// Sends one notice to a webhook, and records the result.
+    pub(crate) async fn call_webhook(&self, name: &str, webhook: &Webhook, notice: &Notice) -> Result<(), String> {
+        let (headers, body) = webhook.request(notice, &self.sender());
+        let url = webhook.url.clone();
+        let post = move || nightjar_auth::internal::post(&url, &headers, &body, WEBHOOK_TIMEOUT);
+        let result = match task::blocking("webhook", post).await.unwrap_or_else(|error| Err(error.to_string())) {
+            Ok(200..=299) => Ok(()),
+            Ok(status @ 300..=399) => Err(format!("status {status}: redirects are not followed; use the final URL")),
+            Ok(status @ (400 | 415 | 422)) => Err(format!("status {status}: check the format")),
+            Ok(status @ (401 | 403 | 404 | 410)) => {
+                Err(format!("status {status}: check the URL and the authorization"))
+            }
+            Ok(status) => Err(format!("status {status}")),
+            Err(error) => Err(error),
+        };
+        let at = self.handle.now();
+        let attempts = &mut self.notifications.lock().attempts;
+        let previous = attempts.remove(name);
+        let error = result.clone().err();
+        if error.is_some() && previous.as_ref().is_none_or(|previous| previous.error != error) {
+            tracing::warn!(webhook = name, url = webhook.masked_url(), error, "cannot send an alert notification");
+        }
+        let last_sent_at = if result.is_ok() { Some(at) } else { previous.and_then(|previous| previous.last_sent_at) };
+        attempts.insert(name.to_owned(), Attempt { at, last_sent_at, error });
+        result
+    }
+
+    /// Sends a webhook its notices in order. Returns false if that failed.
+    async fn deliver(&self, name: &str, webhook: &Webhook) -> bool {
+        for _ in 0..MAX_BURST {
+            let Some(notice) = self.notifications.lock().notices.next_for(name) else { break };
+            if self.call_webhook(name, webhook, &notice).await.is_err() {
+                return false;
+            }
+            self.notifications.lock().notices.mark_delivered(&notice, name);
+        }
+        true
+    }
+
+    async fn deliver_all(&self, webhooks: &[(String, Webhook)], backoffs: &mut Backoffs) {
+        let sender = self.sender();
+        loop {
+            let Some(notice) = self.notifications.lock().notices.next_for(MQTT) else { break };
+            if !self.handle.publish_alert(&notice.alert.kind, &notice.to_event(&sender).to_string()) {
+                break;
+            }
+            self.notifications.lock().notices.mark_delivered(&notice, MQTT);
+        }
+        let now = self.handle.totals().0;
+        backoffs
+            .retain(|name, (failed, ..)| webhooks.iter().any(|(other, webhook)| other == name && webhook == failed));
+        let due: Vec<_> =
+            webhooks.iter().filter(|(name, _)| backoffs.get(name).is_none_or(|(.., at)| *at <= now)).collect();
+        let results = join_all(due.iter().map(|(name, webhook)| self.deliver(name, webhook))).await;
+        for ((name, webhook), has_succeeded) in due.into_iter().zip(results) {
+            let delay = backoffs.remove(name).map_or(4_000, |(_, delay, _)| (2 * delay).min(MAX_RETRY_MS));
+            if !has_succeeded {
+                backoffs.insert(name.clone(), (webhook.clone(), delay, now.plus_millis(delay)));
+            }
+        }
+    }
+
+    /// Compares the alerts with the last notices, and logs the new ones.
+    async fn add_notices(self: &Arc<Self>, webhooks: &[(String, Webhook)], debounce: &mut Debounce) {
+        let attention = self.observe_alerts().await;
+        let tick = self.handle.totals().0;
+        let may_clear = tick.since(self.started_tick) >= STARTUP_MS || !self.has_earlier_notices;
+        let seen = Observation {
+            alerts: &attention.alerts,
+            missing: &attention.missing,
+            may_clear,
+            tick,
+            now: self.handle.now(),
+        };
+        let destinations = |alert: &Alert| -> BTreeSet<String> {
+            let interested = webhooks.iter().filter(|(_, webhook)| alert.severity <= webhook.severity);
+            interested.map(|(name, _)| name.clone()).chain([MQTT.to_owned()]).collect()
+        };
+        let added = self.notifications.lock().notices.observe(debounce, &seen, destinations);
+        for notice in added {
+            let Alert { kind, node, text, severity, .. } = &notice.alert;
+            let (severity, text) = (serde_json::json!(severity), escape_whole(text));
+            match notice.has_begun() {
+                true => tracing::warn!(target: AUDIT, %kind, severity = severity.as_str(), node, %text, "alert began"),
+                false => {
+                    tracing::info!(target: AUDIT, %kind, severity = severity.as_str(), node, %text, "alert cleared")
+                }
+            }
+        }
+    }
+}
+
+pub(crate) async fn run(state: Arc<AdminState>) {
+    let mut debounce = Debounce::default();
+    let mut backoffs = Backoffs::new();
+    let mut saved = state.notifications.lock().notices.digest();
+    loop {
+        task::sleep(CHECK_INTERVAL).await;
+        let others = state.other_notifiers().await;
+        let own_rank = state.notifier_report(saved).rank;
+        let is_notifier = others.iter().all(|other| own_rank < other.rank);
+        others
+            .into_iter()
+            .flat_map(|other| other.notices)
+            .for_each(|other| state.notifications.lock().notices.merge(other));
+        let webhooks = state.list::<Webhook>();
+        let exists = |name: &str| name == MQTT || webhooks.iter().any(|(known, _)| known == name);
+        if is_notifier {
+            state.add_notices(&webhooks, &mut debounce).await;
+            state.deliver_all(&webhooks, &mut backoffs).await;
+        } else {
+            debounce = Debounce::default();
+        }
+        let digest = {
+            let Notifications { notices, attempts } = &mut *state.notifications.lock();
+            attempts.retain(|name, _| exists(name));
+            // Without a quorum, this node may not know of a new webhook.
+            if is_notifier && state.handle.can_store_admin_data() {
+                notices.retain_destinations(exists);
+            }
+            let discarded = notices.prune(state.handle.now());
+            if discarded > 0 && is_notifier {
+                tracing::warn!(discarded, "gave up on alert notifications: see `nightjar ctl alerts webhook`");
+            }
+            notices.digest()
+        };
+        if std::mem::replace(&mut saved, digest) != digest {
+            let write = state.notices_file.write(|| Some(state.notifications.lock().notices.clone()));
+            // A stalled disk must not delay the next notification.
+            let _ = task::timeout(CHECK_INTERVAL, write).await;
+        }
+    }
+}

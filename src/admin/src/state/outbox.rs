@@ -1,0 +1,116 @@
+//! Audit entries and logins that are not replicated yet.
+//!
+//! They normally stay for a few milliseconds. Without a quorum they wait in a file, because operators must be able to log in
+//! and act at such a time, and often restart the node afterwards.
+
+use crate::state::local_file::LocalFile;
+use crate::state::logins::{Login, MAX_LOGINS, owner_prefix};
+use nightjar_broker::internal::{AuditEntry, AuditLog};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tokio::sync::{Notify, watch};
+
+/// The number of audit entries that may wait.
+const MAX_ENTRIES: usize = 2_000;
+
+/// The contents of the outbox. This is the format of its file.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Pending {
+    pub(crate) audit: Vec<(AuditLog, AuditEntry)>,
+    pub(crate) logins: BTreeMap<String, Login>,
+    /// Counts the additions.
+    #[serde(skip)]
+    pub(crate) version: u64,
+}
+
+impl Pending {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.audit.is_empty() && self.logins.is_empty()
+    }
+}
+
+pub(crate) struct Outbox {
+    pending: Mutex<Pending>,
+    pub(crate) added: Notify,
+    /// The last version that is completely replicated.
+    pub(crate) stored: watch::Sender<u64>,
+    file: LocalFile,
+}
+
+impl Outbox {
+    pub(crate) fn open(file: LocalFile) -> Self {
+        let pending = Mutex::new(file.read().unwrap_or_default());
+        Self { pending, added: Notify::new(), stored: watch::Sender::new(0), file }
+    }
+
+    pub(crate) fn contents(&self) -> Pending {
+        self.pending.lock().clone()
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.pending.lock().version
+    }
+
+    pub(crate) fn login(&self, key: &str) -> Option<Login> {
+        self.pending.lock().logins.get(key).cloned()
+    }
+
+    fn add(&self, change: impl FnOnce(&mut Pending)) {
+        let mut pending = self.pending.lock();
+        change(&mut pending);
+        pending.version += 1;
+        self.added.notify_one();
+    }
+
+    pub(crate) fn add_entry(&self, log: AuditLog, entry: AuditEntry) {
+        self.add(|Pending { audit, .. }| {
+            audit.push((log, entry));
+            if audit.len() > MAX_ENTRIES {
+                let position = audit.iter().position(|(log, _)| *log != AuditLog::Changes).unwrap_or(0);
+                let id = audit.remove(position).1.id;
+                tracing::warn!(id, "discarded an audit entry: too many are waiting for a quorum or for disk space");
+            }
+        });
+    }
+
+    pub(crate) fn add_login(&self, key: String, login: Login) {
+        self.add(|Pending { logins, .. }| {
+            if logins.get(&key).is_some_and(Login::has_ended) {
+                return;
+            }
+            let prefix = owner_prefix(&key).to_owned();
+            // A logout is never discarded for a login, because the replicated record may still be active.
+            let has_ended = login.has_ended();
+            logins.insert(key, login);
+            let alike =
+                || logins.iter().filter(|(key, other)| key.starts_with(&prefix) && other.has_ended() == has_ended);
+            if alike().count() > MAX_LOGINS
+                && let Some(oldest) = alike().min_by_key(|(_, login)| login.expires).map(|(key, _)| key.clone())
+            {
+                logins.remove(&oldest);
+            }
+        });
+    }
+
+    /// Removes what was replicated.
+    pub(crate) fn remove(&self, stored: &Pending) {
+        let Pending { audit, logins, .. } = &mut *self.pending.lock();
+        let ids: std::collections::HashSet<&str> = stored.audit.iter().map(|(_, entry)| entry.id.as_str()).collect();
+        audit.retain(|(_, entry)| !ids.contains(entry.id.as_str()));
+        logins.retain(|key, login| stored.logins.get(key) != Some(login));
+        self.stored.send_replace(stored.version);
+    }
+
+    /// Writes the file, or deletes it if nothing waits.
+    pub(crate) async fn save(&self) {
+        self.file.write(|| Some(self.contents()).filter(|pending| !pending.is_empty())).await;
+    }
+
+    /// Updates the file if there is one.
+    pub(crate) async fn update_file(&self) {
+        if self.file.exists() {
+            self.save().await;
+        }
+    }
+}

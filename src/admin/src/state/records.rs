@@ -1,0 +1,102 @@
+//! Typed access to the replicated records: accounts, API keys and webhooks.
+
+use crate::http::response::ApiError;
+use crate::state::AdminState;
+use axum::http::StatusCode;
+use nightjar_broker::internal::{Expected, Record, RecordChange};
+use nightjar_platform::task;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+use std::time::Duration;
+
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_NAME_BYTES: usize = 64;
+const UNAVAILABLE: &str = "nothing was changed: this node has no quorum, its disk is full, or another node runs an \
+    older release; see `nightjar ctl status`";
+
+/// A kind of record. It is stored as JSON, so a later release can add optional fields.
+pub(crate) trait Stored: Serialize + DeserializeOwned {
+    /// Begins the keys of this kind.
+    const PREFIX: &'static str;
+    /// The name of the kind in messages.
+    const KIND: &'static str;
+    /// The maximum number of records.
+    const LIMIT: usize;
+}
+
+/// Names appear in cookies, URLs and logs, so they are restricted to characters that need no escaping.
+pub(crate) fn check_name(name: &str) -> Result<(), ApiError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._@-".contains(&byte);
+    let starts_well = name.bytes().next().is_some_and(|first| first.is_ascii_alphanumeric());
+    if starts_well && name.len() <= MAX_NAME_BYTES && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    Err(ApiError::invalid(
+        "name: expected 1 to 64 letters, digits, `.`, `_`, `@` or `-`, beginning with a letter or digit",
+    ))
+}
+
+fn unavailable(why: impl Into<String>) -> ApiError {
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
+}
+
+impl AdminState {
+    /// This node's copy of a record. One that this release cannot read counts as absent, and so grants nothing.
+    pub(crate) fn get<T: Stored>(&self, name: &str) -> Option<T> {
+        serde_json::from_str(&self.handle.record(&format!("{}{name}", T::PREFIX))?.value).ok()
+    }
+
+    /// All records of a kind, by name.
+    pub(crate) fn list<T: Stored>(&self) -> Vec<(String, T)> {
+        let parse = |(key, record): (Arc<str>, Record)| {
+            Some((key.strip_prefix(T::PREFIX)?.to_owned(), serde_json::from_str(&record.value).ok()?))
+        };
+        self.handle.records(T::PREFIX).into_iter().filter_map(parse).collect()
+    }
+
+    /// Creates, changes or removes a record. Returns when every node with a quorum has the result.
+    pub(crate) async fn update<T: Stored>(
+        &self,
+        name: &str,
+        change: impl FnOnce(Option<T>) -> Result<Option<T>, ApiError>,
+    ) -> Result<Option<T>, ApiError> {
+        if self.handle.catch_up().await.is_err() || !self.handle.can_store_admin_data() {
+            return Err(unavailable(UNAVAILABLE));
+        }
+        let key: Arc<str> = format!("{}{name}", T::PREFIX).into();
+        let old = self.handle.record(&key).map(|record| record.value);
+        let new = change(old.as_deref().and_then(|text| serde_json::from_str(text).ok()))?;
+        if old.is_none() && self.handle.records(T::PREFIX).len() >= T::LIMIT {
+            let text = format!("the limit of {} {}s is reached: remove one first", T::LIMIT, T::KIND);
+            return Err(ApiError::new(StatusCode::CONFLICT, text));
+        }
+        let text = new.as_ref().map(serde_json::to_string).transpose().map_err(|error| ApiError::internal(&error))?;
+        let record = text.map(|text| Record { value: text.into(), expires: None });
+        let expected = old.map_or(Expected::Absent, Expected::Value);
+        let change = RecordChange { key: Arc::clone(&key), expected, record: record.clone() };
+        let committed = task::timeout(COMMIT_TIMEOUT, self.handle.change_records(vec![vec![change]])).await;
+        let late = "the change was not committed in time, but may still be applied";
+        committed.map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, late))?.map_err(unavailable)?;
+        if self.handle.record(&key) != record {
+            let text = format!("another request changed this {} at the same time: check it, and try again", T::KIND);
+            return Err(ApiError::new(StatusCode::CONFLICT, text));
+        }
+        // A timeout means that the other nodes have lost their quorum. They apply the change when they regain it.
+        let _ = task::timeout(COMMIT_TIMEOUT, self.handle.records_replicated()).await;
+        Ok(new)
+    }
+
+    /// Stores a record that must not exist yet.
+    pub(crate) async fn create<T: Stored>(&self, name: &str, value: T) -> Result<(), ApiError> {
+        let exists = || ApiError::new(StatusCode::CONFLICT, format!("the {} {name} already exists", T::KIND));
+        self.update(name, |old: Option<T>| if old.is_some() { Err(exists()) } else { Ok(Some(value)) }).await.map(drop)
+    }
+
+    /// Removes a record that must exist.
+    pub(crate) async fn remove<T: Stored>(&self, name: &str) -> Result<(), ApiError> {
+        self.update(name, |old: Option<T>| old.map(|_| None).ok_or_else(|| ApiError::not_found(T::KIND)))
+            .await
+            .map(drop)
+    }
+}

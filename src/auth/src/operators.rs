@@ -1,0 +1,158 @@
+//! Authenticates the people who use the admin API: by password, or by the token of a single sign-on proxy.
+//!
+//! Nothing here consults the methods for MQTT clients, so their credentials grant no access to the admin API.
+
+use crate::chain::Auth;
+use crate::hash::StoredHash;
+use crate::jwt::Jwt;
+use crate::permissions::string_list;
+use crate::throttle::Source;
+use crate::{Denied, FileError, MethodResult, fingerprint};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use nightjar_config::internal::{Audiences, Config};
+use serde_json::Value;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Separates the throttling of operators from that of MQTT clients with the same name and address.
+const ADMIN_SOURCE: &str = "\0admin";
+
+/// Verifies the tokens that a single sign-on proxy passes on.
+pub(crate) struct SingleSignOn {
+    pub(crate) jwt: Jwt,
+    /// The audiences of MQTT clients' tokens.
+    device_audiences: Vec<String>,
+}
+
+/// A person whom the identity provider has authenticated.
+#[derive(Clone, Debug)]
+pub struct SignedOn {
+    /// The value of `admin.sso_user_claim`.
+    pub name: Arc<str>,
+    /// The values of `admin.sso_groups_claim`.
+    pub groups: Vec<Arc<str>>,
+}
+
+/// The token code names the settings for MQTT clients. Those for single sign-on have the same suffixes.
+pub(crate) fn with_sso_settings(text: &str) -> String {
+    text.replace("; use auth.jwt_discovery", "; remove admin.sso_jwks").replace("auth.jwt_", "admin.sso_")
+}
+
+fn sso_error(FileError { key, text }: FileError) -> FileError {
+    let key = match key {
+        "auth.jwt_ca" => "admin.sso_ca",
+        "auth.jwt_jwks" => "admin.sso_jwks",
+        _ => "admin.sso_issuer",
+    };
+    FileError { key, text: with_sso_settings(&text) }
+}
+
+fn audiences(token: &str) -> Option<Vec<String>> {
+    let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
+    Some(string_list(&claims["aud"]).ok()?.into_iter().map(str::to_owned).collect())
+}
+
+impl Auth {
+    /// Adds single sign-on for the admin API, if it is configured. The downloaded keys of `previous` are kept.
+    ///
+    /// # Errors
+    /// With every mistake in its settings and files.
+    #[doc(hidden)]
+    pub fn with_single_sign_on(mut self, config: &Config, previous: Option<&Self>) -> Result<Self, Vec<FileError>> {
+        let admin = &config.admin;
+        let (Some(issuer), Some(audience)) = (&admin.sso_issuer, &admin.sso_audience) else { return Ok(self) };
+        let settings = nightjar_config::internal::Auth {
+            jwt_issuer: Some(issuer.clone()),
+            jwt_audience: Audiences(vec![audience.clone()]),
+            jwt_discovery: admin.sso_jwks.is_none(),
+            jwt_jwks: admin.sso_jwks.clone(),
+            jwt_ca: admin.sso_ca.clone(),
+            jwt_user_claim: admin.sso_user_claim.clone(),
+            jwt_groups_claim: admin.sso_groups_claim.clone(),
+            jwt_client_id_claim: None,
+            ..Default::default()
+        };
+        let previous = previous.and_then(|previous| Some(&previous.sso.as_ref()?.jwt));
+        let jwt = Jwt::new(&settings, previous).map_err(|all| all.into_iter().map(sso_error).collect::<Vec<_>>())?;
+        let device_audiences = config.auth.jwt_audience.0.clone();
+        self.sso = jwt.map(|jwt| SingleSignOn { jwt, device_audiences });
+        Ok(self)
+    }
+
+    /// Warnings about single sign-on settings that probably do not do what the operator intends.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sign_on_warnings(&self, config: &Config) -> Vec<String> {
+        let admin = &config.admin;
+        match &self.sso {
+            None if admin.sso_audience.is_some() => {
+                vec!["admin.sso_audience has no effect without admin.sso_issuer".to_owned()]
+            }
+            Some(sso) if sso.jwt.has_unprotected_download() => {
+                vec![
+                    "the keys for single sign-on are downloaded without TLS, so they can be forged: use https"
+                        .to_owned(),
+                ]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Verifies the token of a single sign-on proxy.
+    ///
+    /// # Errors
+    /// With the reason for rejecting it.
+    #[doc(hidden)]
+    pub async fn sign_on(&self, token: &str) -> Result<SignedOn, String> {
+        let sso = self.sso.as_ref().ok_or("single sign-on is not configured")?;
+        let identity = match sso.jwt.authenticate(None, Some(token.as_bytes()), "", self.clock.tick()).await {
+            MethodResult::Yes(identity) => identity,
+            MethodResult::No(refusal) => return Err(with_sso_settings(&refusal.reason)),
+            MethodResult::Unknown(cause) => return Err(cause.unwrap_or("the token is not a JWT").to_owned()),
+        };
+        if audiences(token).is_none_or(|all| all.iter().any(|audience| sso.device_audiences.contains(audience))) {
+            return Err("the token was issued for MQTT clients too: its audience is in auth.jwt_audience".to_owned());
+        }
+        Ok(SignedOn { name: identity.user.unwrap_or_default(), groups: identity.groups })
+    }
+
+    /// Reads the key file for single sign-on again.
+    ///
+    /// # Errors
+    /// If it is invalid. The previous keys then stay in use.
+    #[doc(hidden)]
+    pub fn reload_sign_on_keys(&self) -> Result<(), Vec<FileError>> {
+        self.sso.as_ref().map_or(Ok(()), |sso| sso.jwt.reload_key_files())
+    }
+
+    /// Why the last download of the keys for single sign-on failed, if it did.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sign_on_download_error(&self) -> Option<String> {
+        self.sso.as_ref()?.jwt.download_error().as_deref().map(with_sso_settings)
+    }
+
+    /// Checks the password of a dashboard account, with the same throttling as for MQTT clients. `hash` is `None` for an
+    /// unknown account, which takes equally long.
+    ///
+    /// # Errors
+    /// If the password is wrong, or cannot be checked now.
+    #[doc(hidden)]
+    pub async fn check_account_password(
+        &self,
+        name: &str,
+        hash: Option<&str>,
+        password: &str,
+        address: Option<IpAddr>,
+    ) -> Result<(), Denied> {
+        let source = Source { address, certificate: Some(ADMIN_SOURCE), client_id: ADMIN_SOURCE };
+        let password = Some(password.as_bytes());
+        let mut guess = self.throttle.guess(source, Some(name), password);
+        let account = fingerprint(&[ADMIN_SOURCE, name, hash.unwrap_or_default()].map(str::as_bytes));
+        if self.verifier.verify(account, || StoredHash::parse(hash?).ok(), password, &mut guess).await? {
+            return guess.succeed();
+        }
+        guess.fail().and(Err(Denied::BadCredentials))
+    }
+}

@@ -1,0 +1,26 @@
+//! The replicated data of the admin API. It is in the shard of the users.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `records` | A key-value table for accounts, API keys, logins and webhooks |
+//! | `audit` | The audit log |
+
+pub(crate) mod audit;
+mod records;
+
+use crate::Broker;
+use crate::dead_letters::{commit, enable};
+use crate::users::SHARD;
+use nightjar_shard::internal::Op;
+
+const OLD_NODES: &str = "a node runs an older release, or the cluster has not formed yet: try again afterwards";
+
+/// Submits operations for the shard, and waits until they are durable. On a full disk, it waits for space.
+async fn store(broker: &Broker, ops: impl IntoIterator<Item = Op>) -> Result<(), String> {
+    let mut all = Vec::new();
+    if !enable(broker, SHARD, &mut all) {
+        return Err(OLD_NODES.to_owned());
+    }
+    all.extend(ops.into_iter().map(|op| (SHARD, op)));
+    commit(broker, all).await
+}
