@@ -53,5 +53,7 @@ fn passwd_flag_hint(arguments: &[&str]) -> Option<&'static str> {
 }
 
 fn sets_user_password(arguments: &[&str]) -> bool {
-    arguments.windows(2).any(|pair| matches!(pair, ["user" | "users", "add" | "init" | "password"]))
+    arguments
+        .windows(2)
+        .any(|pair| matches!(pair, ["user" | "users" | "account" | "accounts", "add" | "init" | "password"]))
 }

@@ -36,12 +36,28 @@ const COLUMNS: &[(&str, &str)] = &[
     ("ADDRESS", "/address"),
     ("QUEUED", "/queue/messages"),
     ("OLDEST (MS)", "/queue/oldest_ms"),
-    ("WAITING FOR", "/queue/waits_for"),
     ("IN FLIGHT", "/queue/under_way"),
     ("DROPPED", "/queue/dropped"),
-    ("REMOTE LIMITATIONS", "/limitations"),
-    ("LAST ERROR", "/last_error"),
 ];
+
+/// A table of bridges. The long texts follow it, so that it fits a terminal.
+fn format_bridges(bridges: &Value) -> String {
+    let mut text = table::table_with_nodes(COLUMNS, bridges);
+    for bridge in bridges.as_array().into_iter().flatten() {
+        let error = &bridge["last_error"];
+        let repeated_error = format!(": {}", error.as_str().unwrap_or_default());
+        let waits_for = bridge["queue"]["waits_for"].as_str().map(|what| what.trim_end_matches(&repeated_error)).into();
+        for (label, value) in
+            [("waiting for", &waits_for), ("remote limitations", &bridge["limitations"]), ("last error", error)]
+        {
+            let value = table::cell(value);
+            if value != "-" {
+                text += &format!("{}: {label}: {value}\n", table::cell(&bridge["name"]));
+            }
+        }
+    }
+    text
+}
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Bridge {
@@ -205,7 +221,7 @@ impl AdminSession {
 
     fn list_bridges(&self, all: bool) -> Result<(), Failure> {
         let bridges = self.node_items("/api/v1/bridges", all)?;
-        self.print(&bridges, |bridges| table::table_with_nodes(COLUMNS, bridges))?;
+        self.print(&bridges, format_bridges)?;
         bridges.as_array().into_iter().flatten().for_each(|bridge| self.note_bridge_owner(bridge));
         self.report_silent_nodes(all)
     }
@@ -273,7 +289,7 @@ impl AdminSession {
         {
             eprintln!("warning: {warning}");
         }
-        self.print(&status, |status| table::table_with_nodes(COLUMNS, &json!([status])))?;
+        self.print(&status, |status| format_bridges(&json!([status])))?;
         self.note_bridge_owner(&status);
         Ok(())
     }

@@ -1,21 +1,24 @@
-//! The other end of the admin API: HTTP over its Unix socket, or over TCP with a token.
+//! The other end of the admin API: HTTP over its Unix socket, or over TCP or TLS with a token.
 
 use super::super::Failure;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use nightjar_config::internal::Config;
 use nightjar_config::{Sources, shown_address};
 use nightjar_platform::net;
 use nightjar_platform::task;
 use nightjar_telemetry::percent_encode;
+use nightjar_transport::{DialTls, DialTlsSettings};
+use rustls_pki_types::ServerName;
 use serde_json::Value;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
+use tokio_rustls::TlsConnector;
 
 /// Exit codes for errors of the admin API.
 pub(super) const NOT_FOUND: u8 = 5;
@@ -38,7 +41,49 @@ const PACKAGE_SOCKET: &str = "/var/lib/nightjar/admin.sock";
 #[derive(Clone, Debug)]
 enum AdminAddress {
     Unix(PathBuf),
-    Tcp { authority: String, token: Option<String> },
+    Tcp(Url, Option<String>),
+}
+
+/// The URL of an admin API.
+#[derive(Clone, Debug)]
+struct Url {
+    /// The value of the `Host` header.
+    host: String,
+    /// The host with its port.
+    authority: String,
+    /// The path below which a reverse proxy serves the API, without a final slash.
+    prefix: String,
+    tls: Option<(DialTls, ServerName<'static>)>,
+}
+
+impl Url {
+    fn parse(text: &str, ca: Option<&Path>) -> Result<Self, Failure> {
+        let invalid = || {
+            failure(
+                2,
+                format!("--url: expected http://HOST:PORT or https://HOST:PORT, found {:?}", shown_address(text)),
+            )
+        };
+        let has_scheme = text.contains("://");
+        let uri: Uri =
+            if has_scheme { text.parse() } else { format!("http://{text}").parse() }.map_err(|_| invalid())?;
+        let is_https = uri.scheme_str() == Some("https");
+        let host = uri.authority().filter(|_| !text.contains(['@', '?', '#'])).ok_or_else(invalid)?;
+        // Plain HTTP needs an explicit port, because the admin API is rarely on port 80.
+        let port = uri.port_u16().or(is_https.then_some(443)).filter(|_| is_https || uri.scheme_str() == Some("http"));
+        let authority = format!("{}:{}", host.host(), port.ok_or_else(invalid)?);
+        let tls = match (is_https, ca) {
+            (false, None) => None,
+            (false, Some(_)) => return Err(failure(2, "--ca: the URL must begin with https://")),
+            (true, _) => {
+                let name =
+                    ServerName::try_from(host.host().trim_matches(['[', ']']).to_owned()).map_err(|_| invalid())?;
+                let settings = DialTlsSettings { ca: ca.map(Path::to_owned), ..DialTlsSettings::default() };
+                Some((DialTls::new(&settings).map_err(|problem| failure(2, format!("--ca: {problem}")))?, name))
+            }
+        };
+        Ok(Self { host: host.to_string(), authority, prefix: uri.path().trim_end_matches('/').to_owned(), tls })
+    }
 }
 
 /// A client of the admin API.
@@ -53,6 +98,7 @@ pub(crate) struct Client {
 pub(crate) struct AdminEndpoint<'a> {
     pub(crate) sources: &'a Sources,
     pub(crate) url: Option<&'a str>,
+    pub(crate) ca: Option<&'a Path>,
     pub(crate) token: Option<String>,
 }
 
@@ -169,11 +215,11 @@ impl Client {
     }
 
     async fn send(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<Response<Incoming>, Failure> {
-        let mut request = Request::builder().method(method).uri(path);
+        let mut request = Request::builder().method(method);
         match &self.address {
-            AdminAddress::Unix(_) => request = request.header("Host", "localhost"),
-            AdminAddress::Tcp { authority, token } => {
-                request = request.header("Host", authority);
+            AdminAddress::Unix(_) => request = request.uri(path).header("Host", "localhost"),
+            AdminAddress::Tcp(url, token) => {
+                request = request.uri(format!("{}{path}", url.prefix)).header("Host", &url.host);
                 if let Some(token) = token {
                     request = request.header("Authorization", format!("Bearer {token}"));
                 }
@@ -192,9 +238,11 @@ impl Client {
                 let stream = net::connect_unix(path).await.map_err(|error| self.connect_failure(&error))?;
                 self.send_over(TokioIo::new(stream), request).await
             }
-            AdminAddress::Tcp { authority, .. } => {
+            AdminAddress::Tcp(Url { authority, tls, .. }, _) => {
                 let stream = net::connect(authority).await.map_err(|error| self.connect_failure(&error))?;
-                self.send_over(TokioIo::new(stream), request).await
+                let Some((tls, name)) = tls else { return self.send_over(TokioIo::new(stream), request).await };
+                let stream = TlsConnector::from(tls.client_config()).connect(name.clone(), stream).await;
+                self.send_over(TokioIo::new(stream.map_err(|error| tls_failure(authority, &error))?), request).await
             }
         }
     }
@@ -212,7 +260,7 @@ impl Client {
     fn connect_failure(&self, error: &io::Error) -> Failure {
         let address = match &self.address {
             AdminAddress::Unix(path) => path.display().to_string(),
-            AdminAddress::Tcp { authority, .. } => authority.clone(),
+            AdminAddress::Tcp(url, _) => url.authority.clone(),
         };
         let hint = match error.kind() {
             io::ErrorKind::PermissionDenied => {
@@ -228,6 +276,14 @@ impl Client {
     fn incomplete_answer(&self, error: &dyn std::error::Error) -> Failure {
         failure(UNREACHABLE, format!("the broker's response is incomplete: {error}"))
     }
+}
+
+fn tls_failure(authority: &str, error: &io::Error) -> Failure {
+    let hint = match error.to_string().contains("certificate") {
+        true => "name the server's CA with --ca, and use a host name that is in its certificate",
+        false => "if the broker has no admin.certificate, use http://",
+    };
+    failure(UNREACHABLE, format!("the TLS handshake with {authority} failed: {error}; {hint}"))
 }
 
 /// Adds the parameter that makes `node` answer.
@@ -259,19 +315,9 @@ fn error_answer(status: StatusCode, value: &Value) -> Failure {
 }
 
 fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<AdminAddress, Failure> {
-    let AdminEndpoint { sources, url, token } = endpoint;
+    let AdminEndpoint { sources, url, ca, token } = endpoint;
     if let Some(url) = url {
-        if url.starts_with("https://") {
-            return Err(failure(
-                2,
-                "--url: the admin API does not support TLS; use an http:// URL, through a tunnel if necessary",
-            ));
-        }
-        let authority = url.strip_prefix("http://").unwrap_or(url).trim_end_matches('/');
-        if authority.contains(['/', '@', '?', '#']) || !authority.contains(':') {
-            return Err(failure(2, format!("--url: expected http://HOST:PORT, found {:?}", shown_address(url))));
-        }
-        return Ok(AdminAddress::Tcp { authority: authority.to_owned(), token });
+        return Ok(AdminAddress::Tcp(Url::parse(url, ca)?, token));
     }
     // A broker goes on with what it has read, whatever has become of the file since.
     let (config, mistakes) = match Config::load_partly(sources) {
@@ -288,8 +334,11 @@ fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<Adm
             Err(_) => {}
         }
     }
-    if let (Some(address), Some(token)) = (config.and_then(|config| config.admin.address), token) {
-        return Ok(AdminAddress::Tcp { authority: address.to_string(), token: Some(token) });
+    if let (Some(admin), Some(token)) = (config.map(|config| config.admin), token)
+        && let Some(address) = admin.address
+    {
+        let scheme = if admin.certificate.is_empty() { "http" } else { "https" };
+        return Ok(AdminAddress::Tcp(Url::parse(&format!("{scheme}://{address}"), ca)?, Some(token)));
     }
     // The connection fails, and says why.
     let told = forbidden.or(sockets.first().filter(|_| mistakes.0.is_empty()));

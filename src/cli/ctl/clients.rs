@@ -10,8 +10,8 @@ use std::time::Duration;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  nightjar ctl clients list --silent 10m --sort last-message
-  nightjar ctl clients list --search 192.0.2.
+  nightjar ctl clients --silent 10m --sort last-message
+  nightjar ctl clients --search 192.0.2.
   nightjar ctl clients disconnected --within 1h";
 
 const CONNECTED_COLUMNS: &[(&str, &str)] = &[
@@ -64,13 +64,7 @@ pub(super) enum Clients {
     },
 }
 
-impl Default for Clients {
-    fn default() -> Self {
-        Self::List(List::default())
-    }
-}
-
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct List {
     /// Show only clients with this user name
     #[arg(long)]

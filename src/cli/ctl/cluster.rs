@@ -226,6 +226,10 @@ fn format_status(answer: &Value) -> String {
     if let Some(status) = status.as_object_mut() {
         status.remove("nodes");
         status.remove("witnesses");
+        // An older name for `has_quorum`.
+        if status.contains_key("has_quorum") {
+            status.remove("in_touch");
+        }
         for key in ["node", "control_leader"] {
             status.insert(key.to_owned(), node_name(answer, &answer[key]).clone());
         }

@@ -1,12 +1,12 @@
 //! `nightjar ctl dead-letters`: lists, exports, replays and discards dead letters.
 
 use super::client::NOT_FOUND;
-use super::{AdminSession, query, table};
+use super::{AdminSession, Parameters, query, table};
 use crate::cli::{Failure, print};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use nightjar_broker::BRIDGE_PREFIX;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::collections::BTreeMap;
 
 const PATH: &str = "/api/v1/dead-letters";
@@ -28,8 +28,6 @@ const MESSAGE_COLUMNS: &[(&str, &str)] = &[
     ("PAYLOAD", "/payload_preview"),
     ("DETAIL", "/detail"),
 ];
-
-type Parameters = Vec<(&'static str, Option<String>)>;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DeadLetters {
@@ -174,16 +172,11 @@ impl AdminSession {
     }
 
     fn show_dead_letters(&self, parameters: &Parameters, limit: usize) -> Result<(), Failure> {
-        let mut items = Vec::new();
-        self.for_each_response(&Method::GET, MESSAGES_PATH, parameters, |page| {
-            items.extend(page["items"].as_array().into_iter().flatten().cloned());
-            Ok(items.len() <= limit)
-        })?;
-        let more = if items.len() > limit { "There are more messages: raise --limit, or use export.\n" } else { "" };
-        items.truncate(limit);
-        self.print(&json!(items), |_| match &items[..] {
+        let (items, has_more) = self.first_items(MESSAGES_PATH, parameters.clone(), limit)?;
+        let more = if has_more { "There are more messages: raise --limit, or use export.\n" } else { "" };
+        self.print(&items, |items| match items.as_array().map_or(&[][..], Vec::as_slice) {
             [only] => table::lines(only) + more,
-            _ => table::table(MESSAGE_COLUMNS, &items) + more,
+            items => table::table(MESSAGE_COLUMNS, items) + more,
         })
     }
 
@@ -205,24 +198,5 @@ impl AdminSession {
             return Err(Failure::Answered { code: 1, text: "some messages were not moved".to_owned() });
         }
         Ok(())
-    }
-
-    /// Repeats a request with each cursor, while `handle` returns true.
-    fn for_each_response(
-        &self,
-        method: &Method,
-        path: &str,
-        parameters: &Parameters,
-        mut handle: impl FnMut(&Value) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
-        let mut cursor = None;
-        loop {
-            let path = query(path, &[&parameters[..], &[("cursor", cursor)]].concat());
-            let answer = self.client.call(method.clone(), &path, None)?;
-            cursor = answer["next"].as_str().map(str::to_owned);
-            if !handle(&answer)? || cursor.is_none() {
-                return Ok(());
-            }
-        }
     }
 }

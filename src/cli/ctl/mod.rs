@@ -1,5 +1,7 @@
 //! `nightjar ctl`: what operators ask of a broker that runs, and tell it. It speaks to the admin API.
 
+mod accounts;
+mod audit;
 mod backup;
 mod bridge;
 mod bridge_owner;
@@ -11,6 +13,7 @@ mod config;
 mod dead_letters;
 mod delayed;
 mod prompt;
+mod queue;
 mod scope;
 mod shrink;
 mod status;
@@ -19,6 +22,7 @@ mod table;
 mod topics;
 mod users;
 mod watch;
+mod webhooks;
 
 use super::{Failure, Settings, input_path, named_path};
 use crate::node;
@@ -94,9 +98,12 @@ pub(super) struct BrokerArgs {
     #[arg(long, value_name = "DIR", global = true)]
     data: Option<PathBuf>,
     /// Connect to this admin API URL instead of the admin socket
-    #[arg(long, value_name = "http://HOST:PORT", global = true)]
+    #[arg(long, value_name = "http[s]://HOST:PORT", global = true)]
     url: Option<String>,
-    /// Read the admin token from this file instead of $NIGHTJAR_ADMIN_TOKEN; - for standard input
+    /// Verify an https:// URL with the CA certificates in this file instead of the system's
+    #[arg(long, value_name = "FILE", global = true, value_parser = named_path())]
+    ca: Option<PathBuf>,
+    /// Read the admin token or API key from this file instead of $NIGHTJAR_ADMIN_TOKEN; - for standard input
     #[arg(long, value_name = "FILE", global = true, value_parser = input_path())]
     token_file: Option<PathBuf>,
 }
@@ -115,7 +122,7 @@ impl BrokerArgs {
         };
         let settings = Settings { config: self.config, data: self.data, ..Settings::default() };
         let sources = settings.into_sources(environment);
-        Client::new(AdminEndpoint { sources: &sources, url: self.url.as_deref(), token })
+        Client::new(AdminEndpoint { sources: &sources, url: self.url.as_deref(), ca: self.ca.as_deref(), token })
     }
 }
 
@@ -127,12 +134,14 @@ enum Command {
         #[arg(long)]
         figures: bool,
     },
-    /// Show all active alerts, most severe first
+    /// Show all active alerts, most severe first, or manage their notifications
     #[command(visible_alias = "alert")]
     Alerts {
         /// Show when active and recent alerts began and cleared
         #[arg(long)]
         history: bool,
+        #[command(subcommand)]
+        command: Option<webhooks::Alerts>,
     },
     /// Count the clients, sessions, subscriptions, and retained and queued messages of the whole cluster
     Counts,
@@ -150,6 +159,8 @@ enum Command {
     Clients {
         #[command(subcommand)]
         command: Option<clients::Clients>,
+        #[command(flatten)]
+        list: clients::List,
     },
     /// List, inspect or delete persistent sessions
     #[command(visible_alias = "session")]
@@ -167,12 +178,11 @@ enum Command {
     Retained {
         #[command(subcommand)]
         command: Option<Retained>,
+        /// List only messages that match this topic filter
+        filter: Option<String>,
     },
-    /// Show how many messages a queue has accepted, delivered and lost
-    Queue {
-        /// A client ID, '$bridge/NAME' or '$share/GROUP/FILTER'
-        name: String,
-    },
+    /// Show how many messages a queue has accepted, delivered and lost, or list its messages
+    Queue(queue::Queue),
     /// List, export, replay or discard messages that could not be delivered
     DeadLetters {
         #[command(subcommand)]
@@ -217,6 +227,20 @@ enum Command {
         #[command(subcommand)]
         command: Option<users::Role>,
     },
+    /// List and manage the personal accounts of the dashboard
+    #[command(after_help = accounts::ACCOUNT_EXAMPLES, visible_alias = "accounts")]
+    Account {
+        #[command(subcommand)]
+        command: Option<accounts::Account>,
+    },
+    /// List and manage the API keys of programs
+    #[command(after_help = accounts::KEY_EXAMPLES, visible_alias = "api-keys")]
+    ApiKey {
+        #[command(subcommand)]
+        command: Option<accounts::ApiKey>,
+    },
+    /// Show administrative changes and logins, newest first
+    Audit(audit::Audit),
     /// Publish a message
     Publish {
         /// The topic
@@ -430,12 +454,21 @@ fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> 
 fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
     match command {
         Command::Status { figures } => session.status(figures),
-        Command::Alerts { history: false } => session.alerts(),
-        Command::Alerts { history: true } => session.alert_history(),
+        Command::Alerts { command: Some(webhooks::Alerts::Webhook { command }), .. } => {
+            session.webhook(command.unwrap_or(webhooks::Webhook::List))
+        }
+        Command::Alerts { history: false, .. } => session.alerts(),
+        Command::Alerts { history: true, .. } => session.alert_history(),
+        Command::Account { command } => session.account(command.unwrap_or(accounts::Account::List)),
+        Command::ApiKey { command } => session.api_key(command.unwrap_or(accounts::ApiKey::List)),
+        Command::Audit(audit) => session.audit(audit),
         Command::Counts => session.counts(),
         Command::Nodes => session.nodes(),
         Command::Topics { under } => session.topics(under),
-        Command::Clients { command } => session.clients(command.unwrap_or_default()),
+        Command::Clients { command: Some(_), list } if list != clients::List::default() => {
+            Err(Failure::Answered { code: 2, text: "put the options after the subcommand".to_owned() })
+        }
+        Command::Clients { command, list } => session.clients(command.unwrap_or(clients::Clients::List(list))),
         Command::Sessions { command } => session.sessions(command.unwrap_or(Sessions::List)),
         Command::Subscriptions { command } => {
             let Subscriptions::List { client, topic, all } = command.unwrap_or_default();
@@ -452,10 +485,14 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
                 ],
             )
         }
-        Command::Retained { command } => {
-            session.retained(command.unwrap_or_else(|| Retained::List { filter: "#".to_owned() }))
+        Command::Retained { command: Some(_), filter: Some(_) } => {
+            Err(Failure::Answered { code: 2, text: "put the topic or filter after the subcommand".to_owned() })
         }
-        Command::Queue { name } => session.show(&queue_path(&name)),
+        Command::Retained { command, filter } => {
+            let filter = filter.unwrap_or_else(|| "#".to_owned());
+            session.retained(command.unwrap_or(Retained::List { filter }))
+        }
+        Command::Queue(queue) => session.queue(queue),
         Command::DeadLetters { command } => session.dead_letters(command),
         Command::Delayed { command } => session.delayed(command.unwrap_or(delayed::Delayed::List { filter: None })),
         Command::Listeners { all } => session.listeners(all),
@@ -504,6 +541,8 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
 fn warning_line(warning: &str) -> String {
     format!("warning: {}\n", warning.replace(char::is_control, " "))
 }
+
+type Parameters = Vec<(&'static str, Option<String>)>;
 
 /// Adds the parameters that are set to a path.
 fn query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
@@ -573,6 +612,38 @@ impl AdminSession {
         tell_missing(&answer, whole)
     }
 
+    /// Repeats a request with each cursor, while `handle` returns true.
+    fn for_each_response(
+        &self,
+        method: &Method,
+        path: &str,
+        parameters: &Parameters,
+        mut handle: impl FnMut(&Value) -> Result<bool, Failure>,
+    ) -> Result<(), Failure> {
+        let mut cursor = None;
+        loop {
+            let path = query(path, &[&parameters[..], &[("cursor", cursor)]].concat());
+            let answer = self.client.call(method.clone(), &path, None)?;
+            cursor = answer["next"].as_str().map(str::to_owned);
+            if !handle(&answer)? || cursor.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The first `limit` items of a list, and whether there are more.
+    fn first_items(&self, path: &str, mut parameters: Parameters, limit: usize) -> Result<(Value, bool), Failure> {
+        parameters.push(("limit", Some(limit.saturating_add(1).to_string())));
+        let mut items = Vec::new();
+        self.for_each_response(&Method::GET, path, &parameters, |page| {
+            items.extend(page["items"].as_array().into_iter().flatten().cloned());
+            Ok(items.len() <= limit)
+        })?;
+        let has_more = items.len() > limit;
+        items.truncate(limit);
+        Ok((items.into(), has_more))
+    }
+
     /// All pages of a list as one.
     fn all_pages(&self, path: &str) -> Result<Value, Failure> {
         let (mut items, mut missing) = (Vec::new(), Vec::new());
@@ -626,7 +697,11 @@ impl AdminSession {
                     ("NODE", "/node"),
                 ],
             ),
-            Sessions::Show { client } => self.show(&format!("/api/v1/sessions/{}", percent_encode(&client))),
+            Sessions::Show { client } => {
+                let session =
+                    self.client.call(Method::GET, &format!("/api/v1/sessions/{}", percent_encode(&client)), None)?;
+                self.print(&session, table::lines_with_limits)
+            }
             Sessions::Delete { client } => {
                 let path = format!("/api/v1/sessions/{}", percent_encode(&client));
                 let (queued, fate) = match self.queue_length(&client) {

@@ -33,7 +33,10 @@ impl Scope {
             Command::Sessions { .. }
             | Command::Retained { .. }
             | Command::DeadLetters { .. }
-            | Command::Queue { .. }
+            | Command::Queue(_)
+            | Command::Account { .. }
+            | Command::ApiKey { .. }
+            | Command::Audit(_)
             | Command::Delayed { .. }
             | Command::User { .. }
             | Command::Group { .. }

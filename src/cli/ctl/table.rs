@@ -73,6 +73,15 @@ pub(super) fn lines(value: &Value) -> String {
     flat.iter().map(|(name, value)| format!("{name}{}  {value}\n", " ".repeat(width - name.chars().count()))).collect()
 }
 
+/// Like [`lines`], with `queue_messages` and `queue_bytes` labelled as the limits that they are.
+pub(super) fn lines_with_limits(value: &Value) -> String {
+    let label = |(name, value): (&String, &Value)| match name.as_str() {
+        "queue_messages" | "queue_bytes" => (format!("{name} (limit)"), value.clone()),
+        _ => (name.clone(), value.clone()),
+    };
+    lines(&value.as_object().into_iter().flatten().map(label).collect())
+}
+
 fn flatten(prefix: &str, value: &Value, flat: &mut Vec<(String, String)>) {
     let name = |key: &str| if prefix.is_empty() { key.to_owned() } else { format!("{prefix}.{key}") };
     match value {

@@ -37,6 +37,7 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
         's' => 1,
         'm' => 60,
         'h' => 3_600,
+        'd' => 86_400,
         _ => return Err(expected()),
     };
     let number: u64 = text[..text.len() - 1].parse().map_err(|_| expected())?;
@@ -146,13 +147,15 @@ pub(super) fn format_answers(answer: &Value) -> String {
                 Some(false) => "NO",
                 None => "--",
             };
-            let at = sentence["at"].as_str().map(|at| format!("{at}  ")).unwrap_or_default();
+            let statement = printable(&sentence["text"]);
+            let at = sentence["at"].as_str().filter(|at| !statement.contains(at));
+            let at = at.map(|at| format!("{at}  ")).unwrap_or_default();
             let node = sentence["node"]
                 .as_str()
-                .filter(|_| !at.is_empty())
+                .filter(|_| sentence["at"].is_string())
                 .map(|node| format!("{node}: "))
                 .unwrap_or_default();
-            text += &format!("  {mark}  {at}{node}{}\n", printable(&sentence["text"]));
+            text += &format!("  {mark}  {at}{node}{statement}\n");
         }
     }
     for node in answer["missing"].as_array().into_iter().flatten() {

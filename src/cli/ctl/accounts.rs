@@ -1,0 +1,167 @@
+//! `nightjar ctl account` and `nightjar ctl api-key`: who may use the dashboard and the API.
+
+use super::watch::parse_duration;
+use super::{AdminSession, table};
+use crate::cli::Failure;
+use crate::cli::passwd::PasswordSource;
+use clap::Subcommand;
+use hyper::Method;
+use nightjar_telemetry::percent_encode;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+pub(super) const ACCOUNT_EXAMPLES: &str = "\
+Examples:
+  nightjar ctl account add oncall --role operator
+  nightjar ctl account role oncall viewer
+  nightjar ctl account disable oncall
+
+These accounts are for people who use the dashboard. For MQTT clients, see `nightjar ctl user`.";
+
+pub(super) const KEY_EXAMPLES: &str = "\
+Examples:
+  nightjar ctl api-key add grafana --role viewer --expires 90d > grafana.key
+  nightjar ctl --url https://mqtt.example:9883 --token-file grafana.key status";
+
+const ACCOUNTS: &str = "/api/v1/accounts";
+const KEYS: &str = "/api/v1/api-keys";
+const ROLES: [&str; 3] = ["viewer", "operator", "administrator"];
+
+const ACCOUNT_COLUMNS: &[(&str, &str)] = &[
+    ("NAME", "/name"),
+    ("ROLE", "/role"),
+    ("DISABLED", "/disabled"),
+    ("LOGINS", "/logins"),
+    ("CREATED AT", "/created_at"),
+    ("CREATED BY", "/created_by"),
+];
+const KEY_COLUMNS: &[(&str, &str)] = &[
+    ("NAME", "/name"),
+    ("ROLE", "/role"),
+    ("EXPIRES", "/expires_at"),
+    ("CREATED AT", "/created_at"),
+    ("CREATED BY", "/created_by"),
+];
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Account {
+    /// List the accounts (the default command)
+    List,
+    /// Create an account
+    Add {
+        /// The account name
+        name: String,
+        /// The account's role
+        #[arg(long, value_parser = ROLES)]
+        role: String,
+        #[command(flatten)]
+        password: PasswordSource,
+    },
+    /// Change an account's role, also for its current logins
+    Role {
+        /// The account name
+        name: String,
+        /// The new role
+        #[arg(value_parser = ROLES)]
+        role: String,
+    },
+    /// Set an account's password and end its logins
+    Password {
+        /// The account name
+        name: String,
+        #[command(flatten)]
+        password: PasswordSource,
+    },
+    /// End an account's logins and block new ones
+    Disable {
+        /// The account name
+        name: String,
+    },
+    /// Allow a disabled account to log in again
+    Enable {
+        /// The account name
+        name: String,
+    },
+    /// End an account's logins
+    Logout {
+        /// The account name
+        name: String,
+    },
+    /// Remove an account and end its logins
+    #[command(alias = "delete")]
+    Remove {
+        /// The account name
+        name: String,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ApiKey {
+    /// List the API keys (the default command)
+    List,
+    /// Create an API key and print it once
+    Add {
+        /// The name that the audit log records
+        name: String,
+        /// The key's role
+        #[arg(long, value_parser = ROLES)]
+        role: String,
+        /// The key's lifetime, such as 12h or 90d [default: unlimited]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        expires: Option<Duration>,
+    },
+    /// Remove an API key and end its open streams
+    #[command(alias = "delete")]
+    Remove {
+        /// The key's name
+        name: String,
+    },
+}
+
+fn account_path(name: &str) -> String {
+    format!("{ACCOUNTS}/{}", percent_encode(name))
+}
+
+impl AdminSession {
+    pub(super) fn account(&self, command: Account) -> Result<(), Failure> {
+        let send = |method, path: &str, body: Value| {
+            let account = self.client.call(method, path, Some(&body))?;
+            self.print(&account, |account| table::table(ACCOUNT_COLUMNS, std::slice::from_ref(account)))
+        };
+        let change = |name: &str, body| send(Method::PATCH, &account_path(name), body);
+        match command {
+            Account::List => self.list(ACCOUNTS, ACCOUNT_COLUMNS),
+            Account::Add { name, role, password } => {
+                send(Method::POST, ACCOUNTS, json!({"name": name, "role": role, "password": password.read(true)?}))
+            }
+            Account::Role { name, role } => change(&name, json!({"role": role})),
+            Account::Password { name, password } => change(&name, json!({"password": password.read(true)?})),
+            Account::Disable { name } => change(&name, json!({"disabled": true})),
+            Account::Enable { name } => change(&name, json!({"disabled": false})),
+            Account::Logout { name } => self.delete(&(account_path(&name) + "/logins"), "logged out"),
+            Account::Remove { name } => {
+                let answer = self.client.call(Method::DELETE, &account_path(&name), None)?;
+                self.print(&answer, |answer| match answer["api_keys"][0].is_null() {
+                    true => "removed\n".to_owned(),
+                    false => format!(
+                        "removed; the API keys that it created remain valid: {}\n",
+                        table::cell(&answer["api_keys"])
+                    ),
+                })
+            }
+        }
+    }
+
+    pub(super) fn api_key(&self, command: ApiKey) -> Result<(), Failure> {
+        match command {
+            ApiKey::List => self.list(KEYS, KEY_COLUMNS),
+            ApiKey::Add { name, role, expires } => {
+                let body =
+                    json!({"name": name, "role": role, "expires_in_seconds": expires.map(|time| time.as_secs())});
+                let created = self.client.call(Method::POST, KEYS, Some(&body))?;
+                self.print(&created, |created| format!("{}\n", table::cell(&created["key"])))
+            }
+            ApiKey::Remove { name } => self.delete(&format!("{KEYS}/{}", percent_encode(&name)), "removed"),
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! `nightjar ctl audit`: who changed what.
+
+use super::{AdminSession, table};
+use crate::cli::Failure;
+use clap::Args;
+
+const COLUMNS: &[(&str, &str)] = &[
+    ("AT", "/at"),
+    ("ACCOUNT", "/account"),
+    ("ADDRESS", "/address"),
+    ("ACTION", "/action"),
+    ("TARGET", "/target"),
+    ("RESULT", "/result"),
+    ("DETAIL", "/detail"),
+];
+
+#[derive(Debug, Args)]
+pub(super) struct Audit {
+    /// Show only entries whose action, target or address contains each of these words
+    words: Vec<String>,
+    /// Show only entries of this account or API key
+    #[arg(long, value_name = "NAME")]
+    account: Option<String>,
+    /// The maximum number of entries
+    #[arg(long, default_value_t = 50)]
+    limit: usize,
+}
+
+impl AdminSession {
+    pub(super) fn audit(&self, Audit { words, account, limit }: Audit) -> Result<(), Failure> {
+        let parameters = vec![("account", account), ("search", Some(words.join(" ")))];
+        let (items, has_more) = self.first_items("/api/v1/audit", parameters, limit)?;
+        self.print(&items, |items| table::table_with_nodes(COLUMNS, items))?;
+        if has_more {
+            eprintln!("note: there are older entries: raise --limit");
+        }
+        Ok(())
+    }
+}

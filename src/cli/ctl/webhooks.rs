@@ -1,0 +1,112 @@
+//! `nightjar ctl alerts webhook`: where alert notifications go.
+
+use super::{AdminSession, table};
+use crate::cli::{Failure, input_path};
+use clap::Subcommand;
+use hyper::Method;
+use nightjar_platform::access::read_secret;
+use nightjar_telemetry::percent_encode;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+
+const EXAMPLES: &str = "\
+Examples:
+  nightjar ctl alerts webhook set chat https://hooks.slack.com/services/T0/B0/XXXX --format slack
+  nightjar ctl alerts webhook set phone https://ntfy.sh/my-secret-topic --format ntfy --severity critical";
+
+const PATH: &str = "/api/v1/alert-webhooks";
+const COLUMNS: &[(&str, &str)] = &[
+    ("NAME", "/name"),
+    ("URL", "/url"),
+    ("FORMAT", "/format"),
+    ("SEVERITY", "/severity"),
+    ("LAST SENT", "/last_sent_at"),
+    ("LAST ERROR", "/last_error"),
+];
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Alerts {
+    /// List and manage the webhooks that are notified when an alert begins or clears
+    #[command(after_help = EXAMPLES, visible_alias = "webhooks")]
+    Webhook {
+        #[command(subcommand)]
+        command: Option<Webhook>,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Webhook {
+    /// List the webhooks with the result of their last request (the default command)
+    List,
+    /// Create or replace a webhook, and send it a test notification
+    #[command(alias = "add")]
+    Set {
+        /// The webhook's name
+        name: String,
+        /// The URL that receives the POST requests
+        #[arg(value_name = "URL")]
+        destination: String,
+        /// The format of the requests
+        #[arg(long, default_value = "json", value_parser = ["json", "slack", "ntfy"])]
+        format: String,
+        /// The lowest severity that is sent
+        #[arg(long, default_value = "warning", value_parser = ["warning", "critical"])]
+        severity: String,
+        /// Read the value of the Authorization header from this file; - for standard input
+        #[arg(long, value_name = "FILE", value_parser = input_path())]
+        authorization_file: Option<PathBuf>,
+        /// Send no test notification
+        #[arg(long)]
+        no_test: bool,
+    },
+    /// Send a test notification
+    Test {
+        /// The webhook's name
+        name: String,
+    },
+    /// Remove a webhook
+    #[command(alias = "delete")]
+    Remove {
+        /// The webhook's name
+        name: String,
+    },
+}
+
+fn path(name: &str) -> String {
+    format!("{PATH}/{}", percent_encode(name))
+}
+
+impl AdminSession {
+    pub(super) fn webhook(&self, command: Webhook) -> Result<(), Failure> {
+        match command {
+            Webhook::List => self.list(PATH, COLUMNS),
+            Webhook::Set { name, destination, format, severity, authorization_file, no_test } => {
+                let read = |file: PathBuf| {
+                    read_secret(&file).map_err(|why| Failure::Other(format!("{}: {why}", file.display()).into()))
+                };
+                let authorization = authorization_file.map(read).transpose()?;
+                let body =
+                    json!({"url": destination, "format": format, "severity": severity, "authorization": authorization});
+                let webhook = self.client.call(Method::PUT, &path(&name), Some(&body))?;
+                if no_test {
+                    return self.print(&webhook, |_| "stored\n".to_owned());
+                }
+                self.test_webhook(&name, "the webhook was stored, but its test failed")?;
+                self.print(&webhook, |_| "stored; a test notification was sent\n".to_owned())
+            }
+            Webhook::Test { name } => {
+                let answer = self.test_webhook(&name, "the test failed")?;
+                self.print(&answer, |_| "a test notification was sent\n".to_owned())
+            }
+            Webhook::Remove { name } => self.delete(&path(&name), "removed"),
+        }
+    }
+
+    fn test_webhook(&self, name: &str, failure: &str) -> Result<Value, Failure> {
+        let answer = self.client.call(Method::POST, &(path(name) + "/test"), None)?;
+        match &answer["error"] {
+            Value::Null => Ok(answer),
+            error => Err(Failure::Answered { code: 1, text: format!("{failure}: {}", table::cell(error)) }),
+        }
+    }
+}
