@@ -348,7 +348,7 @@ section! {
         /// Host names that plain HTTP on a loopback `address` accepts besides `localhost`, such as the public name of a
         /// reverse proxy on the same machine.
         host_names: Vec<String> = Vec::new(), HOST_NAMES;
-        /// Issuer URL of the identity provider. Enables [single sign-on](team-access.md#single-sign-on) through a proxy.
+        /// Issuer URL of the identity provider. Enables [single sign-on](https-and-sso.md#single-sign-on) through a proxy.
         sso_issuer: Option<String> = None, Or("off", Plain);
         /// Audience that a single sign-on token must have, normally the proxy's client ID. It must not be in
         /// `auth.jwt_audience`.
