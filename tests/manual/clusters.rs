@@ -2,6 +2,7 @@
 
 use crate::reader::Reader;
 use crate::sandbox::Job;
+use crate::sinks::RECEIVER;
 use crate::support::{ms, need, secs, wait_until};
 use serde_json::Value;
 
@@ -144,4 +145,13 @@ pub(crate) fn alerts(reader: &Reader) {
 
     reader.shell.until("nightjar ctl status | grep '3 alerts'");
     reader.follow("console $ nightjar ctl status");
+
+    let receiver = reader.shell.start(RECEIVER);
+    reader.shell.until("curl -s http://127.0.0.1:8080");
+    for step in reader.take("sh nightjar ctl alerts webhook").steps() {
+        let hosts = ["https://hooks.slack.com", "https://ntfy.sh"];
+        reader.enter(&hosts.iter().fold(step.command, |command, host| command.replace(host, "http://127.0.0.1:8080")));
+    }
+    receiver.prints(r#""text":"Nightjar: warning test began\nThis is a test of the webhook chat."#);
+    receiver.prints("\nThis is a test of the webhook phone.");
 }

@@ -48,6 +48,8 @@ const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
     ("docs/deployment.md", "sh openssl rand", Elsewhere, DOCKER),
     ("docs/deployment.md", "text published at", Elsewhere, DOCKER),
     ("docs/embedding.md", "rust ", Elsewhere, "tests/embed/manual.rs"),
+    ("docs/https-and-sso.md", "text defaults", Elsewhere, "tests/page/team.mjs"),
+    ("docs/https-and-sso.md", "ini provider", Not, "needs oauth2-proxy and an identity provider"),
     ("docs/install.md", "console $ make packages", Elsewhere, PACKAGE),
     ("docs/install.md", "sh sudo nightjar passwd", Elsewhere, PACKAGE),
     ("docs/install.md", "console $ cargo install", Elsewhere, "tests/package/run.sh"),

@@ -40,6 +40,7 @@ macro_rules! walks {
 walks! {
     "README.md" => first_steps::readme,
     "docs/access-rules.md" => security::access_rules,
+    "docs/accounts.md" => security::accounts,
     "docs/alerts.md" => clusters::alerts,
     "docs/api.md" => operation::api,
     "docs/authentication.md" => security::authentication,

@@ -103,6 +103,10 @@ pub(crate) fn queues(reader: &Reader) {
     reader.enter("nightjar serve");
     reader.enter("mosquitto_sub -c -i ID -q 1 -t news -E").succeeds();
     reader.follow("sh nightjar ctl sessions")[0].prints("news");
+    reader.enter("mosquitto_pub -q 1 -t news -m today");
+    let browsed = reader.follow("sh nightjar ctl queue");
+    browsed[0].prints("today");
+    browsed[1].prints(r#""payload_base64":"dG9kYXk=""#);
 }
 
 pub(crate) fn delayed_messages(reader: &Reader) {

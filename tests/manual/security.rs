@@ -25,6 +25,29 @@ pub(crate) fn access_rules(reader: &Reader) {
     reader.enter("nightjar check-config --config nightjar.toml");
 }
 
+pub(crate) fn accounts(reader: &Reader) {
+    reader.enter("nightjar serve");
+    let steps = reader.take("sh nightjar ctl account").steps();
+    let [add, change_role, disable] = &steps[..] else { panic!("expected three commands") };
+    reader.enter(&format!("{} --stdin <<<a-long-password", add.command));
+    let log_in = r#"curl -s http://127.0.0.1:9883/api/v1/login -H 'Content-Type: application/json' \
+        -d '{"username": "alice", "password": "a-long-password"}'"#;
+    reader.step(change_role);
+    reader.enter(log_in).prints(r#""role":"operator""#);
+    reader.step(disable);
+    reader.enter(log_in).prints("this account is disabled");
+
+    let steps = reader.take("sh nightjar ctl api-key").steps();
+    let [add, status, remove] = &steps[..] else { panic!("expected three commands") };
+    reader.step(add);
+    reader.step(status);
+    reader.enter("mosquitto_sub -c -i lamp -t light -E").succeeds();
+    reader.enter(&status.command.replace("status", "sessions delete lamp"));
+    reader.step(remove);
+    reader.shell.start(&status.command).prints("has been removed");
+    reader.follow("console $ nightjar ctl audit");
+}
+
 pub(crate) fn authentication(reader: &Reader) {
     reader.shell.write("nightjar.toml", &reader.take("toml [auth]\npassword_file").text);
     reader.enter("nightjar passwd add /etc/nightjar/passwords bob");
@@ -35,9 +58,27 @@ pub(crate) fn authentication(reader: &Reader) {
     reader.follow("sh nightjar passwd add --scram");
     reader.enter("grep -i ^ann:.*scram /etc/nightjar/passwords");
 
+    device_certificates(reader);
+
     let mut shown: Value = serde_json::from_str(&reader.take("json").text).unwrap();
     shown["address"] = "127.0.0.1".into();
     assert_eq!(request_to_the_service(), shown);
+}
+
+fn device_certificates(reader: &Reader) {
+    reader.enter("nightjar cert dev tls");
+    reader.follow("sh nightjar cert dev tls --client");
+    let listener = "[listeners.devices]\naddress = '127.0.0.1:8883'\ncertificate = 'tls/server.crt'\n\
+                    key = 'tls/server.key'\nclient_ca = 'tls/ca.crt'\ncrl = 'tls/ca.crl'\nidentity = 'cn'\n";
+    reader.shell.write("devices.toml", listener);
+    reader.enter("nightjar serve --config devices.toml --data devices --set admin.address=off");
+    reader.enter("nightjar cert dev tls --client pump-8");
+    let publish = |name: &str| {
+        let files = format!("--cafile tls/ca.crt --cert tls/{name}.crt --key tls/{name}.key");
+        reader.shell.start(&format!("mosquitto_pub -p 8883 {files} -q 1 -t level -m 3")).wait()
+    };
+    assert_eq!(publish("pump-8"), 0);
+    assert_ne!(publish("pump-7"), 0, "the certificate is revoked");
 }
 
 /// What the broker asks an HTTP service about the client of the example.

@@ -3,7 +3,7 @@
 use crate::reader::Reader;
 
 /// Prints the body of each request.
-const RECEIVER: &str = "python3 -u -c 'import http.server as s
+pub(crate) const RECEIVER: &str = "python3 -u -c 'import http.server as s
 class H(s.BaseHTTPRequestHandler):
     def do_POST(self):
         print(self.rfile.read(int(self.headers[\"content-length\"])).decode())
