@@ -47,10 +47,13 @@ x-node: &node
   # Time to disconnect clients and write a final checkpoint. Acknowledged messages also survive a kill.
   stop_grace_period: 90s
 
-x-node-environment: &node-environment
+x-subnets: &subnets
   FRONT_SUBNET: ${FRONT_SUBNET:-172.16.83.0/24}
   # Older versions of Compose keep an existing network when its definition changes, so it may have the former default.
   FORMER_FRONT_SUBNET: ${FRONT_SUBNET:-172.31.83.0/24}
+
+x-node-environment: &node-environment
+  <<: *subnets
   # An existing .env may set these to /run/secrets/shared and /run/secrets/node, which lead to the same files.
   SHARED_SECRETS: ${SHARED_SECRETS:-/run/secrets}
   NODE_SECRETS: ${NODE_SECRETS:-/run/secrets}
@@ -69,6 +72,7 @@ services:
     # To read the private deploy/compose/secrets, and to hand each file to the user of its service.
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
     environment:
+      <<: *subnets
       MQTTS_PORT: ${MQTTS_PORT:-}
     volumes:
       - ./deploy/compose:/etc/nightjar:rw,z
@@ -137,6 +141,7 @@ services:
     depends_on: [node1, node2, node3]
     environment:
       MQTTS_PORT: ${MQTTS_PORT:-}
+      DASHBOARD_PORT: ${DASHBOARD_PORT:-9880}
     volumes:
       - ./deploy/compose/haproxy.cfg:/etc/nightjar/haproxy.cfg:ro,z
     networks: [front, balancer]
@@ -144,6 +149,8 @@ services:
       - "${MQTT_PORT:-1883}:1883"
       # Compose cannot omit a port. Without TLS, this is an arbitrary loopback port that leads to no listener.
       - "${MQTTS_PORT:-127.0.0.1:}:8883"
+      # The dashboard and admin API of any working node, from this host only.
+      - "127.0.0.1:${DASHBOARD_PORT:-9880}:9880"
     # The image's default stop signal would wait for all clients to disconnect.
     stop_signal: SIGTERM
     # HAProxy is healthy while at least one node is ready.
@@ -227,7 +234,7 @@ services:
       retries: 6
 
 networks:
-  # For HAProxy and the nodes only: the nodes trust PROXY protocol headers from this network.
+  # For HAProxy and the nodes only: the nodes trust PROXY protocol and X-Forwarded-For headers from this network.
   front:
     ipam:
       config:

@@ -345,6 +345,30 @@ key = "/run/secrets/mqtts.key"
 END
 }
 
+# container_ranges SUBNET: prints ranges that cover an IPv4 subnet, except for its network address and its gateway.
+container_ranges() {
+    IFS=./ read -r a b c d prefix <<END
+$1
+END
+    bits=1
+    while [ "$bits" -lt $((32 - prefix)) ]; do
+        start=$(((c << 8 | d) + (1 << bits)))
+        echo "$a.$((b + (start >> 16))).$((start >> 8 & 255)).$((start & 255))/$((32 - bits))"
+        bits=$((bits + 1))
+    done
+}
+
+# HAProxy has no fixed address in its network. The gateway is not trusted, because connections to a node's published
+# port come from there, and any user of the host could then choose the address in the audit log.
+admin_proxies() {
+    printf '%s\n' '[admin]' 'trusted_proxies = ['
+    {
+        container_ranges "$FRONT_SUBNET"
+        [ "$FORMER_FRONT_SUBNET" = "$FRONT_SUBNET" ] || container_ranges "$FORMER_FRONT_SUBNET"
+    } | sed 's/.*/    "&",/'
+    echo ']'
+}
+
 stage_node() {
     mkdir "$work/$1"
     # The operator's own files, such as a server certificate or the password of another bridge.
@@ -367,8 +391,9 @@ stage_node() {
         stage "$1" cluster_ca "$1_certificate" "$1_key"
     fi
     {
-        # This is not in nightjar.toml, because an earlier release would reject that file.
+        # These are not in nightjar.toml, because an earlier release would reject that file.
         ! supports node.watch_config || printf '%s\n' '[node]' 'watch_config = true'
+        ! supports admin.trusted_proxies || admin_proxies
         tls_listener "$1"
     } >"$work/$1/compose.toml"
 }

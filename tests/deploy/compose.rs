@@ -141,7 +141,7 @@ fn haproxy_spreads_clients_and_passes_their_addresses(up: &Up) {
 
 fn the_admin_apis_are_reachable(up: &Up) {
     let token = format!("Authorization: Bearer {}", up.secret("nightjar_admin_token"));
-    for (_, admin) in &up.ports.nodes[..NODES.len()] {
+    for admin in up.ports.nodes[..NODES.len()].iter().map(|(_, admin)| *admin).chain([up.ports.dashboard]) {
         let api = format!("http://127.0.0.1:{admin}");
         let ready = run(up.engine.program("curl").args(["-sf", &format!("{api}/readyz")]));
         assert!(ready.contains("\"ok\":true") && ready.contains("\"cluster\""), "{ready}");

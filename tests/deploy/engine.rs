@@ -164,6 +164,7 @@ impl Drop for Engine {
 /// Ports of this machine for a compose file, by the names of its variables.
 pub(crate) struct Ports {
     pub(crate) mqtt: u16,
+    pub(crate) dashboard: u16,
     pub(crate) mosquitto: u16,
     pub(crate) prometheus: u16,
     /// The port for clients and that of the admin API, for each node.
@@ -173,11 +174,12 @@ pub(crate) struct Ports {
 impl Ports {
     pub(crate) fn free() -> Self {
         let nodes = [(); 5].map(|()| (free_port(), free_port()));
-        Self { mqtt: free_port(), mosquitto: free_port(), prometheus: free_port(), nodes }
+        Self { mqtt: free_port(), dashboard: free_port(), mosquitto: free_port(), prometheus: free_port(), nodes }
     }
 
     pub(crate) fn tell(&self, command: &mut Command) {
         command.env("MQTT_PORT", self.mqtt.to_string());
+        command.env("DASHBOARD_PORT", self.dashboard.to_string());
         command.env("MOSQUITTO_PORT", self.mosquitto.to_string());
         command.env("PROMETHEUS_PORT", self.prometheus.to_string());
         for (number, (clients, admin)) in self.nodes.iter().enumerate() {

@@ -1,5 +1,6 @@
 //! The Compose deployment without a container engine: its scripts and configuration files, run as processes.
 
+mod dashboard;
 mod recipes;
 mod secrets;
 mod stack;
@@ -119,6 +120,8 @@ fn five_nodes_survive_the_loss_of_two() {
         status["nodes"].as_array().unwrap().iter().all(votes)
     });
     no_message_is_lost(&stack, "five", || ["node1", "node2"].iter().for_each(|node| stack.kill(node)));
+    dashboard::log_in(&stack);
+    dashboard::wait_until_served_by(&stack, &ALL_FIVE[2..]);
 }
 
 #[test]
