@@ -238,10 +238,10 @@ impl Shard {
             + ROW_BYTES * rows
     }
 
-    /// Whether users, groups or roles have changed since the last freeze.
+    /// Whether users, groups or roles, or the records with dashboard accounts, have changed since the last freeze.
     #[must_use]
     pub fn has_user_changes(&self) -> bool {
-        self.users.overlay_bytes() > 0
+        self.users.overlay_bytes() + self.records.overlay_bytes() > 0
     }
 
     /// Users, groups and roles, if this is shard 0. The handle stays good when another state takes the place of this one.

@@ -153,7 +153,7 @@ impl Scheduler {
             || self.elapsed(self.last_checkpoint) >= self.core.config.checkpoint_interval
             || self.core.segments.bytes_after(&checkpointed) >= journal_limit
             || self.core.overlay_bytes.load(Ordering::Relaxed) as u64 >= CHECKPOINT_JOURNAL_BYTES
-            // A cluster node that restarts without a quorum authenticates clients with the users of its last checkpoint.
+            // A cluster node that restarts without a quorum has only the users and accounts of its last checkpoint.
             || self.core.shards[0].lock().has_user_changes()
     }
 
