@@ -3,6 +3,7 @@
 #![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
 #![allow(deprecated)]
 
+use crate::outbound::client::CloseReason;
 use crate::{BridgeSession, Broker, Handle, Limits, Listener, Worker};
 use nightjar_config::Config;
 use nightjar_flow::sequence_of;
@@ -43,6 +44,11 @@ impl Broker {
 }
 
 impl Handle {
+    /// Disconnects the consoles of operators, since the token that they used was removed.
+    pub fn close_consoles(&self) {
+        self.consoles().for_each(|client| client.close(CloseReason::Revoked));
+    }
+
     /// Announces a bridge of this broker, which may run on another node. Its session gets the queue policy of `wanted`.
     pub fn expect_bridge(&self, wanted: &BridgeSession) {
         self.expect_session(wanted, false);

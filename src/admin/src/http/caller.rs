@@ -23,6 +23,10 @@ pub(crate) enum CallerAddress {
     Node,
 }
 
+/// The remote port of a request's TCP connection, which may be a proxy's.
+#[derive(Clone, Copy)]
+pub(crate) struct PeerPort(pub(crate) u16);
+
 impl CallerAddress {
     pub(crate) fn ip(self) -> Option<IpAddr> {
         if let Self::Address(address) = self { Some(address.ip()) } else { None }

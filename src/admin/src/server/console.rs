@@ -1,6 +1,6 @@
 //! The dashboard's MQTT console: accepts a WebSocket on the admin API and hands it to the broker.
 
-use crate::http::caller::{Caller, CallerAddress};
+use crate::http::caller::{Caller, PeerPort};
 use crate::http::response::ApiError;
 use crate::state::AdminState;
 use axum::Extension;
@@ -14,18 +14,26 @@ use nightjar_platform::{net, task};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 use tungstenite::handshake::derive_accept_key;
+
+/// How long a revoked console stays open to receive its DISCONNECT packet.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Accepts a dashboard WebSocket as an MQTT client. Access rules do not apply.
 pub(crate) async fn mqtt(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
+    port: Option<Extension<PeerPort>>,
     mut request: Request,
 ) -> Result<Response<Body>, ApiError> {
-    let CallerAddress::Address(address) = caller.from else {
+    let (Some(ip), Some(Extension(PeerPort(port)))) = (caller.from.ip(), port) else {
         return Err(ApiError::invalid("WebSockets require admin.address and are not supported on the Unix socket"));
     };
+    // A proxy reports no port, so that of its own connection distinguishes the consoles of one host.
+    let address = SocketAddr::new(ip.to_canonical(), port);
     let key = websocket_key(request.headers()).ok_or_else(|| ApiError::invalid("expected a WebSocket handshake"))?;
     let Some(upgrade) = request.extensions_mut().remove::<OnUpgrade>() else {
         return Err(ApiError::invalid("this connection cannot be upgraded to a WebSocket"));
@@ -34,10 +42,8 @@ pub(crate) async fn mqtt(
     task::spawn_isolated(async move {
         // Completes after the response is sent; fails if the client does not read it.
         let Ok(upgraded) = upgrade.await else { return };
-        tokio::select! {
-            () = Arc::clone(&state).revoked(caller) => {}
-            result = relay(&state, upgraded, address) => tracing::debug!(?result, %address, "a console connection ended"),
-        }
+        let result = relay(state, caller, upgraded, address).await;
+        tracing::debug!(?result, %address, "a console connection ended");
     });
     Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
@@ -62,17 +68,20 @@ fn websocket_key(headers: &HeaderMap) -> Option<Vec<u8>> {
     key.filter(|_| upgrades && mqtt)
 }
 
-/// Copies the WebSocket frames between the browser and the broker. The browser's socket stays on this thread, which has its
-/// TLS state, and closes it on a revocation.
-async fn relay(state: &AdminState, upgraded: Upgraded, address: SocketAddr) -> io::Result<()> {
+/// Copies the WebSocket frames between the browser and the broker, until the caller's access is revoked. The browser's socket
+/// stays on this thread, which has its TLS state.
+async fn relay(state: Arc<AdminState>, caller: Caller, upgraded: Upgraded, address: SocketAddr) -> io::Result<()> {
     let (mut ours, theirs) = net::socket_pair()?;
     // The broker only reads and writes this stream, so the address family does not matter.
     let stream = OwnedFd::from(theirs).into();
     state.node.adopt(AdoptedSocket::WebSocket { stream, address, rest: Vec::new() });
     let (mut from_browser, mut to_browser) = tokio::io::split(TokioIo::new(upgraded));
     let (mut from_broker, mut to_broker) = ours.split();
+    let mut outgoing = pin!(tokio::io::copy(&mut from_broker, &mut to_browser));
     tokio::select! {
-        result = tokio::io::copy(&mut from_browser, &mut to_broker) => result.map(drop),
-        result = tokio::io::copy(&mut from_broker, &mut to_browser) => result.map(drop),
+        result = tokio::io::copy(&mut from_browser, &mut to_broker) => return result.map(drop),
+        result = &mut outgoing => return result.map(drop),
+        () = Arc::clone(&state).revoked(caller) => state.handle.close_console(address),
     }
+    task::timeout(DISCONNECT_TIMEOUT, outgoing).await.unwrap_or(Ok(0)).map(drop)
 }

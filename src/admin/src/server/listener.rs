@@ -1,7 +1,7 @@
 //! The sockets of the admin API and their limits.
 
 use crate::api::history;
-use crate::http::caller::CallerAddress;
+use crate::http::caller::{CallerAddress, PeerPort};
 use crate::http::cookie::Encrypted;
 use crate::http::response::ApiError;
 use crate::http::write_timeout::TimedWriter;
@@ -320,6 +320,9 @@ where
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(from);
         request.extensions_mut().insert(encrypted);
+        if let CallerAddress::Address(peer) = from {
+            request.extensions_mut().insert(PeerPort(peer.port()));
+        }
         // HAProxy probes with OPTIONS by default.
         if request.method() == Method::OPTIONS && HEALTH_PATHS.contains(&request.uri().path()) {
             *request.method_mut() = Method::GET;

@@ -396,14 +396,21 @@ impl Handle {
         auth.offers("http", None)
     }
 
-    /// Disconnects the consoles of operators, since the token that they used was removed.
-    pub fn close_consoles(&self) {
-        let clients = self.broker.registry.clients();
+    /// Disconnects the dashboard console with this address, because its credential was revoked.
+    #[doc(hidden)]
+    pub fn close_console(&self, address: std::net::SocketAddr) {
+        let address = nightjar_transport::ClientAddress::Ip(address);
+        let has_address = |client: &Arc<ClientHandle>| client.info.ingress.client_address == address;
+        self.consoles().filter(has_address).for_each(|client| client.close(CloseReason::Revoked));
+    }
+
+    pub(crate) fn consoles(&self) -> impl Iterator<Item = Arc<ClientHandle>> {
         // Bridges and an embedding program have the same rights, but use no token and connect through a socket pair.
-        let consoles = clients.iter().filter(|client| {
-            client.info.identity.is_operator() && client.info.ingress.transport != TransportKind::Unix
-        });
-        consoles.for_each(|client| client.close(CloseReason::Revoked));
+        self.broker
+            .registry
+            .clients()
+            .into_iter()
+            .filter(|client| client.info.identity.is_operator() && client.info.ingress.transport != TransportKind::Unix)
     }
 
     fn summary(&self, client: &Arc<ClientHandle>) -> (ClientSummary, Stored, SendStats) {
