@@ -161,3 +161,44 @@ fn a_server_with_another_name_keeps_those_of_its_machine() {
     let names = nightjar_transport::certificate::summarize(&server).unwrap().names;
     assert_eq!(names, ["broker.example.org", "localhost", "127.0.0.1", "::1"]);
 }
+
+#[test]
+fn further_devices_are_issued_and_revoked_with_the_existing_authority() {
+    use nightjar_test_support::{Broker, Connect, Stream};
+    let mut broker = Broker::prepare(&[]);
+    let dir = &broker.scratch().to_owned();
+    let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap();
+    let revoke = |dir: &Path, file: &Path| {
+        Command::new(env!("CARGO_BIN_EXE_nightjar")).args(["cert", "revoke"]).arg(dir).arg(file).output().unwrap()
+    };
+    assert!(dev(dir, &[]).status.success());
+    let authority = read("ca.crt");
+    for arguments in [&["--client", "lost"][..], &["--client", "pump"], &["--client", "../valve"], &["--force"]] {
+        let output = dev(dir, arguments);
+        assert!(output.status.success() && read("ca.crt") == authority, "{}", output_text(&output));
+    }
+    assert!(!dev(dir, &["--client", "pump"]).status.success());
+    assert!(!dev(dir, &["--client", "ca", "--force"]).status.success());
+
+    let other = tempfile::tempdir().unwrap();
+    assert!(dev(other.path(), &[]).status.success());
+    assert!(!revoke(dir, &other.path().join("client.crt")).status.success());
+    assert!(revoke(dir, &dir.join("lost.crt")).status.success());
+    broker.configure(
+        "[listeners.tls]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\ncertificate = \"{folder}/server.crt\"\n\
+         key = \"{folder}/server.key\"\nclient_ca = \"{folder}/ca.crt\"\ncrl = \"{folder}/ca.crl\"\n",
+    );
+    broker.start_with_existing_config();
+    let stream = |name: &str| {
+        let [certificate, key] = ["crt", "key"].map(|extension| read(&format!("{name}.{extension}")));
+        Stream::tcp(broker.port()).tls(&authority, Some((&certificate, &key)))
+    };
+    let mut pump = Connect::v5("pump").open_over(stream("pump"));
+    Connect::v5("valve").open_over(stream(".._valve")).ping();
+    assert!(revoke(dir, &dir.join("pump.crt")).status.success());
+    pump.expect_closed();
+    // The second revocation must keep the first.
+    assert!(
+        std::io::Read::read(&mut stream("lost"), &mut [0]).is_err_and(|error| error.to_string().contains("Revoked"))
+    );
+}

@@ -13,6 +13,8 @@ use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 /// Days of validity. Some systems reject server certificates with a longer validity.
 const VALID_DAYS: u64 = 825;
+/// A CA must outlive the certificates that it issues later.
+const AUTHORITY_VALID_DAYS: u64 = 20 * 365;
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// The date `days` after `now`, minus one day to tolerate clock differences.
@@ -93,7 +95,7 @@ impl Authority {
         }
         let mut serials = BTreeSet::from([revoked.raw_serial().to_vec()]);
         if let Some(list) = list {
-            let invalid = "the existing revocation list is not a valid PEM file of this CA";
+            let invalid = "the existing revocation list is not a valid PEM file of this CA: restore it, or delete it if the CA is new";
             let list = CertificateRevocationListDer::from_pem_slice(list.as_bytes()).map_err(|_| invalid)?;
             let (_, list) = parse_x509_crl(&list).map_err(|_| invalid)?;
             list.verify_signature(own.public_key()).map_err(|_| invalid)?;
@@ -185,6 +187,7 @@ impl Authority {
 
 fn authority_params(name: &str, now: Wall) -> Result<CertificateParams, Error> {
     let mut params = certificate_params(name, &[], now)?;
+    params.not_after = date!(now, AUTHORITY_VALID_DAYS);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
