@@ -295,8 +295,13 @@ fn change_statement(kind: Kind, name: &str, change: &AuditEntry) -> Option<State
         }
         _ => return None,
     };
-    let mut statement =
-        Statement::new(category, None, format!("The account {} {what}, from {address}.", named(account)));
+    let text = match change.method.as_str() {
+        "socket" => format!("The local user with {account} {what}, over the Unix socket."),
+        "api_key" => format!("The API key {} {what}, from {address}.", named(account)),
+        "token" => format!("A caller with {account} {what}, from {address}."),
+        _ => format!("The account {} {what}, from {address}.", named(account)),
+    };
+    let mut statement = Statement::new(category, None, text);
     (statement.at, statement.node) = (Some(change.at.to_string()), change.node.clone());
     Some(statement)
 }

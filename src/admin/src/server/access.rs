@@ -35,7 +35,13 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
         Ok(Some(caller)) => caller,
         Ok(None) if is_public => return next.run(request).await,
         Ok(None) => {
-            let text = "a token is required: Authorization: Bearer …";
+            let text = match cookie::read(request.headers()) {
+                Some(_) if !origin::is_same_origin(request.headers()) => {
+                    "the Origin header differs from the Host header: a proxy must pass Host on unchanged"
+                }
+                Some(_) => "this login has ended: log in again",
+                None => "a token is required: Authorization: Bearer …",
+            };
             return ApiError::new(StatusCode::UNAUTHORIZED, text).into_response();
         }
         Err((method, failure)) => {
