@@ -40,7 +40,8 @@ fn exit_codes_show_the_result() {
         (&["ctl", "explain", "nobody", "a/#"], 1),
         (&["ctl", "clients", "nothing"], 2),
         (&["ctl", "--url", "http://127.0.0.1:1", "status"], 7),
-        (&["ctl", "--url", "https://127.0.0.1:1", "status"], 2),
+        (&["ctl", "--url", "https://127.0.0.1:1", "status"], 7),
+        (&["ctl", "--url", "ftp://127.0.0.1:1", "status"], 2),
     ] {
         let output = run(&admin, arguments);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", text(&output));

@@ -5,6 +5,7 @@ mod checksum;
 
 use crate::http::{AdminClient, Answer, READ_TOKEN, TOKEN, bearer, cluster_of_one};
 use crate::support::{Connect, WAIT_TIMEOUT, Will, prop, wait_until};
+use crate::team::PASSWORD;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -26,7 +27,7 @@ fn entries(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
 }
 
 /// Each operation with its method and path.
-fn operations(document: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
+pub(crate) fn operations(document: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
     entries(&document["paths"]).flat_map(|(path, of)| entries(of).map(move |(method, one)| (method, path, one)))
 }
 
@@ -155,7 +156,8 @@ fn field_schema<'d>(schema: &'d Value, name: &str) -> Option<&'d Value> {
 /// Where `value` differs from `schema`. Fields that it does not describe count too.
 fn differences(document: &Value, schema: &Value, value: &Value, place: &str) -> Vec<String> {
     let schema = resolve(document, schema);
-    if schema == true {
+    // A schema with only a description allows any value.
+    if schema == true || entries(schema).all(|(keyword, _)| keyword == "description") && schema.is_object() {
         return Vec::new();
     }
     if schema["type"].is_null() && variants(schema).next().is_some() {
@@ -272,7 +274,7 @@ impl Described {
 }
 
 /// A path of the document, with the names of what the tests have made.
-fn example_of(path: &str) -> String {
+pub(crate) fn example_of(path: &str) -> String {
     let names = [
         ("{client_id}", "a"),
         ("{queue}", "a"),
@@ -284,6 +286,9 @@ fn example_of(path: &str) -> String {
         ("{user}", "u"),
         ("{group}", "g"),
         ("{role}", "r"),
+        ("{account}", "alice"),
+        ("{key}", "ci"),
+        ("{webhook}", "chat"),
     ];
     names.iter().fold(path.to_owned(), |path, (parameter, name)| path.replace(parameter, name))
 }
@@ -296,6 +301,9 @@ const MAKE: &str = r##"
     200 PUT /api/v1/users/u {"password": "p", "groups": [{"groupname": "g", "priority": 1}], "roles": [{"rolename": "r"}]}
     200 POST /api/v1/publish {"topic": "$delayed/600/later", "payload": "x", "qos": 1}
     200 GET /api/v1/topics
+    200 POST /api/v1/accounts {"name": "alice", "role": "viewer", "password": "a long password"}
+    200 POST /api/v1/api-keys {"name": "ci", "role": "operator", "expires_in_seconds": 600}
+    200 PUT /api/v1/alert-webhooks/chat {"url": "http://127.0.0.1:1/secret", "format": "slack", "severity": "critical"}
 "##;
 
 /// Other forms of answers, all changes, and their errors.
@@ -371,6 +379,20 @@ const CHANGE: &str = r##"
     200 DELETE /api/v1/roles/r
     404 DELETE /api/v1/roles/r
     200 PUT /api/v1/dynsec/file {"clients": [{"username": "v"}], "groups": [], "roles": []}
+    409 POST /api/v1/accounts {"name": "alice", "role": "viewer", "password": "a long password"}
+    422 POST /api/v1/accounts {"name": "bob", "role": "viewer", "password": "short"}
+    200 POST /api/v1/accounts {"name": "bob", "role": "viewer", "password": "a long password"}
+    200 PATCH /api/v1/accounts/bob {"role": "operator", "disabled": true}
+    204 DELETE /api/v1/accounts/bob/logins
+    200 DELETE /api/v1/accounts/bob
+    404 DELETE /api/v1/accounts/bob
+    204 DELETE /api/v1/api-keys/ci
+    404 DELETE /api/v1/api-keys/ci
+    200 POST /api/v1/alert-webhooks/chat/test
+    422 PUT /api/v1/alert-webhooks/chat {"url": "chat.example"}
+    204 DELETE /api/v1/alert-webhooks/chat
+    404 POST /api/v1/alert-webhooks/chat/test
+    422 POST /api/v1/login/password {"current_password": "a", "password": "b"}
     204 DELETE /api/v1/login
 "##;
 
@@ -425,6 +447,8 @@ fn answers_match_the_openapi_document() {
          409 POST /api/v1/cluster/nodes/{node}/replace {{}}"
     ));
     api.expect_with(&[], 200, "POST /api/v1/login", &json!({"token": TOKEN}));
+    let change = json!({"current_password": PASSWORD, "password": "another long password"});
+    api.expect_with(&api.admin.log_in("alice"), 204, "POST /api/v1/login/password", &change);
     api.expect_with(&[], 401, "GET /api/v1/status", &Value::Null);
     api.expect_with(&[bearer(READ_TOKEN)], 403, "POST /api/v1/reload", &Value::Null);
     api.expect_with(&[bearer(READ_TOKEN)], 403, "GET /api/v1/dynsec/file", &Value::Null);

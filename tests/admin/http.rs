@@ -64,6 +64,11 @@ impl AdminClient {
         admin
     }
 
+    /// Prepares a broker without starting it.
+    pub(crate) fn prepare(settings: &[&str]) -> Self {
+        Self::of(settings, Broker::prepare)
+    }
+
     #[track_caller]
     fn of(settings: &[&str], broker: impl FnOnce(&[&str]) -> Broker) -> Self {
         let port = free_port();
@@ -156,7 +161,7 @@ fn request(method: &str, path: &str, host: &str, head: &[String], body: Option<&
 }
 
 #[track_caller]
-fn read(mut stream: impl Read) -> Answer {
+pub(crate) fn read(mut stream: impl Read) -> Answer {
     let mut bytes = Vec::new();
     // The connection may be reset after the response. Only the response counts.
     let _ = stream.read_to_end(&mut bytes);

@@ -3,6 +3,9 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod access;
+mod accounts;
+mod accounts_in_a_cluster;
+mod audit;
 mod bridges;
 mod client_events;
 mod ctl;
@@ -10,8 +13,13 @@ mod document;
 mod explain;
 mod headline;
 mod http;
+mod https;
 mod lists;
 mod metrics;
+mod notifications;
+mod queues;
+mod single_sign_on;
+mod team;
 mod troubleshooting;
 
 use nightjar_test_support as support;

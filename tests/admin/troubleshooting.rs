@@ -77,12 +77,15 @@ fn a_refused_publisher_is_found_from_all_sides() {
 fn a_bridge_that_is_down_is_found_by_its_name_and_from_a_client() {
     let address = format!("bridges.hub.address=mqtt://127.0.0.1:{}", crate::support::broker::free_port());
     let admin = AdminClient::open(&[&address, r#"bridges.hub.topics=["up/# out 1"]"#]);
-    let _meter = admin.broker.v5("meter");
+    let (mut meter, mut lamp) = (admin.broker.v5("meter"), admin.broker.v5("lamp"));
+    meter.publish("up/power", "1", 1);
+    lamp.publish("hall/lamp", "on", 1);
     wait_until("it is an alert", secs(30), || kinds(&admin) == ["bridge_down"]);
     let alert = admin.get("/api/v1/alerts").json()["alerts"][0]["text"].as_str().unwrap().to_owned();
     assert_eq!(sentences(&explain(&admin, "hub"), "connection"), [&*alert]);
     let note = format!("A bridge problem may affect this client: {alert}");
     assert_eq!(sentences(&explain(&admin, "meter"), "receivers"), [note]);
+    assert!(!explain(&admin, "lamp").to_string().contains("A bridge problem"));
 }
 
 #[test]

@@ -48,10 +48,8 @@ fn a_silent_client_is_found_from_any_node() {
     let last = get(&nodes[0], "/api/v1/clients/Freezer-7")["last_message_at"].as_str().unwrap().to_owned();
     let listed = ctl(&nodes[1], &["clients", "list", "--silent", "2s", "--sort", "last-message"]);
     assert!(listed.lines().nth(1).is_some_and(|row| row.starts_with("Freezer-7") && row.contains(&last)), "{listed}");
-    assert!(
-        ctl(&nodes[0], &["explain", "Freezer-7"])
-            .contains(&format!("{last}  n3: The client published its last message."))
-    );
+    let explained = ctl(&nodes[0], &["explain", "Freezer-7"]);
+    assert!(explained.contains(&format!("n3: The client published its last message at {last}")), "{explained}");
 
     assert!(ctl(&nodes[0], &["--json", "clients", "list", "--silent", "2s"]).contains("Freezer-7"));
 
@@ -82,7 +80,7 @@ fn a_disconnected_client_is_listed_once_until_it_returns() {
     assert!(row["last_message_at"].as_str().unwrap() <= row["disconnected_at"].as_str().unwrap(), "{row}");
     assert_eq!((&row["persistent"], &row["address"]), (&json!(false), &json!("127.0.0.1")));
     assert!(ctl(&three, &["clients", "disconnected", "--within", "1h", "--search", "SENS"]).contains("sensor"));
-    assert!(ctl(&three, &["explain", "sensor"]).contains("n2: The client published its last message."));
+    assert!(ctl(&three, &["explain", "sensor"]).contains("n2: The client published its last message at"));
     assert!(!ctl(&three, &["clients", "disconnected", "--search", "other"]).contains("sensor"));
 
     let sensor = one.client(&Connect::v311("sensor"));

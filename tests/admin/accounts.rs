@@ -1,0 +1,246 @@
+//! Accounts, API keys, logins and roles on one node.
+
+use crate::document::{example_of, operations};
+use crate::http::{AdminClient, READ_TOKEN, bearer};
+use crate::support::secrets::password_line;
+use crate::support::{Connect, Stream, WAIT_TIMEOUT, wait_until};
+use crate::team::{PASSWORD, cookie_of, ok};
+use serde_json::json;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+const ROLES: [&str; 3] = ["viewer", "operator", "administrator"];
+
+#[test]
+fn every_route_accepts_exactly_its_role_and_higher_ones() {
+    let admin = AdminClient::open(&["admin.open_metrics=false"]);
+    let mut callers = vec![(0, [bearer(READ_TOKEN)])];
+    for (rank, role) in ROLES.into_iter().enumerate() {
+        admin.add_account(role, role);
+        callers.extend([(rank, admin.log_in(role)), (rank, admin.add_key(role, role))]);
+    }
+    let document = nightjar::admin::document();
+    for (method, path, operation) in operations(&document).filter(|(.., operation)| operation["x-role"] != "anyone") {
+        let needed = ROLES.iter().position(|role| operation["x-role"] == *role).unwrap();
+        let (method, target) = (method.to_uppercase(), example_of(path));
+        assert!(method == "GET" || needed > 0 || path == "/api/v1/login/password", "a viewer may {method} {path}");
+        assert_eq!(admin.ask(&method, &target, &[], None).status, 401, "{method} {path}");
+        for (rank, credential) in &callers {
+            let status = admin.ask(&method, &target, credential, None).status;
+            assert!(status != 401 && (status == 403) == (*rank < needed), "{method} {path}, {credential:?}: {status}");
+        }
+    }
+    for (rank, [header]) in &callers {
+        let fields = format!("{header}\r\nSec-WebSocket-Protocol: mqtt\r\n");
+        let (_, head) = Stream::tcp(admin.port).upgrade("/mqtt", &fields);
+        assert!(head.starts_with(if *rank == 0 { "HTTP/1.1 403" } else { "HTTP/1.1 101" }), "{head}");
+    }
+}
+
+/// The table of operations is the subject of the previous test. This one states what the table must contain.
+#[test]
+fn an_operator_cannot_change_accounts_or_destinations_or_take_a_backup() {
+    let admin = AdminClient::open(&[]);
+    let hook = json!({"address": "http://127.0.0.1:1/services/path-secret", "topics": ["t/# out 1"]});
+    ok(admin.send("PUT", "/api/v1/bridges/hook", &hook));
+    ok(admin.send("PUT", "/api/v1/alert-webhooks/chat", &json!({"url": "http://127.0.0.1:1/path-secret"})));
+    let operator = admin.add_key("ci", "operator");
+    let elsewhere = json!({"address": "http://127.0.0.1:2/"});
+    for (method, path, body) in [
+        ("POST", "accounts", json!({"name": "me", "role": "administrator", "password": PASSWORD})),
+        ("POST", "api-keys", json!({"name": "me", "role": "administrator"})),
+        ("PUT", "users/me", json!({"password": PASSWORD})),
+        ("PUT", "bridges/other", hook),
+        ("PATCH", "bridges/hook", json!({"token_file": "admin.token"})),
+        ("POST", "bridges/hook/test", json!({"settings": elsewhere})),
+        ("PUT", "alert-webhooks/chat", json!({"url": "http://127.0.0.1:2/"})),
+        ("POST", "backup", json!({})),
+    ] {
+        assert_eq!(admin.ask(method, &format!("/api/v1/{path}"), &operator, Some(&body)).status, 403, "{path}");
+    }
+    for (method, path) in [
+        ("POST", "bridges/hook/test"),
+        ("POST", "bridges/hook/pause"),
+        ("POST", "alert-webhooks/chat/test"),
+        ("GET", "bridges"),
+        ("GET", "bridges/hook/settings"),
+        ("GET", "alert-webhooks"),
+        ("GET", "config"),
+        ("GET", "config/diff"),
+        ("GET", "alerts"),
+        ("GET", "explain?about=hook"),
+        ("GET", "audit"),
+    ] {
+        let body = json!({"topic": "t/a", "payload": "1"});
+        let shown = ok(admin.ask(method, &format!("/api/v1/{path}"), &operator, Some(&body))).text();
+        assert!(!shown.contains("path-secret"), "{path}: {shown}");
+    }
+}
+
+#[test]
+fn mqtt_credentials_and_accounts_are_separate() {
+    let mut admin = AdminClient::prepare(&[]);
+    admin.broker.write("passwords", &password_line("device", PASSWORD));
+    admin.broker.configure(
+        "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n",
+    );
+    admin.broker.start_with_existing_config();
+    ok(admin.send("POST", "/api/v1/dynsec/init", &json!({"username": "root", "password": PASSWORD})));
+    admin.add_account("alice", "administrator");
+    let connect = |name| Connect::v5(name).user(name, Some(PASSWORD.as_bytes()));
+    for name in ["device", "root"] {
+        connect(name).open(&admin.broker).ping();
+        assert_eq!(admin.try_log_in(name, PASSWORD).status, 401, "{name}");
+    }
+    admin.log_in("alice");
+    assert!(connect("alice").try_open(admin.broker.port(), WAIT_TIMEOUT).is_none());
+}
+
+#[test]
+fn each_kind_of_revocation_ends_requests_and_open_streams() {
+    let admin = AdminClient::open(&[r#"admin.trusted_proxies=["127.0.0.1/32"]"#]);
+    for (number, (method, suffix, body)) in [
+        ("DELETE", "", None),
+        ("DELETE", "/logins", None),
+        ("PATCH", "", Some(json!({"disabled": true}))),
+        ("PATCH", "", Some(json!({"password": "another long password"}))),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let name = format!("user{number}");
+        admin.add_account(&name, "operator");
+        let cookie = admin.log_in(&name);
+        let streams = admin.open_streams(&cookie);
+        ok(admin.send(method, &format!("/api/v1/accounts/{name}{suffix}"), &body.unwrap_or_default()));
+        assert_eq!(admin.status_for(&cookie), 401, "{name}");
+        streams.expect_closed();
+        // Undoing the change must not revive the login.
+        if number == 0 {
+            admin.add_account(&name, "operator");
+        }
+        ok(admin.send("PATCH", &format!("/api/v1/accounts/{name}"), &json!({"disabled": false})));
+        assert_eq!(admin.status_for(&cookie), 401, "{name}");
+    }
+
+    let [ended, kept] = [(); 2].map(|()| admin.log_in("user0"));
+    let key = admin.add_key("ci", "operator");
+    let through_proxy = |[header]: &[String; 1]| [format!("{header}\r\nX-Forwarded-For: 192.0.2.7")];
+    let [of_ended, mut of_kept, of_key] = [&ended, &kept, &key].map(|one| admin.open_streams(&through_proxy(one)));
+    ok(admin.ask("DELETE", "/api/v1/login", &ended, None));
+    ok(admin.delete("/api/v1/api-keys/ci"));
+    assert_eq!([&ended, &kept, &key].map(|credential| admin.status_for(credential)), [401, 200, 401]);
+    of_ended.expect_closed();
+    of_key.expect_closed();
+    of_kept.expect_open();
+
+    ok(admin.send("PATCH", "/api/v1/accounts/user0", &json!({"role": "viewer"})));
+    assert_eq!(admin.ask("POST", "/api/v1/reload", &kept, None).status, 403);
+    of_kept.expect_closed();
+}
+
+#[test]
+fn a_password_change_needs_the_current_password_and_ends_other_logins() {
+    let admin = AdminClient::open(&[]);
+    admin.add_account("alice", "viewer");
+    let [own, other] = [(); 2].map(|()| admin.log_in("alice"));
+    let change = |current: &str| {
+        let body = json!({"current_password": current, "password": "another long password"});
+        admin.ask("POST", "/api/v1/login/password", &own, Some(&body))
+    };
+    assert_eq!(change("a wrong password").status, 403);
+    let renewed = cookie_of(&ok(change(PASSWORD)));
+    assert_eq!([&own, &other, &renewed].map(|cookie| admin.status_for(cookie)), [401, 401, 200]);
+    assert_eq!(admin.try_log_in("alice", PASSWORD).status, 401);
+    assert_eq!(admin.try_log_in("alice", "another long password").status, 200);
+}
+
+#[test]
+fn a_cookie_cannot_be_moved_to_another_owner() {
+    let admin = AdminClient::open(&[]);
+    admin.add_account("alice", "viewer");
+    admin.add_account("root", "administrator");
+    admin.log_in("root");
+    let [cookie] = admin.log_in("alice");
+    for owner in ["root", "admin.token", "admin.read_token", ""] {
+        assert_eq!(admin.status_for(&[cookie.replace(".alice", &format!(".{owner}"))]), 401, "{owner}");
+    }
+    let body = json!({"name": "admin.token", "role": "viewer", "password": PASSWORD});
+    assert_eq!(admin.send("POST", "/api/v1/accounts", &body).status, 422);
+}
+
+#[test]
+fn password_guesses_are_throttled() {
+    let admin = AdminClient::open(&[]);
+    admin.add_account("alice", "viewer");
+    let cookie = admin.log_in("alice");
+    let statuses = (0..40).map(|number| admin.try_log_in("alice", &format!("guess {number}")).status);
+    assert_eq!(statuses.into_iter().find(|status| *status != 401), Some(429));
+    assert_eq!(admin.status_for(&cookie), 200);
+    admin.broker.v5("device").ping();
+}
+
+#[test]
+fn an_api_key_expires() {
+    let admin = AdminClient::open(&[]);
+    let body = json!({"name": "ci", "role": "viewer", "expires_in_seconds": 1});
+    let key = [bearer(ok(admin.send("POST", "/api/v1/api-keys", &body)).json()["key"].as_str().unwrap())];
+    wait_until("the key expires", WAIT_TIMEOUT, || admin.status_for(&key) == 401);
+    assert!(admin.ask("GET", "/api/v1/status", &key, None).text().contains("expired"));
+}
+
+#[test]
+fn accounts_logins_and_revocations_survive_a_crash() {
+    let mut admin = AdminClient::open(&[]);
+    admin.add_account("alice", "operator");
+    let [kept, ended] = [(); 2].map(|()| admin.log_in("alice"));
+    let [key, removed] = ["ci", "old"].map(|name| admin.add_key(name, "viewer"));
+    ok(admin.delete("/api/v1/api-keys/old"));
+    ok(admin.ask("DELETE", "/api/v1/login", &ended, None));
+    for restart in [crate::support::Broker::crash, crate::support::Broker::restart] {
+        restart(&mut admin.broker);
+        assert_eq!([&kept, &ended, &key, &removed].map(|one| admin.status_for(one)), [200, 401, 200, 401]);
+        assert!(admin.audit_lines().contains(&"alice: log out: ok".to_owned()));
+    }
+}
+
+#[test]
+fn a_backup_restores_everything_but_logins() {
+    let admin = AdminClient::open(&[]);
+    admin.add_account("alice", "operator");
+    let (cookie, key) = (admin.log_in("alice"), admin.add_key("ci", "viewer"));
+    ok(admin.send("PUT", "/api/v1/alert-webhooks/chat", &json!({"url": "http://127.0.0.1:1/"})));
+    let (before, file) = (admin.audit(), admin.broker.scratch().join("backup"));
+    admin.ctl(&["backup", file.to_str().unwrap()]);
+
+    let mut restored = AdminClient::prepare(&[]);
+    let mut restore = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let output = restore.args(["store", "restore"]).arg(file).arg("--data").arg(restored.broker.data()).output();
+    assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+    restored.broker.start_again();
+    assert_eq!(restored.audit()[..before.len()], before);
+    assert_eq!([&cookie, &key, &restored.log_in("alice")].map(|one| restored.status_for(one)), [401, 200, 200]);
+    assert_eq!(restored.get("/api/v1/alert-webhooks").json()["items"][0]["name"], "chat");
+}
+
+#[test]
+fn ctl_manages_accounts_and_keys() {
+    let admin = AdminClient::open(&[]);
+    ok(admin.get("/livez"));
+    let mut add = admin.broker.ctl_command(&["account", "add", "alice", "--role", "viewer", "--stdin"]);
+    let mut add = add.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    write!(add.stdin.take().unwrap(), "{PASSWORD}\r\n").unwrap();
+    assert!(add.wait().unwrap().success());
+    admin.ctl(&["account", "role", "alice", "operator"]);
+    assert_eq!(ok(admin.try_log_in("alice", PASSWORD)).json()["role"], "operator");
+    admin.ctl(&["account", "disable", "alice"]);
+    assert_eq!(admin.try_log_in("alice", PASSWORD).status, 401);
+    admin.ctl(&["account", "enable", "alice"]);
+    admin.log_in("alice");
+    assert!(admin.ctl(&["account", "list"]).contains("operator"));
+
+    let key = admin.ctl(&["api-key", "add", "ci", "--role", "viewer", "--expires", "30d"]);
+    assert_eq!(admin.status_for(&[bearer(key.trim())]), 200);
+    assert!(!admin.ctl(&["api-key", "list"]).contains(key.trim()));
+    assert!(admin.ctl(&["audit", "API", "key"]).contains("ci"));
+}

@@ -1,0 +1,120 @@
+//! The audit log of one node.
+
+use crate::http::{AdminClient, TOKEN, bearer};
+use crate::support::{Connect, WAIT_TIMEOUT, wait_until};
+use crate::team::{PASSWORD, ok};
+use serde_json::{Value, json};
+
+#[test]
+fn an_entry_names_the_account_address_target_and_result_and_survives_a_crash() {
+    let mut admin = AdminClient::open(&["log.level=error", r#"admin.trusted_proxies=["127.0.0.1/32"]"#]);
+    admin.add_account("alice", "operator");
+    let [cookie] = admin.log_in("alice");
+    let through_proxy = [cookie, "X-Forwarded-For: 203.0.113.9, 192.0.2.7".to_owned()];
+    Connect::v5("historian").persistent().open(&admin.broker).disconnect();
+    assert_eq!(admin.ask("DELETE", "/api/v1/sessions/nobody", &through_proxy, None).status, 404);
+    assert_eq!(admin.ask("POST", "/api/v1/backup", &through_proxy, None).status, 403);
+    ok(admin.ask("DELETE", "/api/v1/sessions/historian", &through_proxy, None));
+    admin.broker.crash();
+
+    let expected = [
+        "admin.token: add account alice: ok",
+        "alice: log in: ok",
+        "alice: end session nobody: failed",
+        "alice: make a backup: denied",
+        "alice: end session historian: ok",
+    ];
+    assert_eq!(admin.audit_lines(), expected);
+    let last = admin.audit().pop().unwrap();
+    assert_eq!([&last["address"], &last["role"], &last["method"]], ["192.0.2.7", "operator", "password"]);
+    let explained = admin.ctl(&["explain", "historian"]);
+    assert!(explained.contains("The account alice deleted the session"), "{explained}");
+    ok(admin.ask("POST", "/api/v1/reload", &through_proxy, None));
+    admin.log_in("alice");
+    admin.broker.wait_log(&["admin change", "alice", "reload", "192.0.2.7"]);
+    admin.broker.wait_log(&["admin login", "alice"]);
+}
+
+#[test]
+fn only_a_trusted_proxy_can_name_the_address() {
+    let admin = AdminClient::open(&[]);
+    ok(admin.ask("POST", "/api/v1/reload", &[bearer(TOKEN), "X-Forwarded-For: 192.0.2.7".to_owned()], None));
+    assert!(admin.audit()[0]["address"].as_str().unwrap().starts_with("127.0.0.1:"));
+}
+
+#[test]
+fn no_secret_reaches_the_audit_log_or_the_log() {
+    let admin = AdminClient::open(&[]);
+    let sink = "http://127.0.0.1:1/path-hunter2?token=hunter2";
+    for (method, path, body) in [
+        ("POST", "accounts", json!({"name": "alice", "role": "viewer", "password": "hunter2-hunter2"})),
+        ("POST", "accounts", json!({"name": "bob", "role": "hunter2", "password": ["hunter2"]})),
+        ("PATCH", "accounts/alice", json!({"password": "hunter2"})),
+        ("PATCH", "accounts/alice", json!({"password": "hunter2-changed"})),
+        ("PUT", "users/device", json!({"password": "hunter2"})),
+        (
+            "POST",
+            "dynsec",
+            json!({"commands": [{"command": "setClientPassword", "username": "device", "password": "hunter2"}]}),
+        ),
+        (
+            "PUT",
+            "bridges/hub",
+            json!({"address": "mqtt://127.0.0.1:1", "topics": ["t out 1"], "username": "u", "password": "hunter2"}),
+        ),
+        ("PUT", "bridges/typo", json!({"address": "mqt://u:hunter2@127.0.0.1:1", "topics": ["t out 1"]})),
+        ("PUT", "bridges/sink", json!({"address": sink, "topics": ["t out 1"], "token": "hunter2"})),
+        ("PATCH", "bridges/sink", json!({"address": format!("{sink} with spaces")})),
+        ("PATCH", "bridges/sink", json!({"timeout": "hunter2"})),
+        ("POST", "bridges/sink/test", json!({"settings": {"token": "hunter2"}})),
+        ("PUT", "alert-webhooks/chat", json!({"url": sink, "authorization": "Bearer hunter2"})),
+        ("PUT", "alert-webhooks/typo", json!({"url": format!("{sink} with spaces")})),
+        ("POST", "alert-webhooks/chat/test", Value::Null),
+        ("POST", "publish", json!({"topic": "t", "payload": "hunter2"})),
+        ("POST", "login", json!({"username": "hunter2", "password": "alice"})),
+        ("POST", "login", json!({"token": "hunter2"})),
+    ] {
+        let before = admin.audit().len();
+        admin.send(method, &format!("/api/v1/{path}"), &body);
+        wait_until(&format!("{method} {path} is recorded"), WAIT_TIMEOUT, || admin.audit().len() > before);
+    }
+    let [key] = admin.add_key("ci", "viewer");
+    let recorded = format!("{:#}\n{}", json!(admin.audit()), admin.broker.log());
+    let leaks = |line: &&str| ["hunter2", TOKEN, &key[key.len() - 16..]].iter().any(|secret| line.contains(secret));
+    assert_eq!(recorded.lines().filter(leaks).collect::<Vec<_>>(), [""; 0]);
+}
+
+#[test]
+fn changes_by_signal_and_over_mqtt_are_recorded() {
+    let admin = AdminClient::open(&[]);
+    ok(admin.send("POST", "/api/v1/dynsec/init", &json!({"username": "root", "password": PASSWORD})));
+    let mut client = Connect::v5("tool").user("root", Some(PASSWORD.as_bytes())).open(&admin.broker);
+    let commands = json!({"commands": [{"command": "createClient", "username": "device", "password": "hunter2"}]});
+    client.publish("$CONTROL/dynamic-security/v1", commands.to_string(), 1);
+    admin.broker.reload();
+    let entry = |method: &str| admin.audit().into_iter().find(|entry| entry["method"] == method);
+    wait_until("both are recorded", WAIT_TIMEOUT, || entry("mqtt").and(entry("system")).is_some());
+    let over_mqtt = entry("mqtt").unwrap();
+    assert!(over_mqtt["account"] == "root" && over_mqtt["target"].to_string().contains("device"), "{over_mqtt}");
+    assert!(!over_mqtt.to_string().contains("hunter2"));
+    assert_eq!(entry("system").unwrap()["action"], "reload");
+}
+
+#[test]
+fn pages_contain_each_entry_once_and_a_target_stays_text() {
+    let admin = AdminClient::open(&[]);
+    let key = admin.add_key("ci", "viewer");
+    for number in 0..30 {
+        admin.delete(&format!("/api/v1/sessions/s{number}"));
+        admin.ask("DELETE", &format!("/api/v1/sessions/s{number}"), &key, None);
+    }
+    admin.delete(&format!("/api/v1/sessions/a%0Aadmin%20login%1B%5B2J{}", "x".repeat(5_000)));
+    let all = admin.list_all("/api/v1/audit?limit=1000");
+    assert_eq!((all.len(), &all), (62, &admin.list_all("/api/v1/audit?limit=7")));
+    assert_eq!(admin.list_all("/api/v1/audit?limit=7&account=ci").len(), 30);
+    assert_eq!(admin.list_all("/api/v1/audit?search=SESSION+s29").len(), 2);
+    assert!(all[0]["target"].as_str().unwrap().len() < 600);
+    for text in [admin.ctl(&["audit"]), admin.broker.log()] {
+        assert!(text.contains("xxx") && !text.contains("\nadmin login") && !text.contains('\u{1b}'), "{text}");
+    }
+}

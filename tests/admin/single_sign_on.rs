@@ -1,0 +1,110 @@
+//! Single sign-on with the tokens that a proxy passes on.
+
+use crate::http::{AdminClient, bearer};
+use crate::support::http_server::HttpServer;
+use crate::support::secrets::in_seconds;
+use crate::support::{Connect, WAIT_TIMEOUT};
+use crate::team::{Credential, ok};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use serde_json::{Value, json};
+
+/// An identity provider that issues tokens both to people and to devices.
+struct Provider {
+    server: HttpServer,
+    key: Ed25519KeyPair,
+}
+
+impl Provider {
+    fn start(seed: u8) -> Self {
+        let (server, key) = (HttpServer::start(None), Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap());
+        let discovery = json!({"issuer": server.origin, "jwks_uri": format!("{}/keys", server.origin)});
+        server.respond("/.well-known/openid-configuration", 200, discovery);
+        let jwk = json!({"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": BASE64.encode(key.public_key())});
+        server.respond("/keys", 200, json!({"keys": [jwk]}));
+        Self { server, key }
+    }
+
+    fn token(&self, changes: &Value) -> String {
+        let mut claims = json!({"iss": self.server.origin, "aud": "dashboard", "exp": in_seconds(600), "sub": "1",
+            "email": "alice@example.org", "groups": ["staff", "oncall"]});
+        claims.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        let message =
+            [json!({"alg": "EdDSA", "kid": "1"}), claims].map(|part| BASE64.encode(part.to_string())).join(".");
+        format!("{message}.{}", BASE64.encode(self.key.sign(message.as_bytes())))
+    }
+
+    fn credential(&self, changes: &Value) -> Credential {
+        [bearer(&self.token(changes))]
+    }
+
+    /// Accepts the tokens of devices, and with `sso` also those of people.
+    fn config(&self, sso: Option<&str>) -> String {
+        let issuer = &self.server.origin;
+        let sso = sso.map(|roles| format!("sso_issuer = \"{issuer}\"\nsso_audience = \"dashboard\"\n{roles}"));
+        format!(
+            "[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\n\
+             [auth]\njwt_issuer = \"{issuer}\"\njwt_discovery = true\njwt_audience = \"mqtt\"\n[admin]\n{}",
+            sso.unwrap_or_default()
+        )
+    }
+}
+
+const ROLES: &str = "sso_viewers = [\"staff\"]\nsso_operators = [\"oncall\"]\nsso_administrators = [\"root\"]\n";
+
+#[test]
+fn groups_decide_the_role_and_the_audit_log_names_the_person() {
+    let provider = Provider::start(1);
+    let admin = AdminClient::configured(&provider.config(Some(ROLES)));
+    for (groups, role) in [(json!(["staff"]), "viewer"), (json!(["root", "staff"]), "administrator")] {
+        let who = ok(admin.ask("GET", "/api/v1/login", &provider.credential(&json!({"groups": groups})), None)).json();
+        assert_eq!([&who["role"], &who["account"], &who["method"]], [role, "alice@example.org", "sso"]);
+    }
+    assert_eq!(admin.status_for(&provider.credential(&json!({"groups": ["sales"]}))), 403);
+
+    let operator = provider.credential(&json!({}));
+    assert_eq!(admin.ask("POST", "/api/v1/backup", &operator, None).status, 403);
+    // The proxy adds the token to every request of a browser, including those that a foreign page causes.
+    let foreign = [operator[0].clone(), "Origin: http://other.example".to_owned()];
+    assert_eq!(admin.ask("POST", "/api/v1/reload", &foreign, None).status, 401);
+    ok(admin.ask("POST", "/api/v1/reload", &operator, None));
+    assert_eq!(admin.audit_lines().last().unwrap(), "alice@example.org: reload: ok");
+
+    let streams = admin.open_streams(&operator);
+    admin.broker.configure(&provider.config(Some("sso_viewers = [\"staff\"]\n")));
+    admin.broker.reload();
+    streams.expect_closed();
+}
+
+#[test]
+fn tokens_of_devices_and_invalid_tokens_are_rejected() {
+    let provider = Provider::start(1);
+    let admin = AdminClient::configured(&provider.config(Some(ROLES)));
+    let connects = |changes: Value| {
+        let token = provider.token(&changes);
+        Connect::v5("c").user("1", Some(token.as_bytes())).try_open(admin.broker.port(), WAIT_TIMEOUT).is_some()
+    };
+    assert!(connects(json!({"aud": "mqtt"})) && !connects(json!({})));
+    assert_eq!(admin.status_for(&provider.credential(&json!({}))), 200);
+    for changes in [
+        json!({"aud": "mqtt"}),
+        json!({"aud": ["dashboard", "mqtt"]}),
+        json!({"aud": null}),
+        json!({"iss": "https://other.example"}),
+        json!({"exp": in_seconds(-600)}),
+        json!({"email": null}),
+    ] {
+        assert_eq!(admin.status_for(&provider.credential(&changes)), 401, "{changes}");
+    }
+    assert_eq!(admin.status_for(&Provider::start(2).credential(&json!({"iss": provider.server.origin}))), 401);
+}
+
+#[test]
+fn single_sign_on_is_off_by_default() {
+    let provider = Provider::start(1);
+    let admin = AdminClient::configured(&provider.config(None));
+    for audience in ["mqtt", "dashboard"] {
+        assert_eq!(admin.status_for(&provider.credential(&json!({"aud": audience}))), 401);
+    }
+}
