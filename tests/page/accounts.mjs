@@ -85,9 +85,29 @@ async function singleSignOn() {
   await open('#/account', 'Single sign-on');
   await inspect('single-sign-on');
   team.sso.logout_url = '/oauth2/sign_out';
+  // Without an icon, the browser requests /favicon.ico, and reports an error if the next navigation interrupts that.
+  const body = '<link rel="icon" href="data:,">';
+  await page.route('**/oauth2/sign_out', (route) => route.fulfill({ contentType: 'text/html', body }));
   await button('Log out', header).click();
   await page.waitForURL(`${base}oauth2/sign_out`);
   team.sso = null;
+}
+
+async function failedSignOn() {
+  await loginPage();
+  team.sso = { scope: 'read', role: 'viewer', account: 'viewer@example.com', method: 'sso', logout_url: null };
+  await page.reload();
+  await header.getByText(team.sso.account).waitFor();
+  team.sso = null;
+  await main.getByText('Your single sign-on session has ended.').waitFor();
+
+  for (const [status, error] of [[403, `${ODD.markup} has no role`], [401, 'single sign-on failed: wrong audience']]) {
+    await page.route('**/api/v1/status', (route) => route.fulfill({ status, json: { error } }));
+    await page.reload();
+    await main.getByText(`Failed: ${error}`).waitFor();
+    await inspect(`single-sign-on-${status}`);
+    await page.unroute('**/api/v1/status');
+  }
 }
 
 /** Each page with a text that it shows, the actions of an operator, and the further actions of an administrator. */
@@ -227,4 +247,4 @@ async function notifications() {
   await row('oncall').waitFor({ state: 'detached' });
 }
 
-await run('accounts and roles', [loginForm, ownPassword, singleSignOn, roles, accounts, apiKeys, auditLog, notifications]);
+await run('accounts and roles', [loginForm, ownPassword, singleSignOn, failedSignOn, roles, accounts, apiKeys, auditLog, notifications]);

@@ -19,6 +19,8 @@ export const METHODS = { token: 'Token', password: 'Password', api_key: 'API key
 
 /** @type {Login | null} */
 let current = null;
+/** Whether the most recent login came from a single sign-on proxy. */
+let wasSignedOn = false;
 /** @type {Promise<unknown>} */
 let passwordChange = Promise.resolve();
 
@@ -40,6 +42,7 @@ export const may = (role) => current !== null && ROLES.indexOf(current.role) >= 
 export function setLogin(login) {
   // During a rolling upgrade, a node of the previous release reports only a scope.
   current = login && { role: login.scope === 'read' ? 'viewer' : 'administrator', account: null, method: 'token', logout_url: null, ...login };
+  if (current) wasSignedOn = current.method === 'sso';
   for (const role of ROLES) document.body.classList.toggle(`is-${role}`, may(role));
   byId('account').hidden = !current;
   byId('read-only').hidden = current?.role !== 'viewer';
@@ -61,6 +64,17 @@ export async function logOut() {
   }
   await api('login', { method: 'DELETE' });
   location.reload();
+}
+
+/** Tells a user of single sign-on why the login page is shown. */
+function signOnNotice() {
+  const notice = outcome();
+  if (wasSignedOn) notice.warn('Your single sign-on session has ended. Reload the page to sign in again.');
+  // The login endpoint is public and ignores a rejected token, so only another endpoint reports the reason.
+  api('status', { expects401: true }).catch((error) => {
+    if (error.status === 403 || error.message.startsWith('single sign-on')) notice.show(visible(error.message), true);
+  });
+  return notice.element;
 }
 
 /**
@@ -85,7 +99,7 @@ export function loginPage(root, onLoggedIn) {
     return { body: { token: password.input.value.trim() }, refusal: 'enter the account that this password belongs to' };
   }
 
-  const content = [h('h1', {}, 'Log in to Nightjar'), account.element, password.element,
+  const content = [h('h1', {}, 'Log in to Nightjar'), signOnNotice(), account.element, password.element,
     h('p', { class: 'divider' }, 'or, without an account'), token.element, button, result.element];
   root.append(actionForm({ class: 'panel login', method: 'post' }, content, button, result, async () => {
     const { body, refusal } = credentials();
