@@ -191,7 +191,7 @@ function showHealth(attention) {
   say(health, `${sign(now.mark)} ${now.short}`);
   health.setAttribute('aria-label', now.short + now.rest);
   // Whatever a screen does not find may be there. The overview says so in its headline.
-  const silent = attention.missing.map((node) => `${node.node} ${node.why}`).join(', ');
+  const silent = attention.missing.map((node) => `${node.node} ${node.why}`).sort().join(', ');
   unheard.hidden = !silent || screen.title === 'Overview';
   say(unheard, unheard.hidden ? '' : visible(`Data is incomplete: ${silent}.`));
   avoidNodes(attention.missing.map((node) => node.node)).then(localNode).then((node) => say(where, node ? `on ${visible(node)}` : ''), () => {});

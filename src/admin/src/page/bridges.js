@@ -9,11 +9,11 @@ import { confirm, facts, field, h, name, outcome, panel, run, say, table } from 
 
 const STATES = {
   connecting: ['…', 'is-warn'], connected: ['✓', 'is-good'], waiting: ['✕', 'is-bad'], idle: ['–', ''], paused: ['!', 'is-warn'],
-  draining: ['!', 'is-warn'], drained: ['–', ''], ended: ['✕', 'is-bad'], elsewhere: ['–', ''],
+  draining: ['!', 'is-warn'], drained: ['–', ''], ended: ['✕', 'is-bad'], elsewhere: ['!', 'is-warn'],
 };
 
 /** Labels for the states whose names do not explain themselves. */
-const STATE_LABELS = { waiting: 'Waiting to reconnect', ended: 'Stopped', elsewhere: 'On another node' };
+const STATE_LABELS = { waiting: 'Waiting to reconnect', ended: 'Stopped', elsewhere: 'On no reachable node' };
 
 /** A state as a word with its sign. */
 function stateOf(bridge) {

@@ -148,7 +148,7 @@ export function client(root, id) {
       ['Type', its.persistent ? 'persistent: survives client and broker restarts' : 'transient: deleted on disconnect'],
       ...(c ? [['Resumed on connect', its.present ? 'yes' : 'no']] : []),
       ['Expires', its.persistent ? ends(its) : 'on disconnect'],
-      ['Queued', `${count(its.queued)} messages, ${bytes(its.queued_bytes)}`],
+      ['Queued', `${count(its.queued)} message${its.queued === 1 ? '' : 's'}, ${bytes(its.queued_bytes)}`],
     ]);
     const lastWords = (c || s).will;
     will.update([...(lastWords ? plain(lastWords) : [['Last will', 'none']]), ...(s?.will_due ? [['Scheduled for publication', ago(s.will_due)]] : [])]);
