@@ -128,7 +128,7 @@ enum Command {
     },
     /// Inspect and control a running broker
     #[command(after_help = CTL_EXAMPLES)]
-    Ctl(ctl::Ctl),
+    Ctl(Box<ctl::Ctl>),
     /// Check the health of a running broker; exit with code 0 if it is ready
     #[command(after_help = HEALTH_EXAMPLES)]
     Health(health::Health),
@@ -236,7 +236,7 @@ pub fn main() -> ExitCode {
         }
         Command::CheckConfig { settings, effective } => check_config(&settings.into_sources(environment), effective),
         Command::Version => print(&format!("nightjar {}\n", env!("CARGO_PKG_VERSION"))),
-        Command::Ctl(ctl) => ctl::run(ctl, environment),
+        Command::Ctl(ctl) => ctl::run(*ctl, environment),
         Command::Health(health) => health::run(health, environment),
         Command::Completions { shell } => {
             let mut script = Vec::new();

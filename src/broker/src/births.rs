@@ -26,17 +26,23 @@ pub(crate) fn is_birth(topic: &str) -> bool {
 #[derive(Default)]
 pub(crate) struct Births(Mutex<Stored>);
 
+struct Birth {
+    /// The key in `by_age`.
+    number: u64,
+    arrived: Wall,
+    payload: Arc<[u8]>,
+}
+
 #[derive(Default)]
 struct Stored {
-    /// The number, arrival time and payload of each topic's message.
-    by_topic: HashMap<Arc<str>, (u64, Wall, Arc<[u8]>)>,
+    by_topic: HashMap<Arc<str>, Birth>,
     by_age: BTreeMap<u64, Arc<str>>,
     bytes: usize,
 }
 
 impl Stored {
     fn remove(&mut self, topic: &str) {
-        if let Some((number, _, payload)) = self.by_topic.remove(topic) {
+        if let Some(Birth { number, payload, .. }) = self.by_topic.remove(topic) {
             self.by_age.remove(&number);
             self.bytes -= ENTRY_BYTES + topic.len() + payload.len();
         }
@@ -54,7 +60,7 @@ impl Births {
         }
         let number = stored.by_age.last_key_value().map_or(0, |(last, _)| last + 1);
         stored.by_age.insert(number, Arc::clone(topic));
-        stored.by_topic.insert(Arc::clone(topic), (number, now, payload.into()));
+        stored.by_topic.insert(Arc::clone(topic), Birth { number, arrived: now, payload: payload.into() });
         stored.bytes += ENTRY_BYTES + topic.len() + payload.len();
         while stored.bytes > MAX_BYTES
             && let Some(oldest) = stored.by_age.first_key_value().map(|(_, topic)| Arc::clone(topic))
@@ -64,7 +70,7 @@ impl Births {
     }
 
     pub(crate) fn last(&self, topic: &str) -> Option<(Wall, Arc<[u8]>)> {
-        self.0.lock().by_topic.get(topic).map(|(_, at, payload)| (*at, Arc::clone(payload)))
+        self.0.lock().by_topic.get(topic).map(|birth| (birth.arrived, Arc::clone(&birth.payload)))
     }
 }
 
