@@ -68,6 +68,14 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             let existing = if *new_authority { None } else { load_authority(dir, "ca", "crt")? };
             match (existing, client) {
                 (Some(authority), Some(client)) if name.is_empty() => add_device(dir, &authority, client, *force),
+                (None, Some(client)) if !*new_authority => {
+                    eprintln!(
+                        "note: {} has no CA, so a new one signs client.crt for {}",
+                        dir.display(),
+                        escape(client)
+                    );
+                    make_dev_certificates(dir, None, name, Some(client), *force)
+                }
                 (existing, client) => make_dev_certificates(dir, existing, name, client.as_deref(), *force),
             }
         }

@@ -156,7 +156,7 @@ fn a_password_change_needs_the_current_password_and_ends_other_logins() {
 }
 
 #[test]
-fn a_cookie_cannot_be_moved_to_another_owner() {
+fn nobody_can_pass_for_another_owner() {
     let admin = AdminClient::open(&[]);
     admin.add_account("alice", "viewer");
     admin.add_account("root", "administrator");
@@ -165,8 +165,10 @@ fn a_cookie_cannot_be_moved_to_another_owner() {
     for owner in ["root", "admin.token", "admin.read_token", ""] {
         assert_eq!(admin.status_for(&[cookie.replace(".alice", &format!(".{owner}"))]), 401, "{owner}");
     }
-    let body = json!({"name": "admin.token", "role": "viewer", "password": PASSWORD});
-    assert_eq!(admin.send("POST", "/api/v1/accounts", &body).status, 422);
+    for (name, status) in [("admin.token", 422), ("Root", 409)] {
+        let body = json!({"name": name, "role": "viewer", "password": PASSWORD});
+        assert_eq!(admin.send("POST", "/api/v1/accounts", &body).status, status, "{name}");
+    }
 }
 
 #[test]

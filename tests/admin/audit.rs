@@ -65,6 +65,8 @@ fn no_secret_reaches_the_audit_log_or_the_log() {
         ("PUT", "bridges/typo", json!({"address": "mqt://u:hunter2@127.0.0.1:1", "topics": ["t out 1"]})),
         ("PUT", "bridges/sink", json!({"address": sink, "topics": ["t out 1"], "token": "hunter2"})),
         ("PATCH", "bridges/sink", json!({"address": format!("{sink} with spaces")})),
+        ("PATCH", "bridges/sink", json!({"address": sink.replace("path", "other"), "token": "hunter2-changed"})),
+        ("PATCH", "bridges/sink", json!({"headers": ["X-Key: hunter2"]})),
         ("PATCH", "bridges/sink", json!({"timeout": "hunter2"})),
         ("POST", "bridges/sink/test", json!({"settings": {"token": "hunter2"}})),
         ("PUT", "alert-webhooks/chat", json!({"url": sink, "authorization": "Bearer hunter2"})),
@@ -79,6 +81,7 @@ fn no_secret_reaches_the_audit_log_or_the_log() {
         wait_until(&format!("{method} {path} is recorded"), WAIT_TIMEOUT, || admin.audit().len() > before);
     }
     let [key] = admin.add_key("ci", "viewer");
+    admin.broker.wait_log(&["admin change", "add API key"]);
     let recorded = format!("{:#}\n{}", json!(admin.audit()), admin.broker.log());
     let leaks = |line: &&str| ["hunter2", TOKEN, &key[key.len() - 16..]].iter().any(|secret| line.contains(secret));
     assert_eq!(recorded.lines().filter(leaks).collect::<Vec<_>>(), [""; 0]);
@@ -112,9 +115,22 @@ fn pages_contain_each_entry_once_and_a_target_stays_text() {
     let all = admin.list_all("/api/v1/audit?limit=1000");
     assert_eq!((all.len(), &all), (62, &admin.list_all("/api/v1/audit?limit=7")));
     assert_eq!(admin.list_all("/api/v1/audit?limit=7&account=ci").len(), 30);
-    assert_eq!(admin.list_all("/api/v1/audit?search=SESSION+s29").len(), 2);
+    assert_eq!(admin.list_all("/api/v1/audit?search=delete+SESSION+s29").len(), 2);
     assert!(all[0]["target"].as_str().unwrap().len() < 600);
+    admin.broker.wait_log(&["admin change", "xxx"]);
     for text in [admin.ctl(&["audit"]), admin.broker.log()] {
         assert!(text.contains("xxx") && !text.contains("\nadmin login") && !text.contains('\u{1b}'), "{text}");
     }
+}
+
+#[test]
+fn a_change_of_a_bridge_records_the_old_values_and_reports_the_new_address() {
+    let (admin, remote) = (AdminClient::open(&[]), crate::support::Broker::start());
+    let old = format!("mqtt://127.0.0.1:{}", remote.port());
+    ok(admin.send("PUT", "/api/v1/bridges/hub", &json!({"address": old, "topics": ["sensors/# out 1"]})));
+    wait_until("it connects", WAIT_TIMEOUT, || admin.get("/api/v1/bridges/hub").json()["state"] == "connected");
+    let typos = json!({"address": "mqtt://127.0.0.1:1", "topics": ["sensor/# out 1"]});
+    assert_eq!(ok(admin.send("PATCH", "/api/v1/bridges/hub", &typos)).json()["address"], typos["address"]);
+    let detail = admin.audit().pop().unwrap()["detail"].as_str().unwrap().to_owned();
+    assert!(detail.contains(&old) && detail.contains(r#"topics was ["sensors/# out 1"], is now"#), "{detail}");
 }

@@ -52,10 +52,12 @@ fn a_cluster_reports_an_alert_once_although_the_sending_node_fails() {
     remote.start_again();
     wait_for_event(&server, "bridge_down", "cleared");
     assert_eq!(states(&server, "bridge_down"), ["began", "cleared"]);
-    let logs = [&first, &second, &third].map(|node| node.broker.log()).concat();
-    for message in ["alert began", "alert cleared"] {
-        assert_eq!(logs.lines().filter(|line| line.contains(message) && line.contains("bridge_down")).count(), 1);
-    }
+    let count = |message| {
+        let logs = [&first, &second, &third].map(|node| node.broker.log()).concat();
+        logs.lines().filter(|line| line.contains(message) && line.contains("bridge_down")).count()
+    };
+    wait_until("the log is written", SLOW_TIMEOUT, || count("alert cleared") > 0);
+    assert_eq!(["alert began", "alert cleared"].map(count), [1, 1]);
 }
 
 #[test]
@@ -92,6 +94,7 @@ fn a_failed_notification_is_retried_after_a_crash() {
     let file = admin.broker.data().join("alert-notices.json");
     wait_until("the notice is saved", SLOW_TIMEOUT, || file.exists());
     assert_eq!(admin.get("/api/v1/alert-webhooks").json()["items"][0]["last_error"], "status 500");
+    admin.broker.wait_log(&["alert began"]);
     admin.broker.kill();
     server.respond("/hook", 200, "");
     let failed = events(&server, "bridge_down").len();

@@ -7,6 +7,7 @@ use clap::Args;
 const COLUMNS: &[(&str, &str)] = &[
     ("AT", "/at"),
     ("ACCOUNT", "/account"),
+    ("METHOD", "/method"),
     ("ADDRESS", "/address"),
     ("ACTION", "/action"),
     ("TARGET", "/target"),

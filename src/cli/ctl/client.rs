@@ -306,6 +306,9 @@ fn error_answer(status: StatusCode, value: &Value) -> Failure {
     if text.is_empty() {
         text = format!("the broker returned HTTP {status}");
     }
+    if status == StatusCode::UNAUTHORIZED {
+        text += "\nPass an API key, or this node's admin token, with --token-file";
+    }
     let code = match status {
         StatusCode::NOT_FOUND => NOT_FOUND,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => REFUSED,

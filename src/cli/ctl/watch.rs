@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn durations_need_a_unit() {
         assert_eq!(parse_duration("10m"), Ok(Duration::from_secs(600)));
-        for wrong in ["", "10", "s", "0s", "-1s", "1d"] {
+        for wrong in ["", "10", "s", "0s", "-1s", "1y"] {
             assert!(parse_duration(wrong).is_err(), "{wrong}");
         }
     }

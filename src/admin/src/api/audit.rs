@@ -52,6 +52,11 @@ impl Reader {
     }
 }
 
+/// Released logs name deletions `end` or `remove`, whereas the commands and buttons say `delete`.
+fn synonyms(action: &str) -> &'static str {
+    if ["end ", "remove "].iter().any(|verb| action.starts_with(verb)) { "delete remove" } else { "" }
+}
+
 /// Returns a page of the audit log.
 pub(crate) async fn entries(
     State(state): State<Arc<AdminState>>,
@@ -63,7 +68,7 @@ pub(crate) async fn entries(
     let words = Search::new(query.search.as_deref().unwrap_or_default());
     let is_selected = |entry: &AuditEntry| {
         query.account.as_ref().is_none_or(|account| account.is_empty() || *account == entry.account)
-            && words.matches(&[&entry.action, &entry.target, &entry.address])
+            && words.matches(&[&entry.action, synonyms(&entry.action), &entry.target, &entry.address])
     };
     let mut items: Vec<AuditEntry> = Vec::new();
     if ends.is_none() {

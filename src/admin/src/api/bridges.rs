@@ -13,7 +13,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::Page;
-use nightjar_config::internal::ShownSetting;
+use nightjar_config::internal::{ShownSetting, mask_http_paths};
 use nightjar_mqtt::topic;
 use nightjar_platform::task;
 use serde::{Deserialize, Serialize};
@@ -140,8 +140,16 @@ pub(crate) async fn map_topic(
 const SETTLE_INTERVAL: Duration = Duration::from_millis(20);
 const SETTLE_ROUNDS: u32 = 150;
 
-/// Applies a change and returns the bridge's new status. The audit log shows `summary`, without values, which may be
-/// secrets.
+/// Lists the settings that differ, with values that a viewer may see, so that a mistake can be undone from the audit log.
+fn describe_changes(old: &[ShownSetting], new: &[ShownSetting]) -> String {
+    let describe = |new: &ShownSetting| {
+        let old = old.iter().find(|old| old.key == new.key && old.value != new.value)?;
+        Some(mask_http_paths(&format!("; {} was {}, is now {}", new.key, old.value, new.value)))
+    };
+    new.iter().filter(|setting| !setting.is_secret).filter_map(describe).collect()
+}
+
+/// Applies a change and returns the bridge's new status. `summary` has no values, which may be secrets.
 async fn apply_change(
     state: &AdminState,
     caller: &Caller,
@@ -150,11 +158,14 @@ async fn apply_change(
     change: BridgeChange,
 ) -> ApiResult<BridgeStatus> {
     caller.audit_detail(summary);
+    let settings = || state.node.bridge_settings(name).unwrap_or_default();
+    let old = settings();
     state.node.change_bridge(name, change).await?;
+    caller.audit_detail(format!("{summary}{}", describe_changes(&old, &settings())));
     state.mark(format!("bridge {name}: {summary}"));
     let mut status = state.node.bridge(name);
     for _ in 0..SETTLE_ROUNDS {
-        if status.as_ref().is_none_or(BridgeStatus::follows_mode) {
+        if status.as_ref().is_none_or(|status| status.follows_mode() && !status.shows_old_address()) {
             break;
         }
         task::sleep(SETTLE_INTERVAL).await;

@@ -96,7 +96,7 @@ pub(crate) async fn messages(
     Query(page): Query<PageQuery>,
 ) -> ApiResult<QueuedMessages> {
     let read = state.handle.queue_page(&name, decode_cursor(&page)?, page.limit()).await.map_err(unavailable)?;
-    let missing = "queue: only persistent sessions, bridges and shared subscriptions have a stored queue";
+    let missing = "queue: expected the client ID of a persistent session, $bridge/NAME or $share/GROUP/FILTER";
     let read = read.ok_or_else(|| ApiError::not_found(missing))?;
     let view = |entry: &StoredEntry| QueuedMessage {
         sequence: entry.sequence,

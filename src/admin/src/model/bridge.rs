@@ -95,6 +95,12 @@ impl BridgeStatus {
             _ => true,
         }
     }
+
+    /// Whether the status still describes a connection, or an attempt, to an address that is no longer configured.
+    pub(crate) fn shows_old_address(&self) -> bool {
+        let is_dialing = matches!(self.state, "connected" | "connecting" | "waiting");
+        is_dialing && self.address.as_ref().is_some_and(|address| !self.addresses.contains(address))
+    }
 }
 
 /// A bridge's queue of outgoing messages.

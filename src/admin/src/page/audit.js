@@ -56,7 +56,7 @@ export function auditLog(root, _rest, parameters) {
     ],
     columns: [
       { title: 'Time', value: (/** @type {Entry} */ row) => ({ text: fullTime(row.at), mark: 'nowrap' }) },
-      { title: 'Account', value: (/** @type {Entry} */ row) => wrapped(row.account) },
+      { title: 'Account', value: (/** @type {Entry} */ row) => wrapped(row.method === 'api_key' ? `${row.account} (API key)` : row.account) },
       { title: 'Action', value: (/** @type {Entry} */ row) => ({ text: visible(row.action), mark: 'words' }) },
       { title: 'Target', value: (/** @type {Entry} */ row) => wrapped(row.target) },
       { title: 'Result', value: (/** @type {Entry} */ row) => RESULTS[row.result] ?? visible(row.result) },

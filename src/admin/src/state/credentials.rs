@@ -43,7 +43,7 @@ impl AdminState {
         let person = signed_on.map_err(|why| unauthorized(format!("single sign-on failed: {why}")))?;
         let role = self.access.load().role_of_groups(&person.groups).ok_or_else(|| {
             let text = format!(
-                "{} has no role: none of the token's {} groups is in admin.sso_viewers, admin.sso_operators or \
+                "{} has no role: none of the token's groups ({} in all) is in admin.sso_viewers, admin.sso_operators or \
                  admin.sso_administrators",
                 person.name,
                 person.groups.len()

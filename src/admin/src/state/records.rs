@@ -89,8 +89,14 @@ impl AdminState {
 
     /// Stores a record that must not exist yet.
     pub(crate) async fn create<T: Stored>(&self, name: &str, value: T) -> Result<(), ApiError> {
-        let exists = || ApiError::new(StatusCode::CONFLICT, format!("the {} {name} already exists", T::KIND));
-        self.update(name, |old: Option<T>| if old.is_some() { Err(exists()) } else { Ok(Some(value)) }).await.map(drop)
+        // Names that differ only in case would be confused in the audit log.
+        let create = |_| match self.list::<T>().into_iter().find(|(other, _)| other.eq_ignore_ascii_case(name)) {
+            Some((other, _)) => {
+                Err(ApiError::new(StatusCode::CONFLICT, format!("the {} {other} already exists", T::KIND)))
+            }
+            None => Ok(Some(value)),
+        };
+        self.update(name, create).await.map(drop)
     }
 
     /// Removes a record that must exist.
