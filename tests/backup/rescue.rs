@@ -96,5 +96,6 @@ fn tables_that_are_gone_are_damage() {
     broker.checkpoint();
     broker.terminate();
     fs::remove_dir_all(broker.data().join("sled")).unwrap();
-    assert!(rescue(&broker.data()).0.contains("rows are lost"));
+    let damage = format!("{:?}", of_type(&parse(&rescue(&broker.data()).0), "damage"));
+    assert!(damage.contains("rows are lost"), "{damage}");
 }

@@ -13,7 +13,7 @@ use crate::files::{DiskFiles, Files, FolderLock};
 use crate::group_log::{Content, Log, read_payloads};
 use crate::open::RecoveredStore;
 use crate::record::{Entry, EntryKind, Part, u64_at};
-use crate::recovery::{GroupScan, list_segments};
+use crate::recovery::{GroupScan, ROWS_ARE_LOST, list_segments};
 use crate::sled::{SledEngine, wait_until_closed};
 use crate::table_engine::{FolderIdentity, MemoryEngine, TableEngine};
 use crate::{Store, StoreError};
@@ -140,8 +140,8 @@ impl Contents {
             shards.push(Shard::load_readable(ShardId(number), &tables, &mut damaged));
         }
         rescue.damage.extend(tables.gaps.take().into_iter().map(damage_of_tables));
-        if rescue.damage.is_empty() {
-            // All that is there can be read, but not all is there.
+        // Missing rows cause no read error, or only errors about the rows that depend on them.
+        if rescue.damage.is_empty() || refusal.to_string().contains(ROWS_ARE_LOST) {
             rescue.damage.push(Damage { file: folder.to_owned(), offset: 0, what: refusal.to_string() });
         }
         let known = rescue.damage.len();

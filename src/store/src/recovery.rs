@@ -359,6 +359,9 @@ impl GroupScan {
     }
 }
 
+/// Part of the error for tables that are older than the journal's beginning.
+pub(crate) const ROWS_ARE_LOST: &str = "rows are lost";
+
 /// Completes the last checkpoint or snapshot of a group if a crash has interrupted it. Returns the applied state of its
 /// rows.
 fn finish_checkpoint(
@@ -394,7 +397,7 @@ fn finish_checkpoint(
     let index = state.point.index;
     if index < start_index {
         return Err(damaged(format!(
-            "the database has shard {id} up to {index}, but the journal starts at {start_index}: rows are lost"
+            "the database has shard {id} up to {index}, but the journal starts at {start_index}: {ROWS_ARE_LOST}"
         )));
     }
     Ok(state)
