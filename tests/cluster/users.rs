@@ -242,7 +242,11 @@ fn every_node_logs_a_change_that_is_done_after_its_answer() {
     for node in 0..3 {
         cluster[node].wait_log(&["users changed", "user sender, disabled true"]);
         let log = cluster[node].log();
-        let lines: Vec<&str> = log.lines().filter(|line| line.contains("user device, disabled true")).collect();
+        let (requests, lines): (Vec<&str>, Vec<&str>) = log
+            .lines()
+            .filter(|line| line.contains("user device, disabled true"))
+            .partition(|line| line.contains("admin change"));
+        assert!(requests.iter().all(|line| line.contains("result=\"unknown\"")), "{requests:?}");
         assert!(
             lines.len() == usize::from(is_done) && lines.iter().all(|line| line.contains("users changed")),
             "{lines:?}"

@@ -89,7 +89,7 @@ fn entries(
     };
     if let Some(parts) = notes.parts {
         let entry = |(action, target, detail): (&str, String, Option<String>)| {
-            let result = if detail.is_some() { AuditResult::Failed } else { result };
+            let result = detail.as_deref().map_or(result, AuditResult::of_error);
             AuditEntry { target, result, detail, ..state.audit_entry(caller, action) }
         };
         return parts.into_iter().map(entry).collect();

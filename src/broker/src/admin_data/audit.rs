@@ -14,6 +14,8 @@ use std::sync::Arc;
 
 /// Longer texts are truncated, which bounds the size of the log.
 const MAX_TEXT_BYTES: usize = 512;
+/// Ends the error of a command that was not committed in time.
+const MAY_BE_APPLIED: &str = "may still be applied";
 /// One dynamic security request gets at most this many entries, so that a bulk load does not displace the log.
 const MAX_COMMAND_ENTRIES: usize = 100;
 
@@ -90,6 +92,14 @@ pub struct AuditEntry {
     pub result: AuditResult,
     /// The error, or the names of the changed settings. `null` if there is nothing to add.
     pub detail: Option<String>,
+}
+
+impl AuditResult {
+    /// The result of a command that was answered with this error.
+    #[must_use]
+    pub fn of_error(error: &str) -> Self {
+        if error.ends_with(MAY_BE_APPLIED) { Self::Unknown } else { Self::Failed }
+    }
 }
 
 impl AuditEntry {

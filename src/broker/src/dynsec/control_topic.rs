@@ -68,7 +68,7 @@ async fn record_changes(broker: &Broker, client: &ClientHandle, commands: &[Aske
     let user = client.info.identity.user.as_deref().map(nightjar_auth::shown_user).unwrap_or(&client.client_id);
     let address = client.info.ingress.client_address.to_string();
     let entry = |(action, target, detail): (&str, String, Option<String>)| {
-        let result = if detail.is_some() { AuditResult::Failed } else { AuditResult::Ok };
+        let result = detail.as_deref().map_or(AuditResult::Ok, AuditResult::of_error);
         let entry = AuditEntry { target, result, detail, ..new_entry(broker, user, "mqtt", &address, action) };
         (AuditLog::Changes, entry.bounded())
     };
