@@ -1,7 +1,7 @@
 //! Compares configurations: those of two nodes, and the versions before and after a reload.
 
 use crate::effective::{all_settings, needs_restart};
-use crate::internal::{Bridge, Config, Listener, Loaded};
+use crate::internal::{Bridge, Config, Listener, Loaded, Stream};
 use crate::names::manual_name;
 use crate::sink_address::mask_http_paths;
 use crate::value::network::Secret;
@@ -103,13 +103,14 @@ impl Config {
                 .describe_all(),
             );
         }
+        defaults.extend(self.streams.iter().flat_map(|stream| Stream::defaults(&stream.name).describe()));
         let defaults: BTreeMap<_, _> = defaults.into_iter().map(|setting| (setting.key, setting.value)).collect();
         let changed =
             all_settings(self).into_iter().filter(|setting| defaults.get(&setting.key) != Some(&setting.value));
         changed.map(|setting| (setting.key, setting.value, setting.role)).collect()
     }
 
-    /// The values that should be equal on all nodes, with one entry for each listener and bridge. Defaults are omitted, so
+    /// The values that should be equal on all nodes, with one entry for each named table. Defaults are omitted, so
     /// releases with different settings agree. Settings that need a restart have their values from `started`.
     #[must_use]
     pub fn shared_values(&self, started: &Self) -> BTreeMap<String, SharedValue> {

@@ -175,11 +175,15 @@ fn lost_settings(loaded: &internal::Loaded, kept: &internal::Config) -> Vec<Conf
         bridge.queue_overflow = internal::BridgeOverflow(None);
     }
     let Changes { applied, needs_restart, fixed } = config.changes(kept);
+    // A missing stream is reported as its table, but only settings have an origin.
+    let is_lost = |stream: &&internal::Stream| !kept.streams.iter().any(|other| other.name == stream.name);
+    let streams = config.streams.iter().filter(is_lost).flat_map(internal::Stream::describe);
+    let streams = streams.map(|setting| setting.key).collect();
     let error = |key: String| {
         let origin = loaded.origins.get(&key)?.clone();
         Some(ConfigError { origin: Some(origin), key, problem: PROBLEM.to_owned() })
     };
-    [applied, needs_restart, fixed].into_iter().flatten().filter_map(error).collect()
+    [applied, needs_restart, fixed, streams].into_iter().flatten().filter_map(error).collect()
 }
 
 /// A configuration with the origin of its values.
@@ -294,6 +298,16 @@ mod tests {
         for (setting, is_valid) in [("mqtt.max_qos=1", true), ("mqtt.max_qos=x", false), ("node.workers=1", false)] {
             assert_eq!(loaded.clone().complete(&sources(setting)).is_ok(), is_valid, "{setting}");
         }
+    }
+
+    #[test]
+    fn streams_are_restored_from_the_sources() {
+        let loaded = load(&["streams.a.topics=a/#"]);
+        let sources = Sources { set: vec!["streams.a.topics=a/#".to_owned()], ..Sources::default() };
+        assert!(Config::load(&sources).is_err_and(|errors| errors.to_string().contains("topics: config::Config")));
+        let released = Loaded::from_internal(loaded.clone());
+        assert_eq!(released.clone().complete(&sources).expect("the same sources").config, loaded.config);
+        assert!(released.complete(&Sources::default()).is_err());
     }
 
     #[test]

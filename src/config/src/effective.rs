@@ -8,10 +8,11 @@ use super::listener::{self, Listener};
 use super::names::{manual_name, older_names};
 use super::preset::Preset;
 use super::sections::{Described, Section};
+use super::stream::{self, Stream};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// All keys except those of listeners and bridges.
+/// All keys except those of listeners, bridges and streams.
 pub(super) fn keys() -> Vec<String> {
     fn of<S: Section>() -> impl Iterator<Item = String> {
         S::KEYS.iter().map(|key| format!("{}.{key}", S::KEY))
@@ -50,6 +51,7 @@ fn tables(config: &Config) -> Vec<Table> {
     let mut tables = vec![table(&config.node)];
     tables.extend(config.listeners.iter().map(listener));
     tables.extend(config.bridges.iter().map(bridge_table));
+    tables.extend(config.streams.iter().map(stream_table));
     tables.extend([table(&config.store), table(&config.session), table(&config.mqtt)]);
     tables.extend([table(&config.limits), table(&config.auth), table(&config.access), table(&config.admin)]);
     tables.extend([table(&config.cluster), table(&config.sys), table(&config.log), table(&config.backup)]);
@@ -62,6 +64,10 @@ pub(super) fn all_settings(config: &Config) -> Vec<Described> {
 
 fn bridge_table(bridge: &Bridge) -> Table {
     Table { name: format!("bridges.{}", bridge.name), about: bridge::ABOUT.to_owned(), settings: bridge.describe() }
+}
+
+fn stream_table(stream: &Stream) -> Table {
+    Table { name: format!("streams.{}", stream.name), about: stream::ABOUT.to_owned(), settings: stream.describe() }
 }
 
 /// The values set by presets, by key.
@@ -208,10 +214,11 @@ impl Config {
         changes
     }
 
-    /// The tables of the listeners and bridges.
+    /// The tables of the listeners, bridges and streams.
     pub(super) fn named_tables(&self) -> impl Iterator<Item = String> {
         let listeners = self.listeners.iter().map(|listener| format!("listeners.{}", listener.name));
-        listeners.chain(self.bridges.iter().map(|bridge| format!("bridges.{}", bridge.name)))
+        let bridges = self.bridges.iter().map(|bridge| format!("bridges.{}", bridge.name));
+        listeners.chain(bridges).chain(self.streams.iter().map(|stream| format!("streams.{}", stream.name)))
     }
 
     pub(super) fn has_table(&self, name: &str) -> bool {
@@ -226,8 +233,8 @@ impl Config {
              # Sizes and durations have units: \"64KiB\", \"2MB\"; \"500ms\", \"30s\", \"7d\".\n",
         );
         for table in documented() {
-            // There are no bridges by default.
-            let off = if table.name.starts_with("bridges.") { "#" } else { "" };
+            // There are no bridges or streams by default.
+            let off = if table.name.starts_with("bridges.") || table.name.starts_with("streams.") { "#" } else { "" };
             let _ = write!(text, "\n{}{off}[{}]\n", comment(&table.about), table.name);
             for setting in table.settings {
                 let about = format!("{}\nExpected: {}.", setting.about.trim(), setting.expected);
@@ -274,6 +281,7 @@ fn documented() -> Vec<Table> {
     let mut tables = tables(&Config::default());
     let bridge = Bridge::default();
     tables.push(Table { settings: bridge.describe_all(), ..bridge_table(&bridge) });
+    tables.push(stream_table(&Stream::defaults("NAME")));
     tables
 }
 

@@ -77,9 +77,9 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
     let mut ours = Map::new();
     for (name, value) in variables {
         let Some(name) = name.to_str().filter(|name| name.starts_with(PREFIX)) else { continue };
-        if let Some(table) = misspelled_table(name).filter(|_| !raw.substituted.contains(name)) {
+        if let Some((table, field)) = misspelled_table(name).filter(|_| !raw.substituted.contains(name)) {
             let problem = format!(
-                "no such setting: separate the parts with two underscores, as in {PREFIX}{table}S__NAME__ADDRESS"
+                "no such setting: separate the parts with two underscores, as in {PREFIX}{table}S__NAME__{field}"
             );
             raw.mistakes.push(ConfigError {
                 origin: Some(Origin::Environment(name.to_owned())),
@@ -108,11 +108,15 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
     }
 }
 
-/// The kind of table for which a variable without double underscores seems to be meant.
-fn misspelled_table(name: &str) -> Option<&'static str> {
+/// The kind of table for which a variable without double underscores seems to be meant, and a setting of it.
+fn misspelled_table(name: &str) -> Option<(&'static str, &'static str)> {
     let rest = name.strip_prefix(PREFIX).filter(|rest| !rest.contains("__") && !is_service_link(name))?;
     let section = rest.split('_').next()?.strip_suffix('S')?;
-    ["LISTENER", "BRIDGE"].into_iter().find(|table| *table == section)
+    // Earlier releases ignored `NIGHTJAR_STREAMS_*`, so only a variable that ends in a setting counts as a typo.
+    if section == "STREAM" && super::stream::KEYS.iter().any(|key| rest.to_lowercase().ends_with(key)) {
+        return Some(("STREAM", "TOPICS"));
+    }
+    ["LISTENER", "BRIDGE"].into_iter().find(|table| *table == section).map(|table| (table, "ADDRESS"))
 }
 
 /// Whether the variable does not belong to the broker. Settings have `__` between section and key. A variable without
@@ -181,9 +185,14 @@ fn apply_flags(sources: &Sources, raw: &mut RawConfig) {
 #[cfg(test)]
 #[test]
 fn a_misspelled_variable_for_a_named_table_is_an_error_unless_a_file_uses_it() {
-    for (name, errors) in
-        [("LISTENERS_MAIN_CLIENT_CA", 1), ("BRIDGES_HUB_CA", 1), ("BRIDGES_USED", 0), ("BRIDGES_PORT", 0)]
-    {
+    for (name, errors) in [
+        ("LISTENERS_MAIN_CLIENT_CA", 1),
+        ("BRIDGES_HUB_CA", 1),
+        ("BRIDGES_USED", 0),
+        ("BRIDGES_PORT", 0),
+        ("STREAMS_PLANT_TOPICS", 1),
+        ("STREAMS_OTHER", 0),
+    ] {
         let mut raw = RawConfig { substituted: ["NIGHTJAR_BRIDGES_USED".to_owned()].into(), ..RawConfig::default() };
         apply_environment(&[(format!("{PREFIX}{name}").into(), "x".into())], &mut raw);
         assert_eq!(raw.mistakes.len(), errors, "{name}");

@@ -33,6 +33,7 @@ mod root;
 mod sections;
 mod sink;
 mod sink_address;
+mod stream;
 mod topics;
 mod value;
 
@@ -76,5 +77,6 @@ pub mod internal {
     pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys};
     pub use crate::sink::{Compression, SaslMechanism};
     pub use crate::sink_address::{ChannelBinding, mask_http_paths};
+    pub use crate::stream::{MAX_STREAMS, Stream};
     pub use crate::topics::{ClientIdNamespace, EscapeProperties};
 }

@@ -320,7 +320,7 @@ fn check_setting(bridge: &str, field: &str) -> Result<(), String> {
 }
 
 /// Converts a JSON value to one of a config file; `None` for `null`.
-fn to_raw_value(value: &Value) -> Result<Option<RawValue>, String> {
+pub(super) fn to_raw_value(value: &Value) -> Result<Option<RawValue>, String> {
     let text = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),
         Value::Bool(_) | Value::Number(_) => Some(value.to_string()),

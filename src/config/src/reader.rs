@@ -1,6 +1,6 @@
 //! Reads typed values from the merged sources and collects all errors.
 
-use super::{bridge, effective, listener, mosquitto};
+use super::{bridge, effective, listener, mosquitto, stream};
 use crate::error::{ConfigError, nearest};
 use crate::value::{RawValue, ValueType};
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,9 +111,15 @@ impl Reader {
             || (effective::SECRETS.contains(&key) && self.invalid.contains(&format!("{key}_file")))
     }
 
-    /// The names of all tables in `kind`, which is `listeners` or `bridges`.
+    /// The names of all tables in `kind`, which is `listeners`, `bridges` or `streams`.
     pub(super) fn names(&self, kind: &str) -> BTreeSet<String> {
         let name = |key: &String| Some(key.strip_prefix(kind)?.strip_prefix('.')?.rsplit_once('.')?.0.to_owned());
+        self.raw.values.keys().filter_map(name).filter(|name| is_name(name)).collect()
+    }
+
+    /// The names of the tables in `kind` that a file has without any settings.
+    pub(super) fn empty_tables(&self, kind: &str) -> BTreeSet<String> {
+        let name = |key: &String| Some(key.strip_prefix(kind)?.strip_prefix('.')?.to_owned());
         self.raw.values.keys().filter_map(name).filter(|name| is_name(name)).collect()
     }
 
@@ -175,20 +181,22 @@ struct NamedTables {
     /// What is expected in place of a single value.
     tables: &'static str,
     one: &'static str,
+    /// The main setting of such a table.
+    with: &'static str,
 }
 
 impl NamedTables {
     /// What is wrong with a setting that stands in `[listeners]` or `[listener]`, and in no table with a name.
     fn without_name(&self, field: &str) -> String {
-        let Self { kind, one, .. } = self;
+        let Self { kind, one, with, .. } = self;
         match self.keys.contains(&field) {
             true => format!("this setting belongs in a named table: [{kind}.NAME], such as [{kind}.main]"),
-            false => {
-                format!("no such setting: {one} is a table [{kind}.NAME], with an `address` that includes the port")
-            }
+            false => format!("no such setting: {one} is a table [{kind}.NAME], with {with}"),
         }
     }
 }
+
+const WITH_ADDRESS: &str = "an `address` that includes the port";
 
 const NAMED_TABLES: &[NamedTables] = &[
     NamedTables {
@@ -196,8 +204,22 @@ const NAMED_TABLES: &[NamedTables] = &[
         keys: listener::KEYS,
         tables: "tables, such as [listeners.main] or [[listeners]]",
         one: "a listener",
+        with: WITH_ADDRESS,
     },
-    NamedTables { kind: "bridges", keys: bridge::KEYS, tables: "tables, such as [bridges.hub]", one: "a bridge" },
+    NamedTables {
+        kind: "bridges",
+        keys: bridge::KEYS,
+        tables: "tables, such as [bridges.hub]",
+        one: "a bridge",
+        with: WITH_ADDRESS,
+    },
+    NamedTables {
+        kind: "streams",
+        keys: stream::KEYS,
+        tables: "tables, such as [streams.plant]",
+        one: "a stream",
+        with: "a list of `topics`",
+    },
 ];
 
 fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Option<String> {

@@ -1,7 +1,7 @@
 //! The whole configuration: its sections, and the checks that span several of them.
 
 use crate::internal::{
-    Access, Admin, Auth, Backup, Bridge, Cluster, Limits, Listener, Log, Mqtt, Node, Session, Store, Sys,
+    Access, Admin, Auth, Backup, Bridge, Cluster, Limits, Listener, Log, Mqtt, Node, Session, Store, Stream, Sys,
 };
 use crate::reader::Reader;
 use crate::sections::Section;
@@ -17,6 +17,8 @@ pub struct Config {
     pub listeners: Vec<Listener>,
     /// Bridges to other brokers, and sinks.
     pub bridges: Vec<Bridge>,
+    /// The streams, sorted by name.
+    pub streams: Vec<Stream>,
     /// Durability settings.
     pub store: Store,
     /// Sessions and their queues.
@@ -47,6 +49,7 @@ impl Default for Config {
             node: Node::default(),
             listeners: vec![Listener::default()],
             bridges: Vec::new(),
+            streams: Vec::new(),
             store: Store::default(),
             session: Session::default(),
             mqtt: Mqtt::default(),
@@ -111,6 +114,7 @@ impl Config {
             node: Node::read(reader),
             listeners,
             bridges: reader.names("bridges").iter().map(|name| Bridge::read(name, reader)).collect(),
+            streams: Stream::read_all(reader),
             store: Store::read(reader),
             session: Session::read(reader),
             mqtt: Mqtt::read(reader),
