@@ -5,6 +5,7 @@
 //! | `a` | none | `m/a` | `m/a` |
 //! | `$share/g/a` | share | `m/a` | `$share/g/m/a` |
 //! | `$queue/a` | queue | `m/a` | `$share/$queue/m/a` |
+//! | `$stream/s@-1h/a` | stream | `m/a` | `$stream/s@-1h/m/a` |
 //! | `$delayed/5/a` | five seconds | `m/a` | `$delayed/5/m/a` |
 
 use nightjar_mqtt::{DecodeError, topic};
@@ -19,7 +20,12 @@ pub struct Resolver<'m> {
     pub queue_prefix: bool,
     /// `mqtt.delayed_publish`.
     pub delayed_publish: bool,
+    /// Whether any stream exists.
+    pub stream_prefix: bool,
 }
+
+/// Begins the filter of a subscription to a stream.
+pub const STREAM_PREFIX: &str = "$stream/";
 
 /// The part of a name that is not a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +36,8 @@ pub enum Prefix {
     Share,
     /// `$queue/`.
     Queue,
+    /// `$stream/NAME/` or `$stream/NAME@START/`.
+    Stream,
     /// `$delayed/NUMBER/`.
     Delay(u64),
     /// `$delayed/` without a valid number and topic. The whole name counts as the topic.
@@ -62,6 +70,9 @@ impl Resolver<'_> {
     /// # Errors
     /// If the filter is invalid, with or without the mount point.
     pub fn filter<'t>(&self, sent: &'t str) -> Result<Name<'t>, DecodeError> {
+        if let Some(rest) = sent.strip_prefix(STREAM_PREFIX).filter(|_| self.stream_prefix) {
+            return self.stream_filter(sent, rest);
+        }
         let (prefix, stored) = if self.queue_prefix && sent.starts_with("$queue/") {
             (Prefix::Queue, Cow::from(format!("$share/{sent}")))
         } else {
@@ -72,6 +83,21 @@ impl Resolver<'_> {
         if self.mount_point.is_some() {
             topic::parse_filter(&name.stored)?;
         }
+        Ok(name)
+    }
+
+    /// Without a filter, the topic is empty, or `#` below a mount point.
+    fn stream_filter<'t>(&self, sent: &'t str, rest: &str) -> Result<Name<'t>, DecodeError> {
+        let (stored, topic_start) = match rest.split_once('/') {
+            Some((_, filter)) => {
+                topic::parse_filter(filter)?;
+                (sent.into(), sent.len() - filter.len())
+            }
+            None if self.mount_point.is_some() => (format!("{sent}/#").into(), sent.len() + 1),
+            None => (sent.into(), sent.len()),
+        };
+        let name = self.mount(Name { sent, prefix: Prefix::Stream, stored, topic_start });
+        topic::parse_filter(&name.stored)?;
         Ok(name)
     }
 
@@ -127,6 +153,14 @@ impl<'t> Name<'t> {
         matches!(self.prefix, Prefix::Share | Prefix::Queue)
     }
 
+    /// The stream's name and the start after its `@`, if this subscription reads a stream.
+    #[must_use]
+    pub fn stream(&self) -> Option<(&'t str, Option<&'t str>)> {
+        let level =
+            self.sent.strip_prefix(STREAM_PREFIX).filter(|_| self.prefix == Prefix::Stream)?.split('/').next()?;
+        Some(level.split_once('@').map_or((level, None), |(name, start)| (name, Some(start))))
+    }
+
     /// The mounted topic or filter, without the prefix. Rules, limits and routes apply to it.
     #[must_use]
     #[inline]
@@ -145,7 +179,8 @@ impl<'t> Name<'t> {
 mod tests {
     use super::*;
 
-    const MOUNTED: Resolver<'_> = Resolver { mount_point: Some("m/"), queue_prefix: true, delayed_publish: true };
+    const MOUNTED: Resolver<'_> =
+        Resolver { mount_point: Some("m/"), queue_prefix: true, delayed_publish: true, stream_prefix: true };
 
     #[test]
     fn the_mount_point_follows_the_prefix() {

@@ -1,7 +1,7 @@
 //! The permissions of one client from all sources, and the questions that the broker asks about them.
 
 use crate::decide::{Decision, Request};
-use crate::name::Name;
+use crate::name::{Name, STREAM_PREFIX};
 use nightjar_dynsec::{Act, Decision as RoleDecision, RoleRights};
 use nightjar_mqtt::QoS;
 use std::sync::Arc;
@@ -245,6 +245,18 @@ impl Rights {
     #[must_use]
     pub fn receive(&self, topic: &str) -> bool {
         self.is_open() || self.allows(Request::Receive, &Name::routed(topic))
+    }
+
+    /// Whether the client may read a stream. That needs the rights for a subscription to the topic `$stream/NAME`, which no
+    /// mount point changes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_read_stream(&self, stream: &str) -> bool {
+        let (mut rights, topic) = (self.clone(), format!("{STREAM_PREFIX}{stream}"));
+        if self.mount_point().is_some() {
+            rights.sources_mut().mount_point = None;
+        }
+        rights.granted_qos(&Name::routed(&topic), QoS::ExactlyOnce).is_some() && rights.receive(&topic)
     }
 
     /// Whether an existing subscription is suspended, because it would be denied now. Only roles need this: the other

@@ -83,9 +83,14 @@ pub(crate) struct ShardProposals {
 }
 
 /// Whether a client waits for the operation. No client waits for the acknowledgements of subscribers. They are sent
-/// with the next operations, since a batch of their own would cost all nodes as much as a message.
-fn is_awaited(op: &Op) -> bool {
-    !matches!(op, Op::RemoveEntries { .. })
+/// with the next operations, since a batch of their own would cost all nodes as much as a message. The same holds for
+/// QoS 0 messages in streams, until so many are `gathered_bytes` that their publishers need backpressure.
+fn is_awaited(op: &Op, gathered_bytes: usize) -> bool {
+    match op {
+        Op::RemoveEntries { .. } => false,
+        Op::RecordUnacknowledged { .. } => gathered_bytes >= FULL_BATCH_BYTES,
+        _ => true,
+    }
 }
 
 /// Whether the operation is the broker's own work, which no client repeats, and which may be applied twice. No message is, not even
@@ -116,7 +121,7 @@ impl ShardProposals {
         if self.gathered.is_empty() {
             self.gathered_since = now;
         }
-        let is_awaited = is_awaited(&op);
+        let is_awaited = is_awaited(&op, self.gathered_bytes);
         self.gathered_bytes += op.weight();
         self.gathered.push(op);
         self.added_ops += 1;

@@ -39,6 +39,9 @@ impl Shard {
         }
         share_long_messages(&mut op);
         if let Op::Enqueue { now, .. } | Op::EnqueueOnce { now, .. } | Op::Publish { now, .. } = &op {
+            if self.ledger.is_none() {
+                self.enable_ledger_for_streams(&op);
+            }
             self.record_arrival(*now);
         }
         match op {
@@ -151,7 +154,17 @@ impl Shard {
             }
             Op::SetAside { queue, reason, entries, now } => self.set_aside(queue, reason, entries, now),
             Op::KeepUnmatched { destination, messages, now } => self.keep_unmatched(destination, messages, now),
-            Op::ChangeRecords { changes, now } => self.records.apply(changes, now),
+            Op::ChangeRecords { changes, now } => {
+                effects.extend(self.records.apply(changes, now).then_some(Effect::RecordsChanged));
+            }
+            Op::RecordUnacknowledged { stream, message, retain, now } => {
+                self.record_unacknowledged(stream, message, retain, now, effects)
+            }
+            Op::TrimLog { log, before } => self.trim_log(log, before),
+            Op::QueueFromStream { session, filter, from, to, entries } => {
+                self.queue_from_stream((session, filter), (from, to), entries, effects)
+            }
+            Op::RequeueIf { change, session, entries, now } => self.requeue_if(*change, session, entries, now, effects),
             Op::AppendToLog { log, messages, max_messages, now } => {
                 self.append_to_log(&log, messages, max_messages, now)
             }
@@ -198,7 +211,15 @@ impl Shard {
             }
             let subscribed = session.subscriptions.get_or_insert_with(filter.clone(), || {
                 self.totals.subscriptions += 1;
-                SubscriptionState { options, replay: None, replay_requested_at: now, row: 0, parts: 0, dirty: false }
+                SubscriptionState {
+                    options,
+                    replay: None,
+                    replay_requested_at: now,
+                    stream_position: None,
+                    row: 0,
+                    parts: 0,
+                    dirty: false,
+                }
             });
             subscribed.options = options;
             if replay {

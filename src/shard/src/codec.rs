@@ -9,6 +9,7 @@ use crate::dead_letters::DeadLetterInfo;
 use crate::ledger::{QueueLedger, ShardLedger};
 use crate::login::Login;
 use crate::op::{QueueLimits, STANDALONE, Will};
+use crate::streams::StreamPosition;
 use bincode::Options;
 use nightjar_base::{TablesError, Wall};
 use nightjar_mqtt::{Message, MessageStart, SubscriptionOptions};
@@ -41,6 +42,8 @@ const DEAD_LETTERS_VERSION: u8 = 3;
 /// Also of protocol 5: a session row with its login, and a delayed message with its publisher.
 const SESSION_LOGIN_VERSION: u8 = 4;
 const DELAYED_PUBLISHER_VERSION: u8 = 2;
+/// Also of protocol 5: a subscription with its position in a stream.
+const SUBSCRIPTION_STREAM_VERSION: u8 = 2;
 
 /// No row decodes to more: a packet is at most 256 MiB on the wire.
 const LIMIT: u64 = 1 << 30;
@@ -256,6 +259,20 @@ pub(crate) fn decode_session_row(
             read(key, rest).map(|row: SessionRowV2| (row.session_row, row.incarnation, None, None))
         }
         (_, rest) => Ok((read(key, rest)?, STANDALONE, None, None)),
+    }
+}
+
+pub(crate) fn encode_subscription(row: &SubscriptionV1, position: Option<StreamPosition>) -> Vec<u8> {
+    position.map_or_else(|| encode(row), |position| encode_as(SUBSCRIPTION_STREAM_VERSION, &(row, position)))
+}
+
+pub(crate) fn decode_subscription(
+    key: &[u8],
+    bytes: &[u8],
+) -> Result<(SubscriptionV1, Option<StreamPosition>), TablesError> {
+    match split_version(key, bytes, SUBSCRIPTION_STREAM_VERSION)? {
+        (SUBSCRIPTION_STREAM_VERSION, rest) => read(key, rest).map(|(row, position)| (row, Some(position))),
+        (_, rest) => Ok((read(key, rest)?, None)),
     }
 }
 

@@ -118,6 +118,10 @@ pub enum Effect {
         /// The message. Its sequence is `u64::MAX` if it was never queued.
         entry: Box<Entry>,
     },
+    /// A stream has new messages.
+    Recorded,
+    /// The key-value table has changed.
+    RecordsChanged,
 }
 
 /// A message that was put into the queue of a shared subscription.

@@ -371,7 +371,7 @@ fn write_subscriptions(shard: ShardId, session: &mut Session, most: usize, chang
             session.rows.last_subscription += 1;
             subscribed.row = session.rows.last_subscription;
         }
-        let value = codec::encode(&SubscriptionV1 {
+        let row = SubscriptionV1 {
             filter,
             options: subscribed.options,
             replaying: subscribed.replay.is_some(),
@@ -380,7 +380,8 @@ fn write_subscriptions(shard: ShardId, session: &mut Session, most: usize, chang
                 Some(RetainedCursor::After(topic)) => Some(topic.clone()),
                 _ => None,
             },
-        });
+        };
+        let value = codec::encode_subscription(&row, subscribed.stream_position());
         let base = keys::subscription(shard, session.id, subscribed.row);
         subscribed.parts = parts::put(changes, &base, value, subscribed.parts);
     }

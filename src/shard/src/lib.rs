@@ -48,6 +48,7 @@ mod sessions;
 mod shard;
 mod small_map;
 mod stored_entry;
+mod streams;
 mod summary;
 mod users;
 mod weight;
@@ -79,4 +80,5 @@ pub mod internal {
     pub use crate::op::Op;
     pub use crate::records::{Expected, Record, RecordChange};
     pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
+    pub use crate::streams::{StreamPosition, stream_id};
 }

@@ -1,7 +1,7 @@
 //! Loading: each row of a shard is read once. Only a check or a restore reads the [bodies](crate::summary) too.
 
 use crate::assignments::{Assignments, Holder};
-use crate::codec::{self, GroupV1, SubscriptionV1};
+use crate::codec::{self, GroupV1};
 use crate::deadlines::Deadline;
 use crate::keys::{self, Kind};
 use crate::large_messages::Place;
@@ -250,7 +250,7 @@ impl Loader {
     }
 
     fn subscription(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let row: SubscriptionV1 = codec::decode(key, value)?;
+        let (row, stream_position) = codec::decode_subscription(key, value)?;
         let (parts, number) = (self.parts, keys::number32(key, 11));
         let session = self.session(key)?;
         let replay = row.replaying.then(|| row.after.map_or(RetainedCursor::Start, RetainedCursor::After));
@@ -258,6 +258,7 @@ impl Loader {
             options: row.options,
             replay,
             replay_requested_at: row.replay_requested_at,
+            stream_position: stream_position.map(Box::new),
             row: number,
             parts,
             dirty: false,
@@ -349,7 +350,8 @@ impl Loader {
                 continue;
             }
             if session.client_id.starts_with(LOG_PREFIX) {
-                if let Some(log) = self.shard.sessions.remove(id) {
+                if let Some(mut log) = self.shard.sessions.remove(id) {
+                    log.queue.forget_deliveries();
                     self.shard.sessions.logs.insert(*id, log);
                 }
                 continue;

@@ -11,7 +11,7 @@ use crate::session::Session;
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
-use nightjar_base::Wall;
+use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use std::sync::Arc;
 
@@ -29,21 +29,13 @@ impl Shard {
     }
 
     pub(crate) fn append_to_log(&mut self, name: &str, messages: Vec<Arc<Message>>, max_messages: u64, now: Wall) {
-        let existing = self.log(name).map(Session::id).and_then(|id| self.sessions.logs.remove(&id));
-        let mut log = match existing {
-            Some(mut log) => {
-                self.sessions.freezer.write_before_change(&mut log);
-                log
-            }
-            None => {
-                let client_id = format!("{LOG_PREFIX}{name}").into();
-                Box::new(Session::new(self.new_session_id(), client_id, QueueLimits::UNLIMITED))
-            }
-        };
+        let id = self.log(name).map(Session::id).unwrap_or_else(|| self.new_session_id());
+        let create = || Box::new(Session::new(id, format!("{LOG_PREFIX}{name}").into(), QueueLimits::UNLIMITED));
+        let end = self.sessions.logs.entry(id).or_insert_with(create).next_sequence() + messages.len() as u64;
         for message in messages {
             self.record_arrival(now);
             let entry = Entry {
-                sequence: log.queue.next(),
+                sequence: 0,
                 message,
                 qos: QoS::AtLeastOnce,
                 retain: false,
@@ -51,20 +43,35 @@ impl Shard {
                 share: None,
                 pubrec_received: false,
             };
-            let stored = StoredEntry { entry, arrived: self.last_arrival(), history: None };
-            let weight = Weight::of_stored(&stored);
-            self.totals.unfrozen_bytes += weight.bytes();
-            self.added.add(&stored.message, weight);
-            log.queue.push(stored, weight);
+            self.push_to_log(id, StoredEntry { entry, arrived: self.last_arrival(), history: None });
         }
-        let excess = usize::try_from(log.queued().saturating_sub(max_messages)).unwrap_or(usize::MAX);
-        for sequence in log.entries_from(0).take(excess).collect::<Vec<_>>() {
+        self.trim_log(id, end.saturating_sub(max_messages));
+    }
+
+    /// Appends an entry under the next sequence.
+    pub(crate) fn push_to_log(&mut self, id: SessionId, mut stored: StoredEntry) {
+        let Some(log) = self.sessions.log_mut(id) else { return };
+        let (weight, expires) = (Weight::of_stored(&stored), stored.message.expires);
+        self.totals.unfrozen_bytes += weight.bytes();
+        self.added.add(&stored.message, weight);
+        stored.entry.sequence = log.queue.next();
+        log.queue.push(stored, weight);
+        if expires.is_some() {
+            log.queue.forget_deliveries();
+        }
+        log.rows.queue_dirty = true;
+        mark_dirty(&mut self.dirty_sessions, log);
+    }
+
+    /// Removes the entries before the sequence `before`.
+    pub(crate) fn trim_log(&mut self, id: SessionId, before: u64) {
+        let Some(log) = self.sessions.log_mut(id) else { return };
+        for sequence in log.first_unfinished()..before.min(log.next_sequence()) {
             if let Some(Released { bytes, unfrozen: true }) = log.queue.release(sequence) {
                 self.totals.unfrozen_bytes -= bytes;
             }
         }
         log.rows.queue_dirty = true;
-        mark_dirty(&mut self.dirty_sessions, &mut log);
-        self.sessions.logs.insert(log.id, log);
+        mark_dirty(&mut self.dirty_sessions, log);
     }
 }

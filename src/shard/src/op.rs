@@ -11,6 +11,7 @@ use crate::login::{Login, Publisher};
 use crate::records::RecordChange;
 use crate::reserve::QueueKey;
 use crate::stored_entry::StoredEntry;
+use crate::streams::StreamPosition;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_dynsec::Command;
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
@@ -555,6 +556,48 @@ pub enum Op {
         /// When.
         now: Wall,
     },
+    /// Records a QoS 0 message that enters no queue. Any other message names its streams among its [`Target`]s.
+    RecordUnacknowledged {
+        /// The stream.
+        stream: SessionId,
+        /// The message.
+        message: Arc<Message>,
+        /// Whether the message was retained.
+        retain: bool,
+        /// When it arrived.
+        now: Wall,
+    },
+    /// Removes the oldest entries of a log or stream.
+    TrimLog {
+        /// The log.
+        log: SessionId,
+        /// The first sequence that remains.
+        before: u64,
+    },
+    /// Moves a subscription's position in a stream, and queues the messages that it has passed.
+    QueueFromStream {
+        /// The session.
+        session: SessionId,
+        /// The subscription.
+        filter: Arc<str>,
+        /// The operation is ignored unless the subscription has this position. A new subscription has none.
+        from: Option<StreamPosition>,
+        /// The new position.
+        to: StreamPosition,
+        /// The messages.
+        entries: Vec<StoredEntry>,
+    },
+    /// Changes a record and appends messages to a queue, or does neither. The record holds a replay's progress.
+    RequeueIf {
+        /// The change.
+        change: Box<RecordChange>,
+        /// The queue.
+        session: SessionId,
+        /// The messages.
+        entries: Vec<StoredEntry>,
+        /// When.
+        now: Wall,
+    },
 }
 
 /// The parts of a publication that most do without.
@@ -604,7 +647,10 @@ impl Op {
             Self::SetDelayedAside { delayed, .. } | Self::Delay { delayed, .. } | Self::DelayFor { delayed, .. } => {
                 PLAIN + delayed.message.size() + 64
             }
-            Self::SetAside { entries, .. } | Self::Requeue { entries, .. } => {
+            Self::SetAside { entries, .. }
+            | Self::Requeue { entries, .. }
+            | Self::QueueFromStream { entries, .. }
+            | Self::RequeueIf { entries, .. } => {
                 PLAIN + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
             }
             Self::Discard { sequences, .. } | Self::RemoveDeadLetters { sequences, .. } => PLAIN + sequences.len() * 8,
@@ -619,9 +665,10 @@ impl Op {
             Self::Take { entries, .. } => PLAIN + entries.len() * 16,
             Self::SetPacketIds { packet_ids, .. } => PLAIN + packet_ids.len() * 16,
             Self::SetLimits { sessions, .. } => PLAIN + sessions.len() * 8,
-            Self::Retain { message, .. } | Self::RetainOnce { message, .. } | Self::Pin { message, .. } => {
-                PLAIN + message.size()
-            }
+            Self::Retain { message, .. }
+            | Self::RetainOnce { message, .. }
+            | Self::Pin { message, .. }
+            | Self::RecordUnacknowledged { message, .. } => PLAIN + message.size(),
             Self::QueueRetained { entries, .. } => {
                 PLAIN + entries.iter().map(|entry| entry.message.size() + 64).sum::<usize>()
             }

@@ -15,6 +15,7 @@ use crate::queue::Released;
 use crate::session::Session;
 use crate::shard::{Shard, Totals};
 use crate::stored_entry::{ArrivalTime, StoredEntry};
+use crate::streams::is_stream;
 use crate::weight::Weight;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
@@ -70,6 +71,9 @@ impl Shard {
             has_room(session, weight).then(|| StoredEntry { entry: entry.clone(), arrived, history: None })
         });
         if !is_queued {
+            if is_stream(id) {
+                return self.append_to_stream(id, entry, arrived, effects);
+            }
             if self.sessions.get(&id).is_none() {
                 return effects.extend(orphaned(id, &Entry { identifiers: None, ..entry }));
             }

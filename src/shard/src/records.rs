@@ -57,8 +57,8 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    /// Applies all changes if all their conditions hold, and otherwise none.
-    pub(crate) fn apply(&mut self, changes: Vec<RecordChange>, now: Wall) {
+    /// Applies all changes if all their conditions hold, and otherwise none. Returns whether they were applied.
+    pub(crate) fn apply(&mut self, changes: Vec<RecordChange>, now: Wall) -> bool {
         self.replaced = None;
         self.remove_expired(now);
         let holds = |change: &RecordChange| match (&change.expected, self.by_key.get(&change.key)) {
@@ -66,9 +66,11 @@ impl Records {
             (Expected::Value(value), Some((_, record))) => *value == record.value,
             _ => false,
         };
-        if changes.iter().all(holds) {
+        let is_applied = changes.iter().all(holds);
+        if is_applied {
             changes.into_iter().for_each(|change| self.set(change.key, change.record));
         }
+        is_applied
     }
 
     pub(crate) fn remove_expired(&mut self, now: Wall) {

@@ -241,7 +241,7 @@ impl Shard {
         if token == 0 || token != self.reservations.token {
             return;
         }
-        for target in targets {
+        for target in targets.iter().filter(|target| !crate::streams::is_stream(target.session)) {
             self.cancel(&QueueKey::Session(target.session), bytes_of(message, target.identifiers.len()));
         }
         for group in groups.iter().filter(|group| group.holder.is_none()) {

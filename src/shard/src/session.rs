@@ -8,6 +8,7 @@ use crate::login::Login;
 use crate::op::{FIRST_UNSENT_IS_EXACT, NEVER, QueueLimits, STANDALONE, Will};
 use crate::queue::Queue;
 use crate::small_map::SmallMap;
+use crate::streams::StreamPosition;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::SubscriptionOptions;
 use std::collections::BTreeMap;
@@ -42,6 +43,8 @@ pub struct SubscriptionState {
     pub replay: Option<RetainedCursor>,
     /// When the replay was asked for.
     pub replay_requested_at: Wall,
+    /// Set if it reads a stream. Few subscriptions do, so it is boxed.
+    pub(crate) stream_position: Option<Box<StreamPosition>>,
     /// The number of its row within the session's; 0 while it has none.
     pub(crate) row: u32,
     /// How many parts its row has in the tables.

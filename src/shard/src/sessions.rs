@@ -63,6 +63,13 @@ impl Sessions {
         Some((self.by_id.get_mut(id)?, &mut self.freezer))
     }
 
+    /// Like [`Self::get_mut`], for a log.
+    pub(crate) fn log_mut(&mut self, id: SessionId) -> Option<&mut Session> {
+        let log = self.logs.get_mut(&id)?;
+        self.freezer.write_before_change(log);
+        Some(log)
+    }
+
     /// A session, a dead-letter queue or a log.
     pub(crate) fn stored(&self, id: &SessionId) -> Option<&Session> {
         self.by_id.get(id).or_else(|| self.dead_letters.get(id)).or_else(|| self.logs.get(id)).map(|session| &**session)

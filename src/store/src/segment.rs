@@ -310,7 +310,7 @@ mod tests {
         let operations = (0..).take_while(is_known).count();
         assert_eq!(
             (CONTENT, operations),
-            (2, 54),
+            (2, 58),
             "raise CONTENT, unless only an optional feature writes the operation"
         );
     }

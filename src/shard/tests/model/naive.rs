@@ -359,6 +359,10 @@ impl Naive {
             | Op::Pin { .. }
             | Op::QueuePinned { .. }
             | Op::ChangeRecords { .. }
+            | Op::RecordUnacknowledged { .. }
+            | Op::TrimLog { .. }
+            | Op::QueueFromStream { .. }
+            | Op::RequeueIf { .. }
             | Op::AppendToLog { .. }
             | Op::KeepUnmatched { .. }
             | Op::JoinPins { .. }

@@ -1,0 +1,177 @@
+//! Streams: [logs](crate::logs) of published messages, and the positions of their readers. Requires cluster protocol 5.
+//!
+//! The ID of a stream follows from its name, and its first message creates it. A node can therefore record from its first
+//! PUBLISH on, without waiting for any definition. A log is never deleted, so an offset is never used twice.
+
+use crate::apply::mark_dirty;
+use crate::effect::{Effect, Entry};
+use crate::logs::LOG_PREFIX;
+use crate::op::{Op, QueueLimits};
+use crate::queue::FIRST_SEQUENCE;
+use crate::records::RecordChange;
+use crate::reserve::QueueKey;
+use crate::session::{Session, SubscriptionState};
+use crate::shard::Shard;
+use crate::stored_entry::{ArrivalTime, StoredEntry};
+use nightjar_base::{SessionId, Wall, fnv1a};
+use nightjar_mqtt::Message;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The lowest ID of a stream. Sessions are counted from 1, and never reach it.
+const FIRST_STREAM: u64 = 1 << 62;
+
+/// The ID of the stream with this name. This is a stored format.
+#[must_use]
+pub fn stream_id(name: &str) -> SessionId {
+    SessionId(FIRST_STREAM + fnv1a(name.as_bytes()) % FIRST_STREAM)
+}
+
+pub(crate) fn is_stream(id: SessionId) -> bool {
+    id.0 >= FIRST_STREAM
+}
+
+/// Where a reader continues. This is a stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StreamPosition {
+    /// At this offset.
+    Offset(u64),
+    /// At the first message from this time on. Finding it needs the tables, which a SUBSCRIBE cannot wait for.
+    Time(Wall),
+}
+
+impl SubscriptionState {
+    /// The next message to queue, if this subscription reads a stream.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stream_position(&self) -> Option<StreamPosition> {
+        self.stream_position.as_deref().copied()
+    }
+}
+
+impl Session {
+    /// The offset from which the newest entries add up to at most `bytes`, but no more than `max_step` after the first.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn offset_for_size(&self, bytes: u64, max_step: usize) -> u64 {
+        let mut excess = self.queued_bytes().saturating_sub(bytes);
+        let mut offset = self.first_unfinished();
+        for (sequence, weight) in self.queue.live_from(0).take(max_step) {
+            if excess == 0 {
+                break;
+            }
+            (offset, excess) = (sequence + 1, excess.saturating_sub(weight.bytes()));
+        }
+        offset
+    }
+}
+
+impl Shard {
+    /// The stream with this ID, if it has ever had a message. [`Self::read_stored`] reads its entries.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stream(&self, id: SessionId) -> Option<&Session> {
+        self.sessions.logs.get(&id).map(|log| &**log)
+    }
+
+    /// The streams that have ever had a message.
+    #[doc(hidden)]
+    pub fn streams(&self) -> impl Iterator<Item = &Session> {
+        self.sessions.logs.range(SessionId(FIRST_STREAM)..).map(|(_, log)| &**log)
+    }
+
+    /// The offsets of a stream's messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stream_offsets(&self, id: SessionId) -> Range<u64> {
+        self.stream(id).map_or(FIRST_SEQUENCE..FIRST_SEQUENCE, |log| log.first_unfinished()..log.next_sequence())
+    }
+
+    /// Enables the ledger for an operation that records a message, because streams depend on arrival times.
+    #[cold]
+    pub(crate) fn enable_ledger_for_streams(&mut self, op: &Op) {
+        if let Op::Enqueue { targets, .. } | Op::EnqueueOnce { targets, .. } | Op::Publish { targets, .. } = op
+            && targets.iter().any(|target| is_stream(target.session))
+        {
+            self.enable_ledger();
+        }
+    }
+
+    pub(crate) fn append_to_stream(
+        &mut self,
+        id: SessionId,
+        entry: Entry,
+        arrived: Option<ArrivalTime>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let create =
+            || Box::new(Session::new(id, format!("{LOG_PREFIX}stream {}", id.0).into(), QueueLimits::UNLIMITED));
+        self.sessions.logs.entry(id).or_insert_with(create);
+        self.push_to_log(id, StoredEntry { entry, arrived, history: None });
+        if !matches!(effects.last(), Some(Effect::Recorded)) {
+            effects.push(Effect::Recorded);
+        }
+    }
+
+    pub(crate) fn record_unacknowledged(
+        &mut self,
+        stream: SessionId,
+        message: Arc<Message>,
+        retain: bool,
+        now: Wall,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.enable_ledger();
+        // A cluster batches these operations, so their times are out of order. Queues must not repeat their times for that.
+        let arrived = ArrivalTime::next(self.last_arrival(), now);
+        if arrived > self.last_arrival() {
+            self.record_arrival(now);
+        }
+        let entry = Entry {
+            sequence: 0,
+            qos: message.qos,
+            message,
+            retain,
+            identifiers: None,
+            share: None,
+            pubrec_received: false,
+        };
+        self.append_to_stream(stream, entry, arrived, effects);
+    }
+
+    /// Moves a subscription's position and queues `entries`, unless the position is no longer `from`.
+    pub(crate) fn queue_from_stream(
+        &mut self,
+        (id, filter): (SessionId, Arc<str>),
+        (from, to): (Option<StreamPosition>, StreamPosition),
+        entries: Vec<StoredEntry>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let subscription = session.subscriptions.get_mut(&filter);
+        let Some(subscription) = subscription.filter(|subscription| subscription.stream_position() == from) else {
+            return;
+        };
+        (subscription.stream_position, subscription.replay) = (Some(Box::new(to)), None);
+        if !std::mem::replace(&mut subscription.dirty, true) {
+            session.rows.subscription_changes.get_or_insert_default().dirty.push(filter);
+        }
+        mark_dirty(&mut self.dirty_sessions, session);
+        self.requeue(None, &QueueKey::Session(id), entries, effects);
+    }
+
+    /// Changes a record and queues `entries`, unless the change's condition fails or the session has ended.
+    pub(crate) fn requeue_if(
+        &mut self,
+        change: RecordChange,
+        session: SessionId,
+        entries: Vec<StoredEntry>,
+        now: Wall,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.session(session).is_some() && self.records.apply(vec![change], now) {
+            self.requeue(None, &QueueKey::Session(session), entries, effects);
+        }
+    }
+}
