@@ -43,6 +43,7 @@ pub(crate) mod process;
 mod reload;
 mod running;
 mod source;
+mod stream_warnings;
 mod systemd;
 mod watcher;
 

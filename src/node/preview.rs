@@ -24,7 +24,8 @@ impl NodeShared {
                 let new = parts.bridges.iter().find(|plan| plan.bridge.name == old.name);
                 (format!("{BRIDGE_PREFIX}{}", old.name), new.map(|plan| (Arc::clone(&plan.rules), plan.limits.queue())))
             });
-        let removals = self.broker.removal_warnings(&parts.access);
+        let mut removals = self.broker.removal_warnings(&parts.access);
+        removals.extend(super::stream_warnings::stream_warnings(&state.loaded.config, &loaded.config));
         let candidate = Candidate {
             bridges: bridges.collect(),
             access: parts.access,

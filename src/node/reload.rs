@@ -196,6 +196,7 @@ impl NodeShared {
             build_parts_with(&loaded, &self.clock, Some(&previous), cause != Cause::Reload)
         })?;
         let mut warnings = [self.mount_warnings(&loaded.config), std::mem::take(&mut new.warnings)].concat();
+        warnings.extend(super::stream_warnings::stream_warnings(&state.loaded.config, &loaded.config));
         warnings.extend(state.loaded.config.removed_protections(&loaded).into_iter().map(|(key, what)| {
             match key.starts_with("access.") {
                 true => "the access rules were removed: only roles and tokens restrict topics now".to_owned(),

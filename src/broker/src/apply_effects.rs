@@ -11,7 +11,7 @@ use crate::outbound::send_state::{OfferResult, Reading, queue_entries};
 use crate::outbound::subscriber::Subscriber;
 use crate::session::takeover::AttachedSession;
 use crate::session::{shard_replacement, takeover};
-use crate::{Broker, dynsec, groups, routes, stats};
+use crate::{Broker, dynsec, groups, routes, stats, stream_catalog};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
@@ -35,6 +35,7 @@ pub(crate) struct EffectApplier {
     overflowed: HashSet<(ShardId, SessionId)>,
     /// How many messages were dropped from each queue, and why: noted once a batch, since others may hold that lock.
     lost: HashMap<(ShardId, SessionId, DropReason), u64>,
+    has_recorded: bool,
     entered: bool,
 }
 
@@ -44,7 +45,7 @@ const REMEMBERED_OVERFLOWS: usize = 10_000;
 impl EffectApplier {
     pub(crate) fn new(broker: Arc<Broker>) -> Self {
         let (last, done, waiting, overflowed, lost) = Default::default();
-        Self { broker, last, done, waiting, overflowed, lost, entered: false }
+        Self { broker, last, done, waiting, overflowed, lost, has_recorded: false, entered: false }
     }
 
     fn subscriber(&mut self, shard: ShardId, session: SessionId) -> Option<&Arc<Subscriber>> {
@@ -269,6 +270,8 @@ impl EffectHandler for EffectApplier {
                 Effect::Orphaned { session, entry } => {
                     groups::redistribute_orphan(&self.broker, (shard, session), *entry, &mut self.done);
                 }
+                Effect::Recorded => self.has_recorded = true,
+                Effect::RecordsChanged => stream_catalog::reload(&self.broker),
                 Effect::UsersChanged(applied) => dynsec::users_changed(&self.broker, *applied),
                 Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };
@@ -290,10 +293,15 @@ impl EffectHandler for EffectApplier {
         shard_replacement::end(&self.broker, shard);
         follow::shard_replaced(&self.broker, shard);
         groups::shard_replaced(&self.broker, shard, &mut self.done);
+        stream_catalog::reload(&self.broker);
+        self.broker.streams.recorded.send_replace(());
     }
 
     fn applied(&mut self, _position: Position) {
         self.last = None;
+        if std::mem::take(&mut self.has_recorded) {
+            self.broker.streams.recorded.send_replace(());
+        }
         std::mem::take(&mut self.waiting).values().for_each(|group| groups::hand_out(&self.broker, group));
         for ((shard, session, reason), count) in std::mem::take(&mut self.lost) {
             if let Some(name) = self.queue_name(shard, session) {

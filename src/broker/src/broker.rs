@@ -38,6 +38,7 @@ use crate::rule_warnings::CredentialChecks;
 use crate::session::shard_replacement::ReplacedShards;
 use crate::session::{startup, stored, takeover};
 use crate::stats::CounterRegistry;
+use crate::stream_catalog::{self, StreamCatalog};
 use crate::sys_topics::{PresenceTopics, SysTopics};
 use crate::time::steps::TrustedTime;
 use crate::topics::Topics;
@@ -89,6 +90,7 @@ pub struct Broker {
     pub(crate) routes: Routes,
     pub(crate) groups: LocalGroups,
     pub(crate) delayed: DelayedMessages,
+    pub(crate) streams: StreamCatalog,
     pub(crate) loops: LoopDetection,
     pub(crate) expected_bridges: ExpectedBridges,
     /// The access rules of the nodes whose rules differ from this node's.
@@ -152,6 +154,7 @@ impl Broker {
             routes,
             groups: LocalGroups::default(),
             delayed: DelayedMessages::default(),
+            streams: StreamCatalog::default(),
             loops: LoopDetection::new(first_epoch),
             expected_bridges: ExpectedBridges::default(),
             other_policies: ArcSwap::default(),
@@ -169,6 +172,7 @@ impl Broker {
             presence_topics: PresenceTopics::default(),
         });
         (0..broker.store.shard_count()).for_each(|shard| stored::load(&broker, ShardId(shard)));
+        stream_catalog::reload(&broker);
         broker
     }
 
@@ -243,6 +247,7 @@ impl Broker {
         // Before the routes change, because a route records whether its topic is reserved.
         self.events.select(EventKinds::from_names(&limits.client_events));
         let before = self.limits.swap(Arc::new(limits));
+        stream_catalog::reload(self);
         self.routes.changed();
         if before.queue != self.limits.load().queue && self.cluster.has_group_queues() {
             let leads = |shard: &ShardId| self.cluster.leads(*shard);

@@ -44,7 +44,7 @@ impl Delay {
         match name.prefix() {
             Prefix::Delay(number) => Some(Ok(Self(number))),
             Prefix::MalformedDelay => Some(Err(DelayError::Malformed)),
-            Prefix::None | Prefix::Share | Prefix::Queue => None,
+            Prefix::None | Prefix::Share | Prefix::Queue | Prefix::Stream => None,
         }
     }
 

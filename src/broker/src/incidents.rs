@@ -456,6 +456,9 @@ impl Run {
             Why::Refused(AckReason { delay_error: Some(error), .. }) => {
                 Reason::Logged(self.why.cause(), error.text().into())
             }
+            Why::Refused(AckReason { stream_refusal: Some(refusal), .. }) => {
+                Reason::Logged(self.why.cause(), refusal.text().into())
+            }
             Why::Refused(AckReason { code, .. }) => match code {
                 ReasonCode::NotAuthorized if self.kind == Kind::PublishRefused => Reason::PublishDenied,
                 ReasonCode::NotAuthorized => Reason::SubscribeDenied,

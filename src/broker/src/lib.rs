@@ -18,7 +18,7 @@
 //! | `handle` | the broker for code in the same process |
 //! | `limits`, `listener`, `access` | limits, quotas and overload; listeners; authentication and access rules in force |
 //! | `tenant`, `delays`, `topic_policies` | mount points and client ID namespaces; due times; options by topic |
-//! | `refusal`, `trace` | why a client is not let in; the live trace |
+//! | `refusal`, `stream_refusal`, `trace` | why a client is refused; why a stream cannot be read; the live trace |
 //! | `outbound` | the state of sending: clients, subscribers, outboxes, windows, the members of groups |
 //! | `disconnect`, `registry`, `drain` | how a connection ends; who is connected; clients that have to go |
 //! | `events` | collects client events |
@@ -27,12 +27,14 @@
 //! | `routes`, `retained`, `rights` | subscriptions; retained messages in the store; keeps the rights of sessions current |
 //! | `rule_warnings` | mistakes that show only when the sources of permissions are combined |
 //! | `loops` | messages that go round between bridged brokers |
+//! | `stream_catalog` | which streams exist, and which topics they record |
 //! | `deliver` | one message to one subscriber; what waits in a session's queue |
 //! | `groups` | shared subscriptions: which member gets a message |
 //! | `publish` | one message to all recipients, if there is room |
 //! | `backlog_reader` | the threads that read queues and retained messages for clients that are behind |
 //! | `consumer`, `dead_letters` | reads queues for code in this process; stores, replays and evicts dead letters |
 //! | `admin_data` | stores the admin API's accounts and the audit log |
+//! | `streams` | manages, trims, reads and replays streams |
 //! | `session` | takeover, wills, expiry, recovery, the sessions of bridges |
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
 //! | `event_topics` | publishes client events under `$events` |
@@ -88,6 +90,9 @@ mod routes;
 mod rule_warnings;
 mod session;
 mod stats;
+mod stream_catalog;
+mod stream_refusal;
+mod streams;
 mod sys;
 mod sys_topics;
 mod tenant;
@@ -143,6 +148,12 @@ pub mod internal {
     pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
     pub use crate::inspect::preview::Candidate;
     pub use crate::inspect::retained::preview;
+    pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
+    pub use crate::streams::StreamError;
+    pub use crate::streams::manage::{StreamLosses, StreamStatus};
+    pub use crate::streams::replay::{ReplayEnd, StreamReplay};
+    pub use crate::streams::scan::Scan;
+    pub use crate::streams::start::parse_time;
     pub use nightjar_shard::internal::{Account, Expected, Reason, ReasonCounts, Record, RecordChange, StoredEntry};
 }
 
@@ -154,10 +165,10 @@ mod tests {
     /// Eight bytes of the socket are tokio's, whose multi-threaded scheduler openraft enables. Eight more in each of
     /// the two distinguish sessions of a cluster, and eight are for shared subscriptions. Eight keep the order of jobs,
     /// sixteen count packets that have arrived in part, and forty say how far the client lags and what it waits for. Eight
-    /// are for requests to change users, sixteen for the mount point, and 24 for the last topic.
+    /// are for requests to change users, sixteen for the mount point, 24 for the last topic, and eight for stream readers.
     #[test]
     fn an_idle_connection_is_small() {
-        assert!(size_of::<super::connection::Connection>() <= 312, "{}", size_of::<super::connection::Connection>());
+        assert!(size_of::<super::connection::Connection>() <= 320, "{}", size_of::<super::connection::Connection>());
         assert!(
             size_of::<super::outbound::client::ClientHandle>() <= 664,
             "{}",

@@ -51,6 +51,7 @@ impl Worker {
             });
             task::spawn(expiry::run(Arc::clone(broker)));
             crate::dead_letters::spawn_tasks(broker);
+            crate::streams::spawn_tasks(broker);
             task::spawn(crate::backlog_reader::pins::remove_idle(Arc::clone(broker)));
             task::spawn(crate::former_users::run(Arc::clone(broker)));
             task::spawn(crate::dynsec::follow::run(Arc::clone(broker)));

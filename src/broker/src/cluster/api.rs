@@ -96,6 +96,12 @@ pub trait ClusterHandle: Send + Sync {
     /// The name of the node that runs this process; `None` if the process has ended.
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>>;
 
+    /// The names of all members, including those that are down.
+    #[doc(hidden)]
+    fn member_names(&self) -> Option<Vec<Arc<str>>> {
+        None
+    }
+
     /// The name of the node that ran this process, which has ended.
     fn former_node_name(&self, _incarnation: IncarnationId) -> Option<Arc<str>> {
         None

@@ -88,6 +88,14 @@ impl Cluster {
         self.node_name(IncarnationId(self.incarnation()))
     }
 
+    /// This node's name and those of all members, once they are known. A standalone node has an empty name.
+    pub(crate) fn own_and_member_names(&self) -> Option<(Arc<str>, Vec<Arc<str>>)> {
+        match &self.others {
+            Some(others) => self.own_name().zip(others.member_names()),
+            None => Some(Default::default()),
+        }
+    }
+
     /// The name of the node that ran this process, which has ended.
     pub(crate) fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
         self.others.as_ref()?.former_node_name(incarnation)

@@ -16,6 +16,7 @@ mod refusals;
 mod resolve;
 mod results;
 pub(crate) mod start;
+mod stream_subscriptions;
 pub(crate) mod subscribe;
 pub(crate) mod timeouts;
 pub(crate) mod unfinished;
@@ -98,6 +99,7 @@ pub(crate) struct Connection {
     credentials_expire: Option<Wall>,
     /// The state of an enhanced authentication, for re-authentication.
     renewal: Option<Box<Reauthentication>>,
+    readers: Option<Box<crate::streams::readers::Readers>>,
 
     /// QoS 2 messages of earlier connections that some shards may lack.
     #[allow(clippy::box_collection, reason = "seldom there")]
@@ -288,6 +290,7 @@ impl Connection {
 
     /// Sends queued messages, now that the client has acknowledged some.
     pub(crate) fn window_opened(&mut self) {
+        self.readers.iter().for_each(|readers| readers.wake());
         let mut state = self.client.lock();
         state.note_completed();
         if state.has_waiting() && state.send_queued(&self.broker.time) {

@@ -252,10 +252,13 @@ impl Connection {
         // A deletion makes room. Below the disk's mark, what would be queued is refused.
         let is_retained = publish.retain && !publish.payload.is_empty();
         let is_refused = publish.qos > QoS::AtMostOnce && self.broker.pressure.disk();
+        let broker = Arc::clone(&self.broker);
         let is_stored = |route: Arc<Route>| {
             let is_queued = (publish.qos > QoS::AtMostOnce || route.queue_qos0 || route.upgrades_qos0())
                 && (route.has_queues() || route.group_queues.iter().any(Option::is_some));
-            route.options.keeps(false, publish.payload) || (!is_refused && (is_queued || route.delay.is_some()))
+            let is_recorded = !route.streams.is_empty() && publish::record::has_space_for_qos0(&broker, 0);
+            route.options.keeps(false, publish.payload)
+                || (!is_refused && (is_queued || is_recorded || route.delay.is_some()))
         };
         is_retained || self.resolve(&publish).is_ok_and(is_stored)
     }

@@ -21,9 +21,10 @@ impl Connection {
         self.broker.incidents.refused(&self.client, kind, topic, reason, self.broker.clock.now());
         let Some(held_back) = REFUSED.admit(self.broker.clock.tick()) else { return };
         let (client, user) = (escape(&self.client.client_id), self.client.info.identity.user.as_deref());
+        let text = reason.delay_error.map(|error| error.text()).or(reason.stream_refusal.map(|refusal| refusal.text()));
         tracing::info!(
             %client, user = %escape(user.map(nightjar_auth::shown_user).unwrap_or_default()), listener = %self.client.info.ingress.listener.name, packet,
-            topic = %escape(topic), reason = reason.delay_error.map_or_else(|| reason.code.to_string(), |error| error.text().to_owned()),
+            topic = %escape(topic), reason = text.map_or_else(|| reason.code.to_string(), str::to_owned),
             setting = deciding_setting(reason), held_back, "refused"
         );
     }
@@ -67,6 +68,7 @@ fn deciding_setting(reason: AckReason) -> &'static str {
     match reason.code {
         _ if reason.delay_error.is_some() => "mqtt.delayed_publish",
         ReasonCode::NotAuthorized => "access.rules, access.mosquitto_acl, or a role",
+        _ if reason.stream_refusal.is_some() => "streams",
         ReasonCode::TopicFilterInvalid | ReasonCode::TopicNameInvalid => "mqtt.max_topic_length, mqtt.max_topic_levels",
         _ => "none",
     }

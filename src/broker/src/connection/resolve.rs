@@ -22,7 +22,8 @@ const SHORT_TOPIC: usize = 256;
 
 impl Connection {
     pub(super) fn resolver(&self) -> Resolver<'_> {
-        self.limits.resolver(self.client.info.mount_point.as_deref())
+        let resolver = self.limits.resolver(self.client.info.mount_point.as_deref());
+        Resolver { stream_prefix: !self.broker.streams.is_empty(), ..resolver }
     }
 
     /// The route of the message's topic, by name or by alias.

@@ -120,9 +120,10 @@ impl ReadResults {
         // Held over the submission, so that it cannot become durable before its acknowledgements are lined up.
         let mut state = client.lock();
         let position = match waiter {
-            // No response depends on these removals: after a power cut the client gets the messages again. A lagging
-            // client needs the sync, because it must not run far ahead of the stored in-flight window.
-            None if !state.lagging && are_removals(&self.ops) => Some(if broker.limits.load().may_refuse() {
+            // No response depends on these operations: after a power cut, the client gets its messages again, and a stream
+            // lacks the last QoS 0 messages. A lagging client needs the sync, because it must not run far ahead of the
+            // stored in-flight window.
+            None if !state.lagging && may_defer(&self.ops) => Some(if broker.limits.load().may_refuse() {
                 // A publisher could be refused until the removal is applied.
                 store.submit_ops_unsynced(&mut self.ops)
             } else {
@@ -161,9 +162,10 @@ impl ReadResults {
     }
 }
 
-/// Whether there are ops, and all of them remove what the client has acknowledged.
-fn are_removals(ops: &[(ShardId, Op)]) -> bool {
-    !ops.is_empty() && ops.iter().all(|(_, op)| matches!(op, Op::RemoveEntries { .. }))
+/// Whether there are operations, and each removes acknowledged messages or records a QoS 0 message.
+fn may_defer(ops: &[(ShardId, Op)]) -> bool {
+    !ops.is_empty()
+        && ops.iter().all(|(_, op)| matches!(op, Op::RemoveEntries { .. } | Op::RecordUnacknowledged { .. }))
 }
 
 #[cfg(test)]

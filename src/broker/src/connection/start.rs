@@ -12,6 +12,7 @@ use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::RouteCache;
 use crate::session::SessionBinding;
+use crate::streams::readers::Readers;
 use nightjar_base::Wall;
 use nightjar_flow::{Inbound, Liveness};
 use nightjar_mqtt::{Connect, Version};
@@ -70,6 +71,7 @@ impl Connection {
             is_bridge_connection,
             drops_refused: own || (is_bridge_connection && !crate::loops::is_nightjar(connect)),
             has_bridge_flag: connect.bridge,
+            readers: Readers::resume(broker, &client, &subscriber),
             subscriber,
             binding,
             expiry: client.info.expiry,

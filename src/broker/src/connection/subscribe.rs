@@ -95,7 +95,7 @@ impl Connection {
         }
         let mut codes = Vec::with_capacity(answers.len());
         let mut granted = Vec::with_capacity(answers.len());
-        let mut refusals = Vec::new();
+        let (mut refusals, mut starts) = (Vec::new(), Vec::new());
         let broker = Arc::clone(&self.broker);
         // Meanwhile no message is retained and not delivered yet. So each reaches the client once: live, or among the
         // retained ones.
@@ -104,8 +104,17 @@ impl Connection {
         let retained_until = RetainedReplay::ceilings(&broker);
         for (answer, name) in answers {
             let filter = name.stored();
-            match answer.map_err(AckReason::from).and_then(|options| self.grant(results, filter, options)) {
-                Ok(grant) => {
+            let grant = answer.map_err(AckReason::from).and_then(|options| {
+                let start = self.stream_start(&name, subscribe)?;
+                Ok((self.grant(results, filter, options)?, start))
+            });
+            match grant {
+                Ok((mut grant, start)) => {
+                    grant.replay &= name.prefix() != Prefix::Stream;
+                    if let Some(start) = start {
+                        self.add_reader(&grant.filter, start);
+                        starts.push((Arc::clone(&grant.filter), start));
+                    }
                     codes.push(ReasonCode::granted(grant.options.qos));
                     broker.events.subscribed(&self.client, filter, grant.options, results.now);
                     self.note_subscription(&name);
@@ -120,6 +129,7 @@ impl Connection {
         }
         drop(between_deliveries);
         self.subscribed(results, granted, self.wanted_since(subscribe), &retained_until);
+        self.store_starts(results, starts);
         // Messages behind it in the same read are routed to it too.
         self.refresh_routes();
         refusals.into_iter().try_for_each(|reason| self.leave_to_other_node(reason))?;
@@ -129,7 +139,7 @@ impl Connection {
 
     /// Reports a prefix of another broker. A bridge may only forward such topics.
     fn note_subscription(&self, name: &Name<'_>) {
-        if name.prefix() != Prefix::Queue
+        if !matches!(name.prefix(), Prefix::Queue | Prefix::Stream)
             && let Some(prefix) = prefixes::find(&self.broker, &self.limits, Usage::Subscribe, name.sent())
             && !self.is_bridge_connection
         {
@@ -160,8 +170,12 @@ impl Connection {
             // The options that the bridge flag implies, since SUBSCRIBE has none before v5.
             (options.no_local, options.retain_as_published) = (true, true);
         }
-        let rights = self.subscriber.rights();
-        match rights.granted_qos(name, options.qos.min(limits.max_qos)) {
+        options.qos = options.qos.min(limits.max_qos);
+        // A stream has a permission of its own, and its reader authorizes each message.
+        if name.prefix() == Prefix::Stream {
+            return Ok(Ok(options));
+        }
+        match self.subscriber.rights().granted_qos(name, options.qos) {
             Some(qos) => options.qos = qos,
             None => {
                 stats::add(|s| &s.denied_subscribe, 1);
@@ -312,6 +326,7 @@ impl Connection {
             let known = self.subscriber.filters().remove_entry(filter);
             if let Some((filter, _)) = known {
                 routes::remove(&self.broker, &self.subscriber, &filter);
+                self.readers.iter().for_each(|readers| readers.remove(&filter));
                 if topic::is_shared(&filter) {
                     groups::leave(&self.broker, &filter, &self.client, &mut results.ops);
                 }

@@ -77,6 +77,8 @@ pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Resu
                 | Op::SetDelayedAside { .. }
                 | Op::DelayFor { .. }
                 | Op::KeepUnmatched { .. }
+                | Op::QueueFromStream { .. }
+                | Op::RequeueIf { .. }
         )
     });
     while copies && broker.store.congested() && !broker.store.lacks_space() {

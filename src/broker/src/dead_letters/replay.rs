@@ -49,8 +49,8 @@ struct Source {
     owner: Option<Arc<str>>,
 }
 
-/// The queue that a page of dead letters goes to.
-struct Target {
+/// The queue that a page of dead letters, or of a stream, goes to.
+pub(crate) struct Target {
     shard: ShardId,
     key: QueueKey,
     /// The session's subscriber, or the members of the shared subscription.
@@ -65,9 +65,13 @@ fn matches(filter: &str, entry: &StoredEntry) -> bool {
     topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, entry.message.topic()))
 }
 
+fn size_of_entry(entry: &StoredEntry) -> u64 {
+    bytes_in_queue(entry.message.topic_bytes().len(), 0, entry.message.properties_and_payload().len(), 0)
+}
+
 impl Target {
     /// `owner` is the user that the session must have, if any.
-    fn find(broker: &Broker, name: &str, owner: Option<&Arc<str>>) -> Result<Self, &'static str> {
+    pub(crate) fn find(broker: &Broker, name: &str, owner: Option<&Arc<str>>) -> Result<Self, &'static str> {
         if super::incoming::is_incoming(name) {
             return Err("incoming");
         }
@@ -100,7 +104,7 @@ impl Target {
     }
 
     /// Authorizes an entry and applies the subscription's options. Returns since when a session is subscribed to its topic.
-    fn authorize(&self, stored: &mut StoredEntry) -> Result<Option<Wall>, &'static str> {
+    pub(crate) fn authorize(&self, stored: &mut StoredEntry) -> Result<Option<Wall>, &'static str> {
         let mut matching: Vec<_> = self.subscriptions.iter().filter(|(filter, _)| matches(filter, stored)).collect();
         let is_for_group = matches!(&self.key, QueueKey::Group(share) if matches(share, stored));
         if matching.is_empty() && !is_for_group {
@@ -122,9 +126,31 @@ impl Target {
         Ok(matching.iter().map(|(_, state)| state.replay_requested_at).min())
     }
 
-    fn reserve(&mut self, entry: &StoredEntry) -> bool {
-        let bytes =
-            bytes_in_queue(entry.message.topic_bytes().len(), 0, entry.message.properties_and_payload().len(), 0);
+    pub(crate) fn key(&self) -> &QueueKey {
+        &self.key
+    }
+
+    pub(crate) fn is_sink(&self) -> bool {
+        self.receivers.iter().any(|receiver| receiver.is_sink())
+    }
+
+    pub(crate) fn has_subscriptions(&self) -> bool {
+        !self.subscriptions.is_empty()
+    }
+
+    /// Whether the queue has less than a quarter of its limits, and less than this number and size of messages.
+    pub(crate) fn is_below_share(&self, (messages, bytes): (u64, u64)) -> bool {
+        self.used.0 < self.limits.messages.div_ceil(4).min(messages)
+            && self.used.1 < self.limits.bytes.div_ceil(4).min(bytes)
+    }
+
+    /// Whether the entry fits into the empty queue.
+    pub(crate) fn can_ever_take(&self, entry: &StoredEntry) -> bool {
+        self.limits.reached(0, 0, size_of_entry(entry)).is_none()
+    }
+
+    pub(crate) fn reserve(&mut self, entry: &StoredEntry) -> bool {
+        let bytes = size_of_entry(entry);
         let has_room = self.limits.reached(self.used.0, self.used.1, bytes).is_none();
         self.used = (self.used.0 + 1, self.used.1 + bytes);
         has_room

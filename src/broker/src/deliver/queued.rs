@@ -6,6 +6,7 @@ use crate::outbound::bridge_queue::with_queue_age;
 use crate::outbound::send_state::DeliveryOptions;
 use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_mqtt::QoS;
 use nightjar_proposals::Publication;
 use nightjar_shard::internal::Op;
 use nightjar_shard::{GroupTarget, PublishDetails, Target};
@@ -36,6 +37,16 @@ struct Queues {
     groups: Vec<(ShardId, GroupTarget)>,
     /// Recipients that keep the message only until the given time.
     age_limited: Vec<(ShardId, Target, Wall)>,
+}
+
+impl Queues {
+    #[inline]
+    fn add(&mut self, shard: ShardId, target: Target) {
+        match self.shards.iter_mut().find(|(of, _)| *of == shard) {
+            Some((_, targets)) => targets.push(target),
+            None => self.shards.push((shard, vec![target])),
+        }
+    }
 }
 
 impl QueuedDeliveries {
@@ -71,10 +82,13 @@ impl QueuedDeliveries {
             queues.age_limited.push((shard, target, too_old));
             return;
         }
-        match queues.shards.iter_mut().find(|(of, _)| *of == shard) {
-            Some((_, targets)) => targets.push(target),
-            None => queues.shards.push((shard, vec![target])),
-        }
+        queues.add(shard, target);
+    }
+
+    pub(crate) fn add_stream(&mut self, (shard, session): (ShardId, SessionId), qos: QoS, retain: bool) {
+        self.queues
+            .get_or_insert_default()
+            .add(shard, Target { session, qos, retain, identifiers: Vec::new(), share: None });
     }
 
     /// In a cluster one op for each shard: a second one of the same publication would be taken for the first.

@@ -173,6 +173,13 @@ impl Handle {
         (self.broker.clock.tick(), self.broker.counters.totals())
     }
 
+    /// The time of the monotonic clock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tick(&self) -> Tick {
+        self.broker.clock.tick()
+    }
+
     /// The present moment.
     #[must_use]
     pub fn now(&self) -> Time {

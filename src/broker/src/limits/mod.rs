@@ -63,6 +63,7 @@ pub struct Limits {
     pub(crate) delayed_publish: bool,
     pub(crate) ordinary_prefixes: Vec<String>,
     pub(crate) topic_policies: Vec<TopicPolicy>,
+    pub(crate) streams: Vec<nightjar_config::internal::Stream>,
     pub(crate) control_characters: ControlCharacters,
     /// The listener's mount point, with its placeholders.
     pub(crate) mount_point: Option<String>,
@@ -191,7 +192,12 @@ impl Limits {
 
     /// Resolves the names of a client with this mount point.
     pub(crate) fn resolver<'m>(&self, mount_point: Option<&'m str>) -> Resolver<'m> {
-        Resolver { mount_point, queue_prefix: self.queue_prefix, delayed_publish: self.delayed_publish }
+        Resolver {
+            mount_point,
+            queue_prefix: self.queue_prefix,
+            delayed_publish: self.delayed_publish,
+            stream_prefix: false,
+        }
     }
 
     /// Whether retained messages are supported.
@@ -332,6 +338,7 @@ impl Limits {
             delayed_publish: mqtt.delayed_publish,
             ordinary_prefixes: mqtt.ordinary_prefixes.clone(),
             topic_policies: mqtt.topic_policies.clone(),
+            streams: config.streams.clone(),
             control_characters: mqtt.control_characters,
             mount_point: None,
             client_id_namespace: ClientIdNamespace::Global,

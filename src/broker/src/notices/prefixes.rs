@@ -36,8 +36,7 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     ("$local", "a node-local subscription in older EMQX versions", "Subscribe without the prefix."),
     ("$fastlane", "a QoS 0 subscription in older EMQX versions", "Subscribe without the prefix."),
     ("$q", "a message queue in EMQX 6", QUEUES),
-    ("$s", "a message stream in EMQX 6", QUEUES),
-    ("$stream", "a message stream in EMQX 6", QUEUES),
+    ("$s", "a message stream in EMQX 6", "Create a stream, and subscribe to $stream/NAME instead."),
     ("$file", "a file transfer in EMQX", FILES),
     ("$file-async", "a file transfer in EMQX", FILES),
     ("$file-response", "a file transfer in EMQX", FILES),
@@ -72,6 +71,10 @@ pub(crate) fn find(broker: &Broker, limits: &Limits, usage: Usage, text: &str) -
         ("$delayed", Usage::Publish) => ("$delayed", "a delayed publish in EMQX", "Set mqtt.delayed_publish = true."),
         ("$delayed", Usage::Subscribe) => {
             ("$delayed", "a prefix for publishers in EMQX", "Subscribe without $delayed/SECONDS/.")
+        }
+        ("$stream", _) if !broker.streams.is_empty() => return None,
+        ("$stream", _) => {
+            ("$stream", "a message stream in EMQX 6", "Create the stream with `nightjar ctl stream set`.")
         }
         ("$events", Usage::Subscribe) if limits.client_events.is_empty() => {
             ("$events", "a source of events in EMQX", "Select the events in mqtt.client_events.")

@@ -8,6 +8,7 @@ pub(crate) mod admission;
 pub(crate) mod delayed;
 pub(crate) mod forwarded;
 pub(crate) mod internal;
+pub(crate) mod record;
 
 use crate::access::MayPublish;
 use crate::cluster::remote_routes::RemoteMembers;
@@ -22,9 +23,10 @@ use crate::publish::admission::Admitted;
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
 use crate::topic_policies::TopicOptions;
-use crate::{Broker, deliver, groups};
+use crate::{Broker, deliver, groups, stream_catalog};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, ReasonCode};
+use nightjar_policy::internal::STREAM_PREFIX;
 use nightjar_policy::{Policy, is_bridge};
 use nightjar_proposals::Publication;
 use nightjar_shard::internal::Op;
@@ -97,7 +99,9 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         member_labels: Vec::new(),
         source: crate::topics::Publisher::default(),
         plan,
-        is_reserved_topic: is_reserved_topic(topic),
+        streams: stream_catalog::recording(broker, topic),
+        // The subscriptions to streams have routes like any others, on which nothing must arrive.
+        is_reserved_topic: is_reserved_topic(topic) || (topic.starts_with(STREAM_PREFIX) && !broker.streams.is_empty()),
         is_birth: crate::births::is_birth(topic),
         may_publish: MayPublish::ALL,
         group_queues,
@@ -186,6 +190,10 @@ pub(crate) fn deliver_admitted(
     }
     if !queued.forward_targets.is_empty() {
         forward::to_other_nodes(broker, source, std::mem::take(&mut queued.forward_targets), 0);
+    }
+    if !route.streams.is_empty() {
+        record::add_streams(broker, source, &route.streams, &mut queued, ops);
+        taken = true;
     }
     if !queued.is_empty() {
         queued.into_ops(source, now, ops);

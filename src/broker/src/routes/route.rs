@@ -8,6 +8,7 @@ use crate::outbound::memory_share::CachedRoutes;
 use crate::outbound::subscriber::Subscriber;
 use crate::topic_policies::TopicOptions;
 use crate::topics::Publisher as Source;
+use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_shard::QueueLimits;
@@ -47,6 +48,8 @@ pub(crate) struct Route {
     /// The topic and its publisher as [`Topics`](crate::topics::Topics) remembers them.
     pub(crate) source: Source,
     pub(crate) plan: Recipients<Arc<Subscriber>>,
+    /// The streams that record the topic.
+    pub(crate) streams: Box<[(ShardId, SessionId)]>,
     /// Clients may not publish here.
     pub(crate) is_reserved_topic: bool,
     /// Whether the topic is that of a Sparkplug BIRTH.
@@ -91,10 +94,11 @@ impl Route {
             || self.has_session_at_qos0()
     }
 
-    /// Whether a recipient has a queue in the store.
+    /// Whether a stream records the topic, or a recipient has a queue in the store.
     pub(crate) fn has_queues(&self) -> bool {
         let has_session = |receiver: &Recipient<Arc<Subscriber>>| receiver.handle.session.is_some();
-        self.plan.receivers.iter().any(has_session)
+        !self.streams.is_empty()
+            || self.plan.receivers.iter().any(has_session)
             || self.plan.groups.iter().any(|group| group.members.iter().any(has_session))
     }
 
@@ -109,7 +113,7 @@ impl Route {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.plan.is_empty() && self.remote_routes.is_none()
+        self.plan.is_empty() && self.remote_routes.is_none() && self.streams.is_empty()
     }
 }
 
@@ -242,6 +246,7 @@ mod tests {
             member_labels: Vec::new(),
             source: Source::default(),
             plan: Recipients { receivers: Vec::new(), groups: Vec::new() },
+            streams: Box::default(),
             is_reserved_topic: false,
             is_birth: false,
             may_publish: MayPublish::ALL,

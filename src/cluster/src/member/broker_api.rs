@@ -148,6 +148,10 @@ impl ClusterHandle for Member {
         self.control.lock().node_of(incarnation).map(|node| Arc::clone(node.name()))
     }
 
+    fn member_names(&self) -> Option<Vec<Arc<str>>> {
+        Some(self.control.lock().nodes().map(|node| Arc::clone(node.name())).collect())
+    }
+
     fn counts(&self) -> ClusterCounts {
         status::counts(self)
     }

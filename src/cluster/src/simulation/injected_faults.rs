@@ -236,6 +236,10 @@ impl ClusterHandle for FaultyClusterHandle {
         self.with_member(None, |member| member.node_name(incarnation))
     }
 
+    fn member_names(&self) -> Option<Vec<Arc<str>>> {
+        self.with_member(None, ClusterHandle::member_names)
+    }
+
     fn counts(&self) -> ClusterCounts {
         self.with_member(ClusterCounts::default(), ClusterHandle::counts)
     }

@@ -89,7 +89,7 @@ impl SendState {
     /// client wants one and takes a packet of that size [MQTT-3.4.2-2], [MQTT-3.5.2-2].
     #[cold]
     fn refuse(&mut self, kind: PacketType, packet_id: u16, refusal: AckReason) {
-        let AckReason { code: reason, limit, delay_error } = refusal;
+        let AckReason { code: reason, limit, delay_error, .. } = refusal;
         let limit = limit.map(|limit| format!("limit reached: {}", limit.setting()));
         let why = limit.or_else(|| Some(delay_error?.text().to_owned()));
         if self.explains_refusals && why.is_some() {

@@ -2,33 +2,41 @@
 
 use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
+use crate::stream_refusal::StreamRefusal;
 use nightjar_mqtt::{Message, PacketType, QoS, ReasonCode};
 use nightjar_shard::internal::Reason;
 use std::sync::Arc;
 
-/// The reason code of an acknowledgement, and the limit or invalid delay that has caused a refusal.
+/// The reason code of an acknowledgement, and the cause of a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AckReason {
     pub(crate) code: ReasonCode,
     pub(crate) limit: Option<LimitReached>,
     pub(crate) delay_error: Option<DelayError>,
+    pub(crate) stream_refusal: Option<StreamRefusal>,
 }
 
 impl From<DelayError> for AckReason {
     fn from(error: DelayError) -> Self {
-        Self { code: error.code(), limit: None, delay_error: Some(error) }
+        Self { delay_error: Some(error), ..error.code().into() }
+    }
+}
+
+impl From<StreamRefusal> for AckReason {
+    fn from(refusal: StreamRefusal) -> Self {
+        Self { stream_refusal: Some(refusal), ..refusal.code().into() }
     }
 }
 
 impl From<ReasonCode> for AckReason {
     fn from(code: ReasonCode) -> Self {
-        Self { code, limit: None, delay_error: None }
+        Self { code, limit: None, delay_error: None, stream_refusal: None }
     }
 }
 
 impl From<LimitReached> for AckReason {
     fn from(limit: LimitReached) -> Self {
-        Self { code: ReasonCode::QuotaExceeded, limit: Some(limit), delay_error: None }
+        Self { limit: Some(limit), ..ReasonCode::QuotaExceeded.into() }
     }
 }
 

@@ -1,0 +1,78 @@
+//! The part of SUBSCRIBE that concerns `$stream/`.
+
+use crate::connection::Connection;
+use crate::connection::results::ReadResults;
+use crate::stream_refusal::StreamRefusal;
+use crate::streams::readers::Readers;
+use crate::streams::{OFFSET_PROPERTY, start};
+use crate::{stats, stream_catalog};
+use nightjar_mqtt::Subscribe;
+use nightjar_policy::internal::{Name, STREAM_PREFIX};
+use nightjar_shard::internal::{Op, StreamPosition};
+use std::sync::Arc;
+
+/// A client may name an offset that it has seen on another node, and that this one has yet to apply.
+const MAX_REPLICA_LAG: u64 = 65_536;
+
+impl Connection {
+    /// The start of a subscription, if it needs a new reader. An existing reader keeps its position, because
+    /// client libraries repeat their SUBSCRIBE after a reconnect.
+    pub(super) fn stream_start(
+        &self,
+        name: &Name<'_>,
+        subscribe: &Subscribe,
+    ) -> Result<Option<StreamPosition>, StreamRefusal> {
+        let broker = &*self.broker;
+        let Some((stream, start)) = name.stream() else {
+            let topic = name.topic().strip_prefix(self.client.info.mount_point.as_deref().unwrap_or_default());
+            if name.is_shared()
+                && topic.is_some_and(|topic| topic.starts_with(STREAM_PREFIX))
+                && !broker.streams.is_empty()
+            {
+                return Err(StreamRefusal::Shared);
+            }
+            return Ok(None);
+        };
+        if !self.subscriber.rights().may_read_stream(stream) {
+            stats::add(|s| &s.denied_subscribe, 1);
+            return Err(StreamRefusal::Denied);
+        }
+        if !broker.streams.all().contains_key(stream) {
+            return Err(StreamRefusal::Unknown);
+        }
+        if !broker.cluster.knows_dead_letters() {
+            return Err(StreamRefusal::OldNodes);
+        }
+        match &self.readers {
+            Some(readers) if readers.contains(name.stored()) => return Ok(None),
+            Some(readers) if readers.is_full() => {
+                return Err(StreamRefusal::TooMany);
+            }
+            _ => {}
+        }
+        let property = subscribe.properties.user_properties.iter().find(|(name, _)| name == OFFSET_PROPERTY);
+        let start = start.or(property.map(|(_, value)| value.as_str())).unwrap_or("earliest");
+        let (shard, id) = stream_catalog::id_of(broker, stream);
+        let lag = if broker.cluster.is_standalone() { 0 } else { MAX_REPLICA_LAG };
+        let offsets = broker.store.lock(shard).stream_offsets(id);
+        start::parse_start(start, offsets, lag, broker.clock.now()).map(Some)
+    }
+
+    pub(super) fn add_reader(&mut self, filter: &Arc<str>, start: StreamPosition) {
+        let readers = self.readers.get_or_insert_with(|| Readers::spawn(&self.broker, &self.client, &self.subscriber));
+        readers.add(Arc::clone(filter), start);
+    }
+
+    /// Stores the starts behind their subscriptions, so that the SUBACK covers both.
+    pub(super) fn store_starts(&self, results: &mut ReadResults, starts: Vec<(Arc<str>, StreamPosition)>) {
+        let Some(binding) = self.binding.filter(|binding| binding.queue) else { return };
+        let op = |(filter, to)| Op::QueueFromStream {
+            session: binding.session,
+            filter,
+            from: None,
+            to,
+            entries: Vec::new(),
+        };
+        results.ops.extend(starts.into_iter().map(|start| (binding.shard, op(start))));
+    }
+}

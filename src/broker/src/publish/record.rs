@@ -1,0 +1,46 @@
+//! Records a message in its streams.
+
+use crate::Broker;
+use crate::deliver::queued::QueuedDeliveries;
+use crate::limits::overload::{self, Lasting};
+use crate::message::MessageView;
+use crate::stream_catalog::StreamId;
+use nightjar_base::ShardId;
+use nightjar_mqtt::QoS;
+use nightjar_shard::internal::Op;
+use nightjar_store::Durability;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Whether a QoS 0 message can be recorded. Its live subscribers must not wait for disk space because of a stream.
+pub(crate) fn has_space_for_qos0(broker: &Broker, bytes: usize) -> bool {
+    match broker.store.durability() {
+        Durability::Memory => overload::has_memory_for(broker, Lasting::Subscription, bytes),
+        _ => !broker.pressure.disk() && !broker.store.lacks_space(),
+    }
+}
+
+/// A stream shares the operation of the message's queues, and so their durability, deduplication and arrival time.
+#[inline(never)]
+pub(super) fn add_streams(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    streams: &[StreamId],
+    queued: &mut QueuedDeliveries,
+    ops: &mut Vec<(ShardId, Op)>,
+) {
+    let (is_qos0, retain) = (source.qos == QoS::AtMostOnce, source.retain || source.is_kept);
+    if is_qos0 && !has_space_for_qos0(broker, source.parts().payload.len()) {
+        broker.streams.unrecorded.fetch_add(1, Ordering::Relaxed);
+    } else if is_qos0 && queued.is_empty() && source.publication.is_none() {
+        let op = |stream| Op::RecordUnacknowledged {
+            stream,
+            message: Arc::clone(source.message()),
+            retain,
+            now: queued.now(),
+        };
+        ops.extend(streams.iter().map(|(shard, stream)| (*shard, op(*stream))));
+    } else {
+        streams.iter().for_each(|stream| queued.add_stream(*stream, source.qos, retain));
+    }
+}

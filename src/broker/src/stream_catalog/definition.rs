@@ -1,0 +1,202 @@
+//! What a stream records and how long it keeps it. This module is pure.
+//!
+//! Each node stores the settings of its own configuration, and the most generous ones apply. Nodes that differ therefore
+//! never overwrite each other, and never delete what one of them wants to keep.
+
+use nightjar_base::{Wall, millis};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A lowered limit applies after this time, so that a wrong unit can be corrected.
+const GRACE_MS: u64 = 3_600_000;
+/// The number of former filters by which queries still find a stream.
+const MAX_RECORDED_TOPICS: usize = 256;
+
+/// The limits of a stream. This is a stored format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamLimits {
+    /// `u64::MAX` if the age is unlimited.
+    pub max_age_ms: u64,
+    /// The size of all messages, as a queue counts it.
+    pub max_bytes: u64,
+}
+
+impl StreamLimits {
+    fn max(self, other: Self) -> Self {
+        Self { max_age_ms: self.max_age_ms.max(other.max_age_ms), max_bytes: self.max_bytes.max(other.max_bytes) }
+    }
+}
+
+/// The settings of a stream. This is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamSettings {
+    /// The filters of the recorded topics.
+    pub topics: Vec<String>,
+    /// The limits.
+    pub limits: StreamLimits,
+}
+
+impl StreamSettings {
+    /// The settings of a configured stream.
+    #[must_use]
+    pub fn of(stream: &nightjar_config::internal::Stream) -> Self {
+        let limits = StreamLimits { max_age_ms: stream.max_age.map_or(u64::MAX, millis), max_bytes: stream.max_bytes };
+        Self { topics: stream.topics.clone(), limits }
+    }
+
+    /// The inverse of [`Self::of`].
+    #[must_use]
+    pub fn to_config(&self, name: &str) -> nightjar_config::internal::Stream {
+        let StreamLimits { max_age_ms, max_bytes } = self.limits;
+        let max_age = (max_age_ms != u64::MAX).then(|| Duration::from_millis(max_age_ms));
+        nightjar_config::internal::Stream { name: name.to_owned(), topics: self.topics.clone(), max_age, max_bytes }
+    }
+
+    pub(super) fn merge(mut self, other: &Self) -> Self {
+        add_missing(&mut self.topics, &other.topics);
+        Self { limits: self.limits.max(other.limits), ..self }
+    }
+}
+
+fn add_missing(topics: &mut Vec<String>, others: &[String]) {
+    for other in others {
+        if !topics.contains(other) {
+            topics.push(other.clone());
+        }
+    }
+}
+
+/// Why a stream records, or does not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StreamState {
+    /// A node has it in its configuration.
+    Configured,
+    /// An operator has created or resumed it at run time.
+    Managed,
+    /// An operator has stopped it.
+    #[default]
+    Stopped,
+    /// It has disappeared from the configuration.
+    Unconfigured,
+}
+
+/// The replicated definition of a stream. This is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    /// Why it records, or does not.
+    pub state: StreamState,
+    /// The requested settings. A stream that does not record keeps its last ones.
+    pub settings: StreamSettings,
+    /// The limits in effect, which are higher than the requested ones until `lowers_at`.
+    pub limits: StreamLimits,
+    /// When the requested limits apply.
+    pub lowers_at: Option<Wall>,
+    /// The current and former filters.
+    pub recorded_topics: Vec<String>,
+    /// The settings in each node's configuration, by the node's name.
+    configured: BTreeMap<String, StreamSettings>,
+}
+
+impl Definition {
+    /// Whether new messages are recorded.
+    #[must_use]
+    pub fn is_recording(&self) -> bool {
+        matches!(self.state, StreamState::Configured | StreamState::Managed)
+    }
+
+    /// Follows the configuration of `node`, and forgets those of nodes that are no longer members.
+    pub(crate) fn configure(
+        &mut self,
+        node: &str,
+        own: Option<&StreamSettings>,
+        is_member: impl Fn(&str) -> bool,
+        now: Wall,
+    ) {
+        self.configured.retain(|other, _| other != node && is_member(other));
+        self.configured.extend(own.map(|own| (node.to_owned(), own.clone())));
+        if !self.configured.is_empty() {
+            let merged = self.configured.values().fold(StreamSettings::default(), StreamSettings::merge);
+            self.record(StreamState::Configured, merged, now);
+        } else if self.state == StreamState::Configured {
+            self.stop(StreamState::Unconfigured);
+        }
+    }
+
+    pub(crate) fn record(&mut self, state: StreamState, settings: StreamSettings, now: Wall) {
+        let deadline = self.lowers_at.filter(|_| settings.limits == self.settings.limits);
+        self.limits = self.limits.max(settings.limits);
+        self.lowers_at = (self.limits != settings.limits).then(|| deadline.unwrap_or(Wall(now.0 + GRACE_MS)));
+        add_missing(&mut self.recorded_topics, &settings.topics);
+        let former = self.recorded_topics.iter().filter(|topic| !settings.topics.contains(topic)).count();
+        let mut surplus = former.saturating_sub(MAX_RECORDED_TOPICS);
+        self.recorded_topics.retain(|topic| {
+            let is_dropped = surplus > 0 && !settings.topics.contains(topic);
+            surplus -= usize::from(is_dropped);
+            !is_dropped
+        });
+        (self.state, self.settings) = (state, settings);
+    }
+
+    /// Stops recording. The messages no longer age, because they must be kept until the stream is removed.
+    pub(crate) fn stop(&mut self, state: StreamState) {
+        (self.state, self.limits.max_age_ms, self.lowers_at) = (state, u64::MAX, None);
+    }
+
+    /// Applies lowered limits.
+    pub(crate) fn lower_limits(&mut self) {
+        if self.lowers_at.take().is_some() {
+            self.limits = self.settings.limits;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(topic: &str, max_age_ms: u64) -> StreamSettings {
+        StreamSettings { topics: vec![topic.to_owned()], limits: StreamLimits { max_age_ms, max_bytes: 1 } }
+    }
+
+    #[test]
+    fn nodes_that_differ_get_the_most_generous_settings_in_any_order() {
+        let configurations = [("a", Some(settings("x", 70))), ("b", Some(settings("y", 7))), ("c", None)];
+        let mut definition = Definition::default();
+        for (node, own) in &configurations {
+            definition.configure(node, own.as_ref(), |_| true, Wall(0));
+        }
+        assert_eq!((definition.settings.topics.len(), definition.limits.max_age_ms), (2, 70));
+        for (node, own) in configurations.iter().rev() {
+            let before = definition.clone();
+            definition.configure(node, own.as_ref(), |_| true, Wall(5));
+            assert_eq!(definition, before);
+        }
+        definition.configure("c", None, |node| node == "c", Wall(9));
+        assert_eq!((definition.state, definition.limits.max_age_ms), (StreamState::Unconfigured, u64::MAX));
+    }
+
+    #[test]
+    fn a_lowered_limit_waits_and_can_be_corrected() {
+        let mut definition = Definition::default();
+        let mut set = |max_age_ms, now| {
+            definition.record(StreamState::Managed, settings("x", max_age_ms), Wall(now));
+            (definition.limits.max_age_ms, definition.lowers_at.map(|at| at.0 - GRACE_MS))
+        };
+        let steps = [set(70, 0), set(7, 1), set(7, 2), set(6, 3), set(70, 4), set(7, 5)];
+        assert_eq!(steps, [(70, None), (70, Some(1)), (70, Some(1)), (70, Some(3)), (70, None), (70, Some(5))]);
+        definition.lower_limits();
+        assert_eq!((definition.limits.max_age_ms, definition.lowers_at), (7, None));
+    }
+
+    #[test]
+    fn a_resumed_stream_keeps_its_old_messages_for_the_grace_period() {
+        let mut definition = Definition::default();
+        definition.record(StreamState::Managed, settings("x", 70), Wall(0));
+        definition.stop(StreamState::Stopped);
+        definition.record(StreamState::Managed, settings("y", 70), Wall(9));
+        assert_eq!((definition.limits.max_age_ms, definition.lowers_at), (u64::MAX, Some(Wall(9 + GRACE_MS))));
+        assert_eq!(definition.recorded_topics, ["x", "y"]);
+    }
+}

@@ -1,0 +1,97 @@
+//! The streams that this node knows: the replicated definitions, and those of its own configuration.
+//!
+//! A definition is a record in the shard of its stream. The node's own configuration applies at once, so a PUBACK never
+//! depends on a definition that is still being committed.
+
+pub(crate) mod definition;
+
+use crate::Broker;
+use crate::stream_catalog::definition::{Definition, StreamSettings};
+use arc_swap::ArcSwap;
+use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_mqtt::topic;
+use nightjar_shard::internal::stream_id;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use tokio::sync::watch;
+
+/// Begins the key of a definition, and the name that decides the shard.
+pub(crate) const KEY_PREFIX: &str = "stream/";
+
+pub(crate) type StreamId = (ShardId, SessionId);
+
+/// What this node knows of one stream.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct KnownStream {
+    pub(crate) definition: Option<Definition>,
+    pub(crate) configured: Option<StreamSettings>,
+}
+
+impl KnownStream {
+    fn records(&self, name: &str) -> bool {
+        let defined = self.definition.iter().filter(|definition| definition.is_recording());
+        let settings = defined.map(|definition| &definition.settings).chain(&self.configured);
+        settings.flat_map(|settings| &settings.topics).any(|filter| topic::matches(filter, name))
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct StreamCatalog {
+    known: ArcSwap<BTreeMap<String, KnownStream>>,
+    /// Held during a reload, so that an older catalog cannot replace a newer one.
+    reloading: Mutex<()>,
+    /// Changes when any stream has new messages.
+    pub(crate) recorded: watch::Sender<()>,
+    /// The QoS 0 messages that were not recorded for lack of space.
+    pub(crate) unrecorded: AtomicU64,
+    /// The messages that were trimmed before this node's readers got them.
+    pub(crate) skipped: AtomicU64,
+    /// When this node last trimmed streams because its disk was nearly full.
+    pub(crate) trimmed_for_space_at: Mutex<Option<Wall>>,
+}
+
+impl StreamCatalog {
+    pub(crate) fn all(&self) -> Arc<BTreeMap<String, KnownStream>> {
+        self.known.load_full()
+    }
+
+    /// Without any stream, `$stream/` is an ordinary topic level.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.known.load().is_empty()
+    }
+}
+
+pub(crate) fn id_of(broker: &Broker, name: &str) -> StreamId {
+    (broker.store.shard_of(&format!("{KEY_PREFIX}{name}")), stream_id(name))
+}
+
+/// The streams that record a topic.
+pub(crate) fn recording(broker: &Broker, topic: &str) -> Box<[StreamId]> {
+    let known = broker.streams.known.load();
+    // An older release would ignore the messages, so its replicas would differ.
+    if known.is_empty() || !broker.cluster.knows_dead_letters() {
+        return Box::default();
+    }
+    known.iter().filter(|(_, stream)| stream.records(topic)).map(|(name, _)| id_of(broker, name)).collect()
+}
+
+/// Reads the definitions and the configuration again.
+pub(crate) fn reload(broker: &Broker) {
+    let _alone = broker.streams.reloading.lock();
+    let mut known: BTreeMap<String, KnownStream> = BTreeMap::new();
+    for shard in (0..broker.store.shard_count()).map(ShardId) {
+        for (key, record) in broker.store.lock(shard).records(KEY_PREFIX) {
+            known.entry(key[KEY_PREFIX.len()..].to_owned()).or_default().definition =
+                serde_json::from_str(&record.value).ok();
+        }
+    }
+    for stream in &broker.limits.load().streams {
+        known.entry(stream.name.clone()).or_default().configured = Some(StreamSettings::of(stream));
+    }
+    if **broker.streams.known.load() != known {
+        broker.streams.known.store(Arc::new(known));
+        broker.routes.changed();
+    }
+}

@@ -1,0 +1,224 @@
+//! Creates, changes and removes streams, and reports their state.
+
+use super::{StreamError, change_record, prepare_change, scan};
+use crate::dead_letters::commit;
+use crate::stream_catalog::definition::{Definition, StreamSettings, StreamState};
+use crate::stream_catalog::{self, KEY_PREFIX, KnownStream, StreamId};
+use crate::{Broker, Handle, SubscriptionScope};
+use nightjar_base::Wall;
+use nightjar_config::internal::{MAX_STREAMS, Stream};
+use nightjar_shard::internal::{Expected, Op, Record, RecordChange, stream_id};
+use serde_json::{Map, Value};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The messages that one operation trims. Applying it takes about a millisecond.
+pub(super) const TRIM_STEP: u64 = 65_536;
+/// How often a change is repeated when other nodes change the same definition.
+const ATTEMPTS: usize = 5;
+
+/// The state of one stream on this node.
+#[derive(Clone, Debug)]
+pub struct StreamStatus {
+    /// The stream's name.
+    pub name: String,
+    /// Its definition.
+    pub definition: Definition,
+    /// The offsets of its messages.
+    pub offsets: Range<u64>,
+    /// The size of its messages.
+    pub bytes: u64,
+}
+
+/// What has gone wrong with streams on this node.
+#[derive(Clone, Debug, Default)]
+pub struct StreamLosses {
+    /// The QoS 0 messages that were not recorded for lack of space.
+    pub unrecorded: u64,
+    /// The messages that were trimmed before a reader got them.
+    pub skipped: u64,
+    /// When streams were last trimmed because the disk was nearly full.
+    pub trimmed_for_space_at: Option<Wall>,
+    /// Whether nothing is recorded, because another node runs an older release.
+    pub waits_for_upgrade: bool,
+}
+
+pub(super) fn unknown_stream(broker: &Broker) -> StreamError {
+    let names: Vec<String> = broker.streams.all().keys().cloned().collect();
+    let known = if names.is_empty() { "there are none".to_owned() } else { format!("there are {}", names.join(", ")) };
+    StreamError::NotFound(format!("no such stream; {known}"))
+}
+
+/// Changes a definition, or removes it for `None`. Returns when this node has the result.
+pub(super) async fn update(
+    broker: &Broker,
+    name: &str,
+    change: impl Fn(Option<Definition>) -> Result<Option<Definition>, StreamError>,
+) -> Result<(), StreamError> {
+    let (shard, _) = stream_catalog::id_of(broker, name);
+    let key: Arc<str> = format!("{KEY_PREFIX}{name}").into();
+    for _ in 0..ATTEMPTS {
+        prepare_change(broker, shard).await?;
+        let old = broker.store.lock(shard).record(&key).map(|record| Arc::clone(&record.value));
+        let parsed = old.as_deref().map(serde_json::from_str).transpose();
+        let parsed =
+            parsed.map_err(|error| StreamError::Conflict(format!("a newer release has defined it: {error}")))?;
+        let new = change(parsed)?.map(|definition| Arc::from(serde_json::json!(definition).to_string()));
+        if new == old {
+            return Ok(());
+        }
+        let record = new.map(|value| Record { value, expires: None });
+        let expected = old.map_or(Expected::Absent, Expected::Value);
+        if change_record(broker, shard, RecordChange { key: Arc::clone(&key), expected, record }).await? {
+            return Ok(());
+        }
+    }
+    Err(StreamError::Conflict("other requests keep changing this stream: try again".to_owned()))
+}
+
+/// Removes the messages before an offset.
+pub(super) async fn trim(broker: &Broker, stream: StreamId, before: u64) -> Result<(), String> {
+    let mut first = scan::offsets(broker, stream).start;
+    while first < before {
+        first = before.min(first + TRIM_STEP);
+        commit(broker, vec![(stream.0, Op::TrimLog { log: stream.1, before: first })]).await?;
+    }
+    Ok(())
+}
+
+impl Handle {
+    /// All streams, sorted by name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn streams(&self) -> Vec<StreamStatus> {
+        let status = |(name, KnownStream { definition, configured }): (&String, &KnownStream)| {
+            let mut definition = definition.clone().unwrap_or_default();
+            if let Some(own) = configured {
+                // The definition follows the configuration within a second, and recording does so at once.
+                let node = self.broker.cluster.own_name().unwrap_or_default();
+                definition.configure(&node, Some(own), |_| true, self.broker.clock.now());
+            }
+            let (shard, id) = stream_catalog::id_of(&self.broker, name);
+            let shard = self.broker.store.lock(shard);
+            let bytes = shard.stream(id).map_or(0, nightjar_shard::Session::queued_bytes);
+            StreamStatus { name: name.clone(), definition, offsets: shard.stream_offsets(id), bytes }
+        };
+        self.broker.streams.all().iter().map(status).collect()
+    }
+
+    /// The arrival times of a stream's oldest and newest message, if it has any that can be read.
+    #[doc(hidden)]
+    pub async fn stream_times(&self, stream: &StreamStatus) -> Option<(Wall, Wall)> {
+        let id = stream_catalog::id_of(&self.broker, &stream.name);
+        let oldest = scan::time_at(&self.broker, id, stream.offsets.start).await.ok()??;
+        Some((oldest, scan::time_at(&self.broker, id, stream.offsets.end - 1).await.ok()??))
+    }
+
+    /// What has gone wrong with streams on this node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stream_losses(&self) -> StreamLosses {
+        let (streams, cluster) = (&self.broker.streams, &self.broker.cluster);
+        StreamLosses {
+            unrecorded: streams.unrecorded.load(Ordering::Relaxed),
+            skipped: streams.skipped.load(Ordering::Relaxed),
+            trimmed_for_space_at: *streams.trimmed_for_space_at.lock(),
+            waits_for_upgrade: !streams.is_empty() && cluster.may_acknowledge() && !cluster.knows_dead_letters(),
+        }
+    }
+
+    /// Changes a stream that is in no configuration. Returns when every node records accordingly.
+    async fn change_managed_stream(
+        &self,
+        name: &str,
+        change: impl Fn(Option<Definition>) -> Result<Option<Definition>, StreamError>,
+    ) -> Result<(), StreamError> {
+        let broker = &*self.broker;
+        let is_configured_here = broker.streams.all().get(name).is_some_and(|stream| stream.configured.is_some());
+        let checked = |definition: Option<Definition>| {
+            if is_configured_here || definition.as_ref().is_some_and(|old| old.state == StreamState::Configured) {
+                let text =
+                    format!("[streams.{name}] is in the configuration: change or remove it there, on every node");
+                return Err(StreamError::Conflict(text));
+            }
+            change(definition)
+        };
+        update(broker, name, checked).await?;
+        let scope = SubscriptionScope { session: Some(stream_catalog::id_of(broker, name).0), ..Default::default() };
+        broker.cluster.subscription_barrier_for(scope).await;
+        Ok(())
+    }
+
+    /// Creates a stream, changes its settings, or resumes it.
+    ///
+    /// # Errors
+    /// If the settings are invalid, the stream is in the configuration, or the change cannot be stored.
+    #[doc(hidden)]
+    pub async fn set_stream(&self, name: &str, settings: &Map<String, Value>) -> Result<(), StreamError> {
+        let set = |definition: Option<Definition>| {
+            let known = self.broker.streams.all();
+            if definition.is_none() && known.len() >= MAX_STREAMS {
+                return Err(StreamError::Conflict(format!("there are {MAX_STREAMS} streams: remove one first")));
+            }
+            if let Some(other) = known.keys().find(|other| *other != name && stream_id(other) == stream_id(name)) {
+                return Err(StreamError::Conflict(format!(
+                    "the name has the same hash as {other}: choose another one"
+                )));
+            }
+            let base = definition.as_ref().map(|definition| definition.settings.to_config(name));
+            let stream = Stream::with_settings(name, base.as_ref(), settings).map_err(StreamError::Invalid)?;
+            let mut definition = definition.unwrap_or_default();
+            definition.record(StreamState::Managed, StreamSettings::of(&stream), self.broker.clock.now());
+            Ok(Some(definition))
+        };
+        self.change_managed_stream(name, set).await
+    }
+
+    /// Stops recording, and keeps the messages.
+    ///
+    /// # Errors
+    /// If there is no such stream, it is in the configuration, or the change cannot be stored.
+    #[doc(hidden)]
+    pub async fn stop_stream(&self, name: &str) -> Result<(), StreamError> {
+        let stop = |definition: Option<Definition>| {
+            let mut definition = definition.ok_or_else(|| unknown_stream(&self.broker))?;
+            definition.stop(StreamState::Stopped);
+            Ok(Some(definition))
+        };
+        self.change_managed_stream(name, stop).await
+    }
+
+    /// Applies a stream's lowered limits now.
+    ///
+    /// # Errors
+    /// If there is no such stream, or the change cannot be stored.
+    #[doc(hidden)]
+    pub async fn trim_stream(&self, name: &str) -> Result<(), StreamError> {
+        let broker = &*self.broker;
+        super::retention::follow_configuration(broker).await;
+        let lower = |definition: Option<Definition>| {
+            let mut definition = definition.ok_or_else(|| unknown_stream(broker))?;
+            definition.lower_limits();
+            Ok(Some(definition))
+        };
+        update(broker, name, lower).await?;
+        let Some(definition) = broker.streams.all().get(name).and_then(|stream| stream.definition.clone()) else {
+            return Ok(());
+        };
+        super::retention::enforce(broker, name, definition.limits).await.map_err(StreamError::Unavailable)
+    }
+
+    /// Removes a stream and its messages.
+    ///
+    /// # Errors
+    /// As for [`Self::stop_stream`].
+    #[doc(hidden)]
+    pub async fn remove_stream(&self, name: &str) -> Result<(), StreamError> {
+        // The definition goes last, so that an interrupted removal can be repeated.
+        self.stop_stream(name).await?;
+        let id = stream_catalog::id_of(&self.broker, name);
+        trim(&self.broker, id, scan::offsets(&self.broker, id).end).await.map_err(StreamError::Unavailable)?;
+        self.change_managed_stream(name, |definition| Ok(definition.filter(Definition::is_recording))).await
+    }
+}

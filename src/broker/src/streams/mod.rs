@@ -1,0 +1,99 @@
+//! Streams: the stored history of topics.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `start` | Parses times and the start of a reader |
+//! | `scan` | Reads a stream by offset or time |
+//! | `manage` | Creates, changes and removes streams, and reports their state |
+//! | `retention` | Follows the configuration, and trims by age, size and free disk space |
+//! | `replay` | Copies a range into the queue of a bridge or sink |
+//! | `readers` | Sends a stream to MQTT clients |
+//!
+//! [`stream_catalog`](crate::stream_catalog) decides what is recorded, and `publish` records it like a message for a queue.
+
+pub(crate) mod manage;
+pub(crate) mod readers;
+pub(crate) mod replay;
+mod retention;
+pub(crate) mod scan;
+pub(crate) mod start;
+
+use crate::Broker;
+use crate::dead_letters::{commit, enable};
+use nightjar_base::{ShardId, Wall};
+use nightjar_mqtt::Message;
+use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
+use nightjar_platform::task;
+use nightjar_shard::internal::{Op, RecordChange, StoredEntry};
+use std::sync::Arc;
+
+/// The user properties with a message's offset and arrival time, and with the number of trimmed messages before it. The
+/// first also names the start in a SUBSCRIBE, as in EMQX.
+pub(crate) const OFFSET_PROPERTY: &str = "stream-offset";
+const TIME_PROPERTY: &str = "stream-time";
+const SKIPPED_PROPERTY: &str = "stream-skipped";
+
+/// Why a request about streams failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamError {
+    /// The object does not exist.
+    NotFound(String),
+    /// The request is wrong.
+    Invalid(String),
+    /// The current state forbids the request.
+    Conflict(String),
+    /// The store or the cluster cannot serve the request now.
+    Unavailable(String),
+}
+
+pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
+    task::spawn(retention::run(Arc::clone(broker)));
+    task::spawn(replay::run(Arc::clone(broker)));
+}
+
+fn arrival(entry: &StoredEntry) -> Wall {
+    entry.arrived.map_or(Wall(0), |arrived| arrived.wall())
+}
+
+/// A copy of a recorded message for a reader, with its offset and time. It does not expire, because that would leave a gap.
+fn labeled(entry: &StoredEntry, skipped: u64) -> Message {
+    let (source, mut properties) = (&entry.message, Vec::new());
+    // A publisher must not be able to forge them.
+    let is_label = |property: &Forwarded<'_>| {
+        matches!(property, Forwarded::User(OFFSET_PROPERTY | TIME_PROPERTY | SKIPPED_PROPERTY, _))
+    };
+    forwarded_in(source.properties())
+        .filter(|property| !is_label(property))
+        .for_each(|kept| kept.encode(&mut properties));
+    append_user(OFFSET_PROPERTY, &entry.sequence.to_string(), &mut properties);
+    append_user(TIME_PROPERTY, &arrival(entry).to_date_time(), &mut properties);
+    if skipped > 0 {
+        append_user(SKIPPED_PROPERTY, &skipped.to_string(), &mut properties);
+    }
+    let mut message = Message::new(source.topic(), &properties, source.payload());
+    message.qos = source.qos;
+    message
+}
+
+/// Waits until this node has a shard's latest state, and can change it.
+async fn prepare_change(broker: &Broker, shard: ShardId) -> Result<(), StreamError> {
+    let why = if !broker.cluster.may_acknowledge() || !broker.cluster.read_barrier(shard).await {
+        "this node has no quorum"
+    } else if !broker.cluster.knows_dead_letters() {
+        "a node runs an older release: finish the upgrade first"
+    } else if !broker.store.is_writable() {
+        "the disk is full"
+    } else {
+        return Ok(());
+    };
+    Err(StreamError::Unavailable(format!("nothing was changed: {why}")))
+}
+
+/// Commits a conditional change. Returns false if another change came first.
+async fn change_record(broker: &Broker, shard: ShardId, change: RecordChange) -> Result<bool, StreamError> {
+    let (mut ops, RecordChange { key, record, .. }) = (Vec::new(), change.clone());
+    enable(broker, shard, &mut ops);
+    ops.push((shard, Op::ChangeRecords { changes: vec![change], now: broker.clock.now() }));
+    commit(broker, ops).await.map_err(StreamError::Unavailable)?;
+    Ok(broker.store.lock(shard).record(&key) == record.as_ref())
+}

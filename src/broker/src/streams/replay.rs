@@ -1,0 +1,278 @@
+//! Copies a range of a stream into the queue of a bridge or sink.
+//!
+//! A replay is a record in the shard of its destination. One operation queues a page and advances the record, so each message
+//! is queued once, whichever node leads the shard.
+
+use super::scan::Scan;
+use super::{StreamError, change_record, labeled, prepare_change};
+use crate::dead_letters::replay::Target;
+use crate::dead_letters::{CHECK_INTERVAL, commit, shards};
+use crate::{Broker, Handle, loops, stream_catalog};
+use nightjar_base::{ShardId, Wall};
+use nightjar_mqtt::Message;
+use nightjar_platform::{entropy, task};
+use nightjar_policy::BRIDGE_PREFIX;
+use nightjar_shard::QueueKey;
+use nightjar_shard::internal::{Expected, Op, Record, RecordChange, StoredEntry};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+const KEY_PREFIX: &str = "replay/";
+/// A replay is forgotten this long after its last progress. Expiring also keeps it out of a restored backup.
+const KEPT_MS: u64 = 30 * 86_400_000;
+const MAX_RUNNING: usize = 16;
+const MAX_KEPT: usize = 100;
+/// A replay fills a queue up to a quarter of its limits, and at most this far, so that live messages neither overflow nor
+/// wait long.
+const MAX_QUEUED: (u64, u64) = (4_096, 16 << 20);
+const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
+/// The pages that one step reads while none of their messages is selected.
+const PAGES_PER_STEP: usize = 128;
+
+/// How a replay has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReplayEnd {
+    /// Every message was queued.
+    Finished,
+    /// An operator has cancelled it.
+    Cancelled,
+    /// It cannot continue, for this reason.
+    Failed(String),
+}
+
+/// A replay and its progress. This is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamReplay {
+    /// A random identifier.
+    pub id: String,
+    /// The name of the bridge or sink.
+    pub bridge: String,
+    /// The selected messages.
+    pub scan: Scan,
+    /// The offset at which it began.
+    pub first: u64,
+    /// The messages that were queued.
+    pub queued: u64,
+    /// The selected messages that the bridge's rules, permissions or queue size exclude.
+    pub excluded: u64,
+    /// When it was requested.
+    pub started_at: Wall,
+    /// Who requested it.
+    pub started_by: String,
+    /// `None` while it runs.
+    pub end: Option<ReplayEnd>,
+}
+
+fn queue_name(bridge: &str) -> String {
+    format!("{BRIDGE_PREFIX}{bridge}")
+}
+
+fn destination(broker: &Broker, bridge: &str) -> Result<Target, StreamError> {
+    let missing = "bridge: there is no such bridge or sink, or it has no stored queue (clean_local)";
+    Target::find(broker, &queue_name(bridge), None).map_err(|_| StreamError::NotFound(missing.to_owned()))
+}
+
+impl StreamReplay {
+    fn shard(&self, broker: &Broker) -> ShardId {
+        broker.store.shard_of(&queue_name(&self.bridge))
+    }
+
+    fn key(&self) -> Arc<str> {
+        format!("{KEY_PREFIX}{}", self.id).into()
+    }
+
+    /// The change that stores this replay in place of `old`.
+    fn replacing(&self, old: Option<Arc<str>>, now: Wall) -> RecordChange {
+        let record = Record { value: serde_json::json!(self).to_string().into(), expires: Some(Wall(now.0 + KEPT_MS)) };
+        RecordChange { key: self.key(), expected: old.map_or(Expected::Absent, Expected::Value), record: Some(record) }
+    }
+}
+
+/// All replays with their stored values, oldest first.
+fn stored(broker: &Broker) -> Vec<(StreamReplay, Arc<str>)> {
+    let (mut replays, now) = (Vec::new(), broker.clock.now());
+    for shard in shards(broker) {
+        let state = broker.store.lock(shard);
+        let current = state.records(KEY_PREFIX).filter(|(_, record)| record.expires.is_none_or(|at| at > now));
+        replays.extend(current.map(|(_, record)| Arc::clone(&record.value)));
+    }
+    let parse = |value: Arc<str>| Some((serde_json::from_str::<StreamReplay>(&value).ok()?, value));
+    let mut replays: Vec<_> = replays.into_iter().filter_map(parse).collect();
+    replays.sort_by_key(|(replay, _)| replay.started_at);
+    replays
+}
+
+pub(super) async fn run(broker: Arc<Broker>) {
+    loop {
+        let mut pause = CHECK_INTERVAL;
+        // The replays of one destination run in turn, so that its messages stay in order.
+        let mut busy = BTreeSet::new();
+        for (replay, value) in stored(&broker) {
+            let is_next = replay.end.is_none() && busy.insert(replay.bridge.clone());
+            if is_next && broker.cluster.may_acknowledge() && broker.cluster.leads(replay.shard(&broker)) {
+                pause = pause.min(match step(&broker, replay, value).await {
+                    Ok(true) => Duration::ZERO,
+                    Ok(false) => FULL_QUEUE_INTERVAL,
+                    Err(error) => {
+                        tracing::debug!(error, "a replay will be retried");
+                        CHECK_INTERVAL
+                    }
+                });
+            }
+        }
+        if !pause.is_zero() {
+            task::sleep(pause).await;
+        }
+    }
+}
+
+/// The copy of a recorded message for a bridge's queue.
+fn copy_for(broker: &Broker, target: &Target, mut stored: StoredEntry) -> StoredEntry {
+    stored.entry.message = if target.is_sink() {
+        let mut message = Message::clone(&stored.message);
+        message.expires = None;
+        Arc::new(message)
+    } else {
+        // With the flag, the message could replace a newer retained value. With its old stamp, it would count as a loop.
+        stored.entry.retain = false;
+        loops::with_new_stamp(broker, &labeled(&stored, 0))
+    };
+    stored
+}
+
+/// Queues the next page. Returns false if the destination has no room.
+async fn step(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Result<bool, String> {
+    let (shard, stream) = (replay.shard(broker), stream_catalog::id_of(broker, &replay.scan.stream).1);
+    let Ok(mut target) = destination(broker, &replay.bridge) else {
+        replay.end = Some(ReplayEnd::Failed("the bridge was removed".to_owned()));
+        let change = replay.replacing(Some(old), broker.clock.now());
+        return change_record(broker, shard, change).await.map_err(|error| format!("{error:?}"));
+    };
+    // A draining bridge has no subscriptions, and would exclude every message.
+    if !target.has_subscriptions() || !target.is_below_share(MAX_QUEUED) || broker.pressure.disk() {
+        return Ok(false);
+    }
+    let mut entries = Vec::new();
+    for _ in 0..PAGES_PER_STEP {
+        for mut stored in replay.scan.read_page(broker).await? {
+            if target.authorize(&mut stored).is_err() {
+                replay.excluded += 1;
+                continue;
+            }
+            let offset = stored.sequence;
+            let copy = copy_for(broker, &target, stored.leaving(stream, ""));
+            if !target.can_ever_take(&copy) {
+                replay.excluded += 1;
+            } else if target.is_below_share(MAX_QUEUED) && target.reserve(&copy) {
+                entries.push(copy);
+            } else {
+                replay.scan.next = offset;
+                return finish_step(broker, (replay, old), &target, entries).await;
+            }
+        }
+        if !entries.is_empty() || replay.scan.is_finished() {
+            break;
+        }
+    }
+    finish_step(broker, (replay, old), &target, entries).await
+}
+
+async fn finish_step(
+    broker: &Broker,
+    (mut replay, old): (StreamReplay, Arc<str>),
+    target: &Target,
+    entries: Vec<StoredEntry>,
+) -> Result<bool, String> {
+    replay.queued += entries.len() as u64;
+    replay.end = replay.scan.is_finished().then_some(ReplayEnd::Finished);
+    let (now, shard) = (broker.clock.now(), replay.shard(broker));
+    let change = Box::new(replay.replacing(Some(Arc::clone(&old)), now));
+    let has_progress = change.record.as_ref().is_some_and(|record| record.value != old);
+    let (&QueueKey::Session(session), true) = (target.key(), has_progress) else { return Ok(false) };
+    commit(broker, vec![(shard, Op::RequeueIf { change, session, entries, now })]).await?;
+    if replay.end.is_some() {
+        let StreamReplay { id, bridge, queued, excluded, scan, .. } = &replay;
+        tracing::info!(id, bridge, stream = scan.stream, queued, excluded, skipped = scan.skipped, "replay finished");
+    }
+    Ok(true)
+}
+
+impl Handle {
+    /// All replays, oldest first.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stream_replays(&self) -> Vec<StreamReplay> {
+        stored(&self.broker).into_iter().map(|(replay, _)| replay).collect()
+    }
+
+    /// Counts the next page of a scan: the messages that a replay to `bridge` would queue, and those that it would exclude.
+    ///
+    /// # Errors
+    /// If there is no such bridge, or the stream cannot be read.
+    #[doc(hidden)]
+    pub async fn preview_replay_page(&self, bridge: &str, scan: &mut Scan) -> Result<(u64, u64), StreamError> {
+        let target = destination(&self.broker, bridge)?;
+        let mut page = self.scan_page(scan).await?;
+        let accepted = page.iter_mut().map(|stored| target.authorize(stored).is_ok() && target.can_ever_take(stored));
+        let queued = accepted.filter(|is_accepted| *is_accepted).count() as u64;
+        Ok((queued, page.len() as u64 - queued))
+    }
+
+    /// Starts a replay. It continues in the background, also after a restart.
+    ///
+    /// # Errors
+    /// If there is no such bridge, too many replays run, or the replay cannot be stored.
+    #[doc(hidden)]
+    pub async fn start_replay(&self, bridge: &str, scan: Scan, started_by: &str) -> Result<StreamReplay, StreamError> {
+        let (broker, now) = (&*self.broker, self.broker.clock.now());
+        let replay = StreamReplay {
+            id: format!("{:08x}", entropy::u64() >> 32),
+            bridge: bridge.to_owned(),
+            first: scan.next,
+            scan,
+            queued: 0,
+            excluded: 0,
+            started_at: now,
+            started_by: started_by.to_owned(),
+            end: None,
+        };
+        prepare_change(broker, replay.shard(broker)).await?;
+        destination(broker, bridge)?;
+        let (ended, running): (Vec<_>, Vec<_>) =
+            self.stream_replays().into_iter().partition(|other| other.end.is_some());
+        if running.len() >= MAX_RUNNING {
+            return Err(StreamError::Conflict(format!("{MAX_RUNNING} replays are running: wait, or cancel one")));
+        }
+        for old in ended.iter().rev().skip(MAX_KEPT) {
+            let removal = RecordChange { key: old.key(), expected: Expected::Any, record: None };
+            change_record(broker, old.shard(broker), removal).await?;
+        }
+        change_record(broker, replay.shard(broker), replay.replacing(None, now)).await?;
+        Ok(replay)
+    }
+
+    /// Cancels a replay. The messages that it has queued are still delivered.
+    ///
+    /// # Errors
+    /// If there is no such replay, or the change cannot be stored.
+    #[doc(hidden)]
+    pub async fn cancel_replay(&self, id: &str) -> Result<StreamReplay, StreamError> {
+        let broker = &*self.broker;
+        let find = || {
+            let found = self.stream_replays().into_iter().find(|replay| replay.id == id);
+            found.ok_or_else(|| StreamError::NotFound("no such replay".to_owned()))
+        };
+        prepare_change(broker, find()?.shard(broker)).await?;
+        let mut replay = find()?;
+        if replay.end.is_none() {
+            replay.end = Some(ReplayEnd::Cancelled);
+            // A running replay changes its record all the time, so a condition might never hold.
+            let change = RecordChange { expected: Expected::Any, ..replay.replacing(None, broker.clock.now()) };
+            change_record(broker, replay.shard(broker), change).await?;
+        }
+        Ok(replay)
+    }
+}

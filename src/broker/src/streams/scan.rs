@@ -1,0 +1,199 @@
+//! Reads a stream by offset or time.
+
+use super::{StreamError, arrival};
+use crate::stream_catalog::{self, StreamId};
+use crate::{Broker, Handle};
+use nightjar_base::Wall;
+use nightjar_mqtt::topic;
+use nightjar_policy::{covers, overlaps};
+use nightjar_shard::internal::StoredEntry;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+/// One read decodes its entries with the shard locked, which delays acknowledgements.
+pub(super) const PAGE_ENTRIES: usize = 512;
+pub(super) const PAGE_BYTES: usize = 256 << 10;
+/// How far the times in a cluster can be out of order: each node batches QoS 0 messages for up to a second.
+const CLUSTER_DISORDER_MS: u64 = 1_500;
+
+pub(super) fn offsets(broker: &Broker, (shard, id): StreamId) -> Range<u64> {
+    broker.store.lock(shard).stream_offsets(id)
+}
+
+/// Reads up to `limit` messages from the offset `from` on, or from the oldest one.
+pub(super) async fn read(
+    broker: &Broker,
+    (shard, id): StreamId,
+    from: u64,
+    limit: usize,
+) -> Result<Vec<StoredEntry>, String> {
+    let read = broker.store.read_in_task(shard, move |shard, tables| {
+        let mut page: Vec<StoredEntry> = Vec::new();
+        shard.read_stored(tables, id, from.max(shard.stream_offsets(id).start), limit, PAGE_BYTES, &mut page)?;
+        Ok(page)
+    });
+    let page = read.await.map_err(|error| format!("cannot read the stream: {error}"));
+    // A read from memory does not wait, and a scan must not occupy its thread.
+    tokio::task::yield_now().await;
+    page
+}
+
+/// The arrival time of the first message from an offset on.
+pub(super) async fn time_at(broker: &Broker, stream: StreamId, offset: u64) -> Result<Option<Wall>, String> {
+    Ok(read(broker, stream, offset, 1).await?.first().map(arrival))
+}
+
+/// The offset at which the messages from `time` on begin, as far as their times increase.
+pub(super) async fn bisect(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
+    let Range { start: mut low, end: mut high } = offsets(broker, stream);
+    while low < high {
+        let middle = u64::midpoint(low, high);
+        match time_at(broker, stream, middle).await? {
+            Some(arrived) if arrived < time => low = middle + 1,
+            _ => high = middle,
+        }
+    }
+    Ok(low)
+}
+
+fn disorder_ms(broker: &Broker) -> u64 {
+    if broker.cluster.is_standalone() { 0 } else { CLUSTER_DISORDER_MS }
+}
+
+/// The offset of the first message from `time` on, or the end of the stream.
+pub(super) async fn seek(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
+    let end = offsets(broker, stream).end;
+    let mut offset = bisect(broker, stream, Wall(time.0.saturating_sub(disorder_ms(broker)))).await?;
+    while offset < end && disorder_ms(broker) > 0 {
+        let page = read(broker, stream, offset, PAGE_ENTRIES).await?;
+        match (page.iter().find(|entry| arrival(entry) >= time), page.last()) {
+            (Some(first), _) => return Ok(first.sequence),
+            (None, Some(last)) => offset = last.sequence + 1,
+            (None, None) => break,
+        }
+    }
+    Ok(offset)
+}
+
+/// The messages that a query or replay selects, and how far it has come. This is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scan {
+    /// The stream's name.
+    pub stream: String,
+    /// The topic filter.
+    pub filter: String,
+    /// The earliest arrival time.
+    pub from: Wall,
+    /// The first arrival time that is excluded.
+    pub to: Wall,
+    /// The next offset to read.
+    pub next: u64,
+    /// The offset at which the scan ends.
+    pub end: u64,
+    /// The messages that were trimmed before the scan reached them, whatever their topics.
+    pub skipped: u64,
+}
+
+impl Scan {
+    /// Whether all offsets have been read.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.next >= self.end
+    }
+
+    /// Returns the selected messages among the next ones, which may be none.
+    pub(super) async fn read_page(&mut self, broker: &Broker) -> Result<Vec<StoredEntry>, String> {
+        let stream = stream_catalog::id_of(broker, &self.stream);
+        let mut page = read(broker, stream, self.next, PAGE_ENTRIES).await?;
+        let stored = offsets(broker, stream);
+        if page.is_empty() && stored.end < self.end {
+            return Err("this node has not received all of the stream yet: try again".to_owned());
+        }
+        let first = page.first().map_or(stored.start, |entry| entry.sequence).min(self.end);
+        self.skipped += first.saturating_sub(self.next);
+        self.next = page.last().map_or(first, |entry| entry.sequence + 1).min(self.end).max(self.next);
+        page.retain(|entry| {
+            entry.sequence < self.end
+                && (self.from..self.to).contains(&arrival(entry))
+                && topic::matches(&self.filter, entry.message.topic())
+        });
+        Ok(page)
+    }
+}
+
+/// The stream for a filter: the only one that may have such messages, or the only one that has all of them.
+fn choose_stream(broker: &Broker, filter: &str) -> Result<String, StreamError> {
+    let known = broker.streams.all();
+    let recorded = |name: &str, relates: fn(&str, &str) -> bool| {
+        let stream = &known[name];
+        let defined = stream.definition.iter().flat_map(|definition| &definition.recorded_topics);
+        defined.chain(stream.configured.iter().flat_map(|own| &own.topics)).any(|topics| relates(topics, filter))
+    };
+    let candidates: Vec<&str> = known.keys().map(String::as_str).filter(|name| recorded(name, overlaps)).collect();
+    match candidates[..] {
+        [] => Err(StreamError::NotFound(
+            "no stream records this filter: see `nightjar ctl stream`, and `nightjar ctl stream set` to create one"
+                .to_owned(),
+        )),
+        [only] => Ok(only.to_owned()),
+        _ => match candidates.iter().filter(|name| recorded(name, covers)).collect::<Vec<_>>()[..] {
+            [only] => Ok((*only).to_owned()),
+            _ => Err(StreamError::Invalid(format!(
+                "stream: several streams record this filter; choose one of {}",
+                candidates.join(", ")
+            ))),
+        },
+    }
+}
+
+impl Handle {
+    /// Begins a scan of the messages that arrived in `times`. It ends with the messages that exist now.
+    ///
+    /// # Errors
+    /// If the filter or the range is invalid, no single stream has the messages, or the stream cannot be read.
+    #[doc(hidden)]
+    pub async fn begin_scan(
+        &self,
+        stream: Option<&str>,
+        filter: &str,
+        times: Range<Wall>,
+    ) -> Result<Scan, StreamError> {
+        let broker = &*self.broker;
+        match topic::parse_filter(filter) {
+            Err(error) => return Err(StreamError::Invalid(format!("filter: {error}"))),
+            Ok(_) if times.is_empty() => {
+                return Err(StreamError::Invalid("from: expected a time before `to`".to_owned()));
+            }
+            Ok(_) => {}
+        }
+        let stream = match stream {
+            Some(name) if broker.streams.all().contains_key(name) => name.to_owned(),
+            Some(_) => return Err(super::manage::unknown_stream(broker)),
+            None => choose_stream(broker, filter)?,
+        };
+        let id = stream_catalog::id_of(broker, &stream);
+        // Without a quorum, the node answers from its own copy.
+        if broker.cluster.may_acknowledge() {
+            broker.cluster.read_barrier(id.0).await;
+        }
+        let next = match times.start {
+            Wall(0) => Ok(offsets(broker, id).start),
+            start => seek(broker, id, start).await,
+        };
+        let end = match times.end {
+            Wall(u64::MAX) => Ok(offsets(broker, id).end),
+            end => bisect(broker, id, Wall(end.0.saturating_add(disorder_ms(broker)))).await,
+        };
+        let (next, end) = (next.map_err(StreamError::Unavailable)?, end.map_err(StreamError::Unavailable)?);
+        Ok(Scan { stream, filter: filter.to_owned(), from: times.start, to: times.end, next, end, skipped: 0 })
+    }
+
+    /// Continues a scan. A page can be empty before the scan is finished.
+    ///
+    /// # Errors
+    /// When the stream cannot be read.
+    #[doc(hidden)]
+    pub async fn scan_page(&self, scan: &mut Scan) -> Result<Vec<StoredEntry>, StreamError> {
+        scan.read_page(&self.broker).await.map_err(StreamError::Unavailable)
+    }
+}
