@@ -12,12 +12,14 @@ mod cluster;
 mod config;
 mod dead_letters;
 mod delayed;
+mod history;
 mod prompt;
 mod queue;
 mod scope;
 mod shrink;
 mod status;
 mod store;
+mod streams;
 mod table;
 mod topics;
 mod users;
@@ -241,6 +243,21 @@ enum Command {
     },
     /// Show administrative changes and logins, newest first
     Audit(audit::Audit),
+    /// List and manage the streams that record the history of topics
+    #[command(after_help = streams::EXAMPLES, visible_alias = "streams")]
+    Stream {
+        #[command(subcommand)]
+        command: Option<streams::Stream>,
+    },
+    /// Show the recorded messages of topics
+    #[command(after_help = history::HISTORY_EXAMPLES)]
+    History(history::History),
+    /// Send recorded messages to a bridge or sink
+    #[command(after_help = history::REPLAY_EXAMPLES, visible_alias = "replays")]
+    Replay {
+        #[command(subcommand)]
+        command: Option<history::Replay>,
+    },
     /// Publish a message
     Publish {
         /// The topic
@@ -492,6 +509,9 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
             let filter = filter.unwrap_or_else(|| "#".to_owned());
             session.retained(command.unwrap_or(Retained::List { filter }))
         }
+        Command::Stream { command } => session.stream(command.unwrap_or(streams::Stream::List)),
+        Command::History(history) => session.history(history),
+        Command::Replay { command } => session.replay(command.unwrap_or(history::Replay::List)),
         Command::Queue(queue) => session.queue(queue),
         Command::DeadLetters { command } => session.dead_letters(command),
         Command::Delayed { command } => session.delayed(command.unwrap_or(delayed::Delayed::List { filter: None })),

@@ -34,6 +34,9 @@ impl Scope {
             | Command::Retained { .. }
             | Command::DeadLetters { .. }
             | Command::Queue(_)
+            | Command::Stream { .. }
+            | Command::History(_)
+            | Command::Replay { .. }
             | Command::Account { .. }
             | Command::ApiKey { .. }
             | Command::Audit(_)

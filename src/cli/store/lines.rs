@@ -144,6 +144,9 @@ fn write_lines(folder: &Path, selection: &Selection, out: &mut dyn std::io::Writ
     if lacks_users {
         note("users, groups and roles are not in an export: use `nightjar ctl user export` or a backup to save them");
     }
+    if contents.shards().iter().flat_map(|shard| shard.streams()).any(|stream| stream.queued() > 0) {
+        note("streams are not in an export: use `nightjar ctl history` or a backup to save them");
+    }
     if lacks_bridges {
         note(
             "an export has bridge queues but no bridge settings: configure bridges with the same names to forward the queues",

@@ -4,6 +4,7 @@
 //! network is logged unless it went through [`escape`].
 
 mod compat;
+mod csv;
 mod escape;
 mod log_file;
 mod log_throttle;
@@ -12,6 +13,8 @@ mod writer;
 pub use crate::log_throttle::LogThrottle;
 #[allow(deprecated)]
 pub use compat::{setup, setup_with_private_folder};
+#[doc(hidden)]
+pub use csv::csv_line;
 pub use escape::{Escaped, escape, escape_whole, percent_encode, plain};
 pub use writer::{flush, written};
 

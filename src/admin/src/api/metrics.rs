@@ -9,6 +9,7 @@ use crate::model::{BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerSta
 use nightjar_backup::BackupStatus;
 use nightjar_broker::inspect::Snapshot;
 use nightjar_broker::internal::{DeadLetterSummary, Reason};
+use nightjar_broker::internal::{StreamLosses, StreamStatus};
 use nightjar_broker::{DropReason, Totals};
 use nightjar_cluster::Status;
 use nightjar_store::{DiskUsage, Health, Latency};
@@ -73,6 +74,8 @@ pub(crate) struct MetricSources {
     pub(crate) users: Summary,
     pub(crate) delayed_messages: u64,
     pub(crate) dead_letters: DeadLetterSummary,
+    pub(crate) streams: Vec<StreamStatus>,
+    pub(crate) stream_losses: StreamLosses,
 }
 
 /// The values of a metric.
@@ -173,6 +176,10 @@ fn by_reason(sources: &MetricSources, values: impl Fn(&BridgeStatus) -> Vec<(&'s
     })
 }
 
+fn by_stream(sources: &MetricSources, read: impl Fn(&StreamStatus) -> u64) -> Values {
+    Values::Each(sources.streams.iter().map(|stream| (stream.name.clone(), read(stream) as f64)).collect())
+}
+
 fn dead_letters(sources: &MetricSources) -> Values {
     by_reason(sources, |bridge| {
         let letters = &bridge.set_aside;
@@ -250,6 +257,12 @@ metrics! {
         |f| each(Reason::ALL.iter().map(|reason| (reason.name(), f.dead_letters.undelivered.get(reason).copied().unwrap_or_default())));
     "nightjar_dead_letter_messages" Gauge "" "" "Stored dead letters." |f| number(f.dead_letters.totals.messages);
     "nightjar_dead_letter_bytes" Gauge "bytes" "" "Total size of the stored dead letters." |f| number(f.dead_letters.totals.bytes);
+    "nightjar_stream_messages" Gauge "" "stream" "Messages in the stream." |f| by_stream(f, |stream| stream.offsets.end - stream.offsets.start);
+    "nightjar_stream_bytes" Gauge "bytes" "stream" "Total size of the stream's messages." |f| by_stream(f, |stream| stream.bytes);
+    "nightjar_stream_recorded_total" Counter "" "stream" "Messages that the stream has ever recorded, on any node." |f| by_stream(f, |stream| stream.offsets.end - 1);
+    "nightjar_stream_trimmed_total" Counter "" "stream" "Messages that were ever deleted from the stream." |f| by_stream(f, |stream| stream.offsets.start - 1);
+    "nightjar_stream_unrecorded_total" Counter "" "" "QoS 0 messages that were not recorded for lack of space." |f| number(f.stream_losses.unrecorded);
+    "nightjar_stream_skipped_total" Counter "" "" "Messages that were trimmed before an MQTT reader got them." |f| number(f.stream_losses.skipped);
 
     "nightjar_dynsec_users" Gauge "" "" "Users in [dynamic security](dynamic-security.md)." |f| size(f.users.users);
     "nightjar_dynsec_groups" Gauge "" "" "Groups in dynamic security." |f| size(f.users.groups);

@@ -47,6 +47,8 @@ pub(crate) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
         users: Summary::of(&state.handle),
         delayed_messages: state.handle.delayed_count(),
         dead_letters: state.handle.dead_letter_summary(),
+        streams: state.handle.streams(),
+        stream_losses: state.handle.stream_losses(),
     };
     let mut registry = Registry::default();
     registry.register_collector(Box::new(sources));

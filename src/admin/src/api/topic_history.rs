@@ -107,6 +107,13 @@ pub(crate) async fn own_context(
     })
 }
 
+/// The last Sparkplug BIRTH that any node has for a topic, and when it arrived.
+pub(crate) async fn last_birth(state: &Arc<AdminState>, name: &str) -> Option<(Time, Vec<Definition>)> {
+    sparkplug::birth_topic(name)?;
+    let answers = state.ask_each(|_| Some("/peer/topic-context?after=0".to_owned()), Some(&json!(name))).await;
+    read_all::<TopicContext>(answers).0.into_iter().filter_map(|(_, context)| context.birth).max_by_key(|(at, _)| *at)
+}
+
 /// Returns the messages that this node has recorded to a peer node. The topic is in the body, because it can be long.
 pub(crate) async fn own_messages(
     State(state): State<Arc<AdminState>>,

@@ -66,6 +66,8 @@ kinds! {
     Warning "queue_filling" "a queue is nearly full";
     Warning "messages_dropped" "messages for a client were dropped";
     Warning "dead_letters" "undelivered messages are waiting for an operator";
+    Warning "stream_not_recording" "a stream has stopped recording";
+    Warning "stream_trimmed" "streams were trimmed because a disk is nearly full";
     Warning "client_refused" "a client was rejected repeatedly";
     Warning "client_taken_over" "two clients use the same client ID";
     Warning "foreign_prefix" "a client uses a topic prefix of another broker";

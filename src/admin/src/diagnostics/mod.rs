@@ -15,6 +15,7 @@ pub(crate) mod explain;
 pub(crate) mod node_alerts;
 pub(crate) mod notices;
 pub(crate) mod queue_alerts;
+mod stream_alerts;
 mod topic_alerts;
 pub(crate) mod trends;
 pub(crate) mod webhook;

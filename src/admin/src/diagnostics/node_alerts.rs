@@ -2,11 +2,13 @@
 
 use crate::diagnostics::alerts::{Alert, alert, sort, word};
 use crate::diagnostics::queue_alerts::{self, QueueFacts};
+use crate::diagnostics::stream_alerts;
 use crate::diagnostics::topic_alerts;
 use crate::diagnostics::trends::Trends;
 use crate::model::{BridgeStatus, Concern, ListenerStatus, Validity};
 use nightjar_base::Wall;
 use nightjar_broker::inspect::{FullLimit, Memory, Notice, PrefixNotice, Time};
+use nightjar_broker::internal::{StreamLosses, StreamStatus};
 use nightjar_cluster::Status;
 use nightjar_diagnostics::{messages, named};
 use nightjar_store::{DiskUsage, Health};
@@ -58,6 +60,8 @@ pub(crate) struct Facts {
     /// When and why the most recent scheduled backup failed.
     pub(crate) failed_backup: Option<(Time, String)>,
     pub(crate) queues: QueueFacts,
+    pub(crate) streams: Vec<StreamStatus>,
+    pub(crate) stream_losses: StreamLosses,
     /// Why a bridge's `local_user` keeps it from forwarding, by bridge.
     pub(crate) denied_bridges: BTreeMap<String, String>,
     /// The probably misspelled field of a filter, by bridge.
@@ -73,11 +77,13 @@ pub(crate) fn alerts(facts: &Facts) -> Vec<Alert> {
     {
         rule(facts, &mut own);
     }
+    own.extend(stream_alerts::of_node(&facts.stream_losses, facts.now));
     topic_alerts::foreign_prefixes(facts, &mut own);
     topic_alerts::control_characters(facts, &mut own);
     let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
     found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit));
     found.extend(queue_alerts::alerts(&facts.queues));
+    found.extend(stream_alerts::of_cluster(&facts.streams, &facts.stream_losses));
     if let Some(status) = &facts.cluster {
         nodes(status, &mut found);
         shards(status, &mut found);
@@ -443,6 +449,8 @@ mod tests {
             secret_mismatches: BTreeMap::new(),
             failed_backup: None,
             queues: QueueFacts::default(),
+            streams: Vec::new(),
+            stream_losses: StreamLosses::default(),
             denied_bridges: BTreeMap::new(),
             filter_warnings: BTreeMap::new(),
             foreign_prefixes: Vec::new(),

@@ -6,6 +6,7 @@ pub(crate) mod bridge_test;
 pub(crate) mod config;
 mod missing;
 mod node_api;
+pub(crate) mod numbers;
 mod role;
 mod settings;
 pub(crate) mod sparkplug;

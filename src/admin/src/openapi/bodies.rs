@@ -35,6 +35,20 @@ impl Body for Binary {
     }
 }
 
+/// Recorded messages in each of their formats.
+pub(crate) struct MessagePage;
+
+impl Body for MessagePage {
+    fn content(generator: &mut SchemaGenerator) -> Value {
+        use crate::api::stream_messages::{StreamMessage, StreamMessages};
+        json!({
+            "application/json": {"schema": generator.subschema_for::<StreamMessages>()},
+            "application/jsonl": {"schema": generator.subschema_for::<StreamMessage>()},
+            "text/csv": {"schema": {"type": "string"}},
+        })
+    }
+}
+
 /// Metrics in either of their formats.
 pub(crate) struct MetricsText;
 

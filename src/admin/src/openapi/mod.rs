@@ -6,7 +6,7 @@ mod bodies;
 mod handlers;
 mod schemas;
 
-pub(crate) use bodies::{AtNode, Binary, Commands, Lines, MetricsText, TraceEvent};
+pub(crate) use bodies::{AtNode, Binary, Commands, Lines, MessagePage, MetricsText, TraceEvent};
 
 use crate::http::response::ErrorBody;
 use crate::model::Role;

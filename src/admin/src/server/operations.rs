@@ -18,8 +18,8 @@
 
 use crate::api::{
     accounts, alerts, audit, backup, bridge_test, bridges, clients, cluster, config, counts, dead_letters, delayed,
-    explain, health, history, login, node, nodes, openmetrics, publish, queues, retained, status, store, subscriptions,
-    topic_history, topic_tree, topics, trace, users, webhooks,
+    explain, health, history, login, node, nodes, openmetrics, publish, queues, replays, retained, status, store,
+    stream_messages, streams, subscriptions, topic_history, topic_tree, topics, trace, users, webhooks,
 };
 use crate::model::Role;
 use crate::state::AdminState;
@@ -31,7 +31,7 @@ use std::sync::Arc;
 use {
     crate::api::{health::HealthReport, login::LoggedIn, sorting::Listed},
     crate::model::{BridgeStatus, ListenerStatus},
-    crate::openapi::{AtNode, Binary, Document, Lines, MetricsText, TraceEvent},
+    crate::openapi::{AtNode, Binary, Document, Lines, MessagePage, MetricsText, TraceEvent},
     meanings::*,
     nightjar_broker::Handle,
     nightjar_broker::inspect::{ClientDetail, ClientSummary, DisconnectedClient, SubscriptionSummary, WithActivity},
@@ -403,6 +403,112 @@ operations! {
             503 => "The messages cannot be read.",
         }
     }
+    "/api/v1/streams" in streams {
+        /// Lists the streams, which record the history of topics.
+        get streams = streams::list {
+            role = Viewer;
+            200 => "The streams, sorted by name.",
+        }
+    }
+    "/api/v1/streams/{stream}" in streams {
+        /// Returns the settings and the size of a stream.
+        get stream = streams::one {
+            role = Viewer;
+            200 => "The stream as this node has it.",
+            404 => NO_STREAM,
+        }
+        /// Creates a stream, changes the given settings, or resumes recording. A lowered limit applies after an hour.
+        put set_stream = streams::set {
+            role = Administrator, audit = "set stream";
+            200 => "Every node records the stream's topics.",
+            409 => "The stream is in the configuration, or there are too many streams.",
+            422 => "The name or a setting is invalid.",
+            503 => NOT_STORED,
+        }
+        /// Removes a stream, and deletes its messages permanently.
+        delete remove_stream = streams::remove {
+            role = Administrator, audit = "remove stream";
+            204 => "The stream and its messages were removed.",
+            404 => NO_STREAM,
+            409 => CONFIGURED_STREAM,
+            503 => NOT_STORED,
+        }
+    }
+    "/api/v1/streams/{stream}/stop" in streams {
+        /// Stops recording. The stream keeps its messages, whatever their age.
+        post stop_stream = streams::stop {
+            role = Administrator, audit = "stop stream";
+            200 => "No node records the stream any longer.",
+            404 => NO_STREAM,
+            409 => CONFIGURED_STREAM,
+            503 => NOT_STORED,
+        }
+    }
+    "/api/v1/streams/{stream}/trim" in streams {
+        /// Applies a stream's lowered limits now.
+        post trim_stream = streams::trim {
+            role = Administrator, audit = "trim stream";
+            200 => "The messages beyond the limits were deleted.",
+            404 => NO_STREAM,
+            503 => NOT_STORED,
+        }
+    }
+    "/api/v1/stream-messages" in streams {
+        /// Lists recorded messages by topic filter and arrival time.
+        get stream_messages = stream_messages::messages {
+            role = Viewer;
+            200: MessagePage => "A page of messages, oldest first. A short or empty page can still have a `next`.",
+            404 => NOT_RECORDED,
+            422 => INVALID_PERIOD,
+            503 => UNREADABLE_STREAM,
+        }
+    }
+    "/api/v1/stream-plot/{topic}" in streams {
+        /// Returns the numbers in a topic's recorded messages, reduced to the extremes of each interval.
+        get stream_plot = stream_messages::plot {
+            role = Viewer;
+            200 => "The points of a plot, for the period or for its first part.",
+            404 => NOT_RECORDED,
+            422 => INVALID_PERIOD,
+            503 => UNREADABLE_STREAM,
+        }
+    }
+    "/api/v1/replays" in streams {
+        /// Lists the replays of streams into bridges and sinks.
+        get replays = replays::list {
+            role = Viewer;
+            200 => "The running and recent replays, newest first.",
+        }
+        /// Starts a replay. It continues in the background, also after a restart or failover.
+        post start_replay = replays::start {
+            role = Operator, audit = "start replay";
+            200 => "The replay is stored, and begins within a second.",
+            404 => NOTHING_TO_REPLAY,
+            409 => "Too many replays are running.",
+            422 => INVALID_PERIOD,
+            503 => NOT_STORED,
+        }
+    }
+    "/api/v1/replays/preview" in streams {
+        /// Counts the messages that a replay would queue.
+        post preview_replay = replays::preview {
+            role = Operator;
+            200 => "The counts, and the period as absolute times.",
+            404 => NOTHING_TO_REPLAY,
+            422 => INVALID_PERIOD,
+            503 => UNREADABLE_STREAM,
+        }
+    }
+    "/api/v1/replays/{replay}" in streams {
+        /// Cancels a replay. The messages that it has queued are still delivered.
+        delete cancel_replay = replays::cancel {
+            role = Operator, audit = "cancel replay";
+            200 => "The replay is no longer running.",
+            404 => "There is no such replay.",
+            503 => NOT_STORED,
+        }
+    }
+
     "/api/v1/dead-letters" in sessions {
         /// Lists the dead letters, grouped into queues by destination, reason and hour.
         get dead_letters = dead_letters::list {
@@ -1043,6 +1149,8 @@ pub(crate) mod meanings {
         ("account", "The name of the account."),
         ("key", "The name of the API key."),
         ("webhook", "The name of the webhook."),
+        ("stream", "The name of the stream."),
+        ("replay", "The ID of the replay."),
         ("user", "The name of the user."),
         ("group", "The name of the group."),
         ("role", "The name of the role."),
@@ -1055,6 +1163,12 @@ pub(crate) mod meanings {
     pub(crate) const NO_BRIDGE: &str = "There is no such bridge.";
     pub(crate) const NO_NODE: &str = "The cluster has no such node, or this is a standalone node.";
     pub(crate) const NO_ACCOUNT: &str = "There is no such account.";
+    pub(crate) const NO_STREAM: &str = "There is no such stream.";
+    pub(crate) const CONFIGURED_STREAM: &str = "The stream is in the configuration of a node.";
+    pub(crate) const NOT_RECORDED: &str = "No stream records these topics, or the named stream does not exist.";
+    pub(crate) const NOTHING_TO_REPLAY: &str = "There is no such bridge, or no stream records these topics.";
+    pub(crate) const INVALID_PERIOD: &str = "The filter or a time is invalid, or several streams record these topics.";
+    pub(crate) const UNREADABLE_STREAM: &str = "This node cannot read the stream.";
     pub(crate) const NO_WEBHOOK: &str = "There is no such webhook.";
     pub(crate) const THROTTLED: &str = "There were too many wrong passwords. The error says how long to wait.";
     pub(crate) const NOT_STORED: &str = "The node has no quorum, its disk is full, or a node runs an older release.";

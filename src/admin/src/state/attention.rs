@@ -109,6 +109,8 @@ impl AdminState {
                 filling: self.handle.filling_queue(),
                 missing_bridges: self.node.missing_bridges(),
             },
+            streams: self.handle.streams(),
+            stream_losses: self.handle.stream_losses(),
             denied_bridges: self.handle.denied_bridges(),
             filter_warnings: self.node.filter_warnings(),
             foreign_prefixes: self.handle.foreign_prefixes(),

@@ -1,0 +1,340 @@
+//! Queries the messages of a stream, as a list or as a plot.
+
+use crate::api::dead_letters::{decode_cursor, encode_cursor};
+use crate::api::topic_history::last_birth;
+use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
+use crate::model::numbers::numeric_fields;
+use crate::model::sparkplug::{self, Birth};
+use crate::state::AdminState;
+use axum::extract::State;
+use axum::http::{HeaderName, header};
+use axum::response::{AppendHeaders, IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use nightjar_base::Wall;
+use nightjar_broker::STAMP_PROPERTY;
+use nightjar_broker::inspect::Time;
+use nightjar_broker::internal::{Scan, StoredEntry, parse_time};
+use nightjar_mqtt::property::{Forwarded, forwarded_in};
+use nightjar_mqtt::topic;
+use nightjar_telemetry::csv_line;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// After this many milliseconds, a response has a `next` with which to continue.
+const TIME_LIMIT_MS: u64 = 2_000;
+/// A page ends when its payloads have reached this size.
+const PAGE_BYTES: usize = 1 << 20;
+const NEXT_CURSOR: HeaderName = HeaderName::from_static("x-next-cursor");
+const DEFAULT_BUCKETS: u64 = 500;
+const MAX_BUCKETS: u64 = 2_000;
+const MAX_SERIES: usize = 64;
+
+/// The fields of a message in CSV.
+pub const CSV_COLUMNS: [&str; 7] = ["offset", "arrived_at", "topic", "qos", "retain", "payload", "payload_base64"];
+
+/// A message of the API's response as a line of CSV.
+#[must_use]
+pub fn csv_row(message: &Value) -> String {
+    let cells = CSV_COLUMNS.map(|column| match &message[column] {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    });
+    csv_line(cells.iter().map(String::as_str))
+}
+
+/// A stream and a period.
+#[derive(Default, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Period {
+    /// The stream. It is needed only if several streams record the topics.
+    pub(crate) stream: Option<String>,
+    /// The earliest arrival time, such as `-12h` or `2027-01-31T08:00:00Z`. The default is the oldest message.
+    pub(crate) from: Option<String>,
+    /// The first arrival time that is excluded. The default is now.
+    pub(crate) to: Option<String>,
+}
+
+impl Period {
+    fn times(&self, now: Wall) -> Result<Range<Wall>, ApiError> {
+        let parse = |key: &str, text: &Option<String>, default| {
+            let Some(text) = text.as_deref().filter(|text| !text.is_empty()) else { return Ok(default) };
+            let expected = "a time before now such as -12h, a date, or a time with its zone such as 2027-01-31T08:00Z";
+            parse_time(text, now).ok_or_else(|| ApiError::invalid(format!("{key}: expected {expected}")))
+        };
+        Ok(parse("from", &self.from, Wall(0))?..parse("to", &self.to, Wall(u64::MAX))?)
+    }
+
+    pub(crate) async fn begin_scan(&self, state: &AdminState, filter: &str) -> Result<Scan, ApiError> {
+        let times = self.times(state.handle.now().0)?;
+        Ok(state.handle.begin_scan(self.stream.as_deref(), filter, times).await?)
+    }
+}
+
+/// The format of a page of messages.
+#[derive(Clone, Copy, Default, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(inline))]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Format {
+    #[default]
+    Json,
+    Jsonl,
+    Csv,
+}
+
+/// Selects messages by topic.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct MessagesQuery {
+    /// A topic filter, including any mount point. The default is `#`.
+    filter: Option<String>,
+    /// With `jsonl` and `csv`, the header `X-Next-Cursor` has the next page's `cursor`. Only the first page of CSV has column
+    /// names.
+    #[serde(default)]
+    format: Format,
+}
+
+/// A recorded message.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct StreamMessage {
+    /// The message's position in the stream, which is the same on every node.
+    offset: u64,
+    /// When the message reached the broker.
+    arrived_at: Time,
+    /// The topic, including any mount point.
+    topic: String,
+    /// The QoS level at which it was published.
+    qos: u8,
+    /// Whether it was published with the retain flag.
+    retain: bool,
+    /// The payload. `null` if it is not UTF-8 text.
+    payload: Option<String>,
+    /// The payload in Base64, if it is not text. Otherwise `null`.
+    payload_base64: Option<String>,
+    /// The MQTT 5 content type. `null` if there is none.
+    content_type: Option<String>,
+    /// The MQTT 5 user properties, each as a name and a value.
+    user_properties: Vec<[String; 2]>,
+}
+
+fn arrival(entry: &StoredEntry) -> Wall {
+    entry.arrived.map_or(Wall(0), |arrived| arrived.wall())
+}
+
+impl StreamMessage {
+    fn new(entry: &StoredEntry) -> Self {
+        let (message, mut content_type, mut user_properties) = (&entry.message, None, Vec::new());
+        for property in forwarded_in(message.properties()) {
+            match property {
+                Forwarded::ContentType(text) => content_type = Some(text.to_owned()),
+                Forwarded::User(name, value) if name != STAMP_PROPERTY => {
+                    user_properties.push([name, value].map(str::to_owned))
+                }
+                _ => {}
+            }
+        }
+        let text = str::from_utf8(message.payload()).ok();
+        Self {
+            offset: entry.sequence,
+            arrived_at: Time(arrival(entry)),
+            topic: message.topic().to_owned(),
+            qos: message.qos as u8,
+            retain: message.retain,
+            payload: text.map(str::to_owned),
+            payload_base64: text.is_none().then(|| STANDARD.encode(message.payload())),
+            content_type,
+            user_properties,
+        }
+    }
+}
+
+/// A page of recorded messages.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct StreamMessages {
+    /// The stream that was read.
+    stream: String,
+    /// The messages, in the order of their offsets.
+    items: Vec<StreamMessage>,
+    /// The `cursor` of the next page, which remembers the selection. `null` on the last page.
+    next: Option<String>,
+    /// The messages that were trimmed between the pages so far, whatever their topics.
+    skipped: u64,
+}
+
+fn next_cursor(scan: &Scan) -> Option<String> {
+    (!scan.is_finished()).then(|| encode_cursor(scan)).flatten()
+}
+
+/// Returns a page of a stream's messages.
+pub(crate) async fn messages(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<MessagesQuery>,
+    Query(period): Query<Period>,
+    Query(page): Query<PageQuery>,
+) -> Result<Response, ApiError> {
+    let began = state.handle.tick();
+    let mut scan = match decode_cursor(&page)? {
+        Some(scan) => scan,
+        None => period.begin_scan(&state, query.filter.as_deref().unwrap_or("#")).await?,
+    };
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    'pages: while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
+        for entry in state.handle.scan_page(&mut scan).await? {
+            if items.len() == page.limit() || bytes >= PAGE_BYTES {
+                scan.next = entry.sequence;
+                break 'pages;
+            }
+            bytes += entry.message.size();
+            items.push(StreamMessage::new(&entry));
+        }
+    }
+    let next = next_cursor(&scan);
+    let (kind, body): (_, String) = match query.format {
+        Format::Json => {
+            return Ok(Json(StreamMessages { stream: scan.stream, items, next, skipped: scan.skipped }).into_response());
+        }
+        Format::Jsonl => ("application/jsonl", items.iter().map(|item| format!("{}\n", json!(item))).collect()),
+        Format::Csv => {
+            let names = page.cursor.is_none().then(|| csv_line(CSV_COLUMNS));
+            (
+                "text/csv; charset=utf-8",
+                names.into_iter().chain(items.iter().map(|item| csv_row(&json!(item)))).collect(),
+            )
+        }
+    };
+    Ok(([(header::CONTENT_TYPE, kind)], AppendHeaders(next.map(|next| (NEXT_CURSOR, next))), body).into_response())
+}
+
+/// The resolution of a plot.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct PlotQuery {
+    /// The number of equal intervals into which the period is divided; 500 by default, at most 2,000.
+    buckets: Option<u64>,
+    /// The `next` of the previous response.
+    cursor: Option<String>,
+}
+
+/// The values of one numeric field.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct PlotSeries {
+    /// The field's JSON path or Sparkplug metric, or `value` for a plain number.
+    field: String,
+    /// The lowest and the highest value of each interval, ordered by time. Each is a Unix time in milliseconds and a value.
+    points: Vec<[f64; 2]>,
+}
+
+/// The numbers that a topic has had in a period.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct StreamPlot {
+    /// The stream that was read.
+    stream: String,
+    /// The beginning of the period.
+    from: Time,
+    /// Its end.
+    to: Time,
+    /// The length of an interval, in milliseconds.
+    bucket_ms: u64,
+    /// The topic's messages in this response, including those without numbers.
+    messages: u64,
+    /// Up to 64 fields.
+    series: Vec<PlotSeries>,
+    /// The `cursor` for the rest of the period, whose points follow these. `null` at the end.
+    next: Option<String>,
+}
+
+/// The extremes of each field in each interval. They preserve peaks, which an average would hide.
+#[derive(Default)]
+struct Extremes(BTreeMap<String, BTreeMap<u64, [[f64; 2]; 2]>>);
+
+impl Extremes {
+    fn add(&mut self, field: String, bucket: u64, point: [f64; 2]) {
+        if self.0.len() < MAX_SERIES || self.0.contains_key(&field) {
+            let [lowest, highest] = self.0.entry(field).or_default().entry(bucket).or_insert([point; 2]);
+            if point[1] < lowest[1] {
+                *lowest = point;
+            } else if point[1] >= highest[1] {
+                *highest = point;
+            }
+        }
+    }
+
+    fn into_series(self) -> Vec<PlotSeries> {
+        let series = |(field, buckets): (String, BTreeMap<u64, [[f64; 2]; 2]>)| {
+            let mut points: Vec<[f64; 2]> = buckets.into_values().flatten().collect();
+            points.sort_by(|one, other| one[0].total_cmp(&other[0]));
+            points.dedup();
+            PlotSeries { field, points }
+        };
+        self.0.into_iter().map(series).collect()
+    }
+}
+
+/// Reduces a topic's recorded numbers to the points of a plot.
+pub(crate) async fn plot(
+    State(state): State<Arc<AdminState>>,
+    Name(name): Name,
+    Query(period): Query<Period>,
+    Query(PlotQuery { buckets, cursor }): Query<PlotQuery>,
+) -> ApiResult<StreamPlot> {
+    topic::validate_name(name.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
+    let began = state.handle.tick();
+    let mut scan = match decode_cursor(&PageQuery { limit: None, cursor })? {
+        Some(scan) => scan,
+        None => with_bounds(&state, period.begin_scan(&state, &name).await?).await,
+    };
+    let bucket_ms =
+        scan.to.0.saturating_sub(scan.from.0).div_ceil(buckets.unwrap_or(DEFAULT_BUCKETS).clamp(1, MAX_BUCKETS)).max(1);
+    let (born, definitions) = last_birth(&state, &name).await.unwrap_or((Time(Wall(0)), Vec::new()));
+    // An earlier message may belong to a BIRTH with other aliases.
+    let births = sparkplug::is_sparkplug(&name).then(|| [Birth::default(), Birth::new(&definitions)]);
+    let (mut extremes, mut messages) = (Extremes::default(), 0);
+    while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
+        for entry in state.handle.scan_page(&mut scan).await? {
+            let (payload, at) = (entry.message.payload(), arrival(&entry).0);
+            let decoded =
+                births.as_ref().and_then(|births| sparkplug::decode(payload, &births[usize::from(at >= born.0.0)]));
+            let text = decoded.as_deref().or_else(|| str::from_utf8(payload).ok()).unwrap_or_default();
+            for (field, value) in numeric_fields(text, decoded.is_some()) {
+                extremes.add(field, (at - scan.from.0) / bucket_ms, [at as f64, value]);
+            }
+            messages += 1;
+        }
+    }
+    let (next, series) = (next_cursor(&scan), extremes.into_series());
+    Ok(Json(StreamPlot {
+        from: Time(scan.from),
+        to: Time(scan.to),
+        stream: scan.stream,
+        bucket_ms,
+        messages,
+        series,
+        next,
+    }))
+}
+
+/// Replaces the open ends of a scan's period, so that it can be shown, divided and repeated.
+pub(crate) async fn with_bounds(state: &AdminState, mut scan: Scan) -> Scan {
+    let times = match state.handle.streams().iter().find(|stream| stream.name == scan.stream) {
+        Some(stream) => state.handle.stream_times(stream).await,
+        None => None,
+    };
+    let now = state.handle.now().0;
+    let (oldest, newest) = times.unwrap_or((now, now));
+    if scan.to == Wall(u64::MAX) {
+        scan.to = Wall(now.max(newest).0 + 1);
+    }
+    if scan.from == Wall(0) {
+        // In a cluster, the first message need not be the oldest.
+        scan.from = Wall(oldest.min(scan.to).0.saturating_sub(2_000));
+    }
+    scan
+}

@@ -1,0 +1,157 @@
+//! Endpoints to list, create, change and remove streams.
+
+use crate::http::caller::Caller;
+use crate::http::response::{ApiError, ApiResult, Json, Query};
+use crate::state::AdminState;
+use axum::Extension;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use nightjar_broker::inspect::{Page, Time};
+use nightjar_broker::internal::{StreamError, StreamState, StreamStatus};
+use nightjar_mqtt::topic;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use std::sync::Arc;
+
+impl From<StreamError> for ApiError {
+    fn from(error: StreamError) -> Self {
+        match error {
+            StreamError::NotFound(text) => Self::new(StatusCode::NOT_FOUND, text),
+            StreamError::Invalid(text) => Self::invalid(text),
+            StreamError::Conflict(text) => Self::new(StatusCode::CONFLICT, text),
+            StreamError::Unavailable(text) => Self::new(StatusCode::SERVICE_UNAVAILABLE, text),
+        }
+    }
+}
+
+/// A stream.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct StreamView {
+    /// The stream's name.
+    name: String,
+    /// `recording`, `stopped` by an operator, or `unconfigured` if it has disappeared from the configuration.
+    state: &'static str,
+    /// Whether a node has the stream in its configuration, so that the API cannot change it.
+    is_configured: bool,
+    /// The filters of the recorded topics.
+    topics: Vec<String>,
+    /// The requested age limit. `null` if it is unlimited.
+    max_age_seconds: Option<u64>,
+    /// The requested size limit.
+    max_bytes: u64,
+    /// When the requested limits replace higher ones. `null` if they are in effect, or the stream does not record.
+    limits_apply_at: Option<Time>,
+    /// The number of stored messages.
+    messages: u64,
+    /// Their size, in bytes.
+    bytes: u64,
+    /// The offset of the oldest message. The first message of a stream has the offset 1.
+    first_offset: u64,
+    /// The offset that the next message gets.
+    next_offset: u64,
+    /// When the oldest message arrived. `null` if there is none.
+    oldest_at: Option<Time>,
+    /// When the newest message arrived. `null` if there is none.
+    newest_at: Option<Time>,
+}
+
+async fn view(state: &AdminState, stream: StreamStatus) -> StreamView {
+    let (oldest, newest) = state.handle.stream_times(&stream).await.unzip();
+    let StreamStatus { name, definition, offsets, bytes } = stream;
+    let limits = definition.settings.limits;
+    StreamView {
+        name,
+        state: match definition.state {
+            StreamState::Configured | StreamState::Managed => "recording",
+            StreamState::Stopped => "stopped",
+            StreamState::Unconfigured => "unconfigured",
+        },
+        is_configured: definition.state == StreamState::Configured,
+        topics: definition.settings.topics,
+        max_age_seconds: (limits.max_age_ms != u64::MAX).then_some(limits.max_age_ms / 1_000),
+        max_bytes: limits.max_bytes,
+        limits_apply_at: definition.lowers_at.map(Time),
+        messages: offsets.end - offsets.start,
+        bytes,
+        first_offset: offsets.start,
+        next_offset: offsets.end,
+        oldest_at: oldest.map(Time),
+        newest_at: newest.map(Time),
+    }
+}
+
+/// Selects streams.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct StreamsQuery {
+    /// A topic that the stream records or has recorded.
+    topic: Option<String>,
+}
+
+/// Lists the streams.
+pub(crate) async fn list(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<StreamsQuery>,
+) -> Json<Page<StreamView>> {
+    let mut items = Vec::new();
+    for stream in state.handle.streams() {
+        let filters = &stream.definition.recorded_topics;
+        if query.topic.as_ref().is_none_or(|name| filters.iter().any(|filter| topic::matches(filter, name))) {
+            items.push(view(&state, stream).await);
+        }
+    }
+    Json(Page { items, next: None })
+}
+
+fn find(state: &AdminState, name: &str) -> Option<StreamStatus> {
+    state.handle.streams().into_iter().find(|stream| stream.name == name)
+}
+
+/// Returns one stream.
+pub(crate) async fn one(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
+    let stream = find(&state, &name).ok_or_else(|| ApiError::not_found("stream"))?;
+    Ok(Json(view(&state, stream).await))
+}
+
+/// The settings `topics`, `max_age` and `max_bytes`, with the same value types as in the configuration file.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct StreamSettings(Map<String, Value>);
+
+/// Creates a stream, changes it, or resumes it.
+pub(crate) async fn set(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Json(StreamSettings(settings)): Json<StreamSettings>,
+) -> ApiResult<StreamView> {
+    let old = find(&state, &name).map(|old| format!("; was {}", json!(old.definition.settings)));
+    caller.audit_detail(format!("{}{}", json!(settings), old.unwrap_or_default()));
+    state.handle.set_stream(&name, &settings).await?;
+    one(State(state), Path(name)).await
+}
+
+/// Stops recording.
+pub(crate) async fn stop(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
+    state.handle.stop_stream(&name).await?;
+    one(State(state), Path(name)).await
+}
+
+/// Applies lowered limits now.
+pub(crate) async fn trim(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
+    state.handle.trim_stream(&name).await?;
+    one(State(state), Path(name)).await
+}
+
+/// Removes a stream and its messages.
+pub(crate) async fn remove(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let messages = find(&state, &name).map_or(0, |stream| stream.offsets.end - stream.offsets.start);
+    caller.audit_detail(format!("messages: {messages}"));
+    state.handle.remove_stream(&name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

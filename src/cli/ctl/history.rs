@@ -1,0 +1,203 @@
+//! `nightjar ctl history` and `nightjar ctl replay`: show recorded messages, and send them to a bridge or sink again.
+
+use super::{AdminSession, prompt, table};
+use crate::cli::{Failure, print};
+use clap::{Args, Subcommand, ValueEnum};
+use hyper::Method;
+use nightjar_admin::internal::{CSV_COLUMNS, csv_row};
+use nightjar_telemetry::{csv_line, percent_encode};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+pub(super) const HISTORY_EXAMPLES: &str = "\
+Examples:
+  nightjar ctl history 'plant/#' --from -12h --to -8h
+  nightjar ctl history plant/7/temperature --from 2027-01-31 --format csv > readings.csv";
+
+pub(super) const REPLAY_EXAMPLES: &str = "\
+Examples:
+  nightjar ctl replay start database 'plant/#' --from -12h --to -8h
+  nightjar ctl replay cancel 1f0c77a2";
+
+const MESSAGES: &str = "/api/v1/stream-messages";
+const REPLAYS: &str = "/api/v1/replays";
+const TABLE_ROWS: usize = 100;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+const MESSAGE_COLUMNS: &[(&str, &str)] =
+    &[("OFFSET", "/offset"), ("ARRIVED", "/arrived_at"), ("TOPIC", "/topic"), ("QOS", "/qos"), ("PAYLOAD", "/payload")];
+const REPLAY_COLUMNS: &[(&str, &str)] = &[
+    ("ID", "/id"),
+    ("BRIDGE", "/bridge"),
+    ("FILTER", "/filter"),
+    ("FROM", "/from"),
+    ("TO", "/to"),
+    ("STATE", "/state"),
+    ("PERCENT", "/percent"),
+    ("QUEUED", "/queued"),
+    ("EXCLUDED", "/excluded"),
+    ("SKIPPED", "/skipped"),
+];
+
+#[derive(Debug, Args)]
+pub(super) struct Selection {
+    /// A topic filter, including any mount point
+    filter: String,
+    /// The earliest arrival time, such as -12h, 2027-01-31 or 2027-01-31T08:00+01:00; by default the oldest message
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    from: Option<String>,
+    /// The first arrival time that is excluded; by default now
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    to: Option<String>,
+    /// The stream, if several record these topics
+    #[arg(long, value_name = "NAME")]
+    stream: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Table,
+    Jsonl,
+    Csv,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct History {
+    #[command(flatten)]
+    selection: Selection,
+    /// The output format; jsonl is one JSON object per line
+    #[arg(long, value_enum, default_value_t = Format::Table)]
+    format: Format,
+    /// The maximum number of messages; by default 100 in a table, and otherwise all
+    #[arg(long)]
+    limit: Option<usize>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Replay {
+    /// List the replays with their progress (the default command)
+    List,
+    /// Count the selected messages, ask for confirmation, and queue them for a bridge or sink
+    Start {
+        /// The name of the bridge or sink
+        bridge: String,
+        #[command(flatten)]
+        selection: Selection,
+        /// Only count the messages
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+        /// Return at once, instead of showing the progress
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Cancel a replay. The messages that it has queued are still delivered
+    Cancel {
+        /// The replay's ID
+        id: String,
+    },
+}
+
+fn message_table(items: &Value) -> String {
+    let mut rows = items.as_array().cloned().unwrap_or_default();
+    for row in rows.iter_mut().filter(|row| row["payload"].is_null()) {
+        row["payload"] = format!("(Base64) {}", row["payload_base64"].as_str().unwrap_or_default()).into();
+    }
+    table::table(MESSAGE_COLUMNS, &rows)
+}
+
+fn describe_preview(preview: &Value) -> String {
+    let [stream, from, to] = ["stream", "from", "to"].map(|field| table::cell(&preview[field]));
+    let about = if preview["is_estimate"] == true { "about " } else { "" };
+    let mut text = format!("Messages to replay from {stream}, {from} to {to}: {about}{}\n", preview["messages"]);
+    if preview["excluded"] != 0 {
+        text += &format!("Excluded by the bridge's rules, permissions or queue size: {about}{}\n", preview["excluded"]);
+    }
+    text
+}
+
+fn replay_table(replay: &Value) -> String {
+    table::table(REPLAY_COLUMNS, std::slice::from_ref(replay))
+}
+
+impl AdminSession {
+    pub(super) fn history(&self, History { selection, format, limit }: History) -> Result<(), Failure> {
+        let Selection { filter, from, to, stream } = selection;
+        let mut parameters = vec![("filter", Some(filter)), ("from", from), ("to", to), ("stream", stream)];
+        if format == Format::Table {
+            let (items, has_more) = self.first_items(MESSAGES, parameters, limit.unwrap_or(TABLE_ROWS))?;
+            self.print(&items, message_table)?;
+            if has_more {
+                eprintln!("note: there are later messages: set --from, raise --limit, or use --format jsonl or csv");
+            }
+            return Ok(());
+        }
+        parameters.push(("limit", Some("1000".to_owned())));
+        let (mut left, mut skipped) = (limit.unwrap_or(usize::MAX), json!(0));
+        let mut text = if format == Format::Csv { csv_line(CSV_COLUMNS) } else { String::new() };
+        self.for_each_response(&Method::GET, MESSAGES, &parameters, |page| {
+            for item in page["items"].as_array().into_iter().flatten().take(left) {
+                text += &if format == Format::Csv { csv_row(item) } else { format!("{item}\n") };
+                left -= 1;
+            }
+            skipped = page["skipped"].clone();
+            print(&std::mem::take(&mut text)).map(|()| left > 0)
+        })?;
+        if skipped != 0 {
+            eprintln!("warning: messages of the stream that were trimmed during the export: {skipped}");
+        }
+        Ok(())
+    }
+
+    pub(super) fn replay(&self, command: Replay) -> Result<(), Failure> {
+        let (bridge, Selection { filter, from, to, stream }, dry_run, yes, no_wait) = match command {
+            Replay::List => return self.list(REPLAYS, REPLAY_COLUMNS),
+            Replay::Cancel { id } => {
+                let replay = self.client.call(Method::DELETE, &format!("{REPLAYS}/{}", percent_encode(&id)), None)?;
+                return self.print(&replay, replay_table);
+            }
+            Replay::Start { bridge, selection, dry_run, yes, no_wait } => (bridge, selection, dry_run, yes, no_wait),
+        };
+        let mut request = json!({"bridge": bridge, "filter": filter, "from": from, "to": to, "stream": stream});
+        if dry_run || (!yes && prompt::is_interactive()) {
+            let preview = self.client.call(Method::POST, &format!("{REPLAYS}/preview"), Some(&request))?;
+            if dry_run || (preview["messages"] == 0 && preview["is_estimate"] == false) {
+                return self.print(&preview, describe_preview);
+            }
+            prompt::confirm(
+                &(describe_preview(&preview) + "The receiver gets them again, even if it still has them.\n"),
+            )?;
+            ["stream", "from", "to"].into_iter().for_each(|field| request[field] = preview[field].clone());
+        }
+        let mut replay = self.client.call(Method::POST, REPLAYS, Some(&request))?;
+        if !no_wait {
+            replay = self.follow_replay(replay)?;
+        }
+        self.print(&replay, replay_table)?;
+        match replay["error"].as_str() {
+            Some(error) => Err(Failure::Answered { code: 1, text: format!("the replay failed: {error}") }),
+            None => Ok(()),
+        }
+    }
+
+    fn follow_replay(&self, mut replay: Value) -> Result<Value, Failure> {
+        let id = replay["id"].clone();
+        eprintln!(
+            "Replay {0} continues if you interrupt this command. To end it: nightjar ctl replay cancel {0}",
+            table::cell(&id)
+        );
+        while replay["state"] == "running" {
+            nightjar_platform::thread::sleep(PROGRESS_INTERVAL);
+            let all = self.client.call(Method::GET, REPLAYS, None)?;
+            let Some(current) = all["items"].as_array().into_iter().flatten().find(|other| other["id"] == id) else {
+                break;
+            };
+            if current["percent"] != replay["percent"] {
+                eprintln!("{}%, {} queued", current["percent"], current["queued"]);
+            }
+            replay = current.clone();
+        }
+        Ok(replay)
+    }
+}

@@ -1,0 +1,132 @@
+//! `nightjar ctl stream`: which topics are recorded, and for how long.
+
+use super::{AdminSession, prompt, table};
+use crate::cli::Failure;
+use clap::Subcommand;
+use hyper::Method;
+use nightjar_telemetry::percent_encode;
+use serde_json::{Value, json};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  nightjar ctl stream set plant --topic 'plant/#' --max-age 7d --max-bytes 2GiB
+  nightjar ctl history 'plant/+/temperature' --from -12h --to -8h
+  mosquitto_sub -v -t '$stream/plant@-1h'";
+
+const PATH: &str = "/api/v1/streams";
+const COLUMNS: &[(&str, &str)] = &[
+    ("NAME", "/name"),
+    ("STATE", "/state"),
+    ("TOPICS", "/topics"),
+    ("MESSAGES", "/messages"),
+    ("BYTES", "/bytes"),
+    ("MAX BYTES", "/max_bytes"),
+    ("MAX AGE", "/max_age"),
+    ("OLDEST", "/oldest_at"),
+];
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Stream {
+    /// List the streams (the default command)
+    List,
+    /// Show one stream
+    Show {
+        /// The stream's name
+        name: String,
+    },
+    /// Create a stream, change its settings, or resume recording
+    #[command(alias = "add")]
+    Set {
+        /// The stream's name
+        name: String,
+        /// A filter of the topics to record; can be repeated, and replaces all earlier filters
+        #[arg(long = "topic", alias = "topics", value_name = "FILTER")]
+        topics: Vec<String>,
+        /// Delete older messages, such as 7d (the default), or unlimited
+        #[arg(long, value_name = "DURATION")]
+        max_age: Option<String>,
+        /// Delete the oldest messages beyond this size, such as 1GiB (the default)
+        #[arg(long, value_name = "SIZE")]
+        max_bytes: Option<String>,
+    },
+    /// Stop recording, and keep the messages
+    Stop {
+        /// The stream's name
+        name: String,
+    },
+    /// Apply lowered limits now, instead of after an hour
+    Trim {
+        /// The stream's name
+        name: String,
+    },
+    /// Remove a stream and delete its messages
+    #[command(alias = "delete")]
+    Remove {
+        /// The stream's name
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+fn path(name: &str) -> String {
+    format!("{PATH}/{}", percent_encode(name))
+}
+
+/// A duration in its largest whole unit.
+fn age(seconds: &Value) -> String {
+    let Some(seconds) = seconds.as_u64() else { return "unlimited".to_owned() };
+    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
+    let (length, unit) = units.into_iter().find(|(length, _)| seconds % length == 0).unwrap_or((1, 's'));
+    format!("{}{unit}", seconds / length)
+}
+
+fn stream_table(streams: &[Value]) -> String {
+    let with_age = |stream: &Value| {
+        let mut row = stream.clone();
+        row["max_age"] = age(&stream["max_age_seconds"]).into();
+        row
+    };
+    let note = |stream: &Value| {
+        let (name, at) = (table::cell(&stream["name"]), stream["limits_apply_at"].as_str()?);
+        Some(format!("{name}: higher limits remain in effect until {at}, or until `nightjar ctl stream trim {name}`\n"))
+    };
+    table::table(COLUMNS, &streams.iter().map(with_age).collect::<Vec<_>>())
+        + &streams.iter().filter_map(note).collect::<String>()
+}
+
+impl AdminSession {
+    pub(super) fn stream(&self, command: Stream) -> Result<(), Failure> {
+        let changed = match command {
+            Stream::List => {
+                let streams = self.client.call(Method::GET, PATH, None)?["items"].take();
+                return self.print(&streams, |streams| stream_table(streams.as_array().map_or(&[], Vec::as_slice)));
+            }
+            Stream::Show { name } => return self.show(&path(&name)),
+            Stream::Remove { name, yes } => {
+                let stream = self.client.call(Method::GET, &path(&name), None)?;
+                if !yes && prompt::is_interactive() && stream["messages"] != 0 && stream["is_configured"] == false {
+                    prompt::confirm(&format!(
+                        "This permanently deletes the stream's messages: {}.\n",
+                        stream["messages"]
+                    ))?;
+                }
+                return self.delete(&path(&name), "removed");
+            }
+            Stream::Set { name, topics, max_age, max_bytes } => {
+                let topics = (!topics.is_empty()).then(|| json!(topics));
+                let given = [
+                    ("topics", topics),
+                    ("max_age", max_age.map(Value::from)),
+                    ("max_bytes", max_bytes.map(Value::from)),
+                ];
+                let settings = given.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+                self.client.call(Method::PUT, &path(&name), Some(&settings))?
+            }
+            Stream::Stop { name } => self.client.call(Method::POST, &(path(&name) + "/stop"), None)?,
+            Stream::Trim { name } => self.client.call(Method::POST, &(path(&name) + "/trim"), None)?,
+        };
+        self.print(&changed, |stream| stream_table(std::slice::from_ref(stream)))
+    }
+}

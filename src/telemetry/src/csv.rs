@@ -1,0 +1,26 @@
+//! Writes CSV (RFC 4180) that spreadsheets do not execute.
+
+/// One line with these cells. Text that a spreadsheet would take for a formula gets a leading apostrophe.
+#[doc(hidden)]
+pub fn csv_line<'a>(cells: impl IntoIterator<Item = &'a str>) -> String {
+    let cell = |text: &str| {
+        let is_number = text.parse::<f64>().is_ok_and(f64::is_finite);
+        let is_formula = text.starts_with(['\t', '\r']) || text.trim_start().starts_with(['=', '+', '-', '@']);
+        let text = if is_formula && !is_number { format!("'{text}") } else { text.to_owned() };
+        if text.contains([',', ';', '\t', '"', '\r', '\n']) {
+            format!("\"{}\"", text.replace('"', "\"\""))
+        } else {
+            text
+        }
+    };
+    cells.into_iter().map(cell).collect::<Vec<_>>().join(",") + "\r\n"
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn text_stays_text_and_numbers_stay_numbers() {
+        let line = super::csv_line(["-1.5", "=1+1", " @x", "-inf", "a,\"b\"\n", ""]);
+        assert_eq!(line, "-1.5,'=1+1,' @x,'-inf,\"a,\"\"b\"\"\n\",\r\n");
+    }
+}
