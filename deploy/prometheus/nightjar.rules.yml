@@ -191,6 +191,22 @@ groups:
           summary: "Dead letters are waiting in {{ $labels.job }}"
           description: "Fix the cause and replay them, or discard them."
           runbook: docs/alerts.md#dead_letters
+      - alert: NightjarStreamNotRecording
+        expr: max by (job) (nightjar_alerts{alert="stream_not_recording"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A stream has stopped recording in {{ $labels.job }}"
+          description: "Restore its configuration, stop or remove it, or finish the upgrade."
+          runbook: docs/alerts.md#stream_not_recording
+      - alert: NightjarStreamTrimmed
+        expr: max by (job) (nightjar_alerts{alert="stream_trimmed"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Streams were trimmed for lack of disk space in {{ $labels.job }}"
+          description: "Free some space, enlarge the disk, or lower the streams' max_bytes."
+          runbook: docs/alerts.md#stream_trimmed
       - alert: NightjarBridgeRefused
         expr: >-
           nightjar_alert_subjects{alert="bridge_refused"} > 0

@@ -18,6 +18,7 @@ mod runner;
 mod sandbox;
 mod security;
 mod sinks;
+mod streams;
 
 use exceptions::{Tested, tested};
 use nightjar_test_support as support;
@@ -62,6 +63,7 @@ walks! {
     "docs/migrating-from-mosquitto.md" => operation::import_report,
     "docs/queues.md" => operation::queues,
     "docs/sinks.md" => sinks::webhook,
+    "docs/streams.md" => streams::record_and_read,
     "docs/sys-topics.md" => operation::sys_topics,
     "docs/topic-features.md" => operation::delayed_messages,
     "docs/transports.md" => security::tls,
