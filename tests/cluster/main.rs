@@ -36,6 +36,7 @@ mod secret;
 mod shared_subscriptions;
 mod shrink;
 mod single_node;
+mod streams;
 mod takeover;
 mod upgrade;
 mod users;
