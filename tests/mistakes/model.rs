@@ -1,21 +1,24 @@
 //! Seeded sequences of mistakes and crashes. After the corrections and a replay, every queued message must have reached a
-//! client, a sink and a remote broker.
+//! client, a sink and a remote broker, and a stream must still have every message that it has recorded.
 //!
-//! `NIGHTJAR_MISTAKE` selects one mistake. The test waits only for conditions that older releases report too, so it can
-//! show what they lose.
+//! `NIGHTJAR_MISTAKE` selects one mistake. Unless that concerns streams, the test then uses only what older releases
+//! have too, so it can show what they lose.
 
 use crate::TIMEOUT;
 use crate::endpoint::Endpoint;
 use crate::fake_clocks::{set_clock, use_fake_clocks};
 use crate::site::{ALLOW, DENY, Site, bridge, reader, total};
 use crate::support::{Random, seed, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 const MESSAGES_PER_STEP: u64 = 20;
 const SINK: &str = "$bridge/out";
 const BRIDGE: &str = "$bridge/hub";
 const QUEUES: [&str; 3] = [SINK, BRIDGE, "reader"];
+/// Its filter differs from that of the bridges, so that a mistake can change either one.
+const STREAM: &str = "[streams.history]\ntopics = ['t/+']\n";
 
 #[derive(Clone, Copy, Debug)]
 enum Mistake {
@@ -31,6 +34,15 @@ enum Mistake {
     RejectingBroker,
     /// The publisher's node lacks the bridges, and denies the client.
     NodeThatDiffers,
+    Stream(StreamMistake),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum StreamMistake {
+    Removed,
+    Misspelled,
+    Narrowed,
+    LoweredLimits,
 }
 
 const MISTAKES: &[Mistake] = &[
@@ -45,6 +57,10 @@ const MISTAKES: &[Mistake] = &[
     Mistake::RejectingSink,
     Mistake::RejectingBroker,
     Mistake::NodeThatDiffers,
+    Mistake::Stream(StreamMistake::Removed),
+    Mistake::Stream(StreamMistake::Misspelled),
+    Mistake::Stream(StreamMistake::Narrowed),
+    Mistake::Stream(StreamMistake::LoweredLimits),
 ];
 
 struct World {
@@ -54,19 +70,21 @@ struct World {
     /// The correct configuration. Its MQTT bridge is paused, so that a backlog forms.
     correct: String,
     published: u64,
+    /// The stream's messages at the last check.
+    recorded: Vec<Value>,
 }
 
 impl World {
-    fn start(nodes: usize) -> Self {
+    fn start(nodes: usize, stream: &str) -> Self {
         let endpoint = Endpoint::start(503);
         let remote = Site::start(&[""]);
         remote.subscribe(&reader());
         remote_denies(&remote, true);
         let hub = bridge(&format!("mqtt://127.0.0.1:{}", remote.cluster.port(0))).replace(".out", ".hub");
-        let correct = format!("{}batch_messages = 50\n{hub}mode = 'paused'\n", bridge(&endpoint.url));
+        let correct = format!("{stream}{}batch_messages = 50\n{hub}mode = 'paused'\n", bridge(&endpoint.url));
         let site = Site::start_with(&vec![correct.as_str(); nodes], use_fake_clocks);
         site.subscribe(&reader());
-        Self { site, endpoint, remote, correct, published: 0 }
+        Self { site, endpoint, remote, correct, published: 0, recorded: Vec::new() }
     }
 
     fn publish(&mut self) {
@@ -154,6 +172,55 @@ impl World {
                     !status["suspect"].is_null() || status["queue"]["messages"] == 0
                 });
             }
+            Mistake::Stream(mistake) => self.make_with_stream(mistake, random),
+        }
+    }
+
+    fn make_with_stream(&mut self, mistake: StreamMistake, random: &mut Random) {
+        let table = match mistake {
+            StreamMistake::Removed => String::new(),
+            StreamMistake::Misspelled => STREAM.replace("history", "histroy"),
+            StreamMistake::Narrowed => STREAM.replace("t/+", "t/other"),
+            StreamMistake::LoweredLimits => {
+                // The stream must exceed the size limit too.
+                while self.site.ctl("stream show history")["bytes"].as_u64().unwrap() <= 8 << 10 {
+                    self.publish();
+                }
+                let limits = "max_age = '1s'\nmax_bytes = '4KiB'\n";
+                format!("{STREAM}{limits}{}{limits}", STREAM.replace("history", "control"))
+            }
+        };
+        let tables = self.correct.replace(STREAM, &table);
+        if random.below(2) == 0 {
+            self.site.reload(&tables, ALLOW);
+        } else {
+            (0..self.site.cluster.count()).for_each(|node| self.site.write(node, &tables, ALLOW));
+            self.site.crash();
+        }
+        self.site.wait("stream show history", |stream| match mistake {
+            StreamMistake::Removed | StreamMistake::Misspelled => stream["state"] == "unconfigured",
+            StreamMistake::Narrowed => stream["topics"] == json!(["t/other"]),
+            StreamMistake::LoweredLimits => stream["max_age_seconds"] == 1,
+        });
+        self.publish();
+        if matches!(mistake, StreamMistake::LoweredLimits) {
+            // A new stream has no grace period, so it shows when the limits would have deleted everything.
+            self.site.wait("stream show control", |stream| stream["first_offset"].as_u64() > Some(MESSAGES_PER_STEP));
+        }
+    }
+
+    /// Checks that every node has these numbers in the stream, and everything from the last check at the same offsets.
+    fn check_stream(&mut self, numbers: &Range<u64>) {
+        for node in 0..self.site.cluster.count() {
+            let mut messages = Vec::new();
+            wait_until(&format!("node {node} has recorded {numbers:?}"), TIMEOUT, || {
+                let found = self.site.ctl_at(node, "history t/n --stream history --limit 100000");
+                messages = found.as_array().cloned().unwrap_or_default();
+                let has = |number: u64| messages.iter().any(|message| message["payload"] == *number.to_string());
+                messages.len() >= self.recorded.len() && numbers.clone().all(has)
+            });
+            assert_eq!(self.recorded.iter().zip(&messages).find(|(before, now)| before != now), None, "node {node}");
+            self.recorded = messages;
         }
     }
 
@@ -204,16 +271,30 @@ fn run(nodes: usize) {
     assert!(!mistakes.is_empty(), "NIGHTJAR_MISTAKE must be one of {MISTAKES:?}");
     mistakes.retain(|mistake| nodes > 1 || !matches!(mistake, Mistake::NodeThatDiffers));
     mistakes.sort_by_cached_key(|_| random.next());
-    let mut world = World::start(nodes);
+    let has_stream = mistakes.iter().any(|mistake| matches!(mistake, Mistake::Stream(_)));
+    let mut world = World::start(nodes, if has_stream { STREAM } else { "" });
+    let publish_and_check = |world: &mut World| {
+        let first = world.published;
+        world.publish();
+        if has_stream {
+            world.check_stream(&(first..world.published));
+        }
+    };
     world.correct();
     for mistake in mistakes {
         println!("{mistake:?}");
-        world.publish();
+        publish_and_check(&mut world);
         world.make(mistake, &mut random);
         if random.below(3) == 0 {
             world.site.crash();
         }
         world.correct();
+    }
+    publish_and_check(&mut world);
+    if has_stream {
+        // A lowered limit that is still pending would delete messages an hour after the correction.
+        world.site.wait("stream show history", |stream| stream["max_bytes"] == 1 << 30);
+        assert_eq!(world.site.ctl("stream trim history")["first_offset"], 1);
     }
     world.recover();
     let received = [world.endpoint.numbers(), backlog(&world.remote), backlog(&world.site)];
