@@ -207,6 +207,11 @@ export function fake(broker, many = 120) {
     anonymous: i === 2, connections: [80, 46, 0][i], max_connections: i ? 2 ** 63 : 100_000, certificate_expires: i === 1 ? at(12 * DAY) : null,
   }));
 
+  const stream = { name: 'plant', state: 'unconfigured', is_configured: false, topics: [`${ODD.markup}/#`, ODD.long, ODD.rtl], max_age_seconds: null, max_bytes: 2 ** 30,
+    limits_apply_at: null, messages: 1_203_442, bytes: 268_435_456, first_offset: 1, next_offset: 1_203_443, oldest_at: at(-3 * DAY), newest_at: at(-DAY) };
+  const replay = { id: '0a1b2c3d', stream: 'plant', bridge: 'cloud', filter: ODD.long, from: at(-2 * DAY), to: at(-DAY), state: 'failed', error: ODD.markup,
+    percent: 42, queued: 81_203, excluded: 12, skipped: 7, started_at: at(-60_000), started_by: ODD.markup };
+
   function trace(answer) {
     answer.writeHead(200, { 'Content-Type': 'application/x-ndjson' });
     let n = 0;
@@ -260,6 +265,8 @@ export function fake(broker, many = 120) {
       case 'GET dynsec': return { on: false, users: 1, roles: 0 };
       case 'GET users': case 'GET groups': case 'GET roles': return { items: [], next: null };
       case 'GET roles/:id': return { rolename: id, acls: [{ acltype: 'publishClientSend', topic: '#', allow: true, priority: 0 }] };
+      case 'GET streams': return { items: query.has('topic') ? [] : [stream], next: null };
+      case 'GET replays': return { items: [replay], next: null };
       case 'GET listeners': return listeners();
       case 'GET bridges':
         for (const b of state.bridges) if (b.state === 'connected') b.rules[0].sent.messages += 37;

@@ -29,7 +29,7 @@ const SCREENS = [
   ['message', `#/retained/${id(ODD.markup)}`, '21.5'], ['bridges', '#/bridges', 'night-shift'],
   ['bridge', '#/bridges/hub', 'refused: not authorized'], ['bridge-connected', '#/bridges/cloud', 'MQTT 5'],
   ['dead-letters', '#/dead-letters', 'pump-2'], ['dead-letter-queue', '#/dead-letters/0-1', 'lost/2'],
-  ['console', '#/console', 'Publish'], ['trace', '#/trace', 'Address'],
+  ['streams', '#/streams', 'Failed at 42%'], ['console', '#/console', 'Publish'], ['trace', '#/trace', 'Address'],
   ['config', '#/config', 'durability'], ['nowhere', '#/nowhere', 'Page not found'],
 ];
 

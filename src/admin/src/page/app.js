@@ -22,6 +22,7 @@ import { overview } from './overview.js';
 import { queuePage } from './queues.js';
 import { message, retained } from './retained.js';
 import { explain } from './story.js';
+import { streamsPage } from './streams.js';
 import { topicPage } from './topic.js';
 import { trace } from './trace.js';
 import { topicTree } from './tree.js';
@@ -44,6 +45,7 @@ const SCREENS = [
   ['Clients', 'queues', null, sessions, queuePage],
   ['Topics', 'topics', 'Explorer', topicTree, topicPage],
   ['Topics', 'retained', 'Retained', retained, message],
+  ['Topics', 'streams', 'Streams', streamsPage],
   ['Topics', 'console', 'Console', console_, null, 'operator'],
   ['Diagnose', 'explain', 'Explain', explain],
   ['Diagnose', 'trace', 'Trace', trace],

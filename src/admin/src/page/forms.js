@@ -1,9 +1,12 @@
 // Helpers for forms and for the buttons in a table's rows.
 
-import { visible } from './format.js';
-import { h, run } from './ui.js';
+import { count, visible } from './format.js';
+import { h, run, table } from './ui.js';
 
 /** @typedef {ReturnType<typeof import('./ui.js').outcome>} Outcome */
+
+/** @param {number} number */
+export const messageCount = (number) => (number === 1 ? '1 message' : `${count(number)} messages`);
 
 /**
  * A form that runs `action` on submission and shows its result. The action returns the text to show.
@@ -53,6 +56,39 @@ export function mistakeList() {
         element.replaceChildren(...mistakes.map((mistake) => h('li', {}, mistake.split('\n').map(visible).join('\n'))));
         throw error;
       });
+    },
+  };
+}
+
+/**
+ * Sets the options of a list, and keeps the chosen one if it remains. An unchanged list is left alone, because it may be open.
+ * @param {HTMLSelectElement} select
+ * @param {[value: string, text: string][]} choices
+ */
+export function setChoices(select, choices) {
+  if (select.length === choices.length && choices.every(([value], index) => select.options[index].value === value)) return;
+  const chosen = select.value;
+  select.replaceChildren(...choices.map(([value, text]) => h('option', { value }, text)));
+  if (choices.some(([value]) => value === chosen)) select.value = chosen;
+}
+
+/**
+ * A table whose rows have only the buttons that apply to them.
+ * @param {string} caption
+ * @param {object[]} columns
+ * @param {{ key: (row: any) => string, empty: string }} options
+ * @param {{ title: string, needs: string, danger?: boolean, applies: (row: any) => boolean,
+ *   run: (row: any, button: HTMLElement) => unknown }[]} actions
+ */
+export function actionTable(caption, columns, options, actions) {
+  const { element, update } = table(caption, columns, { ...options, actions: /** @type {any} */ (actions) });
+  return {
+    element,
+    /** @param {object[]} items */
+    update(items) {
+      update(items);
+      const cells = element.querySelectorAll('td.actions');
+      items.forEach((item, row) => actions.forEach(({ applies }, index) => { cells[row].children[index].hidden = !applies(item); }));
     },
   };
 }

@@ -9,6 +9,9 @@ const MAX_DEPTH = 8;
 /** Lines are aligned only if the product of the two changed line counts is at most this. */
 const MAX_COMPARISONS = 1_000_000;
 const NUMBER = /^[-+]?(\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?$/i;
+/** The field that is plotted first, and those that are not plotted unless the user chooses them. */
+const PREFERRED = /(^|[._ /])temp(erature)?$/i;
+const BOOKKEEPING = /(^|[._ ])(time|timestamp|ts|seq|bdSeq|id)$/i;
 
 /**
  * The payload as text, or `null` if it is binary. Programs written in C often send a string with its terminating NUL.
@@ -122,6 +125,15 @@ export function numericFields(data, sparkplug = null) {
   if (parts.length > 1 && parts.every((part) => NUMBER.test(part))) parts.forEach((part, index) => add(`value ${index + 1}`, part, 0));
   else add('', /^([-+\d.]+)\s*[^\d\s,.]{0,6}$/.exec(text.replace(/^([-+]?\d+),(?=\d\d?(?!\d))/, '$1.'))?.[1], 0);
   return fields;
+}
+
+/**
+ * The field to plot.
+ * @param {string[]} names
+ * @param {string | null} chosen The user's choice.
+ */
+export function chooseField(names, chosen) {
+  return names.find((other) => other === chosen) ?? names.find((other) => PREFERRED.test(other)) ?? names.find((other) => !BOOKKEEPING.test(other)) ?? names[0];
 }
 
 /** A payload with a button for each of its forms. With a previous payload, it can also show the difference. */

@@ -72,7 +72,8 @@ function timeTicks(from, to, count) {
   /** @type {[number, string][]} */
   const ticks = [];
   for (let at = Math.ceil((from - offset) / step) * step + offset; at <= to; at += step) {
-    ticks.push([at, step >= 864e5 ? fullTime(at).slice(5, 10) : clockTime(at).slice(0, step < 60_000 ? 8 : 5)]);
+    const isDate = step >= 864e5 || (step >= 36e5 && clockTime(at) === '00:00:00');
+    ticks.push([at, isDate ? fullTime(at).slice(5, 10) : clockTime(at).slice(0, step < 60_000 ? 8 : 5)]);
   }
   return ticks;
 }
@@ -131,7 +132,8 @@ export function plot(title, format, { height = 96, minStep = 0 } = {}) {
     const index = selectedIndex();
     const point = points.at(index);
     say(value, point ? format(point[1]) : '–');
-    say(time, point && selected !== null ? clockTime(point[0]) : '');
+    const isOld = point && Date.now() - point[0] > 864e5;
+    say(time, point && selected !== null ? (isOld ? fullTime : clockTime)(point[0]) : '');
     area.setAttribute('aria-valuemax', Math.max(0, points.length - 1));
     area.setAttribute('aria-valuenow', Math.max(0, index));
     area.setAttribute('aria-valuetext', point ? `${fullTime(point[0])}: ${format(point[1])}` : 'No data');

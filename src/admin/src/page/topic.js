@@ -1,12 +1,14 @@
-// One topic: its payload, recent messages, a plot, its publishers and subscribers, and a form to publish.
+// One topic: its payload, recent messages, a plot, its history, its publishers and subscribers, and a form to publish.
 
 import { api, item, segment } from './api.js';
 import { ago, bytes, clockTime, count, fromBase64, fullTime, visible, without } from './format.js';
+import { setChoices } from './forms.js';
 import { clientLink } from './lists.js';
-import { numericFields, payloadView, readings, textOf } from './payload.js';
+import { chooseField, numericFields, payloadView, readings, textOf } from './payload.js';
 import { plot } from './plot.js';
 import { remove, removeAll } from './retained.js';
 import { storyPanel } from './story.js';
+import { historyPanel } from './topic-history.js';
 import { field, h, name, outcome, panel, run, say, table } from './ui.js';
 
 /**
@@ -22,9 +24,6 @@ const MAX_BYTES = 16 << 20;
 const MAX_GAPS = 100;
 const LISTED_MESSAGES = 20;
 const LISTED_SUBSCRIPTIONS = 200;
-/** The field that is plotted first, and those that are not plotted unless the user chooses them. */
-const PREFERRED = /(^|[._ /])temp(erature)?$/i;
-const BOOKKEEPING = /(^|[._ ])(time|timestamp|ts|seq|bdSeq|id)$/i;
 
 /** @param {Message} message */
 function publisher(message) {
@@ -63,17 +62,12 @@ function plotPanel(chosen) {
   let messages = [];
   /** @type {Gap[]} */
   let gaps = [];
-  /** @type {string[]} */
-  let offered = [];
 
   function draw() {
     const names = [...new Set(messages.flatMap((message) => [...message.fields.keys()]))].slice(0, 500);
     element.hidden = names.length === 0;
-    if (names.length !== offered.length || names.some((other, index) => other !== offered[index])) {
-      offered = names;
-      choice.input.replaceChildren(...names.map((value) => h('option', { value }, visible(value))));
-    }
-    const shown = names.find((other) => other === chosen) ?? names.find((other) => PREFERRED.test(other)) ?? names.find((other) => !BOOKKEEPING.test(other)) ?? names[0];
+    setChoices(choice.input, names.map((value) => [value, visible(value)]));
+    const shown = chooseField(names, chosen);
     choice.input.value = shown;
     chart.rename(visible(shown ?? ''));
     // An old retained value would squeeze the live values into a corner.
@@ -159,6 +153,7 @@ export function topicPage(root, topic, parameters) {
   const [payload, about, note] = [payloadView(), h('p', { class: 'note' }), h('p', { class: 'note', role: 'status' })];
   const latest = h('button', { type: 'button', class: 'small', hidden: true, onclick: () => pin(undefined) }, 'Show the latest');
   const chart = plotPanel(parameters.get('field'));
+  const recorded = historyPanel(topic, parameters.get('field'));
   const recent = table('Recent messages', [
     { title: 'Time', value: (/** @type {Message} */ message) => ({ text: message.isStored ? fullTime(message.at) : clockTime(message.at), title: fullTime(message.at) }) },
     { title: 'Payload', value: summary },
@@ -244,15 +239,16 @@ export function topicPage(root, topic, parameters) {
     h('div', { class: 'heading' }, h('h1', {}, name(topic, { class: 'whole' })), h('div', { class: 'row' }, stored, deleteOne, deleteAll)),
     result.element, note,
     h('div', { class: 'columns' }, panel('Payload', h('div', { class: 'row spread' }, about, latest), payload.element), chart.element),
-    panel('Recent messages', recent.element),
+    panel('Recent messages', recent.element), recorded.element,
     h('div', { class: 'columns' }, publishPanel(topic, current, update), panel('Matching subscriptions', subscriptions.element, more)),
     story.element);
   payload.element.hidden = true;
   return {
     title: visible(topic),
+    close: recorded.close,
     async refresh() {
       const wanted = { topic, nodes: 'all', limit: LISTED_SUBSCRIPTIONS };
-      const [found] = await Promise.all([api('subscriptions', { parameters: wanted }), poll().then(refreshStory)]);
+      const [found] = await Promise.all([api('subscriptions', { parameters: wanted }), poll().then(refreshStory), recorded.refresh()]);
       subscriptions.update(found.items);
       more.hidden = !found.next;
       say(more, `Show all ${count(found.total)}`);
