@@ -12,6 +12,7 @@ pub(crate) fn record_and_read(reader: &Reader) {
     reader.follow("sh nightjar ctl stream set")[1].prints("office/#");
     reader.enter("mosquitto_pub -q 1 -t plant/7/temperature -m 21.5");
     reader.follow("console $ nightjar ctl history");
+    reader.enter("cat plant.csv").prints("plant/7/temperature,1,false,21.5,");
     reader.follow("console $ mosquitto_sub");
     reader.shell.stop(&broker);
 
