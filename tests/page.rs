@@ -78,6 +78,13 @@ fn silent_devices_and_topics_on_a_cluster() {
 }
 
 #[test]
+fn history_streams_and_replays_on_a_cluster() {
+    let mut command = script("streams.mjs");
+    command.arg(support::broker::program()).args((0..9).map(|_| free_port().to_string()));
+    run(command);
+}
+
+#[test]
 fn a_team_works_over_https_behind_haproxy() {
     let works = |program: &&str| Command::new(program).arg("-v").stdin(Stdio::null()).output().is_ok();
     let haproxy = ["haproxy", "/usr/sbin/haproxy"].into_iter().find(works);
