@@ -10,10 +10,12 @@
 //! | retained messages | [`check_retained`] |
 //! | session present, expiry | `client` |
 //! | SUBACK of a transient session | `reachability` |
+//! | streams and their readers | `streams` |
 //! | equal replicas | `replicas`, `quiescence` |
 
 use super::history::{ClientRecord, History, Publication, PublishedMessage, Topic, text};
 use super::node::SimulatedNode;
+use super::streams;
 use super::world::FaultProfile;
 use nightjar_base::ShardId;
 use nightjar_shard::{Overflow, Session, Shard};
@@ -190,6 +192,10 @@ pub(super) fn describe_state(node: &SimulatedNode) -> String {
         for (share, queue) in groups {
             writeln!(out, "{share} {:?} {:?}", queue.limits(), queue.held().collect::<Vec<_>>()).unwrap();
             describe_queue(node, &state, queue, &mut out);
+        }
+        for entry in streams::entries(node, &state) {
+            let (text, arrived) = (text(&entry.message), entry.arrived.map(|arrived| arrived.wall()));
+            writeln!(out, "stream {} {} {text} {arrived:?}", entry.sequence, entry.message.topic()).unwrap();
         }
         for publisher in state.publishers() {
             writeln!(out, "origins of {publisher:?}").unwrap();

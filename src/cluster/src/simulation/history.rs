@@ -120,6 +120,7 @@ pub(super) struct Counts {
     pub(super) subscribed: u64,
     pub(super) received: u64,
     pub(super) wills: u64,
+    pub(super) recorded: u64,
 }
 
 /// The history of one run.
@@ -256,6 +257,13 @@ impl History {
         let mut state = self.0.lock();
         state.event(|| format!("a live subscriber at {at} is gone, and got {received:?}"));
         state.clients.push(ClientRecord { received, ..ClientRecord::default() });
+    }
+
+    /// Records the length of the stream at the end of the run.
+    pub(super) fn recorded(&self, count: usize) {
+        let mut state = self.0.lock();
+        state.event(|| format!("the stream has {count} messages"));
+        state.counts.recorded = count as u64;
     }
 
     /// Passes all records to a check.

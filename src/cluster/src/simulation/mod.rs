@@ -10,6 +10,7 @@
 //! | `faults` | random faults |
 //! | `lasting_faults`, `service`, `load`, `steady_publisher` | faults during which a majority is well and has to serve |
 //! | `history`, `quiescence`, `reachability`, `check` | what clients sent and received, and whether it is right |
+//! | `streams` | a stream of the clients' topics, its reader, and their checks |
 //! | `replicas` | compares the replicas at every step |
 //! | `injected_faults` | faults in the code itself, which the checks must find |
 //! | `scenarios` | scripted runs that force the order of events in which a safeguard matters |
@@ -43,6 +44,7 @@ mod scenarios;
 mod scripted_client;
 mod service;
 mod steady_publisher;
+mod streams;
 mod tests;
 mod transfer;
 mod world;
@@ -57,6 +59,7 @@ use serde::{Deserialize, Serialize};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
+use streams::StreamReader;
 use world::{FaultProfile, World};
 
 /// The longest simulated time of a run.
@@ -81,8 +84,10 @@ fn simulate(seed: u64, fault: InjectedFault) -> Outcome {
         }
         let world = World::new(seed, profile, fault, &mut random);
         let _log = node_log::record(&world);
+        // A stream makes every message durable, so half of the runs have none.
+        let has_stream = seed.is_multiple_of(2) && profile.clients > 0;
         // The world records the panic.
-        let _ = AssertUnwindSafe(run_and_check(&world, &mut random)).catch_unwind().await;
+        let _ = AssertUnwindSafe(run_and_check(&world, has_stream, &mut random)).catch_unwind().await;
         world.take_panics().into_iter().for_each(|panic| world.history.violation(panic));
         world.history.record(|| format!("the run ends after {} polls", simulation::polls()));
         let counts = world.history.counts();
@@ -91,9 +96,9 @@ fn simulate(seed: u64, fault: InjectedFault) -> Outcome {
     })
 }
 
-async fn run_and_check(world: &Arc<World>, random: &mut Random) {
+async fn run_and_check(world: &Arc<World>, has_stream: bool, random: &mut Random) {
     // The future takes 150 KB. Unboxed, its copies in the callers overflow the stack of a test build.
-    let result = task::timeout(MAX_WORLD_TIME, Box::pin(run_world(world, random))).await;
+    let result = task::timeout(MAX_WORLD_TIME, Box::pin(run_world(world, has_stream, random))).await;
     if let Err(missing) = result.unwrap_or_else(|_| Err("the run does not end".to_owned())) {
         world.history.violation(format!("the cluster does not settle: {missing}"));
     } else {
@@ -103,9 +108,14 @@ async fn run_and_check(world: &Arc<World>, random: &mut Random) {
     world.end().await;
 }
 
-async fn run_world(world: &Arc<World>, random: &mut Random) -> Result<(), String> {
+async fn run_world(world: &Arc<World>, has_stream: bool, random: &mut Random) -> Result<(), String> {
     // The nodes form a cluster.
     quiescence::wait_until_serving(world).await.map_err(|missing| format!("it does not form: {missing}"))?;
+    let mut reader = None;
+    if has_stream {
+        streams::create(world).await?;
+        reader = Some(task::spawn(StreamReader::run(Arc::clone(world), Random(random.next()))));
+    }
     world.save_first_image();
     let clients = (0..world.profile.clients).map(|client| SimulatedClient::new(client, Random(random.next())));
     let tasks: Vec<_> = clients.map(|client| task::spawn(client.run(Arc::clone(world)))).collect();
@@ -126,6 +136,10 @@ async fn run_world(world: &Arc<World>, random: &mut Random) -> Result<(), String
         clients.push(task.await.map_err(|error| format!("a client has ended: {error}"))?);
     }
     listens.await.map_err(|error| format!("the live subscriber has ended: {error}"))?;
+    let reader = match reader {
+        Some(task) => Some(task.await.map_err(|error| format!("the stream reader has ended: {error}"))?),
+        None => None,
+    };
     if random.below(2) == 0 {
         // Everything must survive a restart of all nodes.
         for number in 0..world.count() {
@@ -136,6 +150,10 @@ async fn run_world(world: &Arc<World>, random: &mut Random) -> Result<(), String
     // Twice, because the wills of some clients reach others that have finished.
     for _ in 0..2 {
         join_all(clients.iter_mut().map(|client| client.finish(world))).await;
+        quiescence::wait_until_quiescent(world).await?;
+    }
+    if let Some(reader) = reader {
+        reader.check(world).await;
         quiescence::wait_until_quiescent(world).await?;
     }
     Ok(())

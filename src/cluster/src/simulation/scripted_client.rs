@@ -51,7 +51,7 @@ pub(super) struct Client {
     /// Whether it found a session when it connected.
     pub(super) session_present: bool,
     /// Received QoS 2 messages, until PUBREL.
-    inbound: BTreeSet<u16>,
+    pub(super) inbound: BTreeSet<u16>,
 }
 
 impl Client {

@@ -56,13 +56,14 @@ fn run_twice(seed: u64, fault: InjectedFault) -> Outcome {
     first
 }
 
-/// Fails if any seed has a violation. Returns the numbers of connections, publications, acknowledgements and deliveries.
-fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFault) -> Outcome) -> [u64; 4] {
+/// Fails if any seed has a violation. Returns the numbers of connections, publications, acknowledgements, deliveries
+/// and recorded messages.
+fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFault) -> Outcome) -> [u64; 5] {
     let (clock, total) = (Clock::machine(), seeds.end - seeds.start);
-    let (mut done, mut failed, mut sums) = (0_u64, Vec::new(), [0; 4]);
+    let (mut done, mut failed, mut sums) = (0_u64, Vec::new(), [0; 5]);
     let each = |seed, outcome: Outcome| {
         let counts = outcome.counts;
-        let counts = [counts.connected, counts.published, counts.acknowledged, counts.received];
+        let counts = [counts.connected, counts.published, counts.acknowledged, counts.received, counts.recorded];
         sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
         if total == 1 {
             println!("seed {seed}: {}\n  {}", outcome.summary, outcome.events.join("\n  "));
@@ -84,13 +85,14 @@ fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFau
 
 #[test]
 fn whatever_goes_wrong_the_promises_are_kept() {
-    let [connected, published, acknowledged, delivered] =
+    let [connected, published, acknowledged, delivered, recorded] =
         check_seeds(default_seeds(SEEDS), InjectedFault::None, run_seed);
     // Without traffic, the test would prove nothing.
     assert!(
         connected > 10 * SEEDS && published > 100 * SEEDS && acknowledged > 50 * SEEDS && delivered > 20 * SEEDS,
         "{connected} accepted, {published} published, {acknowledged} acknowledged, {delivered} delivered"
     );
+    assert!(recorded > 10 * SEEDS, "{recorded} recorded");
 }
 
 #[test]
@@ -121,7 +123,7 @@ fn one_seed_in_this_process() {
 fn many() {
     let is_repeated = std::env::var("NIGHTJAR_SIM_TWICE").is_ok_and(|value| !value.is_empty());
     let sums = check_seeds(seeds_from_env(1_000), fault_from_env(), if is_repeated { run_twice } else { run_seed });
-    println!("{sums:?} accepted, published, acknowledged, delivered");
+    println!("{sums:?} accepted, published, acknowledged, delivered, recorded");
 }
 
 /// Passes the seeds that find `fault`, and their violations, to `each` until it breaks.
