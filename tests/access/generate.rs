@@ -9,6 +9,10 @@ pub(crate) const MOUNT_POINTS: [&str; 3] = ["", "m/", "t/"];
 pub(crate) const TOPICS: [&str; 3] = ["a/x", "a/dyn", "b/x"];
 /// The topic that [`World::with_denies`] denies first.
 pub(crate) const SECRET: &str = TOPICS[0];
+/// The stream that every source lets its clients read.
+pub(crate) const OPEN_STREAM: &str = "$stream/open";
+/// Streams for which no source grants more than one of the two necessary rights.
+pub(crate) const CLOSED_STREAMS: [&str; 2] = ["$stream/subscribe-only", "$stream/receive-only"];
 /// The first five match [`SECRET`].
 const FILTERS: [&str; 7] = ["#", "a/#", "a/+", "+/x", "a/x", "a/dyn", "b/#"];
 
@@ -52,7 +56,7 @@ pub(crate) struct Actor {
     pub(crate) will: Message,
 }
 
-/// Every source starts with rules that allow the marker topic `end`. They are not stored here.
+/// Every source starts with rules that allow the marker topic `end` and [`OPEN_STREAM`]. They are not stored here.
 #[derive(Clone, Debug)]
 pub(crate) struct World {
     pub(crate) format: Option<Format>,
@@ -139,10 +143,13 @@ fn credentials(random: &mut Random, login: Login) -> Value {
     match random.below(6) {
         0 if login == Login::Token => {
             credentials["publish"] = json!([full_filter(random, &FILTERS)]);
-            credentials["subscribe"] = json!(["end", "+/end", full_filter(random, &FILTERS)]);
+            credentials["subscribe"] = json!(["end", "+/end", OPEN_STREAM, full_filter(random, &FILTERS)]);
         }
         0 => {}
-        1 => credentials["acl"] = json!({"pub": [pick(random, &FILTERS)], "sub": ["end", pick(random, &FILTERS)]}),
+        1 => {
+            credentials["acl"] =
+                json!({"pub": [pick(random, &FILTERS)], "sub": ["end", OPEN_STREAM, pick(random, &FILTERS)]});
+        }
         _ => credentials["acl"] = json!(rules(random, 4, emqx_rule)),
     }
     if one_in(random, 6) {
@@ -181,7 +188,7 @@ impl Actor {
     pub(crate) fn credentials_with_marker(&self) -> Value {
         let mut credentials = self.credentials.clone();
         if let Some(rules) = emqx_rules(&mut credentials) {
-            rules.insert(0, emqx(true, "subscribe", "end"));
+            rules.splice(..0, ["end", OPEN_STREAM].map(|topic| emqx(true, "subscribe", topic)));
         }
         credentials
     }
@@ -232,6 +239,11 @@ impl World {
         actor.login == Login::Dynsec && actor.listener == "exempt" && !self.role_denies_secret
     }
 
+    /// Whether the client is certain to be denied what no rule allows.
+    pub(crate) fn restricts(&self, actor: &Actor) -> bool {
+        self.format.is_some() && actor.listener != "exempt" && actor.credentials["is_superuser"] != true
+    }
+
     /// Adds rules for other clients and other topics to each source.
     pub(crate) fn with_unrelated_rules(mut self, random: &mut Random) -> Self {
         let lines = match self.format {
@@ -251,9 +263,14 @@ impl World {
 
     /// The text of the file, if it has this format.
     pub(crate) fn file(&self, format: Format) -> Option<String> {
+        let [subscribe_only, receive_only] = CLOSED_STREAMS;
         let start = match self.format.filter(|own| *own == format)? {
-            Format::Rules => "group staff = ann, dyn\nallow everyone to subscribe on end +/end",
-            Format::Mosquitto => "pattern read end\npattern read +/end",
+            Format::Rules => format!(
+                "group staff = ann, dyn\ndeny everyone to receive on {subscribe_only}\n\
+                 allow everyone to receive on {receive_only}\n\
+                 allow everyone to subscribe on end +/end {OPEN_STREAM} {subscribe_only}"
+            ),
+            Format::Mosquitto => format!("pattern read end\npattern read +/end\npattern read {OPEN_STREAM}"),
         };
         let mut lines = self.lines.clone();
         // In mosquitto's format, the lines for anonymous clients come first.
@@ -262,10 +279,12 @@ impl World {
     }
 
     pub(crate) fn role(&self) -> Value {
-        let markers =
-            ["subscribeLiteral", "publishClientReceive"].map(|kind| ["end", "m/end"].map(|end| acl(kind, end, true)));
+        let markers = ["subscribeLiteral", "publishClientReceive"]
+            .map(|kind| ["end", "m/end", OPEN_STREAM].map(|topic| acl(kind, topic, true)));
+        let closed =
+            [acl("subscribeLiteral", CLOSED_STREAMS[0], true), acl("publishClientReceive", CLOSED_STREAMS[0], false)];
         let mut acls: Vec<Value> = Vec::new();
-        for mut acl in markers.into_iter().flatten().chain(self.acls.clone()) {
+        for mut acl in markers.into_iter().flatten().chain(closed).chain(self.acls.clone()) {
             // A role has at most one ACL for each type and topic.
             if !acls.iter().any(|earlier| earlier["acltype"] == acl["acltype"] && earlier["topic"] == acl["topic"]) {
                 acl["priority"] = json!(100 - acls.len());

@@ -2,7 +2,9 @@
 //!
 //! `NIGHTJAR_WORLD_ROUNDS` multiplies the number of generated worlds.
 
-use crate::generate::{Actor, Format, Login, MOUNT_POINTS, Message, SECRET, TOPICS, World};
+use crate::generate::{
+    Actor, CLOSED_STREAMS, Format, Login, MOUNT_POINTS, Message, OPEN_STREAM, SECRET, TOPICS, World,
+};
 use crate::site::{DISCONNECT_WITH_WILL, JWT_SECRET, NOT_AUTHORIZED, Setup, Site, login, publish, token_login};
 use crate::support::http_server::HttpServer;
 use crate::support::{Client, Connect, Packet, Publish, Random, Read, WAIT_TIMEOUT, Will, burst, prop, seed};
@@ -13,6 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 const SUBSCRIBE_PREFIXES: [&str; 3] = ["", "$share/g/", "$queue/"];
 const PUBLISH_PREFIXES: [&str; 2] = ["", "$delayed/0/"];
 const RETAIN_AS_PUBLISHED: u8 = 0x08;
+/// The payload of the last messages in [`OPEN_STREAM`].
+const STREAM_MARKER: &str = "end of the stream";
+/// The first identifier of the subscriptions to streams. It is above those of all others.
+const FIRST_READER_ID: u32 = 100;
 
 /// Topics and filters are as the client sees them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +33,11 @@ enum Action {
         topic: String,
         is_retained: bool,
     },
+    /// Get a recorded message. The filter follows the stream's name, and may be empty.
+    Read {
+        filter: &'static str,
+        topic: String,
+    },
     Publish(Message),
     Will(Message),
 }
@@ -39,6 +50,7 @@ impl Action {
         match self {
             Self::Subscribe { filter, .. } => ("subscribe", filter),
             Self::Receive { topic, is_retained, .. } => (if *is_retained { "retained" } else { "receive" }, topic),
+            Self::Read { topic, .. } => ("read", topic),
             Self::Publish(message) => ("publish", message.topic),
             Self::Will(message) => ("will", message.topic),
         }
@@ -91,7 +103,19 @@ impl Bench {
     fn start(nodes: usize) -> Self {
         let site = Site::start(&vec![Setup { has_exemption: true, ..Setup::default() }; nodes]);
         let mut source = site.connect(site.last(), "exempt", &login("backend", "source"));
+        let path = |stream: &str| stream.replace("$stream", "streams");
+        CLOSED_STREAMS
+            .iter()
+            .chain([&OPEN_STREAM])
+            .for_each(|stream| site.put(&path(stream), json!({"topics": ["#"]})));
         all_topics().for_each(|topic| assert!(source.retain(&topic, "source", 1) < 0x80));
+        for mount_point in MOUNT_POINTS {
+            publish(&mut source, &format!("{mount_point}end"), STREAM_MARKER);
+        }
+        // Every reader then finds the same messages, and the other checks cover topics without a stream.
+        for stream in CLOSED_STREAMS.iter().chain([&OPEN_STREAM]) {
+            site.call(&format!("POST {}/stop", path(stream)));
+        }
         let mut witness = site.connect(0, "exempt", &login("backend", "witness").keep_alive(0));
         assert_eq!(witness.subscribe("#", RETAIN_AS_PUBLISHED), 0);
         Self { site, service: HttpServer::start(None), source, witness, owed: BTreeSet::new(), payloads: 0 }
@@ -139,6 +163,15 @@ impl Bench {
                     let action = Action::Receive { filter, topic: topic.clone(), is_retained };
                     outcomes.insert((prefix, action), is_granted && *may_receive);
                 }
+            }
+        }
+        let may_subscribe = |filter: &str| (0..=2).any(|qos| allows(format!("subscribe&topic={filter}&qos={qos}")));
+        for (filter, _) in readers(actor) {
+            let selected = if filter.is_empty() { "#" } else { filter };
+            let has_filter = may_subscribe(selected);
+            for (may_receive, topic) in topics.iter().filter(|(_, topic)| matches(selected, topic)) {
+                let is_allowed = *may_receive && (has_filter || may_subscribe(topic));
+                outcomes.insert((OPEN_STREAM, Action::Read { filter, topic: topic.clone() }), is_allowed);
             }
         }
         for prefix in PUBLISH_PREFIXES {
@@ -195,6 +228,7 @@ impl Bench {
         expect_exactly(client, &marker, &expected.cloned().collect(), |message| {
             let ids = message.numbers(prop::SUBSCRIPTION_ID);
             assert!(!ids.is_empty(), "delivered without a subscription: {message:?}");
+            assert!(ids[0] < FIRST_READER_ID, "read from a stream, but not predicted: {message:?}");
             let action = |filter| Action::Receive { filter, topic: message.topic.clone(), is_retained: message.retain };
             ids.iter()
                 .map(|id| subscriptions[*id as usize - 1])
@@ -226,7 +260,7 @@ impl Bench {
         }
     }
 
-    fn check_actor(&mut self, actor: &Actor) -> Outcomes {
+    fn check_actor(&mut self, world: &World, actor: &Actor) -> Outcomes {
         println!("{actor:?}");
         // Only a connection tells `acl test` about a token or a response of the HTTP service.
         let place = format!("&listener={}&address={}", actor.listener, actor.address);
@@ -237,6 +271,7 @@ impl Bench {
         for (request, is_allowed) in offline.iter().flatten() {
             assert_eq!(predicted[request], *is_allowed, "the predictions with and without a connection: {request:?}");
         }
+        check_streams(world, actor, &mut client, &predicted);
         self.check_subscriptions(actor, &mut client, &predicted);
         self.check_publishing(actor, &mut client, &predicted);
         client.disconnect_with(0, &[prop::session_expiry(0)]);
@@ -247,7 +282,7 @@ impl Bench {
     /// Returns the predictions for each client, after the broker has confirmed them.
     fn check(&mut self, world: &World) -> Vec<Outcomes> {
         self.apply(world);
-        let outcomes = world.actors.iter().map(|actor| self.check_actor(actor)).collect();
+        let outcomes = world.actors.iter().map(|actor| self.check_actor(world, actor)).collect();
         self.site.wait_count("delayed", 0);
         let marker = self.unique_payload();
         publish(&mut self.source, "end", &marker);
@@ -263,6 +298,33 @@ impl Bench {
 /// The prefix, filter and QoS of each subscription.
 fn subscriptions(actor: &Actor) -> Vec<(&'static str, &'static str, u8)> {
     SUBSCRIBE_PREFIXES.map(|prefix| actor.subscriptions.map(|(filter, qos)| (prefix, filter, qos))).concat()
+}
+
+/// The filter and QoS of each reader of [`OPEN_STREAM`]. The last one has no filter, so it gets the marker.
+fn readers(actor: &Actor) -> [(&'static str, u8); 3] {
+    let [first, second] = actor.subscriptions;
+    [first, second, ("", first.1)]
+}
+
+/// The readers stay subscribed, so the later checks notice a denied message that arrives after the marker.
+fn check_streams(world: &World, actor: &Actor, client: &mut Client, predicted: &Outcomes) {
+    if world.restricts(actor) {
+        for stream in CLOSED_STREAMS {
+            assert_eq!(client.subscribe(stream, 1), NOT_AUTHORIZED, "SUBACK for {stream}");
+        }
+    }
+    let readers = readers(actor);
+    for (id, (filter, qos)) in (FIRST_READER_ID..).zip(readers) {
+        // Below a mount point, no filter and `#` would be the same subscription if their starts were equal too.
+        let name = if filter.is_empty() { format!("{OPEN_STREAM}@1") } else { format!("{OPEN_STREAM}/{filter}") };
+        let codes = client.subscribe_many(&[(&name, qos)], &[prop::subscription_id(id)]);
+        assert_eq!(codes, [qos], "SUBACK for {name}");
+    }
+    let expected = allowed(predicted).filter(|(_, action)| matches!(action, Action::Read { .. }));
+    expect_exactly(client, STREAM_MARKER, &expected.cloned().collect(), |message| {
+        let (filter, _) = readers[(message.number(prop::SUBSCRIPTION_ID).unwrap() - FIRST_READER_ID) as usize];
+        vec![(OPEN_STREAM, Action::Read { filter, topic: message.topic.clone() })]
+    });
 }
 
 fn allowed(outcomes: &Outcomes) -> impl Iterator<Item = &(&'static str, Action)> {
@@ -294,7 +356,8 @@ fn run(nodes: usize) {
                         "an unrelated rule changes {request:?} for {actor:?}"
                     );
                     assert!(before || !after, "a deny grants {request:?} to {actor:?}");
-                    if after && topic == SECRET && !world.is_spared(actor) {
+                    // The prediction for a stream already consists of those for requests without a prefix.
+                    if after && topic == SECRET && *prefix != OPEN_STREAM && !world.is_spared(actor) {
                         assert!(denied[index][&("", action.clone())], "{request:?} bypasses a deny for {actor:?}");
                     }
                     for class in [format!("{kind} {prefix}"), format!("credentials: {}", !actor.credentials.is_null())]
