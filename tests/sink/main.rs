@@ -27,6 +27,7 @@ mod kafka_server;
 mod long;
 mod postgres;
 mod recipes;
+mod replay;
 mod servers;
 mod settings;
 mod trial;
