@@ -44,6 +44,8 @@ pub(crate) struct DeadLetterLimits {
     pub(crate) bytes: u64,
     /// Eviction begins when the free space is this close to the point at which publishers are refused.
     pub(crate) disk_margin: u64,
+    /// The free space below which the store makes publishers wait when its data grows.
+    pub(crate) disk_floor: u64,
 }
 
 impl DeadLetterLimits {
@@ -54,6 +56,7 @@ impl DeadLetterLimits {
             age_ms: config.limits.dead_letter_age.map(nightjar_base::millis),
             bytes: config.limits.dead_letter_bytes.unwrap_or(default_bytes),
             disk_margin: disk.map_or(0, |disk| (disk / 10).min(MAX_EVICTION_MARGIN)),
+            disk_floor: disk.map_or(0, |disk| (disk / 3).min(config.store.free_space_floor)),
         }
     }
 }

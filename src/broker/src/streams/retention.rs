@@ -14,36 +14,41 @@ use std::sync::Arc;
 /// Each trim costs a sync, so a stream is trimmed by a hundredth of its limit, or by this much if that is less.
 const MAX_SLACK_MS: u64 = 60_000;
 const MAX_SLACK_BYTES: u64 = 1 << 20;
-/// Messages that were in flight when their stream was removed are deleted after this time. A new stream may also have
-/// messages before its definition is committed.
+/// Messages that were in flight when their stream was removed are deleted after this time.
 const ORPHAN_MS: u64 = 600_000;
-/// While publishers are refused for lack of space, the missing bytes are trimmed again at this interval.
+/// Below the watermark, only a compaction helps, and it needs most of the data to be gone. The cap then falls at this interval.
 const REPEAT_MS: u64 = 60_000;
 
-/// Decides how much history a nearly full disk costs.
+/// Caps the size of all streams while the disk is nearly full.
+///
+/// The tables reuse freed space instead of returning it. Trimming therefore does not end a shortfall, but the cap keeps it
+/// from growing.
 #[derive(Default)]
 struct DiskGuard {
-    /// The lack of space for which streams have been trimmed, and when that last happened.
+    cap: Option<u64>,
+    /// The largest shortfall that the cap accounts for, and when the cap last fell.
     shortfall: u64,
-    trimmed_at: Tick,
+    lowered_at: Tick,
 }
 
 impl DiskGuard {
-    /// How many of the `used` bytes to trim so that `free` stays `margin` above the `watermark`.
-    fn excess(&mut self, used: u64, free: u64, (watermark, margin): (u64, u64), now: Tick) -> u64 {
-        let shortfall = watermark.saturating_add(margin).saturating_sub(free);
+    /// The size to which the `used` bytes must be trimmed. Publishers are refused below the `watermark`.
+    fn cap(&mut self, used: u64, free: u64, (watermark, wanted_free): (u64, u64), now: Tick) -> Option<u64> {
+        let shortfall = wanted_free.max(watermark).saturating_sub(free);
         // With a watermark in the wrong unit, publishers would still be refused.
         if shortfall == 0 || free.saturating_add(used) < watermark {
-            self.shortfall = 0;
-            return 0;
+            *self = Self::default();
+            return None;
         }
-        // The tables reuse freed space instead of returning it, so the same shortfall must not count at every check.
-        let is_repeated = free < watermark && now.since(self.trimmed_at) >= REPEAT_MS;
-        let excess = if is_repeated { shortfall } else { shortfall.saturating_sub(self.shortfall) };
-        if excess > 0 {
-            (self.shortfall, self.trimmed_at) = (shortfall.max(self.shortfall), now);
+        let is_repeated = free < watermark && now.since(self.lowered_at) >= REPEAT_MS;
+        let step = if is_repeated { shortfall } else { shortfall.saturating_sub(self.shortfall) };
+        if step > 0 {
+            // One step takes at most half, so that a disk which others have filled does not cost all history at once.
+            let cap = self.cap.unwrap_or(used);
+            *self =
+                Self { cap: Some(cap - step.min(cap / 2)), shortfall: shortfall.max(self.shortfall), lowered_at: now };
         }
-        excess.min(used)
+        self.cap
     }
 }
 
@@ -127,10 +132,14 @@ fn stored_streams(broker: &Broker) -> BTreeMap<StreamId, u64> {
     sizes
 }
 
+fn without_slack(max_bytes: u64) -> u64 {
+    max_bytes - (max_bytes / 100).min(MAX_SLACK_BYTES)
+}
+
 pub(super) async fn enforce(broker: &Broker, name: &str, limits: StreamLimits) -> Result<(), String> {
     let (id, StreamLimits { max_age_ms, max_bytes }) = (stream_catalog::id_of(broker, name), limits);
     if broker.store.lock(id.0).stream(id.1).is_some_and(|log| log.queued_bytes() > max_bytes) {
-        trim_to_size(broker, id, max_bytes - (max_bytes / 100).min(MAX_SLACK_BYTES)).await?;
+        trim_to_size(broker, id, without_slack(max_bytes)).await?;
     }
     let oldest_kept = broker.time.steps().expired_before().0.saturating_sub(max_age_ms);
     let overdue = Wall(oldest_kept.saturating_sub((max_age_ms / 100).min(MAX_SLACK_MS)));
@@ -157,12 +166,13 @@ async fn guard_disk(broker: &Broker, guard: &mut DiskGuard) -> Result<(), String
     let sizes = stored_streams(broker);
     let used: u64 = sizes.values().sum();
     let Some(free) = (used > 0).then(|| broker.store.free_space()).flatten() else { return Ok(()) };
-    let limits = broker.limits.load_full();
-    let bytes = guard.excess(used, free, (limits.disk_mark, 2 * limits.dead_letters.disk_margin), broker.clock.tick());
-    if bytes == 0 {
-        return Ok(());
+    let (limits, before) = (broker.limits.load_full(), guard.cap);
+    let wanted_free = limits.disk_mark.max(limits.dead_letters.disk_floor) + 2 * limits.dead_letters.disk_margin;
+    let Some(cap) = guard.cap(used, free, (limits.disk_mark, wanted_free), broker.clock.tick()) else { return Ok(()) };
+    if before.is_none_or(|before| before > cap) {
+        tracing::warn!(bytes = cap, free, "the disk is nearly full: all streams together are limited to this size");
     }
-    tracing::warn!(bytes, free, "deleting the oldest messages of all streams: the disk is nearly full");
+    let Some(bytes) = (used > cap).then(|| used - without_slack(cap)) else { return Ok(()) };
     *broker.streams.trimmed_for_space_at.lock() = Some(broker.clock.now());
     for (id, size) in sizes {
         let share = (u128::from(size) * u128::from(bytes)).div_ceil(used.into()) as u64;
@@ -176,12 +186,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shortfall_counts_once_unless_publishers_are_refused() {
+    fn the_cap_falls_with_the_free_space_and_ends_with_the_shortfall() {
         let mut guard = DiskGuard::default();
-        let checks =
-            [(1_100, 0), (1_090, 1), (1_090, REPEAT_MS + 1), (1_040, 1), (900, 2), (900, 3), (900, REPEAT_MS + 2)];
-        let excess = checks.map(|(free, now)| guard.excess(500, free, (1_000, 100), Tick(now)));
-        assert_eq!(excess, [0, 10, 0, 50, 140, 0, 200]);
-        assert_eq!(guard.excess(500, 400, (1_000, 100), Tick(9 * REPEAT_MS)), 0);
+        let mut check = |used, free, now| guard.cap(used, free, (1_000, 1_100), Tick(now));
+        assert_eq!([check(900, 1_100, 0), check(900, 1_090, 1)], [None, Some(890)]);
+        assert_eq!([check(950, 1_090, 2 * REPEAT_MS), check(950, 1_040, 0)], [Some(890), Some(840)]);
+        assert_eq!([check(840, 900, 1), check(840, 900, 2), check(840, 900, 1 + REPEAT_MS)], [700, 700, 500].map(Some));
+        assert_eq!([check(500, 1_200, 0), check(500, 400, 0), check(500, 600, 0)], [None, None, Some(250)]);
     }
 }
