@@ -1,7 +1,7 @@
 //! The streams that this node knows: the replicated definitions, and those of its own configuration.
 //!
-//! A definition is a record in the shard of its stream. The node's own configuration applies at once, so a PUBACK never
-//! depends on a definition that is still being committed.
+//! A definition is a record in the shard of its stream. The node's own configuration applies at once, so that every
+//! acknowledged message on its topics is recorded.
 
 pub(crate) mod definition;
 
@@ -10,7 +10,7 @@ use crate::stream_catalog::definition::{Definition, StreamSettings};
 use arc_swap::ArcSwap;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::topic;
-use nightjar_shard::internal::stream_id;
+use nightjar_shard::internal::{Expected, Op, Record, RecordChange, stream_id};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,7 +74,25 @@ pub(crate) fn recording(broker: &Broker, topic: &str) -> Box<[StreamId]> {
     if known.is_empty() || !broker.cluster.knows_dead_letters() {
         return Box::default();
     }
-    known.iter().filter(|(_, stream)| stream.records(topic)).map(|(name, _)| id_of(broker, name)).collect()
+    let id = |(name, stream): (&String, &KnownStream)| {
+        if stream.definition.is_none() {
+            submit_definition(broker, name, stream.configured.as_ref());
+        }
+        id_of(broker, name)
+    };
+    known.iter().filter(|(_, stream)| stream.records(topic)).map(id).collect()
+}
+
+/// Submits the definition of a newly configured stream ahead of its first message. The stream then keeps its name even if it
+/// leaves the configuration at once.
+#[cold]
+fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettings>) {
+    let (mut definition, now) = (Definition::default(), broker.clock.now());
+    definition.configure(&broker.cluster.own_name().unwrap_or_default(), settings, |_| true, now);
+    let record = Some(Record { value: serde_json::json!(definition).to_string().into(), expires: None });
+    let changes = vec![RecordChange { key: format!("{KEY_PREFIX}{name}").into(), expected: Expected::Absent, record }];
+    let ops = [Op::EnableLedger, Op::ChangeRecords { changes, now }];
+    broker.store.submit_ops(&mut ops.map(|op| (id_of(broker, name).0, op)).into(), None);
 }
 
 /// Reads the definitions and the configuration again.
