@@ -252,11 +252,22 @@ impl Rights {
     #[doc(hidden)]
     #[must_use]
     pub fn may_read_stream(&self, stream: &str) -> bool {
+        self.decide_stream(stream, Self::allows)
+    }
+
+    /// Calls `decide` with the request that decides whether the client may read a stream.
+    #[doc(hidden)]
+    pub fn decide_stream<T>(&self, stream: &str, decide: impl FnOnce(&Self, Request, &Name<'_>) -> T) -> T {
         let (mut rights, topic) = (self.clone(), format!("{STREAM_PREFIX}{stream}"));
         if self.mount_point().is_some() {
             rights.sources_mut().mount_point = None;
         }
-        rights.granted_qos(&Name::routed(&topic), QoS::ExactlyOnce).is_some() && rights.receive(&topic)
+        let name = Name::routed(&topic);
+        let request = match rights.granted_qos(&name, QoS::ExactlyOnce) {
+            Some(_) => Request::Receive,
+            None => Request::Subscribe(QoS::AtMostOnce),
+        };
+        decide(&rights, request, &name)
     }
 
     /// Whether an existing subscription is suspended, because it would be denied now. Only roles need this: the other

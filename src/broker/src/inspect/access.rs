@@ -8,8 +8,8 @@ use nightjar_auth::Identity;
 use nightjar_config::internal::ClientIdNamespace;
 use nightjar_dynsec::Act;
 use nightjar_mqtt::topic;
-use nightjar_policy::internal::{Prefix, Request, Resolver, sent_client_id};
-use nightjar_policy::{Verdict, is_bridge};
+use nightjar_policy::internal::{Prefix, Request, Resolver, STREAM_PREFIX, sent_client_id};
+use nightjar_policy::{Rights, Verdict, is_bridge};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -159,7 +159,8 @@ impl Handle {
             return Ok((denied(why), test.topic.to_owned()));
         }
         let rights = access.rights_on(&listener_name, test.address, &client_id, &identity, mount_point.as_ref());
-        let resolver = limits.resolver(mount_point.as_deref());
+        let streams = self.broker.streams.all();
+        let resolver = Resolver { stream_prefix: !streams.is_empty(), ..limits.resolver(mount_point.as_deref()) };
         let valid = topic::validate_name(test.topic.as_bytes());
         let name = match test.request {
             Request::Publish { .. } => valid.map(|sent| resolver.topic(sent)),
@@ -167,6 +168,15 @@ impl Handle {
             Request::Subscribe(_) | Request::Unsubscribe => resolver.filter(test.topic),
         };
         let name = name.map_err(|error| format!("topic: {error}"))?;
+        if let (Request::Subscribe(_), Some((stream, _))) = (test.request, name.stream()) {
+            let mut verdict = rights.decide_stream(stream, Rights::verdict);
+            if verdict.allowed && !streams.contains_key(stream) {
+                verdict = denied("there is no stream with this name");
+            } else if verdict.allowed {
+                verdict.why.push_str("; each message also needs permission for its own topic");
+            }
+            return Ok((verdict, format!("{STREAM_PREFIX}{stream}")));
+        }
         let is_control_request = name.prefix() == Prefix::None
             && self.broker.dynsec.is_reserved(name.topic())
             && rights.allows_by_name(Act::Send, name.topic());
