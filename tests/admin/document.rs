@@ -289,6 +289,8 @@ pub(crate) fn example_of(path: &str) -> String {
         ("{account}", "alice"),
         ("{key}", "ci"),
         ("{webhook}", "chat"),
+        ("{stream}", "s"),
+        ("{replay}", "0"),
     ];
     names.iter().fold(path.to_owned(), |path, (parameter, name)| path.replace(parameter, name))
 }
@@ -301,6 +303,8 @@ const MAKE: &str = r##"
     200 PUT /api/v1/users/u {"password": "p", "groups": [{"groupname": "g", "priority": 1}], "roles": [{"rolename": "r"}]}
     200 POST /api/v1/publish {"topic": "$delayed/600/later", "payload": "x", "qos": 1}
     200 GET /api/v1/topics
+    200 PUT /api/v1/streams/s {"topics": ["t/#"], "max_age": "1d"}
+    200 POST /api/v1/publish {"topic": "t/r", "payload": "21.5", "qos": 1}
     200 POST /api/v1/accounts {"name": "alice", "role": "viewer", "password": "a long password"}
     200 POST /api/v1/api-keys {"name": "ci", "role": "operator", "expires_in_seconds": 600}
     200 PUT /api/v1/alert-webhooks/chat {"url": "http://127.0.0.1:1/secret", "format": "slack", "severity": "critical"}
@@ -334,6 +338,17 @@ const CHANGE: &str = r##"
     404 DELETE /api/v1/clients/nobody
     204 DELETE /api/v1/sessions/-?name=a
     404 GET /api/v1/sessions/nobody
+    200 POST /api/v1/replays/preview {"bridge": "hub", "filter": "t/#", "from": "-1h"}
+    404 POST /api/v1/replays {"bridge": "nobody", "filter": "t/#"}
+    404 DELETE /api/v1/replays/0
+    422 GET /api/v1/stream-messages?from=yesterday
+    404 GET /api/v1/stream-messages?filter=other
+    422 PUT /api/v1/streams/s {"max_age": "7"}
+    200 PUT /api/v1/streams/s {"max_age": "1h"}
+    200 POST /api/v1/streams/s/trim
+    200 POST /api/v1/streams/s/stop
+    204 DELETE /api/v1/streams/s
+    404 DELETE /api/v1/streams/s
     409 PUT /api/v1/bridges/hub {"address": "mqtt://127.0.0.1:1"}
     422 PATCH /api/v1/bridges/hub {"mode": "asleep"}
     200 PATCH /api/v1/bridges/hub {"mode": "paused"}
@@ -435,6 +450,8 @@ fn answers_match_the_openapi_document() {
             }
         }
     }
+    let replay = api.expect(200, "POST /api/v1/replays", &json!({"bridge": "hub", "filter": "t/#"})).json();
+    api.expect_all(&format!("200 GET /api/v1/replays\n200 DELETE /api/v1/replays/{}", replay["id"].as_str().unwrap()));
     api.expect_all(CHANGE);
     let delayed = api.admin.get("/api/v1/delayed").json()["items"][0]["id"].as_str().unwrap().to_owned();
     api.expect_all(&format!("204 DELETE /api/v1/delayed/{delayed}"));

@@ -19,6 +19,9 @@ mod metrics;
 mod notifications;
 mod queues;
 mod single_sign_on;
+mod stream_readers;
+mod stream_replays;
+mod streams;
 mod team;
 mod troubleshooting;
 

@@ -17,8 +17,11 @@ fn metric_of(series: &str) -> Option<&'static str> {
 
 #[test]
 fn exactly_the_documented_metrics_are_served() {
-    let admin =
-        AdminClient::open(&["bridges.hub.address=mqtt://127.0.0.1:1", "bridges.hub.topics=secret/bridged out 1"]);
+    let admin = AdminClient::open(&[
+        "bridges.hub.address=mqtt://127.0.0.1:1",
+        "bridges.hub.topics=secret/bridged out 1",
+        "streams.all.topics=secret/#",
+    ]);
     let mut client = Connect::v5("secret-client").clean(false).expiry(300).open(&admin.broker);
     client.subscribe("secret/topic", 1);
     client.publish("secret/topic", "x", 1);

@@ -16,5 +16,6 @@ mod retained;
 mod scale;
 mod sessions;
 mod steps;
+mod streams;
 mod tables;
 mod users;

@@ -1,0 +1,75 @@
+//! Streams, and the positions of their readers.
+
+use crate::bench::{Attach, Bench, enqueue_to, subscribe};
+use nightjar_base::{SessionId, Wall};
+use nightjar_mqtt::Message;
+use nightjar_shard::internal::{Expected, Op, Record, RecordChange, StoredEntry, StreamPosition, stream_id};
+use std::sync::Arc;
+
+fn read(bench: &Bench, queue: SessionId) -> Vec<StoredEntry> {
+    let mut entries = Vec::new();
+    bench.shard.read_stored(&bench.tables, queue, 0, usize::MAX, usize::MAX, &mut entries).unwrap();
+    entries
+}
+
+#[test]
+fn the_id_of_a_stream_never_changes() {
+    assert_eq!(stream_id("a"), SessionId(0x6f63_dc4c_8601_ec8c));
+}
+
+#[test]
+fn a_stream_shares_the_arrival_time_of_queues_and_never_reuses_an_offset() {
+    let (mut bench, stream) = (Bench::new(), stream_id("s"));
+    let (session, _) = bench.attach(Attach::default());
+    let mut op = enqueue_to(&[session, stream], b"first");
+    if let Op::Enqueue { now, .. } = &mut op {
+        *now = Wall(5);
+    }
+    bench.apply(op.clone());
+    bench.reload();
+    assert!(read(&bench, stream)[0].arrived.is_some() && read(&bench, stream) == read(&bench, session));
+    assert_eq!((bench.shard.session_count(), bench.shard.queued_messages()), (1, 1));
+    bench.apply(Op::TrimLog { log: stream, before: u64::MAX });
+    bench.reload();
+    bench.apply(op);
+    assert_eq!(bench.shard.stream_offsets(stream), 2..3);
+}
+
+#[test]
+fn a_late_qos0_message_keeps_its_time_and_does_not_set_back_the_shard() {
+    let (mut bench, stream) = (Bench::new(), stream_id("s"));
+    let mut message = Message::new("t", &[], b"");
+    message.expires = Some(Wall(1));
+    for now in [9_000, 8_000, 9_000] {
+        bench.apply(Op::RecordUnacknowledged {
+            stream,
+            message: Arc::new(message.clone()),
+            retain: false,
+            now: Wall(now),
+        });
+    }
+    bench.reload();
+    let times: Vec<u64> = read(&bench, stream).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
+    assert_eq!(times, [9_000_000, 8_000_000, 9_000_001]);
+    assert!(bench.due(u64::MAX).is_empty());
+}
+
+#[test]
+fn a_page_is_queued_once_however_often_it_is_submitted() {
+    let (mut bench, stream) = (Bench::new(), stream_id("s"));
+    let (session, _) = bench.attach(Attach::default());
+    bench.apply(enqueue_to(&[stream], b"x"));
+    let (page, [first, second]) = (read(&bench, stream), [1, 2].map(StreamPosition::Offset));
+    let step = |from, to, entries| Op::QueueFromStream { session, filter: "$stream/s".into(), from, to, entries };
+    let record = Some(Record { value: "1".into(), expires: None });
+    let change = Box::new(RecordChange { key: "replay".into(), expected: Expected::Absent, record });
+    for _ in 0..2 {
+        bench.apply(subscribe(session, "$stream/s", false));
+        bench.apply(step(None, first, Vec::new()));
+        bench.apply(step(Some(first), second, page.clone()));
+        bench.apply(Op::RequeueIf { change: change.clone(), session, entries: page.clone(), now: Wall(0) });
+        bench.reload();
+    }
+    let subscription = bench.shard.session(session).unwrap().subscription("$stream/s").unwrap();
+    assert_eq!((subscription.stream_position(), read(&bench, session).len()), (Some(second), 2));
+}

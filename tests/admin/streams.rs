@@ -1,0 +1,257 @@
+//! Recording, retention and queries of streams.
+
+use crate::http::AdminClient;
+use crate::support::{Client, Connect, Disk, Publish, WAIT_TIMEOUT, Will, missing, prop, wait_until};
+use crate::team::{SLOW_TIMEOUT, ok, three_nodes};
+use serde_json::{Value, json};
+use std::ops::Range;
+
+pub(crate) const PLANT: &str = r##"streams.plant.topics=["plant/#"]"##;
+const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+
+/// Publishes numbers at QoS 1, a hundred at a time.
+pub(crate) fn publish_numbers(client: &mut Client, topic: &str, numbers: Range<u64>) {
+    for chunk in numbers.collect::<Vec<_>>().chunks(100) {
+        let ids: Vec<u16> =
+            chunk.iter().map(|number| client.send_publish(Publish::new(topic, number.to_string()).qos(1))).collect();
+        ids.into_iter().for_each(|id| assert_eq!(client.wait_ack(4, id), 0));
+    }
+}
+
+impl AdminClient {
+    pub(crate) fn stream(&self, name: &str) -> Value {
+        ok(self.get(&format!("/api/v1/streams/{name}"))).json()
+    }
+
+    pub(crate) fn history(&self, query: &str) -> Vec<Value> {
+        self.list_all(&format!("/api/v1/stream-messages?limit=1000&{query}"))
+    }
+
+    fn payloads(&self, query: &str) -> Vec<String> {
+        self.history(query).iter().map(|item| item["payload"].as_str().unwrap().to_owned()).collect()
+    }
+
+    fn has_alert(&self, kind: &str) -> bool {
+        self.get("/api/v1/alerts").json()["alerts"].as_array().unwrap().iter().any(|alert| alert["kind"] == kind)
+    }
+
+    /// A time that is later than all messages so far, and not later than any to come.
+    pub(crate) fn next_millisecond(&self, client: &mut Client) -> String {
+        let mut probe = || {
+            client.publish("plant/clock", "", 1);
+            self.stream("plant")["newest_at"].as_str().unwrap().to_owned()
+        };
+        let (before, mut time) = (probe(), String::new());
+        wait_until("the clock advances", WAIT_TIMEOUT, || {
+            time = probe();
+            time > before
+        });
+        time
+    }
+}
+
+#[test]
+fn acknowledged_messages_survive_a_kill_and_a_repeated_qos2_message_is_stored_once() {
+    let mut admin = AdminClient::open(&[PLANT]);
+    let connect = Connect::v5("publisher").persistent();
+    let mut publisher = connect.open(&admin.broker);
+    assert_eq!(publisher.publish("other", "no", 1), 0x10);
+    publisher.publish("plant/a", "qos 0", 0);
+    assert_eq!(publisher.publish("plant/a", "qos 1", 1), 0);
+    let exactly_once = Publish::new("plant/a", "qos 2").qos(2).id(7);
+    publisher.send(&exactly_once.encode(5));
+    publisher.wait_ack(5, 7);
+    admin.broker.crash();
+    let mut publisher = connect.open(&admin.broker);
+    publisher.send(&exactly_once.dup().encode(5));
+    publisher.wait_ack(5, 7);
+    assert_eq!(admin.payloads(""), ["qos 0", "qos 1", "qos 2"]);
+}
+
+#[test]
+fn messages_from_every_source_are_recorded_once() {
+    let remote = crate::support::Broker::start();
+    let admin = AdminClient::open(&[PLANT, "mqtt.delayed_publish=true", r#"streams.all.topics=["plant/+", "+/a"]"#]);
+    let bridge = json!({"address": format!("mqtt://127.0.0.1:{}", remote.port()), "topics": ["plant/# in 1"]});
+    ok(admin.send("PUT", "/api/v1/bridges/hub", &bridge));
+    let mut members = ["one", "two"].map(|id| Connect::v5(id).persistent().open(&admin.broker));
+    members.iter_mut().for_each(|member| assert_eq!(member.subscribe("$share/g/plant/#", 1), 1));
+    let mut device = Connect::v5("device").will(Will::new("plant/a", "will")).open(&admin.broker);
+    device.retain("plant/a", "retained", 1);
+    device.publish("$delayed/1/plant/a", "delayed", 1);
+    device.publish_as(Publish::new("plant/a", "expiring").qos(1).prop(prop::message_expiry(1)));
+    ok(admin.send("POST", "/api/v1/publish", &json!({"topic": "plant/a", "payload": "api"})));
+    device.rst();
+    let mut far = remote.v5("far");
+    wait_until("the bridge subscribes", WAIT_TIMEOUT, || far.publish("plant/a", "bridged", 1) == 0);
+    for stream in ["stream=plant", "stream=all"] {
+        wait_until("all are recorded", WAIT_TIMEOUT, || admin.history(stream).len() >= 6);
+        let mut payloads = admin.payloads(stream);
+        payloads.sort();
+        assert_eq!(payloads, ["api", "bridged", "delayed", "expiring", "retained", "will"]);
+    }
+    assert!(admin.get("/api/v1/stream-messages?filter=plant/a").text().contains("choose one of all, plant"));
+    assert_eq!(admin.get("/api/v1/stream-messages?filter=plant/%23").json()["stream"], "plant");
+}
+
+#[test]
+fn qos0_messages_share_their_syncs() {
+    let syncs = |admin: &AdminClient| {
+        let metrics = admin.get("/metrics").text();
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("nightjar_journal_syncs_total ")?.parse::<f64>().ok())
+            .unwrap()
+    };
+    let count_syncs = |admin: &AdminClient| {
+        let (mut publisher, before) = (admin.broker.v5("publisher"), syncs(admin));
+        for _ in 0..200 {
+            publisher.publish("plant/a", "x", 0);
+            publisher.ping();
+        }
+        wait_until("all are recorded", WAIT_TIMEOUT, || admin.stream("plant")["messages"] == 200);
+        syncs(admin) - before
+    };
+    assert!(count_syncs(&AdminClient::open(&[PLANT])) < 20.0);
+    let nodes = three_nodes(&[PLANT]);
+    assert!(count_syncs(&nodes[2]) < 100.0);
+}
+
+#[test]
+fn a_query_selects_by_time_and_filter_in_each_format() {
+    let admin = AdminClient::open(&[PLANT]);
+    let mut publisher = admin.broker.v5("publisher");
+    publish_numbers(&mut publisher, "plant/a", 0..1_500);
+    let from = admin.next_millisecond(&mut publisher);
+    publish_numbers(&mut publisher, "plant/a", 1_500..3_000);
+    publisher.publish("plant/b", "=SUM(A1)\n\"x\"", 1);
+    publisher.publish("plant/b", [0, 255], 1);
+    admin.broker.checkpoint();
+    let to = admin.next_millisecond(&mut publisher);
+    publish_numbers(&mut publisher, "plant/a", 3_000..3_100);
+
+    let expected: Vec<String> = (1_500..3_000).map(|number| number.to_string()).collect();
+    assert_eq!(admin.payloads(&format!("filter=plant/a&from={from}&to={to}")), expected);
+    assert_eq!(admin.history("filter=plant/a&from=-1h").len(), 3_100);
+    assert!(admin.history("to=-1h").is_empty());
+    let lines = admin.ctl(&["history", "plant/a", "--from", &from, "--to", &to, "--format", "jsonl"]);
+    assert!(lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["payload"].clone()).eq(expected));
+    let csv = admin.ctl(&["history", "plant/b", "--from", "-1h", "--format", "csv"]);
+    assert!(csv.contains(",plant/b,1,false,\"'=SUM(A1)\n\"\"x\"\"\",\r\n") && csv.ends_with(",,AP8=\r\n"), "{csv}");
+    assert_eq!(admin.get("/api/v1/stream-messages?filter=plant/b&format=csv").text(), csv);
+    assert_eq!(admin.ctl(&["history", "plant/#"]).lines().count(), 101);
+    assert!(admin.get("/api/v1/stream-messages?format=jsonl").header("x-next-cursor").is_some());
+}
+
+#[test]
+fn a_plot_preserves_peaks() {
+    let admin = AdminClient::open(&[PLANT]);
+    let mut publisher = admin.broker.v5("publisher");
+    for numbers in [100..1_000, 99_999..100_000, 0..1, 100..1_000] {
+        publish_numbers(&mut publisher, "plant/a", numbers);
+    }
+    let plot = ok(admin.get("/api/v1/stream-plot/plant%2Fa?buckets=3")).json();
+    let values: Vec<f64> =
+        plot["series"][0]["points"].as_array().unwrap().iter().map(|point| point[1].as_f64().unwrap()).collect();
+    assert!(values.len() <= 6 && values.contains(&99_999.0) && values.contains(&0.0), "{plot}");
+    assert_eq!(plot["messages"], 1_802);
+}
+
+#[test]
+fn a_stream_is_trimmed_by_size_and_age_but_a_lowered_limit_waits() {
+    let admin = AdminClient::open(&[]);
+    admin.ctl(&["stream", "set", "plant", "--topic", "plant/#", "--max-bytes", "64KiB"]);
+    admin.ctl(&["stream", "set", "brief", "--topic", "plant/#", "--max-age", "1s"]);
+    publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 1..2_001);
+    wait_until("it is trimmed", WAIT_TIMEOUT, || admin.stream("plant")["bytes"].as_u64() <= Some(65_536));
+    let kept = admin.history("stream=plant");
+    assert!(kept.len() > 400 && kept.iter().all(|item| item["payload"] == item["offset"].to_string()));
+
+    assert!(admin.ctl(&["stream", "set", "plant", "--max-bytes", "4KiB"]).contains("ctl stream trim plant"));
+    // The same task trims both streams.
+    admin.broker.v5("publisher").publish("plant/a", "last", 1);
+    wait_until("it has aged", WAIT_TIMEOUT, || admin.stream("brief")["messages"] == 0);
+    assert!(admin.history("stream=plant").len() > 400);
+    admin.ctl(&["stream", "trim", "plant"]);
+    assert!(admin.stream("plant")["bytes"].as_u64() <= Some(4_096));
+
+    admin.ctl(&["stream", "remove", "plant"]);
+    admin.ctl(&["stream", "set", "plant", "--topic", "plant/#"]);
+    let recreated = admin.stream("plant");
+    assert_eq!([&recreated["messages"], &recreated["next_offset"]], [0, 2_002]);
+}
+
+#[test]
+fn a_stream_that_leaves_the_configuration_keeps_its_messages() {
+    let config = format!("{LISTENER}[streams.plant]\ntopics = [\"plant/#\"]\nmax_age = \"1h\"\n");
+    let mut admin = AdminClient::configured(&config);
+    admin.broker.v5("publisher").publish("plant/a", "kept", 1);
+    assert_eq!(admin.delete("/api/v1/streams/plant").status, 409);
+    admin.broker.configure(&config.replace("streams.plant", "streams.plnat"));
+    admin.broker.reload();
+    admin.broker.wait_log(&["streams.plant: recording stops"]);
+    wait_until("an alert says so", SLOW_TIMEOUT, || admin.has_alert("stream_not_recording"));
+    admin.broker.crash();
+    admin.broker.v5("publisher").publish("plant/a", "elsewhere", 1);
+    assert_eq!([admin.payloads("stream=plant"), admin.payloads("stream=plnat")], [["kept"], ["elsewhere"]]);
+
+    admin.broker.configure(&config);
+    admin.broker.reload();
+    admin.broker.v5("publisher").publish("plant/a", "resumed", 1);
+    assert_eq!(admin.payloads("stream=plant"), ["kept", "resumed"]);
+    wait_until("the typo can be removed", WAIT_TIMEOUT, || admin.delete("/api/v1/streams/plnat").status == 204);
+    wait_until("the alert ends", SLOW_TIMEOUT, || !admin.has_alert("stream_not_recording"));
+}
+
+#[test]
+fn a_stream_that_is_removed_from_the_configuration_at_once_keeps_its_messages() {
+    let mut admin = AdminClient::configured(LISTENER);
+    admin.broker.configure(&format!("{LISTENER}[streams.plant]\ntopics = [\"plant/#\"]\n"));
+    admin.broker.reload();
+    admin.broker.v5("publisher").publish("plant/a", "kept", 1);
+    admin.broker.configure(LISTENER);
+    admin.broker.crash();
+    assert_eq!(admin.payloads("stream=plant"), ["kept"]);
+}
+
+#[test]
+fn all_nodes_record_a_stream_that_only_one_has_configured() {
+    let nodes = three_nodes(&[PLANT]);
+    for node in &nodes {
+        wait_until("the node knows the stream", WAIT_TIMEOUT, || node.get("/api/v1/streams/plant").status == 200);
+        assert_eq!(node.send("PUT", "/api/v1/streams/plant", &json!({"max_age": "1s"})).status, 409);
+    }
+    ok(nodes[0].send("PUT", "/api/v1/streams/hall", &json!({"topics": ["hall/#"]})));
+    for (number, node) in nodes.iter().enumerate() {
+        let mut publisher = node.broker.v5("publisher");
+        for (topic, qos) in [("hall/a", 0), ("hall/a", 1), ("plant/a", 2)] {
+            assert_eq!(publisher.publish(topic, number.to_string(), qos), 0);
+        }
+    }
+    for (query, count) in [("filter=hall/a", 6), ("filter=plant/a", 3)] {
+        let histories = nodes.each_ref().map(|node| node.history(query));
+        assert!(histories.iter().all(|history| history.len() == count && *history == histories[0]), "{histories:?}");
+    }
+}
+
+#[test]
+fn a_nearly_full_disk_costs_history_and_raises_an_alert() {
+    let mut admin = AdminClient::prepare(&[PLANT]);
+    let _disk = Disk::tmpfs(&admin.broker.data(), 600).unwrap_or_else(|why| missing(&why));
+    admin.broker.start_again();
+    let mut publisher = admin.broker.v5("publisher");
+    let mut publish_10_mb = || (0..50).for_each(|_| assert_eq!(publisher.publish("plant/a", vec![7; 200_000], 1), 0));
+    (0..3).for_each(|_| publish_10_mb());
+    admin.broker.checkpoint();
+    assert_eq!(admin.stream("plant")["first_offset"], 1);
+    let other = std::fs::File::create(admin.broker.data().join("another program")).unwrap();
+    rustix::fs::fallocate(other, rustix::fs::FallocateFlags::empty(), 0, 300 << 20).unwrap();
+    // More than the free space, in steps that the broker's checks can follow.
+    for _ in 0..30 {
+        wait_until("it is trimmed", SLOW_TIMEOUT, || admin.stream("plant")["bytes"].as_u64() < Some(20_000_000));
+        publish_10_mb();
+    }
+    wait_until("an alert says so", SLOW_TIMEOUT, || admin.has_alert("stream_trimmed"));
+    assert_eq!(admin.stream("plant")["next_offset"], 1_651);
+    admin.broker.kill();
+}
