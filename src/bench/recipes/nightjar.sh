@@ -1,7 +1,7 @@
 # name: Nightjar
 # program: nightjar
 # version: --version
-# setups: tls restart cluster replace bridge
+# setups: tls restart cluster replace bridge streams
 # leader-metric: nightjar_cluster_shards_led
 # syncs-metric: nightjar_journal_syncs_total
 # checkpoints-metric: nightjar_store_checkpoints_total
@@ -42,10 +42,20 @@ address = "mqtt://127.0.0.1:$REMOTE_PORT"
 topics = ["bench/device/# out 1"]
 END
 
-[ "$SETUP" = remote ] && cat >>nightjar.toml <<END
+{ [ "$SETUP" = remote ] || [ "$SETUP" = streams ]; } && cat >>nightjar.toml <<END
 [session]
 queue_messages = "unlimited"
 queue_bytes = "unlimited"
+END
+
+[ "$SETUP" = streams ] && export NIGHTJAR_ADMIN__READ_TOKEN=benchmark-read-token && cat >>nightjar.toml <<END
+[streams.history]
+topics = ["bench/history/#", "bench/home/#"]
+max_bytes = "100GiB"
+
+[streams.capped]
+topics = ["bench/capped/#"]
+max_bytes = "64MiB"
 END
 
 [ -n "$CHECKPOINT_MS" ] && cat >>nightjar.toml <<END

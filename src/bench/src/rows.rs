@@ -1,7 +1,7 @@
 //! The rows: each load with its name, and its goal if it has one.
 
 use crate::broker::{Role, Setup};
-use crate::load::{Broadcast, Cluster, Handshake, Interruption, Load, Pace, Queues, Shape, Storage, Traffic};
+use crate::load::{Broadcast, Cluster, Handshake, History, Interruption, Load, Pace, Queues, Shape, Storage, Traffic};
 use Pace::{InFlight, PerSecond};
 
 /// A load that can be asked for by its name or by its group.
@@ -79,6 +79,11 @@ static ROWS: &[Row] = &[
     row("storage", "warm-journal", Load::Storage(Storage::Warm(persistent(10, 1, 16_000, InFlight(20))))),
     row("storage", "restart-1m", queues(1_000_000, 1, Interruption::Stop)),
 
+    history("history-queue", History::Queue { messages: 1_000_000 }),
+    history("history-stream", History::Stream { messages: 1_000_000, traffic: persistent(10, 1, 256, PerSecond(1_000)) }),
+    history("history-full", History::Full { messages: 2_000_000 }),
+    history("history-home", History::Home),
+
     cluster("cluster-one-at-a-time", Cluster::Spread(persistent(1, 1, 256, InFlight(1)))).goal(0.4, REPLICATING),
     // With ten pairs on three nodes, no publisher shares a node with its subscriber.
     cluster("cluster-sessions", Cluster::Spread(persistent(10, 1, 256, InFlight(50)))).goal(0.1, REPLICATING),
@@ -99,6 +104,10 @@ static ROWS: &[Row] = &[
 
 const fn row(group: &'static str, name: &'static str, load: Load) -> Row {
     Row { group, name, load, goal: None }
+}
+
+const fn history(name: &'static str, load: History) -> Row {
+    row("history", name, Load::History(load))
 }
 
 const fn cluster(name: &'static str, load: Cluster) -> Row {

@@ -281,6 +281,11 @@ impl Instance {
         self.launches.iter().map(|launch| metrics::read(launch.admin_port, metric)).sum()
     }
 
+    /// The first node's response to a request of the admin API, if it succeeds.
+    pub(crate) fn admin_response(&self, path: &str) -> Option<String> {
+        metrics::successful_response(self.launches.first()?.admin_port, path)
+    }
+
     pub(crate) fn allocated_bytes(&self) -> Option<u64> {
         self.measured_directory().map(disk::allocated_bytes)
     }

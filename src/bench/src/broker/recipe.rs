@@ -37,6 +37,8 @@ pub(crate) enum Setup {
     Bridge,
     /// The remote of `Bridge`: like `Restart`, without queue limits.
     Remote,
+    /// Like `Remote`, with streams and a token for their queries.
+    Streams,
 }
 
 impl Setup {
@@ -55,6 +57,7 @@ impl fmt::Display for Setup {
             Self::Replace => "replace",
             Self::Bridge => "bridge",
             Self::Remote => "remote",
+            Self::Streams => "streams",
         })
     }
 }

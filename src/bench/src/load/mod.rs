@@ -9,6 +9,7 @@ mod cluster;
 mod downloads;
 mod filters;
 mod flow;
+mod history;
 mod in_flight;
 mod latency;
 mod ledger;
@@ -27,6 +28,7 @@ mod visits;
 pub(crate) use broadcast::Broadcast;
 pub(crate) use churn::Handshake;
 pub(crate) use cluster::Cluster;
+pub(crate) use history::History;
 pub(crate) use meter::Measurement;
 pub(crate) use queues::{Interruption, Queues};
 pub(crate) use shape::Shape;
@@ -52,6 +54,7 @@ pub(crate) enum Load {
     Pings { clients: u32 },
     Queues(Queues),
     Storage(Storage),
+    History(History),
     Retained { topics: u32 },
     Filters { clients: u32 },
     Broadcast(Broadcast),
@@ -75,6 +78,7 @@ impl Load {
             Self::Pings { clients } => pings::run(broker, clients, duration),
             Self::Queues(queues) => queues.run(broker, settle),
             Self::Storage(storage) => storage.run(broker, duration, settle),
+            Self::History(history) => history.run(broker, duration, settle),
             Self::Retained { topics } => retained::run(broker, topics, settle),
             Self::Filters { clients } => filters::run(broker, clients),
             Self::Broadcast(broadcast) => broadcast.run(broker),
@@ -94,6 +98,7 @@ impl Load {
             Self::Pings { clients } => Self::Pings { clients: times(clients) },
             Self::Queues(queues) => Self::Queues(Queues { sessions: times(queues.sessions), ..queues }),
             Self::Storage(storage) => Self::Storage(storage.scaled(times)),
+            Self::History(history) => Self::History(history.scaled(times)),
             Self::Retained { topics } => Self::Retained { topics: times(topics) },
             Self::Filters { clients } => Self::Filters { clients: times(clients) },
             Self::Broadcast(load) => Self::Broadcast(Broadcast { sessions: times(load.sessions), ..load }),
@@ -121,6 +126,7 @@ impl Load {
             Self::Cluster(_) | Self::Firmware { .. } => Setup::Cluster,
             Self::Broadcast(broadcast) => broadcast.setup,
             Self::Outage { .. } => Setup::Bridge,
+            Self::History(_) => Setup::Streams,
             Self::Storage(Storage::Snapshot { .. }) => Setup::Replace,
             Self::Churn { handshake: Handshake::Full | Handshake::Resumed, .. } => Setup::Tls,
             Self::Queues(Queues { interruption: Interruption::Stop | Interruption::Kill, .. }) | Self::Storage(_) => {
@@ -143,7 +149,7 @@ impl Load {
             Self::Queues(_) => clients::AT_ONCE,
             Self::Broadcast(broadcast) => broadcast.at_once() + broadcast.traffic.connections(),
             Self::Firmware { clients } => clients,
-            Self::Idle | Self::Retained { .. } | Self::Outage { .. } | Self::Storage(_) => 0,
+            Self::Idle | Self::Retained { .. } | Self::Outage { .. } | Self::Storage(_) | Self::History(_) => 0,
         })
     }
 }
@@ -162,6 +168,7 @@ impl fmt::Display for Load {
             }
             Self::Queues(queues) => write!(formatter, "{queues}"),
             Self::Storage(storage) => write!(formatter, "{storage}"),
+            Self::History(history) => write!(formatter, "{history}"),
             Self::Broadcast(broadcast) => write!(formatter, "{broadcast}"),
             Self::Firmware { clients } => {
                 let megabytes = downloads::FIRMWARE_SIZE / 1_000_000;

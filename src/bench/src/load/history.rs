@@ -1,0 +1,140 @@
+//! Loads that record a stream and query it.
+
+use super::batch::Batch;
+use super::bystanders::Bystanders;
+use super::meter::{Measurement, Meter};
+use super::stamp::Stamp;
+use super::visits::{self, Errand};
+use super::{Traffic, storage};
+use crate::broker::Instance;
+use crate::client::packet::Publish;
+use crate::fault::Fault;
+use crate::units::count;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+const SIZE: usize = 100;
+const IN_FLIGHT: u32 = 1_000;
+const SEEKS: u32 = 200;
+/// So many messages are scanned beside the traffic, whatever the size of the stream.
+const SCANNED: u32 = 10_000_000;
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// No message has this topic, so a query reads the whole stream.
+const SCAN: &str = "/api/v1/stream-messages?filter=bench/history/none";
+
+#[derive(Clone, Copy)]
+pub(crate) enum History {
+    /// An offline session gets the messages, for comparison.
+    Queue { messages: u32 },
+    /// A stream records the messages, and is then searched and scanned beside other traffic.
+    Stream { messages: u32, traffic: Traffic },
+    /// A stream at its size limit gets this many messages, four times.
+    Full { messages: u32 },
+    /// The load `home-qos0`, recorded.
+    Home,
+}
+
+impl History {
+    pub(super) fn run(
+        self,
+        broker: &mut Instance,
+        duration: Duration,
+        settle: Duration,
+    ) -> Result<Vec<Measurement>, Fault> {
+        broker.measures_disk = true;
+        match self {
+            Self::Queue { messages } => {
+                visits::run(&mut broker.network()?, Errand::Subscribe, 1, 0..1)?;
+                Ok(vec![store(broker, &visits::topic(0), "queued message", messages, settle)?])
+            }
+            Self::Stream { messages, traffic } => stream(broker, messages, traffic, settle),
+            Self::Full { messages } => ["message, part 1", "message, part 2", "message, part 3", "message, part 4"]
+                .into_iter()
+                .map(|unit| store(broker, "bench/capped/0", unit, messages, settle))
+                .collect(),
+            Self::Home => storage::Storage::Home { qos: 0 }.run(broker, duration, settle),
+        }
+    }
+
+    pub(super) fn scaled(self, times: impl Fn(u32) -> u32) -> Self {
+        match self {
+            Self::Queue { messages } => Self::Queue { messages: times(messages) },
+            Self::Stream { messages, traffic } => Self::Stream { messages: times(messages), traffic },
+            Self::Full { messages } => Self::Full { messages: times(messages) },
+            Self::Home => self,
+        }
+    }
+}
+
+fn store(
+    broker: &Instance,
+    topic: &str,
+    unit: &'static str,
+    messages: u32,
+    settle: Duration,
+) -> Result<Measurement, Fault> {
+    let (mut batch, meter) = (Batch::connect(broker, 1, IN_FLIGHT)?, Meter::start(broker));
+    for number in 0..messages {
+        let head = Publish { topic, qos: 1, retain: false, number };
+        Stamp::untimed(0, number).publish(batch.next(0, head)?, head, SIZE);
+    }
+    batch.finish()?;
+    Ok(meter.stop_stored(broker, unit, messages.into(), settle))
+}
+
+fn query(broker: &Instance, path: &str) -> Result<String, Fault> {
+    broker.admin_response(path).ok_or(Fault::Refused("a query"))
+}
+
+fn scan(broker: &Instance) -> Result<(), Fault> {
+    let mut response = query(broker, SCAN)?;
+    while let Some((cursor, _)) = response.split_once(r#""next":""#).and_then(|(_, rest)| rest.split_once('"')) {
+        response = query(broker, &format!("{SCAN}&cursor={cursor}"))?;
+    }
+    Ok(())
+}
+
+fn stream(broker: &mut Instance, messages: u32, traffic: Traffic, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+    let began = Instant::now();
+    let recorded = store(broker, "bench/history/0", "recorded message", messages, settle)?;
+    let recording = Duration::from_secs_f64(recorded.took.unwrap_or_default());
+    // Queries of a running stream mostly read the tables, so the messages must not be in memory.
+    broker.stop_nodes()?;
+    broker.start_nodes()?;
+
+    let meter = Meter::start(broker);
+    for seek in 0..SEEKS {
+        let ago = began.elapsed().saturating_sub(recording * (seek * 73 % SEEKS) / (SEEKS + 10)).as_millis();
+        if !query(broker, &format!("/api/v1/stream-messages?stream=history&from=-{ago}ms"))?.contains("\"offset\"") {
+            return Err(Fault::Refused("to return recorded messages"));
+        }
+    }
+    let seeks = meter.stop_done(broker, "first page", SEEKS.into());
+
+    let meter = Meter::start(broker);
+    scan(broker)?;
+    let scanned = meter.stop_done(broker, "scanned message", messages.into());
+
+    let (mut bystanders, scans) = (Bystanders::connect(broker, traffic, TIMEOUT)?, SCANNED.div_ceil(messages));
+    let busy =
+        bystanders.measure(broker, "scan beside traffic", scans, |broker| (0..scans).try_for_each(|_| scan(broker)))?;
+    let pause = Duration::from_secs_f64(busy.took.unwrap_or_default());
+    let idle = bystanders.measure(broker, "pause beside traffic", 1, |_| {
+        std::thread::sleep(pause);
+        Ok(())
+    })?;
+    Ok(vec![recorded, seeks, scanned, busy, idle])
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Queue { messages } => write!(formatter, "an offline session gets {} × {SIZE} B", count(messages)),
+            Self::Stream { messages, .. } => {
+                write!(formatter, "a stream records {} × {SIZE} B, and is searched and scanned", count(messages))
+            }
+            Self::Full { messages } => write!(formatter, "a stream of 64 MiB gets 4 × {} × {SIZE} B", count(messages)),
+            Self::Home => write!(formatter, "{}, recorded in a stream", storage::Storage::Home { qos: 0 }),
+        }
+    }
+}
