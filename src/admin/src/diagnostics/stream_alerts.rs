@@ -17,7 +17,7 @@ pub(super) fn of_cluster(streams: &[StreamStatus], losses: &StreamLosses) -> Vec
         let text =
             format!("The stream {} is no longer configured, so it records nothing. It keeps {kept}.", named(name));
         let next = format!(
-            "Restore its configuration. Otherwise run nightjar ctl stream stop {0}, or remove {0}.",
+            "Restore its configuration, or run nightjar ctl stream stop {0} to keep it as an archive.",
             word(name)
         );
         alert("stream_not_recording", text, next).subject(name)

@@ -74,7 +74,7 @@ export function streamForm({ stream, topic = '', onSaved, onCancel }) {
     if (!stream && (await api('streams')).items.some((/** @type {Stream} */ other) => other.name === name.input.value)) {
       throw new Error('a stream with this name already exists. Choose another name, or edit that stream to add the topics');
     }
-    // Unchanged settings are left out, because somebody else may have changed them in the meantime.
+    // Unchanged settings are left out, because another user may have changed them in the meantime.
     const body = Object.fromEntries(Object.entries(settings()).filter(([key, value]) => !stream || JSON.stringify(value) !== initial.get(key)));
     await onSaved(await api(streamPath(name.input.value), { method: 'PUT', body }));
   }
