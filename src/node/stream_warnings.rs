@@ -1,20 +1,25 @@
 //! Warnings about what a reload does to streams.
 
 use nightjar_config::internal::{Config, Stream};
+use nightjar_policy::covers;
 
-/// Warns about each stream that `new` stops, or whose limits it lowers.
+/// Warns about each stream that `new` stops, narrows, or whose limits it lowers.
 pub(super) fn stream_warnings(old: &Config, new: &Config) -> Vec<String> {
-    let warning = |old: &Stream| {
-        let name = &old.name;
-        let Some(new) = new.streams.iter().find(|new| new.name == *name) else {
-            return Some(format!(
-                "streams.{name}: recording stops, and the messages are kept until the stream is removed"
-            ));
+    let of_stream = |old: &Stream| {
+        let problems = match new.streams.iter().find(|new| new.name == old.name) {
+            Some(new) => losses(old, new),
+            None => vec!["recording stops, and the messages are kept until the stream is removed".to_owned()],
         };
-        let is_shorter = new.max_age.is_some_and(|new| old.max_age.is_none_or(|old| new < old));
-        (is_shorter || new.max_bytes < old.max_bytes).then(|| {
-            format!("streams.{name}: the lower limit deletes messages after one hour, unless it is raised again")
-        })
+        problems.iter().map(|problem| format!("streams.{}: {problem}", old.name)).collect::<Vec<_>>()
     };
-    old.streams.iter().filter_map(warning).collect()
+    old.streams.iter().flat_map(of_stream).collect()
+}
+
+fn losses(old: &Stream, new: &Stream) -> Vec<String> {
+    let dropped = old.topics.iter().filter(|old| !new.topics.iter().any(|new| covers(new, old)));
+    let dropped = dropped.map(|filter| format!("the stream no longer records all of {}", filter.escape_debug()));
+    let is_shorter = new.max_age.is_some_and(|new| old.max_age.is_none_or(|old| new < old));
+    let lowered = (is_shorter || new.max_bytes < old.max_bytes)
+        .then(|| "the lower limit deletes messages after one hour, unless it is raised again".to_owned());
+    dropped.chain(lowered).collect()
 }

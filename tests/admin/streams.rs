@@ -165,17 +165,24 @@ fn a_stream_is_trimmed_by_size_and_age_but_a_lowered_limit_waits() {
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 1..2_001);
     wait_until("it is trimmed", WAIT_TIMEOUT, || admin.stream("plant")["bytes"].as_u64() <= Some(65_536));
     let kept = admin.history("stream=plant");
-    assert!(kept.len() > 400 && kept.iter().all(|item| item["payload"] == item["offset"].to_string()));
+    assert!(kept.len() > 400 && kept.iter().all(|item| item["payload"].as_str() == Some(&item["offset"].to_string())));
 
     assert!(admin.ctl(&["stream", "set", "plant", "--max-bytes", "4KiB"]).contains("ctl stream trim plant"));
     // The same task trims both streams.
     admin.broker.v5("publisher").publish("plant/a", "last", 1);
     wait_until("it has aged", WAIT_TIMEOUT, || admin.stream("brief")["messages"] == 0);
     assert!(admin.history("stream=plant").len() > 400);
-    admin.ctl(&["stream", "trim", "plant"]);
+    wait_until("an alert warns", WAIT_TIMEOUT, || admin.has_alert("stream_limit_lowered"));
+    for command in ["trim", "remove"] {
+        let refusal = admin.broker.ctl_command(&["stream", command, "plant"]).output().unwrap();
+        let text = String::from_utf8([refusal.stdout, refusal.stderr].concat()).unwrap();
+        assert!(!refusal.status.success() && text.contains("add --yes"), "{text}");
+    }
+    admin.ctl(&["stream", "trim", "plant", "--yes"]);
+    wait_until("the alert ends", WAIT_TIMEOUT, || !admin.has_alert("stream_limit_lowered"));
     assert!(admin.stream("plant")["bytes"].as_u64() <= Some(4_096));
 
-    admin.ctl(&["stream", "remove", "plant"]);
+    admin.ctl(&["stream", "remove", "plant", "--yes"]);
     admin.ctl(&["stream", "set", "plant", "--topic", "plant/#"]);
     let recreated = admin.stream("plant");
     assert_eq!([&recreated["messages"], &recreated["next_offset"]], [0, 2_002]);
@@ -187,6 +194,9 @@ fn a_stream_that_leaves_the_configuration_keeps_its_messages() {
     let mut admin = AdminClient::configured(&config);
     admin.broker.v5("publisher").publish("plant/a", "kept", 1);
     assert_eq!(admin.delete("/api/v1/streams/plant").status, 409);
+    admin.broker.configure(&config.replace("plant/#", "plnat/#"));
+    admin.broker.reload();
+    admin.broker.wait_log(&["streams.plant: the stream no longer records all of plant/#"]);
     admin.broker.configure(&config.replace("streams.plant", "streams.plnat"));
     admin.broker.reload();
     admin.broker.wait_log(&["streams.plant: recording stops"]);

@@ -294,7 +294,7 @@ fn run(nodes: usize) {
     if has_stream {
         // A lowered limit that is still pending would delete messages an hour after the correction.
         world.site.wait("stream show history", |stream| stream["max_bytes"] == 1 << 30);
-        assert_eq!(world.site.ctl("stream trim history")["first_offset"], 1);
+        assert_eq!(world.site.ctl("stream trim history --yes")["first_offset"], 1);
     }
     world.recover();
     let received = [world.endpoint.numbers(), backlog(&world.remote), backlog(&world.site)];

@@ -58,6 +58,9 @@ pub(super) enum Stream {
     Trim {
         /// The stream's name
         name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// Remove a stream and delete its messages
     #[command(alias = "delete")]
@@ -90,10 +93,20 @@ fn stream_table(streams: &[Value]) -> String {
     };
     let note = |stream: &Value| {
         let (name, at) = (table::cell(&stream["name"]), stream["limits_apply_at"].as_str()?);
-        Some(format!("{name}: higher limits remain in effect until {at}, or until `nightjar ctl stream trim {name}`\n"))
+        Some(format!(
+            "{name}: messages beyond these limits will be deleted at {at}; `nightjar ctl stream trim {name}` deletes them now\n"
+        ))
     };
     table::table(COLUMNS, &streams.iter().map(with_age).collect::<Vec<_>>())
         + &streams.iter().filter_map(note).collect::<String>()
+}
+
+/// Deleted history cannot be recovered, so a script must pass `--yes`.
+fn confirm_deletion(what: &str) -> Result<(), Failure> {
+    if prompt::is_interactive() {
+        return prompt::confirm(&format!("This permanently deletes {what}.\n"));
+    }
+    Err(Failure::Answered { code: 1, text: format!("nothing changed: add --yes to permanently delete {what}") })
 }
 
 impl AdminSession {
@@ -106,11 +119,8 @@ impl AdminSession {
             Stream::Show { name } => return self.show(&path(&name)),
             Stream::Remove { name, yes } => {
                 let stream = self.client.call(Method::GET, &path(&name), None)?;
-                if !yes && prompt::is_interactive() && stream["messages"] != 0 && stream["is_configured"] == false {
-                    prompt::confirm(&format!(
-                        "This permanently deletes the stream's messages: {}.\n",
-                        stream["messages"]
-                    ))?;
+                if !yes && stream["messages"] != 0 && stream["is_configured"] == false {
+                    confirm_deletion(&format!("the stream's messages: {}", stream["messages"]))?;
                 }
                 return self.delete(&path(&name), "removed");
             }
@@ -125,7 +135,14 @@ impl AdminSession {
                 self.client.call(Method::PUT, &path(&name), Some(&settings))?
             }
             Stream::Stop { name } => self.client.call(Method::POST, &(path(&name) + "/stop"), None)?,
-            Stream::Trim { name } => self.client.call(Method::POST, &(path(&name) + "/trim"), None)?,
+            Stream::Trim { name, yes } => {
+                let stream = self.client.call(Method::GET, &path(&name), None)?;
+                if !yes && stream["messages"] != 0 && !stream["limits_apply_at"].is_null() {
+                    let (age, bytes) = (age(&stream["max_age_seconds"]), &stream["max_bytes"]);
+                    confirm_deletion(&format!("the messages beyond max_age = {age} or max_bytes = {bytes}"))?;
+                }
+                self.client.call(Method::POST, &(path(&name) + "/trim"), None)?
+            }
         };
         self.print(&changed, |stream| stream_table(std::slice::from_ref(stream)))
     }

@@ -234,8 +234,9 @@ mod tests {
 
     #[test]
     fn settings_of_the_api_apply_on_top_of_the_base() {
-        let apply = |name, base, settings: Value| Stream::with_settings(name, base, settings.as_object().unwrap());
-        let base = apply("a", None, json!({"topics": ["a/#"], "max_bytes": 4096})).unwrap();
+        let apply =
+            |name, base, settings: Value| Stream::with_settings(name, base, settings.as_object().expect("an object"));
+        let base = apply("a", None, json!({"topics": ["a/#"], "max_bytes": 4096})).expect("valid settings");
         let changed = apply("a", Some(&base), json!({"max_age": "unlimited"}));
         assert_eq!(changed, Ok(Stream { max_age: None, ..base.clone() }));
         for (name, base, settings, expected) in [
@@ -246,7 +247,7 @@ mod tests {
             ("a", Some(&base), json!({"max_age": null}), "streams.a.max_age: found null"),
             ("a", Some(&base), json!({"x\ny": 1}), "streams.a.x\\ny: no such setting"),
         ] {
-            let error = apply(name, base, settings).unwrap_err();
+            let error = apply(name, base, settings).expect_err("invalid settings");
             assert!(error.starts_with(expected), "{error}");
         }
     }

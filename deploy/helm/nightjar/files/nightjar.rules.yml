@@ -199,6 +199,14 @@ groups:
           summary: "A stream has stopped recording in {{ $labels.job }}"
           description: "Restore its configuration, stop or remove it, or finish the upgrade."
           runbook: docs/alerts.md#stream_not_recording
+      - alert: NightjarStreamLimitLowered
+        expr: max by (job) (nightjar_alerts{alert="stream_limit_lowered"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A lowered limit will delete messages of a stream in {{ $labels.job }}"
+          description: "If the limit is a mistake, raise it within an hour of the change."
+          runbook: docs/alerts.md#stream_limit_lowered
       - alert: NightjarStreamTrimmed
         expr: max by (job) (nightjar_alerts{alert="stream_trimmed"}) > 0
         for: 5m

@@ -67,6 +67,7 @@ kinds! {
     Warning "messages_dropped" "messages for a client were dropped";
     Warning "dead_letters" "undelivered messages are waiting for an operator";
     Warning "stream_not_recording" "a stream has stopped recording";
+    Warning "stream_limit_lowered" "a lowered limit will delete messages of a stream";
     Warning "stream_trimmed" "streams were trimmed because a disk is nearly full";
     Warning "client_refused" "a client was rejected repeatedly";
     Warning "client_taken_over" "two clients use the same client ID";

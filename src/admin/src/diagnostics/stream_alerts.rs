@@ -25,8 +25,13 @@ pub(super) fn of_cluster(streams: &[StreamStatus], losses: &StreamLosses) -> Vec
     let old_nodes = losses.waits_for_upgrade.then(|| {
         alert("stream_not_recording", "No stream records, because a node runs an older release.", "Finish the upgrade.")
     });
+    let lowered = |(name, at): &(String, Wall)| {
+        let text = format!("Lower limits will delete messages of the stream {} at {}.", named(name), at.to_date_time());
+        alert("stream_limit_lowered", text, "If max_age or max_bytes is a mistake, raise it before then.").subject(name)
+    };
     let streams = streams.iter().filter(|stream| stream.definition.state == StreamState::Unconfigured);
-    streams.map(unconfigured).chain(old_nodes).map(|alert| alert.command(LIST).link(PAGE)).collect()
+    let alerts = streams.map(unconfigured).chain(old_nodes).chain(losses.pending_trims.iter().map(lowered));
+    alerts.map(|alert| alert.command(LIST).link(PAGE)).collect()
 }
 
 /// The alert about this node's disk.

@@ -50,6 +50,8 @@ pub(crate) struct StreamCatalog {
     pub(crate) skipped: AtomicU64,
     /// When this node last trimmed streams because its disk was nearly full.
     pub(crate) trimmed_for_space_at: Mutex<Option<Wall>>,
+    /// The streams whose lowered limits will delete messages, and when.
+    pub(crate) pending_trims: Mutex<Vec<(String, Wall)>>,
 }
 
 impl StreamCatalog {

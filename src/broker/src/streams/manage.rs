@@ -40,6 +40,8 @@ pub struct StreamLosses {
     pub skipped: u64,
     /// When streams were last trimmed because the disk was nearly full.
     pub trimmed_for_space_at: Option<Wall>,
+    /// The streams whose lowered limits will delete messages, and when.
+    pub pending_trims: Vec<(String, Wall)>,
     /// Whether nothing is recorded, because another node runs an older release.
     pub waits_for_upgrade: bool,
 }
@@ -124,6 +126,7 @@ impl Handle {
             unrecorded: streams.unrecorded.load(Ordering::Relaxed),
             skipped: streams.skipped.load(Ordering::Relaxed),
             trimmed_for_space_at: *streams.trimmed_for_space_at.lock(),
+            pending_trims: streams.pending_trims.lock().clone(),
             waits_for_upgrade: !streams.is_empty() && cluster.may_acknowledge() && !cluster.knows_dead_letters(),
         }
     }
@@ -167,7 +170,10 @@ impl Handle {
                 )));
             }
             let base = definition.as_ref().map(|definition| definition.settings.to_config(name));
-            let stream = Stream::with_settings(name, base.as_ref(), settings).map_err(StreamError::Invalid)?;
+            let is_misspelled = base.is_none() && !settings.contains_key("topics");
+            let hint = if is_misspelled { "; no stream has this name yet" } else { "" };
+            let stream = Stream::with_settings(name, base.as_ref(), settings)
+                .map_err(|problem| StreamError::Invalid(problem + hint))?;
             let mut definition = definition.unwrap_or_default();
             definition.record(StreamState::Managed, StreamSettings::of(&stream), self.broker.clock.now());
             Ok(Some(definition))

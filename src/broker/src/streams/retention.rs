@@ -60,6 +60,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
             // After a failure, the next check tries again.
             let _ = enforce_all(&broker, &mut orphans).await;
             let _ = guard_disk(&broker, &mut guard).await;
+            let _ = find_pending_trims(&broker).await;
         }
         task::sleep(CHECK_INTERVAL).await;
     }
@@ -101,6 +102,25 @@ fn log_change(stream: &str, old: Option<&Definition>, new: Option<&Definition>) 
             "the stream's lower limits apply in an hour, and may delete messages"
         );
     }
+}
+
+/// Finds the lowered limits that will delete messages, for the alert. A restart with a wrong unit has no other warning.
+async fn find_pending_trims(broker: &Broker) -> Result<(), String> {
+    let mut pending = Vec::new();
+    for (name, stream) in broker.streams.all().iter() {
+        let Some(Definition { lowers_at: Some(at), settings, limits, .. }) = &stream.definition else { continue };
+        let (id, lowered) = (stream_catalog::id_of(broker, name), settings.limits);
+        let bytes = broker.store.lock(id.0).stream(id.1).map_or(0, nightjar_shard::Session::queued_bytes);
+        let oldest_kept = Wall(at.0.saturating_sub(lowered.max_age_ms));
+        let is_too_old = scan::time_at(broker, id, 0).await?.is_some_and(|oldest| oldest < oldest_kept);
+        if (lowered.max_bytes < limits.max_bytes && bytes > lowered.max_bytes)
+            || (lowered.max_age_ms < limits.max_age_ms && is_too_old)
+        {
+            pending.push((name.clone(), *at));
+        }
+    }
+    *broker.streams.pending_trims.lock() = pending;
+    Ok(())
 }
 
 async fn enforce_all(broker: &Broker, orphans: &mut BTreeMap<StreamId, Tick>) -> Result<(), String> {
