@@ -3,7 +3,7 @@
 //! A replay is a record in the shard of its destination. One operation queues a page and advances the record, so each message
 //! is queued once, whichever node leads the shard.
 
-use super::scan::{PAGE_ENTRIES, Scan};
+use super::scan::Scan;
 use super::{StreamError, change_record, labeled, prepare_change};
 use crate::dead_letters::replay::Target;
 use crate::dead_letters::{CHECK_INTERVAL, commit, shards};
@@ -157,7 +157,7 @@ async fn step(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Resul
     }
     let mut entries = Vec::new();
     for _ in 0..PAGES_PER_STEP {
-        for mut stored in replay.scan.read_page(broker, PAGE_ENTRIES).await? {
+        for mut stored in replay.scan.read_page(broker).await? {
             if target.authorize(&mut stored).is_err() {
                 replay.excluded += 1;
                 continue;

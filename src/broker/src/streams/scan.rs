@@ -13,8 +13,6 @@ use std::ops::Range;
 /// One read decodes its entries with the shard locked, which delays acknowledgements.
 pub(super) const PAGE_ENTRIES: usize = 512;
 pub(super) const PAGE_BYTES: usize = 256 << 10;
-/// A query reads without pauses, so it holds the lock for less time.
-const QUERY_ENTRIES: usize = 128;
 /// How far the times in a cluster can be out of order: each node batches QoS 0 messages for up to a second.
 const CLUSTER_DISORDER_MS: u64 = 1_500;
 
@@ -104,9 +102,9 @@ impl Scan {
     }
 
     /// Returns the selected messages among the next ones, which may be none.
-    pub(super) async fn read_page(&mut self, broker: &Broker, limit: usize) -> Result<Vec<StoredEntry>, String> {
+    pub(super) async fn read_page(&mut self, broker: &Broker) -> Result<Vec<StoredEntry>, String> {
         let stream = stream_catalog::id_of(broker, &self.stream);
-        let mut page = read(broker, stream, self.next, limit).await?;
+        let mut page = read(broker, stream, self.next, PAGE_ENTRIES).await?;
         let stored = offsets(broker, stream);
         if page.is_empty() && stored.end < self.end {
             return Err("this node has not received all of the stream yet: try again".to_owned());
@@ -196,6 +194,6 @@ impl Handle {
     /// When the stream cannot be read.
     #[doc(hidden)]
     pub async fn scan_page(&self, scan: &mut Scan) -> Result<Vec<StoredEntry>, StreamError> {
-        scan.read_page(&self.broker, QUERY_ENTRIES).await.map_err(StreamError::Unavailable)
+        scan.read_page(&self.broker).await.map_err(StreamError::Unavailable)
     }
 }
