@@ -26,6 +26,7 @@ const PURE_LAYERS: usize = 5;
 const PURE_LIBRARIES: &[&str] = &[
     "bincode",
     "bytes",
+    "chrono",
     "hashbrown",
     "ipnet",
     "schemars",
@@ -36,9 +37,18 @@ const PURE_LIBRARIES: &[&str] = &[
     "thiserror",
 ];
 
-/// The doors to the outside that the standard library has.
-const OUTSIDE: &[&str] =
-    &["std::fs", "std::net", "std::thread", "std::process", "std::env", "time::Instant", "time::SystemTime"];
+/// The paths through which the standard library and chrono perform I/O or read a clock.
+const OUTSIDE: &[&str] = &[
+    "std::fs",
+    "std::net",
+    "std::thread",
+    "std::process",
+    "std::env",
+    "time::Instant",
+    "time::SystemTime",
+    "Utc::now",
+    "Local::now",
+];
 
 /// The names below `[dependencies]` in the manifest of the crate `name`.
 fn dependencies(name: &str) -> Vec<String> {

@@ -4,6 +4,7 @@ use crate::reader::Origin;
 use nightjar_platform::access;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
+use strsim::levenshtein;
 
 /// One error: where it is, which key, and what was expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,25 +85,9 @@ pub(super) fn nearest<'k>(key: &str, known: &'k [String]) -> Option<&'k str> {
         return None;
     }
     let last = |key: &str| key.rsplit('.').next().unwrap_or(key).to_owned();
-    let slips = |known: &str| distance(key, known).min(distance(&last(key), &last(known)) + 1);
-    let best = known.iter().min_by_key(|known| (slips(known), distance(key, known)))?;
+    let slips = |known: &str| levenshtein(key, known).min(levenshtein(&last(key), &last(known)) + 1);
+    let best = known.iter().min_by_key(|known| (slips(known), levenshtein(key, known)))?;
     (slips(best) <= (last(key).chars().count() / 3).max(2)).then_some(best)
-}
-
-/// The edit distance of two texts.
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (line, character) in one.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = line + 1;
-        for column in 0..other.len() {
-            let exchanged = diagonal + usize::from(character != other[column]);
-            diagonal = row[column + 1];
-            row[column + 1] = exchanged.min(row[column] + 1).min(diagonal + 1);
-        }
-    }
-    row[other.len()]
 }
 
 #[cfg(test)]
@@ -130,7 +115,7 @@ mod tests {
         for (one, other, slips) in
             [("", "", 0), ("a", "", 1), ("qos", "qso", 2), ("shards", "shard", 1), ("abc", "xbc", 1)]
         {
-            assert_eq!(distance(one, other), slips, "{one} {other}");
+            assert_eq!(levenshtein(one, other), slips, "{one} {other}");
         }
     }
 }

@@ -1,9 +1,13 @@
 //! Text from the network, made harmless for logs and terminals.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use std::fmt::{self, Write as _};
 
 /// Longer names are cut. A client identifier can have 65535 bytes.
 const MAX_CHARS: usize = 200;
+
+/// All ASCII characters except the unreserved ones of RFC 3986, section 2.3.
+const ENCODED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Text in quotes on one line, without anything that a terminal or a log reader would interpret.
 #[derive(Clone, Copy, Debug)]
@@ -51,15 +55,7 @@ pub fn plain(text: &str) -> String {
 /// `text` as one segment of a path, or as a value in a query.
 #[must_use]
 pub fn percent_encode(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            encoded.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    encoded
+    utf8_percent_encode(text, ENCODED_IN_URL).to_string()
 }
 
 /// Whether a character is a control character, a line or paragraph separator, a zero-width character, a mark of writing
@@ -106,6 +102,7 @@ mod tests {
     #[test]
     fn names_are_percent_encoded() {
         assert_eq!(percent_encode("a/b c+%ü"), "a%2Fb%20c%2B%25%C3%BC");
+        assert_eq!(percent_encode("aZ0-._~*\0\x7f"), "aZ0-._~%2A%00%7F");
     }
 
     #[test]

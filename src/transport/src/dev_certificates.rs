@@ -9,6 +9,7 @@ use rcgen::{
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use std::collections::BTreeSet;
+use time::{Duration, OffsetDateTime};
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 /// Days of validity. Some systems reject server certificates with a longer validity.
@@ -18,11 +19,9 @@ const AUTHORITY_VALID_DAYS: u64 = 20 * 365;
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// The date `days` after `now`, minus one day to tolerate clock differences.
-macro_rules! date {
-    ($now:expr, $days:expr) => {{
-        let (year, month, day) = civil_date(($now.0 / DAY_MILLIS).saturating_sub(1) + $days);
-        rcgen::date_time_ymd(year, month, day)
-    }};
+fn date(now: Wall, days: u64) -> OffsetDateTime {
+    let days_since_epoch = (now.0 / DAY_MILLIS).saturating_sub(1) + days;
+    OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::days(days_since_epoch.cast_signed()))
 }
 
 /// A certificate authority.
@@ -166,7 +165,7 @@ impl Authority {
     }
 
     fn list_of(&self, serials: impl Iterator<Item = SerialNumber>) -> Result<String, Error> {
-        let (today, later) = (date!(self.now, 0), date!(self.now, VALID_DAYS));
+        let (today, later) = (date(self.now, 0), date(self.now, VALID_DAYS));
         let revoke = |serial_number| RevokedCertParams {
             serial_number,
             revocation_time: today,
@@ -187,7 +186,7 @@ impl Authority {
 
 fn authority_params(name: &str, now: Wall) -> Result<CertificateParams, Error> {
     let mut params = certificate_params(name, &[], now)?;
-    params.not_after = date!(now, AUTHORITY_VALID_DAYS);
+    params.not_after = date(now, AUTHORITY_VALID_DAYS);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
@@ -197,23 +196,8 @@ fn certificate_params(name: &str, names: &[String], now: Wall) -> Result<Certifi
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    (params.not_before, params.not_after) = (date!(now, 0), date!(now, VALID_DAYS));
+    (params.not_before, params.not_after) = (date(now, 0), date(now, VALID_DAYS));
     Ok(params)
-}
-
-/// Converts days since 1970 to year, month and day in the Gregorian calendar. 400 years have 146,097 days. Years start
-/// in March here, so that the leap day is the last one.
-fn civil_date(days: u64) -> (i32, u8, u8) {
-    let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = era * 400 + year + u64::from(month <= 2);
-    let small = |number: u64| u8::try_from(number).unwrap_or(1);
-    (i32::try_from(year).unwrap_or(9999), small(month), small(day))
 }
 
 #[cfg(test)]
@@ -221,8 +205,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn civil_date_knows_leap_years() {
-        for (days, date) in [
+    fn dates_account_for_leap_years() {
+        for (days, (year, month, day)) in [
             (0, (1970, 1, 1)),
             (59, (1970, 3, 1)),
             (789, (1972, 2, 29)),
@@ -231,7 +215,8 @@ mod tests {
             (47_540, (2100, 2, 28)),
             (47_541, (2100, 3, 1)),
         ] {
-            assert_eq!(civil_date(days), date, "{days}");
+            assert_eq!(date(Wall(DAY_MILLIS + 1), days), rcgen::date_time_ymd(year, month, day), "{days}");
         }
+        assert_eq!(date(Wall(u64::MAX), VALID_DAYS).year(), 9999);
     }
 }
