@@ -1,5 +1,5 @@
-//! What a client may do, by rules or by mosquitto's ACL: publishing, subscribing, delivery, wills, and what was stored
-//! before the rule was there.
+//! Authorization by access rules or a mosquitto ACL: publishing, subscribing, delivery, wills, and messages that were
+//! stored before a rule changed.
 
 use crate::support::broker::free_port;
 use crate::support::secrets::password_line;
@@ -13,7 +13,7 @@ const ACL: &str = "[access]\nmosquitto_acl = \"{folder}/rules\"\n";
 
 /// A broker with the users `ann`, `bob` and `root`. Each password is the user's name.
 #[track_caller]
-fn with(access: &str, rules: &str) -> Broker {
+fn start_with_rules(access: &str, rules: &str) -> Broker {
     let users: String = ["ann", "bob", "root"].iter().map(|user| password_line(user, user)).collect();
     Broker::configured(&format!("{LISTENER}{AUTH}{access}"), &[("passwords", &users), ("rules", rules)])
 }
@@ -24,19 +24,19 @@ fn connect_as(version: u8, user: &str) -> Connect {
 
 /// Replaces the rules and reloads them.
 #[track_caller]
-fn change(broker: &Broker, rules: &str) {
+fn reload_rules(broker: &Broker, rules: &str) {
     broker.write("rules", rules);
     let line = broker.reload();
     assert!(!line.contains("not reloaded"), "{line}");
 }
 
-const BOTH: &str = "allow user root to all on # $SYS/#\nallow user ann to all on open/#\n";
-const BOTH_ACL: &str = "user root\ntopic #\ntopic $SYS/#\nuser ann\ntopic open/#\n";
+const ROOT_AND_ANN_RULES: &str = "allow user root to all on # $SYS/#\nallow user ann to all on open/#\n";
+const ROOT_AND_ANN_ACL: &str = "user root\ntopic #\ntopic $SYS/#\nuser ann\ntopic open/#\n";
 
 #[test]
 fn forbidden_messages_are_not_delivered() {
-    for (access, rules) in [(RULES, BOTH), (ACL, BOTH_ACL)] {
-        let broker = with(access, rules);
+    for (access, rules) in [(RULES, ROOT_AND_ANN_RULES), (ACL, ROOT_AND_ANN_ACL)] {
+        let broker = start_with_rules(access, rules);
         let mut root = connect_as(V5, "root").open(&broker);
         root.subscribe("#", 2);
         for version in VERSIONS {
@@ -61,7 +61,7 @@ fn forbidden_messages_are_not_delivered() {
 
 #[test]
 fn a_refused_publish_frees_its_identifier_and_its_quota() {
-    let broker = with(RULES, BOTH);
+    let broker = start_with_rules(RULES, ROOT_AND_ANN_RULES);
     let mut ann = connect_as(V5, "ann").open(&broker);
     for _ in 0..3_000 {
         ann.send_publish(Publish::new("closed", "x").qos(2).id(7));
@@ -71,8 +71,8 @@ fn a_refused_publish_frees_its_identifier_and_its_quota() {
 }
 
 #[test]
-fn a_topic_alias_does_not_get_around_the_rules() {
-    let broker = with(RULES, "allow user root to all on #\nallow user ann to publish on a\n");
+fn a_topic_alias_does_not_bypass_the_rules() {
+    let broker = start_with_rules(RULES, "allow user root to all on #\nallow user ann to publish on a\n");
     let mut root = connect_as(V5, "root").open(&broker);
     root.subscribe("#", 1);
     let mut ann = connect_as(V5, "ann").open(&broker);
@@ -88,22 +88,22 @@ fn a_topic_alias_does_not_get_around_the_rules() {
 
 #[test]
 fn older_clients_can_be_disconnected_for_a_forbidden_publish() {
-    let broker = with(&format!("{RULES}denied_publish = \"disconnect\"\n"), BOTH);
+    let broker = start_with_rules(&format!("{RULES}denied_publish = \"disconnect\"\n"), ROOT_AND_ANN_RULES);
     for version in [V31, V311] {
         let mut ann = connect_as(version, "ann").open(&broker);
         ann.send_publish(Publish::new("closed", "denied").qos(1));
         assert_eq!(ann.expect_closed(), []);
     }
     let mut ann = connect_as(V5, "ann").open(&broker);
-    assert_eq!(ann.publish("closed", "denied", 1), 0x87, "v5 has words for it");
+    assert_eq!(ann.publish("closed", "denied", 1), 0x87, "v5 gets a reason code instead");
     ann.ping();
 }
 
 #[test]
-fn retain_qos_and_share_are_separate_rights() {
+fn retain_qos_and_share_are_separate_permissions() {
     let rules = "allow user root to all on #\ndeny user ann to retain, share on t/#\n\
         allow user ann to all at qos 0-1 on t/#\n";
-    let broker = with(RULES, rules);
+    let broker = start_with_rules(RULES, rules);
     let mut ann = connect_as(V5, "ann").open(&broker);
     assert_eq!(ann.subscribe_many(&[("t/a", 2), ("$share/g/t/a", 1), ("t/#", 0)], &[]), [1, 0x87, 0]);
     assert_eq!(ann.publish("t/b", "x", 1), 0);
@@ -118,20 +118,20 @@ fn retain_qos_and_share_are_separate_rights() {
 fn placeholders_in_a_rule_are_replaced_by_the_clients_names() {
     let rules = "allow authenticated to all on u/%u/# c/%c/#\nallow user root to all on #\n\
         allow anonymous to subscribe on public\n";
-    let broker = with(RULES, rules);
+    let broker = start_with_rules(RULES, rules);
     let mut ann = connect_as(V5, "ann").open(&broker);
     let filters = [("u/ann/x", 0), ("u/bob/x", 0), ("c/ann-client/#", 0), ("c/+/x", 0), ("u/+/x", 0), ("public", 0)];
     assert_eq!(ann.subscribe_many(&filters, &[]), [0, 0x87, 0, 0x87, 0x87, 0x87]);
     let mut anonymous = broker.v5("ann-client-2");
     assert_eq!(anonymous.subscribe_many(&[("public", 1), ("u//x", 0), ("c/ann-client-2/x", 0)], &[]), [1, 0x87, 0x87]);
     // A client identifier with a wildcard gets no rights from a rule with `%c`.
-    let mut wide = Connect::v5("+").user("ann", Some(b"ann")).open(&broker);
-    assert_eq!(wide.subscribe_many(&[("c/+/x", 0), ("c/ann-client/x", 0)], &[]), [0x87, 0x87]);
+    let mut wildcard_client = Connect::v5("+").user("ann", Some(b"ann")).open(&broker);
+    assert_eq!(wildcard_client.subscribe_many(&[("c/+/x", 0), ("c/ann-client/x", 0)], &[]), [0x87, 0x87]);
 }
 
 #[test]
 fn a_connect_with_a_forbidden_will_is_refused() {
-    let broker = with(RULES, BOTH);
+    let broker = start_with_rules(RULES, ROOT_AND_ANN_RULES);
     let mut root = connect_as(V5, "root").open(&broker);
     root.subscribe("#", 1);
     for version in VERSIONS {
@@ -146,7 +146,7 @@ fn a_connect_with_a_forbidden_will_is_refused() {
 
 #[test]
 fn mosquittos_acl_accepts_a_forbidden_will_and_drops_it_later() {
-    let broker = with(ACL, BOTH_ACL);
+    let broker = start_with_rules(ACL, ROOT_AND_ANN_ACL);
     let mut root = connect_as(V5, "root").open(&broker);
     root.subscribe("#", 1);
     for version in VERSIONS {
@@ -161,7 +161,7 @@ fn mosquittos_acl_accepts_a_forbidden_will_and_drops_it_later() {
 fn mosquittos_acl_grants_subscriptions_and_checks_each_delivery() {
     let acl = "topic read public\npattern readwrite u/%u/#\npattern read c/%c\nuser root\ntopic #\nuser ann\n\
         topic read news/#\ntopic deny news/secret\n";
-    let broker = with(ACL, acl);
+    let broker = start_with_rules(ACL, acl);
     let mut root = connect_as(V5, "root").open(&broker);
     assert_eq!(root.retain("news/secret", "no", 1), 0);
     assert_eq!(root.retain("news/old", "retained", 1), 0);
@@ -185,7 +185,7 @@ fn mosquittos_acl_grants_subscriptions_and_checks_each_delivery() {
         assert_eq!(ann.publish("public", "x", 1), refused);
         assert_eq!(anonymous.publish("public", "x", 1), refused);
     }
-    let empty = with(ACL, "");
+    let empty = start_with_rules(ACL, "");
     let mut nobody = empty.v5("nobody");
     assert_eq!((nobody.subscribe("a", 1), nobody.publish("a", "x", 1)), (1, 0x87));
     nobody.expect_nothing();
@@ -194,7 +194,7 @@ fn mosquittos_acl_grants_subscriptions_and_checks_each_delivery() {
 #[test]
 fn receiving_can_be_denied_below_a_granted_filter() {
     let rules = "deny user ann to receive on a/secret\nallow everyone to all on #\n";
-    let broker = with(RULES, rules);
+    let broker = start_with_rules(RULES, rules);
     let mut root = connect_as(V5, "root").open(&broker);
     for (topic, text) in [("a/secret", "no"), ("a/open", "retained")] {
         root.retain(topic, text, 1);
@@ -209,7 +209,7 @@ fn receiving_can_be_denied_below_a_granted_filter() {
             ann.expect_payload("yes");
         }
         ann.expect_nothing();
-        // They are not queued while it is offline either.
+        // Denied messages are not queued while the client is offline either.
         ann.disconnect();
         root.publish("a/secret", "no", 1);
         root.publish("a/1", "queued", 1);
@@ -226,11 +226,11 @@ fn receiving_can_be_denied_below_a_granted_filter() {
 fn messages_that_a_session_may_not_receive_are_not_queued() {
     // Mosquitto's ACL grants every subscription, but forbidden messages must not be queued.
     for (access, rules) in [
-        (ACL, BOTH_ACL),
+        (ACL, ROOT_AND_ANN_ACL),
         (RULES, "deny user ann to receive on #\nallow user ann to subscribe on #\nallow user root to all on #\n"),
     ] {
         let full = format!("[session]\nqueue_messages = 1\nqueue_overflow = \"refuse\"\n{access}");
-        let mut broker = with(&full, rules);
+        let mut broker = start_with_rules(&full, rules);
         for restart in [false, true] {
             let mut ann = connect_as(V5, "ann").persistent().open(&broker);
             assert_eq!(ann.subscribe("#", 1), 1);
@@ -248,12 +248,12 @@ fn messages_that_a_session_may_not_receive_are_not_queued() {
 }
 
 #[test]
-fn a_reload_revokes_the_right_to_queued_messages() {
+fn a_reload_revokes_access_to_queued_messages() {
     const ALL: &str = "allow everyone to all on #\n";
-    let less = format!("deny user ann to all on secret/#\n{ALL}");
+    let restricted = format!("deny user ann to all on secret/#\n{ALL}");
     for version in [V311, V5] {
         for restart in [false, true] {
-            let mut broker = with(RULES, ALL);
+            let mut broker = start_with_rules(RULES, ALL);
             let mut ann = connect_as(version, "ann").persistent().open(&broker);
             assert_eq!(ann.subscribe_many(&[("secret/#", 1), ("open", 2), ("$share/g/secret/s", 1)], &[]), [1, 2, 1]);
             ann.disconnect();
@@ -263,10 +263,10 @@ fn a_reload_revokes_the_right_to_queued_messages() {
                 assert_eq!(root.publish("open", format!("open {n}"), 1 + n % 2), 0);
             }
             if restart {
-                broker.write("rules", &less);
+                broker.write("rules", &restricted);
                 broker.crash();
             } else {
-                change(&broker, &less);
+                reload_rules(&broker, &restricted);
             }
             let mut root = connect_as(V5, "root").open(&broker);
             root.publish("secret/1", "later", 1);
@@ -277,7 +277,7 @@ fn a_reload_revokes_the_right_to_queued_messages() {
             }
             ann.expect_nothing();
             // When the right is granted again, new messages arrive.
-            change(&broker, ALL);
+            reload_rules(&broker, ALL);
             assert_eq!(root.publish("secret/1", "again", 1), 0);
             ann.expect_payload("again");
             ann.expect_nothing();
@@ -286,9 +286,9 @@ fn a_reload_revokes_the_right_to_queued_messages() {
 }
 
 #[test]
-fn a_reload_revokes_rights_of_connected_clients() {
+fn a_reload_revokes_permissions_of_connected_clients() {
     const ALL: &str = "allow everyone to all on #\n";
-    let broker = with(RULES, ALL);
+    let broker = start_with_rules(RULES, ALL);
     let mut root = connect_as(V5, "root").open(&broker);
     let open = |version| Connect::of(version, &format!("ann-{version}")).user("ann", Some(b"ann")).open(&broker);
     let mut clients = VERSIONS.map(open);
@@ -302,40 +302,40 @@ fn a_reload_revokes_rights_of_connected_clients() {
     clients.iter_mut().for_each(|client| drop(client.expect_payload("before")));
     root.retain("secret/2", "retained", 1);
     clients.iter_mut().for_each(|client| drop(client.expect_payload("retained")));
-    change(&broker, &format!("deny user ann to all on secret/# warm\n{ALL}"));
+    reload_rules(&broker, &format!("deny user ann to all on secret/# warm\n{ALL}"));
     root.publish("secret/1", "after", 1);
     root.publish("open", "open", 1);
     for client in &mut clients {
         client.expect_payload("open");
         client.expect_nothing();
         let v5 = client.version() == V5;
-        assert_eq!(client.publish("warm", "x", 1), if v5 { 0x87 } else { 0 }, "a route that is remembered");
+        assert_eq!(client.publish("warm", "x", 1), if v5 { 0x87 } else { 0 }, "the route is cached");
         assert_eq!(client.subscribe("secret/2", 1), if v5 { 0x87 } else { 0x80 });
         client.expect_nothing();
     }
 }
 
 #[test]
-fn a_delayed_will_needs_the_right_when_it_is_published() {
+fn a_delayed_will_is_authorized_when_it_is_published() {
     const ALL: &str = "allow everyone to all on #\n";
-    let broker = with(RULES, ALL);
+    let broker = start_with_rules(RULES, ALL);
     let mut root = connect_as(V5, "root").open(&broker);
     root.subscribe("will/#", 1);
-    let lost = |topic: &str| {
+    let drop_with_will = |topic: &str| {
         let connect = Connect::v5(topic).user("ann", Some(b"ann")).persistent();
         connect.will(Will::new(topic, topic).qos(1).delay(2)).open(&broker).fin();
     };
-    lost("will/secret");
-    lost("will/open");
+    drop_with_will("will/secret");
+    drop_with_will("will/open");
     broker.wait_log(&["disconnected", "will/open"]);
-    change(&broker, &format!("deny user ann to publish on will/secret\n{ALL}"));
+    reload_rules(&broker, &format!("deny user ann to publish on will/secret\n{ALL}"));
     root.expect_payload("will/open");
     root.expect_nothing();
 }
 
 #[test]
-fn a_will_published_after_a_crash_needs_the_right_too() {
-    let mut broker = with(RULES, "allow everyone to all on #\n");
+fn a_will_published_after_a_crash_is_authorized_again() {
+    let mut broker = start_with_rules(RULES, "allow everyone to all on #\n");
     let mut root = connect_as(V5, "root").persistent().open(&broker);
     root.subscribe("will/#", 1);
     let held = ["will/secret", "will/open"]
@@ -349,8 +349,8 @@ fn a_will_published_after_a_crash_needs_the_right_too() {
 }
 
 #[test]
-fn messages_that_one_member_of_a_group_may_not_have_hold_up_no_others() {
-    let broker = with(RULES, "deny user ann to receive on t/secret\nallow everyone to all on #\n");
+fn messages_denied_to_one_group_member_do_not_block_other_messages() {
+    let broker = start_with_rules(RULES, "deny user ann to receive on t/secret\nallow everyone to all on #\n");
     let root = connect_as(V5, "root").persistent();
     let mut client = root.open(&broker);
     client.subscribe("$share/g/t/#", 1);
@@ -368,7 +368,7 @@ fn messages_that_one_member_of_a_group_may_not_have_hold_up_no_others() {
 }
 
 #[test]
-fn a_session_queues_what_a_name_that_nothing_checks_may_receive() {
+fn an_offline_session_queues_by_the_rules_of_its_unauthenticated_user_name() {
     let rules = "user ann\ntopic t/#\nuser bob\ntopic t/bob\n";
     let mut broker = Broker::configured(&format!("{LISTENER}{ACL}"), &[("rules", rules)]);
     let session = |user| connect_as(V5, user).persistent().clean(false);
@@ -391,7 +391,7 @@ fn a_session_queues_what_a_name_that_nothing_checks_may_receive() {
 }
 
 #[test]
-fn a_listener_can_do_without_the_rules() {
+fn a_listener_can_disable_access_rules() {
     let port = free_port();
     let config = |rules: bool| {
         format!("{LISTENER}{ACL}[listeners.inner]\naddress = \"127.0.0.1:{port}\"\naccess_rules = {rules}\n")
@@ -404,7 +404,7 @@ fn a_listener_can_do_without_the_rules() {
         client.disconnect();
     }
     assert_eq!(broker.v5("outside").publish("closed", "denied", 1), 0x87);
-    // Neither a reload nor a restart knows by which listener the owner of a session comes back.
+    // After a reload or a restart, the broker does not know on which listener a session's client will reconnect.
     broker.reload();
     assert_eq!(inner(Connect::v5("writer")).publish("closed", "one", 1), 0);
     broker.crash();

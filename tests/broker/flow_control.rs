@@ -1,4 +1,5 @@
-//! Flow control: Receive Maximum and packet size in both directions, aliases out, and windows that are full.
+//! Flow control: Receive Maximum and Maximum Packet Size in both directions, outbound topic aliases, and full in-flight
+//! windows.
 
 use crate::support::wire::{self, PUBACK, PUBREC};
 use crate::support::{Broker, Connect, Publish, VERSIONS, ms, prop};
@@ -36,7 +37,7 @@ fn no_message_is_lost_because_a_window_was_full() {
 }
 
 #[test]
-fn the_clients_receive_maximum_counts_qos1_and_qos2_together_and_qos0_not() {
+fn the_clients_receive_maximum_counts_qos1_and_qos2_but_not_qos0() {
     let broker = Broker::start();
     let mut s = Connect::v5("s").receive_maximum(3).manual().open(&broker);
     s.subscribe("t", 2);
@@ -73,13 +74,13 @@ fn receive_maximum_zero_and_packet_size_zero_are_protocol_errors() {
 }
 
 #[test]
-fn the_brokers_own_packet_size_is_announced_and_kept() {
+fn the_brokers_maximum_packet_size_is_announced_and_enforced() {
     let broker = Broker::with(&["mqtt.max_packet_size=2000"]);
     let mut s = broker.v311("s");
     s.subscribe("t", 0);
     let mut p = broker.v5("p");
     assert_eq!(wire::number(&p.connack, prop::MAXIMUM_PACKET_SIZE), Some(2000));
-    // Fixed header 3, topic 3, properties 1.
+    // Bytes of overhead: fixed header 3, topic 3, property length 1.
     p.publish("t", "x".repeat(2000 - 7), 0);
     assert_eq!(s.expect_publish().payload.len(), 1993);
     p.send_publish(Publish::new("t", "x".repeat(2000 - 6)));
@@ -105,7 +106,7 @@ fn a_message_too_large_for_one_receiver_reaches_the_others() {
     big.expect_payload("fits");
     s.expect_payload("fits");
     s.expect_nothing();
-    // The same for queued and retained messages. A dropped message counts as completed [MQTT-3.1.2-25].
+    // The limit also applies to queued and retained messages. A dropped message counts as delivered [MQTT-3.1.2-25].
     s.disconnect();
     p.retain("t", "y".repeat(100), 1);
     p.publish("t", "fits again", 1);
@@ -155,7 +156,7 @@ fn aliases_to_a_client_stay_within_its_maximum() {
 }
 
 #[test]
-fn an_alias_is_a_matter_of_one_connection_only() {
+fn topic_aliases_do_not_survive_a_reconnect() {
     let broker = Broker::start();
     let mut s = Connect::v5("s").persistent().prop(prop::topic_alias_maximum(5)).open(&broker);
     s.subscribe("t", 1);
@@ -172,7 +173,7 @@ fn an_alias_is_a_matter_of_one_connection_only() {
     assert_eq!(s.expect_payload("later").topic, "t", "no alias is known yet on this connection");
 }
 
-/// Paho Java sends this after every reconnect, until the application is restarted.
+/// Paho Java retransmits with a stale alias after every reconnect, until the application is restarted.
 #[test]
 fn the_log_names_the_workaround_for_a_retransmission_with_a_stale_alias() {
     let (broker, connect) = (Broker::start(), Connect::v5("paho").persistent());

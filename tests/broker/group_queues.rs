@@ -1,6 +1,7 @@
-//! The queues of shared subscriptions: what was accepted reaches a member that may have it and can take it, in order.
+//! Queues of shared subscriptions. Every accepted message (a "job") is delivered, in order, to a member that is
+//! authorized and able to receive it.
 
-use crate::queues::{pour, texts};
+use crate::queues::{publish_numbers, read_payloads};
 use crate::support::burst::publish_all;
 use crate::support::client::ack_bytes;
 use crate::support::service::wait_until_idle;
@@ -12,8 +13,8 @@ use std::time::Instant;
 const RULES: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\n\
                      rules = \"{folder}/rules\"\n";
 
-/// A persistent member that is away.
-fn member(broker: &Broker, id: &str) -> Connect {
+/// Creates an offline member with a persistent session, and returns its CONNECT.
+fn offline_member(broker: &Broker, id: &str) -> Connect {
     let connect = Connect::v5(id).persistent();
     let mut client = connect.open(broker);
     client.subscribe("$share/g/t/#", 1);
@@ -27,56 +28,58 @@ fn sorted(mut texts: Vec<String>) -> Vec<String> {
 }
 
 #[test]
-fn a_member_that_leaves_takes_no_jobs_of_others_along() {
-    for (way, overflow) in [("clean start", "drop_oldest"), ("expiry", "drop_oldest"), ("clean start", "drop_newest")] {
+fn accepted_jobs_survive_when_members_leave_a_full_group() {
+    for (departure, overflow) in
+        [("clean start", "drop_oldest"), ("expiry", "drop_oldest"), ("clean start", "drop_newest")]
+    {
         let mut broker = Broker::with(&["session.queue_messages=100", &format!("session.queue_overflow={overflow}")]);
         let [one, two, three] = ["one", "two", "three"].map(|id| {
-            if way == "expiry" && id != "one" {
+            if departure == "expiry" && id != "one" {
                 let mut client = Connect::v5(id).clean(false).expiry(2).open(&broker);
                 client.subscribe("$share/g/t/#", 1);
                 client.disconnect();
             }
-            if way == "expiry" && id != "one" { Connect::v5(id) } else { member(&broker, id) }
+            if departure == "expiry" && id != "one" { Connect::v5(id) } else { offline_member(&broker, id) }
         });
         let mut publisher = broker.v5("p");
-        let taken = pour(&mut publisher, "t/1", 0..290);
+        let accepted = publish_numbers(&mut publisher, "t/1", 0..290);
         for leaver in [&three, &two] {
-            if way == "expiry" {
+            if departure == "expiry" {
                 wait_until("both sessions have expired", secs(20), || {
                     broker.log().matches("session expired").count() == 2
                 });
             } else {
                 leaver.clone().clean(true).expiry(0).open(&broker).disconnect();
             }
-            // No room for it: it is the one that is lost.
+            // The queue is full, so this new message is dropped, not an accepted one.
             publisher.publish("t/1", "1000", 1);
         }
         broker.crash();
-        let got = texts(&mut one.open(&broker));
-        assert_eq!(sorted(got), taken, "{way}, {overflow}");
+        let got = read_payloads(&mut one.open(&broker));
+        assert_eq!(sorted(got), accepted, "{departure}, {overflow}");
     }
 }
 
 #[test]
 fn jobs_stay_on_disk_when_the_last_persistent_member_leaves() {
     let mut broker = Broker::with(&["session.transient_queue_messages=20"]);
-    let last = member(&broker, "last");
-    let taken = pour(&mut broker.v5("p"), "t/1", 0..300);
+    let last = offline_member(&broker, "last");
+    let accepted = publish_numbers(&mut broker.v5("p"), "t/1", 0..300);
     let mut slow = Connect::v5("slow").receive_maximum(1).manual().open(&broker);
     slow.subscribe("$share/g/t/#", 1);
     let first = slow.expect_publish();
     last.clean(true).expiry(0).open(&broker).disconnect();
-    let later = pour(&mut broker.v5("p"), "t/1", 300..310);
+    let later = publish_numbers(&mut broker.v5("p"), "t/1", 300..310);
     assert_eq!(later.len(), 10);
     slow.rst();
     broker.crash();
     let mut worker = broker.v5("a new worker without a persistent session");
     worker.subscribe("$share/g/t/#", 1);
-    let got = sorted(texts(&mut worker));
-    assert!(taken.iter().all(|text| got.contains(text)), "{} of {}", got.len(), taken.len());
+    let got = sorted(read_payloads(&mut worker));
+    assert!(accepted.iter().all(|text| got.contains(text)), "{} of {}", got.len(), accepted.len());
     assert_eq!(first.text(), "0");
-    // From here on messages wait in memory again.
-    assert_eq!(pour(&mut broker.v5("p"), "t/1", 400..410), texts(&mut worker));
+    // New messages are queued in memory again.
+    assert_eq!(publish_numbers(&mut broker.v5("p"), "t/1", 400..410), read_payloads(&mut worker));
 }
 
 #[test]
@@ -95,7 +98,7 @@ fn one_worker_gets_the_jobs_of_a_publisher_in_their_order() {
             for n in start..start + 20 {
                 publisher.send_publish(Publish::new("t/1", n.to_string()).qos(1));
             }
-            // Some at a time, so that there is room again while others are on their way to the queue.
+            // Acknowledge in batches, so that the window reopens while other jobs are still being written to the queue.
             for _ in 0..20 {
                 let job = worker.expect_publish();
                 worker.ack(PUBACK, job.id);
@@ -122,7 +125,7 @@ fn one_worker_gets_the_jobs_of_a_publisher_in_their_order() {
 }
 
 #[test]
-fn jobs_that_only_an_absent_member_may_have_stand_in_nobodys_way() {
+fn jobs_only_an_unavailable_member_may_receive_do_not_block_others() {
     let rules = "deny client one to receive on t/b\ndeny client two to receive on t/a\nallow everyone to all on #\n";
     let broker = Broker::configured(RULES, &[("rules", rules)]);
     for expiry in [300, 0] {
@@ -131,7 +134,7 @@ fn jobs_that_only_an_absent_member_may_have_stand_in_nobodys_way() {
         one.subscribe("$share/g/t/#", 1);
         let mut publisher = broker.v5("p");
         for start in (0..9_000).step_by(500) {
-            pour(&mut publisher, "t/a", start..start + 500);
+            publish_numbers(&mut publisher, "t/a", start..start + 500);
         }
         let held = one.expect_publish();
         if expiry > 0 {
@@ -140,10 +143,10 @@ fn jobs_that_only_an_absent_member_may_have_stand_in_nobodys_way() {
         let mut two = connect("two").open(&broker);
         two.auto_ack = true;
         two.subscribe("$share/g/t/#", 1);
-        let jobs = pour(&mut publisher, "t/b", 0..20);
-        assert_eq!(texts(&mut two), jobs, "expiry {expiry}");
+        let jobs = publish_numbers(&mut publisher, "t/b", 0..20);
+        assert_eq!(read_payloads(&mut two), jobs, "expiry {expiry}");
         assert_eq!(held.text(), "0");
-        // Both are gone for good before the next round.
+        // End both sessions before the next round.
         for id in ["one", "two"] {
             Connect::v5(id).open(&broker).disconnect();
         }
@@ -151,8 +154,8 @@ fn jobs_that_only_an_absent_member_may_have_stand_in_nobodys_way() {
 }
 
 #[test]
-fn a_member_that_completes_a_job_and_leaves_in_one_write_takes_no_other_along() {
-    for is_held_back in [false, true] {
+fn completing_a_job_and_disconnecting_in_one_write_loses_no_other_job() {
+    for is_throttled in [false, true] {
         let broker = Broker::with(&["limits.publish_bytes=1000"]);
         let [mut leaver, mut other] = ["leaver", "other"].map(|id| {
             let mut member = Connect::v5(id).prop(prop::receive_maximum(1)).manual().open(&broker);
@@ -168,12 +171,12 @@ fn a_member_that_completes_a_job_and_leaves_in_one_write_takes_no_other_along() 
             job
         };
         let job = take(&mut leaver);
-        if is_held_back {
+        if is_throttled {
             leaver.publish("elsewhere", [0; 20_000], 0);
             leaver.ping();
         }
         leaver.send(&[ack_bytes(PUBCOMP, job.id), vec![0xe0, 0]].concat());
-        assert_eq!(leaver.expect_closed(), [], "held back: {is_held_back}");
+        assert_eq!(leaver.expect_closed(), [], "held back: {is_throttled}");
         let mut done = vec![job.text()];
         for _ in 0..4 {
             let job = take(&mut other);
@@ -197,21 +200,21 @@ fn a_job_too_large_for_one_member_goes_to_another() {
             }
             let mut publisher = broker.v5("p");
             (0..10).for_each(|_| assert_eq!(publisher.publish("t/1", "x".repeat(500), qos), 0));
-            assert_eq!(texts(&mut large).len(), 10, "expiry {expiry}, QoS {qos}");
-            // With nobody else it is dropped, and the next one is not.
+            assert_eq!(read_payloads(&mut large).len(), 10, "expiry {expiry}, QoS {qos}");
+            // If no member can receive a message, it is dropped and does not block the next one.
             large.disconnect_with(0, &[prop::session_expiry(0)]);
             publisher.publish("t/1", "x".repeat(500), qos);
             publisher.publish("t/1", "short", qos);
-            assert_eq!(texts(&mut small), ["short"], "expiry {expiry}, QoS {qos}");
+            assert_eq!(read_payloads(&mut small), ["short"], "expiry {expiry}, QoS {qos}");
             small.disconnect_with(0, &[prop::session_expiry(0)]);
         }
     }
 }
 
 #[test]
-fn what_is_too_large_for_a_members_next_connection_goes_to_another() {
+fn a_job_too_large_for_a_reconnected_member_goes_to_another() {
     let broker = Broker::start();
-    let large = member(&broker, "large");
+    let large = offline_member(&broker, "large");
     let connect = Connect::v5("small").persistent().manual();
     let mut small = connect.open(&broker);
     small.subscribe("$share/g/t/#", 1);
@@ -223,13 +226,13 @@ fn what_is_too_large_for_a_members_next_connection_goes_to_another() {
     assert_eq!(large.open(&broker).expect_publish().payload.len(), 500);
 }
 
-/// Whoever is there gets what waits, also if rights were given only now.
+/// A connected member receives the queued jobs as soon as a reload authorizes it.
 #[test]
-fn rights_that_change_free_what_was_passed() {
+fn a_reload_that_grants_access_delivers_skipped_jobs() {
     let rules = "deny client two to receive on t/a\nallow everyone to all on #\n";
     let broker = Broker::configured(RULES, &[("rules", rules)]);
-    let _one = member(&broker, "one");
-    let jobs = pour(&mut broker.v5("p"), "t/a", 0..10);
+    let _one = offline_member(&broker, "one");
+    let jobs = publish_numbers(&mut broker.v5("p"), "t/a", 0..10);
     let mut two: Client = Connect::v5("two").persistent().open(&broker);
     two.subscribe("$share/g/t/#", 1);
     two.expect_nothing_for(secs(1));
@@ -239,34 +242,36 @@ fn rights_that_change_free_what_was_passed() {
     two.expect_nothing();
 }
 
-/// The queue of a group ends, some seconds after its last persistent member, when it is empty. The next one counts from 1.
+/// A group's empty queue is deleted a few seconds after its last persistent member leaves. The next queue restarts its
+/// sequence numbers at 1.
 #[test]
-fn a_queue_that_begins_anew_is_read_from_its_beginning() {
+fn a_recreated_queue_is_read_from_its_start() {
     let broker = Broker::start();
-    let (mut publisher, begin) = (broker.v5("p"), Instant::now());
-    let mut there = Connect::v5("there").receive_maximum(1).open(&broker);
-    there.subscribe("$share/g/t/#", 1);
-    while begin.elapsed() < secs(13) {
-        let away = member(&broker, "away");
-        pour(&mut publisher, "t/1", 0..5);
+    let (mut publisher, started) = (broker.v5("p"), Instant::now());
+    let mut online = Connect::v5("there").receive_maximum(1).open(&broker);
+    online.subscribe("$share/g/t/#", 1);
+    while started.elapsed() < secs(13) {
+        let away = offline_member(&broker, "away");
+        publish_numbers(&mut publisher, "t/1", 0..5);
         for n in 0..5 {
-            there.expect_payload(n.to_string());
+            online.expect_payload(n.to_string());
         }
         away.clean(true).expiry(0).open(&broker).disconnect();
-        // Most of the time no member is persistent, so the queue ends in such a moment.
-        there.expect_nothing();
+        // The group has no persistent member during this wait, which takes most of the loop, so the queue is deleted
+        // here.
+        online.expect_nothing();
     }
 }
 
-/// Jobs are chosen for a connection that is ending, and are on their way back while the next one begins.
+/// Jobs that were assigned to the closing connection return to the queue while the next connection starts.
 #[test]
-fn a_member_that_connects_again_under_load_gets_each_job_once_and_in_order() {
+fn a_member_that_reconnects_under_load_gets_each_job_once_and_in_order() {
     let broker = Broker::with(&["limits.takeovers_per_minute=100000"]);
     let connect = Connect::v5("worker").persistent().manual();
     let mut worker = connect.open(&broker);
     worker.subscribe("$share/g/t/#", 2);
     let mut publisher = broker.v5("p");
-    let (mut in_hand, mut got, mut sent) = (HashMap::new(), Vec::new(), 0);
+    let (mut in_flight, mut got, mut sent) = (HashMap::new(), Vec::new(), 0);
     for _ in 0..100 {
         for n in sent..sent + 20 {
             publisher.send_publish(Publish::new("t/1", n.to_string()).qos(2));
@@ -282,11 +287,11 @@ fn a_member_that_connects_again_under_load_gets_each_job_once_and_in_order() {
             match worker.recv() {
                 Packet::Publish(job) => {
                     let number: usize = job.text().parse().unwrap();
-                    got.extend((in_hand.insert(job.id, number) != Some(number)).then_some(number));
+                    got.extend((in_flight.insert(job.id, number) != Some(number)).then_some(number));
                     worker.ack(PUBREC, job.id);
                 }
                 Packet::Ack { kind: PUBREL, id, .. } => {
-                    in_hand.remove(&id);
+                    in_flight.remove(&id);
                     worker.ack(PUBCOMP, id);
                 }
                 _ => {}
@@ -309,53 +314,54 @@ fn jobs_in_memory_stay_and_come_first_when_a_persistent_member_joins() {
     let mut busy = Connect::v5("busy").receive_maximum(1).manual().open(&broker);
     busy.subscribe("$share/g/t/#", 1);
     let mut publisher = broker.v5("p");
-    let mut jobs = pour(&mut publisher, "t/1", 0..100).split_off(1);
+    let mut jobs = publish_numbers(&mut publisher, "t/1", 0..100).split_off(1);
     let connect = Connect::v5("new").persistent().manual();
     let mut new = connect.open(&broker);
     new.subscribe("$share/g/t/#", 1);
-    let mut got = texts(&mut new);
-    jobs.extend(pour(&mut publisher, "t/1", 100..101));
-    got.extend(texts(&mut new));
+    let mut got = read_payloads(&mut new);
+    jobs.extend(publish_numbers(&mut publisher, "t/1", 100..101));
+    got.extend(read_payloads(&mut new));
     assert_eq!(got, jobs);
     broker.crash();
-    assert_eq!(texts(&mut connect.open(&broker)), jobs);
+    assert_eq!(read_payloads(&mut connect.open(&broker)), jobs);
 }
 
 #[test]
-fn a_new_job_does_not_overtake_those_that_move_to_the_store() {
+fn a_new_job_does_not_overtake_jobs_being_moved_to_the_store() {
     let broker = Broker::start();
     let mut busy = Connect::v5("busy").receive_maximum(1).manual().open(&broker);
     busy.subscribe("$share/g/t/#", 1);
     let mut new = Connect::v5("new").persistent().open(&broker);
-    let mut jobs = pour(&mut new, "t/1", 0..10).split_off(1);
+    let mut jobs = publish_numbers(&mut new, "t/1", 0..10).split_off(1);
     new.send_subscribe(&[("$share/g/t/#", 1)], &[]);
-    jobs.extend(pour(&mut new, "t/1", 10..15));
-    assert_eq!(texts(&mut new), jobs);
+    jobs.extend(publish_numbers(&mut new, "t/1", 10..15));
+    assert_eq!(read_payloads(&mut new), jobs);
 }
 
-/// The publisher remembers a route to the queue in memory for one topic, and draws one to the store for the other.
+/// The publisher has a cached route to the in-memory queue for one topic, and computes a route to the store for the
+/// others.
 #[test]
 fn jobs_keep_their_order_when_a_persistent_member_joins_in_the_middle_of_a_read() {
     let broker = Broker::start();
     for round in 0..20 {
         let group = format!("$share/g/{round}/#");
-        let mut there = broker.v5("there");
-        there.subscribe(&group, 1);
+        let mut online = broker.v5("there");
+        online.subscribe(&group, 1);
         let (mut publisher, mut new) = (broker.v5("p"), Connect::v5(&format!("new{round}")).persistent().open(&broker));
         let job = |number: u16| Publish::new(&format!("{round}/{}", number % 3), number.to_string()).qos(1).id(number);
         publisher.publish_as(job(1));
-        there.expect_payload("1");
+        online.expect_payload("1");
         let jobs = (2..=20).flat_map(|number| job(number).encode(5));
-        // These make the read long.
+        // Filler messages make the broker's read take longer.
         let mut bytes = Publish::new("f", "").encode(5).repeat(10_000);
         bytes.extend(jobs);
         publisher.send(&bytes);
-        // No answer tells that the read has begun.
+        // No response signals that the read has started, so vary the delay.
         std::thread::sleep(ms(round % 4));
         new.subscribe(&group, 1);
         let mut got = [Vec::new(), Vec::new()];
         wait_until("all jobs have come", secs(30), || {
-            for (member, got) in [&mut there, &mut new].into_iter().zip(&mut got) {
+            for (member, got) in [&mut online, &mut new].into_iter().zip(&mut got) {
                 while let Read::Packet(Packet::Publish(job)) = member.read_packet(ms(1)) {
                     got.push(job.text().parse::<u16>().unwrap());
                 }
@@ -367,22 +373,22 @@ fn jobs_keep_their_order_when_a_persistent_member_joins_in_the_middle_of_a_read(
 }
 
 #[test]
-fn a_queue_that_begins_as_its_last_persistent_member_leaves_has_the_room_of_the_others() {
+fn a_queue_created_as_the_last_persistent_member_leaves_uses_the_transient_limit() {
     let broker = Broker::with(&["session.transient_queue_messages=5", "session.queue_overflow=refuse"]);
     let mut busy = Connect::v5("busy").receive_maximum(1).manual().open(&broker);
     busy.subscribe("$share/g/t/#", 1);
-    let mut leaving = member(&broker, "leaving").manual().receive_maximum(1).open(&broker);
+    let mut leaving = offline_member(&broker, "leaving").manual().receive_maximum(1).open(&broker);
     let job = |id: u16| Publish::new("t/1", "job").qos(1).id(id).encode(5);
     let unsubscribe = wire::packet(0xa2, &[&[0, 99, 0][..], &wire::field(b"$share/g/t/#")].concat());
     leaving.send(&[job(1), unsubscribe].into_iter().chain((2..=30).map(job)).flatten().collect::<Vec<_>>());
-    let at_once = (1..=30).filter(|id| leaving.wait_ack(PUBACK, *id) == 0).count();
+    let in_burst = (1..=30).filter(|id| leaving.wait_ack(PUBACK, *id) == 0).count();
     let later = (0..30).filter(|_| leaving.publish("t/1", "job", 1) == 0).count();
-    // Each member may hold one besides.
-    assert!((5..=7).contains(&(at_once + later)), "{at_once} and {later} are accepted");
+    // In addition to the queue's five jobs, each member may have one in flight.
+    assert!((5..=7).contains(&(in_burst + later)), "{in_burst} and {later} are accepted");
 }
 
 #[test]
-fn jobs_that_came_back_to_a_full_queue_in_memory_stay() {
+fn jobs_returned_to_a_full_memory_queue_are_not_dropped() {
     let broker = Broker::with(&["session.transient_queue_messages=20"]);
     let [leaver, mut stays] = [("leaver", 15), ("stays", 1)].map(|(id, window)| {
         let mut member = Connect::v5(id).receive_maximum(window).manual().open(&broker);
@@ -390,12 +396,12 @@ fn jobs_that_came_back_to_a_full_queue_in_memory_stay() {
         member
     });
     let mut publisher = broker.v5("p");
-    let jobs = pour(&mut publisher, "t/1", 0..36);
+    let jobs = publish_numbers(&mut publisher, "t/1", 0..36);
     leaver.disconnect();
-    // No room for it: it is the one that is lost.
+    // The queue is full, so this new message is dropped, not an accepted one.
     publisher.publish("t/1", "1000", 1);
     stays.auto_ack = true;
-    assert_eq!(sorted(texts(&mut stays)), jobs);
+    assert_eq!(sorted(read_payloads(&mut stays)), jobs);
 }
 
 #[test]
@@ -409,16 +415,16 @@ fn the_one_idle_member_that_can_take_a_job_is_found_among_many() {
     let _small: Vec<Client> = (0..300).map(small).collect();
     let mut large = Connect::v5("large").persistent().open(&broker);
     large.subscribe("$share/g/t/#", 1);
-    let (mut publisher, job, begun) = (broker.v5("p"), "x".repeat(500), Instant::now());
+    let (mut publisher, job, started) = (broker.v5("p"), "x".repeat(500), Instant::now());
     for _ in 0..100 {
         publisher.publish("t/1", &job, 1);
         large.expect_payload(&job);
     }
-    assert!(begun.elapsed() < secs(15), "jobs wait for a timer");
+    assert!(started.elapsed() < secs(15), "jobs wait for a timer");
 }
 
 #[test]
-fn members_that_are_busy_cost_the_others_nothing() {
+fn busy_members_do_not_increase_the_cost_of_dispatch() {
     let cost = |count: usize, expiry: u32| {
         let broker = Broker::start();
         let member = |id: &str| {
@@ -429,7 +435,7 @@ fn members_that_are_busy_cost_the_others_nothing() {
         let _busy: Vec<Client> = (0..count).map(|n| member(&format!("busy {n}"))).collect();
         let mut publisher = broker.v5("p");
         for start in (0..2_000).step_by(500) {
-            pour(&mut publisher, "t/1", start..start + 500);
+            publish_numbers(&mut publisher, "t/1", start..start + 500);
         }
         let (before, mut worker) = (processor_time(broker.pid()), member("worker"));
         for _ in 0..1_000 {
@@ -445,9 +451,9 @@ fn members_that_are_busy_cost_the_others_nothing() {
 }
 
 #[test]
-fn qos_0_for_a_group_stays_in_order_while_its_only_member_returns() {
+fn qos_0_for_a_group_stays_in_order_while_its_only_member_reconnects() {
     let broker = Broker::with(&["session.queue_qos0=true"]);
-    let (connect, mut publisher) = (member(&broker, "worker"), broker.v5("p"));
+    let (connect, mut publisher) = (offline_member(&broker, "worker"), broker.v5("p"));
     for _ in 0..200 {
         let mut worker = connect.send_to(&broker);
         for first in (0..100).step_by(25) {
@@ -464,9 +470,9 @@ fn qos_0_for_a_group_stays_in_order_while_its_only_member_returns() {
 #[test]
 fn qos_0_for_a_group_waits_only_behind_older_qos_0() {
     let broker = Broker::with(&["session.queue_qos0=true"]);
-    let connect = member(&broker, "worker").receive_maximum(1).manual();
+    let connect = offline_member(&broker, "worker").receive_maximum(1).manual();
     let (mut worker, mut publisher) = (connect.open(&broker), broker.v5("p"));
-    pour(&mut publisher, "t/job", 0..2);
+    publish_numbers(&mut publisher, "t/job", 0..2);
     worker.expect_payload("0");
     publisher.publish("t/stop", "stop", 0);
     worker.expect_payload("stop");
@@ -476,7 +482,7 @@ fn qos_0_for_a_group_waits_only_behind_older_qos_0() {
     let mut worker = connect.open(&broker);
     let job = worker.expect_payload("0");
     worker.auto_ack = true;
-    // They come before, while and after the queue is emptied.
+    // New messages arrive before, while and after the queue drains.
     for n in 0..2_000 {
         publisher.publish("t/stop", format!("newer {n}"), 0);
         if n == 100 {
@@ -492,24 +498,24 @@ fn qos_0_for_a_group_waits_only_behind_older_qos_0() {
 }
 
 #[test]
-fn large_jobs_come_as_fast_as_a_member_reads_them() {
-    for (qos, waits) in [(0, true), (1, true), (2, true), (1, false)] {
+fn large_jobs_are_paced_to_the_members_read_speed() {
+    for (qos, is_queued) in [(0, true), (1, true), (2, true), (1, false)] {
         let broker = Broker::with(&["limits.outbox_max=8MiB", "store.pending_size=64MiB"]);
-        member(&broker, "away");
+        offline_member(&broker, "away");
         let job = |number: usize| Publish::new("t/1", [number as u8].repeat(400_000));
         let publish = || assert_eq!(publish_all(&mut broker.v5("p"), (0..100).map(job)), 0);
-        waits.then(publish);
+        is_queued.then(publish);
         let mut worker = broker.v5("worker");
         worker.subscribe("$share/g/t/#", qos);
-        (!waits).then(publish);
+        (!is_queued).then(publish);
         (0..100).for_each(|number| assert!(worker.expect_publish().payload == job(number).payload, "QoS {qos}"));
     }
 }
 
 #[test]
-fn jobs_are_dropped_when_the_one_member_goes_that_could_take_them() {
+fn jobs_are_dropped_when_the_only_member_that_can_receive_them_leaves() {
     let broker = Broker::with(&["session.queue_messages=10", "session.transient_queue_messages=5"]);
-    let away = member(&broker, "away");
+    let away = offline_member(&broker, "away");
     let mut small = Connect::v5("small").prop(prop::maximum_packet_size(200)).open(&broker);
     small.subscribe("$share/g/t/#", 1);
     let mut publisher = broker.v5("p");
@@ -519,7 +525,7 @@ fn jobs_are_dropped_when_the_one_member_goes_that_could_take_them() {
     away.clean(true).expiry(0).open(&broker).disconnect();
     wait_until("there is room for new jobs", secs(10), || {
         publisher.publish("t/1", "new", 1);
-        !texts(&mut small).is_empty()
+        !read_payloads(&mut small).is_empty()
     });
 }
 
@@ -529,8 +535,8 @@ fn the_groups_of_a_member_take_turns() {
     let mut worker = Connect::v5("worker").receive_maximum(1).manual().open(&broker);
     worker.subscribe_many(&[("$share/g/a", 1), ("$share/g/b", 1)], &[]);
     let mut publisher = broker.v5("p");
-    pour(&mut publisher, "a", 0..20);
-    pour(&mut publisher, "b", 0..20);
+    publish_numbers(&mut publisher, "a", 0..20);
+    publish_numbers(&mut publisher, "b", 0..20);
     let topics: Vec<String> = (0..10)
         .map(|_| {
             let job = worker.expect_publish();
@@ -542,25 +548,26 @@ fn the_groups_of_a_member_take_turns() {
 }
 
 #[test]
-fn members_that_are_away_leave_their_turns_to_all_others() {
+fn jobs_are_spread_evenly_over_online_members_despite_offline_ones() {
     let broker = Broker::start();
     for number in 0..20 {
-        member(&broker, &format!("away-{number}"));
+        offline_member(&broker, &format!("away-{number}"));
     }
     let mut workers = ["a", "b", "c"].map(|id| broker.v5(id));
     workers.iter_mut().for_each(|worker| assert_eq!(worker.subscribe("$share/g/t/#", 1), 1));
     let mut publisher = broker.v5("p");
     for qos in [0, 1] {
         (0..90).for_each(|_| assert_eq!(publisher.publish("t/1", "job", qos), 0));
-        let counts = workers.each_mut().map(|worker| texts(worker).len());
+        let counts = workers.each_mut().map(|worker| read_payloads(worker).len());
         assert!(counts.iter().all(|count| (25..=35).contains(count)), "QoS {qos}: {counts:?}");
     }
 }
 
-/// The only member that takes jobs of 300 bytes: away, or else busy and in a group without a queue on disk.
-fn member_for_large_jobs(broker: &Broker, is_away: bool) -> (Connect, Option<(Client, u16)>) {
-    if is_away {
-        return (member(broker, "large"), None);
+/// Creates the only member that accepts jobs of 300 bytes. It is either offline, or busy and transient, so that the
+/// group has no queue on disk.
+fn member_for_large_jobs(broker: &Broker, is_offline: bool) -> (Connect, Option<(Client, u16)>) {
+    if is_offline {
+        return (offline_member(broker, "large"), None);
     }
     let connect = Connect::v5("large").receive_maximum(1).manual();
     let mut busy = connect.open(broker);
@@ -577,18 +584,18 @@ fn member_for_small_jobs(broker: &Broker, id: &str) -> Client {
 }
 
 #[test]
-fn jobs_for_another_member_keep_none_from_those_that_are_idle() {
+fn jobs_waiting_for_one_member_do_not_block_idle_members() {
     let policies = [("drop_oldest", 10), ("drop_oldest", 9), ("drop_newest", 10), ("refuse", 10)];
-    for ((overflow, waiting), is_away) in policies.into_iter().flat_map(|of| [(of, true), (of, false)]) {
+    for ((overflow, waiting), is_offline) in policies.into_iter().flat_map(|policy| [(policy, true), (policy, false)]) {
         let overflow = format!("session.queue_overflow={overflow}");
         let broker = Broker::with(&["session.queue_messages=10", "session.transient_queue_messages=10", &overflow]);
-        let (large, busy) = member_for_large_jobs(&broker, is_away);
-        // More than are asked for one job.
+        let (large, busy) = member_for_large_jobs(&broker, is_offline);
+        // More members than the dispatcher tries for one job.
         let mut idle: Vec<Client> = (0..80).map(|n| member_for_small_jobs(&broker, &format!("small {n}"))).collect();
         let mut publisher = broker.v5("p");
         (0..waiting).for_each(|number| assert_eq!(publisher.publish("t/1", [number; 300], 1), 0));
         wait_until_idle(&broker);
-        let jobs = pour(&mut publisher, "t/1", 0..80);
+        let jobs = publish_numbers(&mut publisher, "t/1", 0..80);
         assert_eq!(sorted(idle.iter_mut().map(|member| member.expect_publish().text()).collect()), jobs);
         let mut large = match busy {
             Some((mut busy, long)) => {
@@ -599,12 +606,12 @@ fn jobs_for_another_member_keep_none_from_those_that_are_idle() {
         };
         large.auto_ack = true;
         (0..waiting)
-            .for_each(|number| assert_eq!(large.expect_publish().payload, [number; 300], "{overflow}, {is_away}"));
+            .for_each(|number| assert_eq!(large.expect_publish().payload, [number; 300], "{overflow}, {is_offline}"));
     }
 }
 
 #[test]
-fn a_job_larger_than_the_queue_goes_to_a_member_that_takes_it_at_once() {
+fn a_job_larger_than_the_queue_limit_goes_to_an_idle_member() {
     let broker = Broker::with(&["session.transient_queue_bytes=1KiB", "session.queue_overflow=refuse"]);
     let mut worker = Connect::v5("worker").receive_maximum(1).manual().open(&broker);
     worker.subscribe("$share/g/t/#", 1);
@@ -615,35 +622,35 @@ fn a_job_larger_than_the_queue_goes_to_a_member_that_takes_it_at_once() {
 }
 
 #[test]
-fn jobs_for_another_member_are_not_looked_at_again_when_one_comes_back() {
-    let cost = |passed: usize, is_away: bool| {
+fn returning_a_job_does_not_rescan_jobs_waiting_for_another_member() {
+    let cost = |skipped: usize, is_offline: bool| {
         let broker = Broker::start();
-        let _large = member_for_large_jobs(&broker, is_away);
+        let _large = member_for_large_jobs(&broker, is_offline);
         let mut members: Vec<Client> = (0..20).map(|n| member_for_small_jobs(&broker, &format!("small {n}"))).collect();
         let mut publisher = broker.v5("p");
-        pour(&mut publisher, "t/1", 0..20);
+        publish_numbers(&mut publisher, "t/1", 0..20);
         members.iter_mut().for_each(|member| drop(member.expect_publish()));
-        assert_eq!(publish_all(&mut publisher, (0..passed).map(|_| Publish::new("t/1", [7; 300]))), 0);
+        assert_eq!(publish_all(&mut publisher, (0..skipped).map(|_| Publish::new("t/1", [7; 300]))), 0);
         wait_until_idle(&broker);
         let (mut last, before) = (members.remove(0), processor_time(broker.pid()));
         for member in members {
             member.disconnect();
-            // One after the other.
+            // Wait for a disk write, so that the broker handles the disconnects one at a time.
             publisher.retain("synced", "yes", 1);
         }
         (1..20).for_each(|_| drop(last.expect_publish()));
         processor_time(broker.pid()) - before
     };
-    for is_away in [true, false] {
-        let (few, many) = (cost(100, is_away), cost(30_000, is_away));
-        assert!(many < 2 * few + ms(150), "away {is_away}: {few:?} beside few, {many:?} beside many");
+    for is_offline in [true, false] {
+        let (few, many) = (cost(100, is_offline), cost(30_000, is_offline));
+        assert!(many < 2 * few + ms(150), "away {is_offline}: {few:?} beside few, {many:?} beside many");
     }
 }
 
 #[test]
-fn a_job_for_an_absent_member_does_not_keep_qos_0_in_the_queue() {
+fn a_job_for_an_offline_member_does_not_keep_qos_0_in_the_queue() {
     let broker = Broker::with(&["session.queue_qos0=true", "session.queue_messages=5"]);
-    member(&broker, "away");
+    offline_member(&broker, "away");
     let mut publisher = broker.v5("p");
     publisher.publish("t/1", [7; 300], 1);
     publisher.publish("t/1", "queued", 0);

@@ -1,5 +1,5 @@
-//! Guards at the doors: who counts as a program on this machine, how long a proof lasts, and what a client may cost that
-//! has proved nothing.
+//! Connection guards: which clients count as local, when credentials expire, and how many resources an unauthenticated
+//! client may use.
 
 use crate::support::broker::free_port;
 use crate::support::secrets::{Authority, in_seconds, password_line, token};
@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 #[test]
-fn without_a_word_only_programs_on_this_machine_need_no_name() {
+fn by_default_only_local_clients_may_connect_anonymously() {
     let balanced = free_port();
     let config = format!(
         "[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\n[listeners.balanced]\naddress = \"127.0.0.1:{balanced}\"\n\
@@ -32,14 +32,14 @@ fn without_a_word_only_programs_on_this_machine_need_no_name() {
         assert_eq!(code(stream), expected, "{fields}");
     }
     broker.wait_log(&["refused", "listeners.NAME.anonymous"]);
-    // Said by name, it is for everybody.
+    // An explicit `anonymous = true` admits every client.
     broker.configure(&config.replace("[listeners.balanced]", "anonymous = true\n[listeners.balanced]"));
     broker.reload();
     assert_eq!(code(Stream::tcp(broker.port()).upgrade("/mqtt", "Origin: https://a.example\r\n").0), 0);
 }
 
 #[test]
-fn a_connection_ends_with_its_certificate() {
+fn a_connection_closes_when_its_certificate_expires() {
     let authority = Authority::new();
     let server = authority.sign("localhost", 1);
     let port = free_port();
@@ -59,8 +59,8 @@ fn a_connection_ends_with_its_certificate() {
 }
 
 #[test]
-fn half_sent_packets_of_all_clients_have_a_limit() {
-    // A sixteenth of the mark is for clients that have not been let in.
+fn partial_connect_packets_share_a_memory_limit() {
+    // Unauthenticated clients may use one sixteenth of the high watermark.
     let broker = Broker::with(&["limits.memory_high_watermark=512MiB"]);
     let connect = Connect::v5("large").user("u", Some(&[b'p'; 60_000])).will(Will::new("t", [0; 60_000]));
     let (bytes, count) = (connect.encode(), 600);
@@ -74,34 +74,36 @@ fn half_sent_packets_of_all_clients_have_a_limit() {
         closed > count / 3
     });
     assert!(closed < count, "those within the limit may go on");
-    // A small CONNECT needs no place.
+    // A small CONNECT does not count against the budget.
     broker.v5("small").ping();
 }
 
-/// A few bytes of a CONNECT may be many once they are decoded, and SCRAM lets a stranger wait.
+/// A small CONNECT can grow when it is decoded, and SCRAM keeps an unauthenticated connection waiting.
 #[test]
-fn whole_connects_of_strangers_have_the_same_limit() {
+fn decoded_connects_awaiting_authentication_share_the_memory_limit() {
     use crate::support::prop;
     use crate::support::secrets::{scram_first, scram_line};
-    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n\
+    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{directory}/passwords\"\n\
         [limits]\nmemory_high_watermark = \"256MiB\"\n";
     let broker = Broker::configured(config, &[("passwords", &scram_line("ann", "pencil"))]);
-    let begin = |first: String, properties: usize| {
-        let connect = Connect::v5("").prop(crate::logins::method("SCRAM-SHA-256")).prop(crate::logins::data(&first));
+    let start_login = |first: String, properties: usize| {
+        let connect = Connect::v5("")
+            .prop(crate::logins::auth_method_property("SCRAM-SHA-256"))
+            .prop(crate::logins::auth_data_property(&first));
         let mut client =
             (0..properties).fold(connect, |connect, _| connect.prop(prop::user("a", "b"))).send_to(&broker);
         let waits = matches!(client.read_packet(secs(30)), Read::Packet(crate::support::Packet::Auth { .. }));
         waits.then_some(client)
     };
-    let waiting: Vec<Client> = (0..400).map_while(|_| begin(scram_first("eve"), 560)).collect();
+    let waiting: Vec<Client> = (0..400).map_while(|_| start_login(scram_first("eve"), 560)).collect();
     assert!((100..300).contains(&waiting.len()), "{}", waiting.len());
-    assert!(begin(scram_first("ann"), 0).is_some(), "a small one needs none of that room");
-    assert!(begin(scram_first("ann") + &"x".repeat(2_000), 0).is_none());
+    assert!(start_login(scram_first("ann"), 0).is_some(), "a small CONNECT does not count against the budget");
+    assert!(start_login(scram_first("ann") + &"x".repeat(2_000), 0).is_none());
 }
 
 #[test]
-fn a_refused_login_names_the_client_and_no_token() {
-    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n\
+fn a_refused_login_logs_the_client_id_but_not_the_token() {
+    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{directory}/passwords\"\n\
                   jwt_secret = \"a secret that signs tokens\"\njwt_from = \"username\"\n[log]\nlevel = \"trace\"\n";
     let broker = Broker::configured(config, &[("passwords", &password_line("ann", "right"))]);
     let claims = format!(r#"{{"sub":"dev","client_id":"meter-1","exp":{}}}"#, in_seconds(3_600));
@@ -126,22 +128,25 @@ fn unknown_users_get_the_same_challenge_after_a_restart() {
         challenge.split_once(",s=").map(|(_, rest)| rest.to_owned()).unwrap()
     };
     let before: Vec<_> = ["ann", "nobody", "eve"].map(|user| salt(&broker, user)).into();
-    assert!(before[1] != before[2] && before.iter().all(|of| of.len() == before[0].len()), "{before:?}");
+    assert!(
+        before[1] != before[2] && before.iter().all(|salt_and_count| salt_and_count.len() == before[0].len()),
+        "{before:?}"
+    );
     broker.restart();
     assert_eq!(["ann", "nobody", "eve"].map(|user| salt(&broker, user)).to_vec(), before);
 }
 
 #[test]
-fn all_data_is_for_its_owner_alone() {
+fn data_files_are_accessible_only_to_their_owner() {
     let mut broker = Broker::prepare(&[]);
-    // As `mkdir` makes it.
+    // Use the default mode of `mkdir`.
     std::fs::create_dir(broker.data()).unwrap();
     std::fs::set_permissions(broker.data(), std::fs::Permissions::from_mode(0o755)).unwrap();
     broker.start_again();
     Connect::v5("away").persistent().open(&broker).subscribe("t", 1);
     broker.v5("p").publish("t", "a secret", 1);
     broker.terminate();
-    // As a copy leaves them. What is not the broker's stays as it is.
+    // Loosen the modes, as copying does. The broker must not change files that are not its own.
     let other = broker.data().join("server.crt");
     std::fs::create_dir(broker.data().join("backups")).unwrap();
     for name in ["server.crt", "admin.token", "backups/nightjar-1.backup"] {
@@ -152,21 +157,21 @@ fn all_data_is_for_its_owner_alone() {
     broker.terminate();
     assert_eq!(other.metadata().unwrap().permissions().mode() & 0o044, 0o044);
     std::fs::remove_file(other).unwrap();
-    let mut folders = vec![broker.data()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap() {
+    let mut directories = vec![broker.data()];
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory).unwrap() {
             let entry = entry.unwrap();
             let mode = entry.metadata().unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{:?} has mode {mode:o}", entry.path());
             if entry.file_type().unwrap().is_dir() {
-                folders.push(entry.path());
+                directories.push(entry.path());
             }
         }
     }
 }
 
 #[test]
-fn the_token_of_ctl_in_the_environment_is_no_setting() {
+fn the_admin_token_variable_is_not_parsed_as_a_setting() {
     let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
         .arg("check-config")
         .env("NIGHTJAR_ADMIN_TOKEN", "a-token-of-enough-characters")
@@ -176,8 +181,8 @@ fn the_token_of_ctl_in_the_environment_is_no_setting() {
 }
 
 #[test]
-fn rules_for_users_that_nobody_proves_cause_a_warning() {
-    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[access]\nrules = \"{folder}/rules\"\n";
+fn user_rules_without_authentication_cause_a_warning() {
+    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[access]\nrules = \"{directory}/rules\"\n";
     let broker = Broker::configured(config, &[("rules", "allow user boss to all on #\n")]);
     broker.wait_log(&["WARN", "authentication is not configured"]);
     broker.write("rules", "allow everyone to all on #\n");

@@ -1,4 +1,4 @@
-//! Keep alive beyond the field cases.
+//! Keep alive behaviour that the tests in `field` do not cover.
 
 use crate::support::{Broker, Connect, VERSIONS, ms, secs, wire};
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Settings that limit what a client may cost.
+//! Settings that limit the resources a client can use.
 
 use crate::support::wire::{self, packet};
 use crate::support::{Broker, Connect, Packet, Publish, Read, V5, V311, VERSIONS, ms, secs};
@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::Instant;
 
 #[test]
-fn a_silent_socket_is_closed_after_the_time_for_connect() {
+fn a_silent_socket_is_closed_after_the_connect_timeout() {
     let broker = Broker::with(&["limits.connect_timeout=1s"]);
     let mut silent = broker.socket();
     let mut half = broker.socket();
@@ -21,20 +21,20 @@ fn a_silent_socket_is_closed_after_the_time_for_connect() {
 }
 
 #[test]
-fn a_packet_has_a_time_limit() {
+fn an_incomplete_packet_times_out() {
     let broker = Broker::with(&["limits.packet_timeout=1s"]);
     for version in VERSIONS {
         let mut slow = broker.client(version, "slow");
         slow.send_hex("30640001");
         let start = Instant::now();
-        // Maximum connect time is the closest reason code of the standard.
+        // "Maximum connect time" (0xA0) is the closest standard reason code.
         slow.expect_cut(&[0xa0, 0x8d]);
         assert!(start.elapsed() > ms(700) && start.elapsed() < secs(4), "{:?}", start.elapsed());
     }
 }
 
 #[test]
-fn a_connect_may_be_limited_to_less_than_a_publish() {
+fn connect_has_its_own_size_limit() {
     let broker = Broker::with(&["mqtt.max_connect_size=1KiB"]);
     let mut c = Connect::v311(&"x".repeat(2000)).send_to(&broker);
     assert_eq!(c.expect_closed(), []);
@@ -108,31 +108,32 @@ fn old_versions_and_empty_ids_may_be_refused() {
 #[test]
 fn a_client_that_does_not_read_uses_limited_memory() {
     let broker = Broker::with(&["limits.write_timeout=3s"]);
-    let mut deaf = Connect::v311("deaf").receive_buffer(8 * 1024).open(&broker);
-    deaf.subscribe("t", 0);
-    let mut deaf1 = Connect::v5("deaf1").receive_buffer(8 * 1024).open(&broker);
-    deaf1.subscribe("t", 1);
-    let mut reads = broker.v5("reads");
-    reads.subscribe("t", 1);
+    let mut stalled_qos0 = Connect::v311("deaf").receive_buffer(8 * 1024).open(&broker);
+    stalled_qos0.subscribe("t", 0);
+    let mut stalled_qos1 = Connect::v5("deaf1").receive_buffer(8 * 1024).open(&broker);
+    stalled_qos1.subscribe("t", 1);
+    let mut reader = broker.v5("reads");
+    reader.subscribe("t", 1);
     let mut p = broker.v311("p");
     p.publish("t", vec![1; 16], 1);
-    reads.expect_publish();
+    reader.expect_publish();
     let before = broker.resident_kib();
     let payload = vec![7; 100_000];
     let mut worst = secs(0);
     for _ in 0..1500 {
         let start = Instant::now();
         p.publish("t", &payload, 1);
-        assert_eq!(reads.expect_publish().payload.len(), payload.len());
+        assert_eq!(reader.expect_publish().payload.len(), payload.len());
         worst = worst.max(start.elapsed());
     }
     let grown = broker.resident_kib().saturating_sub(before);
     assert!(grown < 200 * 1024, "150 MB went past two deaf clients; memory grew by {grown} KiB");
     assert!(worst < secs(1), "a publish took {worst:?}");
-    // The connections end, by the write timeout or because too much is pending. Reading would prevent that.
+    // The write timeout or the limit on pending bytes closes both connections. Check the log, because reading from them
+    // would prevent that.
     broker.wait_log(&["\"deaf\"", "disconnected"]);
     broker.wait_log(&["\"deaf1\"", "disconnected"]);
-    reads.ping();
+    reader.ping();
 }
 
 #[test]
@@ -158,7 +159,7 @@ fn a_flood_of_pings_or_subscribes_does_not_affect_others() {
 }
 
 #[test]
-fn a_second_process_cannot_use_the_same_data_folder() {
+fn a_second_process_cannot_use_the_same_data_directory() {
     let broker = Broker::start();
     let mut command = broker.command();
     let port = crate::support::broker::free_port();
@@ -173,7 +174,7 @@ fn a_second_process_cannot_use_the_same_data_folder() {
 }
 
 #[test]
-fn a_listener_without_anonymous_access_rejects_clients() {
+fn a_public_listener_without_authentication_or_anonymous_access_does_not_start() {
     let broker = Broker::prepare(&[]);
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_nightjar"));
     command.arg("serve").arg("--data").arg(broker.data()).args(["--listen", "0.0.0.0:0"]);
@@ -183,14 +184,14 @@ fn a_listener_without_anonymous_access_rejects_clients() {
 }
 
 #[test]
-fn a_connection_that_never_finishes_its_first_packet_holds_no_memory() {
+fn memory_is_not_allocated_for_the_announced_size_of_a_packet() {
     let broker = Broker::start();
     broker.v311("warm").disconnect();
     let before = broker.resident_kib();
     let mut held: Vec<_> = (0..200)
         .map(|n| {
             let mut c = broker.client([V311, V5][n % 2], &format!("c{n}"));
-            // The header of a large PUBLISH and a few bytes of its body.
+            // Send the header of a large PUBLISH and a few bytes of its body.
             c.send(&[0x30, 0x80, 0x80, 0x80, 0x01, 0, 1, 0x61]);
             c
         })

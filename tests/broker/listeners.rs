@@ -1,4 +1,4 @@
-//! Listeners: several at a time, several protocols on one, and connections with the wrong protocol.
+//! Listeners: multiple listeners, multiple protocols on one port, and connections that use the wrong protocol.
 
 use crate::support::broker::free_port;
 use crate::support::secrets::Authority;
@@ -8,18 +8,18 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
-const PLAIN: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const PLAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 
-/// A TLS listener on this port with its files.
-fn with_tls(port: u16, more: &str) -> String {
+/// Returns a configuration with a plain listener and a TLS listener on `port`, followed by `extra`.
+fn tls_config(port: u16, extra: &str) -> String {
     format!(
-        "{PLAIN}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
-         certificate = \"{{folder}}/server.crt\"\nkey = \"{{folder}}/server.key\"\n{more}"
+        "{PLAIN_LISTENER}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+         certificate = \"{{folder}}/server.crt\"\nkey = \"{{folder}}/server.key\"\n{extra}"
     )
 }
 
-/// A broker with a plain and a TLS listener. Returns its authority and the port for TLS too.
-fn secured(more: &str) -> (Broker, Authority, u16) {
+/// Starts a broker with a plain and a TLS listener. Also returns the certificate authority and the TLS port.
+fn start_with_tls(extra: &str) -> (Broker, Authority, u16) {
     let authority = Authority::new();
     let server = authority.sign("localhost", 1);
     let port = free_port();
@@ -30,14 +30,14 @@ fn secured(more: &str) -> (Broker, Authority, u16) {
         ("ca.crt", ca.as_str()),
         ("crl", revoked.as_str()),
     ];
-    (Broker::configured(&with_tls(port, more), &files), authority, port)
+    (Broker::configured(&tls_config(port, extra), &files), authority, port)
 }
 
 #[test]
-fn two_listeners_and_a_unix_socket_are_one_broker() {
+fn clients_of_two_tcp_listeners_and_a_unix_socket_exchange_messages() {
     let second = free_port();
     let config = format!(
-        "{PLAIN}[listeners.second]\naddress = \"127.0.0.1:{second}\"\nanonymous = true\n\
+        "{PLAIN_LISTENER}[listeners.second]\naddress = \"127.0.0.1:{second}\"\nanonymous = true\n\
          [listeners.local]\naddress = \"unix:{{folder}}/mqtt.sock\"\nunix_mode = \"0600\"\nanonymous = true\n"
     );
     let mut broker = Broker::configured(&config, &[]);
@@ -67,7 +67,7 @@ fn two_listeners_and_a_unix_socket_are_one_broker() {
 
 #[test]
 fn mqtt_and_websocket_share_a_port_with_and_without_tls() {
-    let (broker, authority, port) = secured("");
+    let (broker, authority, port) = start_with_tls("");
     let ca = authority.certificate();
     let plain = || Stream::tcp(broker.port());
     let tls = || Stream::tcp(port).tls(&ca, None);
@@ -92,7 +92,7 @@ fn mqtt_and_websocket_share_a_port_with_and_without_tls() {
 
 #[test]
 fn mosquitto_clients_connect_over_tls() {
-    let (broker, _, port) = secured("");
+    let (broker, _, port) = start_with_tls("");
     let mut watcher = broker.v5("watcher");
     watcher.subscribe("hello", 1);
     for version in ["311", "5"] {
@@ -110,17 +110,17 @@ fn mosquitto_clients_connect_over_tls() {
 
 #[test]
 fn a_certificate_gives_the_user_name_if_configured() {
-    let more = "client_ca = \"{folder}/ca.crt\"\ncrl = \"{folder}/crl\"\nidentity = \"cn\"\n";
-    let (broker, authority, port) = secured(more);
+    let extra = "client_ca = \"{folder}/ca.crt\"\ncrl = \"{folder}/crl\"\nidentity = \"cn\"\n";
+    let (broker, authority, port) = start_with_tls(extra);
     let ca = authority.certificate();
     let device = authority.sign("device-7", 7);
-    let own = Some((device.certificate.as_str(), device.key.as_str()));
-    Connect::v5("known").open_over(Stream::tcp(port).tls(&ca, own)).ping();
+    let client_identity = Some((device.certificate.as_str(), device.key.as_str()));
+    Connect::v5("known").open_over(Stream::tcp(port).tls(&ca, client_identity)).ping();
     broker.wait_log(&["connected", "client=\"known\"", "user=\"device-7\""]);
-    // Without a certificate, and with one of another authority.
+    // A client without a certificate, or with a certificate from another authority, is rejected.
     let stranger = Authority::new().sign("device-7", 7);
-    for own in [None, Some((stranger.certificate.as_str(), stranger.key.as_str()))] {
-        let mut client = Client::over(Stream::tcp(port).tls(&ca, own), V5);
+    for client_identity in [None, Some((stranger.certificate.as_str(), stranger.key.as_str()))] {
+        let mut client = Client::over(Stream::tcp(port).tls(&ca, client_identity), V5);
         client.try_send(&Connect::v5("unknown").encode());
         assert_eq!(client.expect_closed(), []);
     }
@@ -128,19 +128,19 @@ fn a_certificate_gives_the_user_name_if_configured() {
 }
 
 #[test]
-fn connecting_with_the_wrong_protocol_gives_an_answer() {
-    let (broker, authority, port) = secured("");
+fn the_wrong_protocol_is_refused_with_an_explanation() {
+    let (broker, authority, port) = start_with_tls("");
     let ca = authority.certificate();
     // Plain MQTT on a TLS listener.
     let mut client = Connect::v311("plain").send_to_port(port);
     assert!(client.bytes_until_closed().is_empty());
     broker.wait_log(&["refused", "no TLS on a listener with TLS"]);
     // HTTP on a TLS listener and on a plain one.
-    for (port, words) in [(port, "this port speaks TLS"), (broker.port(), "this port speaks MQTT")] {
+    for (port, explanation) in [(port, "this port speaks TLS"), (broker.port(), "this port speaks MQTT")] {
         let mut http = Client::over(Stream::tcp(port), V311);
         http.send(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n");
         let answer = String::from_utf8(http.bytes_until_closed()).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 400 ") && answer.contains(words), "{answer}");
+        assert!(answer.starts_with("HTTP/1.1 400 ") && answer.contains(explanation), "{answer}");
     }
     // TLS on a plain listener.
     let mut client = Client::over(Stream::tcp(broker.port()).tls(&ca, None), V311);
@@ -158,7 +158,7 @@ fn connecting_with_the_wrong_protocol_gives_an_answer() {
 fn a_listener_only_accepts_its_configured_protocols() {
     let port = free_port();
     let config = format!(
-        "{PLAIN}protocols = [\"mqtt\"]\n[listeners.web]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+        "{PLAIN_LISTENER}protocols = [\"mqtt\"]\n[listeners.web]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
          protocols = [\"websocket\"]\npaths = [\"/mqtt\"]\norigins = [\"https://app.example/\", \"https://*.example\"]\n"
     );
     let broker = Broker::configured(&config, &[]);
@@ -169,14 +169,14 @@ fn a_listener_only_accepts_its_configured_protocols() {
     let mut client = Connect::v5("no-websocket").send_to_port(port);
     assert_eq!(client.expect_closed(), []);
     broker.wait_log(&["refused", "only accepts WebSocket"]);
-    for (path, more, status) in [
+    for (path, extra, status) in [
         ("/mqtt?client=1", "", "101"),
         ("/mqtt", "Origin: https://app.example\r\n", "101"),
         ("/mqtt", "Origin: https://evil.example\r\n", "403"),
         ("/other", "", "404"),
     ] {
-        let (stream, answer) = Stream::tcp(port).upgrade(path, more);
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{path} {more}: {answer}");
+        let (stream, answer) = Stream::tcp(port).upgrade(path, extra);
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{path} {extra}: {answer}");
         if status == "101" {
             Connect::v5("ws").open_over(stream).ping();
         }
@@ -185,7 +185,7 @@ fn a_listener_only_accepts_its_configured_protocols() {
 }
 
 #[test]
-fn the_subprotocol_is_one_of_those_that_were_offered() {
+fn the_websocket_subprotocol_is_chosen_from_the_clients_offer() {
     let broker = Broker::start();
     for (offered, chosen) in [
         ("mqtt", Some("mqtt")),
@@ -210,7 +210,7 @@ fn the_subprotocol_is_one_of_those_that_were_offered() {
 fn only_trusted_proxies_can_report_addresses() {
     let (second, third) = (free_port(), free_port());
     let config = format!(
-        "{PLAIN}[listeners.foreign]\naddress = \"127.0.0.1:{second}\"\nanonymous = true\nproxy_protocol = true\n\
+        "{PLAIN_LISTENER}[listeners.foreign]\naddress = \"127.0.0.1:{second}\"\nanonymous = true\nproxy_protocol = true\n\
          trusted_proxies = [\"192.0.2.1\"]\n[listeners.web]\naddress = \"127.0.0.1:{third}\"\nanonymous = true\n\
          trusted_proxies = [\"127.0.0.1\"]\n"
     );
@@ -237,7 +237,7 @@ fn only_trusted_proxies_can_report_addresses() {
 fn mqttjs_connects_over_websocket() {
     let modules = std::path::absolute("tests/interop/node_modules/mqtt").unwrap();
     need("MQTT.js", modules.exists());
-    let (broker, authority, port) = secured("");
+    let (broker, authority, port) = start_with_tls("");
     std::fs::write(broker.scratch().join("authority.crt"), authority.certificate()).unwrap();
     let script = r#"
         const mqtt = require(process.argv[2]), fs = require('fs'), ca = fs.readFileSync(process.argv[3]);
@@ -267,7 +267,7 @@ fn mqttjs_connects_over_websocket() {
 
 #[test]
 fn a_renewed_certificate_is_loaded_without_disconnects() {
-    let (broker, authority, port) = secured("");
+    let (broker, authority, port) = start_with_tls("");
     let ca = authority.certificate();
     let mut before = Connect::v5("before").open_over(Stream::tcp(port).tls(&ca, None));
     let other = Authority::new();
@@ -297,7 +297,7 @@ fn each_transport(broker: &Broker, ca: &str, port: u16) -> [(&'static str, Strea
 #[test]
 fn a_slow_reader_gets_everything_over_every_transport() {
     const MESSAGES: usize = 300;
-    let (broker, authority, port) = secured("");
+    let (broker, authority, port) = start_with_tls("");
     let mut publisher = broker.v5("publisher");
     let body = "x".repeat(20_000);
     for (name, stream) in each_transport(&broker, &authority.certificate(), port) {
@@ -319,7 +319,7 @@ fn a_slow_reader_gets_everything_over_every_transport() {
 
 #[test]
 fn the_final_disconnect_arrives_over_every_transport() {
-    let (mut broker, authority, port) = secured("");
+    let (mut broker, authority, port) = start_with_tls("");
     let ca = authority.certificate();
     for (name, stream) in each_transport(&broker, &ca, port) {
         let mut old = Connect::v5(name).open_over(stream);
@@ -369,7 +369,7 @@ fn a_websocket_close_frame_is_answered() {
 fn an_oversized_message_closes_a_websocket_too() {
     let broker = Broker::with(&["mqtt.max_packet_size=10KiB"]);
     let mut client = Connect::v5("ws").open_over(Stream::tcp(broker.port()).websocket());
-    // A frame with many packets may be larger than one packet, but not without limit.
+    // A frame that holds many packets may exceed the packet size limit, but a single packet may not.
     let small = Publish::new("t", "x".repeat(1_000)).encode(V5);
     client.send(&small.repeat(8));
     client.ping();
@@ -377,10 +377,10 @@ fn an_oversized_message_closes_a_websocket_too() {
     client.expect_cut(&[0x95]);
 }
 
-/// Browsers join what waits, so that a frame may be larger than any packet [MQTT-6.0.0-2].
+/// Browsers coalesce pending packets, so a frame may be larger than the maximum packet size [MQTT-6.0.0-2].
 #[test]
-fn many_packets_come_in_one_frame() {
-    let broker = Broker::configured(&format!("{PLAIN}max_packet_size = \"64KiB\"\n"), &[]);
+fn a_websocket_frame_may_hold_more_than_the_maximum_packet_size() {
+    let broker = Broker::configured(&format!("{PLAIN_LISTENER}max_packet_size = \"64KiB\"\n"), &[]);
     let mut reader = broker.v5("reader");
     reader.subscribe("t", 0);
     let mut writer = Connect::v311("writer").open_over(Stream::tcp(broker.port()).websocket());
@@ -393,7 +393,7 @@ fn many_packets_come_in_one_frame() {
 }
 
 #[test]
-fn a_websocket_opens_with_the_cookies_of_a_login() {
+fn a_websocket_upgrade_accepts_large_cookies() {
     let broker = Broker::start();
     let cookies: Vec<_> = (0..4).map(|number| format!("session{number}={}", "x".repeat(4_096))).collect();
     let (stream, answer) = Stream::tcp(broker.port()).upgrade("/", &format!("Cookie: {}\r\n", cookies.join("; ")));
@@ -402,32 +402,35 @@ fn a_websocket_opens_with_the_cookies_of_a_login() {
 }
 
 #[test]
-fn a_revocation_list_that_has_ended_is_told() {
-    let (mut broker, authority, _) = secured("client_ca = \"{folder}/ca.crt\"\ncrl = \"{folder}/crl\"\n");
+fn an_expired_crl_causes_a_warning() {
+    let (mut broker, authority, _) = start_with_tls("client_ca = \"{folder}/ca.crt\"\ncrl = \"{folder}/crl\"\n");
     broker.write("crl", &authority.revocations_until(2021, &[]));
     broker.restart();
     broker.wait_log(&["WARN", "a revocation list has expired", "listener=tls"]);
 }
 
 #[test]
-fn a_listener_for_ipv6_leaves_ipv4_to_another_one() {
+fn an_ipv6_listener_does_not_accept_ipv4() {
     need("IPv6", std::net::TcpListener::bind("[::1]:0").is_ok());
     let port = free_port();
-    let _broker =
-        Broker::configured(&format!("{PLAIN}[listeners.six]\naddress = \"[::]:{port}\"\nanonymous = true\n"), &[]);
+    let _broker = Broker::configured(
+        &format!("{PLAIN_LISTENER}[listeners.six]\naddress = \"[::]:{port}\"\nanonymous = true\n"),
+        &[],
+    );
     assert!(std::net::TcpStream::connect(("::1", port)).is_ok());
     assert!(std::net::TcpStream::connect(("127.0.0.1", port)).is_err());
 }
 
 #[test]
-fn checks_of_a_load_balancer_fill_no_log() {
-    let broker = Broker::configured(&format!("{PLAIN}proxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n"), &[]);
+fn load_balancer_health_checks_are_not_logged() {
+    let broker =
+        Broker::configured(&format!("{PLAIN_LISTENER}proxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n"), &[]);
     let local = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
     let (itself, client) = (b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", b"PROXY TCP4 192.0.2.7 127.0.0.1 1 2\r\n");
     for header in [&b""[..], local, itself, client] {
         probe(broker.port(), header);
     }
-    // A client that has begun its CONNECT is not a probe.
+    // A client that has sent part of a CONNECT is not a probe.
     Client::over(Stream::tcp(broker.port()).after_sending(client).after_sending(&[0x10]), V311).fin();
     broker.wait_log(&["refused", "closed before CONNECT"]);
     assert_eq!(broker.log().matches(" refused ").count(), 1, "{}", broker.log());
@@ -443,7 +446,7 @@ fn probe(port: u16, header: &[u8]) {
 
 #[test]
 fn port_probes_are_logged_only_at_debug_level() {
-    let (broker, _authority, tls_port) = secured("[log]\nlevel = \"debug\"\n");
+    let (broker, _authority, tls_port) = start_with_tls("[log]\nlevel = \"debug\"\n");
     probe(broker.port(), b"");
     probe(tls_port, b"");
     wait_until("four probes", WAIT_TIMEOUT, || broker.log().matches("DEBUG refused ").count() >= 4);
@@ -455,7 +458,8 @@ fn port_probes_are_logged_only_at_debug_level() {
 
 #[test]
 fn probes_of_a_proxy_listener_from_an_untrusted_address_are_logged_once() {
-    let config = format!("{PLAIN}proxy_protocol = true\ntrusted_proxies = [\"192.0.2.1\"]\n[log]\nlevel = \"debug\"\n");
+    let config =
+        format!("{PLAIN_LISTENER}proxy_protocol = true\ntrusted_proxies = [\"192.0.2.1\"]\n[log]\nlevel = \"debug\"\n");
     let broker = Broker::configured(&config, &[]);
     for _ in 0..10 {
         broker.socket().fin();

@@ -1,4 +1,4 @@
-//! What the log says, and what it never says.
+//! Log output: the events that must appear, and the data that must never appear.
 
 use crate::support::broker::free_port;
 use crate::support::{Broker, Connect, Publish, VERSIONS, WAIT_TIMEOUT, wait_until};
@@ -96,13 +96,13 @@ fn log_lines_in_json_are_valid() {
 
 #[test]
 fn the_log_can_go_to_a_file_that_is_rotated() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("nightjar.log");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("nightjar.log");
     let broker = Broker::with(&[&format!("log.file={}", path.display())]);
     let has = |path: &std::path::Path, text: &str| std::fs::read_to_string(path).is_ok_and(|log| log.contains(text));
     broker.v5("before").disconnect();
     wait_until("a line", WAIT_TIMEOUT, || has(&path, "disconnected client=\"before\""));
-    let old = folder.path().join("nightjar.log.1");
+    let old = directory.path().join("nightjar.log.1");
     std::fs::rename(&path, &old).unwrap();
     broker.v5("after").disconnect();
     wait_until("a new file", WAIT_TIMEOUT, || has(&path, "disconnected client=\"after\""));
@@ -110,7 +110,7 @@ fn the_log_can_go_to_a_file_that_is_rotated() {
 }
 
 #[test]
-fn a_log_file_in_the_data_folder_is_for_its_owner_alone_and_has_why_the_start_failed() {
+fn a_log_file_in_the_data_directory_is_private_and_records_a_startup_failure() {
     use std::os::unix::fs::PermissionsExt as _;
     let broker = Broker::prepare(&[]);
     let _taken = std::net::TcpListener::bind(("127.0.0.1", broker.port())).unwrap();
@@ -125,9 +125,9 @@ fn a_log_file_in_the_data_folder_is_for_its_owner_alone_and_has_why_the_start_fa
 }
 
 #[test]
-fn refused_messages_are_logged_with_the_setting_that_decides() {
+fn refused_messages_are_logged_with_the_responsible_setting() {
     let config =
-        "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\nrules = \"{folder}/rules\"\n";
+        "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\nrules = \"{directory}/rules\"\n";
     let broker = Broker::configured(config, &[("rules", "allow everyone to all on open/#\n")]);
     assert_eq!(broker.v5("sensor").publish("closed", "x", 1), 0x87);
     broker.wait_log(&["refused", "client=\"sensor\"", "listener=main", "PUBLISH", "topic=\"closed\"", "access.rules"]);

@@ -1,4 +1,4 @@
-//! Who comes in: passwords, SCRAM over AUTH packets, tokens that expire, and a service that is asked over HTTP.
+//! Authentication: passwords, SCRAM over AUTH packets, expiring JWTs, and an external HTTP service.
 
 use crate::support::secrets::{in_seconds, password_line, scram_first, scram_last, scram_line, token};
 use crate::support::wire::{self, Value};
@@ -61,19 +61,22 @@ fn repeated_failures_cause_a_delay() {
     ann.ping();
 }
 
-pub(crate) fn method(name: &str) -> Prop {
+pub(crate) fn auth_method_property(name: &str) -> Prop {
     Prop(prop::AUTH_METHOD, Value::Text(name.into()))
 }
 
-pub(crate) fn data(text: &str) -> Prop {
+pub(crate) fn auth_data_property(text: &str) -> Prop {
     Prop(prop::AUTH_DATA, Value::Bin(text.as_bytes().into()))
 }
 
 const SCRAM: &str = "SCRAM-SHA-256";
 
-/// An AUTH packet.
-fn auth(reason: u8, name: &str, text: &str) -> Vec<u8> {
-    wire::packet(0xf0, &[&[reason][..], &wire::properties(&[method(name), data(text)])].concat())
+/// Builds an AUTH packet.
+fn auth_packet(reason: u8, name: &str, text: &str) -> Vec<u8> {
+    wire::packet(
+        0xf0,
+        &[&[reason][..], &wire::properties(&[auth_method_property(name), auth_data_property(text)])].concat(),
+    )
 }
 
 /// Reads the next packet, which must be AUTH with this reason. Returns its data.
@@ -83,13 +86,13 @@ fn expect_auth(client: &mut Client, reason: u8) -> String {
         Packet::Auth { code, props } => {
             assert_eq!(code, reason);
             assert_eq!(wire::text(&props, prop::AUTH_METHOD), Some(SCRAM), "[MQTT-4.12.0-5]");
-            data_of(&props)
+            auth_data_of(&props)
         }
         other => panic!("expected AUTH, got {other:?}"),
     }
 }
 
-fn data_of(props: &[Prop]) -> String {
+fn auth_data_of(props: &[Prop]) -> String {
     let data = props.iter().find_map(|prop| match &prop.1 {
         Value::Bin(data) if prop.0 == prop::AUTH_DATA => Some(data.clone()),
         _ => None,
@@ -100,22 +103,22 @@ fn data_of(props: &[Prop]) -> String {
 /// Starts a SCRAM exchange. Returns the client and the broker's challenge.
 #[track_caller]
 pub(crate) fn start_scram(broker: &Broker, user: &str) -> (Client, String) {
-    let connect = Connect::v5("scram").prop(method(SCRAM)).prop(data(&scram_first(user)));
+    let connect = Connect::v5("scram").prop(auth_method_property(SCRAM)).prop(auth_data_property(&scram_first(user)));
     let mut client = connect.send_to(broker);
     let challenge = expect_auth(&mut client, 0x18);
     (client, challenge)
 }
 
 #[test]
-fn scram_proves_both_sides_and_can_be_repeated() {
+fn scram_authenticates_both_sides_and_supports_reauthentication() {
     let broker = start_with_passwords(&scram_line("ann", "pencil"));
     let (mut client, challenge) = start_scram(&broker, "ann");
     let (last, proof) = scram_last("ann", "pencil", &challenge);
-    client.send(&auth(0x18, SCRAM, &last));
+    client.send(&auth_packet(0x18, SCRAM, &last));
     match client.recv() {
         Packet::Connack { code: 0, props, .. } => {
             assert_eq!(wire::text(&props, prop::AUTH_METHOD), Some(SCRAM), "[MQTT-4.12.0-5]");
-            assert_eq!(data_of(&props), proof, "the broker knows the user too");
+            assert_eq!(auth_data_of(&props), proof, "the broker knows the user too");
         }
         other => panic!("{other:?}"),
     }
@@ -124,19 +127,19 @@ fn scram_proves_both_sides_and_can_be_repeated() {
 
     // Re-authentication while messages are in flight [MQTT-4.12.1-1].
     client.subscribe("t", 1);
-    client.send(&auth(0x19, SCRAM, &scram_first("ann")));
+    client.send(&auth_packet(0x19, SCRAM, &scram_first("ann")));
     let challenge = expect_auth(&mut client, 0x18);
     assert_eq!(client.publish("t", "meanwhile", 1), 0);
     client.expect_payload("meanwhile");
     let (last, proof) = scram_last("ann", "pencil", &challenge);
-    client.send(&auth(0x18, SCRAM, &last));
+    client.send(&auth_packet(0x18, SCRAM, &last));
     assert_eq!(expect_auth(&mut client, 0), proof);
     client.ping();
 
-    // A failed one ends the connection [MQTT-4.12.1-2].
-    client.send(&auth(0x19, SCRAM, &scram_first("ann")));
+    // A failed re-authentication closes the connection [MQTT-4.12.1-2].
+    client.send(&auth_packet(0x19, SCRAM, &scram_first("ann")));
     let challenge = expect_auth(&mut client, 0x18);
-    client.send(&auth(0x18, SCRAM, &scram_last("ann", "wrong", &challenge).0));
+    client.send(&auth_packet(0x18, SCRAM, &scram_last("ann", "wrong", &challenge).0));
     client.expect_disconnect(&[0x87]);
 }
 
@@ -149,20 +152,23 @@ fn repeated_scram_failures_cause_a_delay() {
     let broker = Broker::configured(&config, &[("passwords", &scram_line("ann", "pencil"))]);
     for _ in 0..3 {
         let (mut client, challenge) = start_scram(&broker, "ann");
-        client.send(&auth(0x18, SCRAM, &scram_last("ann", "wrong", &challenge).0));
+        client.send(&auth_packet(0x18, SCRAM, &scram_last("ann", "wrong", &challenge).0));
         assert!(matches!(client.recv(), Packet::Connack { code: 0x86 | 0x87, .. }));
     }
-    // It does not even get a challenge.
-    let connect = Connect::v5("scram").prop(method(SCRAM)).prop(data(&scram_first("ann")));
+    // A throttled client does not even get a challenge.
+    let connect = Connect::v5("scram").prop(auth_method_property(SCRAM)).prop(auth_data_property(&scram_first("ann")));
     assert_eq!(connect.open_any(&broker).1, 0x8a);
 }
 
 #[test]
-fn scram_needs_its_place_in_the_authentication_chain() {
+fn scram_works_only_if_listed_in_the_authentication_chain() {
     for (chain, code) in [("\"password\"", 0x8c), ("\"scram\"", 0x18)] {
         let config = format!("{LISTENER}password_file = \"{{folder}}/passwords\"\nchain = [{chain}]\n");
         let broker = Broker::configured(&config, &[("passwords", &scram_line("ann", "pencil"))]);
-        let mut client = Connect::v5("scram").prop(method(SCRAM)).prop(data(&scram_first("ann"))).send_to(&broker);
+        let mut client = Connect::v5("scram")
+            .prop(auth_method_property(SCRAM))
+            .prop(auth_data_property(&scram_first("ann")))
+            .send_to(&broker);
         match client.recv() {
             Packet::Connack { code: found, .. } => assert_eq!(found, code),
             other => assert!(matches!(other, Packet::Auth { code: 0x18, .. }) && code == 0x18),
@@ -175,52 +181,52 @@ fn scram_rejects_wrong_proofs() {
     let broker = start_with_passwords(&(scram_line("ann", "pencil") + &scram_line("bob", "pencil")));
     for (user, password) in [("ann", "wrong"), ("nobody", "pencil")] {
         let (mut client, challenge) = start_scram(&broker, user);
-        client.send(&auth(0x18, SCRAM, &scram_last(user, password, &challenge).0));
+        client.send(&auth_packet(0x18, SCRAM, &scram_last(user, password, &challenge).0));
         assert!(matches!(client.recv(), Packet::Connack { code: 0x86 | 0x87, .. }));
         client.expect_closed();
     }
-    // Another method in CONNECT and in AUTH.
-    let (mut client, code) = Connect::v5("other").prop(method("GSSAPI")).open_any(&broker);
+    // An unsupported method is rejected, both in CONNECT and in AUTH.
+    let (mut client, code) = Connect::v5("other").prop(auth_method_property("GSSAPI")).open_any(&broker);
     assert_eq!(code, 0x8c);
     client.expect_closed();
     let (mut client, challenge) = start_scram(&broker, "ann");
-    client.send(&auth(0x18, "SCRAM-SHA-1", &scram_last("ann", "pencil", &challenge).0));
+    client.send(&auth_packet(0x18, "SCRAM-SHA-1", &scram_last("ann", "pencil", &challenge).0));
     client.expect_cut(&[0x82, 0x8c]);
     // [MQTT-3.1.2-30]: only AUTH and DISCONNECT are allowed before CONNACK.
     let (mut client, _) = start_scram(&broker, "ann");
     client.send_publish(Publish::new("t", "x"));
     client.expect_cut(&[0x82]);
-    // AUTH without a method in CONNECT, and re-authentication as another user.
+    // The broker also rejects AUTH when CONNECT named no method, and re-authentication as another user.
     let mut plain = Connect::v5("plain").user("ann", Some(b"pencil")).open(&broker);
-    plain.send(&auth(0x19, SCRAM, &scram_first("ann")));
+    plain.send(&auth_packet(0x19, SCRAM, &scram_first("ann")));
     plain.expect_disconnect(&[0x82]);
     let (mut client, challenge) = start_scram(&broker, "ann");
-    client.send(&auth(0x18, SCRAM, &scram_last("ann", "pencil", &challenge).0));
+    client.send(&auth_packet(0x18, SCRAM, &scram_last("ann", "pencil", &challenge).0));
     assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
-    client.send(&auth(0x19, SCRAM, &scram_first("bob")));
+    client.send(&auth_packet(0x19, SCRAM, &scram_first("bob")));
     let challenge = expect_auth(&mut client, 0x18);
-    client.send(&auth(0x18, SCRAM, &scram_last("bob", "pencil", &challenge).0));
+    client.send(&auth_packet(0x18, SCRAM, &scram_last("bob", "pencil", &challenge).0));
     client.expect_disconnect(&[0x87]);
 }
 
-/// A delayed will is published when nobody shows the token any more that allowed it.
+/// The token's permissions apply to a delayed will, although the connection that presented the token has closed.
 #[test]
-fn a_will_that_a_token_allowed_is_published_later() {
+fn a_delayed_will_keeps_the_permissions_of_its_token() {
     let rules = "allow user watch to subscribe on will/#\nallow group devices to publish on will/grouped\n\
                  deny everyone to publish on will/#\n";
     let config = format!("{LISTENER}jwt_secret = \"{SECRET}\"\n[access]\nrules = \"{{folder}}/rules\"\n");
     let broker = Broker::configured(&config, &[("rules", rules)]);
     let exp = in_seconds(3_600);
-    let with = |name: &str, claims: &str| {
+    let connect_as = |name: &str, claims: &str| {
         let token = token(SECRET, &format!(r#"{{"sub":"{name}","exp":{exp}{claims}}}"#));
         Connect::v5(name).user(name, Some(token.as_bytes())).persistent()
     };
-    let mut watch = with("watch", "").open(&broker);
+    let mut watch = connect_as("watch", "").open(&broker);
     watch.subscribe("will/#", 1);
     let will = |name: &str| Will::new(&format!("will/{name}"), name).qos(1).delay(1);
-    assert_eq!(with("neither", "").will(will("neither")).open_any(&broker).1, 0x87);
+    assert_eq!(connect_as("neither", "").will(will("neither")).open_any(&broker).1, 0x87);
     for (name, claims) in [("granted", r#","publish":["will/#"]"#), ("grouped", r#","groups":["devices"]"#)] {
-        with(name, claims).will(will(name)).open(&broker).rst();
+        connect_as(name, claims).will(will(name)).open(&broker).rst();
         watch.expect_payload(name);
     }
 }
@@ -234,10 +240,10 @@ fn a_token_is_valid_until_it_expires() {
     let broker = Broker::configured(&config, &[("rules", rules)]);
     let exp = in_seconds(3_600);
     let sign = |claims: &str| token(SECRET, &format!("{{\"iss\":\"tests\",{claims}}}"));
-    let with = |version, token: &str| Connect::of(version, "dev").user("ignored", Some(token.as_bytes()));
+    let connect_as = |version, token: &str| Connect::of(version, "dev").user("ignored", Some(token.as_bytes()));
     let right = sign(&format!(r#""sub":"ann","exp":{exp},"groups":["readers"],"publish":["own/%u/%c"]"#));
     for version in [V31, V311, V5] {
-        let mut client = with(version, &right).open(&broker);
+        let mut client = connect_as(version, &right).open(&broker);
         let v5 = version == V5;
         assert_eq!(client.subscribe("read/1", 1), 1);
         assert_eq!(client.subscribe("other", 1), if v5 { 0x87 } else { 0x80 });
@@ -259,41 +265,41 @@ fn a_token_is_valid_until_it_expires() {
         format!("eyJhbGciOiJub25lIiwidHlwIjoiSldUIn0.{}.", right.split('.').nth(1).unwrap()),
         "no token".to_owned(),
     ] {
-        assert_eq!(with(V5, &wrong).open_any(&broker).1, 0x86, "{wrong}");
+        assert_eq!(connect_as(V5, &wrong).open_any(&broker).1, 0x86, "{wrong}");
     }
     // Clocks may differ by half a minute, so this token is valid for two more seconds.
     let soon = sign(&format!(r#""sub":"ann","exp":{}"#, in_seconds(-28)));
-    let mut v5 = with(V5, &soon).open(&broker);
+    let mut v5 = connect_as(V5, &soon).open(&broker);
     v5.expect_disconnect(&[0xa0]);
     let soon = sign(&format!(r#""sub":"ann","exp":{}"#, in_seconds(-28)));
-    let mut v311 = with(V311, &soon).open(&broker);
+    let mut v311 = connect_as(V311, &soon).open(&broker);
     assert_eq!(v311.expect_closed(), []);
-    with(V5, &right).open(&broker).ping();
+    connect_as(V5, &right).open(&broker).ping();
 }
 
-/// An HTTP service that answers by user and records the requests.
-struct Service {
+/// A mock HTTP authentication service. It chooses its response by user name, and records the requests.
+struct AuthService {
     port: u16,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
-impl Service {
+impl AuthService {
     fn start() -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let asked = Arc::<Mutex<Vec<String>>>::default();
-        let kept = Arc::clone(&asked);
+        let requests = Arc::<Mutex<Vec<String>>>::default();
+        let recorded = Arc::clone(&requests);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (mut stream, kept) = (BufReader::new(stream.unwrap()), Arc::clone(&kept));
-                std::thread::spawn(move || while Self::answer(&mut stream, &kept).is_some() {});
+                let (mut stream, recorded) = (BufReader::new(stream.unwrap()), Arc::clone(&recorded));
+                std::thread::spawn(move || while Self::answer(&mut stream, &recorded).is_some() {});
             }
         });
-        Self { port, asked }
+        Self { port, requests }
     }
 
-    /// Answers one request; `None` at the end of the connection.
-    fn answer(stream: &mut BufReader<std::net::TcpStream>, kept: &Mutex<Vec<String>>) -> Option<()> {
+    /// Answers one request. Returns `None` when the connection is closed.
+    fn answer(stream: &mut BufReader<std::net::TcpStream>, recorded: &Mutex<Vec<String>>) -> Option<()> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             if stream.read_line(&mut head).ok()? == 0 {
@@ -317,14 +323,14 @@ impl Service {
             },
             () => (403, ""),
         };
-        kept.lock().unwrap().push(head + &body);
+        recorded.lock().unwrap().push(head + &body);
         write!(stream.get_mut(), "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{answer}", answer.len()).ok()
     }
 }
 
 #[test]
 fn an_http_service_authenticates_clients() {
-    let service = Service::start();
+    let service = AuthService::start();
     let rules = "allow group makers to publish on made/#\nallow user root to all on #\n";
     let config = format!(
         "{LISTENER}http_url = \"http://127.0.0.1:{}/auth\"\nhttp_token = \"bearer-of-tests\"\nhttp_timeout = \"1s\"\n\
@@ -332,23 +338,23 @@ fn an_http_service_authenticates_clients() {
         service.port
     );
     let broker = Broker::configured(&config, &[("rules", rules)]);
-    let with = |version, user: &str| Connect::of(version, "dev").user(user, Some(b"pw"));
-    let mut client = with(V5, "ann").open(&broker);
-    let question = service.asked.lock().unwrap()[0].clone();
+    let connect_as = |version, user: &str| Connect::of(version, "dev").user(user, Some(b"pw"));
+    let mut client = connect_as(V5, "ann").open(&broker);
+    let request = service.requests.lock().unwrap()[0].clone();
     for part in [r#""client_id":"dev""#, r#""user":"ann""#, r#""password":"pw""#, r#""address":"127.0.0.1""#] {
-        assert!(question.contains(part), "{part} in {question}");
+        assert!(request.contains(part), "{part} in {request}");
     }
-    assert!(question.to_lowercase().contains("authorization: bearer bearer-of-tests"), "{question}");
+    assert!(request.to_lowercase().contains("authorization: bearer bearer-of-tests"), "{request}");
     assert_eq!(client.subscribe("own/ann", 1), 1);
     assert_eq!(client.publish("own/ann", "mine", 1), 0);
     client.expect_payload("mine");
     assert_eq!(client.publish("own/bob", "x", 1), 0x87);
     assert_eq!(client.publish("made/1", "x", 1), 0x10);
     // The answer is cached for the same credentials.
-    with(V5, "ann").open(&broker).ping();
-    assert_eq!(service.asked.lock().unwrap().len(), 1);
+    connect_as(V5, "ann").open(&broker).ping();
+    assert_eq!(service.requests.lock().unwrap().len(), 1);
     Connect::v5("dev").user("ann", Some(b"other")).open(&broker).ping();
-    assert_eq!(service.asked.lock().unwrap().len(), 2);
+    assert_eq!(service.requests.lock().unwrap().len(), 2);
 
     for (user, v5, before) in [
         ("eve", 0x86, 5),
@@ -356,13 +362,15 @@ fn an_http_service_authenticates_clients() {
         ("broken", Connect::CLOSED, Connect::CLOSED),
         ("silent", Connect::CLOSED, Connect::CLOSED),
     ] {
-        assert_eq!(with(V5, user).open_any(&broker).1, v5, "{user}");
-        assert_eq!(with(V311, user).open_any(&broker).1, before, "{user}");
+        assert_eq!(connect_as(V5, user).open_any(&broker).1, v5, "{user}");
+        assert_eq!(connect_as(V311, user).open_any(&broker).1, before, "{user}");
     }
-    let mut brief = with(V5, "brief").open(&broker);
+    let mut brief = connect_as(V5, "brief").open(&broker);
     brief.expect_disconnect(&[0xa0]);
-    // A new request gets the new answer.
-    wait_until("it is let in again", crate::support::WAIT_TIMEOUT, || with(V5, "brief").open_any(&broker).1 == 0);
+    // After the expiry, the broker queries the service again.
+    wait_until("the client is accepted again", crate::support::WAIT_TIMEOUT, || {
+        connect_as(V5, "brief").open_any(&broker).1 == 0
+    });
 }
 
 #[test]

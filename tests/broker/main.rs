@@ -1,7 +1,7 @@
-//! The broker as a process, seen by scripted peers over TCP.
+//! Black-box tests that run the broker as a process and drive it with scripted clients over TCP.
 //!
-//! `field` holds the inputs that broke other brokers, named by their case; the other modules go through what the
-//! broker must do, room by room. One binary, since linking is the slow part.
+//! `field` holds inputs that broke other brokers, named by case number. Each other module covers one feature. All
+//! modules share one binary, because linking dominates the build time.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod access;

@@ -57,7 +57,7 @@ fn payloads_of_every_size_arrive_whole() {
 }
 
 #[test]
-fn packets_may_come_in_any_pieces() {
+fn packets_may_be_split_at_any_byte() {
     let broker = Broker::start();
     for version in VERSIONS {
         let mut s = broker.client(version, "s");
@@ -108,7 +108,7 @@ fn order_holds_for_each_qos_under_load() {
     }
 }
 
-/// Completes these exchanges of QoS 1 and 2.
+/// Completes `open` outstanding QoS 1 and 2 flows.
 fn finish_flows(p: &mut Client, mut open: usize) {
     while open > 0 {
         match p.recv() {
@@ -120,7 +120,7 @@ fn finish_flows(p: &mut Client, mut open: usize) {
 }
 
 #[test]
-fn qos2_is_delivered_at_the_publish_or_the_pubrel_but_once() {
+fn qos2_is_delivered_once_despite_retransmissions() {
     let broker = Broker::start();
     for version in VERSIONS {
         let mut s = broker.client(version, "s");

@@ -1,11 +1,11 @@
-//! Full queues, lowered limits, expired and half-sent messages: what was acknowledged is delivered.
+//! Acknowledged messages are delivered despite full queues, lowered limits, expiry and incomplete QoS flows.
 
 use crate::support::wire::{self, PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Will, ms, prop};
 use std::time::Duration;
 
-/// The texts of all messages that come until nothing has for a while.
-pub(crate) fn texts(client: &mut Client) -> Vec<String> {
+/// Returns the payloads of all messages that arrive until the connection is idle for 400 ms or closes.
+pub(crate) fn read_payloads(client: &mut Client) -> Vec<String> {
     let mut texts = Vec::new();
     loop {
         match client.read_packet(ms(400)) {
@@ -16,20 +16,20 @@ pub(crate) fn texts(client: &mut Client) -> Vec<String> {
     }
 }
 
-/// Publishes the numbers at QoS 1 without waiting in between; gives those that were taken.
-pub(crate) fn pour(client: &mut Client, topic: &str, numbers: std::ops::Range<usize>) -> Vec<String> {
+/// Publishes the numbers at QoS 1 without waiting in between. Returns the payloads that the broker accepted.
+pub(crate) fn publish_numbers(client: &mut Client, topic: &str, numbers: std::ops::Range<usize>) -> Vec<String> {
     let sent: Vec<(u16, String)> =
         numbers.map(|n| (client.send_publish(Publish::new(topic, n.to_string()).qos(1)), n.to_string())).collect();
     sent.into_iter().filter_map(|(id, text)| (client.wait_ack(PUBACK, id) < 0x80).then_some(text)).collect()
 }
 
-/// A persistent client that has subscribed to `t` and is away.
-fn away(broker: &Broker, id: &str, qos: u8) -> Connect {
+/// Creates an offline persistent session that is subscribed to `t`, and returns its CONNECT.
+fn offline_subscriber(broker: &Broker, id: &str, qos: u8) -> Connect {
     let connect = Connect::v5(id).persistent();
     let mut client = connect.open(broker);
     client.subscribe("t", qos);
     client.disconnect();
-    // Acknowledged when what came before is applied: the end of the connection too.
+    // This write is acknowledged only after all earlier operations are applied, including the disconnect.
     broker.v5("last").retain("nothing", "", 1);
     connect
 }
@@ -38,11 +38,11 @@ fn expiring(text: &str) -> Publish {
     Publish::new("t", text).qos(1).prop(prop::message_expiry(1))
 }
 
-/// Longer than such a message lives, with the time until somebody looks.
-const EXPIRY: Duration = ms(1_500);
+/// Longer than the lifetime of an `expiring` message, plus the time that the broker needs to notice the expiry.
+const EXPIRY_WAIT: Duration = ms(1_500);
 
 #[test]
-fn what_was_sent_and_not_acknowledged_is_never_dropped() {
+fn in_flight_messages_are_never_dropped() {
     let broker = Broker::with(&["session.queue_messages=10"]);
     for qos in [1, 2] {
         let connect = Connect::v5("reader").persistent().manual();
@@ -69,39 +69,39 @@ fn what_was_sent_and_not_acknowledged_is_never_dropped() {
 }
 
 #[test]
-fn a_full_queue_refuses_what_comes_at_once_and_through_a_group() {
+fn full_session_and_group_queues_refuse_the_excess_of_a_burst() {
     let broker = Broker::with(&["session.queue_messages=10", "session.queue_overflow=refuse"]);
-    let reader = away(&broker, "reader", 1);
+    let reader = offline_subscriber(&broker, "reader", 1);
     let mut member = Connect::v5("member").persistent().open(&broker);
     member.subscribe("$share/g/work", 1);
     member.disconnect();
     let mut publisher = broker.v5("p");
     for topic in ["t", "work"] {
-        assert_eq!(pour(&mut publisher, topic, 0..200).len(), 10, "{topic}");
+        assert_eq!(publish_numbers(&mut publisher, topic, 0..200).len(), 10, "{topic}");
     }
-    assert_eq!(texts(&mut reader.open(&broker)).len(), 10);
-    assert_eq!(texts(&mut Connect::v5("member").persistent().open(&broker)).len(), 10);
-    assert_eq!(pour(&mut publisher, "t", 0..5).len(), 5, "there is room again");
+    assert_eq!(read_payloads(&mut reader.open(&broker)).len(), 10);
+    assert_eq!(read_payloads(&mut Connect::v5("member").persistent().open(&broker)).len(), 10);
+    assert_eq!(publish_numbers(&mut publisher, "t", 0..5).len(), 5, "there is room again");
 }
 
 #[test]
-fn messages_of_qos_0_keep_to_the_limits_too() {
+fn queue_limits_apply_to_qos_0() {
     for limit in ["session.queue_messages=10", "limits.queued_messages_total=10"] {
         let broker = Broker::with(&[limit, "session.queue_overflow=refuse", "session.queue_qos0=true"]);
-        let reader = away(&broker, "reader", 1);
+        let reader = offline_subscriber(&broker, "reader", 1);
         let mut publisher = broker.v5("p");
         for n in 0..200 {
             publisher.publish("t", n.to_string(), 0);
         }
         assert_eq!(publisher.publish("t", "one more", 1), 0x97, "{limit}");
-        assert_eq!(texts(&mut reader.open(&broker)).len(), 10, "{limit}");
+        assert_eq!(read_payloads(&mut reader.open(&broker)).len(), 10, "{limit}");
     }
 }
 
 #[test]
-fn a_refused_message_has_changed_nothing() {
+fn a_refused_message_is_neither_delivered_nor_retained() {
     let broker = Broker::with(&["session.queue_messages=1", "session.queue_overflow=refuse"]);
-    away(&broker, "reader", 1);
+    offline_subscriber(&broker, "reader", 1);
     let mut publisher = broker.v5("p");
     assert_eq!(publisher.retain("t", "old", 1), 0, "it fills the queue");
     let mut watcher = broker.v5("watcher");
@@ -114,11 +114,11 @@ fn a_refused_message_has_changed_nothing() {
     late.expect_payload("old");
 }
 
-/// The reason string of a refused message.
+/// Publishes a message that must be refused, and returns the reason string of the refusal.
 fn reason_string(client: &mut Client, publish: Publish) -> Option<String> {
     let id = client.send_publish(publish);
     client.recv_where("a refusal", |packet| match packet {
-        Packet::Ack { id: of, code: 0x97, props, .. } if *of == id => {
+        Packet::Ack { id: acked_id, code: 0x97, props, .. } if *acked_id == id => {
             Some(wire::text(props, prop::REASON_STRING).map(str::to_owned))
         }
         _ => None,
@@ -126,7 +126,7 @@ fn reason_string(client: &mut Client, publish: Publish) -> Option<String> {
 }
 
 #[test]
-fn a_refusal_names_the_limit_that_decided() {
+fn a_refusal_names_the_exceeded_limit() {
     for (limit, setting) in [
         ("session.queue_messages=1", "session.queue_messages"),
         ("session.queue_bytes=1KiB", "session.queue_bytes"),
@@ -134,7 +134,7 @@ fn a_refusal_names_the_limit_that_decided() {
         ("limits.retained_bytes=1KiB", "limits.retained_bytes"),
     ] {
         let broker = Broker::with(&[limit, "session.queue_overflow=refuse"]);
-        away(&broker, "reader", 1);
+        offline_subscriber(&broker, "reader", 1);
         let mut publisher = broker.v5("p");
         publisher.publish("t", "fills a queue of one", 1);
         let large = || Publish::new("t", "x".repeat(2_000)).retain();
@@ -151,9 +151,9 @@ fn a_refusal_names_the_limit_that_decided() {
 }
 
 #[test]
-fn a_will_reaches_all_who_have_room() {
+fn a_full_queue_does_not_keep_a_will_from_other_subscribers() {
     let broker = Broker::with(&["session.queue_messages=1", "session.queue_overflow=refuse"]);
-    away(&broker, "reader", 1);
+    offline_subscriber(&broker, "reader", 1);
     broker.v5("p").publish("t", "fills the queue", 1);
     let mut watcher = broker.v5("watcher");
     watcher.subscribe("t", 1);
@@ -162,34 +162,34 @@ fn a_will_reaches_all_who_have_room() {
 }
 
 #[test]
-fn the_limits_of_today_hold_for_those_who_are_away() {
+fn changed_queue_limits_apply_to_offline_sessions() {
     let config = |session: &str| {
         format!("[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\nanonymous = true\n\n[session]\n{session}\n")
     };
     for before in ["queue_messages = 1000", "queue_messages = 10\nqueue_overflow = \"refuse\""] {
         let mut broker = Broker::configured(&config(before), &[]);
-        let reader = away(&broker, "reader", 1);
+        let reader = offline_subscriber(&broker, "reader", 1);
         broker.configure(&config("queue_messages = 10"));
         broker.restart();
-        assert_eq!(pour(&mut broker.v5("p"), "t", 0..200).len(), 200, "{before}");
-        assert_eq!(texts(&mut reader.open(&broker)).len(), 10, "{before}");
+        assert_eq!(publish_numbers(&mut broker.v5("p"), "t", 0..200).len(), 200, "{before}");
+        assert_eq!(read_payloads(&mut reader.open(&broker)).len(), 10, "{before}");
     }
 }
 
 #[test]
-fn expired_messages_keep_no_place() {
-    for (policy, lasting) in [("drop_oldest", 5), ("drop_newest", 0), ("refuse", 0)] {
+fn expired_messages_do_not_count_against_the_queue_limit() {
+    for (policy, unexpiring) in [("drop_oldest", 5), ("drop_newest", 0), ("refuse", 0)] {
         let broker = Broker::with(&["session.queue_messages=10", &format!("session.queue_overflow={policy}")]);
-        let reader = away(&broker, "reader", 1);
+        let reader = offline_subscriber(&broker, "reader", 1);
         let mut publisher = broker.v5("p");
-        pour(&mut publisher, "t", 0..lasting);
-        for _ in lasting..10 {
+        publish_numbers(&mut publisher, "t", 0..unexpiring);
+        for _ in unexpiring..10 {
             publisher.publish_as(expiring("short-lived"));
         }
-        std::thread::sleep(EXPIRY);
-        assert_eq!(pour(&mut publisher, "t", lasting..10).len(), 10 - lasting, "{policy}");
+        std::thread::sleep(EXPIRY_WAIT);
+        assert_eq!(publish_numbers(&mut publisher, "t", unexpiring..10).len(), 10 - unexpiring, "{policy}");
         let all: Vec<String> = (0..10).map(|n| n.to_string()).collect();
-        assert_eq!(texts(&mut reader.open(&broker)), all, "{policy}");
+        assert_eq!(read_payloads(&mut reader.open(&broker)), all, "{policy}");
     }
 }
 
@@ -206,7 +206,7 @@ fn a_transient_client_is_disconnected_rather_than_left_without_a_message() {
 }
 
 #[test]
-fn messages_of_qos_0_stay_behind_those_that_wait() {
+fn qos_0_does_not_overtake_queued_qos_0() {
     let broker = Broker::with(&["session.queue_qos0=true"]);
     let connect = Connect::v5("reader").persistent();
     let mut reader = connect.open(&broker);
@@ -220,10 +220,10 @@ fn messages_of_qos_0_stay_behind_those_that_wait() {
     }
     publisher.publish("first", "c", 1);
     let mut reader = connect.receive_maximum(1).manual().open(&broker);
-    let in_hand = reader.expect_payload("a");
+    let in_flight = reader.expect_payload("a");
     publisher.publish("t", "3", 0);
     publisher.ping();
-    reader.ack(PUBACK, in_hand.id);
+    reader.ack(PUBACK, in_flight.id);
     let mut order = Vec::new();
     while order.len() < 6 {
         let message = reader.expect_publish();
@@ -236,7 +236,7 @@ fn messages_of_qos_0_stay_behind_those_that_wait() {
 }
 
 #[test]
-fn packets_of_one_segment_act_in_their_order() {
+fn packets_in_one_segment_are_processed_in_order() {
     let broker = Broker::start();
     let mut client = broker.v5("c");
     client.publish("t", "before", 1);
@@ -245,7 +245,7 @@ fn packets_of_one_segment_act_in_their_order() {
     segment.extend(crate::support::hex("a2 06 0003 00 0001 74"));
     segment.extend(Publish::new("t", "unsubscribed").qos(1).id(4).encode(5));
     client.send(&segment);
-    assert_eq!(texts(&mut client), ["subscribed"]);
+    assert_eq!(read_payloads(&mut client), ["subscribed"]);
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn retained_messages_wait_for_room_in_a_small_queue() {
     for window in [3, 100] {
         let mut reader = Connect::v5("reader").expiry(60).receive_maximum(window).open(&broker);
         reader.subscribe("t/#", 1);
-        assert_eq!(texts(&mut reader).len(), 100, "{window} at a time");
+        assert_eq!(read_payloads(&mut reader).len(), 100, "{window} at a time");
         reader.disconnect();
     }
 }
@@ -277,7 +277,7 @@ fn retained_messages_may_not_grow_beyond_their_limit() {
 }
 
 #[test]
-fn a_half_sent_message_keeps_its_identifier_from_all_others() {
+fn an_in_flight_identifier_is_not_reused_after_wraparound() {
     let broker = Broker::with(&["session.queue_messages=10"]);
     let connect = Connect::v5("reader").persistent().manual();
     let mut reader = connect.open(&broker);
@@ -286,14 +286,15 @@ fn a_half_sent_message_keeps_its_identifier_from_all_others() {
     publisher.publish("t", "first", 2);
     let first = reader.expect_payload("first");
     reader.rst();
-    // All identifiers go by once.
+    // Publish enough messages for the packet identifiers to wrap around.
     for start in (0..65_600).step_by(400) {
-        pour(&mut publisher, "t", start..start + 400);
+        publish_numbers(&mut publisher, "t", start..start + 400);
     }
     let mut reader = connect.open(&broker);
     let again = reader.expect_payload("first");
     assert_eq!((again.id, again.dup), (first.id, true));
-    // Until the exchange is over, another message with its identifier would be taken for a repetition [MQTT-4.3.3-10].
+    // Until the flow completes, the client would treat another message with this identifier as a duplicate
+    // [MQTT-4.3.3-10].
     let mut last = String::new();
     while let Read::Packet(Packet::Publish(other)) = reader.read_packet(ms(400)) {
         assert_ne!(other.id, first.id);
@@ -308,18 +309,18 @@ fn a_half_sent_message_keeps_its_identifier_from_all_others() {
 }
 
 #[test]
-fn copies_that_a_subscription_lowers_to_qos_0_keep_the_limit_and_their_order() {
+fn messages_downgraded_to_qos_0_respect_the_queue_limit_and_order() {
     let broker =
         Broker::with(&["session.queue_messages=10", "session.queue_overflow=refuse", "session.queue_qos0=true"]);
-    let connect = away(&broker, "reader", 0);
-    assert_eq!(pour(&mut broker.v5("p"), "t", 0..50).len(), 50, "QoS 0 is never refused");
-    assert_eq!(texts(&mut connect.open(&broker)).len(), 10);
+    let connect = offline_subscriber(&broker, "reader", 0);
+    assert_eq!(publish_numbers(&mut broker.v5("p"), "t", 0..50).len(), 50, "QoS 0 is never refused");
+    assert_eq!(read_payloads(&mut connect.open(&broker)).len(), 10);
 
     let broker = Broker::with(&["session.queue_qos0=true"]);
-    let (connect, mut publisher) = (away(&broker, "reader", 0), broker.v5("p"));
+    let (connect, mut publisher) = (offline_subscriber(&broker, "reader", 0), broker.v5("p"));
     let mut all: Vec<String> =
-        (0..6).flat_map(|part| pour(&mut publisher, "t", part * 500..part * 500 + 500)).collect();
+        (0..6).flat_map(|part| publish_numbers(&mut publisher, "t", part * 500..part * 500 + 500)).collect();
     let mut reader = connect.open(&broker);
-    all.extend(pour(&mut publisher, "t", 3_000..3_010));
-    assert!(texts(&mut reader) == all);
+    all.extend(publish_numbers(&mut publisher, "t", 3_000..3_010));
+    assert!(read_payloads(&mut reader) == all);
 }

@@ -1,5 +1,5 @@
-//! Each limit of `[limits]` and of a listener: what happens at it, in v5 and before. What is refused is counted, what
-//! is below the limit is not touched.
+//! The limits in `[limits]` and of listeners: how the broker enforces each for v5 and older clients, and that clients
+//! below a limit are unaffected.
 
 use crate::support::broker::free_port;
 use crate::support::secrets::password_line;
@@ -8,13 +8,13 @@ use crate::support::{
 };
 use std::time::Instant;
 
-const MAIN: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 
-/// A broker with the users `ann` and `bob`. `more` is added behind its listener.
+/// Starts a broker with the users `ann` and `bob`, and appends `extra` to its configuration.
 #[track_caller]
-fn with_users(more: &str) -> Broker {
+fn start_with_users(extra: &str) -> Broker {
     let users = password_line("ann", "pw") + &password_line("bob", "pw");
-    let config = format!("{MAIN}[auth]\npassword_file = \"{{folder}}/passwords\"\n{more}");
+    let config = format!("{MAIN_LISTENER}[auth]\npassword_file = \"{{folder}}/passwords\"\n{extra}");
     Broker::configured(&config, &[("passwords", &users)])
 }
 
@@ -22,14 +22,14 @@ fn connect_as(version: u8, user: &str, id: &str) -> Connect {
     Connect::of(version, id).user(user, Some(b"pw"))
 }
 
-/// The connection is closed without an answer.
+/// Expects the broker to close the connection without a response.
 #[track_caller]
 fn expect_refused(mut client: Client) {
     client.try_send(&Connect::v5("late").encode());
     assert_eq!(client.expect_closed(), []);
 }
 
-/// The connection is closed, because there are too many.
+/// Expects the broker to close the connection because a connection limit is reached.
 #[track_caller]
 fn expect_too_many(stream: Stream) {
     let (mut client, code) = Connect::v5("late").open_any_over(stream);
@@ -37,46 +37,46 @@ fn expect_too_many(stream: Stream) {
     client.expect_closed();
 }
 
-/// As a phone does whose network changes: the broker still has its old connection.
+/// Models a phone that changes networks while the broker still holds its old connection.
 #[test]
-fn a_client_that_comes_back_takes_over_its_place() {
+fn a_takeover_is_allowed_at_the_connection_limit() {
     for limit in [
         "max_connections = 3",
         "[limits]\nmax_connections = 3",
         "[limits]\nconnections_per_address = 3",
         "[limits]\nconnections_per_user = 3",
     ] {
-        let config = format!("{MAIN}{limit}\n[auth]\npassword_file = \"{{folder}}/passwords\"\n");
+        let config = format!("{MAIN_LISTENER}{limit}\n[auth]\npassword_file = \"{{folder}}/passwords\"\n");
         let broker = Broker::configured(&config, &[("passwords", &password_line("ann", "pw"))]);
-        let enter = |id: &str| connect_as(V5, "ann", id).open_any(&broker);
+        let try_connect = |id: &str| connect_as(V5, "ann", id).open_any(&broker);
         let _held = ["0", "1", "2"].map(|id| connect_as(V5, "ann", id).open(&broker));
-        let (mut again, code) = enter("0");
+        let (mut again, code) = try_connect("0");
         assert_eq!(code, 0, "{limit}");
-        assert!(enter("3").1 >= 0x80, "{limit}: a fourth client");
+        assert!(try_connect("3").1 >= 0x80, "{limit}: a fourth client");
         again.ping();
     }
 }
 
 #[test]
-fn the_limit_on_open_files_leaves_some_for_administrators() {
+fn file_descriptors_are_reserved_for_administration() {
     let broker = Broker::start();
     let limit =
         std::process::Command::new("prlimit").args(["--nofile=400", "--pid", &broker.pid().to_string()]).status();
     assert!(limit.unwrap().success());
     broker.reload();
     let mut held = Vec::new();
-    wait_until("no more are let in", secs(20), || {
+    wait_until("connections are refused", secs(20), || {
         held.extend(Connect::v5(&held.len().to_string()).try_open(broker.port(), secs(5)));
         broker.log().contains("limit on open files")
     });
     assert!((250..=400).contains(&held.len()), "{}", held.len());
-    // A reload reads files and answers over a socket.
+    // A reload needs file descriptors of its own, so it must still work.
     broker.reload();
     held.iter_mut().for_each(Client::ping);
 }
 
 #[test]
-fn connections_of_the_node() {
+fn connections_are_limited_per_node() {
     let broker = Broker::with(&["limits.max_connections=2"]);
     let mut first = broker.v5("1");
     let second = broker.v5("2");
@@ -91,10 +91,10 @@ fn connections_of_the_node() {
 }
 
 #[test]
-fn connections_of_a_listener() {
+fn connection_count_and_rate_are_limited_per_listener() {
     let (port, slow) = (free_port(), free_port());
     let config = format!(
-        "{MAIN}anonymous = true\n[listeners.small]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+        "{MAIN_LISTENER}anonymous = true\n[listeners.small]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
          max_connections = 1\n[listeners.slow]\naddress = \"127.0.0.1:{slow}\"\nanonymous = true\nconnection_rate = 1\n"
     );
     let broker = Broker::configured(&config, &[]);
@@ -109,30 +109,32 @@ fn connections_of_a_listener() {
         refused += usize::from(Connect::v5(&format!("r{n}")).try_open(slow, secs(5)).is_none());
     }
     assert!(refused >= 1, "five at once");
-    wait_until("its time comes again", secs(10), || Connect::v5("later").try_open(slow, secs(5)).is_some());
+    wait_until("the rate limit allows a connection", secs(10), || {
+        Connect::v5("later").try_open(slow, secs(5)).is_some()
+    });
     broker.v5("end").ping();
 }
 
 #[test]
-fn connections_without_connect() {
+fn half_open_connections_are_limited() {
     let broker = Broker::with(&["limits.half_open=3", "limits.connect_timeout=1h"]);
     let mut silent = Vec::new();
-    wait_until("the places are taken", secs(10), || {
+    wait_until("the half-open limit is reached", secs(10), || {
         let mut one = broker.socket();
         let refused = one.read_packet(ms(100)) == Read::Closed;
         silent.push(one);
         refused
     });
-    assert!(silent.len() >= 4, "{} let in", silent.len());
+    assert!(silent.len() >= 4, "{} accepted", silent.len());
     expect_refused(broker.socket_for(V5));
     silent.clear();
     wait_until("there is room", secs(10), || Connect::v5("c").try_open(broker.port(), secs(5)).is_some());
 }
 
 #[test]
-fn connections_of_an_address_from_the_proxy_header() {
+fn the_limit_per_address_uses_the_proxy_header() {
     let config = format!(
-        "{MAIN}anonymous = true\nproxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n\
+        "{MAIN_LISTENER}anonymous = true\nproxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n\
          [limits]\nconnections_per_address = 2\n"
     );
     let broker = Broker::configured(&config, &[]);
@@ -155,19 +157,21 @@ fn connections_of_an_address_from_the_proxy_header() {
 }
 
 #[test]
-fn connections_of_one_address_in_a_second() {
+fn the_connection_rate_is_limited_per_address() {
     let broker = Broker::with(&["limits.connect_rate_per_address=3"]);
     let mut refused = 0;
     for n in 0..12 {
         refused += usize::from(Connect::v5(&n.to_string()).try_open(broker.port(), secs(5)).is_none());
     }
     assert!(refused >= 1);
-    wait_until("its time comes again", secs(10), || Connect::v5("c").try_open(broker.port(), secs(5)).is_some());
+    wait_until("the rate limit allows a connection", secs(10), || {
+        Connect::v5("c").try_open(broker.port(), secs(5)).is_some()
+    });
 }
 
 #[test]
-fn connections_of_a_user() {
-    let broker = with_users("[limits]\nconnections_per_user = 2\n");
+fn connections_are_limited_per_user() {
+    let broker = start_with_users("[limits]\nconnections_per_user = 2\n");
     let mut first = connect_as(V5, "ann", "1").open(&broker);
     let mut second = connect_as(V311, "ann", "2").open(&broker);
     for version in [V5, V311] {
@@ -182,23 +186,22 @@ fn connections_of_a_user() {
     first.ping();
 }
 
-/// Publishes more than a rate of ten messages or a KiB a second allows. Returns whether no message was lost and it took
-/// long enough.
+/// Publishes faster than the configured rate limit, and asserts that the messages are delayed but not lost.
 #[track_caller]
-fn throttled(broker: &Broker, mut publishers: Vec<Client>, payload: &str) {
+fn assert_throttled(broker: &Broker, mut publishers: Vec<Client>, payload: &str) {
     let mut watcher = match broker.log().contains("anonymous=false") {
         true => connect_as(V5, "bob", "watcher").open(broker),
         false => broker.v5("watcher"),
     };
     watcher.subscribe("t", 1);
     let start = Instant::now();
-    const EACH: usize = 16;
-    for n in 0..EACH {
+    const MESSAGES_PER_PUBLISHER: usize = 16;
+    for n in 0..MESSAGES_PER_PUBLISHER {
         for publisher in &mut publishers {
             publisher.send_publish(Publish::new("t", format!("{n}{payload}")).qos(1));
         }
     }
-    for _ in 0..EACH * publishers.len() {
+    for _ in 0..MESSAGES_PER_PUBLISHER * publishers.len() {
         watcher.expect_publish();
     }
     publishers.iter_mut().for_each(Client::ping);
@@ -207,42 +210,42 @@ fn throttled(broker: &Broker, mut publishers: Vec<Client>, payload: &str) {
 }
 
 #[test]
-fn publishing_of_a_client_is_slowed_down() {
+fn publishing_is_throttled_per_client() {
     let payload = "x".repeat(200);
     for setting in ["limits.publish_rate=10", "limits.publish_bytes=2KiB"] {
         let broker = Broker::with(&[setting]);
         for version in VERSIONS {
             let publisher = broker.client(version, "p");
-            throttled(&broker, vec![publisher], &payload);
+            assert_throttled(&broker, vec![publisher], &payload);
         }
     }
 }
 
 #[test]
-fn publishing_of_a_user_is_slowed_down_over_all_its_clients() {
+fn publishing_is_throttled_per_user_across_its_clients() {
     let payload = "x".repeat(200);
     for setting in ["user_publish_rate = 20", "user_publish_bytes = \"4KiB\""] {
-        let broker = with_users(&format!("[limits]\n{setting}\n"));
+        let broker = start_with_users(&format!("[limits]\n{setting}\n"));
         let publishers = vec![connect_as(V5, "ann", "1").open(&broker), connect_as(V311, "ann", "2").open(&broker)];
-        throttled(&broker, publishers, &payload);
+        assert_throttled(&broker, publishers, &payload);
     }
 }
 
 #[test]
 fn a_rate_set_by_a_reload_applies_to_connected_users() {
-    let config = |more: &str| format!("{MAIN}[auth]\npassword_file = \"{{folder}}/passwords\"\n{more}");
-    let broker = with_users("");
+    let config = |extra: &str| format!("{MAIN_LISTENER}[auth]\npassword_file = \"{{folder}}/passwords\"\n{extra}");
+    let broker = start_with_users("");
     let publishers = vec![connect_as(V5, "ann", "1").open(&broker), connect_as(V311, "ann", "2").open(&broker)];
     broker.configure(&config("[limits]\nuser_publish_rate = 20\n"));
     broker.reload();
-    throttled(&broker, publishers, "x");
+    assert_throttled(&broker, publishers, "x");
 }
 
 #[test]
 fn clients_that_publish_too_much_can_be_disconnected() {
     let port = free_port();
     let config = format!(
-        "{MAIN}anonymous = true\n[listeners.slow]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+        "{MAIN_LISTENER}anonymous = true\n[listeners.slow]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
          publish_rate = 5\n[limits]\nrate_policy = \"disconnect\"\n"
     );
     let broker = Broker::configured(&config, &[]);
@@ -262,19 +265,20 @@ fn clients_that_publish_too_much_can_be_disconnected() {
 }
 
 #[test]
-fn the_size_of_a_will() {
+fn the_size_of_a_will_is_limited() {
     let broker = Broker::with(&["limits.max_will_size=100B"]);
     for (version, code) in [(V5, 0x95), (V311, 3)] {
-        let with = |length: usize| Connect::of(version, "c").will(Will::new("0123456789", "x".repeat(length)));
-        with(90).open(&broker).disconnect();
-        let (mut client, found) = with(91).open_any(&broker);
+        let connect_with_will =
+            |length: usize| Connect::of(version, "c").will(Will::new("0123456789", "x".repeat(length)));
+        connect_with_will(90).open(&broker).disconnect();
+        let (mut client, found) = connect_with_will(91).open_any(&broker);
         assert!(found == code || (version == V311 && found > 0), "{found:#x}");
         client.expect_closed();
     }
 }
 
 #[test]
-fn the_topic_and_the_retaining_of_a_will() {
+fn topic_and_retained_limits_apply_to_wills() {
     let broker = Broker::with(&["mqtt.max_topic_levels=3", "limits.retained_messages=1", "sys.interval=off"]);
     for (version, code) in [(V5, 0x90), (V311, 5)] {
         let (_, found) = Connect::of(version, "c").will(Will::new("a/b/c/d", "x")).open_any(&broker);
@@ -288,18 +292,18 @@ fn the_topic_and_the_retaining_of_a_will() {
         drop(Connect::v5("leaver").will(will).open(&broker));
         watcher.expect_payload("x");
     }
-    // The second message may not be counted yet when the third arrives, so the last one is sent much later.
+    // The retained count may lag behind by a message, so check only the last will.
     watcher.subscribe("will/3", 1);
     watcher.expect_nothing();
 }
 
 #[test]
-fn subscriptions_of_a_client_and_of_all() {
+fn subscriptions_are_limited_per_client_and_in_total() {
     let broker = Broker::with(&["mqtt.max_subscriptions=3", "limits.max_subscriptions_total=5"]);
     for (version, refused) in [(V5, 0x97), (V311, 0x80)] {
         let mut one = broker.client(version, "one");
         assert_eq!(one.subscribe_many(&[("a", 0), ("b", 0), ("c", 0), ("d", 0)], &[]), [0, 0, 0, refused]);
-        assert_eq!(one.subscribe("a", 1), 1, "one that is there already may change");
+        assert_eq!(one.subscribe("a", 1), 1, "an existing subscription may be replaced");
         let mut two = broker.client(version, "two");
         assert_eq!(two.subscribe_many(&[("a", 0), ("b", 0), ("c", 0)], &[]), [0, 0, refused]);
         one.unsubscribe("a");
@@ -310,7 +314,7 @@ fn subscriptions_of_a_client_and_of_all() {
 }
 
 #[test]
-fn retained_messages_and_their_bytes() {
+fn retained_messages_are_limited_by_count_and_bytes() {
     let size = "x".repeat(300);
     for (setting, room) in [("limits.retained_messages=3", 3), ("limits.retained_bytes=1KiB", 2)] {
         let broker = Broker::with(&[setting, "sys.interval=off"]);
@@ -318,10 +322,10 @@ fn retained_messages_and_their_bytes() {
         let stored = (0..10).take_while(|n| client.retain(&format!("t/{n}"), &size, 1) < 0x80).count();
         assert_eq!(stored, room, "{setting}");
         assert_eq!(client.retain("t/more", &size, 1), 0x97);
-        assert_eq!(client.retain("t/0", size.to_uppercase(), 1), 0, "a topic that has one may have another");
+        assert_eq!(client.retain("t/0", size.to_uppercase(), 1), 0, "an existing retained message may be replaced");
         let mut old = broker.v311("old");
         old.send_publish(Publish::new("t/more", &size).qos(1).retain());
-        assert_eq!(old.expect_closed(), [], "before v5 there are no words for it");
+        assert_eq!(old.expect_closed(), [], "older versions have no reason code");
         client.retain("t/1", "", 1);
         client.retain("t/2", "", 1);
         wait_until("there is room", secs(10), || client.retain("t/more", "x", 1) == 0);
@@ -331,7 +335,7 @@ fn retained_messages_and_their_bytes() {
 }
 
 #[test]
-fn queued_messages_and_their_bytes_over_all_sessions() {
+fn queued_messages_are_limited_by_total_count_and_bytes() {
     let size = "x".repeat(300);
     for setting in ["limits.queued_messages_total=6", "limits.queued_bytes_total=2KiB"] {
         let broker = Broker::with(&[setting]);
@@ -341,17 +345,17 @@ fn queued_messages_and_their_bytes_over_all_sessions() {
             session.disconnect();
         }
         let mut client = broker.v5("c");
-        let taken = (0..20).take_while(|_| client.publish("t", &size, 1) < 0x80).count();
-        assert!((2..=4).contains(&taken), "{setting}: {taken}");
+        let accepted = (0..20).take_while(|_| client.publish("t", &size, 1) < 0x80).count();
+        assert!((2..=4).contains(&accepted), "{setting}: {accepted}");
         assert_eq!(client.publish("t", &size, 2), 0x97);
-        assert_eq!(client.publish("elsewhere", &size, 1), 0x10, "nobody would have to keep it");
+        assert_eq!(client.publish("elsewhere", &size, 1), 0x10, "this message needs no queue");
         let mut old = broker.v311("old");
         old.send_publish(Publish::new("t", &size).qos(1));
         assert_eq!(old.expect_closed(), []);
         // Reading the queued messages makes room.
         for id in ["s1", "s2"] {
             let mut session = Connect::v5(id).persistent().open(&broker);
-            for _ in 0..taken {
+            for _ in 0..accepted {
                 session.expect_payload(&size);
             }
             session.expect_nothing();
@@ -362,13 +366,12 @@ fn queued_messages_and_their_bytes_over_all_sessions() {
 }
 
 #[test]
-fn above_the_memory_mark_new_work_is_rejected() {
-    let broker = Broker::configured(&format!("{MAIN}anonymous = true\n"), &[]);
+fn new_work_is_rejected_above_the_memory_watermark() {
+    let broker = Broker::configured(&format!("{MAIN_LISTENER}anonymous = true\n"), &[]);
     let mut client = broker.v5("c");
     assert_eq!((client.subscribe("a", 1), client.retain("r/old", "x", 1)), (1, 0));
-    let config = format!("{MAIN}anonymous = true\n[limits]\nmemory_mark = \"16MiB\"\n");
-    // The cache of the store alone is larger than this limit once it is used. With a smaller process nothing can be
-    // tested.
+    let config = format!("{MAIN_LISTENER}anonymous = true\n[limits]\nmemory_mark = \"16MiB\"\n");
+    // The test needs a process larger than this watermark, which the store's cache alone exceeds once it is in use.
     if broker.resident_kib() < 17 * 1024 {
         return println!("the process is below the smallest mark");
     }
@@ -382,21 +385,21 @@ fn above_the_memory_mark_new_work_is_rejected() {
     assert_eq!((client.retain("r/new", "x", 1), client.retain("r/old", "y", 1)), (0x97, 0));
     client.publish("a", "goes on", 1);
     client.expect_payload("goes on");
-    broker.configure(&format!("{MAIN}anonymous = true\n"));
+    broker.configure(&format!("{MAIN_LISTENER}anonymous = true\n"));
     broker.reload();
     broker.wait_log(&["memory is below limits.memory_high_watermark again"]);
     broker.v5("new").ping();
 }
 
 #[test]
-fn below_the_disk_mark_nothing_more_is_stored() {
-    let broker = Broker::configured(&format!("{MAIN}anonymous = true\n"), &[]);
+fn nothing_is_stored_below_the_disk_watermark() {
+    let broker = Broker::configured(&format!("{MAIN_LISTENER}anonymous = true\n"), &[]);
     let mut session = Connect::v5("s").persistent().open(&broker);
     session.subscribe("t", 1);
     session.disconnect();
     let mut client = broker.v5("c");
     assert_eq!(client.publish("t", "kept", 1), 0);
-    broker.configure(&format!("{MAIN}anonymous = true\n[limits]\ndisk_mark = \"1024TiB\"\n"));
+    broker.configure(&format!("{MAIN_LISTENER}anonymous = true\n[limits]\ndisk_mark = \"1024TiB\"\n"));
     broker.reload();
     broker.wait_log(&["WARN", "free space is below limits.disk_low_watermark"]);
     assert_eq!(client.publish("t", "too late", 1), 0x97);
@@ -414,27 +417,27 @@ fn below_the_disk_mark_nothing_more_is_stored() {
 fn repeated_takeovers_are_stopped() {
     let broker = Broker::with(&["limits.takeovers_per_minute=3"]);
     let mut last = broker.v5("one");
-    let mut taken = 0;
+    let mut accepted = 0;
     for version in [V311, V5, V311, V5, V311, V5] {
         let (client, code) = Connect::of(version, "one").open_any(&broker);
         if code != 0 {
             assert_eq!(code, Connect::CLOSED);
             continue;
         }
-        taken += 1;
+        accepted += 1;
         last = client;
     }
-    assert_eq!(taken, 3);
+    assert_eq!(accepted, 3);
     last.ping();
     broker.wait_log(&["WARN", "two clients use the same client ID", "client=\"one\""]);
     broker.v5("another").ping();
 }
 
 #[test]
-fn what_a_listener_overrides() {
+fn a_listener_can_override_global_limits() {
     let port = free_port();
     let config = format!(
-        "{MAIN}anonymous = true\n[listeners.small]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+        "{MAIN_LISTENER}anonymous = true\n[listeners.small]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
          max_packet_size = \"1KiB\"\nmax_inflight = 2\nmax_subscriptions = 1\nmax_topic_levels = 2\n"
     );
     let broker = Broker::configured(&config, &[]);

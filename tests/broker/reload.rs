@@ -1,4 +1,4 @@
-//! SIGHUP: the configuration read again, and put in force whole or not at all.
+//! Reloading the configuration on SIGHUP. A reload applies either completely or not at all.
 
 use crate::support::broker::free_port;
 use crate::support::secrets::{Authority, password_line, scram_line};
@@ -6,11 +6,11 @@ use crate::support::{Broker, Client, Connect, Publish, Read, Stream, V5, V311, W
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 
-const MAIN: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 
-/// A second listener on this port.
-fn second(port: u16, more: &str) -> String {
-    format!("{MAIN}[listeners.second]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n{more}")
+/// Returns a configuration with a second listener on `port`, followed by `extra`.
+fn config_with_second_listener(port: u16, extra: &str) -> String {
+    format!("{MAIN_LISTENER}[listeners.second]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n{extra}")
 }
 
 fn is_open(port: u16) -> bool {
@@ -19,7 +19,7 @@ fn is_open(port: u16) -> bool {
 
 #[test]
 fn a_reload_without_changes_has_no_effect() {
-    let mut broker = Broker::configured(MAIN, &[]);
+    let mut broker = Broker::configured(MAIN_LISTENER, &[]);
     let mut client = Connect::v5("c").persistent().will(Will::new("will", "w")).open(&broker);
     client.subscribe("t", 1);
     for _ in 0..3 {
@@ -33,9 +33,10 @@ fn a_reload_without_changes_has_no_effect() {
 }
 
 #[test]
-fn changed_files_are_named() {
-    let config =
-        format!("{MAIN}[auth]\npassword_file = \"{{folder}}/passwords\"\n[access]\nrules = \"{{folder}}/rules\"\n");
+fn a_reload_logs_which_files_changed() {
+    let config = format!(
+        "{MAIN_LISTENER}[auth]\npassword_file = \"{{folder}}/passwords\"\n[access]\nrules = \"{{folder}}/rules\"\n"
+    );
     let (users, rules) = (password_line("ann", "pw"), "allow everyone to all on #\n");
     let broker = Broker::configured(&config, &[("passwords", &users), ("rules", rules)]);
     broker.write("rules", "allow everyone to all on a/#\n");
@@ -48,7 +49,7 @@ fn changed_files_are_named() {
 #[test]
 fn a_signal_during_the_start_is_handled() {
     for _ in 0..5 {
-        let mut broker = Broker::configured(MAIN, &[]);
+        let mut broker = Broker::configured(MAIN_LISTENER, &[]);
         broker.reload();
         assert!(broker.is_running());
         broker.v5("c").ping();
@@ -59,37 +60,37 @@ fn a_signal_during_the_start_is_handled() {
 fn a_file_with_mistakes_changes_nothing_at_all() {
     let port = free_port();
     let rules = "allow everyone to all on #\n";
-    let config = |more: &str| {
+    let config = |extra: &str| {
         format!(
-            "{MAIN}{more}[auth]\npassword_file = \"{{folder}}/passwords\"\n[access]\nrules = \"{{folder}}/rules\"\n"
+            "{MAIN_LISTENER}{extra}[auth]\npassword_file = \"{{folder}}/passwords\"\n[access]\nrules = \"{{folder}}/rules\"\n"
         )
     };
     let users = password_line("ann", "pw");
     let broker = Broker::configured(&config(""), &[("passwords", &users), ("rules", rules)]);
     let mut ann = Connect::v5("ann").user("ann", Some(b"pw")).open(&broker);
     let added = format!("[listeners.second]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n");
-    let refused = |what: &str, parts: &[&str]| {
+    let assert_reload_refused = |case: &str, parts: &[&str]| {
         let line = broker.reload();
-        assert!(line.contains("not reloaded"), "{what}: {line}");
+        assert!(line.contains("not reloaded"), "{case}: {line}");
         for part in parts {
-            assert!(broker.log().contains(part), "{what}: {part:?} in {}", broker.log());
+            assert!(broker.log().contains(part), "{case}: {part:?} in {}", broker.log());
         }
-        assert!(!is_open(port), "{what}: a listener of a bad file");
+        assert!(!is_open(port), "{case}: a listener of a bad file");
     };
     // An unknown key next to a valid new listener, an invalid file, and no file.
     broker.configure(&(config(&added) + "ruels = \"x\"\n"));
-    refused("unknown key", &["ruels"]);
+    assert_reload_refused("unknown key", &["ruels"]);
     broker.configure("[listeners.main\n");
-    refused("broken", &["nightjar.toml"]);
+    assert_reload_refused("broken", &["nightjar.toml"]);
     std::fs::remove_file(broker.config_path()).unwrap();
-    refused("gone", &["nightjar.toml"]);
+    assert_reload_refused("gone", &["nightjar.toml"]);
     // Valid settings that name invalid files.
     broker.configure(&config(&added));
     broker.write("passwords", "ann:$7$broken\n");
-    refused("passwords", &["passwords:1"]);
+    assert_reload_refused("passwords", &["passwords:1"]);
     broker.write("passwords", &users);
     broker.write("rules", "allow everyone to all on #\ndeny nobody to breathe\n");
-    refused("rules", &["rules:2"]);
+    assert_reload_refused("rules", &["rules:2"]);
     // An address in use.
     broker.write("rules", "deny everyone to publish on #\n");
     let taken = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
@@ -97,7 +98,7 @@ fn a_file_with_mistakes_changes_nothing_at_all() {
     broker.configure(&config(&format!(
         "{added}[listeners.third]\naddress = \"127.0.0.1:{address}\"\nanonymous = true\n"
     )));
-    refused("address", &["third"]);
+    assert_reload_refused("address", &["third"]);
     assert_eq!(ann.publish("t", "x", 1), 0x10, "the rules are as they were");
     // After the last mistake is corrected, all changes apply.
     broker.configure(&config(&added));
@@ -109,14 +110,14 @@ fn a_file_with_mistakes_changes_nothing_at_all() {
 #[test]
 fn listeners_are_added_changed_and_removed_without_disconnects() {
     let (port, other) = (free_port(), free_port());
-    let broker = Broker::configured(MAIN, &[]);
+    let broker = Broker::configured(MAIN_LISTENER, &[]);
     let mut main = broker.v5("main");
     assert!(!is_open(port));
-    broker.configure(&second(port, ""));
+    broker.configure(&config_with_second_listener(port, ""));
     assert!(broker.reload().contains("listeners"));
     let mut early = Connect::v5("early").open_over(Stream::tcp(port));
-    // Its settings change: the announced limits and the accepted clients.
-    broker.configure(&second(port, "max_packet_size = \"2KiB\"\nprotocols = [\"mqtt\"]\n"));
+    // Change the listener's packet size and protocols. Only new connections are affected.
+    broker.configure(&config_with_second_listener(port, "max_packet_size = \"2KiB\"\nprotocols = [\"mqtt\"]\n"));
     broker.reload();
     let mut late_client = Connect::v5("late").open_over(Stream::tcp(port));
     let large = "x".repeat(4_000);
@@ -125,13 +126,13 @@ fn listeners_are_added_changed_and_removed_without_disconnects() {
     late_client.send_publish(Publish::new("t", &large));
     late_client.expect_disconnect(&[0x95]);
     assert!(Stream::tcp(port).upgrade("/", "").1.starts_with("HTTP/1.1 400"));
-    // Its address changes.
-    broker.configure(&second(other, ""));
+    // Change the listener's address.
+    broker.configure(&config_with_second_listener(other, ""));
     broker.reload();
     wait_until("the old address is closed", WAIT_TIMEOUT, || !is_open(port));
     let mut moved = Connect::v5("moved").open_over(Stream::tcp(other));
     early.ping();
-    broker.configure(MAIN);
+    broker.configure(MAIN_LISTENER);
     broker.reload();
     wait_until("the listener is gone", WAIT_TIMEOUT, || !is_open(other));
     for client in [&mut main, &mut early, &mut moved] {
@@ -141,10 +142,10 @@ fn listeners_are_added_changed_and_removed_without_disconnects() {
 }
 
 #[test]
-fn clients_of_a_listener_that_is_gone_stay_as_long_as_another_would_let_them_in() {
-    let broker = Broker::configured(PASSWORDS, &[("passwords", &password_line("ann", "pw"))]);
+fn clients_of_a_removed_listener_stay_while_another_listener_would_accept_them() {
+    let broker = Broker::configured(PASSWORD_CONFIG, &[("passwords", &password_line("ann", "pw"))]);
     let (mut nobody, mut ann) = (broker.v5("nobody"), Connect::v5("ann").user("ann", Some(b"pw")).open(&broker));
-    let renamed = PASSWORDS.replace("listeners.main", "listeners.renamed");
+    let renamed = PASSWORD_CONFIG.replace("listeners.main", "listeners.renamed");
     broker.configure(&renamed);
     broker.reload();
     nobody.ping();
@@ -155,22 +156,22 @@ fn clients_of_a_listener_that_is_gone_stay_as_long_as_another_would_let_them_in(
 }
 
 #[test]
-fn a_certificate_that_comes_by_a_reload_is_told_to_expire_soon() {
+fn a_reloaded_certificate_that_expires_soon_causes_a_warning() {
     let (authority, port) = (Authority::new(), free_port());
-    let config = second(port, "certificate = \"{folder}/crt\"\nkey = \"{folder}/key\"\n");
-    let (good, brief) = (authority.sign("localhost", 1), authority.sign_for("localhost", 2, 3 * 86_400 + 3_600));
+    let config = config_with_second_listener(port, "certificate = \"{folder}/crt\"\nkey = \"{folder}/key\"\n");
+    let (good, short_lived) = (authority.sign("localhost", 1), authority.sign_for("localhost", 2, 3 * 86_400 + 3_600));
     let broker = Broker::configured(&config, &[("crt", &good.certificate), ("key", &good.key)]);
-    broker.write("crt", &brief.certificate);
-    broker.write("key", &brief.key);
+    broker.write("crt", &short_lived.certificate);
+    broker.write("key", &short_lived.key);
     broker.reload();
     broker.wait_log(&["a certificate expires soon", "listener=second", "listeners.second", "days=3"]);
 }
 
 #[test]
 fn a_unix_socket_file_is_created_and_removed() {
-    let broker = Broker::configured(MAIN, &[]);
+    let broker = Broker::configured(MAIN_LISTENER, &[]);
     let path = broker.scratch().join("sock");
-    let with = format!("{MAIN}[listeners.local]\naddress = \"unix:{{folder}}/sock\"\nanonymous = true\n");
+    let with = format!("{MAIN_LISTENER}[listeners.local]\naddress = \"unix:{{folder}}/sock\"\nanonymous = true\n");
     for _ in 0..2 {
         broker.configure(&with);
         broker.reload();
@@ -179,7 +180,7 @@ fn a_unix_socket_file_is_created_and_removed() {
         broker.reload();
         client.ping();
         Connect::v5("again").open_over(Stream::unix(&path)).ping();
-        broker.configure(MAIN);
+        broker.configure(MAIN_LISTENER);
         broker.reload();
         assert!(!path.exists());
     }
@@ -187,11 +188,11 @@ fn a_unix_socket_file_is_created_and_removed() {
 
 #[test]
 fn limits_and_the_log_level_change_immediately() {
-    let broker = Broker::configured(MAIN, &[]);
+    let broker = Broker::configured(MAIN_LISTENER, &[]);
     let mut before = broker.v5("before");
     before.subscribe("a", 1);
     let changed = format!(
-        "{MAIN}[mqtt]\nmax_subscriptions = 1\nmax_topic_levels = 3\n[log]\nlevel = \"debug\"\n[limits]\nmax_connections = 2\n"
+        "{MAIN_LISTENER}[mqtt]\nmax_subscriptions = 1\nmax_topic_levels = 3\n[log]\nlevel = \"debug\"\n[limits]\nmax_connections = 2\n"
     );
     broker.configure(&changed);
     let line = broker.reload();
@@ -210,7 +211,7 @@ fn limits_and_the_log_level_change_immediately() {
     broker.wait_log(&[" DEBUG ", "connection rate limit"]);
     drop(held);
     // A connection keeps its limits: its packets may be as large as CONNACK announced.
-    broker.configure(&format!("{MAIN}[mqtt]\nmax_packet_size = \"1KiB\"\nreceive_maximum = 1\n"));
+    broker.configure(&format!("{MAIN_LISTENER}[mqtt]\nmax_packet_size = \"1KiB\"\nreceive_maximum = 1\n"));
     broker.reload();
     before.send_publish(Publish::new("a", "x".repeat(10_000)));
     before.expect_publish();
@@ -221,22 +222,22 @@ fn limits_and_the_log_level_change_immediately() {
 
 #[test]
 fn settings_that_need_a_restart_are_reported() {
-    let broker = Broker::configured(MAIN, &[]);
-    broker.configure(&format!("{MAIN}[store]\ndurability = \"memory\"\n[mqtt]\nmax_qos = 1\n"));
+    let broker = Broker::configured(MAIN_LISTENER, &[]);
+    broker.configure(&format!("{MAIN_LISTENER}[store]\ndurability = \"memory\"\n[mqtt]\nmax_qos = 1\n"));
     let line = broker.reload();
     assert!(line.contains("WARN") && line.contains("restart=\"store.durability\""), "{line}");
     assert!(line.contains("changed=\"mqtt.max_qos\""), "{line}");
-    assert!(broker.reload().contains("restart=\"store.durability\""), "as long as it waits");
-    broker.configure(MAIN);
-    assert!(!broker.reload().contains("WARN"), "it is as at the start again");
+    assert!(broker.reload().contains("restart=\"store.durability\""), "reported until the restart");
+    broker.configure(MAIN_LISTENER);
+    assert!(!broker.reload().contains("WARN"), "the original value needs no restart");
 }
 
-const PASSWORDS: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[auth]\npassword_file = \"{folder}/passwords\"\n";
+const PASSWORD_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[auth]\npassword_file = \"{folder}/passwords\"\n";
 
 #[test]
 fn only_revoked_clients_are_disconnected() {
     let lines = |ann: &str| password_line("ann", ann) + &password_line("bob", "pw") + &scram_line("eve", "pw");
-    let broker = Broker::configured(PASSWORDS, &[("passwords", &lines("pw"))]);
+    let broker = Broker::configured(PASSWORD_CONFIG, &[("passwords", &lines("pw"))]);
     let open = |version, user: &str, id: &str| {
         Connect::of(version, id).user(user, Some(b"pw")).persistent().will(Will::new("will", id)).open(&broker)
     };
@@ -244,7 +245,7 @@ fn only_revoked_clients_are_disconnected() {
     watcher.subscribe("will", 0);
     let mut ann = [open(V5, "ann", "ann5"), open(V311, "ann", "ann4")];
     let mut rest = [open(V5, "bob", "bob"), open(V5, "eve", "eve")];
-    // Another password.
+    // Change ann's password.
     broker.write("passwords", &lines("other"));
     broker.reload();
     for client in &mut ann {
@@ -252,12 +253,12 @@ fn only_revoked_clients_are_disconnected() {
     }
     let mut wills = [watcher.expect_publish().text(), watcher.expect_publish().text()];
     wills.sort();
-    assert_eq!(wills, ["ann4", "ann5"], "it did not leave of its own will");
+    assert_eq!(wills, ["ann4", "ann5"], "a forced disconnect publishes the will");
     rest.iter_mut().for_each(Client::ping);
     assert_eq!(
         Connect::v5("a").user("ann", Some(b"pw")).open_any(&broker).1,
         0x86,
-        "what was remembered is not any more"
+        "the cached password is invalidated"
     );
     // The user is removed from the file.
     broker.write("passwords", &password_line("bob", "pw"));
@@ -265,7 +266,7 @@ fn only_revoked_clients_are_disconnected() {
     rest[1].expect_disconnect(&[0x87]);
     rest[0].ping();
     // Without the file no user can be authenticated.
-    broker.configure(MAIN);
+    broker.configure(MAIN_LISTENER);
     broker.reload();
     rest[0].expect_disconnect(&[0x87]);
     watcher.recv();
@@ -279,7 +280,7 @@ fn a_revoked_certificate_ends_its_connections() {
     let (server, lost, kept) = (authority.sign("localhost", 1), authority.sign("lost", 2), authority.sign("kept", 3));
     let port = free_port();
     let config = format!(
-        "{MAIN}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\ncertificate = \"{{folder}}/server.crt\"\n\
+        "{MAIN_LISTENER}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\ncertificate = \"{{folder}}/server.crt\"\n\
          key = \"{{folder}}/server.key\"\nclient_ca = \"{{folder}}/ca.crt\"\ncrl = \"{{folder}}/crl\"\nidentity = \"cn\"\n"
     );
     let (ca, none) = (authority.certificate(), authority.revocations(&[]));
@@ -290,7 +291,7 @@ fn a_revoked_certificate_ends_its_connections() {
         ("crl", none.as_str()),
     ];
     let broker = Broker::configured(&config, &files);
-    let tls = |own: (&str, &str)| Stream::tcp(port).tls(&ca, Some(own));
+    let tls = |identity: (&str, &str)| Stream::tcp(port).tls(&ca, Some(identity));
     let (lost, kept) =
         ((lost.certificate.as_str(), lost.key.as_str(), &lost), (kept.certificate.as_str(), kept.key.as_str()));
     let mut clients =
@@ -314,10 +315,10 @@ fn a_revoked_certificate_ends_its_connections() {
     assert_eq!(again.expect_closed(), []);
     Connect::v5("next").open_over(tls(kept)).ping();
     assert_eq!(other.read_packet(ms(1)), Read::Timeout);
-    // An additional authority changes nothing. Without the first one its certificates are invalid.
+    // Adding a certificate authority disconnects no client. Removing the first one invalidates its certificates.
     let another = Authority::new().certificate();
     broker.write("ca.crt", &(ca.clone() + &another));
-    // Nor does another name of the listener.
+    // Renaming the listener disconnects no client either.
     broker.configure(&config.replace("listeners.tls", "listeners.renamed"));
     broker.reload();
     other.ping();
@@ -330,23 +331,23 @@ fn a_revoked_certificate_ends_its_connections() {
 #[test]
 fn removing_an_authentication_method_ends_its_connections() {
     let passwords = password_line("ann", "pw") + &scram_line("bob", "pw");
-    let broker = Broker::configured(PASSWORDS, &[("passwords", &passwords)]);
+    let broker = Broker::configured(PASSWORD_CONFIG, &[("passwords", &passwords)]);
     let mut anonymous = [broker.v5("nobody"), broker.v311("nobody4")];
     let mut ann = Connect::v5("ann").user("ann", Some(b"pw")).open(&broker);
-    broker.configure(&PASSWORDS.replace("anonymous = true", "anonymous = false"));
+    broker.configure(&PASSWORD_CONFIG.replace("anonymous = true", "anonymous = false"));
     broker.reload();
     for client in &mut anonymous {
         client.expect_disconnect(&[0x87]);
     }
     ann.ping();
-    broker.configure(&PASSWORDS.replace("anonymous = true", "authentication = [\"certificate\", \"scram\"]"));
+    broker.configure(&PASSWORD_CONFIG.replace("anonymous = true", "authentication = [\"certificate\", \"scram\"]"));
     broker.reload();
     ann.expect_disconnect(&[0x87]);
 }
 
-/// The port is the same, so the broker itself has it already.
+/// The port stays the same, so the new address overlaps the broker's own old socket.
 #[test]
-fn a_listener_moves_to_all_addresses_and_back() {
+fn a_listener_moves_to_the_wildcard_address_and_back_without_downtime() {
     let local = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
     let broker = Broker::configured(local, &[]);
     let mut client = broker.v5("stays");
@@ -356,9 +357,10 @@ fn a_listener_moves_to_all_addresses_and_back() {
         let line = std::thread::scope(|scope| {
             let reload = scope.spawn(|| broker.reload());
             while !reload.is_finished() {
-                // One that waits at the old socket when that closes is reset: the system does not hand it over.
-                let knock = TcpStream::connect(("127.0.0.1", broker.port())).map_err(|error| error.kind());
-                assert_ne!(knock.err(), Some(std::io::ErrorKind::ConnectionRefused), "a moment without a listener");
+                // Allow a reset: the kernel resets connections in the old socket's accept queue when that socket
+                // closes.
+                let probe = TcpStream::connect(("127.0.0.1", broker.port())).map_err(|error| error.kind());
+                assert_ne!(probe.err(), Some(std::io::ErrorKind::ConnectionRefused), "a moment without a listener");
                 std::thread::sleep(std::time::Duration::from_micros(200));
             }
             reload.join().unwrap()
@@ -371,16 +373,16 @@ fn a_listener_moves_to_all_addresses_and_back() {
 }
 
 #[test]
-fn a_listener_that_moves_holds_its_clients_to_its_new_rules() {
-    let broker = Broker::configured(MAIN, &[("passwords", &password_line("ann", "pw"))]);
+fn a_moved_listener_applies_its_new_settings_to_existing_clients() {
+    let broker = Broker::configured(MAIN_LISTENER, &[("passwords", &password_line("ann", "pw"))]);
     let mut nobody = broker.v5("nobody");
-    let closed = PASSWORDS.replace("anonymous = true", "max_connections = 1");
+    let closed = PASSWORD_CONFIG.replace("anonymous = true", "max_connections = 1");
     broker.configure(&closed.replace("127.0.0.1", "0.0.0.0"));
     broker.reload();
     nobody.expect_disconnect(&[0x87]);
     let ann = |id| Connect::v5(id).user("ann", Some(b"pw"));
     let mut first = None;
-    wait_until("its place is free", WAIT_TIMEOUT, || {
+    wait_until("the connection slot is free", WAIT_TIMEOUT, || {
         first = Some(ann("first").open_any(&broker)).filter(|(_, code)| *code == 0);
         first.is_some()
     });
@@ -392,11 +394,11 @@ fn a_listener_that_moves_holds_its_clients_to_its_new_rules() {
 
 #[test]
 fn a_listener_does_not_move_onto_the_address_of_another_broker() {
-    let broker = Broker::configured(MAIN, &[]);
+    let broker = Broker::configured(MAIN_LISTENER, &[]);
     let beside = format!("[listeners.main]\naddress = \"127.0.0.2:{}\"\nanonymous = true\n", broker.port());
     let _other = Broker::configured(&beside, &[]);
     for address in ["127.0.0.2", "0.0.0.0"] {
-        broker.configure(&MAIN.replace("127.0.0.1", address));
+        broker.configure(&MAIN_LISTENER.replace("127.0.0.1", address));
         let line = broker.reload();
         assert!(line.contains("not reloaded") && line.contains("Address already in use"), "{line}");
     }
@@ -404,10 +406,10 @@ fn a_listener_does_not_move_onto_the_address_of_another_broker() {
 }
 
 #[test]
-fn a_unix_socket_gets_another_mode_and_another_listener() {
+fn a_reload_can_change_the_mode_and_listener_of_a_unix_socket() {
     let config = |name: &str, mode: &str| {
         format!(
-            "{MAIN}[listeners.{name}]\naddress = \"unix:{{folder}}/sock\"\nanonymous = true\nunix_mode = \"{mode}\"\n"
+            "{MAIN_LISTENER}[listeners.{name}]\naddress = \"unix:{{folder}}/sock\"\nanonymous = true\nunix_mode = \"{mode}\"\n"
         )
     };
     let broker = Broker::configured(&config("one", "0660"), &[]);

@@ -1,4 +1,4 @@
-//! Request and response: what the broker tells a client that asks where answers may be sent.
+//! Response Information: the topic prefix that the broker offers a client for its response topics.
 
 use crate::support::{Broker, Connect, Packet, V5, prop, wire};
 
@@ -13,7 +13,7 @@ fn response_information_is_sent_if_requested_and_configured() {
     };
     let reported = |broker: &Broker, asks: u8| reported_to("me", broker, asks);
     let broker = Broker::with(&["mqtt.response_information=answers/%c/"]);
-    // No topic has wildcards [MQTT-3.3.2-14].
+    // Wildcards in the client ID are escaped, because a response topic must not contain any [MQTT-3.3.2-14].
     assert_eq!(reported_to("3q2+7w#%", &broker, 1), Some(wire::Value::Text("answers/3q2%2B7w%23%25/".into())));
     assert_eq!(reported(&broker, 1), Some(wire::Value::Text("answers/me/".into())));
     assert_eq!(reported(&broker, 0), None);

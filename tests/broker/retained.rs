@@ -1,11 +1,11 @@
-//! Retained messages: storing, handing out, and the two v5 options.
+//! Retained messages: storage, delivery, Retain As Published and Retain Handling.
 
 use crate::support::{Broker, Packet, Publish, Read, VERSIONS, ms, prop};
 
 const RETAIN_AS_PUBLISHED: u8 = 8;
 
 #[test]
-fn the_last_retained_message_is_handed_out_at_the_right_qos() {
+fn the_last_retained_message_is_delivered_at_the_right_qos() {
     let mut broker = Broker::start();
     for version in VERSIONS {
         for published in 0..=2 {
@@ -50,7 +50,7 @@ fn retain_as_published_and_retain_handling_in_every_combination() {
                     assert_eq!(s.subscribe("t", qos | as_published | handling << 4), qos);
                     if handling < 2 {
                         let m = s.expect_payload("stored");
-                        assert!(m.retain, "a copy at subscribe time always says so [MQTT-3.3.1-8]");
+                        assert!(m.retain, "a copy at subscribe time always has RETAIN set [MQTT-3.3.1-8]");
                     }
                     let live = Publish::new("t", "live").qos(1);
                     p.publish_as(if published_retain { live.retain() } else { live });
@@ -64,7 +64,7 @@ fn retain_as_published_and_retain_handling_in_every_combination() {
 }
 
 #[test]
-fn retain_as_published_holds_for_a_queue_too() {
+fn retain_as_published_applies_to_queued_messages() {
     let mut broker = Broker::start();
     let connect = crate::support::Connect::v5("s").persistent();
     let mut s = connect.open(&broker);
@@ -187,7 +187,7 @@ fn a_subscriber_gets_its_copy_however_often_the_message_is_replaced() {
     });
 }
 
-/// Subscribes and looks for the copy with RETAIN = 1 among the live messages, for a second.
+/// Subscribes, and waits up to a second for a message with RETAIN = 1 among the live messages.
 fn has_retained_copy(s: &mut crate::support::Client) -> bool {
     s.subscribe("t", 0);
     let start = std::time::Instant::now();

@@ -1,4 +1,4 @@
-//! Replays of retained messages that a disconnect cuts, or during which more is retained.
+//! Replays of retained messages that are interrupted by a disconnect, or that race with new retained messages.
 
 use crate::support::{Broker, Connect, Packet, Publish, Read, ms};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ fn an_interrupted_replay_continues_without_duplicates() {
         s.subscribe("r/#", 2);
         s.expect_publish();
         s.rst();
-        // A different millisecond than the SUBSCRIBE, which is the resolution of timestamps.
+        // Timestamps have millisecond resolution, so make sure that this one differs from the SUBSCRIBE's.
         std::thread::sleep(ms(5));
         p.retain("r/9", "late", 2);
         if crash {
@@ -59,7 +59,7 @@ fn a_message_retained_right_after_a_subscribe_arrives_once() {
     s.expect_nothing();
 }
 
-/// Some come live, the others by the replay.
+/// Some messages arrive live, and the others through the replay.
 #[test]
 fn messages_retained_during_a_subscribe_arrive_once() {
     const TOPICS: usize = 8;

@@ -7,11 +7,11 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::Command;
 
-const MAIN: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
-const PAIR: &str = "certificate = \"{folder}/secret/crt\"\nkey = \"{folder}/secret/key\"\n";
+const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const CERTIFICATE_AND_KEY: &str = "certificate = \"{folder}/secret/crt\"\nkey = \"{folder}/secret/key\"\n";
 const CA: &str = "ca = \"{folder}/secret/ca\"\n";
-const LOADED: &str = "loaded changed credential files";
-const KEPT: &str = "keeping the previous ones";
+const LOADED_LOG_LINE: &str = "loaded changed credential files";
+const KEPT_LOG_LINE: &str = "keeping the previous ones";
 
 /// Publishes a new version of the directory `secret` by swapping a symlink, as the kubelet does.
 fn swap_secret(broker: &Broker, ca: &Authority, signed: &Signed) {
@@ -37,27 +37,28 @@ pub(crate) fn ctl(broker: &Broker, arguments: &[&str]) -> String {
 #[test]
 fn a_listener_keeps_its_certificate_until_the_new_pair_is_complete() {
     let (old, new) = (Authority::new(), Authority::new());
-    let mut broker = prepare(&format!("{MAIN}{PAIR}"), &old);
+    let mut broker = prepare(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}"), &old);
     broker.start_again();
     let connect =
         |id, ca: &Authority| Connect::v5(id).open_over(Stream::tcp(broker.port()).tls(&ca.certificate(), None));
     // The watcher must not apply this edit, which would turn TLS off.
-    broker.configure(MAIN);
+    broker.configure(MAIN_LISTENER);
     let renewed = new.sign("second", 2);
     broker.write("secret/crt", &renewed.certificate);
-    broker.wait_log(&[KEPT, "listeners.main", "does not belong to the certificate"]);
+    broker.wait_log(&[KEPT_LOG_LINE, "listeners.main", "does not belong to the certificate"]);
     let mut earlier = connect("earlier", &old);
     swap_secret(&broker, &new, &renewed);
-    broker.wait_log(&[LOADED, "listeners.main"]);
+    broker.wait_log(&[LOADED_LOG_LINE, "listeners.main"]);
     connect("later", &new).ping();
     earlier.ping();
-    assert_eq!(broker.log().matches(KEPT).count(), 1);
+    assert_eq!(broker.log().matches(KEPT_LOG_LINE).count(), 1);
 }
 
 #[test]
 fn a_new_crl_disconnects_revoked_clients() {
     let ca = Authority::new();
-    let mut broker = prepare(&format!("{MAIN}{PAIR}client_{CA}crl = \"{{folder}}/crl\"\n"), &ca);
+    let mut broker =
+        prepare(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}client_{CA}crl = \"{{folder}}/crl\"\n"), &ca);
     broker.write("crl", &ca.revocations(&[]));
     broker.start_again();
     let device = ca.sign("device", 2);
@@ -75,7 +76,7 @@ fn a_new_key_set_disconnects_only_the_clients_of_removed_keys() {
             encoded.map(|key| format!(r#"{{"kty": "oct", "alg": "HS256", "k": "{}"}}"#, key.repeat(12)));
         format!(r#"{{"keys": [{first}, {second}]}}"#)
     };
-    let config = format!("{MAIN}[auth]\njwt_jwks = \"{{folder}}/keys\"\n");
+    let config = format!("{MAIN_LISTENER}[auth]\njwt_jwks = \"{{folder}}/keys\"\n");
     let broker = Broker::configured(&config, &[("keys", &keys(["YWFh", "YmJi"]))]);
     let connect = |name: &str| {
         let token = token(&name.repeat(12), &format!(r#"{{"sub": "{name}", "exp": {}}}"#, in_seconds(600)));
@@ -83,7 +84,7 @@ fn a_new_key_set_disconnects_only_the_clients_of_removed_keys() {
     };
     let mut removed = connect("aaa");
     broker.write("keys", "{\"keys\": [");
-    broker.wait_log(&[KEPT, "section=auth"]);
+    broker.wait_log(&[KEPT_LOG_LINE, "section=auth"]);
     let mut kept = connect("bbb");
     removed.ping();
     broker.write("keys", &keys(["YmJi", "Y2Nj"]));
@@ -95,14 +96,17 @@ fn a_new_key_set_disconnects_only_the_clients_of_removed_keys() {
 #[test]
 fn a_bridge_connects_with_its_last_valid_files() {
     let (old, new) = (Authority::new(), Authority::new());
-    let mut remote = prepare(&format!("{MAIN}{PAIR}client_{CA}"), &new);
+    let mut remote = prepare(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}client_{CA}"), &new);
     let address = format!("address = \"mqtts://127.0.0.1:{}\"\nserver_name = \"localhost\"", remote.port());
-    let mut broker = prepare(&format!("{MAIN}[bridges.hub]\n{address}\ntopics = [\"t out 1\"]\n{PAIR}{CA}"), &old);
+    let mut broker = prepare(
+        &format!("{MAIN_LISTENER}[bridges.hub]\n{address}\ntopics = [\"t out 1\"]\n{CERTIFICATE_AND_KEY}{CA}"),
+        &old,
+    );
     broker.start_again();
     swap_secret(&broker, &new, &new.sign("second", 2));
-    broker.wait_log(&[LOADED, "bridges.hub"]);
+    broker.wait_log(&[LOADED_LOG_LINE, "bridges.hub"]);
     broker.write("secret/key", "");
-    broker.wait_log(&[KEPT, "bridges.hub"]);
+    broker.wait_log(&[KEPT_LOG_LINE, "bridges.hub"]);
     remote.start_again();
     wait_until("the bridge connects", secs(90), || {
         ctl(&broker, &["--json", "bridge", "list"]).contains("\"connected\"")
@@ -117,8 +121,10 @@ fn nodes_load_new_certificates_before_and_after_they_form_a_cluster() {
     let members = ports.map(|port| format!("localhost:{port}"));
     let mut nodes = ports.map(|port| {
         let addresses = format!("listen = \"127.0.0.1:{port}\"\nadvertise = \"localhost:{port}\"\nnodes = {members:?}");
-        let mut node =
-            Broker::prepare_with_config(&format!("{MAIN}[cluster]\nname = \"n{port}\"\n{addresses}\n{PAIR}{CA}"), &[]);
+        let mut node = Broker::prepare_with_config(
+            &format!("{MAIN_LISTENER}[cluster]\nname = \"n{port}\"\n{addresses}\n{CERTIFICATE_AND_KEY}{CA}"),
+            &[],
+        );
         swap_secret(&node, &ca, &ca.sign_for("expired", 1, -60));
         node.launch();
         node
@@ -141,7 +147,7 @@ fn nodes_load_new_certificates_before_and_after_they_form_a_cluster() {
 fn a_reload_warns_about_replaced_single_file_mounts() {
     need("unshare", Command::new("unshare").args(["-rm", "true"]).status().is_ok_and(|status| status.success()));
     let config = format!(
-        "include = [\"more.toml\"]\n{MAIN}[auth]\npassword_file = \"{{folder}}/my passwords\"\n\
+        "include = [\"more.toml\"]\n{MAIN_LISTENER}[auth]\npassword_file = \"{{folder}}/my passwords\"\n\
          [access]\nrules = \"{{folder}}/rules\"\n[admin]\ntoken_file = \"{{folder}}/token\"\n"
     );
     let mut broker = Broker::prepare_with_config(&config, &[]);

@@ -1,10 +1,10 @@
-//! A secret is in no log line, no answer and no output, whatever goes wrong around it.
+//! Secrets never appear in the log, in responses or in command output, even after errors.
 
 use crate::support::secrets::{Authority, in_seconds, password_line, token};
 use crate::support::{Broker, Client, Connect, Stream, V5, V311};
 use std::process::Command;
 
-/// Part of every secret, to search for.
+/// A marker that the test's secrets contain, so that a leak is easy to find.
 const CANARY: &str = "canary-0451";
 
 const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n\
@@ -13,7 +13,7 @@ const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n\
     http_url = \"http://127.0.0.1:9/auth\"\nhttp_token = \"http-canary-0451\"\nhttp_timeout = \"200ms\"\n\
     [admin]\ntoken = \"admin-canary-0451\"\nread_token = \"read-canary-0451\"\n[log]\nlevel = \"trace\"\n";
 
-/// All output of the command.
+/// Runs the command, and returns its standard output and standard error.
 fn output(broker: &Broker, arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
         .args(arguments)
@@ -54,9 +54,9 @@ fn secrets_are_never_shown() {
             let rest = client.expect_closed();
             seen += &format!("{:?}{rest:?}", client.connack);
         }
-        // For an unknown user the HTTP service is asked, which is not running.
+        // For an unknown user, the broker queries the HTTP service, which is not running.
         Connect::of(version, "c").user("eve", Some(wrong.as_bytes())).open_any(&broker);
-        // A CONNECT that ends within the password, and one that is malformed behind it.
+        // One CONNECT is truncated inside the password, and another has extra bytes after it.
         let bytes = with(&right).encode();
         let mut half = Client::raw(broker.port(), version);
         half.send(&bytes[..bytes.len() - 3]);
@@ -64,7 +64,7 @@ fn secrets_are_never_shown() {
         let mut longer = Client::raw(broker.port(), version);
         longer.send(&[&[0x10, bytes[1] + 2], &bytes[2..], b"xx"].concat());
         longer.expect_closed();
-        // A token in the URL of a WebSocket, and a password in front of a host.
+        // Secrets in a WebSocket URL and in an Authorization header.
         let path = format!("/mqtt?token={CANARY}");
         drop(Stream::tcp(broker.port()).upgrade(&path, &format!("Authorization: Basic {CANARY}\r\n")));
         drop(Stream::tcp(broker.port()).upgrade(&path, "Sec-WebSocket-Version: 8\r\nUpgrade: no\r\n"));
@@ -89,13 +89,13 @@ fn secrets_are_never_shown() {
         broker.reload();
     }
     for url in ["http://u:canary-0451@127.0.0.1:1", "http://127.0.0.1:1/?mail=a@b&token=canary-0451"] {
-        let told = output(&broker, &["ctl", "status", "--url", url]);
-        assert!(told.contains("expected http://HOST:PORT"), "{told}");
-        seen += &told;
+        let printed = output(&broker, &["ctl", "status", "--url", url]);
+        assert!(printed.contains("expected http://HOST:PORT"), "{printed}");
+        seen += &printed;
     }
-    // A slip in the line of a secret, of which only the place is told.
+    // A syntax error on a line with a secret is reported only by its location.
     let line = CONFIG.lines().position(|line| line.starts_with("jwt_secret")).unwrap();
-    for slip in [
+    for typo in [
         "jwt_secret = \"canary-0451-jwt",
         "jwt_secret \"canary-0451-jwt\"",
         "jwt_secret = canary-0451-jwt",
@@ -107,20 +107,20 @@ fn secrets_are_never_shown() {
         "jwt_secret = \"${canary-0451\"",
         "jwt_secrets = \"canary-0451-jwt\"",
     ] {
-        let lines = CONFIG.lines().enumerate().map(|(at, text)| if at == line { slip } else { text });
+        let lines = CONFIG.lines().enumerate().map(|(at, text)| if at == line { typo } else { text });
         broker.configure(&lines.collect::<Vec<_>>().join("\n"));
         let command_output = output(&broker, &["check-config"]);
-        assert!(command_output.contains(&format!("nightjar.toml:{}", line + 1)), "{slip}: {command_output}");
+        assert!(command_output.contains(&format!("nightjar.toml:{}", line + 1)), "{typo}: {command_output}");
         seen += &command_output;
         broker.reload();
     }
     for arguments in [["--set", "admin.token:canary-0451"], ["--set", "admin=canary-0451"], ["--set", "canary-0451"]] {
         seen += &output(&broker, &[&["check-config"], &arguments[..]].concat());
     }
-    // Addresses have secrets in them as well.
-    let asked = "http://127.0.0.1:9/auth?key=canary-0451";
+    // URLs can contain secrets too.
+    let auth_url = "http://127.0.0.1:9/auth?key=canary-0451";
     broker.configure(
-        &(CONFIG.replace("http://127.0.0.1:9/auth", asked)
+        &(CONFIG.replace("http://127.0.0.1:9/auth", auth_url)
             + "[bridges.hub]\naddress = \"ws://127.0.0.1:9/mqtt?token=canary-0451\"\ntopics = [\"# out\"]\n\
                password = \"canary-0451\"\nusername = \"u\"\n"),
     );
@@ -154,6 +154,6 @@ fn secrets_are_never_shown() {
     let all = seen + &broker.log();
     for secret in [CANARY, "short-0451", &hash, &key, &good, &bad, good.rsplit('.').next().unwrap()] {
         let line = all.lines().find(|line| line.contains(secret));
-        assert_eq!(line, None, "{secret} was told");
+        assert_eq!(line, None, "{secret} was leaked");
     }
 }

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 const P256: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
 const RSA: &str = "rsa:2048";
 
-/// A broker whose listener has the files `NAME.crt` and `NAME.key`.
+/// Prepares a broker whose listener uses `NAME.crt` and `NAME.key` for each of `names`.
 fn prepare(names: &[&str]) -> Broker {
     need("openssl", Command::new("openssl").arg("version").output().is_ok());
     let [certificates, keys] =
@@ -19,7 +19,7 @@ fn prepare(names: &[&str]) -> Broker {
 }
 
 #[track_caller]
-fn run(broker: &Broker, line: &str) -> String {
+fn run_shell(broker: &Broker, line: &str) -> String {
     let output =
         Command::new("sh").args(["-c", line]).current_dir(broker.scratch()).stdin(Stdio::null()).output().unwrap();
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -37,7 +37,10 @@ fn each_client_gets_a_certificate_that_it_supports() {
     let mut broker = prepare(&certificates.map(|(name, ..)| name));
     for (name, host, key) in certificates {
         let subject = format!("-subj /CN={name} -addext 'subjectAltName=DNS:{host}'");
-        run(&broker, &format!("openssl req -x509 -nodes -newkey {key} {subject} -keyout {name}.key -out {name}.crt"));
+        run_shell(
+            &broker,
+            &format!("openssl req -x509 -nodes -newkey {key} {subject} -keyout {name}.key -out {name}.crt"),
+        );
     }
     broker.start_again();
     for (sni, host, preferred) in [
@@ -59,7 +62,7 @@ fn each_client_gets_a_certificate_that_it_supports() {
             ("-sigalgs RSA+SHA256:ECDSA+SHA256", "ecdsa"),
         ] {
             let output =
-                run(&broker, &format!("openssl s_client -connect 127.0.0.1:{} {sni} {options}", broker.port()));
+                run_shell(&broker, &format!("openssl s_client -connect 127.0.0.1:{} {sni} {options}", broker.port()));
             assert!(output.replace(' ', "").contains(&format!("subject=CN={host}-{key}")), "{sni} {options}: {output}");
         }
     }
@@ -74,9 +77,12 @@ fn expiry_alerts_depend_on_the_lifetime_of_each_certificate() {
         let until = in_seconds(hours_left * 3600 + 1800);
         let [from, until] = [until - days * 86_400, until].map(|time| format!("$(date -ud @{time} +%Y%m%d%H%M%SZ)"));
         broker.write("index", "");
-        run(broker, &format!("openssl req -nodes -newkey {P256} -subj /CN={name} -keyout {name}.key -out request"));
+        run_shell(
+            broker,
+            &format!("openssl req -nodes -newkey {P256} -subj /CN={name} -keyout {name}.key -out request"),
+        );
         let files = format!("-config ca.cnf -keyfile {name}.key -in request -out {name}.crt");
-        run(broker, &format!("openssl ca -batch -notext -selfsign {files} -startdate {from} -enddate {until}"));
+        run_shell(broker, &format!("openssl ca -batch -notext -selfsign {files} -startdate {from} -enddate {until}"));
     };
     issue(&broker, "short", 6, 48);
     issue(&broker, "long", 90, 30 * 24);

@@ -1,10 +1,10 @@
-//! Sessions: clean start, expiry, takeover, and what a resumed session holds.
+//! Sessions: clean start, expiry, takeover, and the state of a resumed session.
 
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Connect, Packet, Publish, V5, V311, VERSIONS, ms, prop, secs};
 
 #[test]
-fn a_persistent_session_queues_while_it_is_away() {
+fn a_persistent_session_queues_messages_while_offline() {
     let mut broker = Broker::start();
     for version in VERSIONS {
         let connect = Connect::of(version, "s").persistent();
@@ -30,7 +30,7 @@ fn a_persistent_session_queues_while_it_is_away() {
 }
 
 #[test]
-fn qos0_is_queued_when_the_setting_says_so() {
+fn qos0_is_queued_if_configured() {
     let broker = Broker::with(&["session.queue_qos0=true"]);
     let connect = Connect::v5("s").persistent();
     let mut s = connect.open(&broker);
@@ -73,7 +73,7 @@ fn clean_start_ends_the_old_session() {
 }
 
 #[test]
-fn a_v5_session_lives_as_long_as_it_asked_for() {
+fn a_v5_session_lasts_for_its_expiry_interval() {
     let broker = Broker::start();
     let connect = |expiry| Connect::v5("s").clean(false).expiry(expiry);
     // Without an expiry interval the session ends with the connection, with or without clean start.
@@ -103,12 +103,12 @@ fn a_v5_session_lives_as_long_as_it_asked_for() {
 #[test]
 fn a_session_expires_while_the_broker_is_down() {
     let mut broker = Broker::start();
-    for hard in [false, true] {
+    for crashed in [false, true] {
         let mut s = Connect::v5("s").clean(false).expiry(2).open(&broker);
         s.subscribe("t", 1);
         s.disconnect();
         Connect::v5("long").clean(false).expiry(300).open(&broker).disconnect();
-        if hard {
+        if crashed {
             broker.kill()
         } else {
             broker.terminate()
@@ -208,7 +208,7 @@ fn in_flight_state_of_both_directions_survives_a_crash() {
         s.ack(PUBREC, m[1].id);
         s.expect_ack(PUBREL, m[1].id);
         s.ack(PUBCOMP, m[0].id);
-        // Inbound: 7 received, 8 completed.
+        // Inbound flows: identifier 7 awaits its PUBREL, and 8 is complete.
         s.send_publish(Publish::new("u", "seven").qos(2).id(7));
         assert!(s.expect_ack(PUBREC, 7) < 0x80);
         s.send_publish(Publish::new("u", "eight").qos(2).id(8));

@@ -1,13 +1,13 @@
-//! Shared subscriptions, of clients of every version.
+//! Shared subscriptions, with clients of every MQTT version.
 
-use crate::queues::{pour, texts};
+use crate::queues::{publish_numbers, read_payloads};
 use crate::support::burst::absent_subscriber;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, VERSIONS, ms, prop, secs, wait_until};
 use std::collections::BTreeMap;
 
-/// Reads all messages of the members. Returns the number for each and all payloads.
-fn collect(members: &mut [Client]) -> (Vec<usize>, BTreeMap<String, usize>) {
+/// Reads all pending messages of the members. Returns the count for each member, and how often each payload arrived.
+fn count_deliveries(members: &mut [Client]) -> (Vec<usize>, BTreeMap<String, usize>) {
     let mut counts = Vec::new();
     let mut seen = BTreeMap::new();
     for member in members {
@@ -46,7 +46,7 @@ fn each_message_goes_to_one_member_of_each_group() {
         }
         p.ping();
         for members in [&mut g[..], &mut h[..], &mut plain[..]] {
-            let (counts, seen) = collect(members);
+            let (counts, seen) = count_deliveries(members);
             assert_eq!(seen.len(), 90, "QoS {qos}: {counts:?}");
             assert!(seen.values().all(|n| *n == 1), "QoS {qos}: once in each group");
             assert!(counts.iter().all(|n| *n > 0), "QoS {qos}: everyone has a share: {counts:?}");
@@ -146,8 +146,8 @@ fn unsubscribing_leaves_the_group() {
     assert_eq!(p.publish("t", "x", 1), 0x10);
 }
 
-/// A persistent member of the group, whose session lives for so many seconds without it.
-fn member(broker: &Broker, id: &str, expiry: u32) -> Connect {
+/// Creates an offline group member whose session expires after `expiry` seconds, and returns its CONNECT.
+fn offline_member(broker: &Broker, id: &str, expiry: u32) -> Connect {
     let connect = Connect::v5(id).clean(false).expiry(expiry);
     let mut client = connect.open(broker);
     client.subscribe("$share/g/t", 1);
@@ -156,86 +156,90 @@ fn member(broker: &Broker, id: &str, expiry: u32) -> Connect {
 }
 
 #[test]
-fn what_waits_for_a_group_is_for_whoever_comes() {
+fn a_groups_backlog_goes_to_whichever_member_connects() {
     let mut broker = Broker::start();
-    member(&broker, "never back", 300);
-    let back = member(&broker, "back", 300);
+    offline_member(&broker, "never back", 300);
+    let back = offline_member(&broker, "back", 300);
     let mut publisher = broker.v5("p");
-    let jobs = pour(&mut publisher, "t", 0..20);
+    let jobs = publish_numbers(&mut publisher, "t", 0..20);
     broker.crash();
     let mut back = back.open(&broker);
-    assert_eq!(texts(&mut back), jobs);
+    assert_eq!(read_payloads(&mut back), jobs);
     // Until the broker notices a closed socket, it assigns messages to that member, whose session then keeps them.
     back.disconnect();
     let mut publisher = broker.v5("p");
-    let jobs = pour(&mut publisher, "t", 20..40);
+    let jobs = publish_numbers(&mut publisher, "t", 20..40);
     let mut new = broker.v5("new, and without a persistent session");
     new.subscribe("$share/g/t", 1);
-    assert_eq!(texts(&mut new), jobs);
+    assert_eq!(read_payloads(&mut new), jobs);
 }
 
 #[test]
-fn members_that_expire_together_take_nothing_with_them() {
+fn no_message_is_lost_when_members_expire_together() {
     let broker = Broker::start();
     for n in 0..9 {
-        member(&broker, &format!("goes-{n}"), 1);
+        offline_member(&broker, &format!("goes-{n}"), 1);
     }
-    let stays = member(&broker, "stays", 300);
-    let jobs = pour(&mut broker.v5("p"), "t", 0..500);
+    let stays = offline_member(&broker, "stays", 300);
+    let jobs = publish_numbers(&mut broker.v5("p"), "t", 0..500);
     wait_until("nine sessions have expired", secs(20), || broker.log().matches("session expired").count() == 9);
-    assert_eq!(texts(&mut stays.open(&broker)), jobs);
+    assert_eq!(read_payloads(&mut stays.open(&broker)), jobs);
 }
 
 #[test]
-fn a_slow_member_holds_up_nobody() {
+fn a_slow_member_does_not_block_the_others() {
     let broker = Broker::with(&["session.queue_messages=15"]);
     let mut slow = Connect::v5("slow").persistent().receive_maximum(1).manual().open(&broker);
     let mut quick = Connect::v5("quick").persistent().open(&broker);
     for client in [&mut slow, &mut quick] {
         client.subscribe("$share/g/t", 1);
     }
-    assert_eq!(pour(&mut broker.v5("p"), "t", 0..200).len(), 200);
-    assert_eq!(texts(&mut quick).len(), 199);
-    let in_hand = slow.expect_publish();
+    assert_eq!(publish_numbers(&mut broker.v5("p"), "t", 0..200).len(), 200);
+    assert_eq!(read_payloads(&mut quick).len(), 199);
+    let in_flight = slow.expect_publish();
     slow.expect_nothing();
     slow.rst();
     let mut slow = Connect::v5("slow").persistent().manual().open(&broker);
     let again = slow.expect_publish();
-    assert_eq!((again.text(), again.id, again.dup), (in_hand.text(), in_hand.id, true), "it stays with its session");
+    assert_eq!(
+        (again.text(), again.id, again.dup),
+        (in_flight.text(), in_flight.id, true),
+        "it stays with its session"
+    );
     slow.ack(PUBACK, again.id);
     slow.expect_nothing();
 }
 
 #[test]
-fn what_a_member_had_goes_to_another_however_its_session_ends() {
+fn in_flight_messages_are_reassigned_however_a_session_ends() {
     let broker = Broker::start();
-    for way in ["DISCONNECT", "cut off", "clean start"] {
+    for ending in ["DISCONNECT", "cut off", "clean start"] {
         let mut stays = Connect::v5("stays").persistent().open(&broker);
         stays.subscribe("$share/g/t", 1);
-        let goes = Connect::v5("goes").clean(false).receive_maximum(2).manual();
-        let expiry = if way == "cut off" { 0 } else { 300 };
-        let mut client = goes.clone().expiry(expiry).open(&broker);
+        let leaver = Connect::v5("goes").clean(false).receive_maximum(2).manual();
+        let expiry = if ending == "cut off" { 0 } else { 300 };
+        let mut client = leaver.clone().expiry(expiry).open(&broker);
         client.subscribe("$share/g/t", 1);
-        let jobs = pour(&mut broker.v5("p"), "t", 0..40);
-        let mut got = texts(&mut stays);
-        assert_eq!(got.len(), 38, "{way}");
-        match way {
+        let jobs = publish_numbers(&mut broker.v5("p"), "t", 0..40);
+        let mut got = read_payloads(&mut stays);
+        assert_eq!(got.len(), 38, "{ending}");
+        match ending {
             "DISCONNECT" => client.disconnect_with(0, &[prop::session_expiry(0)]),
             "cut off" => client.rst(),
             _ => {
                 client.rst();
-                goes.clone().clean(true).open(&broker).disconnect_with(0, &[prop::session_expiry(0)]);
+                leaver.clone().clean(true).open(&broker).disconnect_with(0, &[prop::session_expiry(0)]);
             }
         }
-        got.extend(texts(&mut stays));
+        got.extend(read_payloads(&mut stays));
         got.sort_by_key(|text| text.parse::<usize>().unwrap());
-        assert_eq!(got, jobs, "{way}");
+        assert_eq!(got, jobs, "{ending}");
         stays.disconnect_with(0, &[prop::session_expiry(0)]);
     }
 }
 
 #[test]
-fn what_has_expired_is_given_to_nobody() {
+fn an_expired_message_is_not_reassigned() {
     let broker = Broker::start();
     let mut slow = Connect::v5("slow").manual().open(&broker);
     slow.subscribe("$share/g/t", 1);
@@ -249,7 +253,7 @@ fn what_has_expired_is_given_to_nobody() {
 }
 
 #[test]
-fn a_message_of_qos_2_stays_with_the_member_that_has_half_of_it() {
+fn an_in_flight_qos_2_message_stays_with_its_member() {
     let mut broker = Broker::start();
     let connect = Connect::v5("half").persistent().manual();
     let mut half = connect.open(&broker);
@@ -275,7 +279,7 @@ fn a_message_of_qos_2_stays_with_the_member_that_has_half_of_it() {
 }
 
 #[test]
-fn what_is_half_delivered_outlives_an_unsubscribe() {
+fn in_flight_messages_survive_an_unsubscribe() {
     let mut broker = Broker::start();
     for (qos, answer) in [(1, PUBACK), (2, PUBREC)] {
         let connect = Connect::v5(&format!("leaver {qos}")).persistent().manual();
@@ -300,11 +304,11 @@ fn what_is_half_delivered_outlives_an_unsubscribe() {
 }
 
 #[test]
-fn what_waits_in_memory_takes_no_place_of_a_new_members_own_messages() {
+fn a_groups_memory_backlog_does_not_displace_a_new_members_own_messages() {
     let broker = Broker::start();
     let mut busy = Connect::v5("busy").receive_maximum(1).manual().open(&broker);
     busy.subscribe("$share/g/t", 1);
-    let mut expected = pour(&mut broker.v5("p"), "t", 0..10).split_off(1);
+    let mut expected = publish_numbers(&mut broker.v5("p"), "t", 0..10).split_off(1);
     expected.push("own".to_owned());
     let connect = Connect::v5("new").persistent().manual();
     let mut new = connect.open(&broker);
@@ -312,7 +316,7 @@ fn what_waits_in_memory_takes_no_place_of_a_new_members_own_messages() {
     new.subscribe("$share/g/t", 1);
     broker.v5("p").publish("own", "own", 1);
     for connection in 0..2 {
-        let mut got = texts(&mut new);
+        let mut got = read_payloads(&mut new);
         got.sort();
         assert_eq!(got, expected, "connection {connection}");
         new.rst();
@@ -323,22 +327,22 @@ fn what_waits_in_memory_takes_no_place_of_a_new_members_own_messages() {
 #[test]
 fn the_queue_of_a_group_has_limits_for_qos_0_too() {
     let broker = Broker::with(&["session.queue_messages=10", "session.queue_qos0=true"]);
-    let away = member(&broker, "away", 300);
+    let away = offline_member(&broker, "away", 300);
     let mut publisher = broker.v5("p");
     (0..200).for_each(|n| assert_eq!(publisher.publish("t", n.to_string(), 0), 0));
     publisher.ping();
     let last: Vec<String> = (190..200).map(|n| n.to_string()).collect();
-    assert_eq!(texts(&mut away.open(&broker)), last);
+    assert_eq!(read_payloads(&mut away.open(&broker)), last);
 }
 
 #[test]
-fn a_full_group_without_persistent_members_refuses() {
+fn a_full_group_without_persistent_members_refuses_messages() {
     let broker = Broker::with(&["session.transient_queue_messages=5", "session.queue_overflow=refuse"]);
     let mut busy = Connect::v5("busy").receive_maximum(1).manual().open(&broker);
     busy.subscribe("$share/g/t", 1);
-    let taken = pour(&mut broker.v5("p"), "t", 0..20);
-    assert_eq!(taken.len(), 6, "one is on its way, and five wait");
-    for text in taken {
+    let accepted = publish_numbers(&mut broker.v5("p"), "t", 0..20);
+    assert_eq!(accepted.len(), 6, "one is in flight, and five wait");
+    for text in accepted {
         let message = busy.expect_payload(text);
         busy.ack(PUBACK, message.id);
     }
@@ -346,16 +350,16 @@ fn a_full_group_without_persistent_members_refuses() {
 }
 
 #[test]
-fn what_waits_goes_to_the_others_when_the_last_persistent_member_leaves() {
+fn the_backlog_goes_to_transient_members_when_the_last_persistent_one_leaves() {
     let broker = Broker::start();
     let mut stays = Connect::v5("stays").receive_maximum(1).manual().open(&broker);
-    let mut goes = Connect::v5("goes").persistent().receive_maximum(1).manual().open(&broker);
-    for client in [&mut stays, &mut goes] {
+    let mut leaver = Connect::v5("goes").persistent().receive_maximum(1).manual().open(&broker);
+    for client in [&mut stays, &mut leaver] {
         client.subscribe("$share/g/t", 1);
     }
-    let jobs = pour(&mut broker.v5("p"), "t", 0..10);
-    goes.expect_publish();
-    goes.disconnect_with(0, &[prop::session_expiry(0)]);
+    let jobs = publish_numbers(&mut broker.v5("p"), "t", 0..10);
+    leaver.expect_publish();
+    leaver.disconnect_with(0, &[prop::session_expiry(0)]);
     let mut got = Vec::new();
     while got.len() < jobs.len() {
         let Read::Packet(Packet::Publish(message)) = stays.read_packet(secs(30)) else { panic!("{got:?} came") };
@@ -367,7 +371,7 @@ fn what_waits_goes_to_the_others_when_the_last_persistent_member_leaves() {
 }
 
 #[test]
-fn the_few_members_that_are_there_share_qos_0_among_many_that_are_away() {
+fn qos_0_is_spread_evenly_over_few_online_members_among_many_offline_ones() {
     let broker = Broker::start();
     let member = |id: &str| {
         let mut member = Connect::v5(id).receive_maximum(1).manual().open(&broker);
@@ -376,20 +380,20 @@ fn the_few_members_that_are_there_share_qos_0_among_many_that_are_away() {
     };
     let mut members = vec![member("first")];
     let mut publisher = broker.v5("p");
-    // Its window is full from here on.
+    // The first member's window is full from here on.
     publisher.publish("t", "job", 1);
     members[0].expect_payload("job");
     (0..200).for_each(|number| drop(absent_subscriber(&broker, &format!("away-{number}"), "$share/g/t")));
     members.extend([member("second"), member("third")]);
     (0..300).for_each(|number| _ = publisher.publish("t", number.to_string(), 0));
     publisher.ping();
-    let (counts, seen) = collect(&mut members);
+    let (counts, seen) = count_deliveries(&mut members);
     assert!(seen.len() == 300 && seen.values().all(|times| *times == 1), "{counts:?}");
     assert!(counts.iter().all(|count| (70..=130).contains(count)), "{counts:?}");
 }
 
 #[test]
-fn a_bridge_among_many_members_that_are_away_keeps_retained_qos_0() {
+fn an_offline_bridge_among_many_offline_members_queues_retained_qos_0() {
     let broker = Broker::start();
     (0..200).for_each(|number| drop(absent_subscriber(&broker, &format!("away-{number}"), "$share/g/t")));
     let connect = Connect::v5("bridge").persistent().prop(prop::user("nightjar-bridge", "east"));

@@ -90,7 +90,7 @@ fn subscribing_again_replaces_the_subscription() {
 }
 
 #[test]
-fn unsuback_tells_v5_what_was_not_there() {
+fn unsuback_reports_a_missing_subscription_to_v5() {
     let broker = Broker::start();
     let mut s = broker.v5("s");
     s.subscribe("t", 1);
@@ -101,7 +101,7 @@ fn unsuback_tells_v5_what_was_not_there() {
 }
 
 #[test]
-fn no_local_keeps_a_clients_own_messages_from_it() {
+fn no_local_suppresses_a_clients_own_messages() {
     let broker = Broker::start();
     let connect = Connect::v5("c").persistent();
     let mut c = connect.open(&broker);
@@ -126,7 +126,7 @@ fn no_local_keeps_a_clients_own_messages_from_it() {
 }
 
 #[test]
-fn subscription_identifiers_come_with_every_copy() {
+fn every_delivery_carries_the_matching_subscription_identifiers() {
     let mut broker = Broker::start();
     let connect = Connect::v5("s").persistent();
     let mut s = connect.open(&broker);
@@ -151,7 +151,7 @@ fn subscription_identifiers_come_with_every_copy() {
     p.publish("a", "x", 1);
     assert_eq!(ids(&s.expect_payload("x")), [0; 0]);
     s.disconnect();
-    // The same for a queued message and after a crash.
+    // Queued messages carry the identifiers too, and the identifiers survive a crash.
     p.publish("a/b", "x", 1);
     broker.crash();
     let mut s = connect.open(&broker);

@@ -3,8 +3,8 @@
 use crate::support::{Broker, Client, Connect, Packet, Read, ms, secs, wait_until};
 use std::collections::BTreeMap;
 
-/// The names that exporters for mosquitto use.
-const NAMES: &[&str] = &[
+/// The topics below `$SYS/broker/` that exporters for mosquitto read.
+const EXPORTER_TOPICS: &[&str] = &[
     "bytes/received",
     "bytes/sent",
     "clients/active",
@@ -42,7 +42,7 @@ const NAMES: &[&str] = &[
     "version",
 ];
 
-/// Reads the tree until every name is there.
+/// Reads `$SYS` messages until every topic in `EXPORTER_TOPICS` has arrived.
 fn read_tree(client: &mut Client, tree: &mut BTreeMap<String, String>) {
     client.send_subscribe(&[("$SYS/#", 0)], &[]);
     wait_until("all names of the tree", secs(10), || {
@@ -52,8 +52,8 @@ fn read_tree(client: &mut Client, tree: &mut BTreeMap<String, String>) {
                 tree.insert(name, m.text());
             }
         }
-        NAMES.iter().all(|n| tree.contains_key(*n)) || {
-            let missing: Vec<_> = NAMES.iter().filter(|n| !tree.contains_key(**n)).collect();
+        EXPORTER_TOPICS.iter().all(|n| tree.contains_key(*n)) || {
+            let missing: Vec<_> = EXPORTER_TOPICS.iter().filter(|n| !tree.contains_key(**n)).collect();
             println!("missing: {missing:?}");
             false
         }
@@ -72,7 +72,7 @@ fn the_sys_tree_has_the_names_and_formats_that_exporters_expect() {
     read_tree(&mut broker.v311("reader"), &mut tree);
     assert!(tree["version"].to_lowercase().contains("nightjar"), "{}", tree["version"]);
     assert!(tree["uptime"].ends_with(" seconds"), "{}", tree["uptime"]);
-    for name in NAMES.iter().filter(|n| **n != "version") {
+    for name in EXPORTER_TOPICS.iter().filter(|n| **n != "version") {
         assert!(number(&tree, name) >= 0.0, "{name}");
     }
 }
@@ -93,7 +93,7 @@ fn the_sys_values_are_updated() {
     }
     let mut reader = broker.v311("reader");
     let mut tree = BTreeMap::new();
-    let right = |tree: &BTreeMap<String, String>| {
+    let has_expected_values = |tree: &BTreeMap<String, String>| {
         number(tree, "clients/connected") == 3.0
             && number(tree, "clients/disconnected") == 1.0
             && number(tree, "retained messages/count") >= 2.0
@@ -112,7 +112,7 @@ fn the_sys_values_are_updated() {
                 tree.insert(m.topic["$SYS/broker/".len()..].to_owned(), m.text());
             }
         }
-        let ok = right(&tree);
+        let ok = has_expected_values(&tree);
         if !ok {
             println!("{tree:?}");
         }

@@ -14,23 +14,23 @@ struct FakeSystemd {
 }
 
 impl FakeSystemd {
-    fn at(path: &Path) -> Self {
+    fn bind(path: &Path) -> Self {
         let socket = UnixDatagram::bind(path).expect("a socket of our own");
-        socket.set_nonblocking(true).expect("it can be asked without waiting");
+        socket.set_nonblocking(true).expect("set non-blocking mode");
         Self { socket, received: String::new() }
     }
 
-    fn has_received(&mut self, what: &str) -> bool {
+    fn has_received(&mut self, notification: &str) -> bool {
         let mut buffer = [0; 4096];
         while let Ok(count) = self.socket.recv(&mut buffer) {
             self.received += &String::from_utf8_lossy(&buffer[..count]);
             self.received.push('\n');
         }
-        self.received.lines().any(|line| line == what)
+        self.received.lines().any(|line| line == notification)
     }
 
-    fn wait_for(&mut self, what: &str) {
-        wait_until(what, secs(30), || self.has_received(what));
+    fn wait_for(&mut self, notification: &str) {
+        wait_until(notification, secs(30), || self.has_received(notification));
         self.received.clear();
     }
 }
@@ -39,7 +39,7 @@ impl FakeSystemd {
 fn systemd_is_notified_of_start_reload_watchdog_and_stop() {
     let broker = Broker::prepare(&[]);
     let path = broker.scratch().join("notify");
-    let mut manager = FakeSystemd::at(&path);
+    let mut manager = FakeSystemd::bind(&path);
     let mut child = broker
         .command()
         .env("NOTIFY_SOCKET", &path)
@@ -65,12 +65,12 @@ fn systemd_is_notified_of_start_reload_watchdog_and_stop() {
 }
 
 #[test]
-fn why_a_start_fails_is_the_status_and_an_error_in_the_journal() {
+fn a_startup_failure_is_reported_in_the_status_and_the_journal() {
     let broker = Broker::prepare(&[]);
     let _taken = std::net::TcpListener::bind(("127.0.0.1", broker.port())).unwrap();
     let (path, journal) = (broker.scratch().join("notify"), broker.scratch().join("journal"));
-    let mut manager = FakeSystemd::at(&path);
-    for (setting, why) in [("mqtt.max_qos=2", "already in use"), ("mqtt.max_qos=3", "max_qos")] {
+    let mut manager = FakeSystemd::bind(&path);
+    for (setting, reason) in [("mqtt.max_qos=2", "already in use"), ("mqtt.max_qos=3", "max_qos")] {
         let stream = std::fs::File::create(&journal).unwrap();
         let found = stream.metadata().unwrap();
         let mut command = broker.command();
@@ -78,14 +78,14 @@ fn why_a_start_fails_is_the_status_and_an_error_in_the_journal() {
         assert!(!command.args(["--set", setting]).stderr(stream).status().unwrap().success());
         manager.has_received("");
         let status = manager.received.lines().rfind(|line| line.starts_with("STATUS="));
-        assert!(status.is_some_and(|line| line.contains(why)), "{}", manager.received);
+        assert!(status.is_some_and(|line| line.contains(reason)), "{}", manager.received);
         let lines = std::fs::read_to_string(&journal).unwrap();
-        assert!(lines.lines().any(|line| line.starts_with("<3>") && line.contains(why)), "{lines}");
+        assert!(lines.lines().any(|line| line.starts_with("<3>") && line.contains(reason)), "{lines}");
     }
 }
 
 #[test]
-fn a_node_says_what_it_waits_for() {
+fn a_node_logs_that_it_is_waiting_for_the_initial_members() {
     let [own, other] = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
     let settings =
         [format!("cluster.listen={own}"), format!("cluster.nodes={own},{other}"), "cluster.insecure=true".into()];
@@ -94,13 +94,13 @@ fn a_node_says_what_it_waits_for() {
     broker.wait_log(&["WARN", "waiting for the initial members: 1 of 2"]);
 }
 
-/// As the unit's `ExecReload` does it.
+/// Reloads in the same way as the unit's `ExecReload`.
 #[test]
 fn a_service_without_an_admin_socket_is_reloaded_too() {
     let config = "[admin]\nsocket = \"off\"\n[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
     let broker = Broker::configured(config, &[]);
-    let reload = |more: &str| {
-        broker.configure(&format!("{config}{more}"));
+    let reload = |extra: &str| {
+        broker.configure(&format!("{config}{extra}"));
         let mut command = Command::new(program());
         command.args(["ctl", "--config"]).arg(broker.config_path()).arg("reload").current_dir(broker.scratch());
         command.env("MAINPID", broker.pid().to_string()).output().unwrap()

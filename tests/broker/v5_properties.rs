@@ -1,4 +1,4 @@
-//! What v5 adds to packets, and how it is passed on, checked, or answered.
+//! MQTT 5 properties: forwarding, validation, and the broker's responses.
 
 use crate::support::wire::{self, V5, packet, properties, text};
 use crate::support::{Broker, Connect, Packet, Prop, Publish, V311, ms, prop};
@@ -25,29 +25,29 @@ fn properties_are_forwarded_unchanged_and_in_order() {
     let mut old = broker.v311("old");
     old.subscribe("t", 2);
     let mut p = broker.v5("p");
-    let right = |m: &Publish| {
-        let of = |id: u8| m.props.iter().filter(|p| p.0 == id).cloned().collect::<Vec<_>>();
+    let assert_properties = |m: &Publish| {
+        let with_id = |id: u8| m.props.iter().filter(|p| p.0 == id).cloned().collect::<Vec<_>>();
         for id in [prop::PAYLOAD_FORMAT, prop::CONTENT_TYPE, prop::RESPONSE_TOPIC, prop::CORRELATION_DATA, prop::USER] {
-            assert_eq!(of(id), props.iter().filter(|p| p.0 == id).cloned().collect::<Vec<_>>());
+            assert_eq!(with_id(id), props.iter().filter(|p| p.0 == id).cloned().collect::<Vec<_>>());
         }
         assert_eq!(m.props.len(), props.len());
     };
     for qos in 0..=2 {
         let m = props.iter().fold(Publish::new("t", "x").qos(qos), |m, p| m.prop(p.clone()));
-        // With an alias, the block has to be rebuilt without it.
+        // With an alias, the broker must re-encode the properties without it.
         p.publish_as(if qos == 1 { m.prop(prop::topic_alias(1)) } else { m });
-        right(&live.expect_payload("x"));
+        assert_properties(&live.expect_payload("x"));
         old.expect_payload("x");
     }
     broker.crash();
     let mut queued = connect.open(&broker);
-    right(&queued.expect_payload("x"));
-    right(&queued.expect_payload("x"));
+    assert_properties(&queued.expect_payload("x"));
+    assert_properties(&queued.expect_payload("x"));
     queued.expect_nothing();
 }
 
 #[test]
-fn a_payload_that_is_not_the_utf8_it_claims_is_refused() {
+fn invalid_utf8_is_refused_when_the_payload_format_says_utf8() {
     let broker = Broker::start();
     let mut s = broker.v5("s");
     s.subscribe("t", 2);
@@ -138,7 +138,7 @@ fn an_unknown_authentication_method_is_refused() {
         [Packet::Connack { code: 0x8c, .. }] => {}
         other => panic!("{other:?}"),
     }
-    // Authentication data without a method is a Protocol Error; AUTH without a method as well.
+    // Authentication Data or an AUTH packet without an Authentication Method is a protocol error.
     let mut c = Connect::v5("c").prop(Prop(prop::AUTH_DATA, wire::Value::Bin(vec![1]))).send_to(&broker);
     match c.expect_closed().as_slice() {
         [] | [Packet::Connack { code: 0x82, .. }] => {}
@@ -150,7 +150,7 @@ fn an_unknown_authentication_method_is_refused() {
 }
 
 #[test]
-fn acknowledgements_may_be_long_or_short() {
+fn acknowledgements_may_include_a_reason_code_and_properties() {
     let broker = Broker::start();
     let mut s = Connect::v5("s").manual().open(&broker);
     s.subscribe("t", 2);

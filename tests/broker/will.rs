@@ -110,7 +110,7 @@ fn a_disconnect_just_before_the_next_connect_publishes_no_will() {
     let mut old = Vec::new();
     for _ in 0..200 {
         let mut client = connect.open(&broker);
-        // The DISCONNECT of the old connection counts, whichever thread reads its packet first [MQTT-3.1.2-10].
+        // The old connection's DISCONNECT discards its will, even if the new CONNECT is read first [MQTT-3.1.2-10].
         client.send_hex("e000");
         old.push(client);
     }

@@ -1,20 +1,21 @@
-//! The window: how many messages of QoS 1 and 2 a client has at a time, and what never waits for it.
+//! The in-flight window: how many QoS 1 and 2 messages a client may leave unacknowledged, and which packets bypass the
+//! window.
 
-use crate::queues::{pour, texts};
+use crate::queues::{publish_numbers, read_payloads};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
 use crate::support::{Broker, Client, Connect, Publish, Read, V5, V311, ms, prop, secs};
 
-/// Reads what comes until nothing does, without an answer.
-fn sent(client: &mut Client) -> Vec<Publish> {
-    let mut sent = Vec::new();
+/// Reads messages until the connection is idle for 400 ms.
+fn read_pending(client: &mut Client) -> Vec<Publish> {
+    let mut messages = Vec::new();
     while let Read::Packet(packet) = client.read_packet(ms(400)) {
-        sent.extend(if let Packet::Publish(message) = packet { Some(message) } else { None });
+        messages.extend(if let Packet::Publish(message) = packet { Some(message) } else { None });
     }
-    sent
+    messages
 }
 
 #[test]
-fn a_message_that_takes_long_stops_nothing_else() {
+fn an_unacknowledged_message_does_not_block_others_after_identifiers_wrap() {
     let mut broker = Broker::start();
     for persistent in [true, false] {
         let mut publisher = broker.v5("p");
@@ -26,10 +27,10 @@ fn a_message_that_takes_long_stops_nothing_else() {
             publisher.publish(topic, "long", 1);
             open.push((worker.expect_payload("long").id, "long".to_owned()));
         }
-        // All packet identifiers go by.
+        // Publish enough messages for the packet identifiers to wrap around.
         let mut last = open[0].0;
         for start in (0..66_000).step_by(500) {
-            for text in pour(&mut publisher, "own", start..start + 500) {
+            for text in publish_numbers(&mut publisher, "own", start..start + 500) {
                 let message = worker.expect_payload(&text);
                 assert!(open.iter().all(|(id, _)| *id != message.id), "an identifier in use");
                 let is_next = message.id == last % 65_535 + 1;
@@ -38,22 +39,23 @@ fn a_message_that_takes_long_stops_nothing_else() {
                     worker.ack(PUBACK, message.id);
                     last = message.id;
                 } else {
-                    // Its own identifier was taken, and it has another one, which it keeps.
+                    // The next identifier was in use, so this message got a substitute. Leave it unacknowledged too.
                     open.push((message.id, text));
                 }
             }
         }
         open.sort();
         if persistent {
-            assert!(open.len() > 3, "each that is open is met once a round");
-            // The acknowledgements are read, and then on the disk before this one is given.
+            assert!(open.len() > 3, "each unacknowledged identifier collides once per wraparound");
+            // The ping shows that the broker has read the acknowledgements, and the retained write that they are on
+            // disk.
             worker.ping();
             publisher.retain("synced", "yes", 1);
             broker.crash();
             worker = connect.open(&broker);
-            let again = sent(&mut worker);
+            let again = read_pending(&mut worker);
             assert!(again.iter().all(|message| message.dup));
-            let mut again: Vec<_> = again.iter().map(|of| (of.id, of.text())).collect();
+            let mut again: Vec<_> = again.iter().map(|message| (message.id, message.text())).collect();
             again.sort();
             assert_eq!(again, open);
         }
@@ -64,7 +66,7 @@ fn a_message_that_takes_long_stops_nothing_else() {
 }
 
 #[test]
-fn copies_of_qos_0_need_no_place() {
+fn retained_qos_0_messages_bypass_the_window() {
     let broker = Broker::start();
     let mut publisher = broker.v5("p");
     publisher.retain("setting/1", "42", 1);
@@ -76,7 +78,7 @@ fn copies_of_qos_0_need_no_place() {
             publisher.publish("jobs", "job", 1);
             let job = worker.expect_payload("job");
             worker.subscribe("setting/+", qos);
-            let mut copies: Vec<String> = sent(&mut worker).iter().map(Publish::text).collect();
+            let mut copies: Vec<String> = read_pending(&mut worker).iter().map(Publish::text).collect();
             copies.sort();
             assert_eq!(copies, if qos == 0 { vec!["42", "43"] } else { vec!["43"] }, "expiry {expiry}, QoS {qos}");
             publisher.publish("setting/1", "live", 0);
@@ -92,7 +94,7 @@ fn copies_of_qos_0_need_no_place() {
 }
 
 #[test]
-fn what_an_old_connection_left_counts_neither_against_the_window_nor_beyond_it() {
+fn retransmissions_respect_a_smaller_window_and_pubrels_bypass_it() {
     let mut broker = Broker::start();
     for filter in ["work/#", "$share/g/work/#"] {
         for crashes in [false, true] {
@@ -103,9 +105,9 @@ fn what_an_old_connection_left_counts_neither_against_the_window_nor_beyond_it()
             for n in 0..20 {
                 publisher.publish("work/1", n.to_string(), 2);
             }
-            let first = sent(&mut worker);
+            let first = read_pending(&mut worker);
             assert_eq!(first.len(), 20);
-            // The client has the last ten: PUBREL follows, whatever else is under way.
+            // Send PUBREC for the last ten. After the reconnect, their PUBRELs must arrive regardless of the window.
             for message in &first[10..] {
                 worker.ack(PUBREC, message.id);
                 worker.expect_ack(PUBREL, message.id);
@@ -131,17 +133,17 @@ fn what_an_old_connection_left_counts_neither_against_the_window_nor_beyond_it()
             let expected: Vec<_> = first[..5].iter().map(|message| (message.id, message.text(), true)).collect();
             assert_eq!(again, expected, "{filter}");
             released.iter().for_each(|id| worker.ack(PUBCOMP, *id));
-            assert_eq!(sent(&mut worker).len(), 0, "the window is full");
+            assert_eq!(read_pending(&mut worker).len(), 0, "the window is full");
             worker.auto_ack = true;
             again.iter().for_each(|(id, ..)| worker.ack(PUBREC, *id));
-            assert_eq!(texts(&mut worker).len(), 5);
+            assert_eq!(read_payloads(&mut worker).len(), 5);
             worker.disconnect_with(0, &[prop::session_expiry(0)]);
         }
     }
 }
 
 #[test]
-fn the_quota_of_a_publisher_begins_anew_with_each_connection() {
+fn a_publishers_quota_resets_with_each_connection() {
     let broker = Broker::with(&["mqtt.receive_maximum=10"]);
     let connect = Connect::v5("p").persistent().manual();
     let mut publisher = connect.open(&broker);
@@ -155,7 +157,7 @@ fn the_quota_of_a_publisher_begins_anew_with_each_connection() {
         publisher.rst();
         publisher = connect.open(&broker);
     }
-    // What is repeated counts again.
+    // Retransmissions count against the new connection's quota.
     for n in 1..=10 {
         publisher.send_publish(Publish::new("t", "x").qos(2).id(n).dup());
         publisher.expect_ack(PUBREC, n);
@@ -167,7 +169,7 @@ fn the_quota_of_a_publisher_begins_anew_with_each_connection() {
 }
 
 #[test]
-fn a_known_identifier_with_another_message_is_a_new_message() {
+fn a_reused_qos2_identifier_with_different_content_is_a_new_message() {
     let mut broker = Broker::start();
     for version in [V311, V5] {
         for (crashes, text, dup) in
@@ -194,14 +196,14 @@ fn a_known_identifier_with_another_message_is_a_new_message() {
             let mut reader = if crashes { Connect::of(version, "reader").persistent().open(&broker) } else { reader };
             let mut expected = vec!["20"];
             expected.extend((text != "20").then_some(text));
-            assert_eq!(texts(&mut reader), expected, "version {version}, crash {crashes}, DUP {dup}");
+            assert_eq!(read_payloads(&mut reader), expected, "version {version}, crash {crashes}, DUP {dup}");
             reader.disconnect();
         }
     }
 }
 
 #[test]
-fn after_a_crash_everything_that_was_sent_comes_again_as_that() {
+fn all_in_flight_messages_are_retransmitted_with_dup_after_a_crash() {
     let config = "[session]\nmax_inflight = 10\n[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
                   max_inflight = 60\n";
     let mut broker = Broker::configured(config, &[]);
@@ -213,15 +215,16 @@ fn after_a_crash_everything_that_was_sent_comes_again_as_that() {
         for n in 0..70 {
             publisher.publish_as(Publish::new("t", n.to_string()).qos(qos).prop(prop::message_expiry(2)));
         }
-        let first: Vec<(u16, String)> = sent(&mut reader).iter().map(|of| (of.id, of.text())).collect();
+        let first: Vec<(u16, String)> =
+            read_pending(&mut reader).iter().map(|message| (message.id, message.text())).collect();
         assert_eq!(first.len(), 60);
         broker.kill();
         std::thread::sleep(secs(2));
         broker.start_again();
         let mut reader = connect.open(&broker);
-        let again = sent(&mut reader);
+        let again = read_pending(&mut reader);
         assert!(again.iter().all(|message| message.dup));
-        assert_eq!(again.iter().map(|of| (of.id, of.text())).collect::<Vec<_>>(), first, "QoS {qos}");
+        assert_eq!(again.iter().map(|message| (message.id, message.text())).collect::<Vec<_>>(), first, "QoS {qos}");
         reader.disconnect_with(0, &[prop::session_expiry(0)]);
     }
 }
@@ -242,7 +245,7 @@ fn a_burst_reaches_a_client_that_reads_all_the_time() {
 }
 
 #[test]
-fn what_an_old_connection_was_sent_can_be_acknowledged_before_it_comes_again() {
+fn a_resumed_session_can_acknowledge_a_message_before_its_retransmission() {
     let mut broker = Broker::start();
     for filter in ["work/#", "$share/g/work/#"] {
         for (qos, crashes) in [(1, false), (1, true), (2, false), (2, true)] {
@@ -277,14 +280,14 @@ fn what_an_old_connection_was_sent_can_be_acknowledged_before_it_comes_again() {
             worker.auto_ack = true;
             worker.ack(if qos == 1 { PUBACK } else { PUBREC }, jobs[0]);
             worker.expect_payload("1");
-            assert_eq!(texts(&mut worker), [""; 0], "{filter}, QoS {qos}, crash {crashes}");
+            assert_eq!(read_payloads(&mut worker), [""; 0], "{filter}, QoS {qos}, crash {crashes}");
             worker.disconnect_with(0, &[prop::session_expiry(0)]);
         }
     }
 }
 
 #[test]
-fn retained_copies_of_qos_0_do_not_wait_behind_those_that_have_filled_the_window() {
+fn retained_qos_0_messages_overtake_retained_messages_blocked_by_the_window() {
     let broker = Broker::start();
     let mut publisher = broker.v5("p");
     for n in 0..12 {
@@ -313,7 +316,7 @@ fn qos_0_waits_only_behind_older_qos_0() {
     let mut worker = connect.open(&broker);
     worker.subscribe("t", 1);
     let mut publisher = broker.v5("p");
-    // In one piece: the jobs are on their way to the queue.
+    // Send all three in one write, so that the QoS 0 message arrives while the jobs are still being queued.
     let messages =
         [Publish::new("t", "job").qos(1).id(1), Publish::new("t", "job").qos(1).id(2), Publish::new("t", "stop")];
     publisher.send(&messages.iter().flat_map(|message| message.encode(5)).collect::<Vec<_>>());
@@ -342,26 +345,26 @@ fn qos_0_waits_only_behind_older_qos_0() {
 }
 
 #[test]
-fn a_stream_of_qos_0_that_is_too_fast_does_not_keep_other_messages_away() {
+fn a_qos_0_flood_does_not_starve_qos_1_messages() {
     let broker = Broker::with(&["limits.outbox_high=64KiB"]);
     let mut reader = Connect::v5("reader").persistent().receive_buffer(32 << 10).open(&broker);
     reader.subscribe("#", 1);
     let mut publisher = broker.v5("p");
-    // It stays behind by 8 MB, more than sockets take, and reads that much in a second or two.
+    // The reader stays 8 MB behind, which exceeds the socket buffers and takes it a second or two to read.
     for _ in 0..400 {
         publisher.send_publish(Publish::new("video", [7; 20_000]));
     }
     publisher.publish("alarm", "fire", 1);
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while reader.expect_publish().topic == "video" {
-        assert!(begun.elapsed() < crate::support::secs(30), "the alarm has not come");
+        assert!(started.elapsed() < crate::support::secs(30), "the alarm has not come");
         publisher.send_publish(Publish::new("video", [7; 20_000]));
         std::thread::sleep(crate::support::ms(2));
     }
 }
 
 #[test]
-fn what_was_received_early_takes_no_place_of_later_messages_in_flight() {
+fn early_pubrecs_do_not_displace_later_in_flight_messages() {
     let broker = Broker::with(&["session.queue_messages=3"]);
     let connect = |window| Connect::v5("worker").persistent().receive_maximum(window).manual();
     let (mut worker, mut publisher) = (connect(5).open(&broker), broker.v5("p"));
@@ -377,13 +380,13 @@ fn what_was_received_early_takes_no_place_of_later_messages_in_flight() {
     worker.ping();
     let new = ["sent 1", "sent 2", "waits 1", "waits 2", "waits 3"];
     new.iter().for_each(|text| assert_eq!(publisher.publish("t", text, 2), 0));
-    assert_eq!(sent(&mut worker).len(), 2);
+    assert_eq!(read_pending(&mut worker).len(), 2);
     worker.rst();
-    assert_eq!(sent(&mut connect(10).open(&broker)).iter().map(Publish::text).collect::<Vec<_>>(), new);
+    assert_eq!(read_pending(&mut connect(10).open(&broker)).iter().map(Publish::text).collect::<Vec<_>>(), new);
 }
 
 #[test]
-fn messages_beyond_outbox_max_come_one_after_the_other() {
+fn messages_larger_than_outbox_max_are_delivered_one_at_a_time() {
     let broker = Broker::with(&["limits.outbox_max=2MiB"]);
     let connect = Connect::v5("reader").persistent().receive_buffer(32 << 10);
     let mut reader = connect.open(&broker);

@@ -1,4 +1,4 @@
-//! F61 to F63: whose session it is, and rights behind `$share`.
+//! F61 to F63: session ownership, and authorization of shared subscriptions.
 
 use crate::support::secrets::password_line;
 use crate::support::{Broker, Connect, Publish, V5, V31, V311, VERSIONS};
@@ -9,7 +9,7 @@ const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\n
 
 /// A broker with these rules and users. Each password is the user's name.
 #[track_caller]
-fn broker(users: &[&str], rules: &str) -> Broker {
+fn start_with_users(users: &[&str], rules: &str) -> Broker {
     let passwords: String = users.iter().map(|user| password_line(user, user)).collect();
     Broker::configured(CONFIG, &[("passwords", &passwords), ("rules", rules)])
 }
@@ -18,11 +18,11 @@ fn connect_as(version: u8, user: &str, id: &str) -> Connect {
     Connect::of(version, id).user(user, Some(user.as_bytes()))
 }
 
-const OWNERS: &str = "allow user admin to all on #\nallow user sensor to all on sensor/#\n";
+const RULES: &str = "allow user admin to all on #\nallow user sensor to all on sensor/#\n";
 
-/// All attempts of the other user to use the session are refused.
+/// Asserts that the user `sensor` cannot connect with the client ID of `admin`'s session.
 #[track_caller]
-fn refused(broker: &Broker) {
+fn assert_other_user_refused(broker: &Broker) {
     for version in VERSIONS {
         for clean in [false, true] {
             let (mut intruder, code) = connect_as(version, "sensor", "gateway-01").clean(clean).open_any(broker);
@@ -35,7 +35,7 @@ fn refused(broker: &Broker) {
 #[test]
 fn f61_another_user_cannot_take_over_the_session() {
     for version in VERSIONS {
-        let mut broker = broker(&["admin", "sensor"], OWNERS);
+        let mut broker = start_with_users(&["admin", "sensor"], RULES);
         let owner = || {
             let owner = connect_as(version, "admin", "gateway-01").clean(false);
             if version == V5 { owner.expiry(3600) } else { owner }
@@ -45,18 +45,18 @@ fn f61_another_user_cannot_take_over_the_session() {
         admin.disconnect();
         let mut other = connect_as(V5, "admin", "publisher").open(&broker);
         assert_eq!(other.publish("factory/secret", "first", 1), 0);
-        refused(&broker);
+        assert_other_user_refused(&broker);
 
         // The session keeps its owner after a crash and a restart.
         broker.crash();
-        refused(&broker);
+        assert_other_user_refused(&broker);
         broker.restart();
-        refused(&broker);
+        assert_other_user_refused(&broker);
 
         let mut admin = owner().open(&broker);
         assert!(admin.resumed());
         admin.expect_payload("first");
-        refused(&broker);
+        assert_other_user_refused(&broker);
         admin.ping();
         let mut other = connect_as(V5, "admin", "publisher").open(&broker);
         assert_eq!(other.publish("factory/secret", "second", 1), 0);
@@ -70,7 +70,7 @@ fn f61_another_user_cannot_take_over_the_session() {
 fn f61_a_setting_gives_the_other_user_a_new_session() {
     let passwords = password_line("admin", "admin") + &password_line("sensor", "sensor");
     let config = CONFIG.replace("[access]", "session_of_other_user = \"end\"\n[access]");
-    let broker = Broker::configured(&config, &[("passwords", &passwords), ("rules", OWNERS)]);
+    let broker = Broker::configured(&config, &[("passwords", &passwords), ("rules", RULES)]);
     let mut admin = connect_as(V5, "admin", "gateway-01").persistent().open(&broker);
     admin.subscribe("factory/secret", 1);
     admin.disconnect();
@@ -80,7 +80,7 @@ fn f61_a_setting_gives_the_other_user_a_new_session() {
     assert!(!sensor.session_present);
     assert_eq!(other.publish("factory/secret", "later", 1), 0x10);
     sensor.expect_nothing();
-    // The same while it is online: the other user takes over the connection but not the session's messages.
+    // The same holds for a connected client: the other user takes over the client ID, but gets a new session.
     sensor.subscribe("sensor/1", 1);
     let admin = connect_as(V5, "admin", "gateway-01").persistent().open(&broker);
     assert!(!admin.session_present);
@@ -91,7 +91,7 @@ fn f61_a_setting_gives_the_other_user_a_new_session() {
 fn f62_a_refused_shared_subscription_has_no_effect() {
     let rules = "deny user u to all on secret/#\nallow everyone to all on #\n";
     for version in [V5, V311, V31] {
-        let broker = broker(&["u", "v"], rules);
+        let broker = start_with_users(&["u", "v"], rules);
         let u = || {
             let u = connect_as(version, "u", "u").clean(false);
             if version == V5 { u.expiry(60) } else { u }
@@ -124,10 +124,10 @@ fn f62_a_refused_shared_subscription_has_no_effect() {
 }
 
 #[test]
-fn f63_rules_apply_to_the_filter_behind_share() {
+fn f63_rules_apply_to_the_filter_of_a_shared_subscription() {
     let rules = "allow user u to subscribe on ibm/c7/msg\nallow user v to all on #\n";
     for version in [V5, V311] {
-        let broker = broker(&["u", "v"], rules);
+        let broker = start_with_users(&["u", "v"], rules);
         let mut client = connect_as(version, "u", "u").open(&broker);
         let refused = if version == V5 { 0x87 } else { 0x80 };
         let filters = [("$share/g1/ibm/c7/msg", 1), ("$share/g1/ibm/#", 1), ("$share/ibm/c7/msg", 1), ("ibm/#", 1)];
@@ -135,13 +135,13 @@ fn f63_rules_apply_to_the_filter_behind_share() {
         let mut publisher = connect_as(V5, "v", "v").open(&broker);
         assert_eq!(publisher.publish("ibm/c7/msg", "to the group", 1), 0);
         assert_eq!(client.expect_payload("to the group").topic, "ibm/c7/msg");
-        // It may not publish.
+        // The permission to subscribe does not allow publishing.
         let code = client.publish_as(Publish::new("ibm/c7/msg", "mine").qos(1));
         assert_eq!(code, if version == V5 { 0x87 } else { 0 });
         client.expect_nothing();
     }
     let literal = "allow user u to subscribe on ibm/c7/msg\nallow user u to subscribe on $share/g1/ibm/c7/msg\n";
-    let broker = broker(&["u"], rules);
+    let broker = start_with_users(&["u"], rules);
     broker.write("rules", literal);
     let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
         .args(["check-config", "--config"])

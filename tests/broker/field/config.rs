@@ -1,4 +1,4 @@
-//! F67 and F68: reports about mistakes in the configuration and unreadable files.
+//! F67 and F68: error messages for invalid configuration and unreadable files.
 
 use crate::support::broker::free_port;
 use crate::support::secrets::{Authority, password_line};
@@ -10,19 +10,19 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
-fn run(verb: &str, config: &Path) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_nightjar")).args([verb, "--config"]).arg(config).output().unwrap()
+fn run(subcommand: &str, config: &Path) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_nightjar")).args([subcommand, "--config"]).arg(config).output().unwrap()
 }
 
-/// Both commands refuse the file with exit code 2 and name each part.
-fn refused(config: &Path, parts: &[&str]) {
+/// Asserts that `serve` and `check-config` both exit with code 2 and print the same text, which contains all `parts`.
+fn assert_rejected(config: &Path, parts: &[&str]) {
     let mut texts = Vec::new();
-    for verb in ["serve", "check-config"] {
-        let output = run(verb, config);
+    for subcommand in ["serve", "check-config"] {
+        let output = run(subcommand, config);
         let text = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
-        assert_eq!(output.status.code(), Some(2), "{verb}: {text}");
+        assert_eq!(output.status.code(), Some(2), "{subcommand}: {text}");
         for part in parts {
-            assert!(text.contains(part), "{verb} must name {part:?}: {text}");
+            assert!(text.contains(part), "{subcommand} must name {part:?}: {text}");
         }
         assert!(!text.contains("panicked") && !text.contains("32765"), "{text}");
         texts.push(text);
@@ -32,15 +32,15 @@ fn refused(config: &Path, parts: &[&str]) {
 
 #[test]
 fn f68_every_mistake_in_a_config_is_reported_with_its_line() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
-        let path = folder.path().join(name);
+        let path = directory.path().join(name);
         fs::write(&path, text).unwrap();
         path
     };
-    let missing = folder.path().join("missing.toml");
-    refused(&missing, &["missing.toml"]);
-    refused(folder.path(), &[&folder.path().to_string_lossy()]);
+    let missing = directory.path().join("missing.toml");
+    assert_rejected(&missing, &["missing.toml"]);
+    assert_rejected(directory.path(), &[&directory.path().to_string_lossy()]);
 
     let port = free_port();
     let unknown = write(
@@ -49,25 +49,25 @@ fn f68_every_mistake_in_a_config_is_reported_with_its_line() {
             "[[listeners]]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\n[session]\nqueue_qos0 = false\nmax_inflihgt = 5\n"
         ),
     );
-    refused(&unknown, &["unknown.toml", "7", "max_inflihgt", "max_inflight"]);
+    assert_rejected(&unknown, &["unknown.toml", "7", "max_inflihgt", "max_inflight"]);
     assert!(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err(), "nothing was started");
 
     let wrong =
         write("wrong.toml", "[mqtt]\nmax_qos = \"two\"\nreceive_maximum = 0\n\n[limits]\nconnect_timeout = 10\n");
-    refused(&wrong, &["wrong.toml", "max_qos"]);
+    assert_rejected(&wrong, &["wrong.toml", "max_qos"]);
     let impossible = write("impossible.toml", "[mqtt]\nreceive_maximum = 0\nmax_qos = 7\n");
-    refused(&impossible, &["impossible.toml", "receive_maximum", "max_qos"]);
+    assert_rejected(&impossible, &["impossible.toml", "receive_maximum", "max_qos"]);
 
     let address = format!("127.0.0.1:{port}");
     let listener = format!("[[listeners]]\naddress = \"{address}\"\nanonymous = true\n");
     let twice = write("twice.toml", &format!("{listener}\n{listener}"));
-    refused(&twice, &["twice.toml", &address]);
+    assert_rejected(&twice, &["twice.toml", &address]);
 
     let open = write("open.toml", "[[listeners]]\naddress = \"0.0.0.0:1883\"\n");
-    refused(&open, &["0.0.0.0:1883", "anonymous"]);
+    assert_rejected(&open, &["0.0.0.0:1883", "anonymous"]);
 
     let broken = write("broken.toml", "[mqtt]\nmax_qos = = 2\n");
-    refused(&broken, &["broken.toml", "2"]);
+    assert_rejected(&broken, &["broken.toml", "2"]);
 }
 
 #[test]
@@ -93,17 +93,23 @@ fn f68_an_unknown_variable_or_flag_value_is_refused_too() {
     assert!(text.contains("max_qoss") && text.contains("shards"), "all at once: {text}");
 }
 
-const USER: u32 = 61_234;
+const UNPRIVILEGED_UID: u32 = 61_234;
 
-/// The exit code and output of `serve` or `check-config` as a user other than root.
-fn as_user(verb: &str, config: &Path) -> (Option<i32>, String) {
-    // The program may be in a folder that this user cannot read.
+/// Runs `serve` or `check-config` as an unprivileged user, and returns the exit code and the output.
+fn run_unprivileged(subcommand: &str, config: &Path) -> (Option<i32>, String) {
+    // Run a copy, because the binary may be in a directory that this user cannot read.
     let program = config.parent().unwrap().join("nightjar");
     if !program.exists() {
         fs::copy(env!("CARGO_BIN_EXE_nightjar"), &program).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     }
-    let output = Command::new(program).args([verb, "--config"]).arg(config).uid(USER).gid(USER).output().unwrap();
+    let output = Command::new(program)
+        .args([subcommand, "--config"])
+        .arg(config)
+        .uid(UNPRIVILEGED_UID)
+        .gid(UNPRIVILEGED_UID)
+        .output()
+        .unwrap();
     let text = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
     (output.status.code(), text)
 }
@@ -113,13 +119,13 @@ fn f67_an_unreadable_file_is_reported_with_owner_and_mode() {
     if !rustix::process::geteuid().is_root() {
         return println!("only root can give a file to somebody else");
     }
-    let folder = tempfile::tempdir().unwrap();
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    let path = |name: &str| folder.path().join(name);
+    let directory = tempfile::tempdir().unwrap();
+    fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let path = |name: &str| directory.path().join(name);
     let port = free_port();
     let (passwords, config, data) = (path("passwords"), path("nightjar.toml"), path("data"));
     fs::create_dir(&data).unwrap();
-    chown(&data, Some(USER), Some(USER)).unwrap();
+    chown(&data, Some(UNPRIVILEGED_UID), Some(UNPRIVILEGED_UID)).unwrap();
     let text = format!(
         "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[node]\ndata = \"{}\"\n[auth]\npassword_file = \"{}\"\n[admin]\naddress = \"off\"\n",
         data.display(),
@@ -127,12 +133,12 @@ fn f67_an_unreadable_file_is_reported_with_owner_and_mode() {
     );
     fs::write(&config, text).unwrap();
     fs::set_permissions(&config, fs::Permissions::from_mode(0o644)).unwrap();
-    let refused = |parts: &[&str]| {
-        for verb in ["serve", "check-config"] {
-            let (code, text) = as_user(verb, &config);
-            assert_eq!(code, Some(2), "{verb}: {text}");
+    let assert_rejected = |parts: &[&str]| {
+        for subcommand in ["serve", "check-config"] {
+            let (code, text) = run_unprivileged(subcommand, &config);
+            assert_eq!(code, Some(2), "{subcommand}: {text}");
             for part in parts {
-                assert!(text.contains(part), "{verb} must say {part:?}: {text}");
+                assert!(text.contains(part), "{subcommand} must say {part:?}: {text}");
             }
             let reported = text.lines().filter(|line| line.contains("passwords")).count();
             assert_eq!(reported, 1, "in one line: {text}");
@@ -140,32 +146,38 @@ fn f67_an_unreadable_file_is_reported_with_owner_and_mode() {
         }
     };
     let name = passwords.to_string_lossy().into_owned();
-    refused(&[&name, "auth.password_file"]);
+    assert_rejected(&[&name, "auth.password_file"]);
     fs::create_dir(&passwords).unwrap();
-    refused(&[&name, "auth.password_file", "is a directory"]);
+    assert_rejected(&[&name, "auth.password_file", "is a directory"]);
     fs::remove_dir(&passwords).unwrap();
     fs::write(&passwords, password_line("ann", "pw")).unwrap();
     fs::set_permissions(&passwords, fs::Permissions::from_mode(0o600)).unwrap();
-    refused(&[&name, "auth.password_file", &format!("runs as user {USER}"), "belongs to user 0", "0600"]);
-    // The file belongs to this user, as it should.
-    chown(&passwords, Some(USER), Some(USER)).unwrap();
-    let (code, text) = as_user("check-config", &config);
+    assert_rejected(&[
+        &name,
+        "auth.password_file",
+        &format!("runs as user {UNPRIVILEGED_UID}"),
+        "belongs to user 0",
+        "0600",
+    ]);
+    // With the correct owner, the check passes.
+    chown(&passwords, Some(UNPRIVILEGED_UID), Some(UNPRIVILEGED_UID)).unwrap();
+    let (code, text) = run_unprivileged("check-config", &config);
     assert_eq!(code, Some(0), "{text}");
     assert!(!text.contains("WARN"), "{text}");
-    // The data folder belongs to another user.
+    // The data directory belongs to another user.
     chown(&data, Some(0), Some(0)).unwrap();
-    let (code, text) = as_user("serve", &config);
+    let (code, text) = run_unprivileged("serve", &config);
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains(&*data.to_string_lossy()) && !text.contains("listening"), "{text}");
 }
 
 #[test]
-fn f67_a_key_that_everybody_can_read_is_a_warning() {
+fn f67_a_world_readable_key_causes_a_warning() {
     let authority = Authority::new();
     let server = authority.sign("localhost", 1);
     let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
-        [listeners.tls]\naddress = \"unix:{folder}/tls\"\nanonymous = true\ncertificate = \"{folder}/server.crt\"\n\
-        key = \"{folder}/server.key\"\n";
+        [listeners.tls]\naddress = \"unix:{directory}/tls\"\nanonymous = true\ncertificate = \"{directory}/server.crt\"\n\
+        key = \"{directory}/server.key\"\n";
     let mut broker = Broker::configured(config, &[("server.crt", &server.certificate), ("server.key", &server.key)]);
     assert!(!broker.log().contains(" WARN "), "{}", broker.log());
     fs::set_permissions(broker.scratch().join("server.key"), fs::Permissions::from_mode(0o644)).unwrap();
@@ -176,17 +188,17 @@ fn f67_a_key_that_everybody_can_read_is_a_warning() {
 
 #[test]
 fn f68_duplicate_ports_and_bad_addresses_are_reported_with_their_lines() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let port = free_port();
-    let path = folder.path().join("two.toml");
+    let path = directory.path().join("two.toml");
     let text = format!(
         "[listeners.one]\naddress = \"127.0.0.1:{port}\"\n\n[listeners.two]\naddress = \"127.0.0.1:{port}\"\n\n\
          [listeners.three]\naddress = \"localhost\"\nproxy_protocol = \"yes\"\n"
     );
     fs::write(&path, text).unwrap();
     let address = format!("127.0.0.1:{port}");
-    refused(&path, &["two.toml:8", "listeners.three.address", "two.toml:9", "proxy_protocol", "true or false"]);
+    assert_rejected(&path, &["two.toml:8", "listeners.three.address", "two.toml:9", "proxy_protocol", "true or false"]);
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.split("[listeners.three]").next().unwrap()).unwrap();
-    refused(&path, &["two.toml:5", "listeners.two.address", &address, "listeners.one"]);
+    assert_rejected(&path, &["two.toml:5", "listeners.two.address", &address, "listeners.one"]);
 }

@@ -1,11 +1,11 @@
 //! F32 to F37: Receive Maximum, packet size, topic aliases.
 
-use super::plain;
+use super::connect_minimal;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, hex, ms, prop};
 
 #[test]
-fn f32_beyond_the_servers_receive_maximum_is_a_disconnect_0x93() {
+fn f32_exceeding_the_servers_receive_maximum_disconnects_with_0x93() {
     let broker = Broker::with(&["mqtt.receive_maximum=1"]);
     let mut watcher = broker.v311("watcher");
     watcher.subscribe("t", 0);
@@ -22,7 +22,7 @@ fn f32_beyond_the_servers_receive_maximum_is_a_disconnect_0x93() {
     p.expect_disconnect(&[0x93]);
     watcher.expect_nothing();
 
-    // A repetition does not use more quota.
+    // A retransmission does not use more quota.
     let mut p = broker.v5("p");
     p.send_publish(Publish::new("t", "x").qos(2).id(1));
     assert!(p.expect_ack(PUBREC, 1) < 0x80);
@@ -35,8 +35,8 @@ fn f32_beyond_the_servers_receive_maximum_is_a_disconnect_0x93() {
     watcher.expect_payload("next");
 }
 
-/// Reads the outstanding messages without acknowledging them, and checks that no more arrive.
-fn take(client: &mut Client, n: usize) -> Vec<Publish> {
+/// Reads `n` messages without acknowledging them, and checks that no more arrive.
+fn expect_unacknowledged(client: &mut Client, n: usize) -> Vec<Publish> {
     let got: Vec<Publish> = (0..n).map(|_| client.expect_publish()).collect();
     client.expect_nothing();
     got
@@ -57,7 +57,7 @@ fn f33_the_send_quota_belongs_to_the_connection() {
     }
     let mut s = connect(4).open(&broker);
     assert!(s.session_present);
-    let first = take(&mut s, 4);
+    let first = expect_unacknowledged(&mut s, 4);
     for (n, m) in first.iter().enumerate() {
         assert_eq!((m.text(), m.dup), (format!("m{n}"), n == 0));
         s.ack(PUBACK, m.id);
@@ -77,7 +77,7 @@ fn f34_maximum_packet_size_counts_the_whole_packet() {
             let mut s = Connect::v5("s").prop(prop::maximum_packet_size(99)).open(&broker);
             let ids: Vec<_> = subscription_id.map(prop::subscription_id).into_iter().collect();
             s.subscribe_many(&[("a", qos)], &ids);
-            // Fixed header 2, topic 3, property length 1, and the size of the variant.
+            // Bytes of overhead: fixed header 2, topic 3, property length 1, plus the optional fields of this case.
             let id_bytes = match subscription_id {
                 None => 0,
                 Some(n) if n < 128 => 2,
@@ -103,7 +103,7 @@ fn f34_maximum_packet_size_counts_the_whole_packet() {
 }
 
 #[test]
-fn f35_a_smaller_window_than_what_is_in_flight() {
+fn f35_retransmissions_respect_a_reduced_receive_maximum() {
     let broker = Broker::start();
     let connect = |n| Connect::v5("s").clean(false).expiry(300).receive_maximum(n).manual();
     let mut s = connect(10).open(&broker);
@@ -112,11 +112,11 @@ fn f35_a_smaller_window_than_what_is_in_flight() {
     for n in 0..10 {
         p.publish("t", n.to_string(), 2);
     }
-    take(&mut s, 10);
+    expect_unacknowledged(&mut s, 10);
     s.rst();
     let mut s = connect(3).open(&broker);
     assert!(s.session_present);
-    let mut outstanding = take(&mut s, 3);
+    let mut outstanding = expect_unacknowledged(&mut s, 3);
     for (n, m) in outstanding.iter().enumerate() {
         assert_eq!((m.text(), m.dup), (n.to_string(), true));
     }
@@ -153,18 +153,18 @@ fn f36_an_alias_that_was_never_set_is_a_protocol_error() {
     let broker = Broker::start();
     let mut watcher = broker.v311("watcher");
     watcher.subscribe("#", 0);
-    let mut p = plain(&broker, V5);
+    let mut p = connect_minimal(&broker, V5);
     p.send_hex("300700000323000378");
     p.expect_disconnect(&[0x82]);
-    let mut p = plain(&broker, V5);
+    let mut p = connect_minimal(&broker, V5);
     p.send(&hex("30080001740323000378"));
     p.send(&hex("300700000323000378"));
     for _ in 0..2 {
         assert_eq!(watcher.expect_payload("x").topic, "t");
     }
-    // An alias ends with its connection.
+    // An alias is valid only on its own connection.
     p.rst();
-    let mut p = plain(&broker, V5);
+    let mut p = connect_minimal(&broker, V5);
     p.send_hex("300700000323000378");
     p.expect_disconnect(&[0x82]);
     watcher.expect_nothing();
@@ -200,7 +200,7 @@ fn f37_an_alias_above_the_maximum_is_invalid() {
 }
 
 #[test]
-fn f35_a_window_of_one_in_every_resume() {
+fn f35_a_qos2_flow_resumes_repeatedly_with_receive_maximum_one() {
     let broker = Broker::start();
     let connect = Connect::v5("s").clean(false).expiry(300).receive_maximum(1).manual();
     let mut s = connect.open(&broker);

@@ -4,14 +4,14 @@ use crate::support::wire::{self, packet};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, V311, ms, prop, secs};
 use std::time::{Duration, Instant};
 
-/// Sends something every `pace`, `times` times. The connection must stay open.
-fn expect_kept_alive_by(client: &mut Client, pace: Duration, times: usize, mut sign: impl FnMut(&mut Client)) {
+/// Calls `send` `times` times, once per `interval`. The connection must stay open.
+fn expect_kept_alive_by(client: &mut Client, interval: Duration, times: usize, mut send: impl FnMut(&mut Client)) {
     for n in 0..times {
-        std::thread::sleep(pace);
-        sign(client);
+        std::thread::sleep(interval);
+        send(client);
         match client.read_packet(ms(300)) {
             Read::Packet(Packet::Pingresp) | Read::Timeout => {}
-            other => panic!("after sign {n}: {other:?}"),
+            other => panic!("after packet {n}: {other:?}"),
         }
     }
 }
@@ -21,7 +21,7 @@ fn pingreq(client: &mut Client) {
 }
 
 #[test]
-fn f38_a_server_keep_alive_binds_only_those_who_can_be_told() {
+fn f38_server_keep_alive_applies_only_to_v5_clients() {
     let broker = Broker::with(&["mqtt.server_keep_alive=3s"]);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -41,7 +41,7 @@ fn f38_a_server_keep_alive_binds_only_those_who_can_be_told() {
 }
 
 #[test]
-fn f39_nobody_is_cut_before_one_and_a_half_keep_alives() {
+fn f39_no_client_is_disconnected_before_one_and_a_half_keep_alives() {
     let broker = Broker::with(&["limits.packet_timeout=8s"]);
     let broker = &broker;
     std::thread::scope(|scope| {

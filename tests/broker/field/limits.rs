@@ -1,4 +1,4 @@
-//! F64 and F65: floods before CONNECT, and a backlog that nobody reads.
+//! F64 and F65: floods before CONNECT, and the backlog of an offline session.
 
 use crate::support::broker::free_port;
 use crate::support::secrets::Authority;
@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 #[test]
 fn f64_connections_without_connect_hold_little_memory() {
-    const EACH: usize = 200;
+    const CLIENTS_PER_KIND: usize = 200;
     let broker = Broker::with(&["limits.connect_timeout=3s"]);
     broker.v311("warm").disconnect();
     let before = broker.resident_kib();
     let start = Instant::now();
-    let mut floods: Vec<Client> = (0..EACH).map(|_| broker.socket()).collect();
-    let mut silent: Vec<Client> = (0..EACH).map(|_| broker.socket()).collect();
+    let mut floods: Vec<Client> = (0..CLIENTS_PER_KIND).map(|_| broker.socket()).collect();
+    let mut silent: Vec<Client> = (0..CLIENTS_PER_KIND).map(|_| broker.socket()).collect();
     let piece = vec![0x61; 64 * 1024];
     let mut worst = Duration::ZERO;
     for round in 0..4 {
@@ -21,12 +21,12 @@ fn f64_connections_without_connect_hold_little_memory() {
             if round == 0 {
                 flood.send_hex("10ffffff7f");
             }
-            // The write fails when the broker has closed the connection, as it should.
+            // The write may fail, because the broker is expected to close the connection.
             flood.try_send(&piece);
         }
-        let asked = Instant::now();
+        let connect_start = Instant::now();
         broker.v311("normal").disconnect();
-        worst = worst.max(asked.elapsed());
+        worst = worst.max(connect_start.elapsed());
         let grown = broker.resident_kib().saturating_sub(before);
         assert!(grown < 64 * 1024, "memory grew by {grown} KiB");
         std::thread::sleep(ms(300));
@@ -38,12 +38,12 @@ fn f64_connections_without_connect_hold_little_memory() {
     for client in &mut silent {
         assert_eq!(client.expect_closed_within(secs(10)), []);
     }
-    assert!(start.elapsed() >= secs(3), "the silent ones have the time that the setting says");
+    assert!(start.elapsed() >= secs(3), "silent clients are closed only after the connect timeout");
 }
 
 #[test]
 fn f64_connections_without_connect_hold_little_memory_over_websocket_and_tls() {
-    const EACH: usize = 60;
+    const CLIENTS_PER_KIND: usize = 60;
     let authority = Authority::new();
     let server = authority.sign("localhost", 1);
     let port = free_port();
@@ -61,14 +61,14 @@ fn f64_connections_without_connect_hold_little_memory_over_websocket_and_tls() {
     let tls = || Stream::tcp(port).tls(&ca, None);
     let mut floods = Vec::new();
     let mut silent = Vec::new();
-    for n in 0..EACH {
+    for n in 0..CLIENTS_PER_KIND {
         let stream = match n % 3 {
             0 => plain().websocket(),
             1 => tls(),
             _ => tls().websocket(),
         };
         floods.push(Client::over(stream, V311));
-        // Nothing, half a handshake, half a request, or a complete upgrade without packets.
+        // Clients that stall: before sending anything, in the TLS handshake, in the HTTP request, or after the upgrade.
         let stream = match n % 4 {
             0 => Stream::tcp(port),
             1 => Stream::tcp(port).after_sending(&[0x16, 3, 1, 0x40, 0, 1]),
@@ -77,7 +77,7 @@ fn f64_connections_without_connect_hold_little_memory_over_websocket_and_tls() {
         };
         silent.push(Client::over(stream, V311));
     }
-    // A frame that announces 256 MiB, and one with a CONNECT of that size.
+    // Announce 256 MiB, either in a WebSocket frame header or in a CONNECT header.
     for (n, flood) in floods.iter_mut().enumerate() {
         if n % 3 == 0 {
             let head = [&[0x82, 0xff][..], &(1u64 << 28).to_be_bytes(), &[0; 4]].concat();
@@ -87,9 +87,9 @@ fn f64_connections_without_connect_hold_little_memory_over_websocket_and_tls() {
         }
         flood.try_send(&vec![0x61; 32 * 1024]);
     }
-    let asked = Instant::now();
+    let connect_start = Instant::now();
     broker.v311("normal").disconnect();
-    assert!(asked.elapsed() < secs(1), "a normal client waited {:?}", asked.elapsed());
+    assert!(connect_start.elapsed() < secs(1), "a normal client waited {:?}", connect_start.elapsed());
     let grown = broker.resident_kib().saturating_sub(before);
     assert!(grown < 64 * 1024, "memory grew by {grown} KiB");
     for flood in &mut floods {
@@ -114,7 +114,7 @@ fn f65_the_backlog_of_an_offline_session_does_not_slow_others() {
     let mut s2 = Connect::v311("s2").persistent().open(&broker);
     let mut p = broker.v5("p");
     let body = "x".repeat(SIZE - 8);
-    let mut tenths = Vec::new();
+    let mut cpu_seconds = Vec::new();
     let mut resident = Vec::new();
     for _ in 0..10 {
         let before = processor_time(broker.pid());
@@ -130,13 +130,13 @@ fn f65_the_backlog_of_an_offline_session_does_not_slow_others() {
                 s2.expect_publish();
             }
         }
-        tenths.push((processor_time(broker.pid()) - before).as_secs_f64());
+        cpu_seconds.push((processor_time(broker.pid()) - before).as_secs_f64());
         resident.push(broker.resident_kib());
     }
-    let rate = |n: usize| tenths[n].min(tenths[n.saturating_sub(1)]);
-    assert!(rate(9) <= 2.0 * rate(1).max(0.05), "processor time of the tenths: {tenths:?}");
+    let rate = |n: usize| cpu_seconds[n].min(cpu_seconds[n.saturating_sub(1)]);
+    assert!(rate(9) <= 2.0 * rate(1).max(0.05), "processor time of the tenths: {cpu_seconds:?}");
     let grown = resident[9].saturating_sub(resident[1]);
-    println!("tenths {tenths:?}, resident KiB {resident:?}");
+    println!("CPU seconds {cpu_seconds:?}, resident KiB {resident:?}");
     // 16 MiB of messages were queued between the two measurements, and the journal's buffers may change. But memory
     // must not grow with the backlog over several checkpoints.
     assert!(grown < 96 * 1024, "memory grew by {grown} KiB");

@@ -1,4 +1,4 @@
-//! F40 to F43: restarts and SIGKILL. What a damaged store does is F41.
+//! F40 to F43: restarts, SIGKILL and damaged store files.
 
 use crate::support::persist::{Publisher, Subscriber};
 use crate::support::{Broker, Connect, Packet, Random, Read, V5, V311, VERSIONS, copy_folder, files_of, ms, secs};
@@ -7,9 +7,9 @@ use std::fs;
 use std::path::Path;
 
 #[test]
-fn f40_routes_of_absent_sessions_are_there_from_the_first_packet() {
+fn f40_offline_sessions_are_routed_immediately_after_a_restart() {
     let mut broker = Broker::start();
-    for (version, filter, hard) in VERSIONS
+    for (version, filter, crashed) in VERSIONS
         .into_iter()
         .flat_map(|v| ["T", "$share/g/T", "+", "#"].map(|f| (v, f)))
         .flat_map(|(v, f)| [(v, f, false), (v, f, true)])
@@ -18,14 +18,14 @@ fn f40_routes_of_absent_sessions_are_there_from_the_first_packet() {
         let mut a = connect.open(&broker);
         assert_eq!(a.subscribe(filter, 1), 1);
         a.disconnect();
-        if hard {
+        if crashed {
             broker.crash()
         } else {
             broker.restart()
         }
         let mut b = broker.v5("b");
         for n in 0..12 {
-            assert_eq!(b.publish("T", n.to_string(), 1), 0, "PUBACK code; {filter}, hard {hard}");
+            assert_eq!(b.publish("T", n.to_string(), 1), 0, "PUBACK code; {filter}, hard {crashed}");
         }
         let mut a = connect.open(&broker);
         assert!(a.resumed());
@@ -39,7 +39,7 @@ fn f40_routes_of_absent_sessions_are_there_from_the_first_packet() {
 }
 
 #[test]
-fn f40_a_thousand_sessions_with_a_hundred_messages() {
+fn f40_a_thousand_queues_survive_a_crash_and_a_restart() {
     const SESSIONS: usize = 1000;
     const MESSAGES: usize = 100;
     let mut broker = Broker::start();
@@ -81,27 +81,28 @@ fn f41_a_damaged_file_is_reported_or_repaired() {
         p.retain(&format!("r/{n}"), "kept", 1);
     }
     broker.terminate();
-    let whole = broker.scratch().join("whole");
-    copy_folder(&broker.data(), &whole);
-    let files = files_of(&whole);
+    let intact = broker.scratch().join("whole");
+    copy_folder(&broker.data(), &intact);
+    let files = files_of(&intact);
     assert!(!files.is_empty());
     for file in files {
         for damage in ["zeros", "half", "empty"] {
-            let length = fs::metadata(whole.join(&file)).unwrap().len();
+            let length = fs::metadata(intact.join(&file)).unwrap().len();
             if length == 0 {
                 continue;
             }
             fs::remove_dir_all(broker.data()).unwrap();
-            copy_folder(&whole, &broker.data());
+            copy_folder(&intact, &broker.data());
             damage_file(&broker.data().join(&file), damage, length);
-            let what = format!("{damage} {}", file.display());
-            start_on_damage(&mut broker, &file, &what);
+            let case = format!("{damage} {}", file.display());
+            assert_recovers_or_reports_damage(&mut broker, &file, &case);
         }
     }
 }
 
-/// Either all data is there, or the broker ends with an error that names the file and a remedy, which must work.
-fn start_on_damage(broker: &mut Broker, file: &Path, what: &str) {
+/// Starts the broker on a damaged store. Either all data is intact, or the broker exits with an error that names the
+/// file and a remedy, which must work.
+fn assert_recovers_or_reports_damage(broker: &mut Broker, file: &Path, case: &str) {
     let before = broker.log().len();
     let data = broker.data().to_owned();
     let run = |verb: &str| {
@@ -110,7 +111,7 @@ fn start_on_damage(broker: &mut Broker, file: &Path, what: &str) {
     };
     broker.launch();
     let mut ended = None;
-    crate::support::wait_until(&format!("start or end with {what}"), secs(60), || {
+    crate::support::wait_until(&format!("start or end with {case}"), secs(60), || {
         if !broker.is_running() {
             ended = Some(broker.wait_exit(secs(1)));
             return true;
@@ -119,7 +120,7 @@ fn start_on_damage(broker: &mut Broker, file: &Path, what: &str) {
     });
     let Some(status) = ended else {
         let mut s = Connect::v311("s").persistent().open(broker);
-        assert!(s.session_present, "{what}: a silent empty start");
+        assert!(s.session_present, "{case}: a silent empty start");
         for n in 0..50 {
             s.expect_payload(n.to_string());
         }
@@ -130,21 +131,21 @@ fn start_on_damage(broker: &mut Broker, file: &Path, what: &str) {
         }
         broker.kill();
         let refused = run("set-aside");
-        assert!(refused.status.code() == Some(1) && data.exists(), "{what}: what is whole stays: {refused:?}");
+        assert!(refused.status.code() == Some(1) && data.exists(), "{case}: an intact store is not moved: {refused:?}");
         return;
     };
-    assert_eq!(status.code(), Some(3), "{what}: exit code");
+    assert_eq!(status.code(), Some(3), "{case}: exit code");
     let log = broker.log()[before..].to_owned();
     let name = file.file_name().unwrap().to_string_lossy().into_owned();
-    assert!(log.contains(&name), "{what}: the error must name {name}: {log}");
-    assert!(log.contains("store export") && log.contains("store set-aside"), "{what}: no way out named: {log}");
+    assert!(log.contains(&name), "{case}: the error must name {name}: {log}");
+    assert!(log.contains("store export") && log.contains("store set-aside"), "{case}: no remedy is named: {log}");
     let export = run("export");
-    assert!(export.status.code().is_some_and(|c| c == 0 || c == 3), "{what}: export: {export:?}");
+    assert!(export.status.code().is_some_and(|c| c == 0 || c == 3), "{case}: export: {export:?}");
     let aside = run("set-aside");
-    assert_eq!(aside.status.code(), Some(0), "{what}: set-aside: {aside:?}");
+    assert_eq!(aside.status.code(), Some(0), "{case}: set-aside: {aside:?}");
     let kept =
         files_of(broker.scratch()).into_iter().any(|f| f.file_name() == file.file_name() && !f.starts_with("whole"));
-    assert!(kept, "{what}: the damaged copy must be kept");
+    assert!(kept, "{case}: the damaged copy must be kept");
     broker.start_again();
     broker.kill();
 }
@@ -162,7 +163,7 @@ fn damage_file(path: &Path, damage: &str, length: u64) {
 }
 
 #[test]
-fn f42_acknowledged_means_durable_and_drained_means_gone() {
+fn f42_acknowledged_messages_survive_kills_and_consumed_ones_do_not_return() {
     let mut random = Random(42);
     for qos in [1, 2] {
         let mut broker = Broker::start();
@@ -214,8 +215,8 @@ fn f42_acknowledged_means_durable_and_drained_means_gone() {
 #[test]
 fn f43_both_subscriptions_work_after_every_restart() {
     let mut broker = Broker::start();
-    for hard in [false, true] {
-        let restart = |broker: &mut Broker| if hard { broker.crash() } else { broker.restart() };
+    for crashed in [false, true] {
+        let restart = |broker: &mut Broker| if crashed { broker.crash() } else { broker.restart() };
         let publish = |broker: &Broker| {
             let mut p = broker.v311("p");
             for topic in ["a", "b"] {
@@ -245,13 +246,14 @@ fn f43_both_subscriptions_work_after_every_restart() {
     }
 }
 
-/// One message each: `a` at its QoS, `b` at 1. The order is only guaranteed within a topic and a QoS.
+/// Expects each of the four messages once: topic `a` at the published QoS, and `b` at QoS 1. Order is only guaranteed
+/// within a topic and a QoS.
 fn expect_round(s: &mut crate::support::Client) {
     let mut seen = BTreeSet::new();
     for _ in 0..4 {
         let Packet::Publish(m) = s.recv() else { panic!("expected PUBLISH") };
         assert!(seen.insert((m.text(), m.qos)), "{m:?} twice");
     }
-    let right = [("a1", 1), ("a2", 2), ("b1", 1), ("b2", 1)].map(|(t, q)| (t.to_owned(), q));
-    assert_eq!(seen, BTreeSet::from(right));
+    let expected = [("a1", 1), ("a2", 2), ("b1", 1), ("b2", 1)].map(|(t, q)| (t.to_owned(), q));
+    assert_eq!(seen, BTreeSet::from(expected));
 }

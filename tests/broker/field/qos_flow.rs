@@ -26,7 +26,7 @@ fn f07_a_qos2_publish_may_be_repeated_any_number_of_times() {
 }
 
 #[test]
-fn f08_dup_on_a_publish_never_seen_before_is_no_reason_to_drop_it() {
+fn f08_a_new_publish_with_dup_set_is_delivered() {
     let broker = Broker::start();
     for version in VERSIONS {
         let mut s = broker.client(version, "s");
@@ -119,7 +119,7 @@ fn f10_a_resumed_session_keeps_dup_identifiers_and_pubrel() {
 }
 
 #[test]
-fn f11_retained_messages_go_through_the_in_flight_bookkeeping() {
+fn f11_retained_messages_complete_the_qos2_flow() {
     let broker = Broker::start();
     broker.v311("p").retain("t", "r", 2);
     for version in VERSIONS {
@@ -143,7 +143,7 @@ fn f11_retained_messages_go_through_the_in_flight_bookkeeping() {
 #[test]
 fn f12_a_backlog_larger_than_the_window_arrives_in_order() {
     let mut broker = Broker::with(&["session.max_inflight=10"]);
-    for (version, cut) in VERSIONS.into_iter().flat_map(|v| [(v, "none"), (v, "rst"), (v, "kill")]) {
+    for (version, interruption) in VERSIONS.into_iter().flat_map(|v| [(v, "none"), (v, "rst"), (v, "kill")]) {
         let connect = Connect::of(version, "a").persistent().manual();
         let mut a = connect.open(&broker);
         a.subscribe("t", 1);
@@ -155,15 +155,15 @@ fn f12_a_backlog_larger_than_the_window_arrives_in_order() {
         let mut a = connect.open(&broker);
         assert!(a.resumed());
         let mut next = 1;
-        let mut cut = Some(cut);
+        let mut interruption = Some(interruption);
         while next <= 100 {
             let m = a.expect_publish();
             let n: u32 = m.text().parse().unwrap();
-            assert_eq!(n, next, "version {version}, cut {cut:?}");
+            assert_eq!(n, next, "version {version}, interruption {interruption:?}");
             a.ack(PUBACK, m.id);
             next = n + 1;
             if n == 37 {
-                match cut.take() {
+                match interruption.take() {
                     Some("rst") => a.rst(),
                     Some("kill") => broker.kill(),
                     _ => continue,
@@ -173,7 +173,7 @@ fn f12_a_backlog_larger_than_the_window_arrives_in_order() {
                 }
                 a = connect.open(&broker);
                 assert!(a.resumed());
-                next = resumed(&mut a, n);
+                next = read_first_after_resume(&mut a, n);
             }
         }
         a.ping();
@@ -183,9 +183,9 @@ fn f12_a_backlog_larger_than_the_window_arrives_in_order() {
     }
 }
 
-/// Reads the first message after a resume and acknowledges it. The broker may not have received the last
-/// acknowledgements, so it may start earlier, but with DUP. Returns the next expected number.
-fn resumed(a: &mut Client, last: u32) -> u32 {
+/// Reads and acknowledges the first message of a resumed session. The broker may have missed the last acknowledgements,
+/// so it may resend earlier messages, with DUP set. Returns the next expected number.
+fn read_first_after_resume(a: &mut Client, last: u32) -> u32 {
     let m = a.expect_publish();
     let n: u32 = m.text().parse().unwrap();
     assert!(n <= last + 1, "{n} after {last}");

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 #[test]
-fn f17_an_empty_retained_message_is_forwarded_and_deletes() {
+fn f17_an_empty_retained_message_is_forwarded_and_clears_the_topic() {
     let mut broker = Broker::start();
     for version in VERSIONS {
         for qos in 0..=2 {
@@ -52,11 +52,15 @@ fn f18_the_expiry_interval_counts_down_over_a_restart() {
         p.publish_as(Publish::new("q", n.to_string()).qos(1).prop(prop::message_expiry(100)));
     }
     std::thread::sleep(secs(3));
-    let left = |m: &Publish| m.number(prop::MESSAGE_EXPIRY).expect("expiry passed on");
+    let remaining_expiry = |m: &Publish| m.number(prop::MESSAGE_EXPIRY).expect("expiry passed on");
     let check = |m: &Publish| {
-        let gone = start.elapsed().as_secs() as u32;
-        assert!((100 - gone - 1..=100 - gone + 1).contains(&left(m)), "{} left after {gone} s", left(m));
-        assert!(left(m) <= 98);
+        let elapsed_seconds = start.elapsed().as_secs() as u32;
+        assert!(
+            (100 - elapsed_seconds - 1..=100 - elapsed_seconds + 1).contains(&remaining_expiry(m)),
+            "{} left after {elapsed_seconds} s",
+            remaining_expiry(m)
+        );
+        assert!(remaining_expiry(m) <= 98);
     };
     let mut n = broker.v5("n");
     n.subscribe("t", 1);
@@ -68,12 +72,12 @@ fn f18_the_expiry_interval_counts_down_over_a_restart() {
     n.subscribe("t", 1);
     let m = n.expect_payload("x");
     check(&m);
-    assert!(left(&m) <= 94, "the time that the broker was down counts");
+    assert!(remaining_expiry(&m) <= 94, "the time that the broker was down counts");
     let mut s = queued.open(&broker);
     for n in 0..2 {
         check(&s.expect_payload(n.to_string()));
     }
-    // Subscribers with 3.1.1 get it without the property, and not after its expiry.
+    // A 3.1.1 subscriber does not receive an expired message either.
     let mut old = broker.v311("old");
     broker.v5("p").publish_as(Publish::new("short", "y").qos(1).retain().prop(prop::message_expiry(1)));
     std::thread::sleep(ms(2100));
@@ -82,7 +86,7 @@ fn f18_the_expiry_interval_counts_down_over_a_restart() {
 }
 
 #[test]
-fn f19_retain_handling_decides_about_each_copy() {
+fn f19_retain_handling_controls_delivery_on_each_subscribe() {
     let mut broker = Broker::start();
     broker.v311("r").retain("t", "x", 1);
     let connect = Connect::v5("a").persistent();
@@ -138,7 +142,7 @@ fn f20_a_publish_just_before_an_abrupt_close_is_processed() {
             // After an RST the broker may not have read everything. Then neither subscriber may get the message.
             _ => client.rst(),
         }
-        // A marker message makes sure that both answers are about the same state.
+        // The live subscriber and a new subscriber must agree on the latest message.
         let mut last = match live.read_packet(if round % 3 == 2 { ms(50) } else { secs(10) }) {
             Read::Packet(Packet::Publish(m)) => m.text(),
             Read::Timeout => String::new(),
@@ -158,7 +162,7 @@ fn f20_a_publish_just_before_an_abrupt_close_is_processed() {
 }
 
 #[test]
-fn f21_a_wildcard_subscribe_brings_every_retained_message() {
+fn f21_a_wildcard_subscription_receives_every_retained_message() {
     const N: usize = 5000;
     let broker = Broker::start();
     let mut p = broker.v5("p");
@@ -172,8 +176,9 @@ fn f21_a_wildcard_subscribe_brings_every_retained_message() {
     }
     let before = broker.resident_kib();
     std::thread::scope(|scope| {
-        let slow = scope.spawn(|| collect(&broker, Connect::v5("slow").manual(), 1, ms(1)));
-        let small = scope.spawn(|| collect(&broker, Connect::v311("small").receive_buffer(16 * 1024), 0, ms(0)));
+        let slow = scope.spawn(|| receive_all_retained(&broker, Connect::v5("slow").manual(), 1, ms(1)));
+        let small =
+            scope.spawn(|| receive_all_retained(&broker, Connect::v311("small").receive_buffer(16 * 1024), 0, ms(0)));
         let mut third = broker.v311("third");
         let mut waits = Vec::new();
         while !slow.is_finished() || !small.is_finished() {
@@ -184,7 +189,7 @@ fn f21_a_wildcard_subscribe_brings_every_retained_message() {
         }
         slow.join().unwrap();
         small.join().unwrap();
-        // A loaded machine may cause a delay once or twice.
+        // Use the 95th percentile, because a loaded machine may cause occasional delays.
         waits.sort();
         let (typical, worst) = (waits[waits.len() * 95 / 100], waits[waits.len() - 1]);
         assert!(typical < ms(100) && worst < ms(1000), "a third client waited {typical:?}, at worst {worst:?}");
@@ -192,7 +197,7 @@ fn f21_a_wildcard_subscribe_brings_every_retained_message() {
     let grown = broker.resident_kib().saturating_sub(before);
     assert!(grown < 32 * 1024, "memory grew by {grown} KiB");
 
-    fn collect(broker: &Broker, connect: Connect, qos: u8, pace: Duration) {
+    fn receive_all_retained(broker: &Broker, connect: Connect, qos: u8, delay: Duration) {
         let mut s = connect.open(broker);
         s.send_subscribe(&[("r/#", qos)], &[]);
         let mut seen = HashSet::new();
@@ -201,7 +206,7 @@ fn f21_a_wildcard_subscribe_brings_every_retained_message() {
                 Packet::Publish(m) => {
                     assert!(m.retain && m.qos == qos);
                     assert!(seen.insert(m.topic.clone()), "{} twice", m.topic);
-                    std::thread::sleep(pace);
+                    std::thread::sleep(delay);
                     if qos > 0 {
                         s.ack(PUBACK, m.id);
                     }

@@ -4,7 +4,7 @@ use crate::support::wire::{self, PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Connect, Packet, Read, V5, V311, VERSIONS, ms, prop, secs};
 
 #[test]
-fn f13_the_end_of_the_old_connection_leaves_the_new_one_alone() {
+fn f13_closing_the_old_connection_after_a_takeover_does_not_affect_the_new_one() {
     let broker = Broker::start();
     let mut p = broker.v311("p");
     for round in 0..100 {
@@ -29,7 +29,7 @@ fn f13_the_end_of_the_old_connection_leaves_the_new_one_alone() {
 }
 
 #[test]
-fn f14_a_persistent_qos2_session_survives_thirty_hard_ends() {
+fn f14_a_persistent_qos2_session_survives_thirty_connection_resets() {
     let broker = Broker::with(&["session.max_inflight=10"]);
     let mut p = broker.v311("p");
     for version in VERSIONS {
@@ -77,7 +77,7 @@ fn f15_an_empty_client_id_needs_a_clean_session_in_311() {
         assigned.push(id);
     }
 
-    // Two at a time. Each gets its own identifier, so they do not take over from each other.
+    // Two simultaneous clients get different identifiers, so neither takes over the other's session.
     let mut clients: Vec<_> = (0..2).map(|_| broker.socket()).collect();
     for client in &mut clients {
         client.send_hex("100c00044d5154540402003c0000");
@@ -111,12 +111,12 @@ fn f16_connack_is_always_the_first_packet() {
             p.publish("t", n.to_string(), 1);
         }
         for round in 0..200 {
-            // `open` refuses any other first packet.
+            // `open` panics if the first packet is not a CONNACK.
             let a = connect.open(&broker);
             assert!(a.resumed(), "round {round}");
             a.rst();
         }
-        // A live publisher must not get ahead of the queue either.
+        // Live messages must not overtake the CONNACK either.
         for round in 0..50 {
             p.send_publish(crate::support::Publish::new("t", "live").qos(0));
             let mut a = connect.open(&broker);

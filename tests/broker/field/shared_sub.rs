@@ -12,7 +12,7 @@ fn f26_unacknowledged_messages_go_to_another_member() {
         let mut c1 = Connect::v5("c1").clean(true).expiry(3).open(&broker);
         c1.subscribe(filter, 1);
         c1.rst();
-        wait_for_session_end();
+        wait_for_reset();
         for n in 0..3 {
             p.publish("foo", n.to_string(), 1);
         }
@@ -26,8 +26,8 @@ fn f26_unacknowledged_messages_go_to_another_member() {
     }
 }
 
-/// The broker notices an RST immediately, but it takes a moment to be sent.
-fn wait_for_session_end() {
+/// Gives the broker time to receive the RST and close the connection.
+fn wait_for_reset() {
     std::thread::sleep(ms(100));
 }
 
@@ -43,10 +43,10 @@ fn f26_qos2_messages_that_were_sent_to_a_member_stay_with_it() {
     c1.ack(PUBREC, m.id);
     c1.expect_ack(PUBREL, m.id);
     c1.rst();
-    wait_for_session_end();
+    wait_for_reset();
     let mut c2 = Connect::v5("c2").open(&broker);
     c2.subscribe("$share/g/foo", 2);
-    // [MQTT-4.8.2-5]: its session ends, and no other member gets it.
+    // When the member's session expires, the message must not go to another member [MQTT-4.8.2-5].
     c2.expect_nothing_for(ms(4000));
 }
 

@@ -1,4 +1,4 @@
-//! F66: the numbers of clients.
+//! F66: client counts in `$SYS`.
 
 use crate::support::secrets::password_line;
 use crate::support::{Broker, Client, Connect, Packet, Read, ms, secs, wait_until};
@@ -29,13 +29,13 @@ fn f66_client_counts_are_never_negative_and_add_up() {
     }
     reconnecting.disconnect();
     silent.clear();
-    settle(&mut reader, &mut values, [("connected", 5), ("disconnected", 3), ("total", 8)]);
+    wait_for_counts(&mut reader, &mut values, [("connected", 5), ("disconnected", 3), ("total", 8)]);
     others.iter_mut().for_each(|c| c.ping());
 
     broker.restart();
     let mut reader = broker.v311("reader");
     reader.subscribe("$SYS/broker/clients/+", 0);
-    settle(&mut reader, &mut BTreeMap::new(), [("connected", 1), ("disconnected", 3), ("total", 4)]);
+    wait_for_counts(&mut reader, &mut BTreeMap::new(), [("connected", 1), ("disconnected", 3), ("total", 4)]);
 }
 
 #[test]
@@ -58,11 +58,11 @@ fn f66_rejected_connections_are_not_counted_as_clients() {
         held.push(broker.socket());
         read_values(&mut reader, &mut values, ms(20));
     }
-    settle(&mut reader, &mut values, [("connected", 1), ("disconnected", 3), ("total", 4)]);
+    wait_for_counts(&mut reader, &mut values, [("connected", 1), ("disconnected", 3), ("total", 4)]);
     held.clear();
     ann("here").open(&broker).ping();
     let _back = ann("away0").persistent().open(&broker);
-    settle(&mut reader, &mut values, [("connected", 2), ("disconnected", 2), ("total", 4)]);
+    wait_for_counts(&mut reader, &mut values, [("connected", 2), ("disconnected", 2), ("total", 4)]);
 }
 
 fn read_values(reader: &mut Client, values: &mut BTreeMap<String, i64>, wait: std::time::Duration) {
@@ -74,9 +74,9 @@ fn read_values(reader: &mut Client, values: &mut BTreeMap<String, i64>, wait: st
     }
 }
 
-fn settle(reader: &mut Client, values: &mut BTreeMap<String, i64>, right: [(&str, i64); 3]) {
-    wait_until(&format!("{right:?}"), secs(8), || {
+fn wait_for_counts(reader: &mut Client, values: &mut BTreeMap<String, i64>, expected: [(&str, i64); 3]) {
+    wait_until(&format!("{expected:?}"), secs(8), || {
         read_values(reader, values, ms(100));
-        right.iter().all(|(name, value)| values.get(*name) == Some(value))
+        expected.iter().all(|(name, value)| values.get(*name) == Some(value))
     });
 }

@@ -1,6 +1,6 @@
 //! F29 to F31: topic filters, `$`-topics, overlap.
 
-use super::plain;
+use super::connect_minimal;
 use crate::support::{Broker, Client, Packet, Publish, Read, V5, V311, ms};
 
 #[test]
@@ -10,7 +10,7 @@ fn f29_a_null_character_in_a_topic_closes_the_connection() {
     let v5 = ["8209000100000361006200", "a20800010000036100 62", "3006000361006200", "320800036100620001 00"];
     for (version, packets) in [(V311, v311), (V5, v5)] {
         for bytes in packets {
-            let mut client = plain(&broker, version);
+            let mut client = connect_minimal(&broker, version);
             client.send_hex(bytes);
             client.expect_cut(&[0x81, 0x82, 0x8f, 0x90]);
         }
@@ -18,7 +18,7 @@ fn f29_a_null_character_in_a_topic_closes_the_connection() {
 }
 
 #[test]
-fn f30_wildcards_do_not_reach_dollar_topics() {
+fn f30_leading_wildcards_do_not_match_dollar_topics() {
     let broker = Broker::with(&["sys.interval=1s"]);
     let watch = |filter: &str| {
         let mut client = broker.v5(&format!("watch {filter}").replace(['#', '+', '/', '$'], "_"));
@@ -26,9 +26,9 @@ fn f30_wildcards_do_not_reach_dollar_topics() {
         client
     };
     let mut silent = [watch("#"), watch("+/#"), watch("+/broker/#"), watch("+/broker/version"), watch("+/x")];
-    let mut counted = [watch("$SYS/#"), watch("$SYS/broker/+")];
+    let mut sys_watchers = [watch("$SYS/#"), watch("$SYS/broker/+")];
     let mut foo = watch("$foo/#");
-    for s in &mut counted {
+    for s in &mut sys_watchers {
         let m = s.expect_publish();
         assert!(m.topic.starts_with("$SYS/"), "{}", m.topic);
     }
@@ -45,12 +45,12 @@ fn f30_wildcards_do_not_reach_dollar_topics() {
     let mut reader = broker.v5("reader");
     reader.subscribe("$SYS/broker/version", 0);
     assert_ne!(reader.expect_publish().text(), "forged");
-    // Two intervals of statistics.
+    // Wait for two `$SYS` intervals.
     std::thread::sleep(ms(2200));
     for s in &mut silent {
         s.expect_nothing_for(ms(20));
     }
-    for s in &mut counted {
+    for s in &mut sys_watchers {
         while let Read::Packet(Packet::Publish(m)) = s.read_packet(ms(20)) {
             assert!(m.topic.starts_with("$SYS/") && m.text() != "forged");
         }
@@ -78,7 +78,7 @@ fn f31_overlapping_filters_give_one_copy_at_the_highest_qos() {
         let mut late_subscriber = broker.client(version, "late");
         for (filter, qos) in filters {
             late_subscriber.subscribe(filter, qos);
-            retained_copy(&mut late_subscriber, qos);
+            expect_retained_copy(&mut late_subscriber, qos);
         }
         late_subscriber.expect_nothing();
         // QoS 1, so that the message is deleted before the next round subscribes.
@@ -86,7 +86,7 @@ fn f31_overlapping_filters_give_one_copy_at_the_highest_qos() {
     }
 }
 
-fn retained_copy(client: &mut Client, qos: u8) {
+fn expect_retained_copy(client: &mut Client, qos: u8) {
     let m = client.expect_payload("kept");
     assert_eq!((m.qos, m.retain), (qos, true));
 }

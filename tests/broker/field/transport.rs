@@ -4,7 +4,7 @@ use crate::support::secrets::{Authority, password_line};
 use crate::support::stream::frame;
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Stream, V5, V311, Will, hex, ms};
 
-/// A client over WebSocket, connected.
+/// Connects a client over WebSocket.
 #[track_caller]
 fn websocket(broker: &Broker, version: u8) -> Client {
     Connect::of(version, "ws").open_over(Stream::tcp(broker.port()).websocket())
@@ -53,7 +53,7 @@ fn f58_packets_may_span_frames() {
         let subscribe = hex(if version == V5 { "82080001000002732f00" } else { "820700010002732f00" });
         let publish = Publish::new("t/1", "halved").encode(version);
 
-        // The first byte in a frame of its own; then each byte in one.
+        // CONNECT with its first byte in a separate frame, then PUBLISH with one byte per frame.
         let mut client = fresh();
         client.send(&connect[..1]);
         client.send(&connect[1..]);
@@ -61,7 +61,7 @@ fn f58_packets_may_span_frames() {
         publish.iter().for_each(|byte| client.send(&[*byte]));
         watcher.expect_payload("halved");
 
-        // CONNECT, SUBSCRIBE and half a PUBLISH in one, the other half and PINGREQ in the next.
+        // One frame holds CONNECT, SUBSCRIBE and half a PUBLISH. The next holds the other half and PINGREQ.
         let mut client = fresh();
         client.send(&[&connect[..], &subscribe, &publish[..5]].concat());
         assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
@@ -70,7 +70,7 @@ fn f58_packets_may_span_frames() {
         watcher.expect_payload("halved");
         assert_eq!(client.recv(), Packet::Pingresp);
 
-        // One packet over a fragmented message.
+        // One packet in a fragmented WebSocket message.
         let mut client = fresh();
         client.stream().frames().send_raw(&[frame(0x02, &connect[..3]), frame(0x80, &connect[3..])].concat());
         assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
@@ -84,8 +84,8 @@ fn f58_packets_may_span_frames() {
 
 const PROXY_TCP: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\nproxy_protocol = true\ntrusted_proxies = [\"127.0.0.0/8\"]\n";
 
-/// A header of version 2: command, family, and what follows.
-fn v2(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
+/// Builds a PROXY protocol v2 header. `rest` holds the addresses and TLVs.
+fn proxy_v2_header(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
     let length = (rest.len() as u16).to_be_bytes();
     [b"\r\n\r\n\0\r\nQUIT\n", &[command, family][..], &length, rest].concat()
 }
@@ -93,41 +93,41 @@ fn v2(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
 #[test]
 fn f59_the_address_comes_from_the_proxy_header() {
     let authority = Authority::new();
-    let own = authority.sign("localhost", 1);
+    let server = authority.sign("localhost", 1);
     let tls = "certificate = \"{folder}/server.crt\"\nkey = \"{folder}/server.key\"\n";
-    let files = [("server.crt", own.certificate.as_str()), ("server.key", own.key.as_str())];
+    let files = [("server.crt", server.certificate.as_str()), ("server.key", server.key.as_str())];
     let plain = Broker::configured(PROXY_TCP, &files);
     let secure = Broker::configured(&format!("{PROXY_TCP}{tls}"), &files);
     let ca = authority.certificate();
-    let four = [192, 0, 2, 7, 127, 0, 0, 1, 0x30, 0x39, 7, 91];
-    let tlv = [&four[..], &[0xee, 0, 3, 1, 2, 3]].concat();
-    let mut six = [0x20, 1, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7].to_vec();
-    six.extend([0; 15]);
-    six.extend([1, 0x30, 0x39, 7, 91]);
+    let ipv4_addresses = [192, 0, 2, 7, 127, 0, 0, 1, 0x30, 0x39, 7, 91];
+    let tlv = [&ipv4_addresses[..], &[0xee, 0, 3, 1, 2, 3]].concat();
+    let mut ipv6_addresses = [0x20, 1, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7].to_vec();
+    ipv6_addresses.extend([0; 15]);
+    ipv6_addresses.extend([1, 0x30, 0x39, 7, 91]);
     let headers: [(&str, Vec<u8>, &str); 6] = [
         ("v1", b"PROXY TCP4 192.0.2.7 127.0.0.1 12345 1883\r\n".to_vec(), "192.0.2.7:12345"),
         ("v1six", b"PROXY TCP6 2001:db8::7 ::1 12345 1883\r\n".to_vec(), "[2001:db8::7]:12345"),
-        ("v2four", v2(0x21, 0x11, &four), "192.0.2.7:12345"),
-        ("v2tlv", v2(0x21, 0x11, &tlv), "192.0.2.7:12345"),
-        ("v2six", v2(0x21, 0x21, &six), "[2001:db8::7]:12345"),
-        ("v2local", v2(0x20, 0, &[]), "127.0.0.1:"),
+        ("v2four", proxy_v2_header(0x21, 0x11, &ipv4_addresses), "192.0.2.7:12345"),
+        ("v2tlv", proxy_v2_header(0x21, 0x11, &tlv), "192.0.2.7:12345"),
+        ("v2six", proxy_v2_header(0x21, 0x21, &ipv6_addresses), "[2001:db8::7]:12345"),
+        ("v2local", proxy_v2_header(0x20, 0, &[]), "127.0.0.1:"),
     ];
     for (broker, encrypted) in [(&plain, false), (&secure, true)] {
-        let through = |header: &[u8]| {
+        let open_with_header = |header: &[u8]| {
             let stream = Stream::tcp(broker.port()).after_sending(header);
             if encrypted { stream.tls(&ca, None) } else { stream }
         };
         for (name, header, address) in &headers {
             for websocket in [false, true] {
                 let id = format!("{name}-{websocket}");
-                let stream = if websocket { through(header).websocket() } else { through(header) };
+                let stream = if websocket { open_with_header(header).websocket() } else { open_with_header(header) };
                 Connect::v5(&id).open_over(stream).ping();
                 let line = broker.wait_log(&["connected", &format!("client=\"{id}\"")]);
                 assert!(line.contains(&format!("address={address}")), "{address} in {line}");
             }
         }
-        // A health check only: it is accepted and not logged.
-        for header in [v2(0x20, 0, &[]), b"PROXY UNKNOWN\r\n".to_vec()] {
+        // Health checks of the proxy are accepted and not logged.
+        for header in [proxy_v2_header(0x20, 0, &[]), b"PROXY UNKNOWN\r\n".to_vec()] {
             drop(Stream::tcp(broker.port()).after_sending(&header));
         }
         // Without a header the connection is closed, for every transport.

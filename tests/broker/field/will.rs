@@ -63,7 +63,7 @@ fn f23_the_will_delay_is_honoured() {
 }
 
 #[test]
-fn f23_a_delayed_will_survives_the_broker() {
+fn f23_a_delayed_will_survives_a_broker_crash() {
     let mut broker = Broker::start();
     for (delay, down) in [(5, ms(0)), (2, secs(3))] {
         let mut w = Connect::v311("w").persistent().open(&broker);
@@ -88,7 +88,7 @@ fn f23_a_delayed_will_survives_the_broker() {
 }
 
 #[test]
-fn f23_the_crash_of_the_broker_fires_the_wills_it_cut() {
+fn f23_wills_of_connected_clients_are_published_after_a_broker_crash() {
     let mut broker = Broker::start();
     for connect in [Connect::v311("x"), Connect::v5("x"), Connect::v5("x").persistent(), Connect::v31("x").persistent()]
     {
@@ -104,7 +104,7 @@ fn f23_the_crash_of_the_broker_fires_the_wills_it_cut() {
 }
 
 #[test]
-fn f24_every_end_but_a_disconnect_publishes_the_will() {
+fn f24_every_close_except_a_normal_disconnect_publishes_the_will() {
     let broker = Broker::start();
     let mut w = watcher(&broker);
     for version in VERSIONS {
@@ -154,8 +154,8 @@ fn f25_a_retained_will_replaces_the_retained_message() {
         new.subscribe(&topic, 1);
         assert!(new.expect_payload("offline").retain);
     }
-    for hard in [false, true] {
-        if hard {
+    for crashed in [false, true] {
+        if crashed {
             broker.crash()
         } else {
             broker.restart()

@@ -1,217 +1,218 @@
-//! The ways in which workers come and go.
+//! Steps in which workers connect, disconnect, and join or leave the group.
 
-use super::Habit::*;
-use super::judge::{Rule, SMALL, SMALL_WORKER, Session, WORKERS, Worker};
-use super::world::{GROUP, World, rules};
+use super::Behaviour::*;
+use super::harness::{GROUP, Harness, rules};
+use super::model::{Rule, SMALL_PACKET_SIZE, SMALL_WORKER, Session, WORKERS, Worker};
 use crate::support::{Client, Connect, V5, V311, WAIT_TIMEOUT, prop, wait_until};
 use std::net::Shutdown;
 
-/// The window of a client before MQTT 5: `session.max_inflight`.
-pub(super) const WIDE: usize = 1_000;
+/// The window of a client older than MQTT 5, which `max_inflight` sets.
+pub(super) const WIDE_WINDOW: usize = 1_000;
 
-impl World {
-    fn any_window(&mut self, at: usize) -> usize {
-        if at != SMALL_WORKER && self.one_in(8) { WIDE } else { 1 + self.random.below(8) as usize }
+impl Harness {
+    fn random_window(&mut self, index: usize) -> usize {
+        if index != SMALL_WORKER && self.one_in(8) { WIDE_WINDOW } else { 1 + self.random.below(8) as usize }
     }
 
-    fn open(&mut self, at: usize, window: usize) -> Client {
-        let is_persistent = self.judge.workers[at].session == Session::Persistent;
-        let version = if window == WIDE { V311 } else { V5 };
-        let mut connect = Connect::of(version, &format!("w{at}")).clean(!is_persistent).keep_alive(0).manual();
+    fn open(&mut self, index: usize, window: usize) -> Client {
+        let is_persistent = self.model.workers[index].session == Session::Persistent;
+        let version = if window == WIDE_WINDOW { V311 } else { V5 };
+        let mut connect = Connect::of(version, &format!("w{index}")).clean(!is_persistent).keep_alive(0).manual();
         if version == V5 {
             connect = connect.expiry(if is_persistent { 3_000 } else { 0 }).receive_maximum(window as u16);
         }
-        if at == SMALL_WORKER && self.has(Sizes) {
-            connect = connect.prop(prop::maximum_packet_size(SMALL as u32));
+        if index == SMALL_WORKER && self.has(SizeLimit) {
+            connect = connect.prop(prop::maximum_packet_size(SMALL_PACKET_SIZE as u32));
         }
-        self.tell(format_args!("w{at} connects: persistent {is_persistent}, window {window}"));
+        self.log_event(format_args!("w{index} connects: persistent {is_persistent}, window {window}"));
         connect.open(&self.broker)
     }
 
-    fn use_connection(&mut self, at: usize, client: Client, window: usize) {
-        (self.clients[at], self.judge.workers[at].window) = (Some(client), window);
+    fn use_connection(&mut self, index: usize, client: Client, window: usize) {
+        (self.clients[index], self.model.workers[index].window) = (Some(client), window);
     }
 
-    pub(super) fn connect(&mut self, at: usize) {
-        let window = self.any_window(at);
-        self.connect_with(at, window);
+    pub(super) fn connect(&mut self, index: usize) {
+        let window = self.random_window(index);
+        self.connect_with(index, window);
     }
 
-    /// Resumes a worker's session, or begins one.
-    pub(super) fn connect_with(&mut self, at: usize, window: usize) {
-        let is_transient = if self.has(OnePersistent) { at > 0 } else { self.has(Transient) && self.one_in(2) };
-        self.connect_as(at, window, is_transient);
+    /// Resumes a worker's session, or starts a new one.
+    pub(super) fn connect_with(&mut self, index: usize, window: usize) {
+        let is_transient = if self.has(OnePersistent) { index > 0 } else { self.has(Transient) && self.one_in(2) };
+        self.connect_as(index, window, is_transient);
     }
 
-    /// The same; a session that begins `is_transient` or not.
-    pub(super) fn connect_as(&mut self, at: usize, window: usize, is_transient: bool) {
-        let is_new = self.judge.workers[at].session == Session::None;
+    /// Like `connect_with`, but `is_transient` chooses the kind of a new session.
+    pub(super) fn connect_as(&mut self, index: usize, window: usize, is_transient: bool) {
+        let is_new = self.model.workers[index].session == Session::None;
         if is_new {
             let group_qos = if self.has(ExactlyOnce) && !self.one_in(3) { 2 } else { 1 };
-            let worker = &mut self.judge.workers[at];
+            let worker = &mut self.model.workers[index];
             (worker.session, worker.group_qos) =
                 (if is_transient { Session::Transient } else { Session::Persistent }, group_qos);
         }
-        let mut client = self.open(at, window);
+        let mut client = self.open(index, window);
         if is_new {
-            client.subscribe(&format!("own/{at}"), 2);
+            client.subscribe(&format!("own/{index}"), 2);
         }
-        self.use_connection(at, client, window);
-        if is_new && (at == 0 || !self.one_in(5)) {
-            self.join(at);
+        self.use_connection(index, client, window);
+        if is_new && (index == 0 || !self.one_in(5)) {
+            self.join(index);
         }
-        if self.has(EarlyAnswers) && self.one_in(2) {
-            self.answer_one(at);
+        if self.has(EarlyAcks) && self.one_in(2) {
+            self.acknowledge_one(index);
         }
         self.expect_releases();
     }
 
-    pub(super) fn join(&mut self, at: usize) {
-        let (Some(client), worker) = (&mut self.clients[at], &mut self.judge.workers[at]) else { return };
+    pub(super) fn join(&mut self, index: usize) {
+        let (Some(client), worker) = (&mut self.clients[index], &mut self.model.workers[index]) else { return };
         if !std::mem::replace(&mut worker.is_member, true) {
             let qos = worker.group_qos;
             client.subscribe(GROUP, qos);
-            self.tell(format_args!("w{at} joins at QoS {qos}"));
-            // It may be the only member, and too small for what waits.
-            self.judge.excuse();
+            self.log_event(format_args!("w{index} joins at QoS {qos}"));
+            // This worker may be the only member, and its packet size limit may exclude queued jobs.
+            self.model.excuse_droppable_jobs();
         }
     }
 
-    pub(super) fn unsubscribe(&mut self, at: usize) {
-        let Some(client) = &mut self.clients[at] else { return };
+    pub(super) fn unsubscribe(&mut self, index: usize) {
+        let Some(client) = &mut self.clients[index] else { return };
         client.unsubscribe(GROUP);
-        self.tell(format_args!("w{at} unsubscribes"));
-        self.judge.workers[at].is_member = false;
+        self.log_event(format_args!("w{index} unsubscribes"));
+        self.model.workers[index].is_member = false;
         self.members_changed();
     }
 
-    /// Any job so far may have been meant for another member than the one that gets it.
+    /// Relaxes the order and loss checks, because any existing job may have been assigned to another member.
     fn members_changed(&mut self) {
-        self.judge.workers.iter_mut().for_each(|worker| worker.unordered = self.judge.last);
-        self.judge.excuse();
+        self.model.workers.iter_mut().for_each(|worker| worker.unordered_up_to = self.model.last_message_number);
+        self.model.excuse_droppable_jobs();
     }
 
-    /// Reads a worker's connection to its end, so that the model knows all that was sent.
-    fn read_to_end(&mut self, at: usize) {
-        let Some(mut client) = self.clients[at].take() else { return };
-        client.expect_closed().iter().for_each(|packet| self.handle(at, packet));
-        self.judge.workers[at].disconnected();
-        self.judge.unsettle_others(at, self.judge.last);
+    /// Reads a worker's connection until it closes, so that the model sees everything that the broker sent.
+    fn read_to_end(&mut self, index: usize) {
+        let Some(mut client) = self.clients[index].take() else { return };
+        client.expect_closed().iter().for_each(|packet| self.handle(index, packet));
+        self.model.workers[index].disconnected();
+        self.model.allow_reordering_for_others(index, self.model.last_message_number);
     }
 
-    /// Ends a connection with DISCONNECT, which may set the session's `expiry`, or without.
-    pub(super) fn close(&mut self, at: usize, expiry: Option<u8>) {
-        self.confirm(at);
-        let says_so = expiry.is_some() || self.one_in(2);
-        let Some(client) = &mut self.clients[at] else { return };
+    /// Closes a worker's connection. With `expiry`, it sends a DISCONNECT that sets the session expiry. Otherwise it
+    /// randomly sends a plain DISCONNECT or none.
+    pub(super) fn close(&mut self, index: usize, expiry: Option<u8>) {
+        self.sync_with_broker(index);
+        let sends_disconnect = expiry.is_some() || self.one_in(2);
+        let Some(client) = &mut self.clients[index] else { return };
         match expiry {
             Some(seconds) => client.send(&[0xe0, 7, 0, 5, prop::SESSION_EXPIRY, 0, 0, 0, seconds]),
-            None if says_so => client.send(&[0xe0, 0]),
+            None if sends_disconnect => client.send(&[0xe0, 0]),
             None => client.stream().socket().shutdown(Shutdown::Write).unwrap(),
         }
-        self.tell(format_args!("w{at} closes: DISCONNECT {says_so}, expiry {expiry:?}"));
-        self.read_to_end(at);
+        self.log_event(format_args!("w{index} closes: DISCONNECT {sends_disconnect}, expiry {expiry:?}"));
+        self.read_to_end(index);
     }
 
-    /// The connection of a persistent session ends, or another one takes it over.
-    pub(super) fn leave(&mut self, at: usize) {
+    /// Closes the connection of a persistent session, or replaces it by a takeover.
+    pub(super) fn leave(&mut self, index: usize) {
         if self.one_in(2) {
-            return self.close(at, None);
+            return self.close(index, None);
         }
-        let window = self.any_window(at);
-        self.take_over(at, window);
+        let window = self.random_window(index);
+        self.take_over(index, window);
         self.expect_releases();
     }
 
-    pub(super) fn take_over(&mut self, at: usize, window: usize) {
-        self.confirm(at);
-        let client = self.open(at, window);
-        self.read_to_end(at);
-        self.use_connection(at, client, window);
+    pub(super) fn take_over(&mut self, index: usize, window: usize) {
+        self.sync_with_broker(index);
+        let client = self.open(index, window);
+        self.read_to_end(index);
+        self.use_connection(index, client, window);
     }
 
-    /// A persistent session connects again at once. Whatever is on its way is lost, in both directions.
-    pub(super) fn flap(&mut self, at: usize) {
-        let mut old = self.clients[at].take();
+    /// Reconnects a persistent session immediately. Packets in transit are lost in both directions.
+    pub(super) fn flap(&mut self, index: usize) {
+        let mut old = self.clients[index].take();
         if self.one_in(2) {
             old.take().into_iter().for_each(Client::rst);
         }
-        self.judge.workers[at].disconnected();
-        let window = self.any_window(at);
-        let client = self.open(at, window);
-        self.use_connection(at, client, window);
+        self.model.workers[index].disconnected();
+        let window = self.random_window(index);
+        let client = self.open(index, window);
+        self.use_connection(index, client, window);
     }
 
-    /// A session ends, with all that it has.
-    pub(super) fn end(&mut self, at: usize) {
-        let Worker { session, window, is_member, group_qos, ref in_hand, .. } = self.judge.workers[at];
-        let may_set_expiry = session == Session::Persistent && (1..WIDE).contains(&window);
-        // Of a session that is no member any more, only a sweep finds the jobs, seconds later.
-        if session == Session::Persistent && !is_member && (!in_hand.is_empty() || window == 0) {
+    /// Ends a worker's session in a randomly chosen way.
+    pub(super) fn end_session(&mut self, index: usize) {
+        let Worker { session, window, is_member, group_qos, ref in_flight, .. } = self.model.workers[index];
+        let may_set_expiry = session == Session::Persistent && (1..WIDE_WINDOW).contains(&window);
+        // Skip a session that has left the group but may hold jobs: only a sweep recovers them, seconds later.
+        if session == Session::Persistent && !is_member && (!in_flight.is_empty() || window == 0) {
             return;
         }
-        self.confirm(at);
+        self.sync_with_broker(index);
         match self.random.below(4) {
             0 if may_set_expiry && self.has(Expiry) && self.one_in(2) => {
-                let expired = |world: &Self| world.broker.log().matches("session expired").count();
+                let expired = |harness: &Self| harness.broker.log().matches("session expired").count();
                 let before = expired(self);
-                self.close(at, Some(1));
+                self.close(index, Some(1));
                 wait_until("the session has expired", WAIT_TIMEOUT, || expired(self) > before);
             }
-            0 | 1 if may_set_expiry => self.close(at, Some(0)),
-            // At QoS 2 it would take along what it has not read.
-            2 if group_qos == 1 => self.clients[at].take().into_iter().for_each(Client::rst),
-            3 => self.close(at, None),
+            0 | 1 if may_set_expiry => self.close(index, Some(0)),
+            // Reset only at QoS 1. Unread QoS 2 jobs would be lost with the session.
+            2 if group_qos == 1 => self.clients[index].take().into_iter().for_each(Client::rst),
+            3 => self.close(index, None),
             _ => {}
         }
-        // If it is still there, this ends it.
-        Connect::v5(&format!("w{at}")).open(&self.broker).disconnect();
-        self.read_to_end(at);
-        self.tell(format_args!("w{at} has ended"));
-        self.judge.workers[at] = Worker::default();
+        // A clean start ends the session if it still exists.
+        Connect::v5(&format!("w{index}")).open(&self.broker).disconnect();
+        self.read_to_end(index);
+        self.log_event(format_args!("w{index} has ended"));
+        self.model.workers[index] = Worker::default();
         self.members_changed();
     }
 
     pub(super) fn crash(&mut self) {
-        // The model knows who holds what, and all of it is on the disk.
-        (0..WORKERS).for_each(|at| self.confirm(at));
+        // Before the crash, make sure that the model knows every in-flight message and that the state is on disk.
+        (0..WORKERS).for_each(|index| self.sync_with_broker(index));
         self.expect_progress();
         self.publisher.retain("synced", "yes", 1);
-        self.tell(format_args!("crash"));
+        self.log_event(format_args!("crash"));
         self.broker.kill();
-        for at in 0..WORKERS {
-            self.read_to_end(at);
-            if self.judge.workers[at].session == Session::Transient {
-                self.judge.workers[at] = Worker::default();
+        for index in 0..WORKERS {
+            self.read_to_end(index);
+            if self.model.workers[index].session == Session::Transient {
+                self.model.workers[index] = Worker::default();
             }
         }
-        self.judge.jobs.values_mut().for_each(|job| job.is_excused |= !job.is_durable);
+        self.model.jobs.values_mut().for_each(|job| job.is_excused |= !job.is_durable);
         self.members_changed();
         self.broker.start_again();
         self.publisher = self.broker.v5("p");
     }
 
-    pub(super) fn change_rights(&mut self) {
+    pub(super) fn randomize_access(&mut self) {
         let is_denied = [self.one_in(2), self.one_in(2)];
-        self.set_rights(is_denied);
+        self.set_access(is_denied);
     }
 
-    pub(super) fn set_rights(&mut self, is_denied: [bool; 2]) {
+    pub(super) fn set_access(&mut self, is_denied: [bool; 2]) {
         self.broker.write("rules", &rules(is_denied));
         self.broker.reload();
-        self.tell(format_args!("denied: {is_denied:?}"));
-        (self.judge.is_denied, self.judge.rights_since) = (is_denied, self.judge.last);
+        self.log_event(format_args!("denied: {is_denied:?}"));
+        (self.model.is_denied, self.model.last_access_change) = (is_denied, self.model.last_message_number);
         self.members_changed();
     }
 
-    /// Subscribes to retained messages, of which those of QoS 0 come whatever the worker has in its hands.
-    pub(super) fn fetch_retained(&mut self, at: usize) {
-        let (Some(client), worker) = (&mut self.clients[at], &mut self.judge.workers[at]) else { return };
+    /// Subscribes to retained messages. The QoS 0 messages must arrive even if the worker's window is full.
+    pub(super) fn fetch_retained(&mut self, index: usize) {
+        let (Some(client), worker) = (&mut self.clients[index], &mut self.model.workers[index]) else { return };
         if std::mem::replace(&mut worker.has_retained, true) {
             return;
         }
         client.subscribe("kept/#", 1);
-        self.tell(format_args!("w{at} fetches retained messages"));
-        self.expect_at_once(at, Rule::Retained, &["kept c", "kept e"]);
+        self.log_event(format_args!("w{index} fetches retained messages"));
+        self.expect_without_acks(index, Rule::RetainedBypassesWindow, &["kept c", "kept e"]);
     }
 }

@@ -1,126 +1,126 @@
-//! Queues, windows and shared subscriptions under whatever clients do. A seed decides which habits they have, and each step;
-//! a plain model says what must come.
+//! A randomized, model-based test of queues, in-flight windows and shared subscriptions. A seed chooses the client
+//! behaviours and each step, and a simple model predicts the deliveries.
 //!
-//! `NIGHTJAR_MODEL_SEEDS=7..8` repeats a run. `tests/long.sh model_queues` tries many seeds; `find_old_faults` shows with a
-//! build of commit 5e8adba that the rules find its faults.
+//! `NIGHTJAR_MODEL_SEEDS=7..8` repeats a run, and `tests/long.sh model_queues` tries many seeds. `tests/long.sh
+//! find_old_faults` shows that the model detects the known bugs of commit 5e8adba.
 
-mod judge;
+mod harness;
 mod members;
+mod model;
 mod steps;
-mod world;
 
 use crate::support::Random;
-use judge::Rule;
+use harness::Harness;
+use model::Rule;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use world::World;
 
-/// What clients do besides publishing and acknowledging, some of it late and in any order.
+/// An optional behaviour of a run. In every run, clients publish and acknowledge, sometimes late and out of order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Habit {
-    /// Some sessions end with their connection, and there are times without a persistent member.
+enum Behaviour {
+    /// Some sessions are transient, so the group sometimes has no persistent member.
     Transient,
     /// At most one session is persistent.
     OnePersistent,
-    /// Connections end or are taken over, and sessions come back with another window.
-    Absence,
-    /// Sessions end: by DISCONNECT, with their connection, by a clean start.
-    Endings,
+    /// Connections close or are taken over, and sessions resume with a different window.
+    Reconnects,
+    /// Sessions end by DISCONNECT, with their connection, or by a clean start.
+    SessionEnds,
     Expiry,
     Unsubscribing,
     Crashes,
-    /// Two workers may not have some jobs, which changes.
-    Rights,
+    /// Access rules deny some jobs to two workers, and change during the run.
+    AccessChanges,
     /// Some jobs are too large for one worker.
-    Sizes,
+    SizeLimit,
     /// Some members take jobs at QoS 2.
     ExactlyOnce,
-    /// What an earlier connection brought is acknowledged before it has come again.
-    EarlyAnswers,
-    /// Messages of QoS 0, for workers that are connected.
-    Unacknowledged,
+    /// Workers acknowledge messages from an earlier connection before the broker retransmits them.
+    EarlyAcks,
+    /// QoS 0 messages are published to connected workers.
+    Qos0,
     /// `session.queue_qos0` is set.
     QueuedQos0,
     Retained,
-    /// Jobs follow each other faster than the disk, to workers that are as quick.
+    /// Jobs are published and acknowledged faster than the disk can sync.
     Load,
-    /// Under load, one member connects again and again.
+    /// Under load, one member reconnects repeatedly.
     Flapping,
     /// A job is published although the queue may be full.
     Overflow,
-    /// A publisher loses its state, and begins with identifier 1 again.
-    Forgetting,
-    /// All packet identifiers go by while some messages take long.
-    Many,
-    /// Some of these are jobs.
-    LongJobs,
+    /// A publisher loses its state, and reuses packet identifier 1.
+    IdentifierReuse,
+    /// Packet identifiers wrap around while some messages stay unacknowledged.
+    IdWraparound,
+    /// Some of the messages that stay unacknowledged during the wraparound are jobs.
+    SlowJobs,
     /// A publisher's connection ends before it has released its messages.
     Unreleased,
     /// The listener allows a wider window than `session.max_inflight`.
     ListenerWindow,
-    /// Thousands of jobs wait for a member that is away. Queues are never full.
+    /// Thousands of jobs wait for an offline member. Queues are never full.
     Backlog,
 }
 
-use Habit::*;
+use Behaviour::*;
 
-const HABITS: [Habit; 23] = [
+const BEHAVIOURS: [Behaviour; 23] = [
     Transient,
     OnePersistent,
-    Absence,
-    Endings,
+    Reconnects,
+    SessionEnds,
     Expiry,
     Unsubscribing,
     Crashes,
-    Rights,
-    Sizes,
+    AccessChanges,
+    SizeLimit,
     ExactlyOnce,
-    EarlyAnswers,
-    Unacknowledged,
+    EarlyAcks,
+    Qos0,
     QueuedQos0,
     Retained,
     Load,
     Flapping,
     Overflow,
-    Forgetting,
-    Many,
-    LongJobs,
+    IdentifierReuse,
+    IdWraparound,
+    SlowJobs,
     Unreleased,
     ListenerWindow,
     Backlog,
 ];
 
-/// The faults of commit 5e8adba: the habits that bring each one out, and the rule that it breaks.
-const OLD_FAULTS: [(&str, &[Habit], Rule); 16] = [
-    ("a member that leaves takes jobs of others along", &[Endings, Overflow], Rule::Accepted),
-    ("jobs are dropped when the last persistent member goes", &[Transient, OnePersistent, Endings], Rule::Accepted),
-    ("a message that takes long stops delivery", &[Many], Rule::OnePlace),
-    ("a job that takes long stops delivery", &[Many, LongJobs], Rule::OnePlace),
-    ("QoS 0 waits for the window", &[Unacknowledged, QueuedQos0], Rule::NoWindow),
-    ("retained copies of QoS 0 wait for the window", &[Retained], Rule::Retained),
-    ("PUBREL waits for the window", &[Absence], Rule::Release),
-    ("what an old connection left counts against the new quota", &[Unreleased], Rule::Quota),
-    ("what an old connection left comes beyond the new window", &[Absence], Rule::Window),
+/// The known bugs of commit 5e8adba, each with the behaviours that trigger it and the rule that it violates.
+const OLD_FAULTS: [(&str, &[Behaviour], Rule); 16] = [
+    ("queued jobs are lost when a member leaves", &[SessionEnds, Overflow], Rule::NoLoss),
+    ("jobs are dropped when the last persistent member leaves", &[Transient, OnePersistent, SessionEnds], Rule::NoLoss),
+    ("an unacknowledged message stops delivery", &[IdWraparound], Rule::NoHeadOfLineBlocking),
+    ("an unacknowledged job stops delivery", &[IdWraparound, SlowJobs], Rule::NoHeadOfLineBlocking),
+    ("QoS 0 waits for the window", &[Qos0, QueuedQos0], Rule::Qos0BypassesWindow),
+    ("retained copies of QoS 0 wait for the window", &[Retained], Rule::RetainedBypassesWindow),
+    ("PUBREL waits for the window", &[Reconnects], Rule::PubrelBypassesWindow),
+    ("an old connection's unreleased messages count against the new quota", &[Unreleased], Rule::Quota),
+    ("retransmissions exceed the new window", &[Reconnects], Rule::Window),
     ("after a crash the window is guessed", &[Crashes, ListenerWindow], Rule::Identifier),
-    ("an acknowledgement before the repetition does not count", &[Absence, EarlyAnswers], Rule::Again),
-    ("QoS 2 comes twice", &[Absence, EarlyAnswers, ExactlyOnce], Rule::Twice),
-    ("another message under a known identifier is lost", &[Forgetting], Rule::NewMessage),
+    ("an acknowledgement before the retransmission is ignored", &[Reconnects, EarlyAcks], Rule::NoRedelivery),
+    ("QoS 2 is delivered twice", &[Reconnects, EarlyAcks, ExactlyOnce], Rule::NoQos2Duplicate),
+    ("another message under a known identifier is lost", &[IdentifierReuse], Rule::ReusedIdentifier),
     ("jobs overtake each other", &[Load], Rule::Order),
-    ("jobs for an absent member stand in the way of others", &[Backlog], Rule::Progress),
-    ("a job too large for one member is lost", &[Sizes], Rule::Fitting),
+    ("jobs for an offline member block other jobs", &[Backlog], Rule::Progress),
+    ("a job too large for one member is lost", &[SizeLimit], Rule::Eligibility),
 ];
 
-/// The first seed has all habits that go together, the others a random part, so that each also occurs without those that
-/// would hide its effect.
-fn habits_of(seed: u64) -> Vec<Habit> {
+/// Seed 1 enables all compatible behaviours. Other seeds enable a random subset, so that each behaviour also runs
+/// without others that could mask its effect.
+fn behaviours_for_seed(seed: u64) -> Vec<Behaviour> {
     let mut random = Random(!seed);
-    let has = |habit: &Habit| match (seed, habit) {
-        (1, _) => !matches!(habit, OnePersistent | Backlog),
-        (_, Many | Backlog) => random.below(10) == 0,
+    let has = |behaviour: &Behaviour| match (seed, behaviour) {
+        (1, _) => !matches!(behaviour, OnePersistent | Backlog),
+        (_, IdWraparound | Backlog) => random.below(10) == 0,
         (_, OnePersistent | Expiry) => random.below(3) == 0,
         _ => random.below(3) > 0,
     };
-    HABITS.into_iter().filter(has).collect()
+    BEHAVIOURS.into_iter().filter(has).collect()
 }
 
 fn seeds() -> Range<u64> {
@@ -130,25 +130,25 @@ fn seeds() -> Range<u64> {
 }
 
 #[test]
-fn whatever_clients_do_the_rules_hold() {
+fn whatever_clients_do_the_delivery_guarantees_hold() {
     let mut failed = Vec::new();
     for seed in seeds() {
-        let habits = habits_of(seed);
-        let mut world = World::new(seed, &habits, None);
-        world.run(|broken| !broken.is_empty());
-        if !world.judge.broken.is_empty() {
-            println!("{}seed {seed} with {habits:?}: {:#?}", world.story, world.judge.broken);
-            failed.push((seed, std::mem::take(&mut world.judge.broken)));
+        let behaviours = behaviours_for_seed(seed);
+        let mut harness = Harness::new(seed, &behaviours, None);
+        harness.run(|violations| !violations.is_empty());
+        if !harness.model.violations.is_empty() {
+            println!("{}seed {seed} with {behaviours:?}: {:#?}", harness.event_log, harness.model.violations);
+            failed.push((seed, std::mem::take(&mut harness.model.violations)));
         }
     }
     assert!(failed.is_empty(), "{failed:?}");
 }
 
-/// The rules that `program`, or else this build, has broken when it breaks `rule` or the run ends.
-fn broken_by(program: Option<&str>, seed: u64, habits: &[Habit], rule: Rule) -> BTreeMap<Rule, String> {
-    let mut world = World::new(seed, habits, program);
-    world.run(|broken| broken.contains_key(&rule));
-    std::mem::take(&mut world.judge.broken)
+/// Runs `program` (by default, this build) until it violates `rule` or the run ends. Returns all violations.
+fn find_violations(program: Option<&str>, seed: u64, behaviours: &[Behaviour], rule: Rule) -> BTreeMap<Rule, String> {
+    let mut harness = Harness::new(seed, behaviours, program);
+    harness.run(|violations| violations.contains_key(&rule));
+    std::mem::take(&mut harness.model.violations)
 }
 
 #[test]
@@ -156,15 +156,15 @@ fn broken_by(program: Option<&str>, seed: u64, habits: &[Habit], rule: Rule) -> 
 fn each_old_fault_is_found() {
     let program = std::env::var("NIGHTJAR_OLD_BIN").expect("NIGHTJAR_OLD_BIN names the program");
     let mut missed = Vec::new();
-    for (fault, habits, rule) in OLD_FAULTS {
-        let find = |seed| Some((seed, broken_by(Some(&program), seed, habits, rule).remove(&rule)?));
-        let Some((seed, what)) = (1..=30).find_map(find) else {
+    for (fault, behaviours, rule) in OLD_FAULTS {
+        let find = |seed| Some((seed, find_violations(Some(&program), seed, behaviours, rule).remove(&rule)?));
+        let Some((seed, description)) = (1..=30).find_map(find) else {
             missed.push(fault);
             continue;
         };
-        println!("{fault}: seed {seed}: {what}");
-        // Else the fault might be the model's.
-        assert_eq!(broken_by(None, seed, habits, rule), BTreeMap::new(), "this build, with {habits:?}");
+        println!("{fault}: seed {seed}: {description}");
+        // This build must pass the same run. Otherwise the bug might be in the model.
+        assert_eq!(find_violations(None, seed, behaviours, rule), BTreeMap::new(), "this build, with {behaviours:?}");
     }
     assert!(missed.is_empty(), "not found: {missed:#?}");
 }

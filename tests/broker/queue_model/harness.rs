@@ -1,0 +1,250 @@
+//! The test harness: the broker, its clients, and helpers that wait for expected deliveries.
+
+use super::Behaviour;
+use super::members::WIDE_WINDOW;
+use super::model::{DENIABLE_TOPICS, Model, Rule, Session, WORKERS};
+use crate::support::wire::{PUBCOMP, PUBREL, Packet};
+use crate::support::{Broker, Client, Random, Read, WAIT_TIMEOUT, ms};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+/// The capacity of a group's queue: on disk for each persistent member, and in memory.
+pub(super) const DISK_CAPACITY: usize = 20;
+pub(super) const MEMORY_CAPACITY: usize = 30;
+/// More jobs than the broker scans in one pass.
+pub(super) const BACKLOG: usize = 5_000;
+pub(super) const GROUP: &str = "$share/g/jobs/#";
+
+const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+                      max_inflight = 1000\n[access]\nrules = \"{folder}/rules\"\n[limits]\ntakeovers_per_minute = 1000000\n";
+/// A run has `PHASES` phases of `STEPS_PER_PHASE` steps. After each phase, every accepted message must have arrived.
+const PHASES: usize = 4;
+const STEPS_PER_PHASE: usize = 120;
+
+pub(super) struct Harness {
+    pub(super) broker: Broker,
+    pub(super) random: Random,
+    behaviours: Vec<Behaviour>,
+    /// The disk queue capacity that this run uses for each persistent member.
+    pub(super) disk_capacity: usize,
+    pub(super) publisher: Client,
+    pub(super) clients: [Option<Client>; WORKERS],
+    pub(super) model: Model,
+    pub(super) event_log: String,
+}
+
+/// Returns the contents of the access rules file.
+pub(super) fn rules(is_denied: [bool; 2]) -> String {
+    let deny = |index: usize| format!("deny client w{index} to receive on {}\n", DENIABLE_TOPICS[index]);
+    (0..2).filter(|&index| is_denied[index]).map(deny).collect::<String>() + "allow everyone to all on #\n"
+}
+
+/// Reads the next packet without blocking.
+pub(super) fn poll(client: &mut Client) -> Read {
+    client.stream().socket().set_nonblocking(true).unwrap();
+    let read = client.read_packet(Duration::from_micros(20));
+    client.stream().socket().set_nonblocking(false).unwrap();
+    read
+}
+
+impl Harness {
+    pub(super) fn new(seed: u64, behaviours: &[Behaviour], program: Option<&str>) -> Self {
+        // Let the disk queue exceed the memory capacity when the last persistent member leaves.
+        let disk_capacity =
+            if behaviours.contains(&Behaviour::OnePersistent) { 3 * MEMORY_CAPACITY } else { DISK_CAPACITY };
+        let settings = [
+            format!(
+                "session.queue_messages={}",
+                if behaviours.contains(&Behaviour::Backlog) { 2 * BACKLOG } else { disk_capacity }
+            ),
+            format!(
+                "session.max_inflight={}",
+                if behaviours.contains(&Behaviour::ListenerWindow) { 1 } else { WIDE_WINDOW }
+            ),
+            format!("session.transient_queue_messages={MEMORY_CAPACITY}"),
+            format!("session.queue_qos0={}", behaviours.contains(&Behaviour::QueuedQos0)),
+        ];
+        let mut broker = Broker::prepare_with_config(CONFIG, &settings.each_ref().map(String::as_str));
+        let mut model = Model::default();
+        model.is_denied = [behaviours.contains(&Behaviour::AccessChanges); 2];
+        broker.write("rules", &rules(model.is_denied));
+        broker.set_program(program);
+        broker.start_again();
+        let mut publisher = broker.v5("p");
+        for (name, qos) in [("a", 1), ("b", 1), ("c", 0), ("d", 1), ("e", 0)] {
+            publisher.retain(&format!("kept/{name}"), format!("kept {name}"), qos);
+        }
+        let (random, behaviours, clients, event_log) =
+            (Random(seed), behaviours.to_vec(), Default::default(), String::new());
+        Self { broker, random, behaviours, disk_capacity, publisher, clients, model, event_log }
+    }
+
+    pub(super) fn has(&self, behaviour: Behaviour) -> bool {
+        self.behaviours.contains(&behaviour)
+    }
+
+    pub(super) fn one_in(&mut self, count: u64) -> bool {
+        self.random.below(count) == 0
+    }
+
+    pub(super) fn log_event(&mut self, description: std::fmt::Arguments<'_>) {
+        writeln!(self.event_log, "{}: {description}", self.model.last_message_number).unwrap();
+    }
+
+    /// Runs all steps, or stops early when `should_stop` returns true for the violations so far.
+    pub(super) fn run(&mut self, should_stop: impl Fn(&BTreeMap<Rule, String>) -> bool) {
+        let run = catch_unwind(AssertUnwindSafe(|| {
+            self.connect(0);
+            for step in 1..=PHASES * STEPS_PER_PHASE {
+                self.step();
+                if step % STEPS_PER_PHASE == 0 {
+                    self.drain();
+                }
+                if should_stop(&self.model.violations) {
+                    return;
+                }
+            }
+            if self.has(Behaviour::IdWraparound) {
+                self.wrap_packet_ids();
+                self.drain();
+            }
+            if self.has(Behaviour::Backlog) {
+                self.run_backlog();
+                self.drain();
+            }
+        }));
+        if let Err(panic) = run {
+            let description = panic.downcast_ref::<String>().cloned().unwrap_or_default();
+            self.model.record_violation(Rule::StaysResponsive, format!("{description}\n{}", self.broker.log()));
+        }
+    }
+
+    pub(super) fn handle(&mut self, index: usize, packet: &Packet) {
+        match packet {
+            Packet::Publish(message) => self.model.on_publish(index, message),
+            Packet::Ack { kind: PUBREL, id, .. } if !self.model.on_pubrel(index, *id) => {
+                self.clients[index].iter_mut().for_each(|client| client.ack(PUBCOMP, *id));
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles all packets that have arrived for the workers.
+    pub(super) fn read(&mut self) {
+        for index in 0..WORKERS {
+            while let Some(client) = &mut self.clients[index] {
+                match poll(client) {
+                    Read::Packet(packet) => self.handle(index, &packet),
+                    Read::Timeout => break,
+                    Read::Closed => panic!("the broker has closed the connection of w{index}"),
+                }
+            }
+        }
+    }
+
+    /// Waits until the broker has read everything that a worker has sent.
+    pub(super) fn sync_with_broker(&mut self, index: usize) {
+        if let Some(client) = &mut self.clients[index] {
+            client.ping();
+            self.read();
+            self.model.sync_with_broker(index);
+        }
+    }
+
+    pub(super) fn acknowledge(&mut self, index: usize, id: u16) {
+        if let Some(client) = &mut self.clients[index]
+            && let Some(kind) = self.model.acknowledge(index, id)
+        {
+            client.ack(kind, id);
+        }
+    }
+
+    /// Makes each worker acknowledge every message that has arrived on its current connection.
+    pub(super) fn acknowledge_all(&mut self) {
+        for index in 0..WORKERS {
+            let in_flight =
+                self.model.workers[index].in_flight.iter().filter(|(_, entry)| entry.is_on_current_connection);
+            in_flight.map(|(id, _)| *id).collect::<Vec<_>>().into_iter().for_each(|id| self.acknowledge(index, id));
+        }
+    }
+
+    /// Reads until `missing` returns nothing, or returns its result after a timeout. The timeout is short if `rule` has
+    /// already been violated.
+    fn wait(&mut self, rule: Rule, mut missing: impl FnMut(&mut Self) -> Vec<String>) -> Vec<String> {
+        let (started, timeout) =
+            (Instant::now(), if self.model.violations.contains_key(&rule) { ms(100) } else { WAIT_TIMEOUT });
+        loop {
+            self.read();
+            let missing = missing(self);
+            if missing.is_empty() || started.elapsed() > timeout {
+                return missing;
+            }
+            std::thread::sleep(Duration::from_micros(300));
+        }
+    }
+
+    /// Waits until `missing` returns nothing, and records a violation of `rule` on timeout.
+    pub(super) fn expect(&mut self, rule: Rule, missing: impl FnMut(&mut Self) -> Vec<String>) {
+        let missing = self.wait(rule, missing);
+        if !missing.is_empty() {
+            self.model.record_violation(rule, format!("{missing:?} did not arrive"));
+        }
+    }
+
+    pub(super) fn expect_releases(&mut self) {
+        let waiting = |harness: &mut Self| {
+            (0..WORKERS).filter(|&index| harness.model.workers[index].awaits_release()).collect::<Vec<_>>()
+        };
+        self.expect(Rule::PubrelBypassesWindow, |harness| {
+            waiting(harness).iter().map(|index| format!("PUBREL for w{index}")).collect()
+        });
+    }
+
+    /// Expects each worker to receive the messages that fit in its window.
+    pub(super) fn expect_progress(&mut self) {
+        self.expect_releases();
+        self.expect(Rule::Progress, |harness| harness.model.overdue());
+    }
+
+    /// Reconnects all persistent sessions, adds a member that accepts every job, and completes all messages.
+    pub(super) fn drain(&mut self) {
+        self.log_event(format_args!("everything is completed"));
+        for index in 0..WORKERS {
+            if self.clients[index].is_none()
+                && (index == WORKERS - 1 || self.model.workers[index].session == Session::Persistent)
+            {
+                self.connect(index);
+            }
+        }
+        self.join(WORKERS - 1);
+        let missing = self.wait(Rule::NoLoss, |harness| {
+            harness.acknowledge_all();
+            let Model { jobs, workers, allowed_losses, .. } = &harness.model;
+            let jobs = jobs.iter().filter(|(_, job)| !job.is_excused).skip(*allowed_losses);
+            let jobs = jobs.map(|(number, job)| format!("{} {number}", if job.is_large { "large job" } else { "job" }));
+            let own = workers
+                .iter()
+                .flat_map(|worker| worker.in_flight.values().map(|entry| &entry.text).chain(&worker.expected));
+            jobs.chain(own.cloned()).collect()
+        });
+        for text in &missing {
+            let rule = match text.split(' ').next() {
+                Some("large") => Rule::Eligibility,
+                Some("anew") => Rule::ReusedIdentifier,
+                _ => Rule::NoLoss,
+            };
+            self.model.record_violation(rule, format!("{text} never arrived, among {missing:?}"));
+        }
+        if !self.model.jobs.is_empty() {
+            self.flush_queue();
+        }
+        self.model.allowed_losses = 0;
+        self.model.jobs.clear();
+        for index in 0..WORKERS {
+            self.model.workers[index].expected.clear();
+            self.sync_with_broker(index);
+        }
+    }
+}
