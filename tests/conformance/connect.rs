@@ -1,12 +1,12 @@
 //! Sections 3.1 and 3.2: CONNECT and CONNACK.
 
-use crate::raw::{Raw, connect};
+use crate::raw::{RawClient, connect};
 use crate::support::wire::{self, V5, V31, V311, Value, field, packet, prop};
 use crate::support::{Broker, Connect, Packet, Prop, Publish, VERSIONS, Will, ms};
 
-/// Sends bytes on a new socket. Returns the answer until the broker closes.
+/// Sends `bytes` on a new connection and asserts that the broker refuses it. Returns the broker's response, if any.
 #[track_caller]
-fn refused(broker: &Broker, version: u8, bytes: &[u8]) -> Vec<Packet> {
+fn expect_refused(broker: &Broker, version: u8, bytes: &[u8]) -> Vec<Packet> {
     let mut c = broker.socket_for(version);
     c.try_send(bytes);
     let seen = c.expect_closed();
@@ -15,7 +15,7 @@ fn refused(broker: &Broker, version: u8, bytes: &[u8]) -> Vec<Packet> {
 }
 
 #[test]
-fn mqtt_3_1_2_16_user_name_and_password_are_there_exactly_when_their_flags_say_so() {
+fn mqtt_3_1_2_16_user_name_and_password_must_match_their_flags() {
     let broker = Broker::start();
     let (id, user, password) = (field(b"c"), field(b"u"), field(b"p\0\xff"));
     for version in VERSIONS {
@@ -27,16 +27,16 @@ fn mqtt_3_1_2_16_user_name_and_password_are_there_exactly_when_their_flags_say_s
         accepted(0x02, &[&id]);
         accepted(0x82, &[&id, &user]);
         accepted(0xc2, &[&id, &user, &password]);
-        refused(&broker, version, &connect(version, 0x02, &[&id, &user]));
-        refused(&broker, version, &connect(version, 0x82, &[&id, &user, &password]));
+        expect_refused(&broker, version, &connect(version, 0x02, &[&id, &user]));
+        expect_refused(&broker, version, &connect(version, 0x82, &[&id, &user, &password]));
         if version != V31 {
-            refused(&broker, version, &connect(version, 0x82, &[&id]));
-            refused(&broker, version, &connect(version, 0xc2, &[&id, &user]));
+            expect_refused(&broker, version, &connect(version, 0x82, &[&id]));
+            expect_refused(&broker, version, &connect(version, 0xc2, &[&id, &user]));
         }
         if version == V5 {
             accepted(0x42, &[&id, &password]);
         } else if version == V311 {
-            refused(&broker, version, &connect(version, 0x42, &[&id, &password]));
+            expect_refused(&broker, version, &connect(version, 0x42, &[&id, &password]));
         }
     }
 }
@@ -50,20 +50,20 @@ fn mqtt_3_1_2_11_without_a_will_flag_there_is_no_will() {
         let id = field(b"c");
         // MQTT 3.1 does not say anything about the flags of a missing will.
         for flags in [0x02 | 8, 0x02 | 0x10, 0x02 | 0x20].into_iter().filter(|_| version != V31) {
-            refused(&broker, version, &connect(version, flags, &[&id]));
+            expect_refused(&broker, version, &connect(version, flags, &[&id]));
         }
         // Will fields without the flag are surplus bytes. Will QoS 3 is invalid.
         let will: &[u8] = if version == V5 { &[0] } else { &[] };
         let fields = [&id[..], will, &field(b"w"), &field(b"x")];
-        refused(&broker, version, &connect(version, 0x02, &fields));
-        refused(&broker, version, &connect(version, 0x06 | 0x18, &fields));
+        expect_refused(&broker, version, &connect(version, 0x02, &fields));
+        expect_refused(&broker, version, &connect(version, 0x06 | 0x18, &fields));
         broker.client(version, "c").rst();
     }
     w.expect_nothing();
 }
 
 #[test]
-fn mqtt_3_1_3_1_the_fields_of_the_payload_come_in_their_order() {
+fn mqtt_3_1_3_1_payload_fields_are_parsed_in_order() {
     let broker = Broker::start();
     let mut w = broker.v5("w");
     w.subscribe("the/will/topic", 1);
@@ -88,7 +88,7 @@ fn mqtt_3_1_3_1_the_fields_of_the_payload_come_in_their_order() {
 }
 
 #[test]
-fn mqtt_3_1_3_5_plain_client_identifiers_up_to_23_bytes_are_taken() {
+fn mqtt_3_1_3_5_alphanumeric_client_identifiers_up_to_23_bytes_are_accepted() {
     let broker = Broker::start();
     let all = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     for version in VERSIONS {
@@ -102,7 +102,7 @@ fn mqtt_3_1_3_5_plain_client_identifiers_up_to_23_bytes_are_taken() {
 }
 
 #[test]
-fn mqtt_3_1_4_6_nothing_behind_a_refused_connect_is_processed() {
+fn mqtt_3_1_4_6_packets_after_a_refused_connect_are_not_processed() {
     let broker = Broker::start();
     let mut w = broker.v311("w");
     w.subscribe("t", 2);
@@ -119,21 +119,21 @@ fn mqtt_3_1_4_6_nothing_behind_a_refused_connect_is_processed() {
         ];
         for mut bytes in connects {
             bytes.extend(Publish::new("t", "unheard").retain().encode(version));
-            refused(&broker, version, &bytes);
+            expect_refused(&broker, version, &bytes);
         }
     }
     w.expect_nothing();
 }
 
 #[test]
-fn mqtt_3_2_2_6_a_refusal_claims_no_session_and_closes() {
+fn mqtt_3_2_2_6_a_refusal_has_session_present_0_and_closes_the_connection() {
     let broker = Broker::start();
     for version in VERSIONS {
         let connect = Connect::of(version, "s").persistent();
         let mut s = connect.open(&broker);
         s.subscribe("t", 1);
         s.disconnect();
-        let seen = refused(&broker, version, &connect.clone().will(Will::new("$SYS/x", "x")).encode());
+        let seen = expect_refused(&broker, version, &connect.clone().will(Will::new("$SYS/x", "x")).encode());
         let expected = if version == V5 { 0x87 } else { 5 };
         assert!(
             matches!(seen.as_slice(), [Packet::Connack { session_present: false, code, .. }] if *code == expected),
@@ -148,15 +148,15 @@ fn mqtt_3_2_2_6_a_refusal_claims_no_session_and_closes() {
 }
 
 #[test]
-fn mqtt_3_2_2_12_a_will_beyond_what_the_server_can_is_refused() {
+fn mqtt_3_2_2_12_a_will_with_unsupported_qos_or_retain_is_refused() {
     let broker = Broker::with(&["mqtt.max_qos=1", "mqtt.retain_available=false"]);
-    let asks = |version, will| Connect::of(version, "c").will(will).encode();
+    let connect_with_will = |version, will| Connect::of(version, "c").will(will).encode();
     for (will, code) in [(Will::new("w", "x").qos(2), 0x9b), (Will::new("w", "x").retain(), 0x9a)] {
-        let seen = refused(&broker, V5, &asks(V5, will.clone()));
+        let seen = expect_refused(&broker, V5, &connect_with_will(V5, will.clone()));
         assert!(matches!(seen.as_slice(), [Packet::Connack { code: c, .. }] if *c == code), "{seen:?}");
         for version in [V31, V311] {
-            // 3.1.1 has no return code for it [MQTT-3.2.2-6 of 3.1.1].
-            let seen = refused(&broker, version, &asks(version, will.clone()));
+            // MQTT 3.1.1 has no return code for this case [MQTT-3.2.2-6 of 3.1.1].
+            let seen = expect_refused(&broker, version, &connect_with_will(version, will.clone()));
             assert!(seen.is_empty() || matches!(seen.as_slice(), [Packet::Connack { code: 1..=5, .. }]), "{seen:?}");
         }
     }
@@ -166,7 +166,7 @@ fn mqtt_3_2_2_12_a_will_beyond_what_the_server_can_is_refused() {
 }
 
 #[test]
-fn mqtt_v311_3_1_4_1_a_connect_against_the_rules_is_closed_without_an_answer() {
+fn mqtt_v311_3_1_4_1_an_invalid_connect_is_closed_without_a_connack() {
     let broker = Broker::start();
     let id = field(b"c");
     for bytes in [
@@ -177,18 +177,18 @@ fn mqtt_v311_3_1_4_1_a_connect_against_the_rules_is_closed_without_an_answer() {
         connect(V311, 0x02, &[&field(b"\xff")]),
         connect(V311, 0x02, &[&id, b"more"]),
     ] {
-        assert_eq!(refused(&broker, V311, &bytes), [], "{bytes:x?}");
+        assert_eq!(expect_refused(&broker, V311, &bytes), [], "{bytes:x?}");
     }
     // An unsupported level has its own return code [MQTT-3.1.2-2].
     let mut body = field(b"MQTT");
     body.extend([9, 2, 0, 60]);
     body.extend(id);
-    let seen = refused(&broker, V311, &packet(0x10, &body));
+    let seen = expect_refused(&broker, V311, &packet(0x10, &body));
     assert_eq!(seen, [Packet::Connack { session_present: false, code: 1, props: vec![] }]);
 }
 
 #[test]
-fn mqtt_3_1_2_24_not_even_connack_is_larger_than_the_client_takes() {
+fn mqtt_3_1_2_24_connack_respects_the_clients_maximum_packet_size() {
     let broker = Broker::with(&["mqtt.server_keep_alive=50s"]);
     let long = "x".repeat(60);
     for maximum in [1u32, 4, 5, 10, 20, 30, 40, 100] {
@@ -197,41 +197,44 @@ fn mqtt_3_1_2_24_not_even_connack_is_larger_than_the_client_takes() {
             Connect::v5("c"),
             Connect::v5(&long).prop(Prop(prop::AUTH_METHOD, Value::Text("none".into()))),
         ] {
-            let mut c = Raw::open(&broker, &connect.prop(prop::maximum_packet_size(maximum)));
+            let mut c = RawClient::open(&broker, &connect.prop(prop::maximum_packet_size(maximum)));
             for packet in c.packets() {
-                assert!(packet.len() <= maximum as usize, "{packet:x?} to one who takes {maximum} bytes");
+                assert!(
+                    packet.len() <= maximum as usize,
+                    "{packet:x?} exceeds the client's maximum of {maximum} bytes"
+                );
             }
         }
     }
 }
 
 #[test]
-fn mqtt_3_1_2_29_without_problem_information_no_answer_explains_itself() {
+fn mqtt_3_1_2_29_acknowledgements_omit_problem_information_on_request() {
     let broker = Broker::start();
     let mut c = Connect::v5("c").prop(prop::request_problem(0)).manual().open(&broker);
-    let silent = |p: Packet| {
+    let assert_no_problem_information = |p: Packet| {
         let (Packet::Ack { props, .. } | Packet::Suback { props, .. } | Packet::Unsuback { props, .. }) = p else {
             panic!("{p:?}")
         };
         assert!(!props.iter().any(|p| matches!(p.0, prop::REASON_STRING | prop::USER)), "{props:?}");
     };
     c.send_publish(Publish::new("$SYS/x", "x").qos(1).id(1));
-    silent(c.recv());
+    assert_no_problem_information(c.recv());
     c.send_publish(Publish::new("$SYS/x", "x").qos(2).id(1));
-    silent(c.recv());
+    assert_no_problem_information(c.recv());
     c.send_subscribe(&[("$share/x", 0), ("a#", 0)], &[]);
-    silent(c.recv());
+    assert_no_problem_information(c.recv());
     c.send(&packet(0xa2, &[0, 9, 0, 0, 1, b't']));
-    silent(c.recv());
+    assert_no_problem_information(c.recv());
     for unknown in [&[0x62, 2, 0, 99][..], &[0x50, 2, 0, 99]] {
         c.send(unknown);
-        silent(c.recv());
+        assert_no_problem_information(c.recv());
     }
     c.expect_nothing_for(ms(10));
 }
 
 #[test]
-fn mqtt_3_1_2_28_response_information_and_authentication_are_never_unasked_for() {
+fn mqtt_3_1_2_28_response_information_and_authentication_are_not_sent_unrequested() {
     let broker = Broker::start();
     for connect in [Connect::v5("c"), Connect::v5("c").prop(prop::request_response(0)), Connect::v5("")] {
         let c = connect.open(&broker);

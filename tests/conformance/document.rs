@@ -1,11 +1,11 @@
-//! `docs/dev/conformance.md` is complete, and names tests that there are.
+//! Checks that `docs/dev/conformance.md` lists every normative statement, and that the tests it names exist.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 
 const DOCUMENT: &str = "docs/dev/conformance.md";
 
-/// The statements of a version: section, first number, last number.
+/// The normative statements of an MQTT version, as (section, first number, last number).
 type Sections = &'static [(&'static str, u32, u32)];
 
 const V311: Sections = &[
@@ -50,7 +50,7 @@ const V311: Sections = &[
     ("7.1.2", 1, 1),
 ];
 
-/// In 5.0 there is no 2.2.1-1.
+/// MQTT 5.0 has no statement 2.2.1-1.
 const V5: Sections = &[
     ("1.5.4", 1, 3),
     ("1.5.5", 1, 1),
@@ -110,16 +110,16 @@ const V5: Sections = &[
     ("6.0.0", 1, 4),
 ];
 
-/// One row of the document: its place, the statement in our words, and what shows it.
+/// A table row of the document: a statement's location, its summary, and the tests that cover it.
 struct Row<'a> {
     version: &'a str,
     section: &'a str,
     id: &'a str,
     statement: &'a str,
-    shown: &'a str,
+    coverage: &'a str,
 }
 
-/// The rows under `## MQTT 3.1.1` and `## MQTT 5.0`, each table under its `### section`.
+/// Parses the table rows under `## MQTT 3.1.1` and `## MQTT 5.0`. Each table follows a `### section` heading.
 fn rows(text: &str) -> Vec<Row<'_>> {
     let (mut version, mut section, mut rows) = ("", "", Vec::new());
     for line in text.lines() {
@@ -129,23 +129,23 @@ fn rows(text: &str) -> Vec<Row<'_>> {
             section = heading.split_whitespace().next().unwrap();
         } else if line.starts_with("| MQTT-") {
             let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
-            let [id, statement, shown] = cells[..] else { panic!("three cells expected: {line}") };
-            rows.push(Row { version, section, id, statement, shown });
+            let [id, statement, coverage] = cells[..] else { panic!("three cells expected: {line}") };
+            rows.push(Row { version, section, id, statement, coverage });
         }
     }
     rows
 }
 
-/// The tests that a cell names, as file and function.
-fn tests(shown: &str) -> Vec<(&str, &str)> {
-    shown.split('`').skip(1).step_by(2).filter_map(|quoted| quoted.split_once("::")).collect()
+/// Returns the tests that a cell names, as (file, function).
+fn named_tests(coverage: &str) -> Vec<(&str, &str)> {
+    coverage.split('`').skip(1).step_by(2).filter_map(|quoted| quoted.split_once("::")).collect()
 }
 
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
-/// The functions of a file that are tests, property tests included.
+/// Returns the names of the test functions in `source`, including property tests.
 fn test_functions(source: &str) -> BTreeSet<String> {
     let mut marked = false;
     let mut found = BTreeSet::new();
@@ -169,9 +169,9 @@ fn every_named_test_exists() {
     let mut files: HashMap<&str, BTreeSet<String>> = HashMap::new();
     let mut missing = Vec::new();
     for row in rows(&text) {
-        let named = tests(row.shown);
+        let named = named_tests(row.coverage);
         assert!(
-            !named.is_empty() || row.shown.starts_with("does not apply: ") || row.shown.starts_with("not yet: "),
+            !named.is_empty() || row.coverage.starts_with("does not apply: ") || row.coverage.starts_with("not yet: "),
             "{} of {} names no test and gives no reason",
             row.id,
             row.version
@@ -205,31 +205,35 @@ fn every_statement_has_its_row() {
         let missing: Vec<_> = expected.keys().filter(|id| !seen.contains_key(*id)).collect();
         assert!(missing.is_empty(), "{version} lacks {missing:?}");
         for (id, section) in seen {
-            assert_eq!(expected.get(&id), Some(&section), "{id} of {version} stands in section {section}");
+            assert_eq!(expected.get(&id), Some(&section), "{id} of {version} is listed in section {section}");
         }
     }
 }
 
 #[test]
-fn every_test_of_this_suite_is_named() {
+fn every_test_of_this_suite_is_listed_in_the_document() {
     let text = read(DOCUMENT);
-    let named: BTreeSet<&str> = rows(&text).iter().flat_map(|row| tests(row.shown)).map(|(_, f)| f).collect();
+    let named: BTreeSet<&str> = rows(&text).iter().flat_map(|row| named_tests(row.coverage)).map(|(_, f)| f).collect();
     for file in ["connect", "flow", "format", "ping_disconnect_auth", "publish", "sessions_and_topics", "subscribe"] {
         for function in test_functions(&read(&format!("tests/conformance/{file}.rs"))) {
-            assert!(named.contains(function.as_str()), "{file}.rs: {function} shows nothing");
+            assert!(named.contains(function.as_str()), "{file}.rs: {function} is not listed in the document");
         }
     }
 }
 
 #[test]
-fn the_totals_are_those_of_the_tables() {
+fn the_totals_match_the_tables() {
     let text = read(DOCUMENT);
     let all = rows(&text);
     for version in ["3.1.1", "5.0"] {
-        let of: Vec<_> = all.iter().filter(|row| row.version == version).collect();
-        let not_yet = of.iter().filter(|row| row.shown.starts_with("not yet: ")).count();
-        let other = of.iter().filter(|row| row.shown.starts_with("does not apply: ")).count();
-        let line = format!("| {version} | {} | {} | {other} | {not_yet} |", of.len(), of.len() - other - not_yet);
+        let version_rows: Vec<_> = all.iter().filter(|row| row.version == version).collect();
+        let not_yet = version_rows.iter().filter(|row| row.coverage.starts_with("not yet: ")).count();
+        let not_applicable = version_rows.iter().filter(|row| row.coverage.starts_with("does not apply: ")).count();
+        let line = format!(
+            "| {version} | {} | {} | {not_applicable} | {not_yet} |",
+            version_rows.len(),
+            version_rows.len() - not_applicable - not_yet
+        );
         assert!(text.contains(&line), "expected this line of the totals: {line}");
     }
 }

@@ -1,10 +1,10 @@
-//! Sections 4.3, 4.4 and 4.6: the exchanges of QoS 1 and 2, what is sent again, and order.
+//! Sections 4.3, 4.4 and 4.6: QoS 1 and 2 flows, retransmission, and message ordering.
 
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, packet, prop};
 use crate::support::{Broker, Connect, Packet, Publish, Read, V5, VERSIONS, ms, secs};
 
 #[test]
-fn mqtt_4_3_2_5_after_its_puback_an_identifier_is_a_new_message_whatever_dup_says() {
+fn mqtt_4_3_2_5_an_identifier_reused_after_puback_is_a_new_message_regardless_of_dup() {
     let broker = Broker::start();
     for version in VERSIONS {
         let mut s = broker.client(version, "s");
@@ -21,7 +21,7 @@ fn mqtt_4_3_2_5_after_its_puback_an_identifier_is_a_new_message_whatever_dup_say
 }
 
 #[test]
-fn mqtt_4_3_3_7_a_message_that_was_sent_does_not_expire_any_more() {
+fn mqtt_4_3_3_7_an_in_flight_message_does_not_expire() {
     let broker = Broker::start();
     for reconnect in [false, true] {
         let connect = Connect::v5("s").persistent().manual();
@@ -47,7 +47,7 @@ fn mqtt_4_3_3_7_a_message_that_was_sent_does_not_expire_any_more() {
 }
 
 #[test]
-fn mqtt_4_3_3_9_after_a_refusal_the_identifier_is_a_new_message() {
+fn mqtt_4_3_3_9_an_identifier_reused_after_a_refusal_is_a_new_message() {
     let broker = Broker::start();
     let mut s = broker.v5("s");
     s.subscribe("t", 2);
@@ -83,7 +83,7 @@ fn mqtt_4_3_3_13_an_expired_message_does_not_break_its_exchange() {
 }
 
 #[test]
-fn mqtt_4_4_0_1_what_was_sent_is_sent_again_though_it_has_expired() {
+fn mqtt_4_4_0_1_an_expired_in_flight_message_is_retransmitted() {
     let broker = Broker::start();
     let connect = Connect::v5("s").persistent().manual();
     let mut s = connect.open(&broker);
@@ -100,7 +100,7 @@ fn mqtt_4_4_0_1_what_was_sent_is_sent_again_though_it_has_expired() {
 }
 
 #[test]
-fn mqtt_4_4_0_1_nothing_is_sent_again_on_a_connection_that_lives() {
+fn mqtt_4_4_0_1_nothing_is_retransmitted_on_an_open_connection() {
     let broker = Broker::start();
     std::thread::scope(|scope| {
         for version in VERSIONS {
@@ -125,7 +125,7 @@ fn mqtt_4_4_0_1_nothing_is_sent_again_on_a_connection_that_lives() {
 }
 
 #[test]
-fn mqtt_4_4_0_2_what_the_client_refused_is_not_sent_again() {
+fn mqtt_4_4_0_2_a_message_refused_by_the_client_is_not_retransmitted() {
     let mut broker = Broker::start();
     let connect = Connect::v5("s").persistent().manual();
     let mut s = connect.open(&broker);
@@ -148,9 +148,10 @@ fn mqtt_4_4_0_2_what_the_client_refused_is_not_sent_again() {
 }
 
 #[test]
-fn mqtt_4_6_0_2_acknowledgements_come_in_the_order_of_what_they_acknowledge() {
+fn mqtt_4_6_0_2_acknowledgements_follow_the_order_of_their_packets() {
     let broker = Broker::start();
-    // One subscriber whose queue must be durable, one topic without any: what waits must not be overtaken.
+    // Messages on one topic wait for a disk write, and the other topic has no subscriber. Its faster acknowledgements
+    // must not overtake.
     let mut durable = Connect::v311("durable").persistent().open(&broker);
     durable.subscribe("kept", 2);
     durable.disconnect();
@@ -171,7 +172,7 @@ fn mqtt_4_6_0_2_acknowledgements_come_in_the_order_of_what_they_acknowledge() {
 }
 
 #[test]
-fn mqtt_4_6_0_1_what_is_sent_again_keeps_its_order() {
+fn mqtt_4_6_0_1_retransmissions_keep_their_order() {
     let mut broker = Broker::start();
     for version in VERSIONS {
         let connect = Connect::of(version, "s").persistent().manual();
@@ -183,7 +184,7 @@ fn mqtt_4_6_0_1_what_is_sent_again_keeps_its_order() {
             p.publish("t", n.to_string(), 1 + n % 2);
             sent.push(s.expect_payload(n.to_string()).id);
         }
-        // PUBRELs in the order of the PUBRECs [MQTT-4.6.0-4].
+        // PUBRELs follow the order of the PUBRECs [MQTT-4.6.0-4].
         let received = [sent[7], sent[1], sent[5]];
         received.iter().for_each(|id| s.ack(PUBREC, *id));
         received.iter().for_each(|id| assert_eq!(s.expect_ack(PUBREL, *id), 0));

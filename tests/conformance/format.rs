@@ -1,17 +1,18 @@
 //! Chapters 1 and 2: strings, packet identifiers, property lengths.
 
-use crate::raw::{Raw, connect};
+use crate::raw::{RawClient, connect};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, V5, field, packet};
 use crate::support::{Broker, Connect, Packet, Publish, VERSIONS, ms};
 
-/// Byte sequences that are no UTF-8 encoded string of MQTT: broken, a surrogate, an overlong form, null.
-const NO_STRINGS: [&[u8]; 6] = [b"\xff", b"a\xc3", b"\xed\xa0\x80", b"\xc0\x80", b"\xf4\x90\x80\x80", b"a\0b"];
+/// Byte sequences that are not valid MQTT strings: malformed UTF-8, a surrogate, an overlong form, a code point out of
+/// range, and null.
+const INVALID_STRINGS: [&[u8]; 6] = [b"\xff", b"a\xc3", b"\xed\xa0\x80", b"\xc0\x80", b"\xf4\x90\x80\x80", b"a\0b"];
 
 #[test]
 fn mqtt_1_5_4_1_every_string_of_a_packet_is_checked() {
     let broker = Broker::start();
     let mut bystander = broker.v311("bystander");
-    for bad in NO_STRINGS.map(field) {
+    for bad in INVALID_STRINGS.map(field) {
         // PUBLISH: content type, response topic, and both halves of a user property [MQTT-1.5.7-1].
         for (id, value) in [
             (0x03, bad.clone()),
@@ -67,7 +68,7 @@ fn mqtt_1_5_4_3_a_byte_order_mark_is_a_character_like_any_other() {
         p.publish("\u{feff}a/\u{feff}", "both are there", 1);
         assert_eq!(s.expect_payload("both are there").topic, "\u{feff}a/\u{feff}");
         s.expect_nothing_for(ms(10));
-        // Also in a client identifier: these are two clients.
+        // A byte order mark also distinguishes client identifiers.
         let (mut plain, mut marked) = (broker.client(version, "c"), broker.client(version, "\u{feff}c"));
         plain.ping();
         marked.ping();
@@ -75,7 +76,7 @@ fn mqtt_1_5_4_3_a_byte_order_mark_is_a_character_like_any_other() {
 }
 
 #[test]
-fn mqtt_2_2_1_5_answers_carry_the_identifier_of_what_they_answer() {
+fn mqtt_2_2_1_5_acknowledgements_carry_the_identifier_of_their_request() {
     let broker = Broker::start();
     for version in VERSIONS {
         let mut c = broker.client(version, "c");
@@ -84,7 +85,7 @@ fn mqtt_2_2_1_5_answers_carry_the_identifier_of_what_they_answer() {
             let bytes = id.to_be_bytes();
             c.send(&packet(0x82, &[&bytes, none, &field(b"t"), &[0]].concat()));
             assert!(matches!(c.recv(), Packet::Suback { id: i, codes, .. } if i == id && codes == [0]));
-            // Even where nothing is left to unsubscribe from [MQTT-3.10.4-5].
+            // The second UNSUBSCRIBE matches no subscription, but still gets an UNSUBACK [MQTT-3.10.4-5].
             for _ in 0..2 {
                 c.send(&packet(0xa2, &[&bytes, none, &field(b"t")].concat()));
                 assert!(matches!(c.recv(), Packet::Unsuback { id: i, .. } if i == id));
@@ -100,9 +101,9 @@ fn mqtt_2_2_1_5_answers_carry_the_identifier_of_what_they_answer() {
 }
 
 #[test]
-fn mqtt_2_2_2_1_packets_without_properties_say_so() {
+fn mqtt_2_2_2_1_packets_without_properties_have_a_property_length_of_zero() {
     let broker = Broker::start();
-    let mut c = Raw::open(&broker, &Connect::v5("c"));
+    let mut c = RawClient::open(&broker, &Connect::v5("c"));
     assert_eq!(c.packets()[0][0], 0x20);
     c.send(&[0x82, 7, 0, 1, 0, 0, 1, b't', 0]);
     assert_eq!(c.packets(), [[0x90, 4, 0, 1, 0, 0]]);
@@ -111,7 +112,7 @@ fn mqtt_2_2_2_1_packets_without_properties_say_so() {
     c.send(&[0xa2, 6, 0, 1, 0, 0, 1, b't']);
     assert_eq!(c.packets(), [[0xb0, 4, 0, 1, 0, 0]]);
     // An older client gets no property block.
-    let mut c = Raw::open(&broker, &Connect::v311("old"));
+    let mut c = RawClient::open(&broker, &Connect::v311("old"));
     assert_eq!(c.packets(), [[0x20, 2, 0, 0]]);
     c.send(&[0x82, 6, 0, 1, 0, 1, b't', 0]);
     assert_eq!(c.packets(), [[0x90, 3, 0, 1, 0]]);

@@ -1,7 +1,7 @@
-//! The normative statements of MQTT 3.1.1 and 5.0 that no other suite shows, on a real broker process.
+//! Tests, against a broker process, of the normative statements of MQTT 3.1.1 and 5.0 that no other suite covers.
 //!
-//! A test is named after the first statement that it shows; the numbers are those of MQTT 5.0 unless the name says
-//! `v311`. `document` keeps `docs/dev/conformance.md`, which lists every statement with its tests, true.
+//! Each test is named after the first statement that it covers. The numbers refer to MQTT 5.0 unless the name contains
+//! `v311`. The `document` module checks `docs/dev/conformance.md`, which lists every statement with its tests.
 // Tests read the clock directly.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 

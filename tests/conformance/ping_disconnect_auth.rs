@@ -1,6 +1,6 @@
 //! Sections 3.12 to 3.15: PINGREQ, DISCONNECT, AUTH.
 
-use crate::raw::{Raw, connect};
+use crate::raw::{RawClient, connect};
 use crate::support::wire::{V5, Value, field, packet, prop};
 use crate::support::{Broker, Connect, Packet, Prop, Publish, VERSIONS, hex, secs};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ fn mqtt_3_12_4_1_every_pingreq_has_its_pingresp() {
 fn mqtt_3_14_0_1_no_disconnect_before_connack() {
     let broker = Broker::start();
     let id = field(b"c");
-    let mut tries = vec![
+    let mut first_packets = vec![
         hex("c000"),
         hex("e000"),
         hex("f000"),
@@ -37,8 +37,8 @@ fn mqtt_3_14_0_1_no_disconnect_before_connack() {
         Connect::v5("c").prop(Prop(prop::AUTH_METHOD, Value::Text("none".into()))).encode(),
     ];
     let whole = Connect::v5("c").encode();
-    tries.push([&whole[..1], &[0xff, 0xff, 0xff, 0x7f], &whole[2..]].concat());
-    for bytes in tries {
+    first_packets.push([&whole[..1], &[0xff, 0xff, 0xff, 0x7f], &whole[2..]].concat());
+    for bytes in first_packets {
         let mut c = broker.socket_for(V5);
         c.try_send(&bytes);
         let seen = c.expect_closed_within(secs(30));
@@ -81,7 +81,7 @@ fn mqtt_3_14_2_2_the_broker_sends_no_session_expiry_when_it_disconnects() {
 }
 
 #[test]
-fn mqtt_3_14_4_1_nothing_comes_behind_a_disconnect_and_the_connection_ends() {
+fn mqtt_3_14_4_1_no_packet_follows_a_disconnect_and_the_connection_closes() {
     let broker = Broker::start();
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -93,22 +93,26 @@ fn mqtt_3_14_4_1_nothing_comes_behind_a_disconnect_and_the_connection_ends() {
                 p.ping();
             }
         });
-        let mut ends = Vec::new();
+        let mut trailing_counts = Vec::new();
         for round in 0..300 {
             let connect = Connect::v5("c");
-            let mut c = Raw::open(&broker, &if round % 2 == 0 { connect } else { connect.persistent() });
+            let mut c = RawClient::open(&broker, &if round % 2 == 0 { connect } else { connect.persistent() });
             c.send(&[0x82, 7, 0, 1, 0, 0, 1, b't', 1]);
             c.wait_for(9);
             c.send(&packet(0x30, &[0, 0, 0]));
             let seen = c.until_closed();
             if let Some(at) = seen.iter().position(|p| p[0] == 0xe0) {
-                ends.push(seen.len() - at - 1);
+                trailing_counts.push(seen.len() - at - 1);
             }
         }
         done.store(true, Ordering::Relaxed);
-        assert!(ends.len() > 100, "a DISCONNECT tells why: {} of 300", ends.len());
-        let behind: Vec<_> = ends.iter().filter(|n| **n > 0).collect();
-        assert!(behind.is_empty(), "packets behind {} of {}: {behind:?}", behind.len(), ends.len());
+        assert!(
+            trailing_counts.len() > 100,
+            "connections that ended with a DISCONNECT: {} of 300",
+            trailing_counts.len()
+        );
+        let trailing: Vec<_> = trailing_counts.iter().filter(|n| **n > 0).collect();
+        assert!(trailing.is_empty(), "packets behind {} of {}: {trailing:?}", trailing.len(), trailing_counts.len());
     });
 }
 

@@ -1,11 +1,11 @@
 //! Sections 3.3 to 3.7: PUBLISH and its acknowledgements.
 
-use crate::raw::Raw;
+use crate::raw::RawClient;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, V5, packet, prop, properties};
 use crate::support::{Broker, Connect, Packet, Publish, VERSIONS, ms};
 
 #[test]
-fn mqtt_3_3_1_5_a_retained_message_replaces_the_one_before_whatever_their_qos() {
+fn mqtt_3_3_1_5_a_retained_message_replaces_the_previous_one_at_any_qos() {
     let broker = Broker::start();
     let mut p = broker.v311("p");
     for first in 0..=2 {
@@ -23,7 +23,7 @@ fn mqtt_3_3_1_5_a_retained_message_replaces_the_one_before_whatever_their_qos() 
 }
 
 #[test]
-fn mqtt_3_3_2_12_every_alias_up_to_the_maximum_is_taken() {
+fn mqtt_3_3_2_12_every_alias_up_to_the_maximum_is_accepted() {
     let broker = Broker::with(&["mqtt.topic_alias_maximum=20"]);
     let mut s = broker.v311("s");
     s.subscribe("t/#", 1);
@@ -39,7 +39,7 @@ fn mqtt_3_3_2_12_every_alias_up_to_the_maximum_is_taken() {
 }
 
 #[test]
-fn mqtt_3_3_4_6_no_subscription_identifier_from_a_client() {
+fn mqtt_3_3_4_6_a_client_may_not_publish_with_a_subscription_identifier() {
     let broker = Broker::start();
     let mut w = broker.v5("w");
     w.subscribe("#", 2);
@@ -52,7 +52,7 @@ fn mqtt_3_3_4_6_no_subscription_identifier_from_a_client() {
 }
 
 #[test]
-fn mqtt_3_3_4_10_a_full_window_holds_up_nothing_but_publish() {
+fn mqtt_3_3_4_10_a_full_window_delays_only_publish_packets() {
     let broker = Broker::start();
     let mut c = Connect::v5("c").receive_maximum(1).manual().open(&broker);
     c.subscribe("t", 2);
@@ -89,8 +89,8 @@ fn mqtt_v311_3_3_5_2_a_publish_that_is_not_allowed_is_acknowledged_or_ends_the_c
 }
 
 #[test]
-fn mqtt_3_4_2_1_every_answer_uses_a_code_of_its_own_table() {
-    const PUB: [u8; 9] = [0, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99];
+fn mqtt_3_4_2_1_every_acknowledgement_uses_a_reason_code_valid_for_its_type() {
+    const PUBLISH_REASON_CODES: [u8; 9] = [0, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99];
     let broker = Broker::with(&["session.queue_messages=2", "session.queue_overflow=refuse"]);
     Connect::v5("full").persistent().open(&broker).subscribe("full", 2);
     let mut c = broker.v5("c");
@@ -108,14 +108,14 @@ fn mqtt_3_4_2_1_every_answer_uses_a_code_of_its_own_table() {
     for message in publishes {
         for qos in 1..=2 {
             let code = c.publish_as(message.clone().qos(qos));
-            assert!(PUB.contains(&code), "{code:#x} at QoS {qos} for {message:?}");
+            assert!(PUBLISH_REASON_CODES.contains(&code), "{code:#x} at QoS {qos} for {message:?}");
         }
     }
     while let crate::support::Read::Packet(Packet::Publish(_)) = c.read_packet(ms(50)) {}
     c.auto_ack = false;
-    // PUBREL for an unknown identifier, and PUBREC for one: PUBCOMP and PUBREL know two codes.
+    // Send PUBREL and PUBREC for an unknown identifier. The responses may only use the codes 0x00 and 0x92.
     c.ack(PUBREL, 999);
-    assert_eq!(c.expect_ack(PUBCOMP, 999), 0, "clients take another code for a message that was not delivered");
+    assert_eq!(c.expect_ack(PUBCOMP, 999), 0, "clients treat any other code as a failed delivery");
     c.ack(PUBREC, 999);
     assert!(matches!(c.expect_ack(PUBREL, 999), 0 | 0x92));
     let filters = ["t", "$share/g", "$share/g/t", "a#", "$SYS/#", "$share/+/t"];
@@ -134,10 +134,10 @@ fn mqtt_3_4_2_1_every_answer_uses_a_code_of_its_own_table() {
 }
 
 #[test]
-fn mqtt_3_4_2_2_no_answer_outgrows_what_the_client_takes() {
+fn mqtt_3_4_2_2_acknowledgements_respect_the_clients_maximum_packet_size() {
     const MAXIMUM: usize = 32;
     let broker = Broker::start();
-    let mut c = Raw::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAXIMUM as u32)));
+    let mut c = RawClient::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAXIMUM as u32)));
     let mut seen = c.packets();
     let refused = |qos| Publish::new("$SYS/x", "x").qos(qos).id(1).encode(V5);
     c.send(&refused(1));
@@ -159,7 +159,7 @@ fn mqtt_3_4_2_2_no_answer_outgrows_what_the_client_takes() {
 }
 
 #[test]
-fn mqtt_3_4_2_1_a_client_may_explain_every_acknowledgement() {
+fn mqtt_3_4_2_1_a_client_may_acknowledge_with_any_valid_reason_code_and_properties() {
     let broker = Broker::start();
     let mut c = Connect::v5("c").manual().open(&broker);
     c.subscribe("t", 2);

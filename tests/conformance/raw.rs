@@ -1,4 +1,4 @@
-//! A peer that shows the bytes as they came, for statements about sizes and lengths.
+//! A client that exposes the undecoded bytes, for statements about packet sizes and length fields.
 
 use crate::support::wire::{field, packet};
 use crate::support::{Broker, Connect, ms, secs};
@@ -7,13 +7,13 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// A socket without a decoder, for the exact bytes.
-pub(crate) struct Raw {
+pub(crate) struct RawClient {
     stream: TcpStream,
     bytes: Vec<u8>,
 }
 
-impl Raw {
-    /// Connects, sends the CONNECT, and reads nothing.
+impl RawClient {
+    /// Opens a connection and sends the CONNECT, without reading the response.
     pub(crate) fn open(broker: &Broker, connect: &Connect) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", broker.port())).unwrap();
         stream.set_nodelay(true).unwrap();
@@ -27,11 +27,11 @@ impl Raw {
         self.stream.write_all(bytes).ok();
     }
 
-    /// Reads packets until none arrives for a while, each with its fixed header.
+    /// Reads packets until the connection is idle. Each returned packet includes its fixed header.
     pub(crate) fn packets(&mut self) -> Vec<Vec<u8>> {
-        let mut patience = secs(5);
-        while self.read(patience) {
-            patience = ms(150);
+        let mut timeout = secs(5);
+        while self.read(timeout) {
+            timeout = ms(150);
         }
         self.take_packets()
     }
@@ -68,15 +68,15 @@ impl Raw {
     /// Removes the complete packets from the buffer.
     fn take_packets(&mut self) -> Vec<Vec<u8>> {
         let mut packets = Vec::new();
-        while let Some(size) = size(&self.bytes) {
+        while let Some(size) = first_packet_size(&self.bytes) {
             packets.push(self.bytes.drain(..size).collect());
         }
         packets
     }
 }
 
-/// The size of the first packet, if it is complete.
-fn size(bytes: &[u8]) -> Option<usize> {
+/// Returns the size of the first packet in `bytes`, or `None` if that packet is incomplete.
+fn first_packet_size(bytes: &[u8]) -> Option<usize> {
     let (mut length, mut at) = (0, 1);
     loop {
         let byte = *bytes.get(at)?;
@@ -88,7 +88,8 @@ fn size(bytes: &[u8]) -> Option<usize> {
     }
 }
 
-/// A CONNECT with these flags, and the fields after the keep alive (and, in v5, an empty property block).
+/// Builds a CONNECT with these flags. `rest` holds the payload fields, which follow the keep alive and, in v5, an empty
+/// property block.
 pub(crate) fn connect(version: u8, flags: u8, rest: &[&[u8]]) -> Vec<u8> {
     let mut body = field(if version == 3 { b"MQIsdp" } else { b"MQTT" });
     body.extend([version, flags, 0, 60]);

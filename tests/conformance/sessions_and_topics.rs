@@ -22,7 +22,7 @@ fn mqtt_4_1_0_1_a_session_is_not_discarded_while_its_client_is_connected() {
     }
     for (s, version) in all.into_iter().zip(VERSIONS) {
         s.rst();
-        assert!(open(version).open(&broker).resumed(), "{version}: its time begins with the end of the connection");
+        assert!(open(version).open(&broker).resumed(), "{version}: the expiry interval starts at the disconnect");
     }
 }
 
@@ -109,7 +109,7 @@ fn mqtt_4_8_2_3_each_member_has_its_own_granted_qos() {
 }
 
 #[test]
-fn mqtt_4_8_2_4_a_qos_2_message_to_a_member_is_completed_when_it_is_back() {
+fn mqtt_4_8_2_4_a_qos_2_message_to_a_member_is_completed_when_it_reconnects() {
     let broker = Broker::start();
     let connect = Connect::v5("member").persistent().manual();
     let mut member = connect.open(&broker);
@@ -138,7 +138,7 @@ fn mqtt_4_8_2_4_a_qos_2_message_to_a_member_is_completed_when_it_is_back() {
 }
 
 #[test]
-fn mqtt_4_8_2_6_what_a_member_refuses_goes_to_nobody_else() {
+fn mqtt_4_8_2_6_a_message_refused_by_a_member_is_not_reassigned() {
     let broker = Broker::start();
     for connect in [Connect::v5("member"), Connect::v5("member").persistent()] {
         let mut member = connect.manual().open(&broker);

@@ -1,6 +1,6 @@
-//! Sections 3.8 to 3.11: SUBSCRIBE, UNSUBSCRIBE and their answers.
+//! Sections 3.8 to 3.11: SUBSCRIBE, SUBACK, UNSUBSCRIBE and UNSUBACK.
 
-use crate::raw::Raw;
+use crate::raw::RawClient;
 use crate::support::wire::{PUBCOMP, PUBREC, PUBREL, V5, V31, field, packet};
 use crate::support::{Broker, Connect, Packet, Publish, Read, VERSIONS, ms, prop};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,7 +38,7 @@ fn mqtt_3_8_4_4_replacing_a_subscription_loses_nothing() {
 }
 
 #[test]
-fn mqtt_3_8_4_5_many_filters_are_as_many_subscribes_with_one_answer() {
+fn mqtt_3_8_4_5_multiple_filters_act_as_separate_subscribes_with_one_suback() {
     let broker = Broker::start();
     broker.v311("r").retain("t", "kept", 2);
     for version in VERSIONS {
@@ -52,13 +52,13 @@ fn mqtt_3_8_4_5_many_filters_are_as_many_subscribes_with_one_answer() {
             match m.retain {
                 true => kept += 1,
                 false => {
-                    assert_eq!((m.text().as_str(), m.qos), ("live", 1), "the last of them holds");
+                    assert_eq!((m.text().as_str(), m.qos), ("live", 1), "the last subscription applies");
                     live += 1;
                 }
             }
         }
         assert!((1..=3).contains(&kept) && live == 1, "{kept} retained, {live} live");
-        // The same with a filter that is refused between two that are granted.
+        // A refused filter does not affect the other filters in the packet.
         let codes = s.subscribe_many(&[("u", 1), ("u#", 1), ("t", 0)], &[]);
         assert!(matches!(codes[..], [1, 0x80 | 0x8f, 0]) || version == V31, "{codes:x?}");
     }
@@ -91,7 +91,7 @@ fn mqtt_3_10_4_1_filters_are_compared_character_by_character() {
 }
 
 #[test]
-fn mqtt_3_10_4_3_what_is_under_way_is_completed_after_unsubscribe() {
+fn mqtt_3_10_4_3_in_flight_messages_are_completed_after_unsubscribe() {
     let broker = Broker::start();
     for version in VERSIONS {
         for persistent in [false, true] {
@@ -125,7 +125,7 @@ fn mqtt_3_10_4_3_what_is_under_way_is_completed_after_unsubscribe() {
 }
 
 #[test]
-fn mqtt_3_10_4_6_many_filters_are_as_many_unsubscribes_with_one_answer() {
+fn mqtt_3_10_4_6_multiple_filters_act_as_separate_unsubscribes_with_one_unsuback() {
     let broker = Broker::start();
     for version in VERSIONS {
         let mut s = broker.client(version, "s");
@@ -155,11 +155,11 @@ fn mqtt_3_10_4_6_many_filters_are_as_many_unsubscribes_with_one_answer() {
 }
 
 #[test]
-fn mqtt_3_1_2_24_an_answer_that_is_larger_than_the_client_takes_is_not_sent() {
+fn mqtt_3_1_2_24_suback_and_unsuback_respect_the_clients_maximum_packet_size() {
     const MAXIMUM: usize = 64;
     let broker = Broker::start();
     for first in [0x82, 0xa2] {
-        let mut c = Raw::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAXIMUM as u32)));
+        let mut c = RawClient::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAXIMUM as u32)));
         assert_eq!(c.packets().len(), 1);
         let mut body = vec![0, 1, 0];
         for n in 0..100 {
@@ -170,7 +170,11 @@ fn mqtt_3_1_2_24_an_answer_that_is_larger_than_the_client_takes_is_not_sent() {
         }
         c.send(&packet(first, &body));
         for packet in c.packets() {
-            assert!(packet.len() <= MAXIMUM, "{} bytes to one who takes {MAXIMUM}: {packet:x?}", packet.len());
+            assert!(
+                packet.len() <= MAXIMUM,
+                "{} bytes exceed the client's maximum of {MAXIMUM}: {packet:x?}",
+                packet.len()
+            );
         }
     }
 }
