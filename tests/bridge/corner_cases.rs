@@ -1,29 +1,29 @@
-//! Responses, expiry, dead letters and the session of a bridge, where they are easily got wrong.
+//! Corner cases of bridges: request/response, message expiry, dead letters and the bridge's session.
 
 use super::support::wire::prop;
 use super::support::{ABSENCE_TIME, Broker, Connect, Proxy, Publish, ms, wait_until};
-use super::{WAIT_TIMEOUT, bridged, hub, publish, queued, subscriber, wait_state};
+use super::{WAIT_TIMEOUT, hub, publish, queued, start_bridged, subscriber, wait_state};
 use std::process::Command;
 
 #[test]
 fn a_response_with_correlation_data_returns_to_the_requester() {
     let remote = Broker::start();
-    let broker = bridged(&hub(remote.port(), r##"["# both 1"]"##, ""));
+    let broker = start_bridged(&hub(remote.port(), r##"["# both 1"]"##, ""));
     wait_state(&broker, "1");
-    let mut asked = subscriber(remote.port(), "asked", &["ask"]);
-    let mut answered = subscriber(broker.port(), "answered", &["answer"]);
+    let mut responder = subscriber(remote.port(), "asked", &["ask"]);
+    let mut requester = subscriber(broker.port(), "answered", &["answer"]);
     publish(broker.port(), "ask", "question", 1);
-    let mut question = asked.expect_payload("question");
-    assert!(question.props.iter().any(|found| found.0 == prop::USER), "it has a stamp: {question:?}");
+    let mut request = responder.expect_payload("question");
+    assert!(request.props.iter().any(|found| found.0 == prop::USER), "the request has a loop stamp: {request:?}");
     // Responders copy properties that they do not know.
-    (question.topic, question.payload, question.id) = ("answer".to_owned(), b"answer".to_vec(), 0);
-    asked.publish_as(question);
-    answered.expect_payload("answer");
+    (request.topic, request.payload, request.id) = ("answer".to_owned(), b"answer".to_vec(), 0);
+    responder.publish_as(request);
+    requester.expect_payload("answer");
     // A forged or copied stamp in a client's message has no effect here.
     let mut client = broker.v5("client");
     let stamped = Publish::new("answer", "forged").qos(1).prop(prop::user("nightjar", "1/2/3/4"));
     client.publish_as(stamped);
-    answered.expect_payload("forged");
+    requester.expect_payload("forged");
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn expired_messages_are_not_sent_and_the_others_are() {
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
     proxy.down();
-    let broker = bridged(&hub(proxy.port(), r##"["a/# out 1"]"##, "queue_age = \"2s\"\n"));
+    let broker = start_bridged(&hub(proxy.port(), r##"["a/# out 1"]"##, "queue_age = \"2s\"\n"));
     let mut client = broker.v5("client");
     client.publish("a/x", "stale", 1);
     std::thread::sleep(ms(2_200));
@@ -53,13 +53,13 @@ fn expired_messages_are_not_sent_and_the_others_are() {
 #[test]
 fn a_refused_dead_letter_causes_no_further_dead_letters() {
     let remote = Broker::with(&["mqtt.max_packet_size=1KiB"]);
-    let broker = bridged(&hub(remote.port(), r##"["# out 1"]"##, "dead_letter = \"dead/\"\n"));
+    let broker = start_bridged(&hub(remote.port(), r##"["# out 1"]"##, "dead_letter = \"dead/\"\n"));
     wait_state(&broker, "1");
     let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
     publish(broker.port(), "large", &"x".repeat(2_000), 1);
     assert_eq!(dead.expect_publish().topic, "dead/large");
     dead.expect_nothing_for(ABSENCE_TIME * 3);
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn the_session_of_a_bridge_only_ends_with_the_bridge() {
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
     proxy.down();
-    let broker = bridged(&hub(proxy.port(), r##"["a/# out 1"]"##, ""));
+    let broker = start_bridged(&hub(proxy.port(), r##"["a/# out 1"]"##, ""));
     publish(broker.port(), "a/x", "kept", 1);
     let mut ctl = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let ctl = ctl.args(["ctl", "--data"]).arg(broker.data()).args(["sessions", "delete", "$bridge/hub"]);
@@ -80,12 +80,12 @@ fn the_session_of_a_bridge_only_ends_with_the_bridge() {
 
 #[test]
 fn repeated_shutdowns_of_the_remote_cause_no_dead_letters() {
-    // It always closes after CONNECT and the first message, for unrelated reasons (0x8b, 0x97).
-    let remote = super::lying::start_closing_remote(&[0x8b, 0x97]);
+    // The remote answers every message with a DISCONNECT whose reason (0x8b or 0x97) is unrelated to that message.
+    let remote = super::misbehaving::start_closing_remote(&[0x8b, 0x97]);
     let proxy = Proxy::to(remote);
-    let broker = bridged(&hub(proxy.port(), r##"["a/# out 1"]"##, "version = \"5\"\n"));
+    let broker = start_bridged(&hub(proxy.port(), r##"["a/# out 1"]"##, "version = \"5\"\n"));
     publish(broker.port(), "a/x", "kept", 1);
-    wait_until("it was tried often", WAIT_TIMEOUT, || proxy.accepted() > 12);
+    wait_until("the bridge has reconnected many times", WAIT_TIMEOUT, || proxy.accepted() > 12);
     assert_eq!(queued(&broker), 1);
     assert!(!broker.log().contains("set aside"));
     drop(Connect::v5("unharmed").open(&broker));

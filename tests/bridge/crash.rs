@@ -1,7 +1,8 @@
-//! Kills on every side of a bridge, and of the link, and new rules and names, at random under load: nothing that either side
-//! acknowledged is lost, nothing of QoS 2 comes twice, the order of each topic is kept, and the last values are retained on both sides.
+//! Randomized fault injection under load: kills on each side of a bridge, link failures, and changes of its rules and
+//! client ID. No acknowledged message may be lost, no QoS 2 message may be duplicated, each topic keeps its order, and
+//! both sides retain the latest values.
 //!
-//! `NIGHTJAR_BRIDGE_ROUNDS` (10) rounds; `NIGHTJAR_BRIDGE_SEED` repeats a run.
+//! `NIGHTJAR_BRIDGE_ROUNDS` sets the number of rounds (default 10), and `NIGHTJAR_BRIDGE_SEED` repeats a run.
 
 use super::streams::{Guarantee, Streams, check, check_passed, number};
 use super::support::{Broker, Mosquitto, Proxy, Random, V5, V311, ms, wait_until};
@@ -9,11 +10,11 @@ use super::{WAIT_TIMEOUT, config, queued};
 use std::collections::HashSet;
 use std::time::Duration;
 
-/// The rules of the bridge, in turn. Each carries all that is published.
+/// The rule sets that the bridge cycles through. Each one forwards every published topic.
 const RULES: [&str; 3] =
     [r##"["out/# out 2", "in/# in 2"]"##, r##"["# both 2"]"##, r##"["+/+ both 2", "in/# in 1", "out/# out 1"]"##];
 
-/// What happens in a round.
+/// The fault or configuration change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
     Kill,
@@ -23,18 +24,18 @@ enum Event {
     Delay,
     RemoteCrash,
     NewRules,
-    NewName,
-    /// The link of a third broker goes, or comes back. That has bridges to both, so that they make a ring.
+    NewClientId,
+    /// Toggles the link of a third broker, whose bridges to the other two form a ring.
     ThirdLink,
 }
 
-const OF_THE_SITE: [Event; 5] = [Event::Kill, Event::Cut, Event::Down, Event::Stall, Event::Delay];
-const CHANGES: [Event; 2] = [Event::NewRules, Event::NewName];
+const LOCAL_FAULTS: [Event; 5] = [Event::Kill, Event::Cut, Event::Down, Event::Stall, Event::Delay];
+const CONFIG_CHANGES: [Event; 2] = [Event::NewRules, Event::NewClientId];
 
-/// The remote broker that fails in a round.
+/// A remote broker that the test can crash.
 trait Remote {
     fn port(&self) -> u16;
-    /// What the remote guarantees for messages that it sends to us.
+    /// Returns the remote's delivery guarantee for the messages that it sends to the bridge.
     fn guarantee(&self) -> Guarantee;
     fn crash(&mut self);
 }
@@ -66,7 +67,7 @@ impl Remote for Mosquitto {
         if self.restarts() == 0 { Guarantee::Once } else { Guarantee::All }
     }
 
-    /// A clean stop, which saves the database. What mosquitto loses when it is killed is not lost by the bridge.
+    /// Stops mosquitto cleanly, which saves its database. A kill would cause losses that are not the bridge's fault.
     fn crash(&mut self) {
         self.stop();
         self.launch();
@@ -91,14 +92,14 @@ impl Remote for MosquittoWithoutPersistence {
     }
 }
 
-fn table(name: &str, port: u16, rules: &str, lines: &str) -> String {
+fn bridge_config(name: &str, port: u16, rules: &str, lines: &str) -> String {
     format!(
         "[bridges.{name}]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {rules}\nkeep_alive = \"1s\"\n\
          retry_base = \"100ms\"\nretry_cap = \"300ms\"\n{lines}\n"
     )
 }
 
-/// Whether the bridge is connected under this name: then it has left the session of the one before.
+/// Whether the bridge is connected with client ID number `name`, which implies that it has ended its previous session.
 fn is_connected_as(broker: &Broker, name: u64) -> bool {
     let mut client = super::subscriber(broker.port(), "looks", &["$SYS/broker/connection/hub/session"]);
     client.expect_publish().text().contains(&format!("\"crash{name}\""))
@@ -111,16 +112,17 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
     let proxy = Proxy::recording(remote.port(), if version == "5" { V5 } else { V311 });
     let settings = |rules: usize, name: u64| {
         let lines = format!("version = \"{version}\"\nclient_id = \"crash{name}\"");
-        config(&table("hub", proxy.port(), RULES[rules % RULES.len()], &lines))
+        config(&bridge_config("hub", proxy.port(), RULES[rules % RULES.len()], &lines))
     };
-    let (mut rules, mut name, mut is_third_away) = (0, 0, false);
+    let (mut rules, mut name, mut is_third_link_down) = (0, 0, false);
     let mut broker = Broker::configured(&settings(rules, name), &[]);
     super::wait_state(&broker, "1");
     let (here, there) = (broker.port(), remote.port());
     let third_link = Proxy::to(there);
     let third = events.contains(&Event::ThirdLink).then(|| {
-        let third =
-            super::bridged(&(table("hub", third_link.port(), RULES[1], "") + &table("site", here, RULES[1], "")));
+        let third = super::start_bridged(
+            &(bridge_config("hub", third_link.port(), RULES[1], "") + &bridge_config("site", here, RULES[1], "")),
+        );
         super::wait_state(&third, "1");
         third
     });
@@ -154,18 +156,20 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
                     proxy.delay(Duration::ZERO);
                 }
                 Event::RemoteCrash => remote.crash(),
-                Event::NewRules | Event::NewName => {
+                Event::NewRules | Event::NewClientId => {
                     (rules, name) = if event == Event::NewRules { (rules + 1, name) } else { (rules, name + 1) };
                     broker.configure(&settings(rules, name));
                     broker.reload();
-                    wait_until("it has its name", 8 * WAIT_TIMEOUT, || is_connected_as(&broker, name));
+                    wait_until("the bridge uses the new client ID", 8 * WAIT_TIMEOUT, || {
+                        is_connected_as(&broker, name)
+                    });
                 }
                 Event::ThirdLink => {
-                    is_third_away = !is_third_away;
-                    if is_third_away { third_link.down() } else { third_link.up() }
+                    is_third_link_down = !is_third_link_down;
+                    if is_third_link_down { third_link.down() } else { third_link.up() }
                 }
             }
-            // The queue is visible all the time.
+            // The admin API must report the queue in every round.
             queued(&broker);
         }
         third_link.up();
@@ -181,8 +185,9 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
     }
     let [ours, theirs] = proxy.republished();
     assert!(ours.is_empty(), "the bridge published these twice: {ours:?}");
-    // Stamps do not outlive a kill, and a mosquitto gives none, which tell what two sessions or filters have both got.
-    let has_changed = events.contains(&Event::NewName) && remote.guarantee() != Guarantee::Order;
+    // Duplicates from two sessions or filters are detected by stamps, which do not survive a kill, and which mosquitto
+    // does not add.
+    let has_changed = events.contains(&Event::NewClientId) && remote.guarantee() != Guarantee::Order;
     let guarantee = if third.is_some() || has_changed { Guarantee::All } else { remote.guarantee() };
     let again = if guarantee == Guarantee::Once { theirs } else { HashSet::new() };
     // A mosquitto that was restarted also repeats messages to the clients that receive them there.
@@ -192,14 +197,15 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
     inwards.iter().for_each(|stream| check(stream, guarantee, &again));
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     let Some(third) = third else { return streams.check_values(&[here, there]) };
-    // The mosquitto keeps the copy that comes last, until a bridge connects. Its own values tell no time.
+    // Mosquitto retains whichever copy arrives last, until a bridge reconnects. Its own values have no timestamp, so
+    // only ours are checked.
     proxy.cut();
     streams.check_our_values(&[here, there, third.port()]);
 }
 
 #[test]
-fn two_nightjars_with_kills_and_disconnects() {
-    run_rounds(Broker::start(), "5", &[&OF_THE_SITE[..], &[Event::RemoteCrash], &CHANGES].concat());
+fn nothing_is_lost_between_two_nightjars_despite_kills_and_disconnects() {
+    run_rounds(Broker::start(), "5", &[&LOCAL_FAULTS[..], &[Event::RemoteCrash], &CONFIG_CHANGES].concat());
 }
 
 fn mosquitto() -> Mosquitto {
@@ -210,32 +216,32 @@ fn mosquitto() -> Mosquitto {
 }
 
 #[test]
-fn a_mosquitto_with_kills_and_disconnects_of_nightjar() {
-    run_rounds(mosquitto(), "5", &OF_THE_SITE);
+fn nothing_is_lost_with_a_mosquitto_despite_local_kills_and_disconnects() {
+    run_rounds(mosquitto(), "5", &LOCAL_FAULTS);
 }
 
 #[test]
-fn a_mosquitto_with_new_rules_and_names() {
-    run_rounds(mosquitto(), "5", &[&OF_THE_SITE[..], &CHANGES].concat());
+fn nothing_is_lost_with_a_mosquitto_despite_new_rules_and_client_ids() {
+    run_rounds(mosquitto(), "5", &[&LOCAL_FAULTS[..], &CONFIG_CHANGES].concat());
 }
 
 #[test]
-fn a_ring_with_a_mosquitto() {
-    run_rounds(mosquitto(), "5", &[&OF_THE_SITE[..], &[Event::ThirdLink], &CHANGES].concat());
+fn nothing_is_lost_in_a_ring_with_a_mosquitto() {
+    run_rounds(mosquitto(), "5", &[&LOCAL_FAULTS[..], &[Event::ThirdLink], &CONFIG_CHANGES].concat());
 }
 
 #[test]
-fn a_mosquitto_with_restarts_of_both() {
-    run_rounds(mosquitto(), "3.1.1", &[&OF_THE_SITE[..], &[Event::RemoteCrash]].concat());
+fn nothing_is_lost_with_a_mosquitto_despite_restarts_of_both_brokers() {
+    run_rounds(mosquitto(), "3.1.1", &[&LOCAL_FAULTS[..], &[Event::RemoteCrash]].concat());
 }
 
 /// Messages that mosquitto acknowledged but did not save are its own loss. The bridge must not lose any that one side
 /// has not acknowledged.
 #[test]
-fn a_mosquitto_that_is_killed() {
+fn the_bridge_loses_nothing_when_mosquitto_is_killed() {
     run_rounds(
         MosquittoWithoutPersistence(mosquitto()),
         "3.1.1",
-        &[&OF_THE_SITE[..], &[Event::RemoteCrash; 3]].concat(),
+        &[&LOCAL_FAULTS[..], &[Event::RemoteCrash; 3]].concat(),
     );
 }

@@ -1,15 +1,17 @@
-//! Inputs that broke the bridges of other brokers, each named by its case.
+//! Inputs that broke the bridges of other brokers. Each test name starts with the case number.
 
 use super::support::wire::prop;
 use super::support::{
     ABSENCE_TIME, Broker, Connect, Mosquitto, Packet, Proxy, Publish, Read, V5, ms, secs, wait_until,
 };
-use super::{WAIT_TIMEOUT, bridged, config, hub, metric, payloads, publish, queued, subscriber, wait_state};
+use super::{
+    WAIT_TIMEOUT, config, expect_payloads, hub, metric, publish, queued, start_bridged, subscriber, wait_state,
+};
 use std::collections::HashMap;
 
-/// The numbers of the next `count` messages of each of two topics, in order.
+/// Expects the given number of messages on each topic, numbered from 0 and in order.
 #[track_caller]
-fn in_order(client: &mut super::Client, topics: &[(&str, usize)]) {
+fn expect_in_order(client: &mut super::Client, topics: &[(&str, usize)]) {
     let mut next: Vec<usize> = vec![0; topics.len()];
     while topics.iter().zip(&next).any(|((_, count), next)| next < count) {
         let message = client.expect_publish();
@@ -24,7 +26,7 @@ fn f44_the_backlog_respects_the_receive_maximum_of_the_remote() {
     for maximum in [5, 1, 65_535] {
         let remote = Broker::with(&[&format!("mqtt.receive_maximum={maximum}")]);
         let port = crate::support::broker::free_port();
-        let broker = bridged(&hub(port, r##"["t/# out 2"]"##, "client_id = \"theirs\"\n"));
+        let broker = start_bridged(&hub(port, r##"["t/# out 2"]"##, "client_id = \"theirs\"\n"));
         let mut client = broker.v5("client");
         for number in 0..200 {
             client.publish("t/1", number.to_string(), 1);
@@ -35,7 +37,7 @@ fn f44_the_backlog_respects_the_receive_maximum_of_the_remote() {
         let mut there = subscriber(remote.port(), "there", &["t/#"]);
         let proxy = Proxy::at(port, remote.port());
         proxy.delay(ms(if maximum == 65_535 { 20 } else { 5 }));
-        in_order(&mut there, &[("t/1", 200), ("t/2", 50)]);
+        expect_in_order(&mut there, &[("t/1", 200), ("t/2", 50)]);
         there.expect_nothing();
         let log = remote.log();
         assert_eq!(log.matches(" connected client=\"theirs\"").count(), 1, "one connection only: {log}");
@@ -47,7 +49,7 @@ fn f44_the_backlog_respects_the_receive_maximum_of_the_remote() {
 fn f45_the_backlog_is_sent_without_new_messages() {
     let mosquitto = Mosquitto::start();
     let proxy = Proxy::to(mosquitto.port());
-    let broker = bridged(&hub(proxy.port(), r##"["t/# out 1"]"##, ""));
+    let broker = start_bridged(&hub(proxy.port(), r##"["t/# out 1"]"##, ""));
     wait_state(&broker, "1");
     proxy.down();
     wait_state(&broker, "0");
@@ -57,11 +59,11 @@ fn f45_the_backlog_is_sent_without_new_messages() {
     }
     let mut there = subscriber(mosquitto.port(), "there", &["t/#"]);
     proxy.up();
-    in_order(&mut there, &[("t/x", 10)]);
+    expect_in_order(&mut there, &[("t/x", 10)]);
     wait_state(&broker, "1");
 }
 
-/// Two brokers with `# both 1`. Publishes a message from each side at each QoS and a retained one, and expects each
+/// Publishes a message at each QoS and a retained message on each of two bridged brokers, and expects every message
 /// once on each side.
 #[track_caller]
 fn expect_one_copy_on_each_side(round: &str, one: u16, other: u16) {
@@ -96,33 +98,33 @@ fn expect_one_copy_on_each_side(round: &str, one: u16, other: u16) {
     }
 }
 
-/// Publishes at two brokers with bridges to each other, without stamps, until both have detected the loop. Before that
+/// Publishes on two brokers that bridge to each other without stamps, until both have detected the loop. Until then,
 /// each message arrives one to three times.
 #[track_caller]
 fn detect_the_loop(brokers: [&Broker; 2]) {
     let mut seen = brokers.map(|broker| subscriber(broker.port(), "seen", &["circle/#"]));
-    let (mut count, mut came) = (0, [(); 2].map(|()| HashMap::new()));
-    wait_until("both know of the circle", WAIT_TIMEOUT, || {
+    let (mut count, mut arrivals) = (0, [(); 2].map(|()| HashMap::new()));
+    wait_until("both brokers have detected the loop", WAIT_TIMEOUT, || {
         brokers.iter().for_each(|broker| publish(broker.port(), "circle/x", &format!("{count} {}", broker.port()), 1));
         count += 1;
-        for (client, came) in seen.iter_mut().zip(&mut came) {
+        for (client, arrivals) in seen.iter_mut().zip(&mut arrivals) {
             while let Read::Packet(packet) = client.read_packet(ABSENCE_TIME) {
                 if let Packet::Publish(message) = packet {
-                    *came.entry(message.payload).or_insert(0) += 1;
+                    *arrivals.entry(message.payload).or_insert(0) += 1;
                 }
             }
         }
         brokers.iter().all(|broker| broker.log().contains("bridge loop detected"))
     });
-    // The messages in flight when the second broker detects the loop.
-    for (client, came) in seen.iter_mut().zip(&mut came) {
+    // Read the messages that were in flight when the second broker detected the loop.
+    for (client, arrivals) in seen.iter_mut().zip(&mut arrivals) {
         while let Read::Packet(packet) = client.read_packet(ABSENCE_TIME) {
             if let Packet::Publish(message) = packet {
-                *came.entry(message.payload).or_insert(0) += 1;
+                *arrivals.entry(message.payload).or_insert(0) += 1;
             }
         }
-        assert_eq!(came.len(), 2 * count, "{came:?}");
-        assert!(came.values().all(|times| (1..=3).contains(times)), "{came:?}");
+        assert_eq!(arrivals.len(), 2 * count, "{arrivals:?}");
+        assert!(arrivals.values().all(|times| (1..=3).contains(times)), "{arrivals:?}");
     }
 }
 
@@ -132,15 +134,15 @@ fn f46_a_two_way_bridge_on_the_same_topics_does_not_loop() {
     for version in ["3.1.1", "5"] {
         let lines = format!("version = \"{version}\"\n");
         let mosquitto = Mosquitto::start();
-        let broker = bridged(&hub(mosquitto.port(), rule, &lines));
+        let broker = start_bridged(&hub(mosquitto.port(), rule, &lines));
         wait_state(&broker, "1");
         expect_one_copy_on_each_side("mosquitto", broker.port(), mosquitto.port());
 
         let remote = Broker::configured(&config(""), &[]);
-        let broker = bridged(&hub(remote.port(), rule, &lines));
+        let broker = start_bridged(&hub(remote.port(), rule, &lines));
         wait_state(&broker, "1");
         expect_one_copy_on_each_side("one", broker.port(), remote.port());
-        // Then on both.
+        // Add a bridge in the opposite direction, so that both brokers have one.
         remote.configure(&config(&hub(broker.port(), rule, &lines)));
         remote.reload();
         wait_state(&remote, "1");
@@ -159,9 +161,9 @@ fn f47_retained_messages_arrive_under_the_local_prefix() {
         let mut there = mosquitto.client(V5, "there");
         there.retain("s/1", "x", 1);
         let lines = format!("version = \"{version}\"\n");
-        let broker = bridged(&hub(proxy.port(), r#"["s/# in 1 site/ \"\""]"#, &lines));
+        let broker = start_bridged(&hub(proxy.port(), r#"["s/# in 1 site/ \"\""]"#, &lines));
         let retained = |payload: &str| {
-            wait_until("it is retained under its name here", WAIT_TIMEOUT, || {
+            wait_until("the message is retained under the local prefix", WAIT_TIMEOUT, || {
                 let mut late_subscriber = subscriber(broker.port(), "late", &["#"]);
                 let Read::Packet(Packet::Publish(message)) = late_subscriber.read_packet(ABSENCE_TIME) else {
                     return false;
@@ -186,11 +188,11 @@ fn f47_retained_messages_arrive_under_the_local_prefix() {
 }
 
 #[test]
-fn f48_the_retain_flag_is_not_lost_on_the_way() {
+fn f48_the_retain_flag_is_forwarded() {
     for version in ["3.1.1", "5"] {
         let mosquitto = Mosquitto::start();
         let rules = r#"["test out 1", "tset in 1"]"#;
-        let broker = bridged(&hub(mosquitto.port(), rules, &format!("version = \"{version}\"\n")));
+        let broker = start_bridged(&hub(mosquitto.port(), rules, &format!("version = \"{version}\"\n")));
         wait_state(&broker, "1");
         let cases = [("test", broker.v5("out"), mosquitto.port()), ("tset", mosquitto.client(V5, "in"), broker.port())];
         for (topic, mut client, other) in cases {
@@ -218,7 +220,7 @@ fn f49_a_full_queue_recovers() {
         let proxy = Proxy::to(remote.port());
         proxy.down();
         let lines = format!("{limit}queue_overflow = \"{policy}\"\n");
-        let mut broker = bridged(&hub(proxy.port(), r##"["t/# out 1"]"##, &lines));
+        let mut broker = start_bridged(&hub(proxy.port(), r##"["t/# out 1"]"##, &lines));
         let mut client = broker.v5("client");
         for number in 0..150 {
             client.publish("t/x", number.to_string(), 1);
@@ -228,13 +230,13 @@ fn f49_a_full_queue_recovers() {
         let mut there = subscriber(remote.port(), "there", &["t/#"]);
         proxy.up();
         let wanted: Vec<String> = kept.map(|number| number.to_string()).collect();
-        assert_eq!(payloads(&mut there, wanted.len()), wanted);
+        assert_eq!(expect_payloads(&mut there, wanted.len()), wanted);
         wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
         for number in 150..160 {
             client.publish("t/x", number.to_string(), 1);
         }
-        assert_eq!(payloads(&mut there, 10), (150..160).map(|number| number.to_string()).collect::<Vec<_>>());
-        // What is not acknowledged by then comes again.
+        assert_eq!(expect_payloads(&mut there, 10), (150..160).map(|number| number.to_string()).collect::<Vec<_>>());
+        // Wait for the acknowledgements, because a restart would resend unacknowledged messages.
         wait_until("the last is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
         broker.restart();
         wait_state(&broker, "1");
@@ -245,14 +247,14 @@ fn f49_a_full_queue_recovers() {
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
     proxy.down();
-    let broker = bridged(&hub(proxy.port(), r##"["t/# out 1"]"##, "queue_bytes = 10000\n"));
+    let broker = start_bridged(&hub(proxy.port(), r##"["t/# out 1"]"##, "queue_bytes = 10000\n"));
     let mut client = broker.v5("client");
     for number in 0..150 {
         client.publish("t/x", format!("{number:0200}"), 1);
     }
     let mut there = subscriber(remote.port(), "there", &["t/#"]);
     proxy.up();
-    let first: usize = payloads(&mut there, 1)[0].parse().unwrap();
+    let first: usize = expect_payloads(&mut there, 1)[0].parse().unwrap();
     assert!((100..149).contains(&first), "{first}");
     for number in first + 1..150 {
         there.expect_payload(format!("{number:0200}"));
@@ -267,7 +269,7 @@ fn f50_the_state_topics_show_the_connection() {
     let mut mosquitto = Mosquitto::with("persistence true\npersistence_location {folder}/\n");
     let proxy = Proxy::to(mosquitto.port());
     let lines = "client_id = \"ours\"\nkeep_alive = \"1s\"\n";
-    let mut broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, lines));
+    let mut broker = start_bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, lines));
     let here = |broker: &Broker, state: &str| wait_state(broker, state);
     let there = |mosquitto: &Mosquitto, state: &str| {
         wait_until(&format!("the remote says {state}"), WAIT_TIMEOUT, || {
@@ -278,13 +280,13 @@ fn f50_the_state_topics_show_the_connection() {
     let up = |broker: &Broker, mosquitto: &Mosquitto| {
         here(broker, "1");
         there(mosquitto, "1");
-        // And it stays so: no will of an earlier connection follows.
+        // The state must stay 1: the will of an earlier connection must not follow.
         let mut watch = subscriber(mosquitto.port(), "watch", &["$SYS/broker/connection/ours/state"]);
         watch.expect_payload("1");
         watch.expect_nothing_for(ms(600));
     };
     up(&broker, &mosquitto);
-    // A stop of ours, and a crash of ours.
+    // Stop the local broker, then kill it.
     broker.stop();
     there(&mosquitto, "0");
     broker.start_again();
@@ -293,7 +295,7 @@ fn f50_the_state_topics_show_the_connection() {
     there(&mosquitto, "0");
     broker.start_again();
     up(&broker, &mosquitto);
-    // The remote's.
+    // Kill the remote broker.
     mosquitto.kill();
     here(&broker, "0");
     mosquitto.launch();
@@ -322,7 +324,7 @@ fn f68_an_invalid_address_is_reported_before_the_start() {
         );
     }
     // An unreachable but valid address only affects its own bridge.
-    let broker = bridged(
+    let broker = start_bridged(
         "[bridges.hub]\naddress = \"mqtt://no-such-host.invalid:1\"\ntopics = [\"#\"]\nretry_base = \"100ms\"\n",
     );
     broker.wait_log(&["cannot reach the remote broker", "no-such-host.invalid"]);

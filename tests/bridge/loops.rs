@@ -1,6 +1,7 @@
-//! Circles of brokers with `#` both ways: each message once, everywhere, and then silence.
+//! Cyclic topologies that bridge `#` in both directions. Each message must arrive once at every broker, and then
+//! traffic must stop.
 //!
-//! `NIGHTJAR_LOOP_SECONDS` makes each of them run for so long.
+//! `NIGHTJAR_LOOP_SECONDS` sets how long each test publishes.
 
 use super::memory::expect_value;
 use super::support::{ABSENCE_TIME, Broker, Client, Connect, Mosquitto, Packet, Proxy, Read, ms, wait_until};
@@ -8,8 +9,8 @@ use super::{WAIT_TIMEOUT, config, hub, mosquitto_bridge, publish, subscriber, wa
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// A bridge to this port with `#` in both directions.
-fn both(name: &str, port: u16, lines: &str) -> String {
+/// Returns the configuration of a bridge to `port` that forwards `#` in both directions.
+fn two_way_bridge(name: &str, port: u16, lines: &str) -> String {
     format!(
         "[bridges.{name}]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = [\"# both 2\"]\nretry_base = \"100ms\"\n\
          retry_cap = \"500ms\"\n{lines}\n"
@@ -21,7 +22,7 @@ fn test_duration() -> Duration {
     Duration::from_secs(seconds.unwrap_or(2))
 }
 
-/// The messages that a client has received.
+/// A subscriber that counts how often it receives each message.
 struct Collector {
     client: Client,
     messages: BTreeMap<String, usize>,
@@ -33,7 +34,7 @@ impl Collector {
         Self { client: subscriber(port, "counts", &["loop/#"]), messages: BTreeMap::new(), count: 0 }
     }
 
-    /// Reads until no message arrives for the time that `timeout` returns for the number of received ones.
+    /// Reads until the connection is idle. `timeout` maps the number of messages received so far to the idle time.
     fn read(&mut self, timeout: impl Fn(usize) -> Duration) {
         loop {
             match self.client.read_packet(timeout(self.count)) {
@@ -44,25 +45,25 @@ impl Collector {
                 }
                 Read::Packet(_) => {}
                 Read::Timeout => return,
-                Read::Closed => panic!("a broker closed the connection of who counts"),
+                Read::Closed => panic!("a broker closed the collector's connection"),
             }
         }
     }
 }
 
-/// Publishes at every broker for a while, at every QoS and with and without retain. Expects each message once at every
-/// broker. `may_repeat`: before MQTT 5 nothing tells a retained message that has waited at the remote from a new one, so a
-/// few may come once more.
+/// Publishes on every broker for a while, at every QoS, with and without retain. Expects each message once at every
+/// broker. `may_repeat` tolerates a few duplicate retained messages: before MQTT 5, a bridge cannot distinguish one
+/// that was queued at the remote from a new one.
 #[track_caller]
-fn each_message_once(ports: &[u16], may_repeat: bool) {
+fn expect_each_message_once(ports: &[u16], may_repeat: bool) {
     let mut seen: Vec<Collector> = ports.iter().map(|port| Collector::connect(*port)).collect();
     let mut publishers: Vec<Client> =
         ports.iter().map(|port| super::support::mosquitto::open(*port, &Connect::v5("publishes"))).collect();
     let (begin, mut expected) = (Instant::now(), Vec::new());
     while begin.elapsed() < test_duration() {
-        for (place, publisher) in publishers.iter_mut().enumerate() {
+        for (broker_index, publisher) in publishers.iter_mut().enumerate() {
             for qos in 0..=2 {
-                let payload = format!("{place} {} {qos}", expected.len());
+                let payload = format!("{broker_index} {} {qos}", expected.len());
                 // Publishing the same payload twice gives two messages.
                 for retain in [false, true, false] {
                     let topic = format!("loop/{}", if retain { "kept" } else { "live" });
@@ -80,23 +81,27 @@ fn each_message_once(ports: &[u16], may_repeat: bool) {
     println!("{} messages, each on {} brokers", expected.len(), ports.len());
     let mut wanted = BTreeMap::new();
     expected.iter().for_each(|message| *wanted.entry(message.clone()).or_insert(0) += 1);
-    for (place, seen) in seen.iter_mut().enumerate() {
-        // All messages, and then a while in which no more may arrive.
+    for (broker_index, seen) in seen.iter_mut().enumerate() {
+        // Wait for all messages, then check that no more arrive.
         seen.read(|count| if count < expected.len() { WAIT_TIMEOUT } else { ABSENCE_TIME * 5 });
         let Collector { messages, count, .. } = seen;
         let is_repeated = |(message, times): &(&String, &usize)| {
             may_repeat && message.starts_with("loop/kept") && messages.get(*message) == Some(&(**times + 1))
         };
         let repeated = wanted.iter().filter(is_repeated).count();
-        assert!(repeated * 20 <= wanted.len(), "at broker {place}: {repeated} of {} came once more", wanted.len());
-        let is_wrong = |of: &(&String, &usize)| messages.get(of.0) != Some(of.1) && !is_repeated(of);
+        assert!(
+            repeated * 20 <= wanted.len(),
+            "at broker {broker_index}: {repeated} of {} came once more",
+            wanted.len()
+        );
+        let is_wrong = |entry: &(&String, &usize)| messages.get(entry.0) != Some(entry.1) && !is_repeated(entry);
         let wrong: Vec<_> = wanted.iter().filter(is_wrong).collect();
         let found: Vec<_> = wrong.iter().map(|(message, _)| messages.get(*message)).collect();
-        assert!(wrong.is_empty(), "at broker {place}, of {}: {wrong:?} came {found:?}", wanted.len());
+        assert!(wrong.is_empty(), "at broker {broker_index}, of {}: {wrong:?} came {found:?}", wanted.len());
         assert_eq!(
             *count - repeated,
             expected.len(),
-            "broker {place}: {:?}",
+            "broker {broker_index}: {:?}",
             messages.keys().find(|message| !wanted.contains_key(*message))
         );
     }
@@ -116,11 +121,11 @@ fn wait_for_loop_detection(brokers: &[&Broker], version: &str) {
 }
 
 /// Three brokers in a ring, each with a bridge to the next.
-fn ring(version: &str) {
+fn run_ring(version: &str) {
     let lines = format!("version = \"{version}\"");
     let (first, second, third) = (nightjar(""), nightjar(""), nightjar(""));
     for (from, to) in [(&first, &second), (&second, &third), (&third, &first)] {
-        from.configure(&config(&both("next", to.port(), &lines)));
+        from.configure(&config(&two_way_bridge("next", to.port(), &lines)));
         from.reload();
     }
     let brokers = [&first, &second, &third];
@@ -132,78 +137,79 @@ fn ring(version: &str) {
         wait_until_bridged(ports[from], ports[to], &format!("joined/{from}/{to}"), &format!("joined/{from}/{to}"));
     }
     wait_for_loop_detection(&brokers, version);
-    each_message_once(&ports, version == "3.1.1");
+    expect_each_message_once(&ports, version == "3.1.1");
 }
 
 #[test]
-fn a_ring_of_three_at_5() {
-    ring("5");
+fn a_ring_of_three_delivers_once_with_mqtt_5() {
+    run_ring("5");
 }
 
 #[test]
-fn a_ring_of_three_at_3_1_1() {
-    ring("3.1.1");
+fn a_ring_of_three_delivers_once_with_mqtt_3_1_1() {
+    run_ring("3.1.1");
 }
 
 /// Two bridges of one broker to one hub.
 fn run_two_bridges_to_one_hub(version: &str) {
     let hub = nightjar("");
     let lines = format!("version = \"{version}\"");
-    let broker = nightjar(&(both("one", hub.port(), &lines) + &both("two", hub.port(), &lines)));
+    let broker = nightjar(&(two_way_bridge("one", hub.port(), &lines) + &two_way_bridge("two", hub.port(), &lines)));
     wait_until("both bridges are there", WAIT_TIMEOUT, || broker.log().matches("connected bridge=").count() > 1);
     wait_until_bridged(broker.port(), hub.port(), "joined/1", "joined/1");
     wait_until_bridged(hub.port(), broker.port(), "joined/2", "joined/2");
     wait_for_loop_detection(&[&broker, &hub], version);
-    each_message_once(&[broker.port(), hub.port()], version == "3.1.1");
+    expect_each_message_once(&[broker.port(), hub.port()], version == "3.1.1");
 }
 
 #[test]
-fn two_bridges_to_one_hub_at_5() {
+fn two_bridges_to_one_hub_deliver_once_with_mqtt_5() {
     run_two_bridges_to_one_hub("5");
 }
 
 #[test]
-fn two_bridges_to_one_hub_at_3_1_1() {
+fn two_bridges_to_one_hub_deliver_once_with_mqtt_3_1_1() {
     run_two_bridges_to_one_hub("3.1.1");
 }
 
 /// Two brokers that each have a bridge to one mosquitto.
-fn star_around_mosquitto(version: &str) {
+fn run_star_around_mosquitto(version: &str) {
     // Mosquitto would drop messages that are queued for the counting client.
     let hub = Mosquitto::with("max_queued_messages 0\nmax_inflight_messages 1000\n");
     let lines = format!("version = \"{version}\"");
-    let brokers = [nightjar(&both("hub", hub.port(), &lines)), nightjar(&both("hub", hub.port(), &lines))];
+    let brokers =
+        [nightjar(&two_way_bridge("hub", hub.port(), &lines)), nightjar(&two_way_bridge("hub", hub.port(), &lines))];
     let ports = [brokers[0].port(), brokers[1].port(), hub.port()];
     for (from, to) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
         wait_until_bridged(ports[from], ports[to], &format!("joined/{from}/{to}"), &format!("joined/{from}/{to}"));
     }
-    each_message_once(&ports, version == "3.1.1");
+    expect_each_message_once(&ports, version == "3.1.1");
 }
 
 #[test]
-fn two_brokers_around_a_mosquitto() {
-    star_around_mosquitto("5");
-    star_around_mosquitto("3.1.1");
+fn two_brokers_bridged_to_one_mosquitto_deliver_once() {
+    run_star_around_mosquitto("5");
+    run_star_around_mosquitto("3.1.1");
 }
 
 #[test]
-fn two_bridges_in_opposite_directions() {
+fn two_bridges_in_opposite_directions_deliver_once() {
     let lines = "version = \"5\"";
     let first = nightjar("");
-    let second = nightjar(&both("back", first.port(), lines));
-    first.configure(&config(&both("there", second.port(), lines)));
+    let second = nightjar(&two_way_bridge("back", first.port(), lines));
+    first.configure(&config(&two_way_bridge("there", second.port(), lines)));
     first.reload();
     let ports = [first.port(), second.port()];
     wait_until_bridged(ports[0], ports[1], "joined/1", "joined/1");
     wait_until_bridged(ports[1], ports[0], "joined/2", "joined/2");
-    wait_until("both are there", WAIT_TIMEOUT, || {
+    wait_until("both bridges are connected", WAIT_TIMEOUT, || {
         [&first, &second].iter().all(|b| b.log().contains("connected bridge="))
     });
-    each_message_once(&ports, false);
+    expect_each_message_once(&ports, false);
 }
 
 #[test]
-fn two_bridges_in_opposite_directions_with_a_mosquitto() {
+fn opposite_bridges_of_nightjar_and_mosquitto_deliver_once() {
     for (ours, theirs) in [("3.1.1", "mqttv311"), ("5", "mqttv50"), ("5", "mqttv311")] {
         let broker = nightjar("");
         let lines = format!("bridge_protocol_version {theirs}\ntopic # both 2\n");
@@ -211,17 +217,17 @@ fn two_bridges_in_opposite_directions_with_a_mosquitto() {
         let mosquitto = Mosquitto::with(&(limits.to_owned() + &mosquitto_bridge(broker.port(), &lines)));
         let ports = [broker.port(), mosquitto.port()];
         wait_until_bridged(ports[0], ports[1], "joined/1", "joined/1");
-        broker.configure(&config(&both("hub", mosquitto.port(), &format!("version = \"{ours}\""))));
+        broker.configure(&config(&two_way_bridge("hub", mosquitto.port(), &format!("version = \"{ours}\""))));
         broker.reload();
         broker.wait_log(&["the remote has a bridge to here too"]);
         wait_until_bridged(ports[1], ports[0], "joined/2", "joined/2");
-        each_message_once(&ports, false);
+        expect_each_message_once(&ports, false);
     }
 }
 
-/// Mosquitto's bridge takes `t/#` here to `site/t/#` there, at a higher QoS than ours or at the same.
+/// Mosquitto's bridge maps our `t/#` to its `site/t/#`, at the same QoS as our bridge or a higher one.
 #[test]
-fn a_bridge_of_the_remote_that_renames_topics_takes_nothing_from_ours() {
+fn a_remote_bridge_that_remaps_topics_does_not_suppress_the_local_bridge() {
     for theirs in [2, 1] {
         let broker = nightjar("");
         let mosquitto = Mosquitto::with(&mosquitto_bridge(broker.port(), &format!("topic t/# in {theirs} site/ \"\"")));
@@ -239,7 +245,7 @@ fn a_bridge_of_the_remote_that_renames_topics_takes_nothing_from_ours() {
 }
 
 #[test]
-fn of_two_bridges_in_opposite_directions_the_better_one_carries() {
+fn the_bridge_with_the_higher_qos_forwards_when_two_overlap() {
     let broker = nightjar("");
     let mosquitto = Mosquitto::with(&mosquitto_bridge(broker.port(), "topic t/# both 1"));
     wait_until_bridged(broker.port(), mosquitto.port(), "t/joined", "t/joined");
@@ -254,19 +260,21 @@ fn of_two_bridges_in_opposite_directions_the_better_one_carries() {
     there.expect_nothing();
 }
 
-/// Two Nightjars with bridges to a hub, and one to the other. A link to the hub is away while messages take the other way.
-fn after_a_link_was_away(hub: u16, version: &str) -> Vec<usize> {
+/// Builds a ring of a hub and two Nightjars, and takes one link to the hub down while messages use the other path.
+/// Returns how many messages each broker delivers.
+fn count_deliveries_after_link_outage(hub: u16, version: &str) -> Vec<usize> {
     let (link, lines) = (Proxy::to(hub), format!("version = \"{version}\"\nloop_window = \"1s\""));
-    let first = nightjar(&both("hub", hub, &lines));
-    let second = nightjar(&(both("hub", link.port(), &lines) + &both("first", first.port(), &lines)));
+    let first = nightjar(&two_way_bridge("hub", hub, &lines));
+    let second =
+        nightjar(&(two_way_bridge("hub", link.port(), &lines) + &two_way_bridge("first", first.port(), &lines)));
     [&first, &second].into_iter().for_each(|broker| wait_state(broker, "1"));
-    wait_until("both are there", WAIT_TIMEOUT, || second.log().matches("connected bridge=").count() > 1);
+    wait_until("both bridges are connected", WAIT_TIMEOUT, || second.log().matches("connected bridge=").count() > 1);
     link.down();
     wait_state(&second, "0");
     let mut seen = [hub, first.port(), second.port()].map(Collector::connect);
     publish(hub, "loop/hub", "waits", 2);
     publish(second.port(), "loop/second", "waits", 2);
-    // Longer than the window.
+    // Wait longer than `loop_window`.
     std::thread::sleep(ms(2_200));
     link.up();
     wait_state(&second, "1");
@@ -274,7 +282,7 @@ fn after_a_link_was_away(hub: u16, version: &str) -> Vec<usize> {
         seen.read(|count| match count {
             0 | 1 => WAIT_TIMEOUT,
             2..100 => ABSENCE_TIME * 5,
-            _ => panic!("they circle"),
+            _ => panic!("messages are looping"),
         });
         seen.count
     };
@@ -282,10 +290,10 @@ fn after_a_link_was_away(hub: u16, version: &str) -> Vec<usize> {
 }
 
 #[test]
-fn what_has_waited_for_a_link_of_a_ring_does_not_circle() {
-    assert_eq!(after_a_link_was_away(Broker::start().port(), "5"), [2, 2, 2]);
+fn messages_queued_during_a_link_outage_do_not_loop_in_a_ring() {
+    assert_eq!(count_deliveries_after_link_outage(Broker::start().port(), "5"), [2, 2, 2]);
     for version in ["5", "3.1.1"] {
-        let counts = after_a_link_was_away(Mosquitto::start().port(), version);
+        let counts = count_deliveries_after_link_outage(Mosquitto::start().port(), version);
         assert!(counts.iter().all(|count| (2..40).contains(count)), "{version}: {counts:?}");
     }
 }
@@ -295,11 +303,11 @@ fn a_ring_agrees_on_the_newest_of_three_values() {
     let brokers = [nightjar(""), nightjar(""), nightjar("")];
     for (number, broker) in brokers.iter().enumerate() {
         broker.v5("client").retain("t/x", number.to_string(), 1);
-        // Clocks count milliseconds.
+        // Timestamps have millisecond resolution.
         std::thread::sleep(ms(5));
     }
     for (number, broker) in brokers.iter().enumerate() {
-        broker.configure(&config(&both("hub", brokers[(number + 1) % 3].port(), "")));
+        broker.configure(&config(&two_way_bridge("hub", brokers[(number + 1) % 3].port(), "")));
         broker.reload();
     }
     brokers.iter().for_each(|broker| wait_state(broker, "1"));

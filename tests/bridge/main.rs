@@ -1,13 +1,13 @@
-//! Bridges: real processes on both sides, and a link between them that can be cut.
+//! Bridge tests, with real broker processes on both sides and a proxy that can cut the link between them.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod corner_cases;
 mod crash;
 mod field;
 mod loops;
-mod lying;
 mod measure;
 mod memory;
+mod misbehaving;
 mod nightjars;
 mod pacing;
 mod refusing;
@@ -26,18 +26,18 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use support::{Broker, Client, Connect, WAIT_TIMEOUT, wait_until};
 
-/// A broker with these bridges.
+/// Starts a broker with these bridge tables.
 #[track_caller]
-fn bridged(tables: &str) -> Broker {
+fn start_bridged(tables: &str) -> Broker {
     Broker::configured(&config(tables), &[])
 }
 
-/// A config file with one listener and these tables.
+/// Returns a configuration with one listener, followed by `tables`.
 fn config(tables: &str) -> String {
     format!("[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\n{tables}")
 }
 
-/// A bridge `hub` to this port of this machine, with additional lines.
+/// Returns the configuration table of a bridge named `hub` to a local port, followed by `lines`.
 fn hub(port: u16, topics: &str, lines: &str) -> String {
     format!(
         "[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {topics}\nretry_base = \"100ms\"\n\
@@ -66,7 +66,7 @@ fn queued(broker: &Broker) -> u64 {
     rest.trim_start().chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
 }
 
-/// The value of a metric with its labels.
+/// Returns the value of a metric. `name` includes the labels.
 #[track_caller]
 fn metric(broker: &Broker, name: &str) -> u64 {
     let mut admin_socket = UnixStream::connect(broker.data().join("admin.sock")).unwrap();
@@ -79,11 +79,11 @@ fn metric(broker: &Broker, name: &str) -> u64 {
 
 /// The payloads of the next `count` messages.
 #[track_caller]
-fn payloads(client: &mut Client, count: usize) -> Vec<String> {
+fn expect_payloads(client: &mut Client, count: usize) -> Vec<String> {
     (0..count).map(|_| String::from_utf8(client.expect_publish().payload).unwrap()).collect()
 }
 
-/// A session on `port` with these subscriptions, at QoS 2.
+/// Connects a client to `port`, and subscribes it to `filters` at QoS 2.
 #[track_caller]
 fn subscriber(port: u16, id: &str, filters: &[&str]) -> Client {
     let mut client = support::mosquitto::open(port, &Connect::v5(id));
@@ -101,7 +101,7 @@ fn publish(port: u16, topic: &str, payload: &str, qos: u8) {
     client.disconnect();
 }
 
-/// A bridge to this port in mosquitto's format.
+/// Returns a mosquitto configuration for a bridge to `port`.
 fn mosquitto_bridge(port: u16, lines: &str) -> String {
     format!("connection nightjar\naddress 127.0.0.1:{port}\nrestart_timeout 1\n{lines}\n")
 }
@@ -111,7 +111,7 @@ fn mosquitto_bridge(port: u16, lines: &str) -> String {
 fn wait_until_bridged(from: u16, to: u16, topic: &str, as_topic: &str) {
     let mut probe = subscriber(to, &format!("joined-{}", support::broker::free_port()), &[as_topic]);
     let mut number = 0;
-    wait_until("the two are joined", WAIT_TIMEOUT, || {
+    wait_until("the bridge forwards a message", WAIT_TIMEOUT, || {
         number += 1;
         publish(from, topic, &format!("joined {number}"), 0);
         matches!(probe.read_packet(support::ms(100)), support::Read::Packet(support::Packet::Publish(_)))

@@ -1,8 +1,12 @@
-//! What a bridge costs, beside mosquitto's own in the same run: a command of its own, not part of the test command.
+//! Benchmarks a bridge against mosquitto's bridge in the same run. The normal test run skips these tests.
 //!
-//! `cargo test --release --test bridge measure -- --ignored --nocapture --test-threads 1`; `NIGHTJAR_BIN` names the broker
-//! (a release build), `MOSQUITTO_BIN` another mosquitto than the one on the path, `MEASURE_BACKLOG` how many messages wait,
-//! `MEASURE_INFLIGHT` how many may be under way, `MEASURE_VERSION=3.1.1` has both bridges speak that instead of 5.
+//! Run `cargo test --release --test bridge measure -- --ignored --nocapture --test-threads 1`.
+//!
+//! - `NIGHTJAR_BIN`: the broker binary, which should be a release build.
+//! - `MOSQUITTO_BIN`: a mosquitto binary other than the one on the path.
+//! - `MEASURE_BACKLOG`: the number of queued messages.
+//! - `MEASURE_INFLIGHT`: the maximum number of messages in flight.
+//! - `MEASURE_VERSION`: the MQTT version of both bridges, `5` (default) or `3.1.1`.
 
 use super::support::burst::{publish, receive};
 use super::support::{Broker, Mosquitto, Packet, Read, V311, ms, processor_time, secs, wait_until};
@@ -14,7 +18,7 @@ use std::time::{Duration, Instant};
 const WINDOW: usize = 1_000;
 
 /// Microseconds of processor time that a process has used.
-fn cpu(pid: u32) -> u64 {
+fn cpu_micros(pid: u32) -> u64 {
     processor_time(pid).as_micros() as u64
 }
 
@@ -27,7 +31,7 @@ fn version() -> String {
     std::env::var("MEASURE_VERSION").unwrap_or_else(|_| "5".to_owned())
 }
 
-/// A middle broker with `a/# out 1` to `remote`.
+/// The broker under test, which bridges `a/# out 1` to the remote.
 enum MeasuredBroker {
     Nightjar(Broker),
     Mosquitto(Mosquitto),
@@ -72,28 +76,28 @@ impl MeasuredBroker {
 }
 
 /// A remote that accepts everything.
-fn sink() -> Mosquitto {
+fn start_remote() -> Mosquitto {
     Mosquitto::with("max_queued_messages 0\nmax_inflight_messages 1000\nset_tcp_nodelay true\nsys_interval 1\n")
 }
 
 #[test]
-#[ignore = "a measurement: minutes, and a machine of its own"]
+#[ignore = "benchmark: takes minutes and needs an idle machine"]
 fn measure_processor_time_and_latency() {
     const COUNT: u64 = 200_000;
     for round in 0..3 {
         for name in ["nightjar", "mosquitto"] {
-            let remote = sink();
+            let remote = start_remote();
             let middle = if name == "nightjar" {
                 MeasuredBroker::nightjar(remote.port())
             } else {
                 MeasuredBroker::mosquitto(remote.port())
             };
             let (port, pid) = (middle.port(), middle.pid());
-            let before = cpu(pid);
+            let before = cpu_micros(pid);
             let load = || drop(std::thread::spawn(move || publish(port, "a/load", COUNT, WINDOW)));
             let time = receive(remote.port(), "a/load", COUNT, true, load);
-            let each = (cpu(pid) - before) as f64 / COUNT as f64;
-            // One message at a time from the measured broker to the remote.
+            let each = (cpu_micros(pid) - before) as f64 / COUNT as f64;
+            // Measure the latency to the remote with one message at a time.
             let mut seen = super::subscriber(remote.port(), "seen", &["a/one"]);
             let mut client = super::support::mosquitto::open(port, &super::support::Connect::v311("one"));
             let mut times: Vec<Duration> = (0..500)
@@ -116,18 +120,18 @@ fn measure_processor_time_and_latency() {
 }
 
 #[test]
-#[ignore = "a measurement: minutes, and a machine of its own"]
+#[ignore = "benchmark: takes minutes and needs an idle machine"]
 fn measure_a_backlog_of_a_million() {
     let count: u64 = std::env::var("MEASURE_BACKLOG").map_or(1_000_000, |count| count.parse().unwrap());
     for round in 0..2 {
-        let remote = sink();
+        let remote = start_remote();
         let direct = rate(count, publish(remote.port(), "a/direct", count, WINDOW).time);
         println!(
             "round {round}: directly {direct:.0} msg/s, {:.2} us a message at the remote",
-            cpu(remote.pid()) as f64 / count as f64
+            cpu_micros(remote.pid()) as f64 / count as f64
         );
         for name in ["nightjar", "mosquitto"] {
-            let mut remote = sink();
+            let mut remote = start_remote();
             let port = remote.port();
             let middle =
                 if name == "nightjar" { MeasuredBroker::nightjar(port) } else { MeasuredBroker::mosquitto(port) };
@@ -136,53 +140,53 @@ fn measure_a_backlog_of_a_million() {
             let enqueue = rate(count, publish(middle.port(), "a/load", count, WINDOW).time);
             // Gives the disk time to write.
             std::thread::sleep(secs(10));
-            let (pid, waiting) = (middle.pid(), resident(middle.pid()));
-            let before = cpu(pid);
+            let (pid, waiting) = (middle.pid(), resident_kib(middle.pid()));
+            let before = cpu_micros(pid);
             remote.launch();
-            // Without a subscriber, as in the measurement without a bridge.
+            // Drain without a subscriber, as in the measurement without a bridge.
             let drain = measure_receive_rate(&remote, count);
-            let mut last_count = 0;
+            let mut peak_kib = 0;
             wait_until("the backlog is gone", secs(300), || {
-                last_count = last_count.max(resident(pid));
+                peak_kib = peak_kib.max(resident_kib(pid));
                 drain.is_finished()
             });
             let drain = drain.join().unwrap();
             println!(
                 "round {round} {name}: enqueue {enqueue:.0} msg/s, drain {drain:.0} msg/s ({:.2} of direct), {:.2} us a message, \
-                 {:.2} at the remote, {waiting} KiB before, {last_count} KiB at most meanwhile",
+                 {:.2} at the remote, {waiting} KiB before, {peak_kib} KiB at most meanwhile",
                 drain / direct,
-                (cpu(pid) - before) as f64 / count as f64,
-                cpu(remote.pid()) as f64 / count as f64
+                (cpu_micros(pid) - before) as f64 / count as f64,
+                cpu_micros(remote.pid()) as f64 / count as f64
             );
         }
     }
 }
 
-fn resident(pid: u32) -> u64 {
+fn resident_kib(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// How many messages a second a mosquitto accepts, until it has `count`. Uses mosquitto's own counter, from the first
-/// messages to the last ones.
+/// Measures how many messages per second a mosquitto receives, until it has `count`. Uses the first and last samples of
+/// mosquitto's own counter.
 fn measure_receive_rate(remote: &Mosquitto, count: u64) -> JoinHandle<f64> {
     let mut client = remote.client(V311, "asks");
     client.subscribe("$SYS/broker/publish/messages/received", 0);
     std::thread::spawn(move || {
         let mut counts: Vec<(Instant, u64)> = Vec::new();
         loop {
-            // There are no new values while the bridge starts after the long backlog.
+            // The timeout is long, because the counter does not change while a bridge with a large backlog starts.
             let Read::Packet(Packet::Publish(message)) = client.read_packet(secs(120)) else {
-                panic!("the remote does not say what it took: {counts:?}")
+                panic!("the remote does not report its message count: {counts:?}")
             };
-            let taken: u64 = String::from_utf8_lossy(&message.payload).parse().unwrap();
-            if taken >= count {
+            let received: u64 = String::from_utf8_lossy(&message.payload).parse().unwrap();
+            if received >= count {
                 break;
             }
-            // A few are mosquitto's own.
-            if taken > 1_000 {
-                counts.push((Instant::now(), taken));
+            // Skip the first samples, which count only unrelated messages.
+            if received > 1_000 {
+                counts.push((Instant::now(), received));
             }
         }
         let [(begin, first_count), .., (end, last_count)] = counts[..] else {

@@ -1,15 +1,16 @@
-//! What a bridge remembers of its remote: a link that was away, a remote that comes back with older data, another name.
+//! The state that a bridge keeps about its remote: link outages, a remote that restarts with older data, and changes of
+//! rules or client ID.
 
-use super::lying::{packet, start_fake_remote};
+use super::misbehaving::{read_packet, start_fake_remote};
 use super::streams::{Guarantee, Streams, check};
 use super::support::wire::prop;
 use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Proxy, Publish, Read, ms, wait_until};
-use super::{WAIT_TIMEOUT, bridged, config, hub, payloads, publish, queued, subscriber, wait_state};
+use super::{WAIT_TIMEOUT, config, expect_payloads, hub, publish, queued, start_bridged, subscriber, wait_state};
 use std::collections::HashSet;
 use std::io::Write as _;
 use std::process::Command;
 
-/// What a new subscriber finds on `topic`.
+/// Returns the payload that a new subscriber receives as the retained message of `topic`, if any.
 fn retained(port: u16, topic: &str) -> Option<String> {
     let mut client = subscriber(port, "finds", &[topic]);
     let found = match client.read_packet(ms(200)) {
@@ -20,7 +21,7 @@ fn retained(port: u16, topic: &str) -> Option<String> {
     found
 }
 
-/// Waits until all these brokers have this value, and checks that it stays.
+/// Waits until all these brokers retain `value` on `topic`, and checks that the value does not change afterwards.
 #[track_caller]
 pub(crate) fn expect_value<const N: usize>(ports: [u16; N], topic: &str, value: Option<&str>) {
     let is_there = || ports.iter().all(|port| retained(*port, topic).as_deref() == value);
@@ -32,7 +33,7 @@ pub(crate) fn expect_value<const N: usize>(ports: [u16; N], topic: &str, value: 
 #[test]
 fn a_hub_that_lost_power_gets_the_newer_value_again() {
     let mut remote = Mosquitto::with("persistence true\npersistence_location {folder}/\n");
-    let broker = bridged(&hub(remote.port(), r##"["t/# both 1"]"##, ""));
+    let broker = start_bridged(&hub(remote.port(), r##"["t/# both 1"]"##, ""));
     let ports = [broker.port(), remote.port()];
     wait_state(&broker, "1");
     let mut client = broker.v5("client");
@@ -50,9 +51,9 @@ fn a_hub_that_lost_power_gets_the_newer_value_again() {
 }
 
 #[test]
-fn a_hub_that_lost_power_does_not_bring_back_the_values_of_its_own_clients() {
+fn a_hub_that_lost_power_does_not_resurrect_stale_values_of_its_own_clients() {
     let mut remote = Mosquitto::with("persistence true\npersistence_location {folder}/\n");
-    let broker = bridged(&hub(remote.port(), r##"["t/# both 1"]"##, ""));
+    let broker = start_bridged(&hub(remote.port(), r##"["t/# both 1"]"##, ""));
     let ports = [broker.port(), remote.port()];
     wait_state(&broker, "1");
     for topic in ["t/changed", "t/deleted"] {
@@ -72,19 +73,19 @@ fn a_hub_that_lost_power_does_not_bring_back_the_values_of_its_own_clients() {
 }
 
 #[test]
-fn a_value_that_was_renewed_at_the_remote_is_not_deleted_because_it_has_expired_here() {
+fn local_expiry_does_not_delete_a_value_that_the_remote_has_renewed() {
     let remote = Mosquitto::start();
     let proxy = Proxy::to(remote.port());
-    let broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, ""));
+    let broker = start_bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, ""));
     wait_state(&broker, "1");
     let (mut here, mut device) = (subscriber(broker.port(), "here", &["t/#"]), remote.client(5, "device"));
     let online = |qos, expiry| Publish { retain: true, ..Publish::new("t/x", "online").qos(qos).prop(expiry) };
     device.publish_as(online(1, prop::message_expiry(2)));
     here.expect_payload("online");
-    wait_until("it has expired", WAIT_TIMEOUT, || retained(broker.port(), "t/x").is_none());
+    wait_until("the message has expired", WAIT_TIMEOUT, || retained(broker.port(), "t/x").is_none());
     proxy.down();
     wait_state(&broker, "0");
-    // It does not wait for the bridge.
+    // The remote does not queue this QoS 0 message for the offline bridge.
     device.send_publish(online(0, prop::message_expiry(600)));
     device.ping();
     proxy.up();
@@ -92,11 +93,11 @@ fn a_value_that_was_renewed_at_the_remote_is_not_deleted_because_it_has_expired_
 }
 
 #[test]
-fn a_replay_that_the_remotes_queue_has_cut_replaces_nothing_there() {
+fn a_truncated_replay_does_not_overwrite_newer_values_at_the_remote() {
     const COUNT: usize = 150;
     let remote = Mosquitto::with("max_queued_messages 100\nset_tcp_nodelay true\n");
     let proxy = Proxy::to(remote.port());
-    let broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, "receive_maximum = 10\n"));
+    let broker = start_bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, "receive_maximum = 10\n"));
     wait_state(&broker, "1");
     let mut client = broker.v5("client");
     (0..COUNT).for_each(|number| assert_eq!(client.retain(&format!("t/{number}"), "old", 1), 0));
@@ -109,16 +110,16 @@ fn a_replay_that_the_remotes_queue_has_cut_replaces_nothing_there() {
     last.expect_payload("new");
     proxy.up();
     expect_value([broker.port(), remote.port()], "t/0", Some("new"));
-    // Until the replay is over.
+    // Wait until the replay is over.
     last.expect_nothing_for(ms(3_000));
 }
 
 #[test]
-fn a_value_that_has_expired_here_does_not_come_back() {
+fn a_locally_expired_value_is_not_restored_from_the_remote() {
     for version in ["5", "3.1.1"] {
         let remote = Mosquitto::start();
         let proxy = Proxy::to(remote.port());
-        let broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, &format!("version = \"{version}\"\n")));
+        let broker = start_bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, &format!("version = \"{version}\"\n")));
         wait_state(&broker, "1");
         let mut client = broker.v5("client");
         client.retain("t/x", "open", 1);
@@ -128,14 +129,14 @@ fn a_value_that_has_expired_here_does_not_come_back() {
         let mut short = Publish::new("t/x", "closing").qos(1).prop(prop::message_expiry(1));
         short.retain = true;
         client.publish_as(short);
-        wait_until("it has expired", WAIT_TIMEOUT, || retained(broker.port(), "t/x").is_none());
+        wait_until("the message has expired", WAIT_TIMEOUT, || retained(broker.port(), "t/x").is_none());
         proxy.up();
         expect_value([broker.port(), remote.port()], "t/x", None);
     }
 }
 
 #[test]
-fn the_session_of_an_old_name_is_left_with_nothing_lost() {
+fn the_session_of_an_old_client_id_is_drained_before_it_ends() {
     let remote = Broker::start();
     let bridge = |client_id: &str, mode: &str| {
         let lines = format!("client_id = \"{client_id}\"\nmode = \"{mode}\"\n");
@@ -165,14 +166,14 @@ fn the_session_of_an_old_name_is_left_with_nothing_lost() {
 }
 
 #[test]
-fn a_second_way_at_qos_0_takes_nothing_away() {
+fn a_parallel_qos_0_bridge_does_not_suppress_qos_1_messages() {
     let remote = Broker::start();
     let all = hub(remote.port(), r##"["# in 0"]"##, "").replace("bridges.hub", "bridges.all");
-    let broker = bridged(&(all + &hub(remote.port(), r##"["alarm/# in 1"]"##, "")));
+    let broker = start_bridged(&(all + &hub(remote.port(), r##"["alarm/# in 1"]"##, "")));
     wait_state(&broker, "1");
-    wait_until("both are there", WAIT_TIMEOUT, || broker.log().matches("connected bridge=").count() > 1);
-    let away = Connect::v5("away").persistent();
-    let mut client = away.open(&broker);
+    wait_until("both bridges are connected", WAIT_TIMEOUT, || broker.log().matches("connected bridge=").count() > 1);
+    let offline = Connect::v5("away").persistent();
+    let mut client = offline.open(&broker);
     client.subscribe("alarm/#", 1);
     client.disconnect();
     let mut publisher = remote.v5("publishes");
@@ -180,11 +181,11 @@ fn a_second_way_at_qos_0_takes_nothing_away() {
         publisher.publish("alarm/x", number.to_string(), 1);
     }
     std::thread::sleep(ABSENCE_TIME);
-    let found = payloads(&mut away.open(&broker), 50);
+    let found = expect_payloads(&mut offline.open(&broker), 50);
     assert_eq!(found, (0..50).map(|number| number.to_string()).collect::<Vec<_>>());
 }
 
-/// Changes the bridge three times under steady load: `lines` has its settings for each number.
+/// Reconfigures the bridge three times under steady load. `lines` returns the configuration for each step.
 fn change_under_load(remote: u16, inwards: Guarantee, lines: impl Fn(usize) -> String) {
     let broker = Broker::configured(&config(&lines(0)), &[]);
     wait_state(&broker, "1");
@@ -202,13 +203,13 @@ fn change_under_load(remote: u16, inwards: Guarantee, lines: impl Fn(usize) -> S
     streams.check_values(&[broker.port(), remote]);
 }
 
-fn patient_mosquitto() -> Mosquitto {
+fn unlimited_mosquitto() -> Mosquitto {
     Mosquitto::with("max_queued_messages 0\nmax_inflight_messages 1000\nset_tcp_nodelay true\n")
 }
 
 #[test]
-fn a_new_name_loses_nothing_under_load() {
-    let (nightjar, mosquitto) = (Broker::start(), patient_mosquitto());
+fn changing_the_client_id_loses_nothing_under_load() {
+    let (nightjar, mosquitto) = (Broker::start(), unlimited_mosquitto());
     for (port, inwards) in [(nightjar.port(), Guarantee::Order), (mosquitto.port(), Guarantee::All)] {
         change_under_load(port, inwards, |name| hub(port, r##"["# both 2"]"##, &format!("client_id = \"n{name}\"")));
     }
@@ -222,25 +223,25 @@ fn a_rule_that_replaces_another_loses_nothing_under_load() {
 }
 
 #[test]
-fn what_is_retained_around_a_reconnect_arrives_once() {
+fn messages_retained_around_a_reconnect_arrive_once() {
     for version in ["5", "3.1.1"] {
-        let remote = patient_mosquitto();
+        let remote = unlimited_mosquitto();
         let proxy = Proxy::to(remote.port());
-        let broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, &format!("version = \"{version}\"\n")));
+        let broker = start_bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, &format!("version = \"{version}\"\n")));
         wait_state(&broker, "1");
         let (mut here, mut there) = (subscriber(broker.port(), "here", &["t/#"]), remote.client(5, "there"));
         there.retain("t/x", "first", 1);
         here.expect_payload("first");
         proxy.down();
         wait_state(&broker, "0");
-        // Its acknowledgement may have been lost.
+        // The first message may be resent before this one, if its acknowledgement was lost.
         there.retain("t/x", "waits", 1);
         proxy.up();
         while here.expect_publish().payload != b"waits" {}
         for number in 0..60 {
             there.retain("t/x", number.to_string(), 1);
             here.expect_payload(number.to_string());
-            // So that they spread over the replay.
+            // Pause, so that the messages are spread over the duration of the replay.
             here.expect_nothing_for(ms(15));
         }
         here.expect_nothing_for(ms(1_500));
@@ -249,10 +250,10 @@ fn what_is_retained_around_a_reconnect_arrives_once() {
 }
 
 #[test]
-fn a_value_of_qos_0_is_not_replaced_by_what_has_waited_before_it() {
-    let remote = patient_mosquitto();
+fn a_qos_0_value_is_not_overwritten_by_older_queued_values() {
+    let remote = unlimited_mosquitto();
     let proxy = Proxy::to(remote.port());
-    let broker = bridged(&hub(proxy.port(), r##"["t/# in 1"]"##, "receive_maximum = 5\n"));
+    let broker = start_bridged(&hub(proxy.port(), r##"["t/# in 1"]"##, "receive_maximum = 5\n"));
     wait_state(&broker, "1");
     proxy.down();
     wait_state(&broker, "0");
@@ -265,9 +266,9 @@ fn a_value_of_qos_0_is_not_replaced_by_what_has_waited_before_it() {
 }
 
 #[test]
-fn overlapping_rules_carry_a_retained_message_once_also_after_a_change() {
+fn overlapping_rules_forward_a_retained_message_once_even_after_a_change() {
     for version in ["5", "3.1.1"] {
-        let (remote, broker) = (Mosquitto::start(), bridged(""));
+        let (remote, broker) = (Mosquitto::start(), start_bridged(""));
         broker.v5("client").retain("t/here", "ours", 2);
         remote.client(5, "client").retain("t/there", "theirs", 2);
         let (mut here, mut there) =
@@ -277,11 +278,13 @@ fn overlapping_rules_carry_a_retained_message_once_also_after_a_change() {
         broker.reload();
         assert_eq!(there.expect_payload("ours").qos, 2);
         here.expect_payload("theirs");
-        // Until the replays are over.
+        // Wait until the replays are over.
         there.expect_nothing_for(ms(2_500));
         broker.configure(&config(&hub(remote.port(), r##"["# both 0", "t/# both 2", "t/+ both 1"]"##, &lines)));
         broker.reload();
-        wait_until("it is back", WAIT_TIMEOUT, || broker.log().matches("connected bridge=").count() > 1);
+        wait_until("the bridge has reconnected", WAIT_TIMEOUT, || {
+            broker.log().matches("connected bridge=").count() > 1
+        });
         there.expect_nothing_for(ms(1_000));
         here.expect_nothing();
     }
@@ -291,7 +294,7 @@ fn overlapping_rules_carry_a_retained_message_once_also_after_a_change() {
 fn values_that_a_full_queue_has_dropped_are_sent_again_and_no_others() {
     let remote = Mosquitto::start();
     let proxy = Proxy::to(remote.port());
-    let mut broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, "queue_messages = 10\n"));
+    let mut broker = start_bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, "queue_messages = 10\n"));
     wait_state(&broker, "1");
     let mut client = broker.v5("client");
     for topic in ["t/same", "t/changed"] {
@@ -300,7 +303,7 @@ fn values_that_a_full_queue_has_dropped_are_sent_again_and_no_others() {
     }
     let mut same = subscriber(remote.port(), "same", &["t/same"]);
     same.expect_payload("old");
-    // Until the replay is over.
+    // Wait until the replay is over.
     same.expect_nothing_for(ms(2_000));
     proxy.down();
     wait_state(&broker, "0");
@@ -311,7 +314,7 @@ fn values_that_a_full_queue_has_dropped_are_sent_again_and_no_others() {
     }
     let mut notes = subscriber(broker.port(), "notes", &["$SYS/broker/connection/hub/session"]);
     while !notes.expect_publish().text().contains("\"has_dropped\":true") {}
-    // So that the note before it is durable.
+    // This acknowledged write makes the bridge's earlier session state durable.
     client.retain("other", "x", 1);
     broker.crash();
     proxy.up();
@@ -322,25 +325,26 @@ fn values_that_a_full_queue_has_dropped_are_sent_again_and_no_others() {
 }
 
 #[test]
-fn an_acknowledgement_behind_a_large_message_on_a_slow_line_is_waited_for() {
+fn an_acknowledgement_delayed_by_a_large_message_does_not_time_out() {
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
-    let broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, "ack_timeout = \"1s\"\n"));
+    let broker = start_bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, "ack_timeout = \"1s\"\n"));
     wait_state(&broker, "1");
     let mut here = subscriber(broker.port(), "here", &["t/large"]);
-    // 16 KiB in this time.
+    // The proxy forwards 16 KiB per delay.
     proxy.delay(ms(100));
     publish(remote.port(), "t/large", &"x".repeat(600_000), 1);
     publish(broker.port(), "t/small", "its acknowledgement is behind the large one", 1);
     assert_eq!(here.expect_publish().payload.len(), 600_000);
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
-    assert_eq!(proxy.accepted(), 1, "no connection was given up");
+    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+    assert_eq!(proxy.accepted(), 1, "the bridge did not reconnect");
 }
 
 #[test]
-fn a_bridge_that_is_removed_ends_its_session_before_mqtt_5_too() {
+fn removing_a_bridge_ends_its_remote_session_with_mqtt_3_1_1() {
     let remote = Broker::start();
-    let broker = bridged(&hub(remote.port(), r##"["t/# both 1"]"##, "version = \"3.1.1\"\nclient_id = \"gone\"\n"));
+    let broker =
+        start_bridged(&hub(remote.port(), r##"["t/# both 1"]"##, "version = \"3.1.1\"\nclient_id = \"gone\"\n"));
     wait_state(&broker, "1");
     assert!(broker.ctl_command(&["bridge", "remove", "hub"]).status().unwrap().success());
     remote.wait_log(&["connected client=\"gone\"", "clean=true"]);
@@ -349,38 +353,38 @@ fn a_bridge_that_is_removed_ends_its_session_before_mqtt_5_too() {
 
 #[test]
 fn two_remotes_do_not_share_packet_identifiers() {
-    // Each sends the same message of QoS 2 with the identifier 1. The first one is lost before PUBREL.
+    // Each remote sends the same QoS 2 message with packet identifier 1, and disconnects before PUBREL.
     let remote = || {
         start_fake_remote(move |mut stream, number| {
-            if packet(&mut stream).is_some() && number == 0 {
+            if read_packet(&mut stream).is_some() && number == 0 {
                 stream.write_all(&[0x20, 2, 1, 0, 0x34, 6, 0, 1, b't', 0, 1, b'1']).unwrap();
-                while packet(&mut stream).is_some_and(|(first, _)| first != 0x50) {}
+                while read_packet(&mut stream).is_some_and(|(first, _)| first != 0x50) {}
             }
         })
     };
     let [first, second] = [remote().0, remote().0];
-    let broker = bridged("");
+    let broker = start_bridged("");
     let mut here = subscriber(broker.port(), "here", &["t"]);
     let addresses = format!("[\"mqtt://127.0.0.1:{first}\", \"mqtt://127.0.0.1:{second}\"]");
     let table = hub(first, r#"["t in 2"]"#, "version = \"3.1.1\"\nround_robin = true\n");
     broker.configure(&config(&table.replace(&format!("\"mqtt://127.0.0.1:{first}\""), &addresses)));
     broker.reload();
-    assert_eq!(payloads(&mut here, 2), ["1", "1"]);
+    assert_eq!(expect_payloads(&mut here, 2), ["1", "1"]);
 }
 
 #[test]
-fn retained_alarms_reach_a_client_that_was_away_though_a_way_at_qos_0_is_faster() {
+fn a_faster_qos_0_path_does_not_suppress_retained_qos_1_messages_for_offline_clients() {
     let origin = Broker::start();
     let slow = Proxy::to(origin.port());
-    let middle = bridged(&hub(slow.port(), r##"["alarm/# in 1"]"##, ""));
+    let middle = start_bridged(&hub(slow.port(), r##"["alarm/# in 1"]"##, ""));
     let direct = hub(origin.port(), r##"["alarm/# in 0"]"##, "").replace("bridges.hub", "bridges.direct");
-    let broker = bridged(&(direct + &hub(middle.port(), r##"["alarm/# in 1"]"##, "")));
+    let broker = start_bridged(&(direct + &hub(middle.port(), r##"["alarm/# in 1"]"##, "")));
     [&middle, &broker].into_iter().for_each(|broker| wait_state(broker, "1"));
     subscriber(broker.port(), "state", &["$SYS/broker/connection/direct/state"]).recv_where("state 1", |packet| {
-        matches!(packet, super::support::Packet::Publish(of) if of.payload == b"1").then_some(())
+        matches!(packet, super::support::Packet::Publish(message) if message.payload == b"1").then_some(())
     });
-    let away = Connect::v5("away").persistent();
-    let mut client = away.open(&broker);
+    let offline = Connect::v5("away").persistent();
+    let mut client = offline.open(&broker);
     client.subscribe("alarm/#", 1);
     client.disconnect();
     slow.stall();
@@ -390,26 +394,26 @@ fn retained_alarms_reach_a_client_that_was_away_though_a_way_at_qos_0_is_faster(
         here.expect_payload(number.to_string());
     }
     slow.up();
-    // The retained message, or a copy of QoS 0, may come too.
-    let mut client = away.open(&broker);
+    // Ignore the retained message and any QoS 0 copies, which may arrive too.
+    let mut client = offline.open(&broker);
     let queued =
         std::iter::repeat_with(|| client.expect_publish()).filter(|message| message.qos == 1 && !message.retain);
     assert_eq!(queued.take(5).map(|message| message.text()).collect::<Vec<_>>(), ["0", "1", "2", "3", "4"]);
 }
 
 #[test]
-fn a_value_is_newer_than_the_one_it_replaces_after_a_restart_though_that_has_a_later_time() {
+fn a_value_published_after_a_restart_replaces_one_with_a_future_timestamp() {
     let remote = Broker::start();
-    let mut broker = bridged(&hub(remote.port(), r##"["t/# both 1"]"##, ""));
+    let mut broker = start_bridged(&hub(remote.port(), r##"["t/# both 1"]"##, ""));
     wait_state(&broker, "1");
-    // From a bridge whose clock is an hour ahead. The checksum is that of the payload.
+    // Imitate a bridge whose clock is an hour ahead. The stamp's last field is the checksum of the payload.
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     let stamp = format!("0000000000000007/{:x}/00/fd0c5087", (now + 3_600_000) << 22);
     let stamped = |payload: &str| Publish { retain: true, ..Publish::new("t/x", payload).qos(1) };
     let mut ahead = Connect::v5("ahead").prop(prop::user("nightjar-bridge", "7")).open(&remote);
     ahead.publish_as(stamped("x").prop(prop::user("nightjar", &stamp)));
     expect_value([broker.port(), remote.port()], "t/x", Some("x"));
-    // Before it hears the remote's clock again.
+    // Keep the link down, so that the restarted broker publishes before it learns the remote's clock again.
     let link = Proxy::to(remote.port());
     link.down();
     broker.configure(&config(&hub(link.port(), r##"["t/# both 1"]"##, "")));
@@ -422,13 +426,13 @@ fn a_value_is_newer_than_the_one_it_replaces_after_a_restart_though_that_has_a_l
 #[test]
 fn a_rule_that_is_widened_does_not_send_its_values_again() {
     let remote = Mosquitto::start();
-    let broker = bridged(&hub(remote.port(), r##"["t/# out 1"]"##, ""));
+    let broker = start_bridged(&hub(remote.port(), r##"["t/# out 1"]"##, ""));
     wait_state(&broker, "1");
     let (mut client, mut there) = (broker.v5("client"), subscriber(remote.port(), "there", &["#"]));
     client.retain("t/x", "once", 1);
     there.expect_payload("once");
     client.retain("u", "new", 1);
-    wait_until("it is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the message is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
     broker.configure(&config(&hub(remote.port(), r##"["# out 1"]"##, "")));
     broker.reload();
     there.expect_payload("new");
@@ -436,10 +440,10 @@ fn a_rule_that_is_widened_does_not_send_its_values_again() {
 }
 
 #[test]
-fn a_value_that_comes_without_its_flag_does_not_come_again_at_each_connection() {
+fn a_value_forwarded_with_retain_dropped_is_not_repeated_on_reconnect() {
     let remote = Mosquitto::start();
     let proxy = Proxy::to(remote.port());
-    let broker = bridged(&hub(proxy.port(), r##"["t/# in 2 retain=drop"]"##, "version = \"3.1.1\"\n"));
+    let broker = start_bridged(&hub(proxy.port(), r##"["t/# in 2 retain=drop"]"##, "version = \"3.1.1\"\n"));
     wait_state(&broker, "1");
     let mut here = subscriber(broker.port(), "here", &["t/#"]);
     remote.client(5, "there").retain("t/door", "open", 2);

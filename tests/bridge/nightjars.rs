@@ -1,15 +1,15 @@
-//! Two Nightjars, and what an operator does to a bridge while it runs.
+//! Bridges between two Nightjars, and changes that an operator makes to a running bridge.
 
 use super::support::{ABSENCE_TIME, Broker, wait_until};
-use super::{WAIT_TIMEOUT, bridged, config, hub, payloads, publish, subscriber, wait_state};
+use super::{WAIT_TIMEOUT, config, expect_payloads, hub, publish, start_bridged, subscriber, wait_state};
 
 #[test]
-fn every_version_carries_both_ways_once() {
+fn every_version_forwards_once_in_both_directions() {
     for version in ["auto", "5", "3.1.1", "3.1"] {
         let remote = Broker::start();
         let client_id = if version == "3.1" { "client_id = \"short\"\n" } else { "" };
         let lines = format!("version = \"{version}\"\n{client_id}");
-        let broker = bridged(&hub(remote.port(), r##"["# both 2"]"##, &lines));
+        let broker = start_bridged(&hub(remote.port(), r##"["# both 2"]"##, &lines));
         wait_state(&broker, "1");
         let mut here = subscriber(broker.port(), "here", &["t/#"]);
         let mut there = subscriber(remote.port(), "there", &["t/#"]);
@@ -28,7 +28,7 @@ fn every_version_carries_both_ways_once() {
 #[test]
 fn rules_can_be_changed_while_messages_wait_and_clients_are_connected() {
     let remote = Broker::start();
-    let broker = bridged(&hub(remote.port(), r##"["a/# out 1", "b/# in 1"]"##, ""));
+    let broker = start_bridged(&hub(remote.port(), r##"["a/# out 1", "b/# in 1"]"##, ""));
     wait_state(&broker, "1");
     let mut here = subscriber(broker.port(), "here", &["#"]);
     let mut there = subscriber(remote.port(), "there", &["#"]);
@@ -42,7 +42,7 @@ fn rules_can_be_changed_while_messages_wait_and_clients_are_connected() {
     there.expect_payload("two");
     publish(remote.port(), "b/3", "not any more", 1);
     publish(remote.port(), "d/3", "three", 1);
-    let seen = payloads(&mut here, 4);
+    let seen = expect_payloads(&mut here, 4);
     assert_eq!(seen, ["one", "not any more", "two", "three"]);
     here.ping();
 }
@@ -64,8 +64,8 @@ fn a_direction_removed_during_a_restart_is_unsubscribed_at_the_remote() {
         let mut here = subscriber(broker.port(), "here", &["#"]);
         broker.wait_log(&["unsubscribing at the remote", "a/#"]);
         publish(remote.port(), "a/1", "not any more", 1);
-        // The remote has no subscriber any more, and this direction works as before.
-        wait_until("it was taken back", WAIT_TIMEOUT, || {
+        // The remote's subscription for `a/#` is gone, and the rule for `b/#` still works.
+        wait_until("the remote subscription is removed", WAIT_TIMEOUT, || {
             let mut client = remote.v5("asks");
             let code = client.publish("a/2", "nobody's", 1);
             client.disconnect();
@@ -81,7 +81,7 @@ fn a_direction_removed_during_a_restart_is_unsubscribed_at_the_remote() {
 fn a_paused_bridge_queues_and_a_draining_one_only_sends() {
     let remote = Broker::start();
     let with = |mode: &str| hub(remote.port(), r##"["a/# both 1"]"##, &format!("mode = \"{mode}\"\n"));
-    let broker = bridged(&with("paused"));
+    let broker = start_bridged(&with("paused"));
     let mut there = subscriber(remote.port(), "there", &["a/#"]);
     for number in 0..20 {
         publish(broker.port(), "a/x", &number.to_string(), 1);
@@ -89,7 +89,7 @@ fn a_paused_bridge_queues_and_a_draining_one_only_sends() {
     there.expect_nothing();
     broker.configure(&config(&with("draining")));
     broker.reload();
-    assert_eq!(payloads(&mut there, 20), (0..20).map(|number| number.to_string()).collect::<Vec<_>>());
+    assert_eq!(expect_payloads(&mut there, 20), (0..20).map(|number| number.to_string()).collect::<Vec<_>>());
     let left = |line: &str| line.contains("disconnected client=\"hub.") && line.contains("client disconnected");
     wait_until("it has left the remote", WAIT_TIMEOUT, || remote.log().lines().any(left));
     publish(broker.port(), "a/x", "new here", 1);
@@ -100,13 +100,13 @@ fn a_paused_bridge_queues_and_a_draining_one_only_sends() {
     there.expect_nothing_for(ABSENCE_TIME);
 }
 
-/// Neither broker may stop to read because the other one does not.
+/// Neither broker may stop reading because its own writes are blocked.
 #[test]
-fn backlogs_of_both_sides_pass_by_each_other() {
+fn large_backlogs_in_both_directions_do_not_deadlock() {
     const COUNT: usize = 40;
     let remote = Broker::start();
     let with = |mode: &str| hub(remote.port(), r##"["up/# out 1", "down/# in 1"]"##, &format!("mode = \"{mode}\"\n"));
-    let broker = bridged(&with("running"));
+    let broker = start_bridged(&with("running"));
     wait_state(&broker, "1");
     broker.configure(&config(&with("paused")));
     broker.reload();
@@ -118,7 +118,7 @@ fn backlogs_of_both_sides_pass_by_each_other() {
     std::thread::scope(|scope| {
         for (port, filter) in [(broker.port(), "down/#"), (remote.port(), "up/#")] {
             let mut reader = subscriber(port, "reader", &[filter]);
-            scope.spawn(move || assert_eq!(payloads(&mut reader, COUNT).len(), COUNT));
+            scope.spawn(move || assert_eq!(expect_payloads(&mut reader, COUNT).len(), COUNT));
         }
         broker.configure(&config(&with("running")));
         broker.reload();
@@ -126,9 +126,9 @@ fn backlogs_of_both_sides_pass_by_each_other() {
 }
 
 #[test]
-fn a_bridge_that_is_removed_leaves_nothing() {
+fn removing_a_bridge_deletes_its_state_and_remote_session() {
     let remote = Broker::start();
-    let broker = bridged(&hub(remote.port(), r##"["a/# both 1"]"##, "client_id = \"theirs\"\n"));
+    let broker = start_bridged(&hub(remote.port(), r##"["a/# both 1"]"##, "client_id = \"theirs\"\n"));
     wait_state(&broker, "1");
     assert!(broker.ctl_command(&["bridge", "remove", "hub"]).status().unwrap().success());
     wait_until("its state is gone", WAIT_TIMEOUT, || {
@@ -146,7 +146,7 @@ fn a_bridge_that_is_removed_leaves_nothing() {
 #[test]
 fn with_clean_local_nothing_is_queued_for_a_lost_remote() {
     let mut remote = Broker::start();
-    let broker = bridged(&hub(remote.port(), r##"["a/# out 1", "b/# in 1"]"##, "clean_local = true\n"));
+    let broker = start_bridged(&hub(remote.port(), r##"["a/# out 1", "b/# in 1"]"##, "clean_local = true\n"));
     wait_state(&broker, "1");
     remote.kill();
     wait_state(&broker, "0");
@@ -158,7 +158,7 @@ fn with_clean_local_nothing_is_queued_for_a_lost_remote() {
     wait_state(&broker, "1");
     let mut there = subscriber(remote.port(), "there", &["a/#"]);
     publish(broker.port(), "a/x", "back", 1);
-    let mut seen = payloads(&mut there, 2);
+    let mut seen = expect_payloads(&mut there, 2);
     seen.sort();
     assert_eq!(seen, ["back", "what is there"]);
     there.expect_nothing();
@@ -168,21 +168,21 @@ fn with_clean_local_nothing_is_queued_for_a_lost_remote() {
 fn a_lazy_bridge_connects_for_a_backlog_and_disconnects_when_idle() {
     let remote = Broker::start();
     let lines = "start = \"lazy\"\nlazy_threshold = 5\nidle_timeout = \"1s\"\n";
-    let broker = bridged(&hub(remote.port(), r##"["a/# out 1"]"##, lines));
+    let broker = start_bridged(&hub(remote.port(), r##"["a/# out 1"]"##, lines));
     let mut there = subscriber(remote.port(), "there", &["a/#"]);
     for number in 0..4 {
         publish(broker.port(), "a/x", &number.to_string(), 1);
     }
     there.expect_nothing_for(ABSENCE_TIME * 5);
     publish(broker.port(), "a/x", "4", 1);
-    assert_eq!(payloads(&mut there, 5), ["0", "1", "2", "3", "4"]);
+    assert_eq!(expect_payloads(&mut there, 5), ["0", "1", "2", "3", "4"]);
     wait_state(&broker, "0");
 }
 
 #[test]
 fn a_bridge_that_connects_once_does_not_reconnect() {
     let mut remote = Broker::start();
-    let broker = bridged(&hub(remote.port(), r##"["a/# out 1"]"##, "start = \"once\"\n"));
+    let broker = start_bridged(&hub(remote.port(), r##"["a/# out 1"]"##, "start = \"once\"\n"));
     wait_state(&broker, "1");
     remote.crash();
     wait_state(&broker, "0");
@@ -202,14 +202,16 @@ fn the_next_address_is_tried_and_the_first_is_preferred() {
             second.port()
         )
     };
-    let broker = bridged(&table(""));
+    let broker = start_bridged(&table(""));
     wait_state(&broker, "1");
-    wait_until("it is told", WAIT_TIMEOUT, || first.log().contains("client=\"hub."));
+    wait_until("the bridge connects to the first address", WAIT_TIMEOUT, || first.log().contains("client=\"hub."));
     first.kill();
-    wait_until("it goes to the second", WAIT_TIMEOUT, || second.log().contains("client=\"hub."));
+    wait_until("the bridge fails over", WAIT_TIMEOUT, || second.log().contains("client=\"hub."));
     publish(broker.port(), "a/x", "to the second", 1);
     first.start_again();
-    wait_until("it goes home", WAIT_TIMEOUT, || first.log().matches("client=\"hub.").count() > 1);
+    wait_until("the bridge returns to the first address", WAIT_TIMEOUT, || {
+        first.log().matches("client=\"hub.").count() > 1
+    });
     let mut there = subscriber(first.port(), "there", &["a/#"]);
     publish(broker.port(), "a/x", "to the first", 1);
     there.expect_payload("to the first");
@@ -218,7 +220,7 @@ fn the_next_address_is_tried_and_the_first_is_preferred() {
 #[test]
 fn refused_messages_become_dead_letters_and_block_nothing() {
     let remote = Broker::with(&["mqtt.max_packet_size=1KiB"]);
-    let broker = bridged(&hub(remote.port(), r##"["a/# out 2"]"##, "dead_letter = \"dead/\"\n"));
+    let broker = start_bridged(&hub(remote.port(), r##"["a/# out 2"]"##, "dead_letter = \"dead/\"\n"));
     wait_state(&broker, "1");
     let mut there = subscriber(remote.port(), "there", &["a/#"]);
     let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);

@@ -1,16 +1,16 @@
 //! Remotes with quotas: a refused topic is retried on the open connection and delays no other topic.
 
-use super::refusing::{Reaction, has, shown, start_remote};
+use super::refusing::{Reaction, bridge_status_field, contains_text, start_remote};
 use super::support::burst::publish_all;
 use super::support::{Publish, ms, wait_until};
-use super::{WAIT_TIMEOUT, bridged, hub, queued, wait_state};
+use super::{WAIT_TIMEOUT, hub, queued, start_bridged, wait_state};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-/// A remote that refuses the messages that `is_refused` selects by their retain flag and body. Returns its port, its number of
-/// connections, and the last byte and retain flag of each accepted message.
+/// Starts a remote that refuses the messages that `is_refused` selects by their retain flag and body. Returns its port,
+/// its connection counter, and a channel with the last byte and retain flag of each accepted message.
 fn start_limited_remote(
     is_refused: impl Fn(bool, &[u8]) -> bool + Send + Sync + 'static,
 ) -> (u16, Arc<AtomicUsize>, Receiver<(u8, bool)>) {
@@ -23,12 +23,12 @@ fn start_limited_remote(
             (true, retain) => drop(accept.send((body[body.len() - 1], retain))),
             _ => {}
         }
-        Reaction::Usual
+        Reaction::Normal
     });
     (port, connections, accepted)
 }
 
-fn take(accepted: &Receiver<(u8, bool)>, count: usize) -> Vec<u8> {
+fn expect_accepted(accepted: &Receiver<(u8, bool)>, count: usize) -> Vec<u8> {
     (0..count).map(|_| accepted.recv_timeout(WAIT_TIMEOUT).expect("a message").0).collect()
 }
 
@@ -38,18 +38,18 @@ fn a_refused_topic_waits_in_order_while_others_flow_and_survives_a_kill() {
         let is_open = Arc::new(AtomicBool::new(false));
         let open = Arc::clone(&is_open);
         let (port, connections, accepted) =
-            start_limited_remote(move |_, body| has(body, "limited") && !open.load(Ordering::Relaxed));
+            start_limited_remote(move |_, body| contains_text(body, "limited") && !open.load(Ordering::Relaxed));
         // One retry per second leaves the test time to act between two of them.
         let table = hub(port, r##"["a/# out 2"]"##, "").replace("\"100ms\"", "\"1s\"").replace("\"500ms\"", "\"1s\"");
-        let mut broker = bridged(&table);
+        let mut broker = start_bridged(&table);
         wait_state(&broker, "1");
         let mut client = broker.v5("client");
         for number in 0..20 {
             client.publish("a/limited", [number], qos);
             client.publish("a/free", [100 + number], qos);
         }
-        assert_eq!(take(&accepted, 20), Vec::from_iter(100..120));
-        assert!(shown(&broker, "last_error").contains("a/limited"));
+        assert_eq!(expect_accepted(&accepted, 20), Vec::from_iter(100..120));
+        assert!(bridge_status_field(&broker, "last_error").contains("a/limited"));
         if is_killed {
             broker.kill();
         }
@@ -58,7 +58,7 @@ fn a_refused_topic_waits_in_order_while_others_flow_and_survives_a_kill() {
             broker.start_again();
         }
         // After a kill, the other topic may be repeated.
-        let limited = std::iter::repeat_with(|| take(&accepted, 1)[0]).filter(|number| *number < 100);
+        let limited = std::iter::repeat_with(|| expect_accepted(&accepted, 1)[0]).filter(|number| *number < 100);
         assert_eq!(Vec::from_iter(limited.take(20)), Vec::from_iter(0..20), "QoS {qos}");
         wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
         assert_eq!(connections.load(Ordering::Relaxed), 1 + usize::from(is_killed));
@@ -66,7 +66,7 @@ fn a_refused_topic_waits_in_order_while_others_flow_and_survives_a_kill() {
 }
 
 #[test]
-fn a_retained_backlog_beyond_the_window_meets_a_quota_per_topic() {
+fn a_retained_backlog_is_delivered_despite_a_quota_per_topic() {
     for (lines, is_within_quota) in [("retained_interval = \"400ms\"", true), ("", false)] {
         let (last, refusals) = (Mutex::new(None::<Instant>), Arc::<AtomicUsize>::default());
         let counted = Arc::clone(&refusals);
@@ -79,7 +79,7 @@ fn a_retained_backlog_beyond_the_window_meets_a_quota_per_topic() {
             counted.fetch_add(is_refused.into(), Ordering::Relaxed);
             is_refused
         });
-        let broker = bridged(&hub(port, r##"["a/# out 1"]"##, &format!("max_inflight = 10\n{lines}")));
+        let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, &format!("max_inflight = 10\n{lines}")));
         wait_state(&broker, "1");
         let mut client = broker.v5("client");
         (0..=100).for_each(|number| assert!(client.retain("a/value", [number], 1) < 0x80));
@@ -98,26 +98,26 @@ fn a_retained_backlog_beyond_the_window_meets_a_quota_per_topic() {
 }
 
 #[test]
-fn a_waiting_message_is_found_behind_a_gap_of_more_than_all_packet_identifiers() {
+fn a_deferred_message_is_retried_after_packet_identifiers_wrap() {
     let (is_open, stall) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(())));
     let (open, stalled) = (Arc::clone(&is_open), Arc::clone(&stall));
     let (port, connections, accepted) = start_limited_remote(move |_, body| {
-        if has(body, "a/slow") {
+        if contains_text(body, "a/slow") {
             drop(stalled.lock());
         }
-        has(body, "a/limited") && !open.load(Ordering::Relaxed)
+        contains_text(body, "a/limited") && !open.load(Ordering::Relaxed)
     });
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, "max_inflight = 2\nqueue_messages = 3"));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "max_inflight = 2\nqueue_messages = 3"));
     wait_state(&broker, "1");
     let (guard, mut client) = (stall.lock().unwrap(), broker.v5("client"));
     client.publish("a/limited", [1], 1);
     client.publish("a/slow", [2], 1);
-    wait_until("the window is full", WAIT_TIMEOUT, || shown(&broker, "queue.under_way") != "0");
+    wait_until("the window is full", WAIT_TIMEOUT, || bridge_status_field(&broker, "queue.under_way") != "0");
     publish_all(&mut client, (0..70_000).map(|_| Publish::new("a/limited", [3])));
     drop(guard);
-    assert_eq!(take(&accepted, 1), [2]);
+    assert_eq!(expect_accepted(&accepted, 1), [2]);
     is_open.store(true, Ordering::Relaxed);
-    assert_eq!(take(&accepted, 2), [1, 3]);
+    assert_eq!(expect_accepted(&accepted, 2), [1, 3]);
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     assert_eq!(connections.load(Ordering::Relaxed), 1);
 }

@@ -1,43 +1,43 @@
-//! Remotes with less than the whole protocol, and remotes that refuse what the bridge sends for itself. Each gets the
-//! messages all the same.
+//! Remotes that support only part of MQTT, or that refuse the bridge's own packets. The bridge must still deliver the
+//! messages.
 
-use super::lying::{packet, start_fake_remote};
+use super::misbehaving::{read_packet, start_fake_remote};
 use super::support::broker::free_port;
 use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Proxy, secs, wait_until};
-use super::{WAIT_TIMEOUT, bridged, config, hub, publish, queued, subscriber, wait_state};
+use super::{WAIT_TIMEOUT, config, hub, publish, queued, start_bridged, subscriber, wait_state};
 use std::io::Write as _;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 
-/// What a remote does with a packet.
+/// How a fake remote reacts to a packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reaction {
-    /// What the protocol asks for.
-    Usual,
-    /// The same, and a CONNACK reports the session as present.
+    /// Responds as the protocol requires.
+    Normal,
+    /// Responds normally, and sets Session Present in a CONNACK.
     Resume,
-    /// It closes the connection.
+    /// Closes the connection.
     Close,
-    /// It says nothing.
+    /// Sends no response.
     Silence,
-    /// It refuses with this code: a CONNECT, a subscription, or with MQTT 5 a message.
+    /// Refuses a CONNECT, a subscription or (with MQTT 5) a message with this code.
     Refuse(u8),
 }
 
-/// A remote that speaks MQTT 5 if `is_v5`, else 3.1.1, and reacts to the first byte and the body of each packet as `judge`
-/// says. Returns its port, and the QoS and payload of each message that arrives.
+/// Starts a fake remote that speaks MQTT 5 if `is_v5`, and 3.1.1 otherwise. `react` chooses the reaction from each
+/// packet's first byte and body. Returns the port, and a channel with the QoS and payload of each QoS 1 or 2 message.
 pub(crate) fn start_remote(
     is_v5: bool,
-    judge: impl Fn(u8, &[u8]) -> Reaction + Send + Sync + 'static,
+    react: impl Fn(u8, &[u8]) -> Reaction + Send + Sync + 'static,
 ) -> (u16, Receiver<(u8, String)>) {
     let (sender, arrived) = channel();
     let sender = Arc::new(Mutex::new(sender));
     let properties: &[u8] = if is_v5 { &[0] } else { &[] };
     let (port, _) = start_fake_remote(move |mut stream, _| {
-        while let Some((first, body)) = packet(&mut stream) {
-            let reaction = judge(first, &body);
+        while let Some((first, body)) = read_packet(&mut stream) {
+            let reaction = react(first, &body);
             if reaction == Reaction::Close {
                 return;
             }
@@ -70,17 +70,17 @@ pub(crate) fn start_remote(
 }
 
 /// Whether a packet contains `text`. Do not search for hexadecimal digits alone: they also occur in loop detection stamps.
-pub(crate) fn has(body: &[u8], text: &str) -> bool {
+pub(crate) fn contains_text(body: &[u8], text: &str) -> bool {
     body.windows(text.len()).any(|part| part == text.as_bytes())
 }
 
-/// A value of `ctl bridge show hub`.
-pub(crate) fn shown(broker: &Broker, pointer: &str) -> String {
+/// Returns the value of `field` in the output of `ctl bridge show hub`.
+pub(crate) fn bridge_status_field(broker: &Broker, field: &str) -> String {
     let mut ctl = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let output = ctl.args(["ctl", "--data"]).arg(broker.data()).args(["bridge", "show", "hub"]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let line = text.lines().find_map(|line| line.strip_prefix(pointer).filter(|rest| rest.starts_with(' ')));
-    line.unwrap_or_else(|| panic!("{pointer} in {text}")).trim().to_owned()
+    let line = text.lines().find_map(|line| line.strip_prefix(field).filter(|rest| rest.starts_with(' ')));
+    line.unwrap_or_else(|| panic!("{field} in {text}")).trim().to_owned()
 }
 
 /// Publishes ten messages at QoS 1, and expects all of them at the remote.
@@ -94,71 +94,69 @@ fn expect_all(broker: &Broker, arrived: &Receiver<(u8, String)>) {
         let (_, payload) = arrived.recv_timeout(WAIT_TIMEOUT).expect("a message");
         assert_eq!(payload, number.to_string());
     }
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(broker) == 0);
 }
 
 #[test]
-fn a_remote_that_closes_at_the_state_topic_gets_all_messages() {
+fn a_remote_that_disconnects_on_the_state_topic_gets_all_messages() {
     for is_v5 in [false, true] {
-        let (port, arrived) =
-            start_remote(
-                is_v5,
-                |first, body| {
-                    if first >> 4 == 3 && has(body, "$SYS") { Reaction::Close } else { Reaction::Usual }
-                },
-            );
+        let (port, arrived) = start_remote(is_v5, |first, body| {
+            if first >> 4 == 3 && contains_text(body, "$SYS") { Reaction::Close } else { Reaction::Normal }
+        });
         let version = if is_v5 { "version = \"5\"\n" } else { "version = \"3.1.1\"\n" };
-        let broker = bridged(&hub(port, r##"["a/# out 1", "b/# in 1"]"##, version));
+        let broker = start_bridged(&hub(port, r##"["a/# out 1", "b/# in 1"]"##, version));
         expect_all(&broker, &arrived);
         broker.wait_log(&["the connection fails after this packet", "state"]);
-        assert_eq!(shown(&broker, "limitations"), "the bridge's state topic");
+        assert_eq!(bridge_status_field(&broker, "limitations"), "the bridge's state topic");
     }
 }
 
 #[test]
-fn a_connection_that_is_lost_at_connect_costs_no_retain_flag() {
+fn connections_lost_during_connect_do_not_disable_the_retain_flag() {
     for (version, lost) in ["5", "3.1.1"].into_iter().flat_map(|version| [1, 2, 3].map(|lost| (version, lost))) {
         let (connects, (flags, seen)) = (AtomicUsize::new(0), channel());
         let (port, _arrived) = start_remote(version == "5", move |first, body| match first >> 4 {
             1 if connects.fetch_add(1, Ordering::Relaxed) < lost => Reaction::Close,
-            3 if has(body, "kept") => flags.send(first & 1 == 1).map_or(Reaction::Close, |()| Reaction::Usual),
-            _ => Reaction::Usual,
+            3 if contains_text(body, "kept") => {
+                flags.send(first & 1 == 1).map_or(Reaction::Close, |()| Reaction::Normal)
+            }
+            _ => Reaction::Normal,
         });
-        let broker = bridged(&hub(port, r#"["kept out 1"]"#, &format!("version = \"{version}\"")));
+        let broker = start_bridged(&hub(port, r#"["kept out 1"]"#, &format!("version = \"{version}\"")));
         broker.v5("client").retain("kept", "x", 1);
         assert_eq!(seen.recv_timeout(WAIT_TIMEOUT), Ok(true), "MQTT {version}, {lost} lost");
     }
 }
 
 #[test]
-fn a_retain_flag_that_was_left_out_by_chance_is_back_at_the_next_connection() {
+fn a_wrongly_disabled_retain_flag_is_restored_on_the_next_connection() {
     let (connects, (flags, seen)) = (AtomicUsize::new(0), channel());
     let (port, _arrived) = start_remote(true, move |first, body| match first >> 4 {
-        // The first one, and the second look at the whole CONNECT.
+        // Close the first connection, and the one on which the bridge retries the full CONNECT.
         1 if [0, 2].contains(&connects.fetch_add(1, Ordering::Relaxed)) => Reaction::Close,
-        3 if has(body, "kept") => flags.send(first & 1 == 1).map_or(Reaction::Close, |()| Reaction::Usual),
-        _ => Reaction::Usual,
+        3 if contains_text(body, "kept") => flags.send(first & 1 == 1).map_or(Reaction::Close, |()| Reaction::Normal),
+        _ => Reaction::Normal,
     });
     let link = Proxy::to(port);
-    let broker = bridged(&hub(link.port(), r#"["kept out 1"]"#, "version = \"5\""));
+    let broker = start_bridged(&hub(link.port(), r#"["kept out 1"]"#, "version = \"5\""));
     broker.v5("client").retain("kept", "x", 1);
     assert_eq!(seen.recv_timeout(WAIT_TIMEOUT), Ok(false));
-    wait_until("it is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the message is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
     link.cut();
     assert!(std::iter::from_fn(|| seen.recv_timeout(WAIT_TIMEOUT).ok()).any(|is_retained| is_retained));
 }
 
 #[test]
-fn a_remote_that_is_starting_again_gets_the_connect_that_it_took_before() {
+fn a_restarting_remote_gets_the_connect_that_it_accepted_before() {
     let (connects, (sent, seen)) = (AtomicUsize::new(0), channel());
     let (port, _arrived) = start_remote(true, move |first, body| match first >> 4 {
         1 if sent.send(body.to_vec()).is_ok() && (1..4).contains(&connects.fetch_add(1, Ordering::Relaxed)) => {
             Reaction::Close
         }
-        _ => Reaction::Usual,
+        _ => Reaction::Normal,
     });
     let link = Proxy::to(port);
-    let broker = bridged(&hub(link.port(), r#"["kept out 1"]"#, ""));
+    let broker = start_bridged(&hub(link.port(), r#"["kept out 1"]"#, ""));
     wait_state(&broker, "1");
     link.cut();
     let connects: Vec<_> = (0..5).map(|_| seen.recv_timeout(WAIT_TIMEOUT).unwrap()).collect();
@@ -166,14 +164,14 @@ fn a_remote_that_is_starting_again_gets_the_connect_that_it_took_before() {
 }
 
 #[test]
-fn a_bridge_without_notifications_names_no_topic_of_its_own() {
+fn a_bridge_without_notifications_sends_no_sys_topic() {
     let is_named = Arc::new(AtomicBool::new(false));
     let named = Arc::clone(&is_named);
     let (port, arrived) = start_remote(false, move |_, body| {
-        named.fetch_or(has(body, "$SYS"), Ordering::Relaxed);
-        Reaction::Usual
+        named.fetch_or(contains_text(body, "$SYS"), Ordering::Relaxed);
+        Reaction::Normal
     });
-    let broker = bridged(&hub(port, r##"["a/# both 1"]"##, "version = \"3.1.1\"\nnotifications = false\n"));
+    let broker = start_bridged(&hub(port, r##"["a/# both 1"]"##, "version = \"3.1.1\"\nnotifications = false\n"));
     expect_all(&broker, &arrived);
     assert!(!is_named.load(Ordering::Relaxed));
 }
@@ -182,67 +180,73 @@ fn a_bridge_without_notifications_names_no_topic_of_its_own() {
 fn a_refused_filter_is_shown_and_the_others_work() {
     for reaction in [Reaction::Refuse(0x80), Reaction::Close] {
         let (port, arrived) = start_remote(false, move |first, body| match first >> 4 {
-            8 if has(body, "secret") => reaction,
-            // What is published to the client below.
-            _ => Reaction::Usual,
+            8 if contains_text(body, "secret") => reaction,
+            _ => Reaction::Normal,
         });
         let lines = "version = \"3.1.1\"\nmax_filters = 1\n";
-        let broker = bridged(&hub(port, r##"["a/# out 1", "secret/# in 1", "b/# in 1"]"##, lines));
+        let broker = start_bridged(&hub(port, r##"["a/# out 1", "secret/# in 1", "b/# in 1"]"##, lines));
         expect_all(&broker, &arrived);
-        wait_until("the filter is shown", WAIT_TIMEOUT, || shown(&broker, "refused_filters") == "secret/#");
+        wait_until("the filter is shown", WAIT_TIMEOUT, || {
+            bridge_status_field(&broker, "refused_filters") == "secret/#"
+        });
         wait_state(&broker, "1");
     }
 }
 
 #[test]
 fn a_remote_that_refuses_the_will_is_connected_without_one() {
-    // The flags of CONNECT, behind `MQTT` and the level: will, and will retain.
+    // The connect flags follow the protocol name and level. Bit 2 is the Will Flag.
     let has_will = |body: &[u8]| body[7] & 4 != 0;
     let (port, arrived) =
         start_remote(
             false,
             move |first, body| {
-                if first >> 4 == 1 && has_will(body) { Reaction::Refuse(5) } else { Reaction::Usual }
+                if first >> 4 == 1 && has_will(body) { Reaction::Refuse(5) } else { Reaction::Normal }
             },
         );
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
     expect_all(&broker, &arrived);
-    // And one that fails at user properties.
+    // A remote that refuses user properties in CONNECT also gets the messages.
     let (port, arrived) = start_remote(true, |first, body| {
-        if first >> 4 == 1 && has(body, "nightjar-bridge") { Reaction::Refuse(0x83) } else { Reaction::Usual }
+        if first >> 4 == 1 && contains_text(body, "nightjar-bridge") {
+            Reaction::Refuse(0x83)
+        } else {
+            Reaction::Normal
+        }
     });
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"5\"\n"));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"5\"\n"));
     expect_all(&broker, &arrived);
 }
 
 #[test]
-fn a_remote_that_refuses_the_user_is_not_taken_for_one_that_refuses_the_will() {
+fn refused_credentials_are_not_mistaken_for_a_refused_will() {
     let (port, arrived) =
-        start_remote(false, |first, _| if first >> 4 == 1 { Reaction::Refuse(5) } else { Reaction::Usual });
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
+        start_remote(false, |first, _| if first >> 4 == 1 { Reaction::Refuse(5) } else { Reaction::Normal });
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
     broker.wait_log(&["cannot reach the remote broker", "refused: not authorized (0x87)"]);
     publish(broker.port(), "a/x", "kept", 1);
     assert!(arrived.recv_timeout(secs(1)).is_err());
     assert_eq!(queued(&broker), 1);
-    assert!(shown(&broker, "queue.waits_for").starts_with("a connection: "));
+    assert!(bridge_status_field(&broker, "queue.waits_for").starts_with("a connection: "));
 }
 
 #[test]
-fn a_remote_that_is_silent_at_mqtt_5_gets_3_1_1() {
+fn a_remote_that_ignores_mqtt_5_is_retried_with_3_1_1() {
     let (port, arrived) =
         start_remote(
             false,
             |first, body| {
-                if first >> 4 == 1 && body[6] == 5 { Reaction::Silence } else { Reaction::Usual }
+                if first >> 4 == 1 && body[6] == 5 { Reaction::Silence } else { Reaction::Normal }
             },
         );
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, "connect_timeout = \"1s\"\nbridge_flag = false\n"));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "connect_timeout = \"1s\"\nbridge_flag = false\n"));
     expect_all(&broker, &arrived);
-    assert_eq!(shown(&broker, "speaks"), "MQTT 3.1.1");
+    assert_eq!(bridge_status_field(&broker, "speaks"), "MQTT 3.1.1");
 }
 
-/// What each service refuses by closing the connection, as its documentation says: the highest QoS, whether it knows
-/// retained messages, and whether a CONNECT may have user properties. None takes the flag of bridges or a topic below `$SYS`.
+/// The documented limits of each hosted service: preset, protocol level, maximum QoS, retain support, and whether
+/// CONNECT may have user properties. A service closes the connection on a violation. None accepts the bridge flag or
+/// `$SYS` topics.
 const SERVICES: [(&str, u8, u8, bool, bool); 7] = [
     ("aws-iot", 5, 1, true, true),
     ("azure-iot-hub", 4, 1, false, true),
@@ -262,17 +266,17 @@ fn each_preset_sends_nothing_that_its_service_refuses() {
             let qos = first >> 1 & 3;
             let broken = match first >> 4 {
                 1 if body[6] != level => Some("the version, or the flag of bridges"),
-                1 if !takes_user_properties && has(body, "nightjar") => Some("user properties"),
+                1 if !takes_user_properties && contains_text(body, "nightjar") => Some("user properties"),
                 3 if qos > max_qos => Some("the QoS"),
                 3 if !retains && first & 1 != 0 => Some("the retain flag"),
-                _ if has(body, "$SYS") => Some("$SYS"),
-                _ => return Reaction::Usual,
+                _ if contains_text(body, "$SYS") => Some("$SYS"),
+                _ => return Reaction::Normal,
             };
             violation.lock().unwrap().send(broken).unwrap();
             Reaction::Close
         });
         let lines = format!("preset = \"{preset}\"\nclient_id = \"gateway7\"\n");
-        let broker = bridged(&hub(port, r##"["a/# out 2", "b/# in 2"]"##, &lines));
+        let broker = start_bridged(&hub(port, r##"["a/# out 2", "b/# in 2"]"##, &lines));
         broker.v5("client").retain("a/x", "kept", 2);
         assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((max_qos, "kept".to_owned())), "{preset}");
         assert!(seen.try_recv().is_err(), "{preset}");
@@ -280,180 +284,179 @@ fn each_preset_sends_nothing_that_its_service_refuses() {
 }
 
 #[test]
-fn a_remote_that_closes_at_every_message_eats_none() {
-    let is_mended = Arc::new(AtomicBool::new(false));
-    let (mended, closed) = (Arc::clone(&is_mended), Arc::<AtomicUsize>::default());
+fn no_message_is_discarded_while_the_remote_disconnects_on_every_message() {
+    let is_repaired = Arc::new(AtomicBool::new(false));
+    let (repaired, closed) = (Arc::clone(&is_repaired), Arc::<AtomicUsize>::default());
     let counted = Arc::clone(&closed);
     let (port, arrived) = start_remote(false, move |first, _| {
-        let closes = first >> 4 == 3 && !mended.load(Ordering::Relaxed);
+        let closes = first >> 4 == 3 && !repaired.load(Ordering::Relaxed);
         counted.fetch_add(closes.into(), Ordering::Relaxed);
-        if closes { Reaction::Close } else { Reaction::Usual }
+        if closes { Reaction::Close } else { Reaction::Normal }
     });
     let lines = "version = \"3.1.1\"\nnotifications = false\n";
-    let broker = bridged(&hub(port, r##"["+ out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    let broker = start_bridged(&hub(port, r##"["+ out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
     let mut client = broker.v5("client");
     for number in 0..10 {
         client.publish(&number.to_string(), number.to_string(), 1);
     }
-    wait_until("it was tried often", WAIT_TIMEOUT, || closed.load(Ordering::Relaxed) > 15);
-    assert_eq!((shown(&broker, "set_aside.closed_at"), shown(&broker, "suspect")), ("0".to_owned(), "0".to_owned()));
-    is_mended.store(true, Ordering::Relaxed);
-    let mut payloads: Vec<_> = (0..10).map(|_| arrived.recv_timeout(WAIT_TIMEOUT).expect("a message").1).collect();
-    payloads.sort();
-    assert_eq!(payloads, (0..10).map(|number| number.to_string()).collect::<Vec<_>>());
+    wait_until("the bridge has retried many times", WAIT_TIMEOUT, || closed.load(Ordering::Relaxed) > 15);
+    assert_eq!(
+        (bridge_status_field(&broker, "set_aside.closed_at"), bridge_status_field(&broker, "suspect")),
+        ("0".to_owned(), "0".to_owned())
+    );
+    is_repaired.store(true, Ordering::Relaxed);
+    let mut expect_payloads: Vec<_> =
+        (0..10).map(|_| arrived.recv_timeout(WAIT_TIMEOUT).expect("a message").1).collect();
+    expect_payloads.sort();
+    assert_eq!(expect_payloads, (0..10).map(|number| number.to_string()).collect::<Vec<_>>());
 }
 
 #[test]
 fn a_message_that_is_never_acknowledged_does_not_hold_up_the_others() {
-    let (port, arrived) =
-        start_remote(
-            false,
-            |first, body| {
-                if first >> 4 == 3 && has(body, "poison") { Reaction::Silence } else { Reaction::Usual }
-            },
-        );
+    let (port, arrived) = start_remote(false, |first, body| {
+        if first >> 4 == 3 && contains_text(body, "poison") { Reaction::Silence } else { Reaction::Normal }
+    });
     let lines = "version = \"3.1.1\"\nack_timeout = \"1s\"\ndead_letter = \"dead/\"\n";
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, lines));
     let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
     publish(broker.port(), "a/x", "poison", 1);
     publish(broker.port(), "a/x", "good", 1);
     while arrived.recv_timeout(WAIT_TIMEOUT).expect("the good one").1 != "good" {}
     assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
 }
 
 #[test]
-fn a_remote_that_closes_at_a_retained_will_gets_another_one() {
-    // The flags of CONNECT: will, and will retain.
+fn a_remote_that_disconnects_on_a_retained_will_still_gets_messages() {
+    // 0x24 is the Will Flag and Will Retain.
     let is_refused = |body: &[u8]| body[7] & 0x24 == 0x24;
     let (port, arrived) = start_remote(false, move |first, body| {
         let closes = (first >> 4 == 1 && is_refused(body)) || (first >> 4 == 3 && first & 1 != 0);
-        if closes { Reaction::Close } else { Reaction::Usual }
+        if closes { Reaction::Close } else { Reaction::Normal }
     });
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
     broker.v5("client").retain("a/x", "kept", 1);
     assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "kept".to_owned())));
 }
 
 #[test]
-fn a_remote_that_closes_at_qos_2_gets_qos_1() {
+fn a_remote_that_disconnects_on_qos_2_gets_qos_1() {
     let (port, arrived) = start_remote(false, |first, _| {
-        if (first >> 4 == 3 && first & 4 != 0) || first >> 4 == 6 { Reaction::Close } else { Reaction::Usual }
+        if (first >> 4 == 3 && first & 4 != 0) || first >> 4 == 6 { Reaction::Close } else { Reaction::Normal }
     });
     let table = hub(port, r##"["a/# out 2"]"##, "version = \"3.1.1\"\n").replace("\"500ms\"", "\"100ms\"");
-    let broker = bridged(&table);
-    // The first time it may just have recovered.
+    let broker = start_bridged(&table);
+    // Send two messages, because one success at QoS 1 could also mean that the remote has just recovered.
     for payload in ["first", "second"] {
         publish(broker.port(), "a/x", payload, 2);
         assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, payload.to_owned())));
-        wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+        wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     }
-    assert_eq!(shown(&broker, "set_aside.closed_at"), "0");
-    wait_until("it is shown", WAIT_TIMEOUT, || shown(&broker, "limitations") == "QoS 2 (messages are sent with QoS 1)");
+    assert_eq!(bridge_status_field(&broker, "set_aside.closed_at"), "0");
+    wait_until("it is shown", WAIT_TIMEOUT, || {
+        bridge_status_field(&broker, "limitations") == "QoS 2 (messages are sent with QoS 1)"
+    });
 }
 
 #[test]
-fn a_remote_that_has_closed_at_everything_for_a_while_gets_retain_flags() {
+fn a_remote_that_recovers_from_repeated_disconnects_gets_retain_flags() {
     let (closes, (retained, values)) = (AtomicUsize::new(0), channel());
     let (port, _arrived) = start_remote(false, move |first, _| match first >> 4 {
-        // It is well again just when the retain flag is left out.
+        // The remote recovers exactly when the bridge omits the retain flag.
         3 if closes.fetch_add(1, Ordering::Relaxed) < 5 => Reaction::Close,
-        3 if first & 1 != 0 && retained.send(()).is_ok() => Reaction::Usual,
-        _ => Reaction::Usual,
+        3 if first & 1 != 0 && retained.send(()).is_ok() => Reaction::Normal,
+        _ => Reaction::Normal,
     });
     let lines = "version = \"3.1.1\"\nnotifications = false\n";
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
     broker.v5("client").retain("a/x", "value", 1);
     values.recv_timeout(WAIT_TIMEOUT).expect("the value with its flag");
 }
 
 #[test]
-fn several_messages_that_the_remote_closes_at_do_not_hold_up_the_others() {
-    let (port, arrived) =
-        start_remote(
-            false,
-            |first, body| {
-                if first >> 4 == 3 && has(body, "poison") { Reaction::Close } else { Reaction::Usual }
-            },
-        );
+fn several_poison_messages_do_not_block_the_others() {
+    let (port, arrived) = start_remote(false, |first, body| {
+        if first >> 4 == 3 && contains_text(body, "poison") { Reaction::Close } else { Reaction::Normal }
+    });
     let table = hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\nnotifications = false\n");
-    let broker = bridged(&table.replace("\"500ms\"", "\"100ms\""));
+    let broker = start_bridged(&table.replace("\"500ms\"", "\"100ms\""));
     let mut client = broker.v5("client");
     ["a/1", "a/2"].into_iter().for_each(|topic| assert_eq!(client.publish(topic, "poison", 1), 0));
     (0..5).for_each(|number| assert_eq!(client.publish("a/good", number.to_string(), 1), 0));
     for number in 0..5 {
         assert_eq!(arrived.recv_timeout(2 * WAIT_TIMEOUT), Ok((1, number.to_string())));
     }
-    assert_eq!(shown(&broker, "set_aside.closed_at"), "2");
+    assert_eq!(bridge_status_field(&broker, "set_aside.closed_at"), "2");
 }
 
 #[test]
-fn a_large_message_that_the_system_has_taken_has_time_to_arrive() {
+fn timeouts_allow_for_a_large_message_in_the_socket_buffer() {
     let (port, arrived) = start_remote(false, |first, body| {
         if first >> 4 == 3 && body.len() > 10_000 {
-            // As if it were still on the line.
+            // Delay the acknowledgement, as if the message were still in transit.
             std::thread::sleep(secs(3));
         }
-        Reaction::Usual
+        Reaction::Normal
     });
     let lines = "version = \"3.1.1\"\nack_timeout = \"1s\"\nkeep_alive = \"1s\"\n";
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, lines));
     wait_state(&broker, "1");
     publish(broker.port(), "a/large", &"x".repeat(50_000), 1);
-    wait_until("it is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the message is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
     assert_eq!(arrived.try_iter().count(), 1);
 }
 
 #[test]
-fn lost_connections_are_not_taken_for_a_remote_without_qos_2() {
+fn lost_connections_are_not_mistaken_for_a_lack_of_qos_2() {
     let losses = [0, 0].map(|count| Arc::new(AtomicUsize::new(count)));
     let [at_ping, at_message] = losses.clone();
     let (port, arrived) = start_remote(false, move |first, _| {
         let left = match first >> 4 {
             12 => &at_ping,
             3 => &at_message,
-            _ => return Reaction::Usual,
+            _ => return Reaction::Normal,
         };
         match left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) {
-            // The message is sent a second after the connection has begun, though PINGREQ has no answer.
+            // The bridge sends the message a second after connecting, even if its PINGREQ is unanswered.
             Ok(_) if first >> 4 == 12 => Reaction::Silence,
             Ok(_) => Reaction::Close,
-            Err(_) => Reaction::Usual,
+            Err(_) => Reaction::Normal,
         }
     });
-    // At the beginning of as many connections as would lower the QoS later, and later when the remote has taken QoS 2.
+    // First fail enough connections at their start to trigger a QoS downgrade. Then fail more after the remote has
+    // accepted QoS 2.
     losses.iter().for_each(|left| left.store(5, Ordering::Relaxed));
     let lines = "version = \"3.1.1\"\nnotifications = false\n";
-    let broker = bridged(&hub(port, r##"["a/# out 2", "b/# in 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    let broker = start_bridged(&hub(port, r##"["a/# out 2", "b/# in 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
     publish(broker.port(), "a/x", "first", 2);
     assert_eq!(arrived.recv_timeout(2 * WAIT_TIMEOUT), Ok((2, "first".to_owned())));
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     losses.iter().zip([0, 6]).for_each(|(left, count)| left.store(count, Ordering::Relaxed));
     publish(broker.port(), "a/x", "second", 2);
     assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((2, "second".to_owned())));
 }
 
 #[test]
-fn a_message_that_is_refused_for_the_present_again_and_again_is_named_and_given_up() {
+fn a_message_that_is_repeatedly_refused_as_over_quota_becomes_a_dead_letter() {
     let (port, arrived) = start_remote(true, |first, body| {
-        if first >> 4 == 3 && has(body, "poison") { Reaction::Refuse(0x97) } else { Reaction::Usual }
+        if first >> 4 == 3 && contains_text(body, "poison") { Reaction::Refuse(0x97) } else { Reaction::Normal }
     });
     let lines = "version = \"5\"\ndead_letter = \"dead/\"\n";
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
     let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
     publish(broker.port(), "a/x", "poison", 1);
-    wait_until("it is named", WAIT_TIMEOUT, || shown(&broker, "suspect") == "a/x");
+    wait_until("the message is reported as suspect", WAIT_TIMEOUT, || bridge_status_field(&broker, "suspect") == "a/x");
     (0..8).for_each(|_| assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "poison".to_owned()))));
-    assert_eq!(shown(&broker, "set_aside.refused"), "0", "the remote has taken no other");
-    // The message is given up only if the remote accepts others while it keeps refusing this one.
+    assert_eq!(bridge_status_field(&broker, "set_aside.refused"), "0", "the remote has accepted no other message");
+    // The bridge gives up on the message only if the remote accepts others while it keeps refusing this one.
     let mut client = broker.v5("others");
-    wait_until("it is given up", WAIT_TIMEOUT, || {
+    wait_until("the message becomes a dead letter", WAIT_TIMEOUT, || {
         client.publish("a/y", "good", 1);
-        shown(&broker, "set_aside.refused") != "0"
+        bridge_status_field(&broker, "set_aside.refused") != "0"
     });
     assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
-    assert_eq!(shown(&broker, "set_aside.refused"), "1");
+    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+    assert_eq!(bridge_status_field(&broker, "set_aside.refused"), "1");
 }
 
 #[test]
@@ -461,16 +464,16 @@ fn a_remote_without_retained_messages_is_connected() {
     let nightjar = Broker::with(&["mqtt.retain_available=false"]);
     let mosquitto = Mosquitto::with("retain_available false\n");
     for remote in [nightjar.port(), mosquitto.port()] {
-        let broker = bridged(&hub(remote, r##"["a/# out 1"]"##, "version = \"5\"\n"));
+        let broker = start_bridged(&hub(remote, r##"["a/# out 1"]"##, "version = \"5\"\n"));
         let mut there = subscriber(remote, "there", &["a/#"]);
         broker.v5("client").retain("a/x", "value", 1);
         assert!(!there.expect_payload("value").retain);
-        assert_eq!(shown(&broker, "limitations"), "retained messages");
+        assert_eq!(bridge_status_field(&broker, "limitations"), "retained messages");
     }
 }
 
 #[test]
-fn limits_of_clients_and_other_settings_do_not_concern_a_bridge() {
+fn client_limits_and_unrelated_reloads_do_not_affect_a_bridge() {
     let remote = Broker::start();
     let limits = |number| format!("[limits]\nmax_connections = 1\npublish_rate = {number}\n");
     let table = hub(remote.port(), r##"["a/# both 1"]"##, "");
@@ -524,19 +527,19 @@ fn a_dead_letter_that_cannot_be_stored_stays_in_the_queue() {
     let mut client = keeps.open(&broker);
     client.expect_payload("fills the queue");
     assert_eq!(client.expect_publish().topic, "dead/a/x");
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     client.expect_nothing_for(ABSENCE_TIME);
 }
 
-/// Runs openssl in `folder`.
-fn openssl(folder: &std::path::Path, arguments: &str) {
+/// Runs openssl in `directory`. An underscore in `arguments` represents a space within an argument.
+fn openssl(directory: &std::path::Path, arguments: &str) {
     let arguments = arguments.split(' ').map(|argument| argument.replace('_', " "));
-    let output = Command::new("openssl").current_dir(folder).args(arguments).output().expect("openssl");
+    let output = Command::new("openssl").current_dir(directory).args(arguments).output().expect("openssl");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
-fn a_certificate_by_mosquittos_manual_needs_a_setting_that_the_error_names() {
+fn the_error_for_a_certificate_without_alt_names_suggests_working_settings() {
     let mut mosquitto = Mosquitto::prepare();
     let folder = mosquitto.folder().to_owned();
     openssl(&folder, "req -new -x509 -days 30 -keyout ca.key -out ca.crt -nodes -subj /CN=My_CA");
@@ -557,15 +560,15 @@ fn a_certificate_by_mosquittos_manual_needs_a_setting_that_the_error_names() {
             folder.display()
         )
     };
-    let broker = bridged(&table("localhost", ""));
-    let told = broker.wait_log(&["cannot reach the remote broker", "`common_name = true`", "fingerprint"]);
-    let fingerprint = told.split("fingerprint = ").nth(1).expect("it is there").split('`').next().unwrap();
+    let broker = start_bridged(&table("localhost", ""));
+    let error_line = broker.wait_log(&["cannot reach the remote broker", "`common_name = true`", "fingerprint"]);
+    let fingerprint = error_line.split("fingerprint = ").nth(1).expect("it is there").split('`').next().unwrap();
     let fingerprint = fingerprint.replace('\\', "");
     broker.configure(&config(&table("localhost", "common_name = true")));
     broker.reload();
     wait_state(&broker, "1");
-    // The name counts, and a fingerprint stands for itself.
-    let broker = bridged(&table("127.0.0.1", "common_name = true"));
+    // The host name must match the certificate, unless a fingerprint is pinned.
+    let broker = start_bridged(&table("127.0.0.1", "common_name = true"));
     broker.wait_log(&["cannot reach the remote broker", "is for", "localhost"]);
     broker.configure(&config(&table("127.0.0.1", &format!("fingerprint = {fingerprint}"))));
     broker.reload();

@@ -2,18 +2,18 @@
 
 use super::support::wire::prop;
 use super::support::{Broker, Connect, Mosquitto, Packet, Publish, V5};
-use super::{bridged, config, hub, payloads, publish, subscriber, wait_state};
+use super::{config, expect_payloads, hub, publish, start_bridged, subscriber, wait_state};
 use std::process::Command;
 
-const BOTH: [&str; 2] = ["5", "3.1.1"];
+const VERSIONS: [&str; 2] = ["5", "3.1.1"];
 
-fn version(of: &str) -> String {
-    format!("version = \"{of}\"")
+fn version_setting(version: &str) -> String {
+    format!("version = \"{version}\"")
 }
 
-/// Publishes at every QoS in both directions. Checks the names on the other side.
+/// Publishes at every QoS in both directions, and checks the remapped topics on the other side.
 #[track_caller]
-fn carries_both_ways(broker: &Broker, mosquitto: u16) {
+fn expect_forwarding_both_ways(broker: &Broker, mosquitto: u16) {
     wait_state(broker, "1");
     let mut there = subscriber(mosquitto, "there", &["away/#"]);
     let mut here = subscriber(broker.port(), "here", &["home/#"]);
@@ -36,32 +36,32 @@ fn carries_both_ways(broker: &Broker, mosquitto: u16) {
 const RULES: &str = r##"["out/# out 2 home/ away/", "in/# in 2 home/ away/"]"##;
 
 #[test]
-fn mosquitto_over_tcp() {
-    for of in BOTH {
+fn a_bridge_to_mosquitto_works_over_tcp() {
+    for version in VERSIONS {
         let mosquitto = Mosquitto::start();
-        let broker = bridged(&hub(mosquitto.port(), RULES, &version(of)));
-        carries_both_ways(&broker, mosquitto.port());
+        let broker = start_bridged(&hub(mosquitto.port(), RULES, &version_setting(version)));
+        expect_forwarding_both_ways(&broker, mosquitto.port());
     }
 }
 
 #[test]
-fn mosquitto_over_tls_with_a_client_certificate() {
-    for of in BOTH {
-        let (mosquitto, plain) = encrypted("require_certificate true\nuse_identity_as_username true\n", "");
+fn a_bridge_to_mosquitto_works_over_tls_with_a_client_certificate() {
+    for version in VERSIONS {
+        let (mosquitto, plain) = start_tls_mosquitto("require_certificate true\nuse_identity_as_username true\n", "");
         let dir = mosquitto.folder().join("tls");
         let table = format!(
             "[bridges.hub]\naddress = \"mqtts://localhost:{}\"\ntopics = {RULES}\nca = \"{1}/ca.crt\"\n\
              certificate = \"{1}/client.crt\"\nkey = \"{1}/client.key\"\n{2}\n",
             mosquitto.port(),
             dir.display(),
-            version(of)
+            version_setting(version)
         );
-        carries_both_ways(&bridged(&table), plain);
+        expect_forwarding_both_ways(&start_bridged(&table), plain);
     }
 }
 
 #[test]
-fn mosquitto_over_websocket_with_and_without_tls() {
+fn a_bridge_to_mosquitto_works_over_websocket_with_and_without_tls() {
     for (scheme, lines) in [("ws", ""), ("wss", "tls")] {
         let (mosquitto, plain) = match lines {
             "" => {
@@ -74,7 +74,7 @@ fn mosquitto_over_websocket_with_and_without_tls() {
                 mosquitto.launch();
                 (mosquitto, plain)
             }
-            _ => encrypted("", "protocol websockets\n"),
+            _ => start_tls_mosquitto("", "protocol websockets\n"),
         };
         let ca = match lines {
             "" => String::new(),
@@ -84,16 +84,16 @@ fn mosquitto_over_websocket_with_and_without_tls() {
             "[bridges.hub]\naddress = \"{scheme}://localhost:{}/mqtt\"\ntopics = {RULES}\n{ca}",
             mosquitto.port()
         );
-        carries_both_ways(&bridged(&table), plain);
+        expect_forwarding_both_ways(&start_bridged(&table), plain);
     }
 }
 
-/// A mosquitto with TLS and one more listener without it. Returns the port of that.
-fn encrypted(lines: &str, protocol: &str) -> (Mosquitto, u16) {
+/// Starts a mosquitto with a TLS listener and a plain listener. Also returns the port of the plain listener.
+fn start_tls_mosquitto(lines: &str, protocol: &str) -> (Mosquitto, u16) {
     let mut mosquitto = Mosquitto::prepare();
     let dir = mosquitto.folder().join("tls");
-    let made = Command::new(env!("CARGO_BIN_EXE_nightjar")).args(["cert", "dev"]).arg(&dir).output().unwrap();
-    assert!(made.status.success(), "{made:?}");
+    let output = Command::new(env!("CARGO_BIN_EXE_nightjar")).args(["cert", "dev"]).arg(&dir).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
     let plain = super::support::broker::free_port();
     mosquitto.configure(&format!(
         "allow_anonymous true\nlistener {} 127.0.0.1\n{protocol}cafile {{folder}}/tls/ca.crt\n\
@@ -107,27 +107,27 @@ fn encrypted(lines: &str, protocol: &str) -> (Mosquitto, u16) {
 
 #[test]
 fn a_remote_without_a_valid_certificate_gets_nothing() {
-    let (mosquitto, plain) = encrypted("", "");
+    let (mosquitto, plain) = start_tls_mosquitto("", "");
     let table = |lines: &str| {
         format!(
             "[bridges.hub]\naddress = \"mqtts://localhost:{}\"\ntopics = {RULES}\nretry_base = \"100ms\"\n{lines}",
             mosquitto.port()
         )
     };
-    let broker = bridged(&table("ca = \"/etc/ssl/certs/ca-certificates.crt\"\n"));
+    let broker = start_bridged(&table("ca = \"/etc/ssl/certs/ca-certificates.crt\"\n"));
     broker.wait_log(&["cannot reach the remote broker", "TLS: invalid peer certificate"]);
     broker.configure(&config(&table("insecure = true\n")));
     broker.reload();
-    carries_both_ways(&broker, plain);
+    expect_forwarding_both_ways(&broker, plain);
 }
 
 #[test]
 fn a_changed_password_file_is_used_for_the_next_connect() {
     let mut mosquitto = Mosquitto::prepare();
     let users = mosquitto.folder().join("users");
-    let made = Command::new("mosquitto_passwd").args(["-b", "-c"]).arg(users).args(["bridge", "second"]).output();
-    let made = made.unwrap();
-    assert!(made.status.success(), "{made:?}");
+    let output = Command::new("mosquitto_passwd").args(["-b", "-c"]).arg(users).args(["bridge", "second"]).output();
+    let output = output.unwrap();
+    assert!(output.status.success(), "{output:?}");
     let plain = super::support::broker::free_port();
     mosquitto.configure(&format!(
         "per_listener_settings true\nlistener {} 127.0.0.1\npassword_file {{folder}}/users\nallow_anonymous false\n\
@@ -141,7 +141,7 @@ fn a_changed_password_file_is_used_for_the_next_connect() {
     mosquitto.launch_refusing();
     broker.wait_log(&["cannot reach the remote broker", "refused: "]);
     broker.write("token", "second\n");
-    carries_both_ways(&broker, plain);
+    expect_forwarding_both_ways(&broker, plain);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn overlapping_rules_send_one_copy() {
     let mosquitto = Mosquitto::start();
     let rules =
         r##"["a/# out 1 \"\" first/", "a/b out 2 \"\" second/", "# out 0 \"\" third/", "a/# out 1 \"\" first/"]"##;
-    let broker = bridged(&hub(mosquitto.port(), rules, ""));
+    let broker = start_bridged(&hub(mosquitto.port(), rules, ""));
     wait_state(&broker, "1");
     let mut there = subscriber(mosquitto.port(), "there", &["first/#", "second/#", "third/#"]);
     publish(broker.port(), "a/b", "x", 2);
@@ -164,11 +164,11 @@ fn overlapping_rules_send_one_copy() {
 #[test]
 fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
     let topics = [("a/b", 2), ("a/c", 1), ("x/b", 2)];
-    for of in BOTH {
-        // The default of mosquitto 2.0, which concerns only the versions before MQTT 5.
+    for version in VERSIONS {
+        // This is the default of mosquitto 2.0. It affects only versions before MQTT 5.
         let mosquitto = Mosquitto::with("allow_duplicate_messages false");
         let rules = r##"["# in 0", "a/# in 1", "+/b in 2"]"##;
-        let mut broker = bridged(&hub(mosquitto.port(), rules, &version(of)));
+        let mut broker = start_bridged(&hub(mosquitto.port(), rules, &version_setting(version)));
         wait_state(&broker, "1");
         let here = Connect::v5("here").persistent();
         let mut client = here.open(&broker);
@@ -177,7 +177,7 @@ fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
             publish(mosquitto.port(), topic, topic, 2);
             let message = client.expect_payload(topic);
             // Before MQTT 5 the remote sends one copy, at a QoS of its choice.
-            assert!(message.qos == qos || of != "5", "{topic} at QoS {}", message.qos);
+            assert!(message.qos == qos || version != "5", "{topic} at QoS {}", message.qos);
         }
         client.expect_nothing();
         client.disconnect();
@@ -188,7 +188,7 @@ fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
         broker.wait_ready();
         wait_state(&broker, "1");
         let mut client = here.open(&broker);
-        let mut again = payloads(&mut client, topics.len());
+        let mut again = expect_payloads(&mut client, topics.len());
         again.sort();
         assert_eq!(again, ["a/b again", "a/c again", "x/b again"]);
         client.expect_nothing();
@@ -198,7 +198,7 @@ fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
 #[test]
 fn an_empty_pattern_maps_a_single_topic() {
     let mosquitto = Mosquitto::start();
-    let broker = bridged(&hub(mosquitto.port(), r#"["\"\" both 1 here/it there/that"]"#, ""));
+    let broker = start_bridged(&hub(mosquitto.port(), r#"["\"\" both 1 here/it there/that"]"#, ""));
     wait_state(&broker, "1");
     let mut there = subscriber(mosquitto.port(), "there", &["#"]);
     let mut here = subscriber(broker.port(), "here", &["#"]);
@@ -211,16 +211,16 @@ fn an_empty_pattern_maps_a_single_topic() {
 
 #[test]
 fn retain_flags_are_kept_or_dropped_as_the_rule_says() {
-    for of in BOTH {
+    for version in VERSIONS {
         let mosquitto = Mosquitto::start();
         let rules = r#"["kept/# both 1", "dropped/# both 1 retain=drop"]"#;
-        let broker = bridged(&hub(mosquitto.port(), rules, &version(of)));
+        let broker = start_bridged(&hub(mosquitto.port(), rules, &version_setting(version)));
         wait_state(&broker, "1");
         let mut probe = subscriber(mosquitto.port(), "probe", &["kept/o", "dropped/o"]);
         let mut client = broker.v5("out");
         client.retain("kept/o", "x", 1);
         client.retain("dropped/o", "x", 1);
-        payloads(&mut probe, 2);
+        expect_payloads(&mut probe, 2);
         let mut late_subscriber = subscriber(mosquitto.port(), "late", &["kept/o", "dropped/o"]);
         assert_eq!(late_subscriber.expect_publish().topic, "kept/o");
         late_subscriber.expect_nothing();
@@ -228,7 +228,7 @@ fn retain_flags_are_kept_or_dropped_as_the_rule_says() {
         let mut client = mosquitto.client(V5, "in");
         client.retain("kept/i", "x", 1);
         client.retain("dropped/i", "x", 1);
-        payloads(&mut probe, 2);
+        expect_payloads(&mut probe, 2);
         let mut late_subscriber = subscriber(broker.port(), "late", &["kept/i", "dropped/i"]);
         assert_eq!(late_subscriber.expect_publish().topic, "kept/i");
         late_subscriber.expect_nothing();
@@ -239,7 +239,7 @@ fn retain_flags_are_kept_or_dropped_as_the_rule_says() {
 fn older_retained_messages_are_sent_once_in_both_directions() {
     let mosquitto = Mosquitto::start();
     mosquitto.client(V5, "in").retain("there", "x", 1);
-    let broker = bridged(&hub(mosquitto.port(), r##"["# both 1"]"##, "mode = \"paused\"\n"));
+    let broker = start_bridged(&hub(mosquitto.port(), r##"["# both 1"]"##, "mode = \"paused\"\n"));
     broker.v5("out").retain("here", "y", 1);
     let mut seen = subscriber(broker.port(), "seen", &["there"]);
     broker.configure(&config(&hub(mosquitto.port(), r##"["# both 1"]"##, "")));
@@ -259,7 +259,7 @@ fn older_retained_messages_are_sent_once_in_both_directions() {
 #[test]
 fn properties_of_mqtt_5_are_forwarded_and_the_expiry_decreases() {
     let mut mosquitto = Mosquitto::start();
-    let broker = bridged(&hub(mosquitto.port(), r##"["# both 2"]"##, ""));
+    let broker = start_bridged(&hub(mosquitto.port(), r##"["# both 2"]"##, ""));
     wait_state(&broker, "1");
     let message = |topic: &str| {
         Publish::new(topic, "p")
@@ -270,7 +270,7 @@ fn properties_of_mqtt_5_are_forwarded_and_the_expiry_decreases() {
             .prop(prop::user("a", "b"))
             .prop(prop::message_expiry(100))
     };
-    let has = |publish: &Publish, expected: &Publish, at_least: u32| {
+    let assert_properties = |publish: &Publish, expected: &Publish, at_least: u32| {
         for wanted in &expected.props {
             match wanted.0 {
                 prop::MESSAGE_EXPIRY => {
@@ -285,10 +285,10 @@ fn properties_of_mqtt_5_are_forwarded_and_the_expiry_decreases() {
     };
     let mut there = subscriber(mosquitto.port(), "there", &["out"]);
     broker.v5("out").publish_as(message("out"));
-    has(&there.expect_publish(), &message("out"), 90);
+    assert_properties(&there.expect_publish(), &message("out"), 90);
     let mut here = subscriber(broker.port(), "here", &["in"]);
     mosquitto.client(V5, "in").publish_as(message("in"));
-    has(&here.expect_publish(), &message("in"), 90);
+    assert_properties(&here.expect_publish(), &message("in"), 90);
     // A message that expires while the remote is offline does not arrive.
     mosquitto.kill();
     wait_state(&broker, "0");

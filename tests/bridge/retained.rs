@@ -1,10 +1,10 @@
-//! Retained messages are the same on both sides after an outage, whoever has changed them meanwhile.
+//! Retained messages converge after an outage, whichever side changed them.
 
 use super::support::{Broker, Client, Mosquitto, Packet, Proxy, Read, ms, wait_until};
-use super::{WAIT_TIMEOUT, bridged, hub, subscriber, wait_state};
+use super::{WAIT_TIMEOUT, hub, start_bridged, subscriber, wait_state};
 use std::collections::BTreeMap;
 
-/// What is retained below `r`.
+/// Returns the retained messages that match `r/#`, by topic.
 fn retained(port: u16) -> BTreeMap<String, String> {
     let mut client = subscriber(port, "looks", &["r/#"]);
     let mut found = BTreeMap::new();
@@ -16,7 +16,7 @@ fn retained(port: u16) -> BTreeMap<String, String> {
 }
 
 #[track_caller]
-fn wait_equal(one: u16, other: u16, wanted: &[(&str, &str)]) {
+fn wait_until_both_retain(one: u16, other: u16, wanted: &[(&str, &str)]) {
     let wanted: BTreeMap<_, _> =
         wanted.iter().map(|(topic, value)| (format!("r/{topic}"), (*value).to_owned())).collect();
     let mut last = (BTreeMap::new(), BTreeMap::new());
@@ -30,12 +30,12 @@ fn wait_equal(one: u16, other: u16, wanted: &[(&str, &str)]) {
     panic!("wanted {wanted:?}, found {:?} here and {:?} there", last.0, last.1);
 }
 
-/// Changes retained messages on both sides during an outage, at this QoS. `keeps_qos0`: whether the remote keeps messages of
-/// QoS 0 for a bridge that is away.
+/// Changes retained messages at `qos` on both sides during an outage, and checks that they converge. `keeps_qos0` is
+/// whether the remote queues QoS 0 messages for an offline bridge.
 fn change_during_an_outage(remote: u16, version: &str, qos: u8, keeps_qos0: bool) {
     let proxy = Proxy::to(remote);
     let lines = format!("version = \"{version}\"\n");
-    let broker = bridged(&hub(proxy.port(), &format!(r##"["r/# both {qos}"]"##), &lines));
+    let broker = start_bridged(&hub(proxy.port(), &format!(r##"["r/# both {qos}"]"##), &lines));
     let here = broker.port();
     wait_state(&broker, "1");
     let open = |port: u16, id: &str| super::support::mosquitto::open(port, &super::Connect::v5(id));
@@ -46,19 +46,21 @@ fn change_during_an_outage(remote: u16, version: &str, qos: u8, keeps_qos0: bool
     }
     let old: Vec<_> =
         ["same", "ours", "theirs", "both", "gone-here", "gone-there"].iter().map(|topic| (*topic, "old")).collect();
-    wait_equal(here, remote, &old);
+    wait_until_both_retain(here, remote, &old);
     proxy.down();
     wait_state(&broker, "0");
-    // The remote has noticed it too: until then it writes QoS 0 to a dead connection.
+    // Wait until the remote has noticed the outage too. Until then, it would write QoS 0 messages to the dead
+    // connection.
     let mut state = subscriber(remote, "state", &["$SYS/broker/connection/+/state"]);
     while state.expect_publish().payload != b"0" {}
     set(&mut ours, "ours", "new");
     set(&mut ours, "gone-here", "");
     set(&mut theirs, "theirs", "new");
     set(&mut theirs, "both", "theirs");
-    // Until the remote has handled it: the one published last applies, and QoS 0 is not acknowledged.
+    // The last write wins, and QoS 0 is not acknowledged, so use a QoS 1 message to wait for the remote.
     theirs.publish("done", "", 1);
-    // Clocks count milliseconds, each process from its own start: closer values have no order.
+    // Timestamps have millisecond resolution and each process has its own clock, so closer writes have no defined
+    // order.
     std::thread::sleep(ms(5));
     set(&mut ours, "both", "ours");
     if qos > 0 || keeps_qos0 {
@@ -66,7 +68,7 @@ fn change_during_an_outage(remote: u16, version: &str, qos: u8, keeps_qos0: bool
     } else {
         set(&mut theirs, "gone-there", "there");
     }
-    // Until the remote has handled everything.
+    // Wait until both brokers have handled everything.
     theirs.publish("done", "", 1);
     ours.publish("done", "", 1);
     proxy.up();
@@ -74,7 +76,7 @@ fn change_during_an_outage(remote: u16, version: &str, qos: u8, keeps_qos0: bool
     if qos == 0 && !keeps_qos0 {
         wanted.push(("gone-there", "there"));
     }
-    wait_equal(here, remote, &wanted);
+    wait_until_both_retain(here, remote, &wanted);
 }
 
 #[test]
@@ -100,7 +102,7 @@ fn a_first_transfer_that_is_interrupted_is_completed() {
         let mosquitto = Mosquitto::with("max_queued_messages 0\n");
         let proxy = Proxy::to(mosquitto.port());
         proxy.down();
-        let broker = bridged(&hub(proxy.port(), r##"["r/# both 0"]"##, "version = \"5\"\n"));
+        let broker = start_bridged(&hub(proxy.port(), r##"["r/# both 0"]"##, "version = \"5\"\n"));
         let (from, to) = if outgoing { (broker.port(), mosquitto.port()) } else { (mosquitto.port(), broker.port()) };
         let mut client = super::support::mosquitto::open(from, &super::Connect::v5("fills"));
         for number in 0..count {
@@ -109,21 +111,22 @@ fn a_first_transfer_that_is_interrupted_is_completed() {
         client.publish("done", "", 1);
         let mut live = subscriber(to, "live", &["r/#"]);
         proxy.up();
-        // As soon as the first arrives.
+        // Cut the link as soon as the first message arrives.
         live.expect_publish();
         proxy.cut();
         wait_until("all are there", WAIT_TIMEOUT, || retained(to).len() == count);
     }
 }
 
-/// In a ring the copy that comes by the other way would be a better one than one without the flag, and arrive too.
+/// In a ring, a copy without the retain flag would be followed by the flagged copy from the other path, causing a
+/// duplicate.
 #[test]
-fn a_bridge_that_is_behind_sends_each_value_with_its_retain_flag() {
+fn a_bridge_with_a_backlog_sends_each_value_with_its_retain_flag() {
     let remote = Mosquitto::start();
-    let broker = bridged(&hub(remote.port(), r##"["r/# both 1"]"##, "max_inflight = 1\n"));
+    let broker = start_bridged(&hub(remote.port(), r##"["r/# both 1"]"##, "max_inflight = 1\n"));
     wait_state(&broker, "1");
     let mut there = remote.client(5, "there");
-    // QoS 1, with the retain flag as it was published.
+    // Subscription options: QoS 1 and Retain As Published.
     there.subscribe("r/#", 0b1001);
     let mut client = broker.v5("client");
     for number in 0..20 {

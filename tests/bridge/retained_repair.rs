@@ -1,14 +1,14 @@
 //! Retained messages that a mosquitto with default limits loses in a crash, or drops from a long replay.
 
 use super::memory::expect_value;
-use super::refusing::{Reaction, has, start_remote};
+use super::refusing::{Reaction, contains_text, start_remote};
 use super::support::{ABSENCE_TIME, Broker, Client, Mosquitto, Proxy, Publish, secs, wait_until};
-use super::{WAIT_TIMEOUT, bridged, hub, metric, publish, queued, subscriber, wait_state};
+use super::{WAIT_TIMEOUT, hub, metric, publish, queued, start_bridged, subscriber, wait_state};
 use std::collections::BTreeSet;
 
 const PERSISTENT: &str = "persistence true\npersistence_location {folder}/\n";
 
-/// Retains `value` on `site/0` to `site/COUNT`.
+/// Retains `value` on `count` topics, starting with `site/0`.
 fn retain_all(client: &mut Client, count: usize, value: &str) {
     (0..count).for_each(|number| assert!(client.retain(&format!("site/{number}"), value, 1) < 0x80));
 }
@@ -27,7 +27,7 @@ fn an_out_rule_resends_only_the_values_that_a_crash_has_reverted() {
         let mut remote = Mosquitto::with(PERSISTENT);
         let link = Proxy::to(remote.port());
         let lines = format!("version = \"{version}\"\nmax_filters = 4");
-        let mut broker = bridged(&hub(link.port(), r##"['site/# out 1 "" plant7/', "site/+ out 1"]"##, &lines));
+        let mut broker = start_bridged(&hub(link.port(), r##"['site/# out 1 "" plant7/', "site/+ out 1"]"##, &lines));
         wait_state(&broker, "1");
         retain_all(&mut broker.v5("client"), 10, "old");
         expect_value([remote.port()], "plant7/site/9", Some("old"));
@@ -54,14 +54,18 @@ fn an_out_rule_resends_only_the_values_that_a_crash_has_reverted() {
         there.expect_nothing_for(secs(1) + ABSENCE_TIME);
         publish(broker.port(), "site/0", "not retained", 1);
         there.expect_payload("not retained");
-        assert_eq!(super::refusing::shown(&broker, "unmatched"), "0", "no subscription remains at the remote");
+        assert_eq!(
+            super::refusing::bridge_status_field(&broker, "unmatched"),
+            "0",
+            "no subscription remains at the remote"
+        );
     }
 }
 
 #[test]
 fn a_power_cut_of_both_brokers_is_repaired() {
     let mut remote = Mosquitto::with(PERSISTENT);
-    let mut broker = bridged(&hub(remote.port(), r##"["site/# out 1"]"##, ""));
+    let mut broker = start_bridged(&hub(remote.port(), r##"["site/# out 1"]"##, ""));
     wait_state(&broker, "1");
     retain_all(&mut broker.v5("client"), 3, "old");
     expect_value([remote.port()], "site/2", Some("old"));
@@ -80,13 +84,13 @@ fn a_power_cut_of_both_brokers_is_repaired() {
 }
 
 #[test]
-fn a_remote_without_wildcard_replay_does_not_seem_to_have_lost_its_values() {
+fn values_are_not_resent_to_a_remote_without_wildcard_replay() {
     for (wildcard_replay, is_resent) in [(true, true), (false, false)] {
         let (port, arrived) =
-            start_remote(true, |first, _| if first >> 4 == 1 { Reaction::Resume } else { Reaction::Usual });
+            start_remote(true, |first, _| if first >> 4 == 1 { Reaction::Resume } else { Reaction::Normal });
         let link = Proxy::to(port);
         let broker =
-            bridged(&hub(link.port(), r##"["site/# both 1"]"##, &format!("wildcard_replay = {wildcard_replay}")));
+            start_bridged(&hub(link.port(), r##"["site/# both 1"]"##, &format!("wildcard_replay = {wildcard_replay}")));
         wait_state(&broker, "1");
         retain_all(&mut broker.v5("client"), 1, "value");
         arrived.recv_timeout(WAIT_TIMEOUT).expect("the value");
@@ -104,7 +108,7 @@ fn a_remote_that_denies_reading_gets_all_values_again() {
     remote.configure(&format!("listener {} 127.0.0.1\nallow_anonymous true\nacl_file {{folder}}/acl\n", remote.port()));
     remote.launch();
     let link = Proxy::to(remote.port());
-    let broker = bridged(&hub(link.port(), r##"["site/# out 1"]"##, "notifications_local_only = true"));
+    let broker = start_bridged(&hub(link.port(), r##"["site/# out 1"]"##, "notifications_local_only = true"));
     let mut there = super::support::mosquitto::open(remote.port(), &super::Connect::v5("there").user("reader", None));
     there.subscribe("site/#", 1);
     retain_all(&mut broker.v5("client"), 1, "value");
@@ -115,14 +119,14 @@ fn a_remote_that_denies_reading_gets_all_values_again() {
 }
 
 #[test]
-fn a_remote_that_closes_at_the_verification_gets_all_values_again() {
+fn a_remote_that_disconnects_on_verification_gets_all_values_again() {
     let (port, arrived) = start_remote(true, |first, body| match first >> 4 {
         1 => Reaction::Resume,
-        8 if has(body, "site/") => Reaction::Close,
-        _ => Reaction::Usual,
+        8 if contains_text(body, "site/") => Reaction::Close,
+        _ => Reaction::Normal,
     });
     let link = Proxy::to(port);
-    let broker = bridged(&hub(link.port(), r##"["site/# out 1"]"##, ""));
+    let broker = start_bridged(&hub(link.port(), r##"["site/# out 1"]"##, ""));
     retain_all(&mut broker.v5("client"), 1, "value");
     assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "value".to_owned())));
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
@@ -139,7 +143,7 @@ fn more_values_than_the_remotes_queue_holds_all_arrive() {
         (0..COUNT).for_each(|number| assert!(theirs.retain(&format!("site/{number}"), "value", 1) < 0x80));
         let link = Proxy::to(remote.port());
         link.down();
-        let broker = bridged(&hub(link.port(), r##"["site/# in 1"]"##, &format!("version = \"{version}\"")));
+        let broker = start_bridged(&hub(link.port(), r##"["site/# in 1"]"##, &format!("version = \"{version}\"")));
         let mut here = subscriber(broker.port(), "here", &["site/#"]);
         link.up();
         let topics: BTreeSet<String> = (0..COUNT).map(|_| here.expect_payload("value").topic).collect();
@@ -159,7 +163,7 @@ fn more_values_than_the_remotes_queue_holds_all_arrive() {
 #[test]
 fn deleted_topics_leave_no_state_behind() {
     let remote = Mosquitto::start();
-    let mut broker = bridged(&hub(remote.port(), r##"["site/# out 1"]"##, ""));
+    let mut broker = start_bridged(&hub(remote.port(), r##"["site/# out 1"]"##, ""));
     wait_state(&broker, "1");
     let before = metric(&broker, "nightjar_retained_bytes ");
     let mut client = broker.v5("client");

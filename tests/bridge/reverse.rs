@@ -1,10 +1,10 @@
-//! Mosquitto has the bridge, and we are its remote.
+//! Incoming bridges: mosquitto runs the bridge, and Nightjar is its remote.
 
 use super::support::{ABSENCE_TIME, Broker, Mosquitto, Publish, V5, V311};
 use super::{mosquitto_bridge, publish, subscriber, wait_until_bridged};
 
-/// A mosquitto with a bridge to this broker by `topic # both 2`.
-fn joined(broker: &Broker, version: &str, lines: &str) -> Mosquitto {
+/// Starts a mosquitto that bridges `#` to `broker` in both directions, and waits until the bridge works.
+fn start_bridged_mosquitto(broker: &Broker, version: &str, lines: &str) -> Mosquitto {
     let lines = format!("bridge_protocol_version {version}\ntopic # both 2\ncleansession false\n{lines}");
     let mosquitto = Mosquitto::with(&mosquitto_bridge(broker.port(), &lines));
     wait_until_bridged(mosquitto.port(), broker.port(), "joined/1", "joined/1");
@@ -16,7 +16,7 @@ fn joined(broker: &Broker, version: &str, lines: &str) -> Mosquitto {
 fn each_message_arrives_once_on_each_side() {
     for version in ["mqttv311", "mqttv50", "mqttv31"] {
         let broker = Broker::start();
-        let mosquitto = joined(&broker, version, "");
+        let mosquitto = start_bridged_mosquitto(&broker, version, "");
         let mut here = subscriber(broker.port(), "here", &["t/#"]);
         let mut there = subscriber(mosquitto.port(), "there", &["t/#"]);
         for (port, name) in [(broker.port(), "here"), (mosquitto.port(), "there")] {
@@ -34,7 +34,7 @@ fn each_message_arrives_once_on_each_side() {
 #[test]
 fn an_incoming_bridge_keeps_retain_flags_and_gets_no_echoes() {
     let broker = Broker::start();
-    let mosquitto = joined(&broker, "mqttv311", "");
+    let mosquitto = start_bridged_mosquitto(&broker, "mqttv311", "");
     // A message that was published with retain is retained on the other side too.
     let mut probe = subscriber(mosquitto.port(), "probe", &["r/1"]);
     broker.client(V5, "out").retain("r/1", "x", 1);
@@ -42,8 +42,8 @@ fn an_incoming_bridge_keeps_retain_flags_and_gets_no_echoes() {
     let mut late_subscriber = subscriber(mosquitto.port(), "late", &["r/1"]);
     assert!(late_subscriber.expect_payload("x").retain);
     let log = mosquitto.log();
-    assert!(!log.contains("Connection Refused"), "the flag was taken: {log}");
-    // Without the bridge flag its retain flag is cleared, as for any client before MQTT 5.
+    assert!(!log.contains("Connection Refused"), "the bridge flag was accepted: {log}");
+    // Without the bridge flag, the broker clears the retain flag, as for any client before MQTT 5.
     let plain = Broker::start();
     let mosquitto = Mosquitto::with(&mosquitto_bridge(plain.port(), "try_private false\ntopic r/# in 1\n"));
     wait_until_bridged(plain.port(), mosquitto.port(), "r/joined", "r/joined");
@@ -56,7 +56,7 @@ fn an_incoming_bridge_keeps_retain_flags_and_gets_no_echoes() {
 #[test]
 fn an_incoming_bridge_may_publish_its_state() {
     let broker = Broker::start();
-    let mut mosquitto = joined(&broker, "mqttv311", "remote_clientid theirs\n");
+    let mut mosquitto = start_bridged_mosquitto(&broker, "mqttv311", "remote_clientid theirs\n");
     let topic = "$SYS/broker/connection/theirs/state";
     let mut seen = subscriber(broker.port(), "seen", &[topic]);
     seen.expect_payload("1");

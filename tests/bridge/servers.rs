@@ -1,29 +1,29 @@
-//! Brokers of other makes as remotes, as packages bring them. `make test-remotes` installs them, and prints a table of what
-//! works with each. No message that this broker has acknowledged may be missing at any of them.
+//! Third-party brokers as remotes, as their packages install them. `make test-remotes` installs them and prints a
+//! compatibility table. The bridge must not lose any message that this broker has acknowledged.
 
 use super::support::broker::free_port;
 use super::support::client::ack_bytes;
 use super::support::wire::PUBREL;
 use super::support::{Broker, Client, Connect, Packet, Proxy, Read, V5, V311, ms, secs, wait_until};
-use super::{WAIT_TIMEOUT, bridged, hub, publish, queued, wait_state};
+use super::{WAIT_TIMEOUT, hub, publish, queued, start_bridged, wait_state};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Messages that are published while one of the two brokers is killed.
+/// The number of messages that are published around each kill of a broker.
 const COUNT: usize = 200;
 
-/// A broker, and how it is started on a port with a folder of its own.
+/// A third-party broker, and the commands that start it on a port with its own directory.
 struct Server {
     name: &'static str,
-    /// The version of MQTT that the bridge ends up with.
+    /// The MQTT version that the bridge negotiates with this broker.
     version: u8,
     commands: fn(u16, &Path) -> Vec<Command>,
 }
 
-/// The folder that `tests/bridge/servers.sh` has installed brokers in.
-fn installed() -> PathBuf {
+/// Returns the directory in which `tests/bridge/servers.sh` has installed the brokers.
+fn install_directory() -> PathBuf {
     std::env::var_os("NIGHTJAR_REMOTES").expect("NIGHTJAR_REMOTES, as `make test-remotes` sets it").into()
 }
 
@@ -37,15 +37,15 @@ const SERVERS: [Server; 4] = [
     Server {
         name: "mosquitto",
         version: V5,
-        commands: |port, folder| {
+        commands: |port, directory| {
             let user = if rustix::process::geteuid().is_root() { "root" } else { "mosquitto" };
             let text = format!(
                 "user {user}\nlistener {port} 127.0.0.1\nallow_anonymous true\npersistence true\n\
                  persistence_location {}/\nautosave_interval 1\n",
-                folder.display()
+                directory.display()
             );
-            fs::write(folder.join("mosquitto.conf"), text).unwrap();
-            vec![command("mosquitto", &["-c", &folder.join("mosquitto.conf").to_string_lossy()])]
+            fs::write(directory.join("mosquitto.conf"), text).unwrap();
+            vec![command("mosquitto", &["-c", &directory.join("mosquitto.conf").to_string_lossy()])]
         },
     },
     Server {
@@ -57,33 +57,36 @@ const SERVERS: [Server; 4] = [
                  require('net').createServer(broker.handle).listen({port}, '127.0.0.1') }})"
             );
             let mut node = command("node", &["-e", &script]);
-            node.current_dir(installed());
+            node.current_dir(install_directory());
             vec![node]
         },
     },
     Server {
         name: "amqtt",
         version: V311,
-        commands: |port, folder| {
+        commands: |port, directory| {
             let text = format!(
                 "listeners:\n  default:\n    type: tcp\n    bind: 127.0.0.1:{port}\nplugins:\n  \
                  amqtt.plugins.authentication.AnonymousAuthPlugin:\n    allow_anonymous: true\n"
             );
-            fs::write(folder.join("amqtt.yaml"), text).unwrap();
-            vec![command(installed().join("venv/bin/amqtt"), &["-c", &folder.join("amqtt.yaml").to_string_lossy()])]
+            fs::write(directory.join("amqtt.yaml"), text).unwrap();
+            vec![command(
+                install_directory().join("venv/bin/amqtt"),
+                &["-c", &directory.join("amqtt.yaml").to_string_lossy()],
+            )]
         },
     },
     Server {
         name: "RabbitMQ",
         version: V311,
-        commands: |port, folder| {
+        commands: |port, directory| {
             let (amqp, epmd, dist) = (free_port(), free_port().to_string(), free_port().to_string());
             let text = format!(
                 "listeners.tcp.default = 127.0.0.1:{amqp}\nmqtt.listeners.tcp.default = 127.0.0.1:{port}\n\
                  mqtt.allow_anonymous = true\nmqtt.default_user = guest\nmqtt.default_pass = guest\n"
             );
-            fs::write(folder.join("rabbitmq.conf"), text).unwrap();
-            fs::write(folder.join("plugins"), "[rabbitmq_mqtt].\n").unwrap();
+            fs::write(directory.join("rabbitmq.conf"), text).unwrap();
+            fs::write(directory.join("plugins"), "[rabbitmq_mqtt].\n").unwrap();
             let libraries = fs::read_dir("/usr/lib/rabbitmq/lib").expect("rabbitmq-server is installed");
             let version = libraries.flatten().next().expect("a version").path();
             let mut server = command(version.join("sbin/rabbitmq-server"), &[]);
@@ -94,7 +97,7 @@ const SERVERS: [Server; 4] = [
                 ("RABBITMQ_LOG_BASE", "log"),
                 ("HOME", ""),
             ] {
-                server.env(name, folder.join(file));
+                server.env(name, directory.join(file));
             }
             server.env("RABBITMQ_NODENAME", "nightjar-test@localhost").env("RABBITMQ_DIST_PORT", dist);
             server.env("ERL_EPMD_PORT", &epmd);
@@ -103,10 +106,10 @@ const SERVERS: [Server; 4] = [
     },
 ];
 
-/// The processes of a server. Killed with all that they have started, when dropped.
-struct Running(Vec<Child>);
+/// The processes of a server. Dropping this kills their process groups.
+struct ServerProcesses(Vec<Child>);
 
-impl Drop for Running {
+impl Drop for ServerProcesses {
     fn drop(&mut self) {
         for child in &mut self.0 {
             let group = rustix::process::Pid::from_child(child);
@@ -117,14 +120,14 @@ impl Drop for Running {
 }
 
 impl Server {
-    fn start(&self, port: u16, folder: &Path) -> Running {
+    fn start(&self, port: u16, directory: &Path) -> ServerProcesses {
         use std::os::unix::process::CommandExt as _;
-        let log = || fs::File::options().create(true).append(true).open(folder.join("output")).unwrap();
+        let log = || fs::File::options().create(true).append(true).open(directory.join("output")).unwrap();
         let start = |mut command: Command| {
             let command = command.process_group(0).stdin(Stdio::null()).stdout(log()).stderr(log());
             command.spawn().unwrap_or_else(|error| panic!("{}: {error}", self.name))
         };
-        let running = Running((self.commands)(port, folder).into_iter().map(start).collect());
+        let running = ServerProcesses((self.commands)(port, directory).into_iter().map(start).collect());
         wait_until(&format!("{} answers", self.name), secs(60), || self.try_open(port, "probe").is_some());
         running
     }
@@ -134,7 +137,7 @@ impl Server {
     }
 
     fn open(&self, port: u16, id: &str) -> Client {
-        self.try_open(port, id).unwrap_or_else(|| panic!("{} lets nobody in", self.name))
+        self.try_open(port, id).unwrap_or_else(|| panic!("{} refuses the connection", self.name))
     }
 
     fn subscriber(&self, port: u16, filter: &str) -> Client {
@@ -144,8 +147,8 @@ impl Server {
     }
 }
 
-/// The numbers that `client` receives until all are there, or nothing comes for some time.
-fn numbers(client: &mut Client, count: usize) -> BTreeSet<usize> {
+/// Collects numeric payloads until `count` different ones have arrived or the connection is idle.
+fn collect_numbers(client: &mut Client, count: usize) -> BTreeSet<usize> {
     let mut found = BTreeSet::new();
     while found.len() < count {
         match client.read_packet(secs(15)) {
@@ -159,25 +162,25 @@ fn numbers(client: &mut Client, count: usize) -> BTreeSet<usize> {
     found
 }
 
-/// Messages that did not arrive.
-struct Missing {
-    /// The remote had not acknowledged them.
-    by_us: usize,
+/// The number of messages that did not arrive, by the side that lost them.
+struct LostMessages {
+    /// Messages that the remote had not acknowledged, so the bridge lost them.
+    by_bridge: usize,
     by_remote: usize,
 }
 
-fn missing(found: &BTreeSet<usize>, link: &Proxy) -> Missing {
+fn missing(found: &BTreeSet<usize>, link: &Proxy) -> LostMessages {
     let [acknowledged, _] = link.acknowledged();
     let is_acknowledged =
         |number: &usize| acknowledged.contains(&("out/n".to_owned(), number.to_string().into_bytes()));
     let lost = (0..COUNT).filter(|number| !found.contains(number));
-    let (by_remote, by_us): (Vec<_>, Vec<_>) = lost.partition(is_acknowledged);
-    Missing { by_us: by_us.len(), by_remote: by_remote.len() }
+    let (by_remote, by_bridge): (Vec<_>, Vec<_>) = lost.partition(is_acknowledged);
+    LostMessages { by_bridge: by_bridge.len(), by_remote: by_remote.len() }
 }
 
-fn ctl(broker: &Broker, words: &[&str]) -> String {
+fn ctl(broker: &Broker, arguments: &[&str]) -> String {
     let mut ctl = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    let output = ctl.arg("ctl").arg("--json").arg("--data").arg(broker.data()).args(words).output().unwrap();
+    let output = ctl.arg("ctl").arg("--json").arg("--data").arg(broker.data()).args(arguments).output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -185,15 +188,15 @@ fn status(broker: &Broker) -> serde_json::Value {
     serde_json::from_str(&ctl(broker, &["bridge", "show", "hub"])).expect("a bridge")
 }
 
-/// What the remote cannot do, as far as the bridge knows.
+/// Returns the limitations that the bridge has detected in the remote.
 fn limitations(broker: &Broker) -> String {
     let status = status(broker);
     let all = status["limitations"].as_array().into_iter().flatten().filter_map(serde_json::Value::as_str);
     all.collect::<Vec<_>>().join(", ")
 }
 
-/// Whether a payload that is published on one side arrives on the other.
-fn arrives(receiver: &mut Client, payload: &str) -> bool {
+/// Returns whether `receiver` gets `payload` within three seconds.
+fn receives_payload(receiver: &mut Client, payload: &str) -> bool {
     let start = std::time::Instant::now();
     while start.elapsed() < secs(3) {
         if matches!(receiver.read_packet(ms(500)), Read::Packet(Packet::Publish(message)) if message.payload == payload.as_bytes())
@@ -204,13 +207,14 @@ fn arrives(receiver: &mut Client, payload: &str) -> bool {
     false
 }
 
-/// Bridges to `server`. Returns its row of the table.
-fn examine(server: &Server) -> String {
-    let folder = tempfile::Builder::new().prefix("nightjar-remote-").tempdir().unwrap();
+/// Tests a bridge to `server`, and returns its row of the compatibility table.
+fn test_server(server: &Server) -> String {
+    let directory = tempfile::Builder::new().prefix("nightjar-remote-").tempdir().unwrap();
     let port = free_port();
-    let mut remote = server.start(port, folder.path());
+    let mut remote = server.start(port, directory.path());
     let link = Proxy::recording(port, server.version);
-    let mut broker = bridged(&hub(link.port(), r##"["out/# out 2", "in/# in 2"]"##, "connect_timeout = \"2s\"\n"));
+    let mut broker =
+        start_bridged(&hub(link.port(), r##"["out/# out 2", "in/# in 2"]"##, "connect_timeout = \"2s\"\n"));
     wait_until(&format!("the bridge to {} is connected", server.name), secs(60), || {
         status(&broker)["state"] == "connected"
     });
@@ -223,7 +227,7 @@ fn examine(server: &Server) -> String {
     for qos in 0..=2 {
         let payload = format!("out {qos}");
         publish(broker.port(), "out/x", &payload, qos);
-        assert!(arrives(&mut there, &payload), "{}: a message of QoS {qos} does not arrive", server.name);
+        assert!(receives_payload(&mut there, &payload), "{}: a message of QoS {qos} does not arrive", server.name);
         out.push(qos.to_string());
     }
     cells.push(out.join(", "));
@@ -236,17 +240,17 @@ fn examine(server: &Server) -> String {
         if qos == 2 {
             client.try_send(&ack_bytes(PUBREL, id));
         }
-        if arrives(&mut here, &payload) {
+        if receives_payload(&mut here, &payload) {
             inwards.push(qos.to_string());
         }
     }
     cells.push(inwards.join(", "));
     // Retained messages in both directions.
     broker.v5("retains").retain("out/kept", "kept", 1);
-    assert!(arrives(&mut there, "kept"), "{}: a retained message does not arrive", server.name);
+    assert!(receives_payload(&mut there, "kept"), "{}: a retained message does not arrive", server.name);
     let mut late = server.open(port, "late");
     late.send_subscribe(&[("out/kept", 1)], &[]);
-    cells.push(yes(arrives(&mut late, "kept")).to_owned());
+    cells.push(yes(receives_payload(&mut late, "kept")).to_owned());
     let lacks = limitations(&broker);
 
     // This broker is killed while it has messages for the remote.
@@ -258,24 +262,24 @@ fn examine(server: &Server) -> String {
         absent.send_publish(super::support::Publish::new("in/n", number.to_string()).qos(1));
     }
     broker.start_again();
-    let missing = missing(&numbers(&mut there, COUNT), &link);
-    assert_eq!(missing.by_us, 0, "{}: lost by a kill of ours", server.name);
+    let missing = missing(&collect_numbers(&mut there, COUNT), &link);
+    assert_eq!(missing.by_bridge, 0, "{}: lost by a kill of ours", server.name);
     let mut lost = missing.by_remote;
     let mut here = session.open(&broker);
-    cells.push(yes(numbers(&mut here, COUNT).len() == COUNT).to_owned());
+    cells.push(yes(collect_numbers(&mut here, COUNT).len() == COUNT).to_owned());
     wait_until("it is connected again", secs(60), || status(&broker)["state"] == "connected");
 
-    // The remote is killed, and messages wait for it.
+    // The remote is killed, and the bridge queues messages for it.
     drop(remote);
     wait_state(&broker, "0");
     let mut client = broker.v5("client");
     (0..COUNT).for_each(|number| assert!(client.publish("out/n", number.to_string(), 1) < 0x80));
     ctl(&broker, &["bridge", "pause", "hub"]);
-    remote = server.start(port, folder.path());
+    remote = server.start(port, directory.path());
     let mut there = server.subscriber(port, "out/#");
     ctl(&broker, &["bridge", "resume", "hub"]);
-    let missing = self::missing(&numbers(&mut there, COUNT), &link);
-    assert_eq!(missing.by_us, 0, "{}: lost by a kill of the remote", server.name);
+    let missing = self::missing(&collect_numbers(&mut there, COUNT), &link);
+    assert_eq!(missing.by_bridge, 0, "{}: lost by a kill of the remote", server.name);
     lost += missing.by_remote;
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     let status = status(&broker);
@@ -288,13 +292,13 @@ fn examine(server: &Server) -> String {
 }
 
 #[test]
-#[ignore = "needs brokers of other makes: make test-remotes"]
+#[ignore = "needs third-party brokers: make test-remotes"]
 fn every_server_gets_all_messages() {
     let wanted = std::env::var("NIGHTJAR_REMOTE").unwrap_or_default();
     println!(
         "| server | QoS to it | QoS from it | keeps retained messages | keeps messages for an absent bridge | loses after its PUBACK | speaks | lacks |"
     );
     for server in SERVERS.iter().filter(|server| server.name.contains(&wanted)) {
-        println!("{}", examine(server));
+        println!("{}", test_server(server));
     }
 }

@@ -1,11 +1,11 @@
-//! Settings with effects that others see: what the remote receives, how messages arrive, and who gets the state of the
-//! bridge.
+//! Bridge settings with observable effects: the packets that the remote receives, message delivery, and the state
+//! topic.
 
-use super::lying::{packet, start_fake_remote};
+use super::misbehaving::{read_packet, start_fake_remote};
 use super::support::mosquitto::open;
 use super::support::secrets::Authority;
 use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Packet, Proxy, Read, prop, wait_until};
-use super::{WAIT_TIMEOUT, bridged, config, hub, metric, payloads, publish, subscriber, wait_state};
+use super::{WAIT_TIMEOUT, config, expect_payloads, hub, metric, publish, start_bridged, subscriber, wait_state};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::Acceptor;
@@ -17,16 +17,16 @@ use std::sync::{Arc, mpsc};
 fn a_message_is_forwarded_at_the_lowest_qos_of_message_rule_and_remote() {
     let mosquitto = Mosquitto::start();
     let rules = r##"["two/# both 2", "one/# both 1", "zero/# both 0"]"##;
-    for most in [2, 1] {
-        let broker = bridged(&hub(mosquitto.port(), rules, &format!("max_qos = {most}\n")));
+    for max_qos in [2, 1] {
+        let broker = start_bridged(&hub(mosquitto.port(), rules, &format!("max_qos = {max_qos}\n")));
         wait_state(&broker, "1");
         let mut there = subscriber(mosquitto.port(), "there", &["+/out"]);
         let mut here = subscriber(broker.port(), "here", &["+/in"]);
         for (rule, qos) in [("two", 2_u8), ("one", 1), ("zero", 0)] {
             publish(broker.port(), &format!("{rule}/out"), rule, 2);
-            assert_eq!(there.expect_payload(rule).qos, qos.min(most), "out by {rule}, at most {most}");
+            assert_eq!(there.expect_payload(rule).qos, qos.min(max_qos), "out by {rule}, at most {max_qos}");
             publish(mosquitto.port(), &format!("{rule}/in"), rule, 2);
-            assert_eq!(here.expect_payload(rule).qos, qos.min(most), "in by {rule}, at most {most}");
+            assert_eq!(here.expect_payload(rule).qos, qos.min(max_qos), "in by {rule}, at most {max_qos}");
         }
     }
 }
@@ -35,7 +35,7 @@ fn a_message_is_forwarded_at_the_lowest_qos_of_message_rule_and_remote() {
 fn retain_flags_can_be_dropped_in_one_direction() {
     let mosquitto = Mosquitto::start();
     for line in ["outgoing_retain = false\n", "retain_available = false\n"] {
-        let broker = bridged(&hub(mosquitto.port(), r#"["out out 1", "in in 1"]"#, line));
+        let broker = start_bridged(&hub(mosquitto.port(), r#"["out out 1", "in in 1"]"#, line));
         wait_state(&broker, "1");
         let cases = [("out", broker.port(), mosquitto.port()), ("in", mosquitto.port(), broker.port())];
         for (topic, from, to) in cases {
@@ -56,7 +56,7 @@ fn retain_flags_can_be_dropped_in_one_direction() {
 }
 
 #[test]
-fn a_bridge_has_the_rights_of_its_local_user() {
+fn a_bridge_has_the_permissions_of_its_local_user() {
     let remote = Broker::start();
     let rules = "deny user plant to receive on out/secret\nallow user plant to subscribe on out/#\n\
                  allow user plant to publish on in/open\nallow anonymous to all on # $SYS/#\n";
@@ -64,10 +64,10 @@ fn a_bridge_has_the_rights_of_its_local_user() {
     let broker =
         Broker::configured(&config(&format!("{table}[access]\nrules = \"{{folder}}/rules\"\n")), &[("rules", rules)]);
     wait_state(&broker, "1");
-    for (way, from, to) in [("out", broker.port(), remote.port()), ("in", remote.port(), broker.port())] {
+    for (direction, from, to) in [("out", broker.port(), remote.port()), ("in", remote.port(), broker.port())] {
         let mut seen = subscriber(to, "seen", &["#"]);
-        publish(from, &format!("{way}/secret"), "not for plant", 1);
-        publish(from, &format!("{way}/open"), "for plant", 1);
+        publish(from, &format!("{direction}/secret"), "not for plant", 1);
+        publish(from, &format!("{direction}/open"), "for plant", 1);
         seen.expect_payload("for plant");
         seen.expect_nothing();
     }
@@ -80,12 +80,12 @@ fn qos_0_is_queued_if_configured() {
         let remote = Broker::start();
         let proxy = Proxy::to(remote.port());
         proxy.down();
-        let broker = bridged(&hub(proxy.port(), r##"["t/# out 1"]"##, line));
+        let broker = start_bridged(&hub(proxy.port(), r##"["t/# out 1"]"##, line));
         publish(broker.port(), "t/x", "zero", 0);
         publish(broker.port(), "t/x", "one", 1);
         let mut there = subscriber(remote.port(), "there", &["t/#"]);
         proxy.up();
-        assert_eq!(payloads(&mut there, wanted.len()), wanted);
+        assert_eq!(expect_payloads(&mut there, wanted.len()), wanted);
         there.expect_nothing();
     }
 }
@@ -96,13 +96,13 @@ fn messages_beyond_the_limits_of_the_remote_become_dead_letters() {
     let lines = "client_id = \"ours\"\nmax_packet_size = \"1KiB\"\nmax_topic_levels = 3\nmax_topic_length = 10\n\
                  max_filters = 2\nnotifications_local_only = true\n";
     let rules = r##"["t/# out 1", "a in 1", "b in 1", "c in 1"]"##;
-    let broker = bridged(&hub(mosquitto.port(), rules, lines));
+    let broker = start_bridged(&hub(mosquitto.port(), rules, lines));
     wait_state(&broker, "1");
     let packets = mosquitto
         .log()
         .split("Received SUBSCRIBE from ours")
         .skip(1)
-        // "ours" ends the log's next line that is no filter, "Sending SUBACK to ours".
+        // The filters of one SUBSCRIBE are logged before the line "Sending SUBACK to ours".
         .map(|rest| rest.split("Sending SUBACK").next().unwrap_or_default().matches("(QoS ").count())
         .collect::<Vec<_>>();
     assert_eq!(packets[..2], [2, 1], "two filters, and one");
@@ -116,14 +116,14 @@ fn messages_beyond_the_limits_of_the_remote_become_dead_letters() {
     assert_eq!(metric(&broker, "nightjar_bridge_set_aside_total{bridge=\"hub\",reason=\"too_large\"}"), 3);
 }
 
-/// The retained messages of `port` on the state topics of bridges.
-fn states(port: u16) -> Vec<String> {
+/// Returns the retained bridge states at `port`, each as its topic and payload.
+fn retained_bridge_states(port: u16) -> Vec<String> {
     let mut late_subscriber = subscriber(port, "late", &["$SYS/broker/connection/+/state", "plant/state"]);
-    let mut states = Vec::new();
+    let mut retained_bridge_states = Vec::new();
     while let Read::Packet(Packet::Publish(message)) = late_subscriber.read_packet(ABSENCE_TIME) {
-        states.push(format!("{} {}", message.topic, message.text()));
+        retained_bridge_states.push(format!("{} {}", message.topic, message.text()));
     }
-    states
+    retained_bridge_states
 }
 
 #[test]
@@ -136,17 +136,19 @@ fn the_state_is_published_to_the_configured_topic() {
     for (line, here, there) in cases {
         let remote = Broker::start();
         let lines = format!("client_id = \"ours\"\n{line}");
-        let mut broker = bridged(&hub(remote.port(), r##"["t/# out 1"]"##, &lines));
+        let mut broker = start_bridged(&hub(remote.port(), r##"["t/# out 1"]"##, &lines));
         let mut seen = subscriber(remote.port(), "seen", &["t/#"]);
         publish(broker.port(), "t/x", "connected", 1);
         seen.expect_payload("connected");
-        wait_until("it is told here", WAIT_TIMEOUT, || states(broker.port()) == here);
-        assert_eq!(states(remote.port()), there, "{line}");
-        // Its will does not publish a state either.
+        wait_until("the local state is published", WAIT_TIMEOUT, || retained_bridge_states(broker.port()) == here);
+        assert_eq!(retained_bridge_states(remote.port()), there, "{line}");
+        // The bridge's will follows the same settings.
         broker.kill();
         remote.wait_log(&["disconnected client=\"ours\""]);
         let there: Vec<String> = there.iter().map(|state| state.replace('1', "0")).collect();
-        wait_until("its end is told there", WAIT_TIMEOUT, || states(remote.port()) == there);
+        wait_until("the remote state shows the disconnect", WAIT_TIMEOUT, || {
+            retained_bridge_states(remote.port()) == there
+        });
     }
 }
 
@@ -158,7 +160,7 @@ fn the_state_is_removed_from_its_old_topic() {
     for (line, state) in [("", vec!["$SYS/broker/connection/hub/state 1"]), ("notifications = false", vec![])] {
         broker.configure(&bridge(line));
         broker.reload();
-        wait_until("it is told there alone", WAIT_TIMEOUT, || states(broker.port()) == state);
+        wait_until("only the new topic has the state", WAIT_TIMEOUT, || retained_bridge_states(broker.port()) == state);
     }
 }
 
@@ -166,8 +168,8 @@ fn the_state_is_removed_from_its_old_topic() {
 fn with_round_robin_each_reconnect_uses_the_next_address() {
     let remote = Broker::start();
     let cases = [Proxy::to(remote.port()), Proxy::to(remote.port())];
-    let [first, second] = cases.each_ref().map(|way| format!("mqtt://127.0.0.1:{}", way.port()));
-    let broker = bridged(&format!(
+    let [first, second] = cases.each_ref().map(|proxy| format!("mqtt://127.0.0.1:{}", proxy.port()));
+    let broker = start_bridged(&format!(
         "[bridges.hub]\naddress = [\"{first}\", \"{second}\"]\ntopics = [\"t/# out 1\"]\nround_robin = true\n\
          retry_base = \"100ms\"\nretry_cap = \"100ms\"\n"
     ));
@@ -179,7 +181,7 @@ fn with_round_robin_each_reconnect_uses_the_next_address() {
         });
         assert_eq!(cases.each_ref().map(Proxy::accepted), connections);
         cases.iter().for_each(Proxy::cut);
-        // The first state may have come twice: when it was published, and as the retained one.
+        // Skip duplicates of the connected state, which may arrive both live and retained.
         while state.expect_publish().payload != b"0" {}
     }
 }
@@ -187,7 +189,7 @@ fn with_round_robin_each_reconnect_uses_the_next_address() {
 #[test]
 fn the_handshake_sends_server_name_and_protocols() {
     let authority = Authority::new();
-    // The certificate is only valid for localhost, and the address is another one.
+    // The certificate is valid only for `localhost`, but the bridge connects to an IP address.
     let signed = authority.sign("remote", 1);
     let chain = vec![CertificateDer::from_pem_slice(signed.certificate.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(signed.key.as_bytes()).unwrap();
@@ -222,15 +224,15 @@ fn the_handshake_sends_server_name_and_protocols() {
     let (name, protocols, first) = packet_receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_eq!(name.as_deref(), Some("localhost"));
     assert_eq!(protocols, [&b"x-amzn-mqtt-ca"[..], b"mqtt"]);
-    assert_eq!(first, [0x10], "it believes who that is, and says CONNECT");
+    assert_eq!(first, [0x10], "the bridge accepts the certificate and sends CONNECT");
 }
 
 #[test]
 fn the_remote_gets_the_session_expiry() {
     let connect = |line: &str| {
         let (packet_sender, packet_receiver) = mpsc::channel();
-        let (port, _) = start_fake_remote(move |mut stream, _| drop(packet_sender.send(packet(&mut stream))));
-        let _broker = bridged(&hub(port, r##"["t/# out 1"]"##, &format!("version = \"5\"\n{line}")));
+        let (port, _) = start_fake_remote(move |mut stream, _| drop(packet_sender.send(read_packet(&mut stream))));
+        let _broker = start_bridged(&hub(port, r##"["t/# out 1"]"##, &format!("version = \"5\"\n{line}")));
         packet_receiver.recv_timeout(WAIT_TIMEOUT).unwrap().unwrap().1
     };
     let cases = [("session_expiry = \"1h\"\n", 3_600_u32), ("session_expiry = \"unlimited\"\n", u32::MAX)];
@@ -245,9 +247,9 @@ fn the_remote_gets_the_session_expiry() {
 #[test]
 fn the_number_of_bridges_that_a_message_passes_is_limited() {
     let first = Broker::start();
-    let second = bridged(&hub(first.port(), r##"["t/# in 1"]"##, ""));
+    let second = start_bridged(&hub(first.port(), r##"["t/# in 1"]"##, ""));
     let third = |hops: u8| hub(second.port(), r##"["t/# in 1"]"##, &format!("max_hops = {hops}\n"));
-    let last = bridged(&third(1));
+    let last = start_bridged(&third(1));
     [&second, &last].into_iter().for_each(|broker| wait_state(broker, "1"));
     let [mut second_client, mut last_client] =
         [&second, &last].map(|broker| subscriber(broker.port(), "seen", &["t/#"]));
@@ -266,11 +268,11 @@ fn returned_messages_are_recognized_if_loop_detection_is_on() {
     let mosquitto = Mosquitto::start();
     for (line, times) in [("", 1), ("loop_window = \"off\"\n", 2)] {
         let lines = format!("version = \"3.1.1\"\nbridge_flag = false\n{line}");
-        let broker = bridged(&hub(mosquitto.port(), r##"["t/# both 1"]"##, &lines));
+        let broker = start_bridged(&hub(mosquitto.port(), r##"["t/# both 1"]"##, &lines));
         wait_state(&broker, "1");
         let mut here = subscriber(broker.port(), "here", &["t/#"]);
         publish(broker.port(), "t/x", "x", 1);
-        assert_eq!(payloads(&mut here, times), vec!["x"; times]);
+        assert_eq!(expect_payloads(&mut here, times), vec!["x"; times]);
         here.expect_nothing();
     }
 }

@@ -1,4 +1,5 @@
-//! Numbered messages through a bridge in both directions, by clients that go on whatever fails, and what has to be true of them.
+//! Numbered message streams through a bridge in both directions, with clients that reconnect after any failure, and the
+//! checks on the result.
 
 use crate::support::client::ack_bytes;
 use crate::support::proxy::MessageKey;
@@ -9,8 +10,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// A publisher slows down when so many of its messages have not arrived.
-const MAX_AHEAD: u64 = 2_000;
+/// A publisher slows down when this many of its messages have not arrived.
+const MAX_UNDELIVERED: u64 = 2_000;
 
 pub(crate) fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
@@ -20,13 +21,13 @@ pub(crate) fn number(name: &str, default: u64) -> u64 {
 pub(crate) struct Stream {
     topic: String,
     qos: u8,
-    /// How many were acknowledged.
+    /// The number of acknowledged messages.
     acknowledged: Mutex<u64>,
     /// The numbers that arrived at the other side, in order.
     arrived: Mutex<Vec<u64>>,
 }
 
-/// Ends the clients of a run, also when it fails: a scope waits for its threads.
+/// Stops the clients of a run even on a panic, because a thread scope waits for its threads.
 struct StopOnDrop<'a> {
     running: &'a AtomicBool,
     stopped: &'a AtomicBool,
@@ -50,34 +51,34 @@ fn publish(ports: &[u16], stream: &Stream, running: &AtomicBool, stopped: &Atomi
     let connect = Connect::v5(&format!("publishes {}", stream.topic)).persistent();
     let (mut next, is_retained) = (0, stream.topic.ends_with("kept"));
     // The message in flight: its identifier, and whether PUBREC has arrived.
-    let mut under_way: Option<(u16, bool)> = None;
-    while !stopped.load(Ordering::Relaxed) && (running.load(Ordering::Relaxed) || under_way.is_some()) {
+    let mut in_flight: Option<(u16, bool)> = None;
+    while !stopped.load(Ordering::Relaxed) && (running.load(Ordering::Relaxed) || in_flight.is_some()) {
         let Some(mut client) = open(&connect, ports) else {
             std::thread::sleep(ms(20));
             continue;
         };
-        while running.load(Ordering::Relaxed) || under_way.is_some() {
-            let (id, received) = under_way.unwrap_or_else(|| (client.fresh_id(), false));
-            let again = under_way.is_some();
-            under_way = Some((id, received));
+        while running.load(Ordering::Relaxed) || in_flight.is_some() {
+            let (id, received) = in_flight.unwrap_or_else(|| (client.fresh_id(), false));
+            let is_retransmission = in_flight.is_some();
+            in_flight = Some((id, received));
             if !received {
                 let mut message = Publish::new(&stream.topic, next.to_string()).qos(stream.qos).id(id);
-                (message.dup, message.retain) = (again, is_retained);
+                (message.dup, message.retain) = (is_retransmission, is_retained);
                 if !client.try_send(&message.encode(5)) || !wait_for_first_ack(&mut client, stream.qos, id) {
                     break;
                 }
                 if stream.qos == 2 {
-                    under_way = Some((id, true));
+                    in_flight = Some((id, true));
                 }
             }
             if stream.qos == 2 && (!client.try_send(&ack_bytes(PUBREL, id)) || !wait_for_pubcomp(&mut client, id)) {
                 break;
             }
-            under_way = None;
+            in_flight = None;
             next += 1;
             // Limits the backlog at mosquitto: with more messages than packet identifiers it would use one identifier
             // for two messages.
-            let is_ahead = next > stream.arrived.lock().unwrap().last().unwrap_or(&0) + MAX_AHEAD;
+            let is_ahead = next > stream.arrived.lock().unwrap().last().unwrap_or(&0) + MAX_UNDELIVERED;
             std::thread::sleep(ms(if is_retained || is_ahead { 50 } else { 1 }));
             *stream.acknowledged.lock().unwrap() = next;
         }
@@ -92,7 +93,7 @@ fn wait_for_pubcomp(client: &mut Client, id: u16) -> bool {
     wait_for_ack(client, PUBCOMP, id)
 }
 
-/// Whether this acknowledgement arrives before the connection ends.
+/// Returns whether the acknowledgement arrives within five seconds and before the connection closes.
 fn wait_for_ack(client: &mut Client, kind: u8, id: u16) -> bool {
     let begin = Instant::now();
     while begin.elapsed() < secs(5) {
@@ -105,10 +106,10 @@ fn wait_for_ack(client: &mut Client, kind: u8, id: u16) -> bool {
     false
 }
 
-/// Receives the messages on one of the `ports` with a persistent session that acknowledges by itself.
+/// Receives and records messages on one of the `ports`, with a persistent session and manual acknowledgements.
 fn receive(ports: &[u16], name: &str, streams: &[Stream], stopped: &AtomicBool) {
     let connect = Connect::v5(name).persistent().manual();
-    // QoS 2 messages without PUBREL. The same identifier is the same message until then.
+    // QoS 2 messages that await their PUBREL. Until then, a PUBLISH with the same identifier is a duplicate.
     let mut seen: HashMap<u16, u64> = HashMap::new();
     while !stopped.load(Ordering::Relaxed) {
         let Some(mut client) = open(&connect, ports) else {
@@ -150,17 +151,17 @@ fn receive(ports: &[u16], name: &str, streams: &[Stream], stopped: &AtomicBool) 
 /// What a remote guarantees for its messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Guarantee {
-    /// Every message, in order, at QoS 2 once.
+    /// Every message arrives in order, and exactly once at QoS 2.
     Order,
-    /// Every message, at QoS 2 once.
+    /// Every message arrives in any order, and exactly once at QoS 2.
     Once,
-    /// Every message, possibly repeated.
+    /// Every message arrives at least once.
     All,
-    /// Nothing that is only in its memory. Only messages that both sides have acknowledged count.
+    /// The remote may lose messages that it holds only in memory, even acknowledged ones.
     Nothing,
 }
 
-/// Checks that everything arrived that the proxy has seen acknowledged.
+/// Checks that every acknowledged message that `is_due` selects has arrived.
 pub(crate) fn check_passed(stream: &Stream, is_due: impl Fn(&MessageKey) -> bool) {
     let arrived: HashSet<u64> = stream.arrived.lock().unwrap().iter().copied().collect();
     let acknowledged = *stream.acknowledged.lock().unwrap();
@@ -171,11 +172,12 @@ pub(crate) fn check_passed(stream: &Stream, is_due: impl Fn(&MessageKey) -> bool
     assert!(acknowledged > 0 && lost.is_empty(), "{}: the bridge has lost {lost:?}", stream.topic);
 }
 
-/// `again`: the messages that the remote repeated itself, as the proxy has seen.
-pub(crate) fn check(stream: &Stream, guarantee: Guarantee, again: &HashSet<(String, Vec<u8>)>) {
+/// Checks that a stream meets `guarantee`. `republished` holds the messages that the proxy saw the remote send twice,
+/// which may be duplicated.
+pub(crate) fn check(stream: &Stream, guarantee: Guarantee, republished: &HashSet<(String, Vec<u8>)>) {
     let (acknowledged, arrived) = (*stream.acknowledged.lock().unwrap(), stream.arrived.lock().unwrap());
-    let excused = |number: u64| again.contains(&(stream.topic.clone(), number.to_string().into_bytes()));
-    let repeated = again.iter().filter(|(topic, _)| *topic == stream.topic).count();
+    let excused = |number: u64| republished.contains(&(stream.topic.clone(), number.to_string().into_bytes()));
+    let repeated = republished.iter().filter(|(topic, _)| *topic == stream.topic).count();
     println!(
         "{}: {acknowledged} acknowledged, {} arrived, {repeated} published again by the remote after their release",
         stream.topic,
@@ -206,16 +208,17 @@ pub(crate) fn check(stream: &Stream, guarantee: Guarantee, again: &HashSet<(Stri
     assert!(next >= acknowledged, "{}: {acknowledged} were acknowledged, {next} arrived", stream.topic);
 }
 
-/// The streams to the remote and from it, at QoS 1 and 2, and one of retained values each way.
+/// The streams in both directions: one at QoS 1, one at QoS 2, and one of retained values.
 pub(crate) struct Streams {
     pub(crate) out: [Stream; 2],
     pub(crate) inwards: [Stream; 2],
-    kept: [Stream; 2],
+    retained: [Stream; 2],
 }
 
 impl Streams {
-    /// Runs them between the nodes on these ports, until `meanwhile` is over and all messages have arrived.
-    pub(crate) fn run(here: &[u16], there: &[u16], meanwhile: impl FnOnce()) -> Self {
+    /// Runs the streams between the local and the remote ports, until `meanwhile` returns and all messages have
+    /// arrived.
+    pub(crate) fn run(local_ports: &[u16], remote_ports: &[u16], meanwhile: impl FnOnce()) -> Self {
         let stream = |topic: &str, qos| Stream {
             topic: topic.to_owned(),
             qos,
@@ -225,34 +228,41 @@ impl Streams {
         let all = Self {
             out: [stream("out/1", 1), stream("out/2", 2)],
             inwards: [stream("in/1", 1), stream("in/2", 2)],
-            kept: [stream("out/kept", 1), stream("in/kept", 1)],
+            retained: [stream("out/kept", 1), stream("in/kept", 1)],
         };
         let (running, stopped) = (&AtomicBool::new(true), &AtomicBool::new(false));
         std::thread::scope(|scope| {
             let _end = StopOnDrop { running, stopped };
             let mut publishers = Vec::new();
-            for (from, to, streams, kept) in
-                [(here, there, &all.out, &all.kept[0]), (there, here, &all.inwards, &all.kept[1])]
-            {
-                let mut client = Connect::v5("receives").persistent().try_open(to[0], WAIT_TIMEOUT).expect("let in");
+            for (from, to, streams, retained) in [
+                (local_ports, remote_ports, &all.out, &all.retained[0]),
+                (remote_ports, local_ports, &all.inwards, &all.retained[1]),
+            ] {
+                let mut client = Connect::v5("receives")
+                    .persistent()
+                    .try_open(to[0], WAIT_TIMEOUT)
+                    .expect("the broker accepts the client");
                 streams.iter().for_each(|stream| assert_eq!(client.subscribe(&stream.topic, 2), 2));
                 client.disconnect();
                 scope.spawn(move || receive(to, "receives", streams, stopped));
-                for stream in streams.iter().chain([kept]) {
+                for stream in streams.iter().chain([retained]) {
                     publishers.push(scope.spawn(move || publish(from, stream, running, stopped)));
                 }
             }
             meanwhile();
             running.store(false, Ordering::Relaxed);
-            let is_there = |stream: &Stream| {
+            let has_arrived = |stream: &Stream| {
                 let wanted = *stream.acknowledged.lock().unwrap();
                 let arrived: HashSet<u64> = stream.arrived.lock().unwrap().iter().copied().collect();
                 arrived.contains(&wanted.saturating_sub(1))
             };
-            let is_over =
-                || publishers.iter().all(|of| of.is_finished()) && all.out.iter().chain(&all.inwards).all(is_there);
-            let count = || all.out.iter().chain(&all.inwards).map(|of| of.arrived.lock().unwrap().len()).sum::<usize>();
-            // Until nothing arrives any more: repetitions count too, and in a circle they would never end.
+            let is_over = || {
+                publishers.iter().all(|thread| thread.is_finished())
+                    && all.out.iter().chain(&all.inwards).all(has_arrived)
+            };
+            let count =
+                || all.out.iter().chain(&all.inwards).map(|stream| stream.arrived.lock().unwrap().len()).sum::<usize>();
+            // Wait until nothing arrives any more, because duplicates count too, and a loop would never stop.
             let (begin, mut last, mut last_at) = (Instant::now(), 0, Instant::now());
             while last_at.elapsed() < if is_over() { secs(1) } else { secs(30) } {
                 assert!(begin.elapsed() < secs(600), "messages do not stop arriving");
@@ -268,22 +278,22 @@ impl Streams {
     /// Checks that the last values become the retained ones at the brokers on these ports.
     #[track_caller]
     pub(crate) fn check_values(&self, ports: &[u16]) {
-        Self::check_kept(&self.kept, ports);
+        Self::check_retained(&self.retained, ports);
     }
 
-    /// The same for the values that are sent to the remote.
+    /// Like `check_values`, but only for the values that are sent to the remote.
     #[track_caller]
     pub(crate) fn check_our_values(&self, ports: &[u16]) {
-        Self::check_kept(&self.kept[..1], ports);
+        Self::check_retained(&self.retained[..1], ports);
     }
 
     #[track_caller]
-    fn check_kept(kept: &[Stream], ports: &[u16]) {
-        for (stream, port) in kept.iter().flat_map(|stream| ports.iter().map(move |port| (stream, *port))) {
+    fn check_retained(retained: &[Stream], ports: &[u16]) {
+        for (stream, port) in retained.iter().flat_map(|stream| ports.iter().map(move |port| (stream, *port))) {
             let last = (*stream.acknowledged.lock().unwrap() - 1).to_string();
             let mut seen = None;
             wait_until(&format!("{last} is retained on {} at {port}", stream.topic), 4 * WAIT_TIMEOUT, || {
-                let mut client = Connect::v5("").try_open(port, WAIT_TIMEOUT).expect("let in");
+                let mut client = Connect::v5("").try_open(port, WAIT_TIMEOUT).expect("the broker accepts the client");
                 client.subscribe(&stream.topic, 0);
                 let Read::Packet(Packet::Publish(message)) = client.read_packet(ms(500)) else { return false };
                 let value = message.text().to_owned();

@@ -1,12 +1,12 @@
-//! A bridge of the release `5e8adba` goes on after the upgrade, with its sessions and what waits in them.
+//! A bridge of release `5e8adba` resumes after an upgrade, with its sessions and their queued messages.
 //!
-//! `5e8adba.tar.gz` has the data folders that this release left when it was killed: a site with a bridge, and its hub. Messages
-//! wait on both sides, the first ones in flight. `NIGHTJAR_OLD_BIN=PROGRAM cargo test --test bridge upgrade -- --ignored` writes
-//! it anew.
+//! `5e8adba.tar.gz` holds the data directories of two killed brokers of that release: a site with a bridge, and its
+//! hub. Both have queued messages, some of them in flight. `NIGHTJAR_OLD_BIN=PROGRAM cargo test --test bridge upgrade
+//! -- --ignored` regenerates the archive.
 
 use super::memory::expect_value;
 use super::support::{ABSENCE_TIME, Broker, Connect, Proxy, ms, wait_until};
-use super::{WAIT_TIMEOUT, config, hub, payloads, publish, queued, wait_state};
+use super::{WAIT_TIMEOUT, config, expect_payloads, hub, publish, queued, wait_state};
 use std::process::Command;
 
 const ARCHIVE: &str = "tests/bridge/5e8adba.tar.gz";
@@ -23,7 +23,7 @@ fn run(command: &mut Command) {
 
 #[test]
 #[ignore = "NIGHTJAR_OLD_BIN must name the program of the release"]
-fn write_the_data_folders() {
+fn regenerate_the_archive() {
     let old = std::env::var("NIGHTJAR_OLD_BIN").unwrap();
     let start = |mut broker: Broker| {
         broker.set_program(Some(&old));
@@ -44,7 +44,7 @@ fn write_the_data_folders() {
         ours.retain(topic, "old", 1);
         expect_value([site.port(), remote.port()], topic, Some("old"));
     }
-    // Exchanges of QoS 2 are cut at each of their steps.
+    // Delay the link, so that the cut interrupts QoS 2 flows at each of their steps.
     proxy.delay(ms(100));
     for number in 0..COUNT {
         ours.publish("out/x", number.to_string(), 2);
@@ -57,19 +57,19 @@ fn write_the_data_folders() {
     ours.retain("kept/ours", "new", 1);
     ours.retain("kept/gone", "", 1);
     theirs.retain("kept/theirs", "new", 1);
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (broker, name) in [(&mut site, "site"), (&mut remote, "hub")] {
         broker.kill();
-        run(Command::new("cp").arg("-r").arg(broker.data()).arg(folder.path().join(name)));
+        run(Command::new("cp").arg("-r").arg(broker.data()).arg(directory.path().join(name)));
     }
     run(Command::new("tar")
         .args(["--numeric-owner", "--exclude=admin.*", "-czf", ARCHIVE, "-C"])
-        .arg(folder.path())
+        .arg(directory.path())
         .args(["site", "hub"]));
 }
 
 #[test]
-fn a_bridge_of_the_last_release_goes_on_with_what_has_waited() {
+fn an_upgraded_bridge_delivers_the_backlog_of_the_previous_release() {
     let start = |mut broker: Broker, name: &str| {
         run(Command::new("tar").args(["-xzf", ARCHIVE, "-C"]).arg(broker.scratch()).arg(name));
         std::fs::rename(broker.scratch().join(name), broker.data()).unwrap();
@@ -82,11 +82,14 @@ fn a_bridge_of_the_last_release_goes_on_with_what_has_waited() {
     for (from, to, topic) in [(&site, &remote, "out/x"), (&remote, &site, "in/x")] {
         publish(from.port(), topic, &COUNT.to_string(), 2);
         let mut client = reader().open(to);
-        assert_eq!(payloads(&mut client, COUNT + 1), (0..=COUNT).map(|number| number.to_string()).collect::<Vec<_>>());
+        assert_eq!(
+            expect_payloads(&mut client, COUNT + 1),
+            (0..=COUNT).map(|number| number.to_string()).collect::<Vec<_>>()
+        );
         client.expect_nothing_for(ABSENCE_TIME);
     }
     for (topic, value) in [("same", Some("old")), ("ours", Some("new")), ("theirs", Some("new")), ("gone", None)] {
         expect_value([site.port(), remote.port()], &format!("kept/{topic}"), value);
     }
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&site) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&site) == 0);
 }

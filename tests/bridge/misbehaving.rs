@@ -1,15 +1,16 @@
-//! Remotes that are no good: each costs nothing but its own bridge.
+//! Misbehaving remotes. Each must affect only its own bridge.
 
 use super::support::broker::free_port;
 use super::support::{ABSENCE_TIME, Broker, Proxy, ms, secs, wait_until};
-use super::{WAIT_TIMEOUT, bridged, hub, publish, queued, subscriber};
+use super::{WAIT_TIMEOUT, hub, publish, queued, start_bridged, subscriber};
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// A fake remote: `serve` gets each connection with its number.
+/// Starts a fake remote that calls `serve` with each connection and its index. Returns the port and the connection
+/// counter.
 pub(crate) fn start_fake_remote(serve: impl Fn(TcpStream, usize) + Send + Sync + 'static) -> (u16, Arc<AtomicUsize>) {
     let port = free_port();
     let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
@@ -24,8 +25,8 @@ pub(crate) fn start_fake_remote(serve: impl Fn(TcpStream, usize) + Send + Sync +
     (port, count)
 }
 
-/// The first byte and the body of the next packet; `None` at the end of the connection.
-pub(crate) fn packet(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
+/// Reads a packet, and returns its first byte and its body. Returns `None` when the connection is closed.
+pub(crate) fn read_packet(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
     let mut byte = [0];
     stream.read_exact(&mut byte).ok()?;
     let first = byte[0];
@@ -43,8 +44,8 @@ pub(crate) fn packet(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
     Some((first, body))
 }
 
-/// Answers the PINGREQ and the UNSUBSCRIBE by which a bridge sees whether the remote goes on.
-fn answer_own(stream: &mut TcpStream, first: u8, body: &[u8]) {
+/// Answers the PINGREQ and UNSUBSCRIBE packets that a bridge sends to check that the remote is responsive.
+fn answer_probe(stream: &mut TcpStream, first: u8, body: &[u8]) {
     let _ = match first {
         0xc0 => stream.write_all(&[0xd0, 0]),
         0xa2 => stream.write_all(&[0xb0, 2, body[0], body[1]]),
@@ -55,13 +56,14 @@ fn answer_own(stream: &mut TcpStream, first: u8, body: &[u8]) {
 const CONNACK_5: &[u8] = &[0x20, 3, 0, 0, 0];
 const CONNACK_311: &[u8] = &[0x20, 2, 0, 0];
 
-/// A remote with MQTT 5 that answers each message with DISCONNECT and the next of these reasons. Returns its port.
+/// Starts an MQTT 5 remote that answers a QoS 1 or 2 message with DISCONNECT, cycling through `reasons`. Returns its
+/// port.
 pub(crate) fn start_closing_remote(reasons: &'static [u8]) -> u16 {
     let (port, _) = start_fake_remote(move |mut stream, number| {
-        let _ = packet(&mut stream);
+        let _ = read_packet(&mut stream);
         let _ = stream.write_all(CONNACK_5);
-        while let Some((first, body)) = packet(&mut stream) {
-            answer_own(&mut stream, first, &body);
+        while let Some((first, body)) = read_packet(&mut stream) {
+            answer_probe(&mut stream, first, &body);
             if first >> 4 == 3 && first & 6 != 0 {
                 let _ = stream.write_all(&[0xe0, 1, reasons[number % reasons.len()]]);
                 return;
@@ -71,7 +73,7 @@ pub(crate) fn start_closing_remote(reasons: &'static [u8]) -> u16 {
     port
 }
 
-/// The broker still works.
+/// Asserts that the broker still serves local clients.
 #[track_caller]
 fn expect_working(broker: &Broker) {
     let mut client = broker.v5("unharmed");
@@ -82,21 +84,21 @@ fn expect_working(broker: &Broker) {
 }
 
 #[test]
-fn remotes_with_false_lengths_and_types_cost_no_memory() {
-    let lies: [&'static [u8]; 7] = [
-        // A CONNACK, a PUBACK and an endless message of 256 MB.
+fn malformed_packets_from_a_remote_do_not_exhaust_memory() {
+    let malformed: [&'static [u8]; 7] = [
+        // A CONNACK, a PUBACK and a PUBLISH that each announce 256 MB.
         &[0x20, 0xff, 0xff, 0xff, 0x7f],
         &[0x20, 3, 0, 0, 0, 0x40, 0xff, 0xff, 0xff, 0x7f],
         &[0x20, 3, 0, 0, 0, 0x32, 0xff, 0xff, 0xff, 0x7f, 0, 1, b'a', 0, 1],
-        // An endless length, an unknown packet type, and a packet that only clients send.
+        // An overlong length field, an unknown packet type, and a packet that only clients send.
         &[0x20, 0xff, 0xff, 0xff, 0xff, 0xff],
         &[0x20, 3, 0, 0, 0, 0x00, 0],
         &[0x20, 3, 0, 0, 0, 0xc0, 0],
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
     ];
     let (port, count) = start_fake_remote(move |mut stream, number| {
-        let _ = packet(&mut stream);
-        if stream.write_all(lies[number % lies.len()]).is_err() {
+        let _ = read_packet(&mut stream);
+        if stream.write_all(malformed[number % malformed.len()]).is_err() {
             return;
         }
         let chunk = vec![0; 1 << 20];
@@ -106,9 +108,9 @@ fn remotes_with_false_lengths_and_types_cost_no_memory() {
             }
         }
     });
-    let broker = bridged(&hub(port, r##"["a/# both 1"]"##, "version = \"5\"\nconnect_timeout = \"1s\"\n"));
+    let broker = start_bridged(&hub(port, r##"["a/# both 1"]"##, "version = \"5\"\nconnect_timeout = \"1s\"\n"));
     let before = broker.resident_kib();
-    wait_until("every lie was told twice", secs(60), || count.load(Ordering::Relaxed) > 14);
+    wait_until("every malformed response was sent twice", secs(60), || count.load(Ordering::Relaxed) > 14);
     expect_working(&broker);
     let after = broker.resident_kib();
     assert!(after < before + 48 * 1024, "{before} KiB before, {after} KiB after");
@@ -121,21 +123,21 @@ fn a_remote_that_hangs_is_disconnected() {
         [(true, "did not respond to the packets sent"), (false, "the remote stopped responding")]
     {
         let (port, count) = start_fake_remote(|mut stream, number| {
-            // It never answers, or only with CONNACK.
-            let _ = packet(&mut stream);
+            // The remote sends either nothing or only a CONNACK.
+            let _ = read_packet(&mut stream);
             if number % 2 == 1 {
                 let _ = stream.write_all(CONNACK_5);
             }
             let _ = stream.set_read_timeout(Some(Duration::from_secs(30)));
-            while packet(&mut stream).is_some() {}
+            while read_packet(&mut stream).is_some() {}
         });
         let lines =
             format!("version = \"5\"\nconnect_timeout = \"1s\"\nkeep_alive = \"1s\"\nnotifications = {notifications}");
-        let broker = bridged(&hub(port, r##"["a/# out 1"]"##, &lines));
+        let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, &lines));
         publish(broker.port(), "a/x", "kept", 1);
         broker.wait_log(&["timed out waiting for CONNACK"]);
         broker.wait_log(&[error]);
-        wait_until("it is tried again and again", secs(30), || count.load(Ordering::Relaxed) > 4);
+        wait_until("the bridge keeps reconnecting", secs(30), || count.load(Ordering::Relaxed) > 4);
         expect_working(&broker);
         assert_eq!(queued(&broker), 1);
     }
@@ -143,54 +145,55 @@ fn a_remote_that_hangs_is_disconnected() {
 
 #[test]
 fn a_refusing_remote_is_tried_with_other_versions_and_then_less_often() {
-    // It only accepts 3.1.1 without the bridge flag.
+    // The remote accepts only MQTT 3.1.1 without the bridge flag.
     let (port, _) = start_fake_remote(|mut stream, _| {
-        let Some((_, body)) = packet(&mut stream) else { return };
+        let Some((_, body)) = read_packet(&mut stream) else { return };
         if body[6] != 4 {
             let _ = stream.write_all(&[0x20, 2, 0, 1]);
             return;
         }
         let _ = stream.write_all(CONNACK_311);
-        while packet(&mut stream).is_some() {}
+        while read_packet(&mut stream).is_some() {}
     });
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, ""));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, ""));
     broker.wait_log(&["connected bridge=\"hub\"", "speech=\"MQTT 3.1.1\""]);
 
     let (port, count) = start_fake_remote(|mut stream, _| {
-        let _ = packet(&mut stream);
+        let _ = read_packet(&mut stream);
         let _ = stream.write_all(&[0x20, 3, 0, 0x87, 0]);
     });
     let table = format!(
         "[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = [\"a/# out 1\"]\nretry_base = \"200ms\"\n\
          retry_cap = \"1h\"\n"
     );
-    let broker = bridged(&table);
+    let broker = start_bridged(&table);
     broker.wait_log(&["cannot reach the remote broker", "not authorized (0x87)"]);
-    wait_until("it waits longer", secs(30), || count.load(Ordering::Relaxed) >= 4);
+    wait_until("the backoff has grown", secs(30), || count.load(Ordering::Relaxed) >= 4);
     let seen = count.load(Ordering::Relaxed);
-    // By now the delay is more than 1.5 seconds on average. Without backoff it would connect five times a second.
+    // The backoff delay now averages more than 1.5 seconds. Without backoff, the bridge would connect five times a
+    // second.
     std::thread::sleep(secs(1));
     assert!(count.load(Ordering::Relaxed) <= seen + 2);
     expect_working(&broker);
 }
 
 #[test]
-fn a_remote_that_rejects_a_long_identifier_at_3_1_gets_a_shorter_one() {
+fn a_remote_that_rejects_a_long_identifier_at_3_1_is_reported_with_the_length_limit() {
     let (port, _) = start_fake_remote(|mut stream, _| {
-        let _ = packet(&mut stream);
+        let _ = read_packet(&mut stream);
         let _ = stream.write_all(&[0x20, 2, 0, 2]);
     });
     let id = "x".repeat(24);
     let lines = format!("version = \"3.1\"\nclient_id = \"{id}\"\nbridge_flag = false\n");
-    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, &lines));
+    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, &lines));
     broker.wait_log(&["cannot reach the remote broker", "MQTT 3.1 allows client identifiers of at most 23 bytes"]);
-    // A shorter identifier needs no setting, with or without a clean start.
+    // The default client identifier is short enough, with or without a clean start.
     let lines = "version = \"3.1\"\nclean_start = true\n";
-    expect_working(&bridged(&hub(port, r##"["a/# out 1"]"##, lines)));
+    expect_working(&start_bridged(&hub(port, r##"["a/# out 1"]"##, lines)));
 }
 
 #[test]
-fn a_bridge_offers_the_subprotocol_of_mqtt() {
+fn a_bridge_offers_the_mqtt_websocket_subprotocol() {
     for (version, name) in [("5", "mqtt"), ("3.1.1", "mqtt"), ("3.1", "mqttv3.1")] {
         let (packet_sender, packet_receiver) = std::sync::mpsc::channel();
         let packet_sender = std::sync::Mutex::new(packet_sender);
@@ -201,7 +204,7 @@ fn a_bridge_offers_the_subprotocol_of_mqtt() {
             }
             let _ = packet_sender.lock().unwrap().send(String::from_utf8_lossy(&request).into_owned());
         });
-        let _broker = bridged(&format!(
+        let _broker = start_bridged(&format!(
             "[bridges.hub]\naddress = \"ws://127.0.0.1:{port}\"\ntopics = [\"a/# out 1\"]\nversion = \"{version}\"\n"
         ));
         let request = packet_receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
@@ -213,9 +216,9 @@ fn a_bridge_offers_the_subprotocol_of_mqtt() {
 fn after_a_refusal_during_startup_the_best_version_is_used_again() {
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
-    // The listener in front of the remote accepts connections and closes them.
+    // The proxy accepts connections and closes them immediately.
     proxy.down();
-    let broker = bridged(&hub(proxy.port(), r##"["a/# both 1"]"##, "client_id = \"ours\"\n"));
+    let broker = start_bridged(&hub(proxy.port(), r##"["a/# both 1"]"##, "client_id = \"ours\"\n"));
     broker.v5("retains").retain("a/kept", "kept", 1);
     let mut there = subscriber(remote.port(), "there", &["a/#"]);
     let mut state = subscriber(remote.port(), "state", &["$SYS/broker/connection/ours/state"]);
@@ -226,7 +229,7 @@ fn after_a_refusal_during_startup_the_best_version_is_used_again() {
     super::wait_state(&broker, "1");
     state.expect_payload("1");
     state.expect_nothing();
-    // The remote has a session by then but no data, so it gets the retained messages.
+    // The remote may already have an empty session for the bridge, and must still get the retained messages.
     there.expect_payload("kept");
     there.expect_nothing();
 }
@@ -235,10 +238,10 @@ fn after_a_refusal_during_startup_the_best_version_is_used_again() {
 fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
     let (sender, arrived) = std::sync::mpsc::channel();
     let (port, _) = start_fake_remote(move |mut stream, _| {
-        let _ = packet(&mut stream);
+        let _ = read_packet(&mut stream);
         let _ = stream.write_all(CONNACK_311);
-        while let Some((first, body)) = packet(&mut stream) {
-            answer_own(&mut stream, first, &body);
+        while let Some((first, body)) = read_packet(&mut stream) {
+            answer_probe(&mut stream, first, &body);
             if first >> 4 != 3 || first & 6 == 0 {
                 continue;
             }
@@ -252,8 +255,9 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
         }
     });
     let lines = "version = \"3.1.1\"\ndead_letter = \"dead/\"\n";
-    let broker =
-        bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("retry_cap = \"500ms\"", "retry_cap = \"100ms\""));
+    let broker = start_bridged(
+        &hub(port, r##"["a/# out 1"]"##, lines).replace("retry_cap = \"500ms\"", "retry_cap = \"100ms\""),
+    );
     let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
     let mut client = broker.v5("client");
     let wanted = ["one", "two", "poison", "three", "four"];
@@ -271,7 +275,7 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
     got.dedup();
     assert_eq!(got, ["one", "two", "three", "four"]);
     assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     dead.expect_nothing_for(ABSENCE_TIME);
 }
 
@@ -279,7 +283,7 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
 fn a_remote_that_lost_its_session_gets_all_messages() {
     // The remote loses its data at each kill, so nothing may be treated as a repetition.
     let mut remote = Broker::with(&["store.durability=memory"]);
-    let broker = bridged(&hub(remote.port(), r##"["a/# both 2"]"##, ""));
+    let broker = start_bridged(&hub(remote.port(), r##"["a/# both 2"]"##, ""));
     for round in 0..5 {
         super::wait_state(&broker, "1");
         let mut there = subscriber(remote.port(), "there", &["a/out"]);
@@ -302,21 +306,21 @@ fn a_remote_that_lost_its_session_gets_all_messages() {
 }
 
 #[test]
-fn a_bridge_acknowledges_in_order_also_what_it_drops() {
+fn a_bridge_acknowledges_in_order_including_dropped_messages() {
     for (qos, acknowledgement) in [(1, 0x40), (2, 0x50)] {
         let (acknowledge, acknowledged) = std::sync::mpsc::channel();
         let (port, _) = start_fake_remote(move |mut stream, _| {
-            let _ = packet(&mut stream);
+            let _ = read_packet(&mut stream);
             // No rule matches the second topic.
             let publish = |topic: u8, id: u8| [0x30 | qos << 1, 5, 0, 1, topic, 0, id];
             let _ = stream.write_all(&[CONNACK_311, &publish(b'a', 1), &publish(b'b', 2), &publish(b'a', 3)].concat());
-            while let Some((first, body)) = packet(&mut stream) {
+            while let Some((first, body)) = read_packet(&mut stream) {
                 if first == acknowledgement {
                     let _ = acknowledge.send(body[1]);
                 }
             }
         });
-        let _broker = bridged(&hub(port, r#"["a in 2"]"#, "version = \"3.1.1\""));
+        let _broker = start_bridged(&hub(port, r#"["a in 2"]"#, "version = \"3.1.1\""));
         assert_eq!([1, 2, 3].map(|_| acknowledged.recv_timeout(WAIT_TIMEOUT).unwrap()), [1, 2, 3], "QoS {qos}");
     }
 }
