@@ -1,7 +1,7 @@
-//! What must be true of a history of publishers and subscribers, however often the broker was killed meanwhile.
+//! Checks the delivery guarantees on a history of publishers and subscribers, regardless of broker kills.
 //!
-//! Pure: it is fed with what the clients saw and counts what contradicts the promise. Its tests feed it histories with
-//! one fault each, and it must find that one.
+//! The checker does no I/O. It takes the clients' observations and counts the violations. Each of its unit tests
+//! injects one fault into a correct history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ pub(crate) struct Delivery {
 #[derive(Clone, Debug)]
 pub(crate) struct Reader {
     pub(crate) qos: u8,
-    /// It is a group: its members share the messages, each in an order of its own.
+    /// Whether this is a shared subscription group, whose deliveries have no overall order.
     pub(crate) is_group: bool,
     pub(crate) delivered: Vec<Delivery>,
 }
@@ -36,7 +36,7 @@ pub(crate) struct Reader {
 #[derive(Clone, Debug)]
 pub(crate) struct RetainedRead {
     pub(crate) publisher: String,
-    /// The sequence number in it, if there was a message.
+    /// The sequence number in the retained message, if there was one.
     pub(crate) value: Option<u64>,
     /// The highest acknowledged number before the subscription.
     pub(crate) acked_before: u64,
@@ -44,7 +44,7 @@ pub(crate) struct RetainedRead {
     pub(crate) attempted_after: u64,
 }
 
-/// Everything that was observed.
+/// All observations of a test run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     pub(crate) streams: BTreeMap<String, Stream>,
@@ -158,13 +158,13 @@ mod tests {
             history.streams.insert(name.into(), stream);
         }
         for qos in [1, 2] {
-            let of = |publisher: &str, own: u8, seqs: &[u64]| {
-                let deliver = |&seq| Delivery { publisher: publisher.into(), seq, qos: qos.min(own) };
+            let deliveries = |publisher: &str, publish_qos: u8, seqs: &[u64]| {
+                let deliver = |&seq| Delivery { publisher: publisher.into(), seq, qos: qos.min(publish_qos) };
                 seqs.iter().map(deliver).collect::<Vec<_>>()
             };
             // At QoS 1 messages may be repeated after a resume.
-            let mut delivered = of("one", 1, &[1, 2, 3, 4, 2, 3, 4, 5, 6, 7, 8, 9]);
-            delivered.extend(of("two", 2, &[1, 2, 3, 4, 5, 6, 7, 8]));
+            let mut delivered = deliveries("one", 1, &[1, 2, 3, 4, 2, 3, 4, 5, 6, 7, 8, 9]);
+            delivered.extend(deliveries("two", 2, &[1, 2, 3, 4, 5, 6, 7, 8]));
             history.readers.insert(format!("reader{qos}"), Reader { qos, is_group: false, delivered });
         }
         let read = |value, acked_before, attempted_after| RetainedRead {

@@ -1,8 +1,8 @@
-//! SIGKILL at random moments, under load, during start-up and during recovery; then everything that was acknowledged
-//! is counted.
+//! Sends SIGKILL at random moments (under load, during startup and during recovery), and then checks that nothing
+//! acknowledged was lost.
 //!
-//! `cargo test --test crash` runs a short one. `NIGHTJAR_CRASH_ROUNDS=200 cargo test --release --test crash -- --nocapture`
-//! is the long one; `NIGHTJAR_CRASH_SEED=n` repeats a run's random choices.
+//! `cargo test --test crash` is a short run. `NIGHTJAR_CRASH_ROUNDS=200 cargo test --release --test crash --
+//! --nocapture` is a long run_. `NIGHTJAR_CRASH_SEED=n` repeats a run's random choices.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod checker;
@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 use support::persist::{Progress, Publisher, Subscriber};
 use support::{Broker, Connect, Packet, Random, Read, ms, secs};
 
-const ROUNDS: &str = "NIGHTJAR_CRASH_ROUNDS";
-const SEED: &str = "NIGHTJAR_CRASH_SEED";
+const ROUNDS_VARIABLE: &str = "NIGHTJAR_CRASH_ROUNDS";
+const SEED_VARIABLE: &str = "NIGHTJAR_CRASH_SEED";
 
 /// A short run ends after this time, even if rounds are left.
-const SHORT_LIMIT: Duration = secs(40);
+const SHORT_RUN_LIMIT: Duration = secs(40);
 
 fn from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|v| v.parse().unwrap_or_else(|_| panic!("{name} is a number")))
@@ -36,26 +36,26 @@ const BUSY_STORE: &[&str] = &[
 
 #[test]
 fn nothing_acknowledged_is_lost_by_sigkill_with_a_busy_store() {
-    run(BUSY_STORE, 1);
+    run_kills(BUSY_STORE, 1);
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_by_sigkill_with_the_default_store() {
-    run(&[], 2);
+    run_kills(&[], 2);
 }
 
-fn run(settings: &[&str], share: u64) {
-    let seed = from_env(SEED).unwrap_or_else(crate::support::seed);
-    let rounds = from_env(ROUNDS);
+fn run_kills(settings: &[&str], seed_salt: u64) {
+    let seed = from_env(SEED_VARIABLE).unwrap_or_else(crate::support::seed);
+    let rounds = from_env(ROUNDS_VARIABLE);
     println!("seed {seed}, {} rounds, settings {settings:?}", rounds.unwrap_or(10));
-    let mut random = Random(seed ^ share);
+    let mut random = Random(seed ^ seed_salt);
     let mut broker = Broker::with(settings);
     let load = Load::start(broker.port(), &mut random);
     let mut history = History::default();
-    let (mut kills, mut early) = (0u64, 0u64);
+    let (mut kills, mut startup_kills) = (0u64, 0u64);
     let start = Instant::now();
     for round in 0..rounds.unwrap_or(10) {
-        if rounds.is_none() && start.elapsed() > SHORT_LIMIT {
+        if rounds.is_none() && start.elapsed() > SHORT_RUN_LIMIT {
             println!("time is up after {round} rounds");
             break;
         }
@@ -67,16 +67,16 @@ fn run(settings: &[&str], share: u64) {
             broker.launch();
             std::thread::sleep(ms(random.below(150)));
             broker.kill();
-            early += 1;
+            startup_kills += 1;
         }
         broker.start_again();
         load.read_retained(&broker, &mut history);
     }
     load.finish(&broker, &mut history);
-    report(&history, kills, early, seed);
+    report(&history, kills, startup_kills, seed);
 }
 
-/// Clients, each with a thread until the end.
+/// The publishers and subscribers of a run, each on its own thread.
 struct Load {
     stop: Arc<AtomicBool>,
     publishers: Vec<JoinHandle<Publisher>>,
@@ -96,8 +96,9 @@ impl Load {
                 while !stop.load(Ordering::SeqCst) {
                     let until = Instant::now() + ms(50 + random.below(1500));
                     subscriber.run(port, &|_| Instant::now() > until || stop.load(Ordering::SeqCst));
-                    let away = if subscriber.name.contains("away") { random.below(2000) } else { random.below(10) };
-                    std::thread::sleep(ms(away));
+                    let offline_ms =
+                        if subscriber.name.contains("away") { random.below(2000) } else { random.below(10) };
+                    std::thread::sleep(ms(offline_ms));
                 }
                 subscriber
             });
@@ -122,8 +123,8 @@ impl Load {
 
     /// Reads the retained messages with a new subscriber, just after a restart.
     fn read_retained(&self, broker: &Broker, history: &mut History) {
-        for (name, marks) in &self.retained {
-            let acked_before = marks.acked.load(Ordering::SeqCst);
+        for (name, progress) in &self.retained {
+            let acked_before = progress.acked.load(Ordering::SeqCst);
             let Some(mut client) = Connect::v311("retained-reader").try_open(broker.port(), secs(10)) else {
                 panic!("the broker is up and does not answer");
             };
@@ -140,7 +141,7 @@ impl Load {
                     Read::Packet(_) | Read::Timeout | Read::Closed => break None,
                 }
             };
-            let attempted_after = marks.attempted.load(Ordering::SeqCst);
+            let attempted_after = progress.attempted.load(Ordering::SeqCst);
             history.retained.push(RetainedRead { publisher: name.clone(), value, acked_before, attempted_after });
             client.fin();
         }
@@ -158,8 +159,8 @@ impl Load {
             let stream = Stream { qos: p.qos(), attempted: p.attempted, acked: p.acked.clone() };
             history.streams.insert(p.name().into(), stream);
         }
-        for (name, marks) in self.retained {
-            let last = marks.attempted.load(Ordering::SeqCst);
+        for (name, progress) in self.retained {
+            let last = progress.attempted.load(Ordering::SeqCst);
             let mut client = Connect::v5("retained-reader").open(broker);
             client.subscribe(&format!("c/{name}"), 1);
             let value = client.expect_publish().text().rsplit(':').next().unwrap().parse().ok();
@@ -191,59 +192,61 @@ fn explain_duplicates(s: &Subscriber) {
 }
 
 fn publishers() -> Vec<(String, Publisher)> {
-    let of = |name: &str, connect: Connect, qos: u8, change: &dyn Fn(&mut Publisher)| {
+    let build = |name: &str, connect: Connect, qos: u8, customize: &dyn Fn(&mut Publisher)| {
         let mut p = Publisher::new(connect.persistent(), name, &format!("c/{name}"), qos);
         p.window = 10;
         p.pause = ms(15);
-        change(&mut p);
+        customize(&mut p);
         (name.to_owned(), p)
     };
     vec![
-        of("one", Connect::v311("one"), 1, &|_| {}),
-        of("two", Connect::v5("two"), 2, &|_| {}),
-        of("one-taken", Connect::v5("one-taken"), 1, &|p| p.takeover = true),
-        of("two-taken", Connect::v311("two-taken"), 2, &|p| p.takeover = true),
-        of("one-kept", Connect::v5("one-kept"), 1, &|p| p.retain = true),
-        of("two-kept", Connect::v31("two-kept"), 2, &|p| p.retain = true),
+        build("one", Connect::v311("one"), 1, &|_| {}),
+        build("two", Connect::v5("two"), 2, &|_| {}),
+        build("one-taken", Connect::v5("one-taken"), 1, &|p| p.takeover = true),
+        build("two-taken", Connect::v311("two-taken"), 2, &|p| p.takeover = true),
+        build("one-kept", Connect::v5("one-kept"), 1, &|p| p.retain = true),
+        build("two-kept", Connect::v31("two-kept"), 2, &|p| p.retain = true),
     ]
 }
 
 fn subscribers() -> Vec<Subscriber> {
-    let of = |name: &str, connect: Connect, qos: u8, change: &dyn Fn(&mut Subscriber)| {
+    let build = |name: &str, connect: Connect, qos: u8, customize: &dyn Fn(&mut Subscriber)| {
         let mut s = Subscriber::new(connect.persistent(), name, &["c/#"], qos);
-        change(&mut s);
+        customize(&mut s);
         s
     };
     vec![
-        of("steady-1", Connect::v311("steady-1"), 1, &|_| {}),
-        of("steady-2", Connect::v5("steady-2"), 2, &|_| {}),
-        of("away-1", Connect::v5("away-1"), 1, &|_| {}),
-        of("away-2", Connect::v31("away-2"), 2, &|_| {}),
-        of("slow-2", Connect::v5("slow-2").receive_maximum(5), 2, &|s| s.pace = ms(1)),
-        of("taken-2", Connect::v311("taken-2"), 2, &|s| s.takeover = true),
-        // Groups: what one does not get, another does.
-        member("crew-1/steady", 1, &|_| {}),
-        member("crew-1/away", 1, &|_| {}),
-        member("crew-2/steady", 2, &|_| {}),
-        member("crew-2/slow", 2, &|s| s.pace = ms(1)),
-        member("crew-2/away", 2, &|_| {}),
+        build("steady-1", Connect::v311("steady-1"), 1, &|_| {}),
+        build("steady-2", Connect::v5("steady-2"), 2, &|_| {}),
+        build("away-1", Connect::v5("away-1"), 1, &|_| {}),
+        build("away-2", Connect::v31("away-2"), 2, &|_| {}),
+        build("slow-2", Connect::v5("slow-2").receive_maximum(5), 2, &|s| s.pace = ms(1)),
+        build("taken-2", Connect::v311("taken-2"), 2, &|s| s.takeover = true),
+        // Shared subscription groups: each message must reach at least one member.
+        group_member("crew-1/steady", 1, &|_| {}),
+        group_member("crew-1/away", 1, &|_| {}),
+        group_member("crew-2/steady", 2, &|_| {}),
+        group_member("crew-2/slow", 2, &|s| s.pace = ms(1)),
+        group_member("crew-2/away", 2, &|_| {}),
     ]
 }
 
-/// A member of the group that its name begins with.
-fn member(name: &str, qos: u8, change: &dyn Fn(&mut Subscriber)) -> Subscriber {
+/// Creates a group member. `name` has the form `GROUP/MEMBER`.
+fn group_member(name: &str, qos: u8, customize: &dyn Fn(&mut Subscriber)) -> Subscriber {
     let group = name.split('/').next().unwrap();
     let mut member = Subscriber::new(Connect::v5(name).persistent(), name, &[&format!("$share/{group}/c/#")], qos);
-    change(&mut member);
+    customize(&mut member);
     member
 }
 
-fn report(history: &History, kills: u64, early: u64, seed: u64) {
+fn report(history: &History, kills: u64, startup_kills: u64, seed: u64) {
     let acked: usize = history.streams.values().map(|s| s.acked.len()).sum();
     let delivered: usize = history.readers.values().map(|r| r.delivered.len()).sum();
     let connects: u64 = history.sessions.values().map(|s| s.0).sum();
     let verdict = checker::check(history, &mut |line| println!("  {line}"));
-    println!("kills {kills}, of starts {early}; acknowledged {acked}, delivered {delivered}, connects {connects}");
+    println!(
+        "kills {kills}, of starts {startup_kills}; acknowledged {acked}, delivered {delivered}, connects {connects}"
+    );
     println!("retained reads {}; {verdict:?}", history.retained.len());
     assert_eq!(verdict, Verdict::default(), "seed {seed}");
     assert!(acked > 100 && delivered > 100, "too little load to say anything");

@@ -42,7 +42,7 @@ fn a_delivered_backlog_returns_its_space_while_other_clients_publish() {
 }
 
 #[test]
-fn a_compaction_without_enough_space_says_so_and_succeeds_later() {
+fn a_compaction_without_enough_space_is_refused_and_succeeds_later() {
     let mut broker = Broker::prepare(&[]);
     let disk = Disk::tmpfs(&broker.data(), 256).unwrap_or_else(|reason| missing(&reason));
     broker.start_again();
@@ -94,15 +94,15 @@ fn a_backup_that_spans_a_compaction_is_complete() {
 
 #[test]
 fn a_compaction_interrupted_by_a_kill_loses_nothing() {
-    interrupt("compaction, kill", false);
+    run_interrupted_compactions("compaction, kill", false);
 }
 
 #[test]
 fn a_compaction_interrupted_by_power_loss_loses_nothing() {
-    interrupt("compaction, power loss", true);
+    run_interrupted_compactions("compaction, power loss", true);
 }
 
-/// How far a compaction is, as its directories show.
+/// The phase of a compaction, as its directories show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Copying,
@@ -130,14 +130,15 @@ fn wait_for_phase(broker: &Broker, mut is_reached: impl FnMut(Phase) -> bool) {
 }
 
 /// The phases to interrupt, each with the longest delay after its start in milliseconds.
-const TARGETS: [(Phase, u64); 4] =
+const INTERRUPTION_POINTS: [(Phase, u64); 4] =
     [(Phase::Copying, 400), (Phase::BetweenRenames, 1), (Phase::Replacing, 60), (Phase::Idle, 100)];
 
-fn interrupt(test: &str, cuts_power: bool) {
+fn run_interrupted_compactions(test: &str, cuts_power: bool) {
     // The queue of the load's slow subscriber keeps growing, so a long run uses several data directories.
     const ROUNDS_PER_DIRECTORY: usize = 10;
-    let rounds = from_env("NIGHTJAR_CRASH_COMPACTIONS").map_or(TARGETS.len(), |rounds| rounds as usize);
-    let (targets, mut random): (Vec<_>, _) = (TARGETS.into_iter().cycle().take(rounds).collect(), random(test));
+    let rounds = from_env("NIGHTJAR_CRASH_COMPACTIONS").map_or(INTERRUPTION_POINTS.len(), |rounds| rounds as usize);
+    let (targets, mut random): (Vec<_>, _) =
+        (INTERRUPTION_POINTS.into_iter().cycle().take(rounds).collect(), random(test));
     for targets in targets.chunks(ROUNDS_PER_DIRECTORY) {
         interrupt_at(targets, test, cuts_power, &mut random);
     }
@@ -151,18 +152,18 @@ fn interrupt_at(targets: &[(Phase, u64)], test: &str, cuts_power: bool, random: 
         Disk::ext4(&broker.data(), image, 1024, "data=writeback").unwrap_or_else(|reason| missing(&reason))
     });
     broker.start_again();
-    // These messages soon leave the journal, so they survive only if every copy has them.
+    // These messages soon leave the journal, so they survive only if every compaction copies them.
     let reader = absent_subscriber(&broker, "reader", "backlog");
     store_backlog(&broker, BACKLOG);
     let (mut load, mut hits) = (Load::start(broker.port(), random), BTreeMap::new());
-    for &(target, most_delay_ms) in targets {
+    for &(target, max_delay_ms) in targets {
         let mut ctl = broker.ctl_command(&["store", "compact"]);
         let mut ctl = ctl.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         // On a busy machine the whole compaction may pass between two polls.
         wait_for_phase(&broker, |phase| phase != Phase::Idle || ctl.try_wait().unwrap().is_some());
         wait_for_phase(&broker, |phase| phase >= target);
-        std::thread::sleep(ms(random.below(most_delay_ms)));
-        // Cutting the power takes longer than a phase.
+        std::thread::sleep(ms(random.below(max_delay_ms)));
+        // Stop the process first, because cutting the power takes longer than a phase.
         kill_process(Pid::from_raw(broker.pid() as i32).unwrap(), Signal::STOP).unwrap();
         disk.iter().for_each(Disk::cut);
         broker.kill();

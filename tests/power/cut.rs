@@ -1,5 +1,5 @@
-//! Power cuts: everything that was not synced is lost. The store must open without help, and no acknowledged message
-//! may be lost.
+//! Power cuts, which lose all unsynced data. The store must open without manual repair, and no acknowledged message may
+//! be lost.
 //!
 //! SIGKILL does not test this, because the page cache survives it.
 
@@ -40,18 +40,18 @@ const SMALL_SEGMENTS: &[&str] = &[
 ];
 
 #[test]
-fn power_cut_during_constant_checkpoints() {
-    run("power cut, restless", CONSTANT_CHECKPOINTS, "data=ordered");
+fn power_cut_during_constant_checkpoints_loses_nothing() {
+    run_power_cuts("power cut, restless", CONSTANT_CHECKPOINTS, "data=ordered");
 }
 
 #[test]
-fn power_cut_during_large_checkpoints() {
-    run("power cut, roomy", LARGE_CHECKPOINTS, "data=ordered");
+fn power_cut_during_large_checkpoints_loses_nothing() {
+    run_power_cuts("power cut, roomy", LARGE_CHECKPOINTS, "data=ordered");
 }
 
 #[test]
-fn power_cut_while_segments_are_recycled() {
-    run("power cut, recycling", SMALL_SEGMENTS, "data=writeback");
+fn power_cut_while_segments_are_recycled_loses_nothing() {
+    run_power_cuts("power cut, recycling", SMALL_SEGMENTS, "data=writeback");
 }
 
 /// Checks the test itself: a broker that acknowledges before it syncs must lose messages.
@@ -70,7 +70,7 @@ fn power_cut_test_detects_missing_syncs() {
         Err(reason) => missing(&reason),
     };
     broker.start_again();
-    let loses_some = |round: u32| {
+    let loses_messages = |round: u32| {
         let mut p = broker.v311("p");
         for n in 0..200 {
             assert_eq!(p.retain(&format!("r/{round}/{n}"), "kept", 1), 0);
@@ -88,32 +88,32 @@ fn power_cut_test_detects_missing_syncs() {
         println!("{test}: acknowledged 200, of them kept {kept}");
         kept < 200
     };
-    // The system writes by itself when other programs sync or write much, and may do so just before a cut.
-    assert!((0..10).any(loses_some), "{test}: the power was not cut, so the other tests prove nothing");
+    // Try several times, because other programs can make the kernel flush the page cache just before a cut.
+    assert!((0..10).any(loses_messages), "{test}: the power was not cut, so the other tests prove nothing");
 }
 
-/// The configured number of power cuts is divided among the three runs.
-fn run(test: &str, settings: &[&str], options: &str) {
+/// Cuts the power repeatedly under load. The configured number of cuts is divided among the three tests.
+fn run_power_cuts(test: &str, settings: &[&str], options: &str) {
     let mut random = random(test);
     let mut broker = Broker::prepare(settings);
     let disk = match Disk::ext4(&broker.data(), broker.scratch().join("image"), 256, options) {
         Ok(disk) => disk,
         Err(reason) => missing(&reason),
     };
-    let asked = from_env("NIGHTJAR_CRASH_POWER_CUTS");
-    let rounds = asked.map_or(2, |cuts| cuts.div_ceil(3));
+    let configured_cuts = from_env("NIGHTJAR_CRASH_POWER_CUTS");
+    let rounds = configured_cuts.map_or(2, |cuts| cuts.div_ceil(3));
     let cut = |broker: &mut Broker| {
         disk.cut();
         broker.kill();
         disk.power_on();
     };
-    // The power is also cut during the very first start of a folder, until one start completes.
-    let mut early = 0;
+    // Also cut the power while the broker initializes a new data directory.
+    let mut startup_cuts = 0;
     for _ in 0..2 {
         broker.launch();
         std::thread::sleep(ms(random.below(60)));
         cut(&mut broker);
-        early += 1;
+        startup_cuts += 1;
     }
     broker.start_again();
     let mut load = Load::start(broker.port(), &mut random);
@@ -127,20 +127,20 @@ fn run(test: &str, settings: &[&str], options: &str) {
             broker.launch();
             std::thread::sleep(ms(random.below(200)));
             cut(&mut broker);
-            early += 1;
+            startup_cuts += 1;
         }
         let start = Instant::now();
         broker.start_again();
         slowest = slowest.max(start.elapsed());
         load.read_retained();
     }
-    let wrote = load.acknowledged();
+    let acknowledged = load.acknowledged();
     load.finish(test);
-    // sled never syncs these files.
+    // The store must not create blob files, because sled never syncs them.
     let blobs = std::fs::read_dir(broker.data().join("sled/blobs")).map_or(0, Iterator::count);
     assert_eq!(blobs, 0, "{test}: pages that are too large for sled's own file");
     println!(
-        "{test}: cuts {cuts} under load and {early} of starts, {wrote} numbers acknowledged until the last, slowest start {slowest:?}"
+        "{test}: cuts {cuts} under load and {startup_cuts} of starts, {acknowledged} numbers acknowledged until the last, slowest start {slowest:?}"
     );
     assert!(slowest < secs(30), "{test}: a start took {slowest:?}");
 }

@@ -1,5 +1,5 @@
-//! Damaged files of a store that has lived for a while: its journal was trimmed, its tables hold thousands of rows. Each
-//! file in turn is spoiled in each way, and the broker must either have everything or say what is damaged.
+//! Damaged files in a used store, with a trimmed journal and thousands of rows. Each kind of damage is applied to each
+//! file in turn. The broker must either keep all data or report the damage.
 
 use crate::support::{Broker, Connect, Read, copy_folder, files_of, secs, wait_until};
 use std::collections::BTreeSet;
@@ -11,73 +11,73 @@ use std::process::Command;
 const SETTINGS: &[&str] =
     &["store.segment_size=128KiB", "store.checkpoint_interval=30ms", "store.shards=4", "store.reserve=64KiB"];
 
-const QUEUED: usize = 1500;
-const RETAINED: usize = 300;
+const QUEUED_MESSAGES: usize = 1500;
+const RETAINED_MESSAGES: usize = 300;
 
 #[derive(Clone, Copy, Debug)]
 enum Damage {
-    /// All bytes are zero, the length stays.
+    /// Zeroes the whole file, and keeps its length.
     Zeros,
-    Half,
+    TruncatedToHalf,
     Empty,
-    /// Only the middle 4 KiB are zero, like a lost write.
+    /// Zeroes 4 KiB in the middle of the file, like a lost write.
     Hole,
 }
 
 #[test]
 fn damaged_file_is_reported_or_repaired_after_a_clean_stop() {
-    each_file("damage after a stop", Broker::terminate);
+    damage_each_file("damage after a stop", Broker::terminate);
 }
 
 #[test]
 fn damaged_file_is_reported_or_repaired_after_sigkill() {
-    each_file("damage after SIGKILL", Broker::kill);
+    damage_each_file("damage after SIGKILL", Broker::kill);
 }
 
-fn each_file(test: &str, end: fn(&mut Broker)) {
+fn damage_each_file(test: &str, end: fn(&mut Broker)) {
     let mut broker = Broker::with(SETTINGS);
     fill(&broker);
     end(&mut broker);
-    let whole = broker.scratch().join("whole");
-    copy_folder(&broker.data(), &whole);
+    let intact = broker.scratch().join("whole");
+    copy_folder(&broker.data(), &intact);
     let (mut refused, mut complete) = (0, 0);
     let mut silent = Vec::new();
-    for file in files_of(&whole) {
-        for damage in [Damage::Zeros, Damage::Half, Damage::Empty, Damage::Hole] {
+    for file in files_of(&intact) {
+        for damage in [Damage::Zeros, Damage::TruncatedToHalf, Damage::Empty, Damage::Hole] {
             fs::remove_dir_all(broker.data()).unwrap();
-            copy_folder(&whole, &broker.data());
+            copy_folder(&intact, &broker.data());
             if !damage_file(&broker.data().join(&file), damage) {
                 continue;
             }
-            let what = format!("{damage:?} {}", file.display());
-            if start(&mut broker) {
+            let case = format!("{damage:?} {}", file.display());
+            if try_start(&mut broker) {
                 complete += 1;
                 if let Err(lost) = check_content(&broker) {
-                    silent.push(format!("{what}: {lost}"));
+                    silent.push(format!("{case}: {lost}"));
                 }
                 broker.kill();
             } else {
                 refused += 1;
-                recover_from_damage(&mut broker, &file, &what);
+                recover_from_damage(&mut broker, &file, &case);
             }
         }
     }
     println!("{test}: {refused} refused, {complete} started, silently lost: {silent:#?}");
     assert!(silent.is_empty(), "{test}");
-    assert!(refused > 4, "{test}: the damage was none");
+    assert!(refused > 4, "{test}: too few kinds of damage were detected");
 }
 
-/// Fills queues and retained messages, and removes enough for the journal to be trimmed.
+/// Stores queued and retained messages, and keeps writing until the journal is trimmed.
 fn fill(broker: &Broker) {
     let mut s = Connect::v311("kept").persistent().open(broker);
     s.subscribe("q", 1);
     s.disconnect();
     let mut p = broker.v311("p");
-    for n in 0..RETAINED {
+    for n in 0..RETAINED_MESSAGES {
         p.retain(&format!("r/{n}"), format!("{n}.{}", "r".repeat(n % 50 * 20)), 1);
     }
-    for n in 0..QUEUED {
-        // Two of them are split over several rows.
+    for n in 0..QUEUED_MESSAGES {
+        // A few messages are large enough to span several rows.
         let width = if n % 700 == 7 { 50_000 } else { n % 30 * 10 };
         p.publish("q", format!("{n}.{}", "q".repeat(width)), 1);
     }
@@ -97,34 +97,40 @@ fn check_content(broker: &Broker) -> Result<(), String> {
         return Err("session present = 0".into());
     }
     let mut next = 0;
-    while next < QUEUED {
+    while next < QUEUED_MESSAGES {
         match s.read_packet(secs(5)) {
-            Read::Packet(crate::support::Packet::Publish(m)) if number(&m.text()) == next => next += 1,
-            other => return Err(format!("message {next} of the queue is not there: {}", brief(&other))),
+            Read::Packet(crate::support::Packet::Publish(m)) if sequence_number(&m.text()) == next => next += 1,
+            other => return Err(format!("message {next} of the queue is not there: {}", abbreviate(&other))),
         }
     }
     let mut r = broker.v311("r");
     r.subscribe("r/#", 0);
     let mut seen = BTreeSet::new();
-    while seen.len() < RETAINED {
+    while seen.len() < RETAINED_MESSAGES {
         match r.read_packet(secs(5)) {
-            Read::Packet(crate::support::Packet::Publish(m)) => seen.insert(number(&m.text())),
-            other => return Err(format!("{} retained of {RETAINED} are there, then {}", seen.len(), brief(&other))),
+            Read::Packet(crate::support::Packet::Publish(m)) => seen.insert(sequence_number(&m.text())),
+            other => {
+                return Err(format!(
+                    "{} retained of {RETAINED_MESSAGES} are there, then {}",
+                    seen.len(),
+                    abbreviate(&other)
+                ));
+            }
         };
     }
     Ok(())
 }
 
-fn number(text: &str) -> usize {
+fn sequence_number(text: &str) -> usize {
     text.split('.').next().unwrap().parse().unwrap_or(usize::MAX)
 }
 
-fn brief(read: &Read) -> String {
+fn abbreviate(read: &Read) -> String {
     format!("{read:?}").chars().take(120).collect()
 }
 
-/// Starts the broker. Returns whether it serves; otherwise it has ended.
-fn start(broker: &mut Broker) -> bool {
+/// Starts the broker. Returns true if it serves clients, and false if it exits.
+fn try_start(broker: &mut Broker) -> bool {
     broker.launch();
     let mut serves = false;
     wait_until("the broker serves or ends", secs(60), || {
@@ -134,36 +140,36 @@ fn start(broker: &mut Broker) -> bool {
     serves
 }
 
-/// The broker must end with exit code 3 and name the file and both commands. They must work, and then the broker
-/// starts.
-fn recover_from_damage(broker: &mut Broker, file: &Path, what: &str) {
-    assert_eq!(broker.wait_exit(secs(1)).code(), Some(3), "{what}: exit code");
+/// Checks that the broker exits with code 3 and names the file and both recovery commands, and that these commands
+/// work.
+fn recover_from_damage(broker: &mut Broker, file: &Path, case: &str) {
+    assert_eq!(broker.wait_exit(secs(1)).code(), Some(3), "{case}: exit code");
     let log = broker.log();
     let line = log.lines().rev().find(|line| line.contains("damaged")).unwrap_or_default();
     let first = file.components().next().unwrap().as_os_str().to_string_lossy();
     for part in [&*first, "nightjar store export", "nightjar store set-aside"] {
-        assert!(line.contains(part), "{what}: the line must have {part:?}: {line}");
+        assert!(line.contains(part), "{case}: the line must have {part:?}: {line}");
     }
     let run = |verb: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
         let output = command.args(["store", verb, "--data"]).arg(broker.data()).output().unwrap();
-        assert_eq!(output.status.code(), Some(0), "{what}: {verb}: {output:?}");
+        assert_eq!(output.status.code(), Some(0), "{case}: {verb}: {output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let exported = run("export");
     let last = exported.lines().last().unwrap_or_default();
-    assert!(last.starts_with(r#"{"type":"end""#), "{what}: the export is not whole");
-    // Tables in a file full of zeros look like empty ones. Only the journal shows the damage.
+    assert!(last.starts_with(r#"{"type":"end""#), "{case}: the export is incomplete");
+    // A zeroed database file looks like empty tables, so the export can report only damage to the journal.
     assert!(
         !first.starts_with("journal") || exported.contains(r#""type":"damage""#),
-        "{what}: the export says what is damaged"
+        "{case}: the export says what is damaged"
     );
-    assert!(exported.lines().count() > 3, "{what}: nothing was exported");
+    assert!(exported.lines().count() > 3, "{case}: nothing was exported");
     let command_output = run("set-aside");
     let aside = PathBuf::from(command_output.trim().rsplit(" is now ").next().unwrap());
     assert!(
         aside.join(file).exists() && !broker.data().exists(),
-        "{what}: the damaged copy must be kept: {command_output}"
+        "{case}: the damaged copy must be kept: {command_output}"
     );
     fs::create_dir_all(broker.data()).unwrap();
     fs::remove_dir_all(aside).unwrap();
@@ -176,7 +182,7 @@ fn damage_file(path: &Path, damage: Damage) -> bool {
     let length = before.len() as u64;
     match damage {
         Damage::Zeros => file.write_all_at(&vec![0; before.len()], 0).unwrap(),
-        Damage::Half => file.set_len(length / 2).unwrap(),
+        Damage::TruncatedToHalf => file.set_len(length / 2).unwrap(),
         Damage::Empty => file.set_len(0).unwrap(),
         Damage::Hole => {
             let hole = before.len().min(4096);
@@ -186,7 +192,7 @@ fn damage_file(path: &Path, damage: Damage) -> bool {
     fs::read(path).unwrap() != before
 }
 
-/// A journal that ends within a record is cut off there automatically. Nothing before it is lost.
+/// The broker truncates an incomplete record at the end of the journal, and loses nothing before it.
 #[test]
 fn damaged_torn_tail_is_repaired_automatically() {
     let mut broker = Broker::with(&["store.checkpoint_interval=1h", "store.shards=1"]);

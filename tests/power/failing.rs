@@ -1,7 +1,8 @@
-//! A disk that cannot read and write some blocks for a while, as with a loose cable or a volume of the network, and then a power cut.
+//! A disk that temporarily fails to read and write some blocks, as with a loose cable or a network volume, followed by
+//! a power cut.
 //!
-//! Linux shows what it could not write to all who read, as if it had been written. Only the power cut takes it away: whoever
-//! has built on it loses everything since.
+//! After a failed write, Linux still serves the unwritten data from the page cache until the power is cut. A broker
+//! that relied on that data would lose everything that it wrote afterwards.
 
 use crate::load::Load;
 use crate::support::burst::{absent_subscriber, publish_all};
@@ -20,12 +21,12 @@ const SETTINGS: &[&str] = &[
 ];
 
 #[test]
-fn failing_disk_and_then_a_power_cut() {
+fn failing_disk_followed_by_a_power_cut_loses_nothing() {
     let test = "failing disk";
     let mut random = random(test);
     let mut broker = Broker::prepare(SETTINGS);
     let rounds = from_env("NIGHTJAR_CRASH_FAILING_DISKS").unwrap_or(4);
-    // Absent clients fetch less than comes, so their queues grow with the rounds.
+    // Offline clients consume less than is published, so the disk size grows with the number of rounds.
     let disk = match Disk::ext4(&broker.data(), broker.scratch().join("image"), 512 + 16 * rounds, "data=ordered") {
         Ok(disk) => disk,
         Err(reason) => missing(&reason),
@@ -33,17 +34,17 @@ fn failing_disk_and_then_a_power_cut() {
     broker.start_again();
     let mut load = Load::start(broker.port(), &mut random);
     let (mut round, mut failed, mut failed_starts, mut kills) = (0, 0, 0, 0);
-    // The disk may be whole again before anybody has met the error; in a short run that must not be always so.
+    // The disk may recover before the broker hits the error, so extend a short run until the broker has hit it once.
     while round < rounds || (failed == 0 && round < 20) {
         std::thread::sleep(ms(200 + random.below(800)));
         let file = if round % 2 == 0 { newest_segment(&broker.data()) } else { broker.data().join("sled/db") };
         let end = end_of_content(&file);
         let fails = disk.fail_behind(&file, end + random.below(32 << 10)) || disk.fail_behind(&file, end / 2);
-        let (start, patience) = (Instant::now(), ms(100 + random.below(2000)));
-        while broker.is_running() && start.elapsed() < patience {
+        let (start, timeout) = (Instant::now(), ms(100 + random.below(2000)));
+        while broker.is_running() && start.elapsed() < timeout {
             std::thread::sleep(ms(5));
         }
-        // Whoever meets the error ends, so that the next process begins with what is on the disk.
+        // A broker that hits the error must exit, so that the next process starts from the data on disk.
         if broker.is_running() {
             broker.kill();
             kills += 1;
@@ -51,9 +52,9 @@ fn failing_disk_and_then_a_power_cut() {
             assert_eq!(broker.wait_exit(secs(1)).code(), Some(70), "{test}: exit code");
             failed += 1;
         }
-        // A service manager starts it again, whether the disk is whole or not.
+        // Imitate a service manager, which may restart the broker while the disk is still failing.
         if fails && random.below(2) == 0 {
-            failed_starts += u64::from(!starts(&mut broker));
+            failed_starts += u64::from(!try_start(&mut broker));
             broker.kill();
         }
         disk.mend();
@@ -76,9 +77,9 @@ fn failing_disk_and_then_a_power_cut() {
     assert!(failed > rounds / 10, "{test}: the disk failed too seldom, so this proves nothing");
 }
 
-/// What a start has not synced, the system writes later, when the disk may fail.
+/// The kernel would write unsynced startup data later, when the disk may be failing.
 #[test]
-fn a_first_start_leaves_nothing_of_the_tables_to_be_written() {
+fn a_first_start_syncs_the_database_configuration() {
     let mut broker = Broker::prepare(SETTINGS);
     let disk = Disk::ext4(&broker.data(), broker.scratch().join("image"), 128, "data=ordered");
     let disk = disk.unwrap_or_else(|reason| missing(&reason));
@@ -91,9 +92,9 @@ fn a_first_start_leaves_nothing_of_the_tables_to_be_written() {
     assert_eq!(std::fs::read(&path).unwrap(), settings);
 }
 
-/// sled takes a failed read for the end of its log, and would overwrite what follows.
+/// sled treats a failed read as the end of its log, and would overwrite the rest.
 #[test]
-fn any_read_of_a_start_may_fail() {
+fn a_failed_read_during_startup_loses_nothing() {
     const MESSAGES: usize = 1_500;
     let mut broker = Broker::with(&["store.checkpoint_interval=20ms", "store.journal_budget=4MiB"]);
     let reader = absent_subscriber(&broker, "reader", "t");
@@ -101,19 +102,19 @@ fn any_read_of_a_start_may_fail() {
     assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGES).map(message)), 0);
     broker.checkpoint();
     broker.terminate();
-    let (whole, tables) = (broker.scratch().join("whole"), broker.data().join("sled/db"));
+    let (intact, tables) = (broker.scratch().join("whole"), broker.data().join("sled/db"));
     assert!(tables.metadata().unwrap().len() > 16 << 20, "three segments, so that one in the middle can be missed");
-    copy_folder(&broker.data(), &whole);
+    copy_folder(&broker.data(), &intact);
     let reads = BadReads::new(&mut broker);
     let mut stopped_unchanged = 0;
-    // The first ones are those of sled's recovery, the later ones of pages.
+    // The first reads belong to sled's recovery, and later ones load pages.
     for number in (1..=from_env("NIGHTJAR_CRASH_FAILING_READS").unwrap_or(20) as u32).chain([100]) {
         reads.fail(number);
-        let started = starts(&mut broker);
+        let started = try_start(&mut broker);
         broker.kill();
         assert!(reads.were_met() && !started, "read {number} has failed, and so has the start");
         reads.mend();
-        if std::fs::read(&tables).unwrap() == std::fs::read(whole.join("sled/db")).unwrap() {
+        if std::fs::read(&tables).unwrap() == std::fs::read(intact.join("sled/db")).unwrap() {
             stopped_unchanged += 1;
             continue;
         }
@@ -122,13 +123,13 @@ fn any_read_of_a_start_may_fail() {
         (0..MESSAGES).for_each(|at| assert!(client.expect_publish().payload == message(at).payload, "read {number}"));
         broker.kill();
         std::fs::remove_dir_all(broker.data()).unwrap();
-        copy_folder(&whole, &broker.data());
+        copy_folder(&intact, &broker.data());
     }
     assert!((9..20).contains(&stopped_unchanged), "{stopped_unchanged} reads were those of the recovery");
 }
 
-/// Starts the broker on a disk that fails. If it ends, it does not call its folder damaged.
-fn starts(broker: &mut Broker) -> bool {
+/// Starts the broker on a failing disk, and returns whether it serves clients. If it exits, it must not report damage.
+fn try_start(broker: &mut Broker) -> bool {
     broker.launch();
     let mut answers = false;
     wait_until("the broker answers or ends", secs(60), || {
@@ -147,7 +148,7 @@ fn newest_segment(data: &Path) -> PathBuf {
     files.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("journal-")).max().unwrap()
 }
 
-/// Where the content of a file ends that is filled with zeros.
+/// Returns the offset after the last nonzero byte of a zero-filled file.
 fn end_of_content(path: &Path) -> u64 {
     std::fs::read(path).unwrap().iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1)
 }

@@ -1,5 +1,5 @@
-//! The disk fills up: durable acknowledgements stop, QoS 0 keeps flowing, the process lives; and when there is space
-//! again everything goes on by itself. What was acknowledged outlives a SIGKILL, also one while the disk is full.
+//! On a full disk, durable acknowledgements stop, QoS 0 keeps flowing, and the process stays alive. The broker resumes
+//! automatically when space is freed. Acknowledged messages survive a SIGKILL, even while the disk is full.
 
 use crate::checker::{Delivery, History, Reader, Stream};
 use crate::load::check_history;
@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 const SETTINGS: &[&str] =
     &["store.segment_size=1MiB", "store.checkpoint_interval=50ms", "store.free_space_floor=8MiB", "store.reserve=1MiB"];
 
-/// How long nothing durable may be acknowledged while the disk is full.
+/// How long the test checks that nothing durable is acknowledged while the disk is full.
 const OBSERVATION_TIME: Duration = ms(1500);
-/// How long it may take until messages are acknowledged when there is space again.
+/// The maximum time for acknowledgements to resume after space is freed.
 const RECOVERY_TIMEOUT: Duration = secs(15);
 
 #[test]
-fn full_disk_tmpfs() {
+fn full_disk_pauses_acknowledgements_and_loses_nothing_on_tmpfs() {
     run("full disk, tmpfs", |broker, size| Disk::tmpfs(&broker.data(), size));
 }
 
 #[test]
-fn full_disk_ext4() {
+fn full_disk_pauses_acknowledgements_and_loses_nothing_on_ext4() {
     run("full disk, ext4", |broker, size| {
         Disk::ext4(&broker.data(), broker.scratch().join("image"), size, "data=ordered")
     });
@@ -48,12 +48,12 @@ fn run(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, String>) {
         s.open(broker.port(), secs(10)).expect("first connect").disconnect();
         absent.push(s);
     }
-    let durable = Durable::start(broker.port());
-    let live = Live::start(&broker);
+    let durable = DurablePublishers::start(broker.port());
+    let live = Qos0Traffic::start(&broker);
     let (mut worst_gap, mut slowest) = (ms(0), ms(0));
     for round in 0..rounds {
         durable.wait_for_more(200, "before the disk is full");
-        fill_until_silent(&disk, &durable);
+        fill_until_acks_stop(&disk, &durable);
         let (before, flowed) = (durable.acknowledged(), live.count());
         live.reset_gap();
         std::thread::sleep(OBSERVATION_TIME);
@@ -62,7 +62,7 @@ fn run(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, String>) {
         assert!(live.count() > flowed + 50, "{test}: QoS 0 stopped: {} in {OBSERVATION_TIME:?}", live.count() - flowed);
         worst_gap = worst_gap.max(live.gap());
         if round % 2 == 1 || random.below(3) == 0 {
-            killed_while_full(test, &mut broker, &disk);
+            kill_while_full(test, &mut broker, &disk);
         }
         let start = Instant::now();
         disk.release();
@@ -95,35 +95,35 @@ fn run(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, String>) {
         history.readers.insert(s.name, Reader { qos: s.qos, is_group: false, delivered });
     }
     let streams = std::mem::take(&mut history.streams);
-    let brief = |(name, stream): (String, Stream)| (name.split('.').next().unwrap().to_owned(), stream);
-    history.streams = streams.into_iter().map(brief).collect();
+    let shorten_name = |(name, stream): (String, Stream)| (name.split('.').next().unwrap().to_owned(), stream);
+    history.streams = streams.into_iter().map(shorten_name).collect();
     println!("{test}: {rounds} rounds, longest pause of QoS 0 {worst_gap:?}, slowest recovery {slowest:?}");
     check_history(test, &history);
 }
 
 /// Fills the disk repeatedly, since the broker releases its reserve and preallocated files, until no acknowledgement
 /// arrives for a while.
-fn fill_until_silent(disk: &Disk, durable: &Durable) {
+fn fill_until_acks_stop(disk: &Disk, durable: &DurablePublishers) {
     let start = Instant::now();
-    let (mut acked, mut since) = (durable.acknowledged(), Instant::now());
-    while since.elapsed() < ms(700) {
+    let (mut acked, mut last_progress) = (durable.acknowledged(), Instant::now());
+    while last_progress.elapsed() < ms(700) {
         assert!(start.elapsed() < secs(60), "acknowledgements go on without space: {acked}");
         disk.fill();
         let now = durable.acknowledged();
         if now != acked {
-            (acked, since) = (now, Instant::now());
+            (acked, last_progress) = (now, Instant::now());
         }
         std::thread::sleep(ms(30));
     }
 }
 
 /// SIGKILL while the disk is full. The next start may serve or report the full disk, but must not report damage.
-fn killed_while_full(test: &str, broker: &mut Broker, disk: &Disk) {
+fn kill_while_full(test: &str, broker: &mut Broker, disk: &Disk) {
     broker.kill();
     disk.fill();
     let before = broker.log().len();
     broker.launch();
-    // A start that is still under way could fail after the caller has freed space.
+    // Wait for the outcome, because a start that is still in progress could fail after the caller has freed space.
     wait_until("the start succeeds or fails", 4 * RECOVERY_TIMEOUT, || {
         !broker.is_running() || broker.log()[before..].contains("listening name=main")
     });
@@ -141,13 +141,13 @@ fn killed_while_full(test: &str, broker: &mut Broker, disk: &Disk) {
 }
 
 /// Publishers whose messages are queued for a session.
-struct Durable {
+struct DurablePublishers {
     stop: Arc<AtomicBool>,
     progress: Vec<Arc<Progress>>,
     threads: Vec<JoinHandle<Publisher>>,
 }
 
-impl Durable {
+impl DurablePublishers {
     fn start(port: u16) -> Self {
         let mut all = Self { stop: Arc::default(), progress: Vec::new(), threads: Vec::new() };
         for qos in [1, 2] {
@@ -183,14 +183,14 @@ impl Durable {
     }
 }
 
-impl Drop for Durable {
+impl Drop for DurablePublishers {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
     }
 }
 
 /// A QoS 0 publisher and its subscriber, both without persistent sessions.
-struct Live {
+struct Qos0Traffic {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU64>,
     /// The longest time between two messages, in milliseconds.
@@ -198,14 +198,14 @@ struct Live {
     thread: Option<JoinHandle<()>>,
 }
 
-impl Live {
+impl Qos0Traffic {
     fn start(broker: &Broker) -> Self {
         let live = Self { stop: Arc::default(), count: Arc::default(), gap: Arc::default(), thread: None };
         let (stop, count, gap, port) = (live.stop.clone(), live.count.clone(), live.gap.clone(), broker.port());
         let thread = std::thread::spawn(move || {
             while !stop.load(Ordering::SeqCst) {
                 if let Some((publisher, subscriber)) = open_pair(port) {
-                    flow(publisher, subscriber, &stop, &count, &gap);
+                    ping_pong(publisher, subscriber, &stop, &count, &gap);
                 }
                 std::thread::sleep(ms(20));
             }
@@ -242,7 +242,7 @@ fn open_pair(port: u16) -> Option<(Client, Client)> {
 }
 
 /// Sends one message at a time and waits for it, until a connection ends.
-fn flow(mut publisher: Client, mut subscriber: Client, stop: &AtomicBool, count: &AtomicU64, gap: &AtomicU64) {
+fn ping_pong(mut publisher: Client, mut subscriber: Client, stop: &AtomicBool, count: &AtomicU64, gap: &AtomicU64) {
     let bytes = Publish::new("live", "x").encode(publisher.version());
     let mut last = Instant::now();
     while !stop.load(Ordering::SeqCst) && publisher.try_send(&bytes) {

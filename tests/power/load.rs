@@ -1,7 +1,7 @@
-//! Publishers and subscribers that go on whatever happens to the broker, and the count of what became of it.
+//! Publishers and subscribers that keep running through broker failures, and the check of their history.
 //!
-//! Some subscribers are away for long, so that the store has something to keep; some messages are wide, so that a row
-//! of the tables is too; one is large enough to be split over several rows.
+//! Some subscribers stay offline for long, so that the store holds a backlog. Some messages are padded to produce large
+//! rows, and those of one publisher span several rows.
 
 use crate::checker::{Delivery, History, Reader, RetainedRead, Stream, Verdict, check};
 use crate::support::persist::{Progress, Publisher, Subscriber};
@@ -12,34 +12,34 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// Clients, each with a thread until the end.
+/// The publishers and subscribers of a run, each on its own thread.
 pub(crate) struct Load {
     port: u16,
     stop: Arc<AtomicBool>,
     publishers: Vec<JoinHandle<Publisher>>,
-    readers: Vec<JoinHandle<Collected>>,
+    readers: Vec<JoinHandle<RecordingSubscriber>>,
     progress: Vec<Arc<Progress>>,
     retained: Vec<(String, Arc<Progress>)>,
     history: History,
 }
 
 /// A subscriber and the messages that it has received.
-struct Collected {
+struct RecordingSubscriber {
     subscriber: Subscriber,
     delivered: Vec<Delivery>,
-    /// For each connection, the number of messages before it. Used to explain duplicates.
+    /// For each connection, the number of messages delivered before it. Used to explain duplicates.
     connections: Vec<usize>,
 }
 
-impl Collected {
+impl RecordingSubscriber {
     /// Stores the delivered messages with short names, to save memory.
     fn collect(&mut self) {
-        let brief = |d: crate::support::persist::Delivered| {
-            let publisher = key_of(&d.publisher).to_owned();
+        let shorten = |d: crate::support::persist::Delivered| {
+            let publisher = short_name(&d.publisher).to_owned();
             Delivery { publisher, seq: d.seq, qos: d.qos }
         };
         self.connections.push(self.delivered.len());
-        self.delivered.extend(std::mem::take(&mut self.subscriber.delivered).into_iter().map(brief));
+        self.delivered.extend(std::mem::take(&mut self.subscriber.delivered).into_iter().map(shorten));
     }
 
     /// Prints the connections and positions at which a QoS 2 message arrived twice.
@@ -59,12 +59,12 @@ impl Collected {
 }
 
 /// A publisher's name without the padding that makes its payload larger.
-fn key_of(name: &str) -> &str {
+fn short_name(name: &str) -> &str {
     name.split('.').next().unwrap_or(name)
 }
 
 impl Load {
-    /// Subscribes all, then starts the publishers.
+    /// Connects all subscribers, then starts the publishers.
     pub(crate) fn start(port: u16, random: &mut Random) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut load = Self {
@@ -76,25 +76,25 @@ impl Load {
             retained: Vec::new(),
             history: History::default(),
         };
-        for (away, mut subscriber) in subscribers() {
+        for (max_offline_ms, mut subscriber) in subscribers() {
             let client = subscriber.open(port, secs(10)).expect("first connect");
-            // Time for the broker to find that there are no retained messages.
+            // Give the broker time to finish the (empty) retained replay.
             std::thread::sleep(ms(100));
             client.disconnect();
-            load.read(away, subscriber, Random(random.next()));
+            load.spawn_subscriber(max_offline_ms, subscriber, Random(random.next()));
         }
         for publisher in publishers() {
-            load.publish(publisher, Random(random.next()));
+            load.spawn_publisher(publisher, Random(random.next()));
         }
         load
     }
 
-    fn read(&mut self, away: u64, subscriber: Subscriber, mut random: Random) {
+    fn spawn_subscriber(&mut self, max_offline_ms: u64, subscriber: Subscriber, mut random: Random) {
         let (stop, port) = (self.stop.clone(), self.port);
-        let mut reader = Collected { subscriber, delivered: Vec::new(), connections: Vec::new() };
+        let mut reader = RecordingSubscriber { subscriber, delivered: Vec::new(), connections: Vec::new() };
         self.readers.push(std::thread::spawn(move || {
             while !stop.load(Ordering::SeqCst) {
-                sleep_unless_stopped(&stop, random.below(away));
+                sleep_unless_stopped(&stop, random.below(max_offline_ms));
                 let until = Instant::now() + ms(50 + random.below(1500));
                 reader.subscriber.run(port, &|_| Instant::now() > until || stop.load(Ordering::SeqCst));
                 reader.collect();
@@ -103,7 +103,7 @@ impl Load {
         }));
     }
 
-    fn publish(&mut self, mut publisher: Publisher, mut random: Random) {
+    fn spawn_publisher(&mut self, mut publisher: Publisher, mut random: Random) {
         self.progress.push(publisher.progress.clone());
         if publisher.retain {
             self.retained.push((publisher.name().to_owned(), publisher.progress.clone()));
@@ -119,15 +119,15 @@ impl Load {
         }));
     }
 
-    /// The sum of the newest acknowledged numbers of all publishers, which have no gaps.
+    /// Returns the total number of acknowledged messages.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.progress.iter().map(|m| m.acked.load(Ordering::SeqCst)).sum()
     }
 
     /// Reads the retained messages with a new subscriber, just after a restart.
     pub(crate) fn read_retained(&mut self) {
-        for (name, marks) in &self.retained {
-            let acked_before = marks.acked.load(Ordering::SeqCst);
+        for (name, progress) in &self.retained {
+            let acked_before = progress.acked.load(Ordering::SeqCst);
             let mut client = Connect::v311("retained-reader").try_open(self.port, secs(10)).expect("the broker is up");
             client.subscribe(&topic(name), 0);
             // Live messages may come first; only the copy made for the subscription has RETAIN = 1.
@@ -139,28 +139,28 @@ impl Load {
                     Read::Timeout | Read::Closed => break None,
                 }
             };
-            let attempted_after = marks.attempted.load(Ordering::SeqCst);
-            let publisher = key_of(name).to_owned();
+            let attempted_after = progress.attempted.load(Ordering::SeqCst);
+            let publisher = short_name(name).to_owned();
             self.history.retained.push(RetainedRead { publisher, value, acked_before, attempted_after });
             client.fin();
         }
     }
 
-    /// Lets publishers finish and subscribers empty their queues, then counts the messages.
+    /// Lets publishers finish and subscribers empty their queues, then checks the history.
     pub(crate) fn finish(mut self, test: &str) -> History {
         self.stop.store(true, Ordering::SeqCst);
         let port = self.port;
         for thread in std::mem::take(&mut self.publishers) {
             let mut p = thread.join().unwrap();
             p.finish(port);
-            let name = key_of(p.name()).to_owned();
+            let name = short_name(p.name()).to_owned();
             assert_eq!(p.refused, 0, "{name} was refused");
             self.history.sessions.insert(name.clone(), (p.connects, p.session_losses));
             let stream = Stream { qos: p.qos(), attempted: p.attempted, acked: p.acked.clone() };
             self.history.streams.insert(name, stream);
         }
         self.read_retained();
-        let drain = |thread: JoinHandle<Collected>| {
+        let drain = |thread: JoinHandle<RecordingSubscriber>| {
             std::thread::spawn(move || {
                 let mut reader = thread.join().unwrap();
                 reader.subscriber.drain(port, secs(3));
@@ -172,7 +172,7 @@ impl Load {
         for thread in draining {
             let reader = thread.join().unwrap();
             reader.explain(test);
-            let Collected { subscriber: s, delivered, .. } = reader;
+            let RecordingSubscriber { subscriber: s, delivered, .. } = reader;
             self.history.sessions.insert(s.name.clone(), (s.connects, s.session_losses));
             self.history.readers.insert(s.name, Reader { qos: s.qos, is_group: false, delivered });
         }
@@ -188,7 +188,7 @@ impl Drop for Load {
     }
 }
 
-/// Prints the numbers of a run. Panics if there is a violation.
+/// Prints the statistics of a run. Panics if there is a violation.
 pub(crate) fn check_history(test: &str, history: &History) {
     let acked: usize = history.streams.values().map(|s| s.acked.len()).sum();
     let delivered: usize = history.readers.values().map(|r| r.delivered.len()).sum();
@@ -207,7 +207,7 @@ fn sleep_unless_stopped(stop: &AtomicBool, millis: u64) {
 }
 
 fn topic(name: &str) -> String {
-    format!("p/{}", key_of(name))
+    format!("p/{}", short_name(name))
 }
 
 fn sequence(text: &str) -> u64 {
@@ -215,21 +215,21 @@ fn sequence(text: &str) -> u64 {
 }
 
 fn publishers() -> Vec<Publisher> {
-    let of = |name: &str, width: usize, of: fn(&str) -> Connect, qos: u8| {
+    let build = |name: &str, width: usize, connect: fn(&str) -> Connect, qos: u8| {
         let wide = if width == 0 { name.to_owned() } else { format!("{name}.{}", "w".repeat(width)) };
-        let mut p = Publisher::new(of(name).persistent(), &wide, &topic(name), qos);
+        let mut p = Publisher::new(connect(name).persistent(), &wide, &topic(name), qos);
         p.window = 10;
         p.pause = ms(40);
         p
     };
     let mut all = vec![
-        of("one", 0, Connect::v311, 1),
-        of("two", 0, Connect::v5, 2),
-        of("one-wide", 700, Connect::v5, 1),
-        of("two-wide", 700, Connect::v311, 2),
-        of("one-kept", 100, Connect::v5, 1),
-        of("two-kept", 0, Connect::v31, 2),
-        of("two-large", 40_000, Connect::v5, 2),
+        build("one", 0, Connect::v311, 1),
+        build("two", 0, Connect::v5, 2),
+        build("one-wide", 700, Connect::v5, 1),
+        build("two-wide", 700, Connect::v311, 2),
+        build("one-kept", 100, Connect::v5, 1),
+        build("two-kept", 0, Connect::v31, 2),
+        build("two-large", 40_000, Connect::v5, 2),
     ];
     for p in &mut all {
         p.retain = p.name().contains("-kept");
@@ -240,19 +240,19 @@ fn publishers() -> Vec<Publisher> {
     all
 }
 
-/// Subscribers of everything, with the maximum time in milliseconds that each is offline.
+/// Returns subscribers to all topics, each with its maximum offline time in milliseconds.
 fn subscribers() -> Vec<(u64, Subscriber)> {
-    let of = |name: &str, connect: Connect, qos: u8| Subscriber::new(connect.persistent(), name, &["p/#"], qos);
-    // In a long run it may find the broker down each time for minutes, and its session must not expire.
+    let build = |name: &str, connect: Connect, qos: u8| Subscriber::new(connect.persistent(), name, &["p/#"], qos);
+    // In a long run, this client may miss the broker for minutes, and its session must not expire.
     let absent = Connect::v5("absent-2").persistent().expiry(86_400);
-    let mut slow = of("slow-2", Connect::v5("slow-2").receive_maximum(5), 2);
+    let mut slow = build("slow-2", Connect::v5("slow-2").receive_maximum(5), 2);
     slow.pace = ms(1);
     vec![
-        (5, of("steady-1", Connect::v311("steady-1"), 1)),
-        (5, of("steady-2", Connect::v5("steady-2"), 2)),
-        (2000, of("away-1", Connect::v5("away-1"), 1)),
-        (2000, of("away-2", Connect::v31("away-2"), 2)),
-        (30_000, of("absent-1", Connect::v311("absent-1"), 1)),
+        (5, build("steady-1", Connect::v311("steady-1"), 1)),
+        (5, build("steady-2", Connect::v5("steady-2"), 2)),
+        (2000, build("away-1", Connect::v5("away-1"), 1)),
+        (2000, build("away-2", Connect::v31("away-2"), 2)),
+        (30_000, build("absent-1", Connect::v311("absent-1"), 1)),
         (30_000, Subscriber::new(absent, "absent-2", &["p/#"], 2)),
         (200, slow),
     ]

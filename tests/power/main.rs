@@ -1,8 +1,8 @@
-//! What a disk can do to a broker: lose its power under load, fail to write, fill up, come back damaged, and be read by a process that
-//! is killed before it has finished. Afterwards everything that was acknowledged is counted. Also what a slow disk
-//! and a limit on memory do to it.
+//! Storage faults: power cuts under load, failed writes, a full disk, damaged files, and kills during recovery. After
+//! each fault, the tests check that nothing acknowledged was lost. This binary also covers slow disks and memory
+//! limits.
 //!
-//! `cargo test --test power` runs short ones. The long ones:
+//! `cargo test --test power` runs short versions. For long runs:
 //!
 //! ```text
 //! NIGHTJAR_CRASH_POWER_CUTS=100 cargo test --test power power_cut -- --nocapture
@@ -37,7 +37,7 @@ mod writes;
 use nightjar_test_support as support;
 use support::Random;
 
-/// A number from the environment, for the long runs.
+/// Reads a number from an environment variable that configures a long run.
 fn from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|v| v.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }

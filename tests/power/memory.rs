@@ -1,4 +1,5 @@
-//! A service with a limit on its memory, which the kernel enforces: what it has accepted under that limit it can open under it.
+//! A broker with a memory limit that the kernel enforces. It must be able to restart, under the same limit, with all
+//! the data that it has accepted.
 
 use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
 use crate::support::service::{MemoryLimit, peak_mib, wait_until_idle};
@@ -9,7 +10,7 @@ const LIMIT_MIB: u64 = 160;
 const SETTINGS: &[&str] = &["store.shards=1", "store.segment_size=64MiB"];
 
 #[test]
-fn a_queue_that_is_larger_than_the_memory_is_opened_again() {
+fn a_queue_larger_than_memory_is_recovered() {
     const MESSAGES: usize = 20_000;
     let limit = MemoryLimit::new("queue", LIMIT_MIB);
     let mut broker = limit.start(SETTINGS);
@@ -22,11 +23,11 @@ fn a_queue_that_is_larger_than_the_memory_is_opened_again() {
     let mut client = reader.open(&broker);
     (0..MESSAGES).for_each(|number| assert!(client.expect_publish().payload == message(number).payload));
     println!("a queue of 180 MB: {running} MiB to fill it, {started} to start, {} to read it", peak_mib(&broker));
-    assert!(started < LIMIT_MIB * 4 / 5, "a start is above the mark: {started} MiB");
+    assert!(started < LIMIT_MIB * 4 / 5, "a start is above the high watermark: {started} MiB");
 }
 
 #[test]
-fn retained_topics_up_to_the_limit_are_opened_again_and_can_be_deleted() {
+fn retained_topics_up_to_the_limit_are_recovered_and_can_be_deleted() {
     let limit = MemoryLimit::new("retained", LIMIT_MIB);
     let mut broker = limit.start(SETTINGS);
     let topics = |first: usize, count: usize, payload: &'static [u8]| {
@@ -41,17 +42,17 @@ fn retained_topics_up_to_the_limit_are_opened_again_and_can_be_deleted() {
     broker.crash();
     println!("{count} retained topics: {} MiB to start", peak_mib(&broker));
 
-    // There is room for who cleans up, and what was freed is free although the process has not become smaller.
+    // A client can still connect to delete topics. The freed memory is reusable, although the process has not shrunk.
     let mut client = broker.v5("p");
     let count = count.max(fill(&mut client));
     assert_eq!(publish_all(&mut broker.v5("cleaner"), topics(0, count, &[])), 0);
-    wait_until("new topics are taken again", secs(30), || client.retain("new", "x", 1) == 0);
+    wait_until("new topics are accepted again", secs(30), || client.retain("new", "x", 1) == 0);
     assert_eq!(broker.v5("new").subscribe("new", 0), 0);
 }
 
-/// A firmware image. The journal has it once for each device, and a start reads all of that.
+/// Models a firmware image. The journal holds one copy for each device, and recovery reads them all.
 #[test]
-fn a_retained_message_in_many_queues_is_opened_again() {
+fn a_retained_message_in_many_queues_is_recovered() {
     const DEVICES: usize = 40;
     const BYTES: usize = 5 << 20;
     let limit = MemoryLimit::new("image", LIMIT_MIB);
@@ -75,26 +76,26 @@ fn a_retained_message_in_many_queues_is_opened_again() {
     assert!(tables < (DEVICES * BYTES / 4) as u64, "the tables have {} MiB", tables >> 20);
 }
 
-/// Waits for a checkpoint of all that was stored, which a stop makes. The next start must fit too.
-fn survives(mut broker: Broker) {
+/// Asserts that the final checkpoint of a clean stop, and the next start, both fit in the memory limit.
+fn assert_survives_restart(mut broker: Broker) {
     assert!(broker.stop().success(), "it was killed");
     broker.start_again();
     broker.v5("new").ping();
 }
 
 #[test]
-fn one_write_to_a_topic_of_many_sessions_is_taken_in_steps() {
+fn a_burst_to_many_sessions_stays_within_the_memory_limit() {
     let limit = MemoryLimit::new("broadcast", LIMIT_MIB);
     let broker = limit.start(SETTINGS);
     absent_subscribers(&broker, 3_000, |_| "all".to_owned());
     for (count, bytes) in [(60, 950), (500, 10)] {
         assert_eq!(publish_all(&mut broker.v5("p"), (0..count).map(|_| Publish::new("all", vec![7; bytes]))), 0);
     }
-    survives(broker);
+    assert_survives_restart(broker);
 }
 
 #[test]
-fn a_queue_that_is_larger_than_the_memory_can_be_ended() {
+fn a_queue_larger_than_memory_can_be_deleted() {
     let limit = MemoryLimit::new("ended", LIMIT_MIB);
     let mut broker = limit.start(SETTINGS);
     let long = absent_subscriber(&broker, "long", "t/#");
@@ -103,11 +104,11 @@ fn a_queue_that_is_larger_than_the_memory_can_be_ended() {
     assert_eq!(publish_all(&mut broker.v5("p"), (0..18_000).flat_map(pair)), 0);
     broker.restart();
     long.clean(true).expiry(0).open(&broker).disconnect();
-    survives(broker);
+    assert_survives_restart(broker);
 }
 
 #[test]
-fn retained_values_that_grow_are_refused_in_time() {
+fn growing_retained_values_are_refused_before_memory_runs_out() {
     let limit = MemoryLimit::new("growing", LIMIT_MIB);
     let broker = limit.start(SETTINGS);
     let fill = |bytes: usize| {
@@ -117,11 +118,11 @@ fn retained_values_that_grow_are_refused_in_time() {
     assert_eq!(fill(2), 0);
     assert!(fill(900) > 0);
     assert_eq!(broker.v5("p").retain("t/109999", "1234", 1), 0, "a value of about the same size");
-    survives(broker);
+    assert_survives_restart(broker);
 }
 
 #[test]
-fn filters_wills_and_aliases_are_refused_in_time() {
+fn filters_wills_and_aliases_are_refused_before_memory_runs_out() {
     let long = |number: usize| format!("{number}/{}", "x".repeat(30_000));
     let filters = |broker: &Broker| {
         let mut client = Connect::v5("filters").persistent().open(broker);
@@ -148,7 +149,7 @@ fn filters_wills_and_aliases_are_refused_in_time() {
         let limit = MemoryLimit::new("lasting", LIMIT_MIB);
         let broker = limit.start(SETTINGS);
         assert!(is_refused(&broker));
-        survives(broker);
+        assert_survives_restart(broker);
     }
 }
 
@@ -158,12 +159,12 @@ fn large_messages_leave_room_for_their_reader() {
     let broker = limit.start(SETTINGS);
     let reader = absent_subscriber(&broker, "reader", "t");
     assert_eq!(publish_all(&mut broker.v5("p"), (0..250).map(|_| Publish::new("t", vec![7; 1_000_000]))), 0);
-    wait_until("the reader is let in", secs(20), || reader.open_any(&broker).1 == 0);
-    survives(broker);
+    wait_until("the reader is accepted", secs(20), || reader.open_any(&broker).1 == 0);
+    assert_survives_restart(broker);
 }
 
 #[test]
-fn what_stays_in_memory_is_refused_while_old_clients_still_get_in() {
+fn a_full_memory_store_refuses_messages_and_new_sessions_but_resumes_existing_ones() {
     let limit = MemoryLimit::new("in-memory", LIMIT_MIB);
     let broker = limit.start(&["store.durability=memory"]);
     let reader = absent_subscriber(&broker, "reader", "t");
@@ -174,7 +175,7 @@ fn what_stays_in_memory_is_refused_while_old_clients_still_get_in() {
 }
 
 #[test]
-fn without_a_disk_retained_values_and_queued_qos_0_end_at_the_mark() {
+fn a_memory_store_limits_retained_values_and_queued_qos_0_at_the_watermark() {
     let limit = MemoryLimit::new("no-disk", LIMIT_MIB);
     let broker = limit.start(&["store.durability=memory", "session.queue_qos0=true"]);
     absent_subscriber(&broker, "reader", "t");
@@ -187,7 +188,7 @@ fn without_a_disk_retained_values_and_queued_qos_0_end_at_the_mark() {
     assert_eq!(publisher.retain("value/0", "2", 1), 0);
 }
 
-/// In the tables, the new entry of each session comes to lie beside its large ones.
+/// In the database, each session's new entry is adjacent to its large entries.
 #[test]
 fn a_small_message_for_sessions_with_long_queues_needs_little_memory() {
     const SESSIONS: usize = 1_500;
@@ -202,20 +203,20 @@ fn a_small_message_for_sessions_with_long_queues_needs_little_memory() {
     assert_eq!(publish_all(&mut broker.v5("p"), own), 0);
     broker.restart();
     assert_eq!(broker.v5("p").publish("all", "on", 1), 0);
-    survives(broker);
+    assert_survives_restart(broker);
 }
 
 #[test]
-fn messages_that_expire_together_take_no_more_memory_then() {
+fn mass_expiry_needs_no_extra_memory() {
     let limit = MemoryLimit::new("expiring", 1024);
     let broker = limit.start(&["store.shards=1", "store.checkpoint_interval=1h"]);
     absent_subscribers(&broker, 250, |_| "all".to_owned());
     let message = |_| Publish::new("all", "on").prop(prop::message_expiry(20));
     assert_eq!(publish_all(&mut broker.v5("p"), (0..5_000).map(message)), 0);
-    // What the checkpoint takes is no cost of expiring.
+    // Let the checkpoint finish, so that its memory is not attributed to expiry.
     wait_until_idle(&broker);
     let filled = peak_mib(&broker);
-    // While it does not run, all become due, however long it took to publish them.
+    // Pause the broker until all messages have expired, however long it took to publish them.
     let signal = |signal| kill_process(Pid::from_raw(broker.pid() as i32).unwrap(), signal).unwrap();
     signal(Signal::STOP);
     std::thread::sleep(secs(21));

@@ -1,6 +1,6 @@
-//! What a checkpoint and a slow disk cost those who need neither.
+//! Checkpoints and slow disk reads must not delay clients that depend on neither.
 //!
-//! The ignored tests judge by the clock, and need a machine that has nothing else to do.
+//! The ignored tests measure wall-clock latency, and need an idle machine.
 
 use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
 use crate::support::service::{BadReads, thread_time};
@@ -9,15 +9,15 @@ use crate::support::{Broker, Client, Connect, Publish, Read, ms, prop, secs, wai
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The worst PUBACK beside something may take so many times as long as the worst one without it.
-const TIMES: u32 = 3;
-/// The worst one without it counts as at least this: any busy thread can keep another one waiting for a time slice.
+/// The maximum ratio of the worst PUBACK latency during a disturbance to the worst latency without it.
+const MAX_SLOWDOWN: u32 = 3;
+/// The lower bound for the baseline latency, because any busy thread can delay another by a time slice.
 const TIME_SLICE: Duration = ms(4);
-/// Their median is judged, since a machine has its hiccups.
+/// The number of rounds. The tests compare medians, to tolerate outliers.
 const ROUNDS: usize = 5;
 
-/// A broker with a queue on its disk for each of the readers, and none of them in its memory.
-fn with_old_queues(readers: usize, messages: usize) -> (Broker, BadReads, Vec<Connect>) {
+/// Starts a broker with a queue for each reader that is on disk and not cached.
+fn start_with_uncached_queues(readers: usize, messages: usize) -> (Broker, BadReads, Vec<Connect>) {
     let mut broker = Broker::with(&["store.shards=1", "store.sled_cache=1MiB", "store.checkpoint_interval=1s"]);
     let subscribe = |number| absent_subscriber(&broker, &format!("reader-{number}"), &format!("old/{number}"));
     let connects = (0..readers).map(subscribe).collect();
@@ -31,9 +31,9 @@ fn with_old_queues(readers: usize, messages: usize) -> (Broker, BadReads, Vec<Co
 }
 
 #[test]
-fn what_is_in_memory_does_not_wait_for_a_read_of_the_disk() {
-    // More pages than sled keeps, however small its cache is.
-    let (broker, reads, readers) = with_old_queues(1, 4_000);
+fn cached_data_is_served_while_a_disk_read_hangs() {
+    // Queue more pages than sled caches at its smallest cache size.
+    let (broker, reads, readers) = start_with_uncached_queues(1, 4_000);
     let mut publisher = broker.v5("p");
     publisher.retain("state", "on", 1);
     reads.hang();
@@ -51,10 +51,10 @@ fn what_is_in_memory_does_not_wait_for_a_read_of_the_disk() {
     reading.join().unwrap();
 }
 
-/// A member connects, and the job `new` comes while what waits for it is read from a disk that hangs. Returns its connection
-/// and the first message that it gets.
-fn first_beside_a_new_job(broker: &mut Broker, reads: &BadReads, member: &Connect) -> (Client, Publish) {
-    // Reading these nearly always drives the rest out of sled's cache.
+/// Connects a member, and publishes the job `new` while the read of the member's backlog hangs. Returns the connection
+/// and the first message that it receives.
+fn first_message_when_racing_a_new_job(broker: &mut Broker, reads: &BadReads, member: &Connect) -> (Client, Publish) {
+    // Reading these messages almost always evicts everything else from sled's cache.
     let reader = absent_subscriber(broker, "reader", "old");
     assert_eq!(publish_all(&mut broker.v5("p"), (0..4_000).map(|_| Publish::new("old", [7; 10_000]))), 0);
     broker.checkpoint();
@@ -69,7 +69,7 @@ fn first_beside_a_new_job(broker: &mut Broker, reads: &BadReads, member: &Connec
         }
         cached.is_some() || reads.were_met()
     });
-    // A member that seems idle is sent it with its PUBACK.
+    // If the member wrongly appeared idle, the broker would send it this job before the PUBACK.
     assert_eq!(broker.v5("p").publish("jobs", "new", 1), 0);
     reads.mend();
     let first = cached.unwrap_or_else(|| worker.expect_publish());
@@ -77,28 +77,28 @@ fn first_beside_a_new_job(broker: &mut Broker, reads: &BadReads, member: &Connec
 }
 
 #[test]
-fn a_members_own_messages_go_first_while_they_are_read() {
-    let (mut broker, reads, _) = with_old_queues(0, 0);
+fn a_new_job_does_not_overtake_a_members_own_messages_during_a_disk_read() {
+    let (mut broker, reads, _) = start_with_uncached_queues(0, 0);
     let connect = absent_subscriber(&broker, "worker", "own");
     let mut worker = connect.open(&broker);
     worker.subscribe("$share/g/jobs", 1);
     worker.disconnect();
     assert_eq!(broker.v5("p").publish("own", "own", 1), 0);
-    let (mut worker, first) = first_beside_a_new_job(&mut broker, &reads, &connect);
+    let (mut worker, first) = first_message_when_racing_a_new_job(&mut broker, &reads, &connect);
     assert_eq!(first.text(), "own");
     worker.expect_payload("new");
 }
 
 #[test]
-fn a_job_that_is_read_to_be_sent_again_keeps_its_place_and_its_turn() {
-    let (mut broker, reads, _) = with_old_queues(0, 0);
+fn a_new_job_does_not_overtake_a_retransmission_during_a_disk_read() {
+    let (mut broker, reads, _) = start_with_uncached_queues(0, 0);
     let connect = Connect::v5("worker").persistent().manual().receive_maximum(1);
     let mut worker = connect.open(&broker);
     worker.subscribe("$share/g/jobs", 1);
     assert_eq!(broker.v5("p").publish("jobs", "first", 1), 0);
     worker.expect_payload("first");
     worker.disconnect();
-    let (mut worker, first) = first_beside_a_new_job(&mut broker, &reads, &connect);
+    let (mut worker, first) = first_message_when_racing_a_new_job(&mut broker, &reads, &connect);
     assert_eq!((first.text(), first.dup), ("first".into(), true));
     worker.expect_nothing();
     worker.ack(PUBACK, first.id);
@@ -106,8 +106,8 @@ fn a_job_that_is_read_to_be_sent_again_keeps_its_place_and_its_turn() {
 }
 
 #[test]
-fn a_bridge_that_brings_an_older_value_is_known_without_the_disk() {
-    let (mut broker, reads, _) = with_old_queues(1, 1);
+fn a_stale_bridged_value_is_detected_without_a_disk_read() {
+    let (mut broker, reads, _) = start_with_uncached_queues(1, 1);
     let (large, topics) = ("x".repeat(10_000), 4_000);
     let hash = large.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
@@ -117,7 +117,7 @@ fn a_bridge_that_brings_an_older_value_is_known_without_the_disk() {
         publish.prop(prop::user("nightjar", &stamp)).prop(prop::user("mark", mark))
     };
     let bridge = Connect::v5("bridge").prop(prop::user("nightjar-bridge", "7"));
-    // An hour ahead, so that the time at which they are retained does not tell.
+    // Use timestamps an hour ahead, so that the time of storage cannot decide which value is newer.
     let values = (0..topics).map(|number| value(number, now + 3_600_000, "newer"));
     assert_eq!(publish_all(&mut bridge.open(&broker), values), 0);
     broker.checkpoint();
@@ -135,8 +135,8 @@ fn a_bridge_that_brings_an_older_value_is_known_without_the_disk() {
 }
 
 #[test]
-fn a_stop_ends_within_the_ten_seconds_of_docker_although_the_disk_hangs() {
-    let (mut broker, reads, readers) = with_old_queues(1, 4_000);
+fn shutdown_fits_dockers_ten_second_timeout_although_the_disk_hangs() {
+    let (mut broker, reads, readers) = start_with_uncached_queues(1, 4_000);
     reads.hang();
     let mut reader = readers[0].open(&broker);
     let reading = std::thread::spawn(move || while let Read::Packet(_) = reader.read_packet(secs(20)) {});
@@ -147,68 +147,74 @@ fn a_stop_ends_within_the_ten_seconds_of_docker_although_the_disk_hangs() {
     reading.join().unwrap();
 }
 
-/// One message of a small steady load, which must be stored. Returns how long its PUBACK took.
-fn steady(publisher: &mut Client) -> Duration {
+/// Publishes one message of a light, steady, durable load. Returns its PUBACK latency.
+fn measure_puback(publisher: &mut Client) -> Duration {
     std::thread::sleep(ms(2));
-    let begun = Instant::now();
+    let start = Instant::now();
     assert_eq!(publisher.publish("steady", "x", 1), 0);
-    begun.elapsed()
+    start.elapsed()
 }
 
-/// Each round has the worst PUBACK without `what`, and the worst beside it.
-fn judge(what: &str, rounds: Vec<(Duration, Duration)>) {
-    let (mut without, mut beside): (Vec<_>, Vec<_>) = rounds.into_iter().unzip();
-    without.sort();
-    beside.sort();
-    println!("the worst PUBACK beside {what}: {beside:.1?}; without: {without:.1?}");
-    let (without, beside) = (without[ROUNDS / 2], beside[ROUNDS / 2]);
-    assert!(beside <= TIMES * without.max(TIME_SLICE), "beside {what} {beside:?}, without {without:?}");
+/// Asserts that `disturbance` does not slow PUBACKs too much. Each round holds the worst latency without and with it.
+fn assert_latency_unaffected(disturbance: &str, rounds: Vec<(Duration, Duration)>) {
+    let (mut baseline, mut disturbed): (Vec<_>, Vec<_>) = rounds.into_iter().unzip();
+    baseline.sort();
+    disturbed.sort();
+    println!("the worst PUBACK beside {disturbance}: {disturbed:.1?}; without: {baseline:.1?}");
+    let (baseline, disturbed) = (baseline[ROUNDS / 2], disturbed[ROUNDS / 2]);
+    assert!(
+        disturbed <= MAX_SLOWDOWN * baseline.max(TIME_SLICE),
+        "beside {disturbance} {disturbed:?}, without {baseline:?}"
+    );
 }
 
 #[test]
-#[ignore = "judges by the clock: tests/long.sh spare_neighbours"]
-fn puback_beside_a_checkpoint_of_100_000_sessions() {
+#[ignore = "measures latency: tests/long.sh spare_neighbours"]
+fn puback_latency_is_stable_during_a_checkpoint_of_100_000_sessions() {
     let broker = Broker::with(&["store.shards=1", "store.segment_size=64MiB", "store.checkpoint_size=1GiB"]);
     absent_subscriber(&broker, "steady", "steady");
     absent_subscribers(&broker, 100_000, |_| "all".to_owned());
     let mut publisher = broker.v5("p");
     let mut round = || {
-        // Every session has changed when the next checkpoint comes, ten seconds after the last.
+        // Modify every session before the next checkpoint, which starts ten seconds after the previous one.
         assert_eq!(publisher.publish("all", "x", 1), 0);
-        let (mut without, mut beside, mut last_busy) = (ms(0), ms(0), None);
-        let begun = thread_time(&broker, "checkpoint");
-        let mut worked = begun;
+        let (mut baseline, mut disturbed, mut last_busy) = (ms(0), ms(0), None);
+        let start = thread_time(&broker, "checkpoint");
+        let mut worked = start;
         while last_busy.is_none_or(|last: Instant| last.elapsed() < secs(1)) {
-            let took = steady(&mut publisher);
+            let took = measure_puback(&mut publisher);
             if std::mem::replace(&mut worked, thread_time(&broker, "checkpoint")) != worked {
                 last_busy = Some(Instant::now());
             }
-            let worst = if last_busy.is_some() { &mut beside } else { &mut without };
+            let worst = if last_busy.is_some() { &mut disturbed } else { &mut baseline };
             *worst = took.max(*worst);
         }
-        (without, beside, worked - begun)
+        (baseline, disturbed, worked - start)
     };
-    // It ends with a checkpoint, whenever it began.
+    // A warm-up round aligns the following rounds with the end of a checkpoint.
     round();
     let rounds: Vec<_> = (0..ROUNDS).map(|_| round()).collect();
     assert!(rounds.iter().all(|(_, _, worked)| *worked > ms(50)), "some checkpoints had little to do: {rounds:?}");
-    judge("a checkpoint", rounds.into_iter().map(|(without, beside, _)| (without, beside)).collect());
+    assert_latency_unaffected(
+        "a checkpoint",
+        rounds.into_iter().map(|(baseline, disturbed, _)| (baseline, disturbed)).collect(),
+    );
 }
 
 #[test]
-#[ignore = "judges by the clock: tests/long.sh spare_neighbours"]
-fn puback_beside_readers_on_a_slow_disk() {
-    let (broker, reads, readers) = with_old_queues(2 * ROUNDS, 2_000);
+#[ignore = "measures latency: tests/long.sh spare_neighbours"]
+fn puback_latency_is_stable_while_others_read_from_a_slow_disk() {
+    let (broker, reads, readers) = start_with_uncached_queues(2 * ROUNDS, 2_000);
     let mut publisher = broker.v5("p");
     let mut worst = || {
-        let begun = Instant::now();
-        std::iter::from_fn(|| (begun.elapsed() < secs(3)).then(|| steady(&mut publisher))).max().unwrap()
+        let start = Instant::now();
+        std::iter::from_fn(|| (start.elapsed() < secs(3)).then(|| measure_puback(&mut publisher))).max().unwrap()
     };
     let round = |readers: &[Connect]| {
         reads.mend();
-        let (without, is_over) = (worst(), &AtomicBool::new(false));
+        let (baseline, is_over) = (worst(), &AtomicBool::new(false));
         reads.slow_down();
-        let beside = std::thread::scope(|scope| {
+        let disturbed = std::thread::scope(|scope| {
             for mut reader in readers.iter().map(|reader| reader.open(&broker)) {
                 scope.spawn(move || {
                     while !is_over.load(Ordering::Relaxed) {
@@ -216,18 +222,18 @@ fn puback_beside_readers_on_a_slow_disk() {
                     }
                 });
             }
-            let beside = worst();
+            let disturbed = worst();
             is_over.store(true, Ordering::Relaxed);
-            beside
+            disturbed
         });
         assert!(reads.were_met(), "nothing was read from the disk");
-        (without, beside)
+        (baseline, disturbed)
     };
-    judge("readers on a slow disk", readers.chunks(2).map(round).collect());
+    assert_latency_unaffected("readers on a slow disk", readers.chunks(2).map(round).collect());
 }
 
 #[test]
-fn the_journal_reads_nothing_where_its_pages_have_left_the_cache() {
+fn appending_to_an_uncached_journal_does_not_read_from_disk() {
     let broker = Broker::with(&["store.shards=1", "store.checkpoint_interval=1h"]);
     absent_subscriber(&broker, "steady", "steady");
     let mut publisher = broker.v5("p");
@@ -244,5 +250,5 @@ fn the_journal_reads_nothing_where_its_pages_have_left_the_cache() {
     }
     let before = read();
     (0..100).for_each(|_| assert_eq!(publisher.publish("steady", [7; 3_000], 1), 0));
-    assert!(read() - before <= 32 << 10, "{} bytes, beside the page that was begun", read() - before);
+    assert!(read() - before <= 32 << 10, "{} bytes, more than the partly written page needs", read() - before);
 }

@@ -1,8 +1,9 @@
-//! A small disk, and a full one: what was delivered never fills it, and who needs nothing of it is served.
+//! Small and full disks. Delivered messages never fill a disk, and clients that need no storage are served even when it
+//! is full.
 
 use crate::support::{Broker, Client, Connect, Disk, Publish, Read, missing, ms, secs, wait_until};
 
-fn on_disk(mebibytes: u64, settings: &[&str]) -> (Broker, Disk) {
+fn start_on_tmpfs(mebibytes: u64, settings: &[&str]) -> (Broker, Disk) {
     let mut broker = Broker::prepare(settings);
     let disk = Disk::tmpfs(&broker.data(), mebibytes).unwrap_or_else(|reason| missing(&reason));
     broker.start_again();
@@ -12,7 +13,7 @@ fn on_disk(mebibytes: u64, settings: &[&str]) -> (Broker, Disk) {
 /// Waits for an acknowledgement. Returns false if the broker withholds it for lack of space.
 fn is_acknowledged(broker: &Broker, publisher: &mut Client) -> bool {
     let mut is_acknowledged = false;
-    // Silence alone may only mean that the machine is busy.
+    // Require the log line, because a missing acknowledgement may only mean that the machine is busy.
     wait_until("the broker acknowledges or reports a full disk", secs(30), || {
         is_acknowledged = publisher.read_packet(secs(3)) != Read::Timeout;
         is_acknowledged || broker.log().contains("the disk is nearly full")
@@ -21,9 +22,9 @@ fn is_acknowledged(broker: &Broker, publisher: &mut Client) -> bool {
 }
 
 #[test]
-fn what_was_delivered_does_not_fill_a_small_disk() {
+fn delivered_messages_do_not_fill_a_small_disk() {
     const MEBIBYTES: usize = 128;
-    let (broker, _disk) = on_disk(MEBIBYTES as u64, &[]);
+    let (broker, _disk) = start_on_tmpfs(MEBIBYTES as u64, &[]);
     let mut reader = Connect::v5("reader").persistent().open(&broker);
     reader.subscribe("t", 1);
     let mut publisher = broker.v5("p");
@@ -35,11 +36,11 @@ fn what_was_delivered_does_not_fill_a_small_disk() {
 }
 
 #[test]
-fn clients_that_have_left_a_full_disk_keep_no_places() {
+fn connects_abandoned_on_a_full_disk_release_their_half_open_slots() {
     let settings = ["limits.half_open=10", "store.segment_size=1MiB", "store.journal_budget=4MiB"];
-    let (mut broker, disk) = on_disk(32, &settings);
+    let (mut broker, disk) = start_on_tmpfs(32, &settings);
     let persistent = |number: u64| Connect::v5(&format!("device-{number}")).persistent();
-    wait_until("the journal has met the end of the disk", secs(30), || {
+    wait_until("the journal has run out of space", secs(30), || {
         disk.fill();
         broker.v5("p").send_publish(Publish::new("t", vec![1; 100_000]).retain().qos(1));
         persistent(0).try_open(broker.port(), ms(500)).is_none()
@@ -51,7 +52,7 @@ fn clients_that_have_left_a_full_disk_keep_no_places() {
     visitor.subscribe("t", 0);
     visitor.publish("t", "x", 0);
     visitor.expect_payload("x");
-    // A start serves who needs nothing of the disk, too.
+    // Even after a restart on the full disk, the broker serves clients that need no storage.
     broker.kill();
     disk.fill();
     broker.start_again();
@@ -60,10 +61,10 @@ fn clients_that_have_left_a_full_disk_keep_no_places() {
     wait_until("there is space", secs(10), || persistent(0).try_open(broker.port(), secs(1)).is_some());
 }
 
-/// An absent client's queue takes all the space there is. When it has taken its messages, there is space again.
+/// An offline client's queue fills the disk. Consuming the queue frees the space.
 #[test]
 fn a_disk_that_a_queue_has_filled_is_freed_by_its_reader() {
-    let (broker, _disk) = on_disk(128, &["session.queue_bytes=unlimited"]);
+    let (broker, _disk) = start_on_tmpfs(128, &["session.queue_bytes=unlimited"]);
     let reader = Connect::v5("reader").persistent();
     let mut first = reader.open(&broker);
     first.subscribe("t", 1);
@@ -88,9 +89,9 @@ fn a_disk_that_a_queue_has_filled_is_freed_by_its_reader() {
 }
 
 #[test]
-fn publishers_that_send_one_message_each_leave_as_much_space_as_one_that_stays() {
+fn reconnecting_publishers_do_not_bypass_the_free_space_reserve() {
     let free = [false, true].map(|reconnects| {
-        let (broker, _disk) = on_disk(128, &["session.queue_bytes=unlimited"]);
+        let (broker, _disk) = start_on_tmpfs(128, &["session.queue_bytes=unlimited"]);
         crate::support::burst::absent_subscriber(&broker, "reader", "t");
         let mut publisher = broker.v5("p");
         let send = |publisher: &mut Client| {

@@ -1,4 +1,5 @@
-//! Months of a small server's life in a few minutes. Disk, memory, start time and writes must not trend upward.
+//! Simulates months of a small server's workload in a few minutes. Disk use, memory, startup time and writes must not
+//! trend upward.
 //!
 //! The first half of the run has no restarts, so that a leak adds up. The second half restarts after every cycle.
 
@@ -10,10 +11,10 @@ use std::time::Instant;
 
 const TOPICS: usize = 2_000;
 const BACKLOG: usize = 3_000;
-const BRIDGED: usize = 500;
-const VISITORS: usize = 1_000;
+const BRIDGED_MESSAGES: usize = 500;
+const ONE_TIME_CLIENTS: usize = 1_000;
 /// More than the presence records that the memory watermark allows.
-const INITIAL_VISITORS: usize = 33_000;
+const INITIAL_ONE_TIME_CLIENTS: usize = 33_000;
 
 const CONFIG: &str = r#"
 sys.presence = true
@@ -35,8 +36,8 @@ address = "mqtt://127.0.0.1:{hub}"
 topics = ["up/# out 1"]
 "#;
 
-/// Clients that use their identifier once. Every fourth leaves a session, which expires.
-fn visit(broker: &Broker, numbers: Range<usize>) {
+/// Connects clients with single-use identifiers. Every fourth leaves a session, which expires.
+fn connect_one_time_clients(broker: &Broker, numbers: Range<usize>) {
     for number in numbers {
         let expiry = if number % 4 == 0 { 2 } else { 0 };
         let mut client = Connect::v5(&format!("once-{number}")).expiry(expiry).open(broker);
@@ -45,24 +46,27 @@ fn visit(broker: &Broker, numbers: Range<usize>) {
     }
 }
 
-/// Returns the number of published messages.
+/// Runs one cycle of the workload. Returns the number of published messages.
 fn run_cycle(broker: &Broker, at_hub: &mut Client, cycle: usize) -> usize {
     let (mut publisher, value) = (broker.v5("publisher"), |size: usize| cycle.to_be_bytes().repeat(size / 8));
     let state = |number| Publish::new(&format!("state/{}", number * 733 % TOPICS), value(304)).retain().qos(1);
     publish_all(&mut publisher, (0..2 * TOPICS).map(state));
 
     publish_all(&mut publisher, (0..BACKLOG).map(|_| Publish::new("backlog", value(10_000)).qos(1)));
-    visit(broker, INITIAL_VISITORS + cycle * VISITORS..INITIAL_VISITORS + (cycle + 1) * VISITORS);
+    connect_one_time_clients(
+        broker,
+        INITIAL_ONE_TIME_CLIENTS + cycle * ONE_TIME_CLIENTS..INITIAL_ONE_TIME_CLIENTS + (cycle + 1) * ONE_TIME_CLIENTS,
+    );
     let mut reader = Connect::v5("reader").persistent().open(broker);
     (0..BACKLOG).for_each(|_| drop(reader.expect_payload(value(10_000))));
     // SUBACK makes the acknowledgements before it durable.
     reader.subscribe("backlog", 1);
     reader.disconnect();
 
-    publish_all(&mut publisher, (0..BRIDGED).map(|_| Publish::new("up/reading", value(200)).qos(1)));
+    publish_all(&mut publisher, (0..BRIDGED_MESSAGES).map(|_| Publish::new("up/reading", value(200)).qos(1)));
     // After a kill the bridge may repeat messages of the previous cycle.
-    (0..BRIDGED).for_each(|_| while at_hub.expect_publish().payload != value(200) {});
-    2 * TOPICS + BACKLOG + BRIDGED
+    (0..BRIDGED_MESSAGES).for_each(|_| while at_hub.expect_publish().payload != value(200) {});
+    2 * TOPICS + BACKLOG + BRIDGED_MESSAGES
 }
 
 /// The means of the second and of the last quarter. The first quarter is the warm-up.
@@ -94,7 +98,7 @@ fn nothing_trends_upward() {
     let mut broker = Broker::configured(&CONFIG.replace("{hub}", &hub.port().to_string()), &[]);
     absent_subscriber(&broker, "abandoned", "state/#");
     absent_subscriber(&broker, "reader", "backlog");
-    visit(&broker, 0..INITIAL_VISITORS);
+    connect_one_time_clients(&broker, 0..INITIAL_ONE_TIME_CLIENTS);
 
     let (mut cycle, mut rising) = (0, Vec::new());
     for restarts in [false, true] {

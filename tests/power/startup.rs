@@ -1,4 +1,4 @@
-//! SIGKILL while the broker starts and recovers, again and again: it opens every time, with everything there.
+//! Repeated SIGKILLs during startup and recovery. The store must open every time, with all its data.
 
 use crate::load::Load;
 use crate::support::{Broker, ms, wait_until};
@@ -6,17 +6,17 @@ use crate::{from_env, random};
 use std::time::Instant;
 
 #[test]
-fn startup_killed_repeatedly() {
+fn repeated_kills_during_startup_lose_nothing() {
     let test = "startup killed";
     let mut random = random(test);
     // A long journal, which takes time to read, with frequent checkpoints.
     let mut broker = Broker::with(&["store.segment_size=1MiB", "store.checkpoint_interval=50ms", "store.shards=8"]);
     let mut load = Load::start(broker.port(), &mut random);
     std::thread::sleep(ms(1000));
-    let asked = from_env("NIGHTJAR_CRASH_STARTUP_KILLS").unwrap_or(30);
+    let kill_target = from_env("NIGHTJAR_CRASH_STARTUP_KILLS").unwrap_or(30);
     let (mut kills, mut opened) = (0, 0);
     let mut typical = ms(100);
-    while kills < asked {
+    while kills < kill_target {
         broker.kill();
         for _ in 0..1 + random.below(8) {
             broker.launch();
