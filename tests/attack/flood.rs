@@ -1,17 +1,18 @@
-//! Very many connections at once, which do little or nothing.
+//! Floods of connections that send little or nothing.
 
 use crate::support::{Connect, Packet, Random, Read, V5, V311, Will, ms, secs, wait_until};
 use crate::target::{
-    AttackedBroker, VERSION_WITHOUT_DISCONNECT, all_closed, client_hello, garbage, is_closed, send_until_closed,
+    AttackedBroker, VERSION_WITHOUT_DISCONNECT, client_hello, garbage, is_closed, send_until_closed, wait_all_closed,
 };
 use std::thread;
 use std::time::Instant;
 
-const HALF_A_REQUEST: &[u8] = b"GET /mqtt HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nX: ";
+const PARTIAL_UPGRADE_REQUEST: &[u8] =
+    b"GET /mqtt HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nX: ";
 
-/// Sockets that connect and send nothing or only a part: of a packet, a WebSocket upgrade or a TLS handshake.
+/// Sockets connect and then send nothing, part of a WebSocket upgrade, or part of a TLS handshake.
 #[test]
-fn thousands_of_silent_sockets() {
+fn thousands_of_silent_sockets_time_out() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"\nhalf_open = 2000");
     let hello = client_hello();
     let is_ongoing = target.attack_period();
@@ -21,7 +22,7 @@ fn thousands_of_silent_sockets() {
                 0 => target.socket(target.port),
                 1 => {
                     let stream = target.socket(target.port);
-                    send_until_closed(&stream, HALF_A_REQUEST);
+                    send_until_closed(&stream, PARTIAL_UPGRADE_REQUEST);
                     stream
                 }
                 _ => {
@@ -32,7 +33,7 @@ fn thousands_of_silent_sockets() {
             })
             .collect();
         target.honest_login("late");
-        all_closed("silent sockets", secs(15), &mut silent);
+        wait_all_closed("silent sockets", secs(15), &mut silent);
         if !is_ongoing() {
             break;
         }
@@ -41,7 +42,7 @@ fn thousands_of_silent_sockets() {
     target.finish(96);
 }
 
-/// One address cannot use up all connections that have not sent CONNECT.
+/// One address cannot use up the limit on half-open connections.
 #[test]
 fn silent_sockets_of_one_address_leave_room_for_others() {
     let target = AttackedBroker::start("connect_timeout = \"20s\"\nhalf_open = 300\nconnections_per_address = 200");
@@ -58,24 +59,24 @@ fn silent_sockets_of_one_address_leave_room_for_others() {
 
 /// Clients that send a byte a second, so that no packet is ever complete.
 #[test]
-fn clients_that_send_a_byte_a_second() {
+fn clients_that_send_a_byte_a_second_time_out() {
     let target = AttackedBroker::start("connect_timeout = \"3s\"\npacket_timeout = \"2s\"");
     let connect = Connect::v311(&"d".repeat(2_000)).encode();
-    // Half of them send CONNECT byte by byte, the others a PUBLISH after a normal CONNECT.
+    // Most clients send a CONNECT byte by byte. The others connect normally, and then send a PUBLISH that way.
     let mut drip: Vec<_> = (0..900).map(|_| target.socket(target.port)).collect();
-    let mut inside: Vec<_> = (0..100).map(|n| target.attacker(V311, &format!("drip-{n}"))).collect();
+    let mut connected: Vec<_> = (0..100).map(|n| target.attacker(V311, &format!("drip-{n}"))).collect();
     let publish = [&[0x30, 0xff, 0x7f, 0, 8][..], &b"attack/1".repeat(100)].concat();
     for at in 0..6 {
         for stream in &drip {
             send_until_closed(stream, &connect[at..=at]);
         }
-        for client in &mut inside {
+        for client in &mut connected {
             client.try_send(&publish[at..=at]);
         }
         thread::sleep(ms(if at < 3 { 1_000 } else { 300 }));
     }
-    all_closed("dribblers", secs(10), &mut drip);
-    for client in &mut inside {
+    wait_all_closed("dribblers", secs(10), &mut drip);
+    for client in &mut connected {
         assert_eq!(client.expect_closed(), []);
     }
     target.wait_log(&["127.0.0.2", "timeout while waiting for CONNECT"]);
@@ -85,7 +86,7 @@ fn clients_that_send_a_byte_a_second() {
 
 /// A thousand clients with large wills are killed at the same moment.
 #[test]
-fn a_flood_of_wills() {
+fn a_flood_of_wills_does_not_affect_other_clients() {
     let target = AttackedBroker::start("memory_mark = \"1GiB\"");
     let payload = vec![b'w'; 48 * 1024];
     let count = 1_000;
@@ -106,7 +107,7 @@ fn a_flood_of_wills() {
 
 /// A will that is too large is rejected before it uses memory.
 #[test]
-fn wills_have_a_limit() {
+fn oversized_wills_are_refused() {
     let target = AttackedBroker::start("max_will_size = \"1KiB\"");
     for number in 0..200 {
         let will = Will::new("attack/will", vec![b'w'; 60 * 1024]).qos(1);
@@ -120,7 +121,7 @@ fn wills_have_a_limit() {
 
 /// Two sockets with the same client identifier take over from each other, as fast as they can.
 #[test]
-fn takeover_ping_pong() {
+fn rapid_takeovers_are_rate_limited() {
     let target = AttackedBroker::start("takeovers_per_minute = 30");
     let is_ongoing = target.attack_period();
     let (mut taken, mut refused) = (0, 0);
@@ -146,7 +147,7 @@ fn takeover_ping_pong() {
 
 /// Random bytes before and after CONNECT, over every transport.
 #[test]
-fn garbage_on_every_listener() {
+fn garbage_closes_the_connection_on_every_listener() {
     let target = AttackedBroker::start("connect_timeout = \"1s\"");
     let is_ongoing = target.attack_period();
     let mut random = Random(11);

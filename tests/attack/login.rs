@@ -1,19 +1,19 @@
-//! Guessing who one might be.
+//! Attacks on authentication: guessed credentials and forged client addresses.
 
 use crate::support::{Client, Connect, Packet, Read, Stream, V5, V311, ms, secs, wait_until};
-use crate::target::{ATTACKER, AttackedBroker, BALANCER, CANARY, from, is_closed, send_until_closed};
+use crate::target::{ATTACKER, AttackedBroker, BALANCER, CANARY, connect_from, is_closed, send_until_closed};
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 /// Wrong passwords from many addresses, for existing and unknown users.
 #[test]
-fn a_flood_of_wrong_passwords() {
-    let target = AttackedBroker::with("", "");
+fn a_flood_of_wrong_passwords_leads_to_a_ban() {
+    let target = AttackedBroker::start_with_config("", "");
     let is_ongoing = target.attack_period();
     let codes: [AtomicUsize; 256] = std::array::from_fn(|_| AtomicUsize::new(0));
     let count = |code: usize| codes[code].load(Ordering::SeqCst);
-    // At least until an address is banned.
+    // Continue at least until an address is banned.
     let is_ongoing = || is_ongoing() || count(0x8a) == 0;
     thread::scope(|scope| {
         for thread in 0..4_u8 {
@@ -25,7 +25,7 @@ fn a_flood_of_wrong_passwords() {
                     }
                     let source = Ipv4Addr::new(127, 0, 1 + thread, 1 + (number % 2) as u8);
                     let user = if number % 2 == 0 { "mallory".to_owned() } else { format!("nobody-{number}") };
-                    let mut client = Client::over(Stream::Tcp(from(source, target.port).unwrap()), V5);
+                    let mut client = Client::over(Stream::Tcp(connect_from(source, target.port).unwrap()), V5);
                     let password = format!("{CANARY}-{number}");
                     client.try_send(&Connect::v5("guess").user(&user, Some(password.as_bytes())).encode());
                     match client.read_packet(secs(20)) {
@@ -60,7 +60,7 @@ fn long_unknown_user_names_are_not_stored() {
     while is_ongoing() || number < 2_000 {
         number += 1;
         let source = Ipv4Addr::new(127, 1, (number / 200) as u8, 1 + (number % 200) as u8);
-        let mut client = Client::over(Stream::Tcp(from(source, target.port).unwrap()), V311);
+        let mut client = Client::over(Stream::Tcp(connect_from(source, target.port).unwrap()), V311);
         client.try_send(&Connect::v311("long").user(&format!("{number}{name}"), None).encode());
         match client.read_packet(secs(20)) {
             Read::Packet(Packet::Connack { code: 1.., .. }) => {}
@@ -73,13 +73,14 @@ fn long_unknown_user_names_are_not_stored() {
 
 /// PROXY headers that are forged, malformed, too long or endless.
 #[test]
-fn forged_proxy_headers() {
+fn forged_proxy_headers_are_rejected() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"");
     let connect = Connect::v311("proxied").user("mallory", Some(CANARY.as_bytes())).encode();
     let header = b"PROXY TCP4 10.9.9.9 127.0.0.1 1000 1883\r\n";
-    // From an untrusted address, on a listener without PROXY protocol, and malformed ones from the balancer.
+    // Send a header from an untrusted address and to a listener without PROXY protocol, then malformed headers from the
+    // load balancer.
     for (source, port) in [(ATTACKER, target.proxy_port), (BALANCER, target.port)] {
-        let stream = from(source, port).unwrap();
+        let stream = connect_from(source, port).unwrap();
         send_until_closed(&stream, header);
         send_until_closed(&stream, &connect);
         wait_until("it is closed", secs(10), || is_closed(&stream));
@@ -91,14 +92,14 @@ fn forged_proxy_headers() {
     for header in
         [&long[..], &short, b"PROXY TCP4 \r\n", b"PROXY TCP4 10.9.9.9.9 1 2 3\r\n", &endless, b"PROXY", &connect]
     {
-        let streams: Vec<_> = (0..50).map(|_| from(BALANCER, target.proxy_port).unwrap()).collect();
+        let streams: Vec<_> = (0..50).map(|_| connect_from(BALANCER, target.proxy_port).unwrap()).collect();
         for stream in &streams {
             send_until_closed(stream, header);
         }
         wait_until("all are closed", secs(10), || streams.iter().all(is_closed));
     }
-    // A valid one is accepted.
-    let mut client = Client::over(Stream::Tcp(from(BALANCER, target.proxy_port).unwrap()), V311);
+    // A valid header is still accepted.
+    let mut client = Client::over(Stream::Tcp(connect_from(BALANCER, target.proxy_port).unwrap()), V311);
     client.send(header);
     client.send(&connect);
     assert!(matches!(client.read_packet(secs(10)), Read::Packet(Packet::Connack { code: 0, .. })));

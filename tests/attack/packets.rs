@@ -1,23 +1,23 @@
-//! What a client that got in can do with packets.
+//! Attacks by authenticated clients with MQTT packets.
 
 use crate::support::wire::{PUBACK, PUBREC, PUBREL, packet};
 use crate::support::{Connect, Packet, Publish, Read, V5, V311, Will, ms, prop, secs};
 use crate::target::{AttackedBroker, CANARY};
 
-/// Subscribes to everything and reads nothing.
+/// Attackers subscribe to everything and read nothing.
 #[test]
-fn subscribers_that_do_not_read() {
+fn subscribers_that_do_not_read_are_disconnected() {
     let target = AttackedBroker::start("write_timeout = \"3s\"\noutbox_max = \"4MiB\"");
     let is_ongoing = target.attack_period();
-    let mut deaf: Vec<_> = (0..3).map(|number| target.attacker(V5, &format!("deaf-{number}"))).collect();
-    for (qos, client) in deaf.iter_mut().enumerate() {
+    let mut non_readers: Vec<_> = (0..3).map(|number| target.attacker(V5, &format!("deaf-{number}"))).collect();
+    for (qos, client) in non_readers.iter_mut().enumerate() {
         client.subscribe("#", qos as u8);
     }
-    let mut loud = target.attacker(V311, "loud");
+    let mut publisher = target.attacker(V311, "loud");
     let payload = vec![b'x'; 50_000];
     let mut sent = 0;
     while is_ongoing() || sent < 400 {
-        loud.publish("attack/loud", &payload, 1);
+        publisher.publish("attack/loud", &payload, 1);
         sent += 1;
     }
     for number in 0..3 {
@@ -26,10 +26,10 @@ fn subscribers_that_do_not_read() {
     target.finish(160);
 }
 
-/// Too long a value in every field that has a length.
+/// Oversized values in each field that has a length.
 #[test]
-fn oversized_packets_and_fields() {
-    let target = AttackedBroker::with(
+fn oversized_packets_and_fields_are_rejected() {
+    let target = AttackedBroker::start_with_config(
         "",
         "[mqtt]\nmax_packet_size = \"256KiB\"\nmax_user_properties = 16\nmax_topic_levels = 32",
     );
@@ -78,7 +78,7 @@ fn oversized_packets_and_fields() {
 
 /// All allowed topic aliases, each for the longest possible topic.
 #[test]
-fn topic_aliases_for_long_topics() {
+fn topic_aliases_for_long_topics_use_bounded_memory() {
     let target = AttackedBroker::start("");
     let mut clients: Vec<_> = (0..20).map(|number| target.attacker(V5, &format!("alias-{number}"))).collect();
     for client in &mut clients {
@@ -96,8 +96,9 @@ fn topic_aliases_for_long_topics() {
 
 /// As many subscriptions as possible, with overlapping filters.
 #[test]
-fn a_flood_of_subscriptions() {
-    let target = AttackedBroker::with("max_subscriptions_total = 3000", "[mqtt]\nmax_subscriptions = 1000");
+fn a_flood_of_subscriptions_is_limited() {
+    let target =
+        AttackedBroker::start_with_config("max_subscriptions_total = 3000", "[mqtt]\nmax_subscriptions = 1000");
     let mut codes = [0; 256];
     for bomber in 0..4 {
         let mut client = target.attacker(V5, &format!("bomb-{bomber}"));
@@ -112,7 +113,7 @@ fn a_flood_of_subscriptions() {
             let filters: Vec<_> = filters.iter().map(|filter| (filter.as_str(), 1)).collect();
             client.subscribe_many(&filters, &[]).iter().for_each(|code| codes[usize::from(*code)] += 1);
         }
-        // The connection itself is allowed.
+        // The refusals do not close the connection.
         client.ping();
         std::mem::forget(client);
     }
@@ -123,7 +124,7 @@ fn a_flood_of_subscriptions() {
 
 /// Retained messages, each on a new topic.
 #[test]
-fn a_flood_of_retained_messages() {
+fn a_flood_of_retained_messages_is_limited() {
     let target = AttackedBroker::start("retained_messages = 1000");
     let is_ongoing = target.attack_period();
     let mut client = target.attacker(V5, "bomb");
@@ -143,15 +144,15 @@ fn a_flood_of_retained_messages() {
     assert!(kept <= 1_200, "{kept} kept");
     let mut old = target.attacker(V311, "old");
     old.send_publish(Publish::new("attack/r/old", "x").qos(1).retain());
-    assert_eq!(old.expect_closed(), [], "before version 5 there is no word for it");
+    assert_eq!(old.expect_closed(), [], "older versions have no reason code");
     target.wait_log(&["\"old\"", "0x97"]);
     target.finish(64);
 }
 
 /// Uses up packet identifiers and sends unexpected acknowledgements.
 #[test]
-fn exhausted_packet_identifiers() {
-    let target = AttackedBroker::with("", "[mqtt]\nreceive_maximum = 100");
+fn exhausting_packet_identifiers_affects_only_the_attacker() {
+    let target = AttackedBroker::start_with_config("", "[mqtt]\nreceive_maximum = 100");
     let is_ongoing = target.attack_period();
     loop {
         // QoS 2 messages without PUBREL, beyond the receive maximum.
@@ -163,7 +164,7 @@ fn exhausted_packet_identifiers() {
         }
         let last = greedy.expect_closed().pop();
         assert!(matches!(last, None | Some(Packet::Disconnect { code: 0x93, .. })), "{last:?}");
-        // Always the same identifier.
+        // Repeat one packet identifier.
         let mut same = target.attacker(V5, "same");
         for _ in 0..5_000 {
             same.send(&Publish::new("attack/q2", "x").qos(2).id(7).dup().encode(V5));

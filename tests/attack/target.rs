@@ -13,12 +13,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The duration of an attack in seconds.
-const SECONDS: &str = "NIGHTJAR_ATTACK_SECONDS";
+/// The environment variable that sets the duration of an attack in seconds.
+const SECONDS_VARIABLE: &str = "NIGHTJAR_ATTACK_SECONDS";
 
 /// The configured duration of attacks in seconds.
 pub fn seconds() -> Option<u64> {
-    std::env::var(SECONDS).ok().and_then(|text| text.parse().ok())
+    std::env::var(SECONDS_VARIABLE).ok().and_then(|text| text.parse().ok())
 }
 
 /// The address of attackers. The honest clients use 127.0.0.1.
@@ -35,30 +35,30 @@ allow user mallory   to all                on #
 deny  everyone       to all                on #
 ";
 
-/// A broker under attack. The tests of this binary run one after the other, because they measure.
+/// A broker under attack. The tests of this binary run one at a time, because they measure latency and memory.
 pub struct AttackedBroker {
     child: Child,
     pub port: u16,
     pub tls_port: u16,
     pub proxy_port: u16,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     honest_clients: Option<HonestClients>,
     before_kib: u64,
-    _alone: MutexGuard<'static, ()>,
+    _serial_guard: MutexGuard<'static, ()>,
 }
 
 impl AttackedBroker {
     /// Starts a broker with these lines in `[limits]` and measures the honest clients before the attack.
     pub fn start(limits: &str) -> Self {
-        Self::with(limits, "")
+        Self::start_with_config(limits, "")
     }
 
-    /// Also adds these lines to the configuration.
-    pub fn with(limits: &str, more: &str) -> Self {
-        static STANDALONE: Mutex<()> = Mutex::new(());
-        let alone = STANDALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        let folder = tempfile::Builder::new().prefix("nightjar-attack-").tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
+    /// Like `start`, but also adds `extra` to the configuration.
+    pub fn start_with_config(limits: &str, extra: &str) -> Self {
+        static SERIAL_LOCK: Mutex<()> = Mutex::new(());
+        let serial_guard = SERIAL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let directory = tempfile::Builder::new().prefix("nightjar-attack-").tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
         fs::write(path("passwords"), passwords()).unwrap();
         fs::write(path("rules"), RULES).unwrap();
         let certificates = Command::new(env!("CARGO_BIN_EXE_nightjar"))
@@ -69,7 +69,7 @@ impl AttackedBroker {
             .unwrap();
         assert!(certificates.status.success(), "{certificates:?}");
         let (port, tls_port, proxy_port) = (free_port(), free_port(), free_port());
-        let dir = folder.path().display();
+        let dir = directory.path().display();
         let config = format!(
             r#"
 [listeners.main]
@@ -95,7 +95,7 @@ address = "off"
 segment_size = "8MiB"
 [log]
 level = "debug"
-{more}
+{extra}
 [limits]
 {limits}
 "#
@@ -105,8 +105,16 @@ level = "debug"
         let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
         command.args(["serve", "--config"]).arg(path("nightjar.toml")).arg("--data").arg(path("data"));
         let child = command.stdin(Stdio::null()).stdout(log()).stderr(log()).spawn().unwrap();
-        let mut target =
-            Self { child, port, tls_port, proxy_port, folder, honest_clients: None, before_kib: 0, _alone: alone };
+        let mut target = Self {
+            child,
+            port,
+            tls_port,
+            proxy_port,
+            directory,
+            honest_clients: None,
+            before_kib: 0,
+            _serial_guard: serial_guard,
+        };
         wait_until("the broker takes connections", secs(60), || {
             assert!(target.child.try_wait().unwrap().is_none(), "the broker ended at start:\n{}", target.log());
             [port, tls_port, proxy_port].iter().all(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_ok())
@@ -116,7 +124,7 @@ level = "debug"
         target
     }
 
-    /// Ends the test: no honest client may have suffered, and memory may have grown by at most `mib`.
+    /// Ends the test. Asserts that the honest clients were unaffected, and that memory grew by at most `mib`.
     #[track_caller]
     pub fn finish(mut self, mib: u64) {
         let grown = self.resident_kib().saturating_sub(self.before_kib) / 1024;
@@ -146,10 +154,10 @@ level = "debug"
     }
 
     fn log_path(&self) -> PathBuf {
-        self.folder.path().join("log")
+        self.directory.path().join("log")
     }
 
-    /// Waits for a line of the log that holds all of these.
+    /// Waits for a log line that contains all `parts`.
     #[track_caller]
     pub fn wait_log(&self, parts: &[&str]) {
         wait_until(&format!("a log line with {parts:?}"), secs(15), || {
@@ -159,7 +167,7 @@ level = "debug"
 
     /// A socket from the attacker's address.
     pub fn socket(&self, port: u16) -> TcpStream {
-        from(ATTACKER, port).unwrap()
+        connect_from(ATTACKER, port).unwrap()
     }
 
     /// A scripted client from the attacker's address.
@@ -167,7 +175,7 @@ level = "debug"
         Client::over(Stream::Tcp(self.socket(self.port)), version)
     }
 
-    /// An attacker with a valid password and its own rights.
+    /// Connects an attacker that has a valid password and may use every topic.
     #[track_caller]
     pub fn attacker(&self, version: u8, id: &str) -> Client {
         self.attacker_with(&Connect::of(version, id))
@@ -189,7 +197,7 @@ level = "debug"
     pub fn honest_login(&self, id: &str) -> Duration {
         let start = Instant::now();
         let connect = Connect::v311(id).user("honest-0", Some(PASSWORD.as_bytes()));
-        let client = connect.try_open(self.port, secs(15)).expect("an honest client is let in");
+        let client = connect.try_open(self.port, secs(15)).expect("an honest client is accepted");
         client.disconnect();
         start.elapsed()
     }
@@ -211,8 +219,8 @@ impl Drop for AttackedBroker {
     }
 }
 
-/// A connection from this address.
-pub fn from(source: Ipv4Addr, port: u16) -> std::io::Result<TcpStream> {
+/// Connects to the local `port` from the address `source`.
+pub fn connect_from(source: Ipv4Addr, port: u16) -> std::io::Result<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.bind(&SocketAddr::from((source, 0)).into())?;
     socket.connect_timeout(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into(), secs(10))?;
@@ -237,16 +245,16 @@ pub fn is_closed(stream: &TcpStream) -> bool {
     closed
 }
 
-/// Waits until the broker has closed all of them.
+/// Waits until the broker has closed all `streams`.
 #[track_caller]
-pub fn all_closed(what: &str, limit: Duration, streams: &mut Vec<TcpStream>) {
+pub fn wait_all_closed(what: &str, limit: Duration, streams: &mut Vec<TcpStream>) {
     wait_until(&format!("all are closed: {what}"), limit, || {
         streams.retain(|stream| !is_closed(stream));
         streams.is_empty()
     });
 }
 
-/// Writes without blocking. Returns false if the connection is closed or its buffers are full.
+/// Writes `bytes`. Returns false if the connection is closed or the write times out.
 pub fn send_until_closed(stream: &TcpStream, bytes: &[u8]) -> bool {
     (&*stream).write_all(bytes).is_ok()
 }
@@ -265,7 +273,7 @@ pub fn client_hello() -> Vec<u8> {
     hello
 }
 
-/// The password file of all users. It is made once, since hashing is slow.
+/// Returns the password file of all users. It is computed once, since hashing is slow.
 fn passwords() -> &'static str {
     static FILE: OnceLock<String> = OnceLock::new();
     FILE.get_or_init(|| {

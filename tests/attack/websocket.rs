@@ -2,7 +2,7 @@
 
 use crate::support::wire::packet;
 use crate::support::{Connect, Publish, V311, ms, secs, wait_until};
-use crate::target::{AttackedBroker, CANARY, all_closed, is_closed, send_until_closed};
+use crate::target::{AttackedBroker, CANARY, is_closed, send_until_closed, wait_all_closed};
 use std::io::Read as _;
 use std::net::TcpStream;
 use std::thread;
@@ -65,7 +65,7 @@ fn connect_websocket(target: &AttackedBroker, id: &str) -> TcpStream {
 
 /// Frames that violate RFC 6455.
 #[test]
-fn invalid_websocket_frames() {
+fn invalid_websocket_frames_close_the_connection() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"");
     let is_ongoing = target.attack_period();
     let connect = Connect::v311("frames").user("mallory", Some(CANARY.as_bytes())).encode();
@@ -87,10 +87,10 @@ fn invalid_websocket_frames() {
         ("a close of one byte", frame(0x88, &[3])),
     ];
     loop {
-        for (what, bytes) in &bad {
+        for (case, bytes) in &bad {
             for stream in [open_websocket(&target), connect_websocket(&target, "frames")] {
                 send_until_closed(&stream, bytes);
-                wait_until(what, secs(10), || is_closed(&stream));
+                wait_until(case, secs(10), || is_closed(&stream));
             }
         }
         if !is_ongoing() {
@@ -105,7 +105,7 @@ fn invalid_websocket_frames() {
 
 /// Millions of pings from clients that do not read the pongs.
 #[test]
-fn a_flood_of_pings_without_reading() {
+fn websocket_clients_that_ping_without_reading_are_disconnected() {
     let target = AttackedBroker::start("connect_timeout = \"3s\"\nwrite_timeout = \"2s\"");
     let pings = frame(PING, &[7; 125]).repeat(2_000);
     let streams: Vec<_> =
@@ -126,14 +126,14 @@ fn a_flood_of_pings_without_reading() {
         target.honest_login("late");
     });
     let mut streams = streams;
-    all_closed("who pings and does not read", secs(10), &mut streams);
+    wait_all_closed("clients that ping without reading", secs(10), &mut streams);
     target.wait_log(&["the peer sends WebSocket pings but does not read the responses"]);
     target.finish(48);
 }
 
-/// Random bytes as fast as possible from connected clients. The event loop must still serve the others.
+/// Connected clients send small packets as fast as possible. The event loop must still serve the others.
 #[test]
-fn floods_of_messages_in_websocket_frames() {
+fn packet_floods_do_not_starve_other_clients() {
     let target = AttackedBroker::start("");
     let is_ongoing = target.attack_period();
     let framed = frame(BINARY, &packet(0xc0, &[]).repeat(30_000));
@@ -161,7 +161,7 @@ fn floods_of_messages_in_websocket_frames() {
 
 /// Endless request headers, and bodies after rejected requests.
 #[test]
-fn endless_http_requests() {
+fn endless_http_requests_are_closed() {
     let target = AttackedBroker::start("connect_timeout = \"3s\"");
     let is_ongoing = target.attack_period();
     let fields = b"X-Filler: ffffffffffffffffffffffff\r\n".repeat(1_000);
@@ -176,7 +176,7 @@ fn endless_http_requests() {
                 streams.push(stream);
             }
         }
-        all_closed("HTTP without end", secs(10), &mut streams);
+        wait_all_closed("HTTP without end", secs(10), &mut streams);
         if !is_ongoing() {
             break;
         }
@@ -187,29 +187,29 @@ fn endless_http_requests() {
 
 /// A flood of bytes after a rejected request. Its event loop must still serve the others.
 #[test]
-fn a_flood_after_a_rejected_upgrade() {
+fn a_flood_after_a_rejected_upgrade_is_cut_off() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"");
-    let torrent = vec![b'x'; 1 << 20];
+    let flood = vec![b'x'; 1 << 20];
     let start = Instant::now();
     thread::scope(|scope| {
         for _ in 0..4 {
-            let (target, torrent) = (&target, &torrent);
+            let (target, flood) = (&target, &flood);
             scope.spawn(move || {
                 let stream = target.socket(target.port);
                 send_until_closed(&stream, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n");
-                // Until the broker closes, or long enough to see that it does not.
-                while send_until_closed(&stream, torrent) && start.elapsed() < secs(6) {}
+                // Send until the broker closes the connection, or long enough to show that it does not.
+                while send_until_closed(&stream, flood) && start.elapsed() < secs(6) {}
             });
         }
     });
-    assert!(start.elapsed() < secs(5), "the torrent was taken for {:?}", start.elapsed());
+    assert!(start.elapsed() < secs(5), "the flood was accepted for {:?}", start.elapsed());
     target.honest_login("late");
     target.finish(32);
 }
 
 /// Unfinished frames. Within a WebSocket a packet has a time limit too.
 #[test]
-fn unfinished_websocket_frames() {
+fn unfinished_websocket_frames_time_out() {
     let target = AttackedBroker::start("packet_timeout = \"2s\"");
     let publish = Publish::new("attack/x", vec![0; 100_000]).encode(V311);
     let mut streams: Vec<_> = (0..20).map(|number| connect_websocket(&target, &format!("half-{number}"))).collect();
@@ -229,7 +229,7 @@ fn unfinished_websocket_frames() {
         }
         thread::sleep(ms(300));
     }
-    all_closed("half frames", secs(10), &mut streams);
+    wait_all_closed("half frames", secs(10), &mut streams);
     target.wait_log(&["half-1", "timeout while receiving a packet"]);
     // Small complete packets still work.
     let good = connect_websocket(&target, "good");

@@ -1,10 +1,10 @@
-//! What ten times as much costs: a table for developers.
+//! Measures how the broker's cost grows when a workload becomes ten times as large.
 //!
-//! `make growth` prints it, with the broker's processor time and the peak of its memory for one size and for ten times of it.
-//! A cost that grows faster than the work fails: then something is walked again and again, or copied for each.
+//! `make growth` prints a table of CPU time and peak memory at both sizes. The test fails if a cost grows much faster
+//! than the workload, which indicates repeated scans or copies.
 //!
-//! A row is a function that does the work with so many of a thing. `NIGHTJAR_BIN` names another build, and
-//! `NIGHTJAR_GROWTH=retained` picks the rows with this word.
+//! Each row is a function that runs a workload of a given size. `NIGHTJAR_BIN` names another build, and
+//! `NIGHTJAR_GROWTH=retained` selects the rows whose description contains that word.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod rows;
@@ -15,18 +15,17 @@ use std::time::Duration;
 use support::service::{peak_kib, thread_time, wait_until_idle};
 use support::{Broker, ms};
 
-/// Ten times the work may cost so many times as much: caches are missed more often where there is more, and what is sorted
-/// costs a little more for each.
-const MOST: f64 = 20.0;
-/// The least that the smaller size counts as: what a broker takes that does nothing.
-const LEAST: Cost = Cost { time: ms(5), memory_kib: 2 << 10 };
+/// The maximum cost ratio for ten times the work. It exceeds 10 to allow for cache misses and for sorting.
+const MAX_COST_RATIO: f64 = 20.0;
+/// The lower bound for the cost of the smaller size, which is about the cost of an idle broker.
+const MIN_COST: Cost = Cost { time: ms(5), memory_kib: 2 << 10 };
 
-/// One line of the table.
+/// One workload, which produces one row of the table.
 pub(crate) struct Row {
-    pub(crate) what: &'static str,
+    pub(crate) description: &'static str,
     /// The smaller size.
     pub(crate) size: usize,
-    pub(crate) work: fn(&mut Run, usize),
+    pub(crate) work: fn(&mut Measurement, usize),
 }
 
 #[derive(Clone, Copy, Default)]
@@ -35,17 +34,17 @@ struct Cost {
     memory_kib: u64,
 }
 
-/// A broker, and what it had taken when the work began.
-pub(crate) struct Run {
+/// A broker, and its resource usage at the start of the measurement.
+pub(crate) struct Measurement {
     pub(crate) broker: Broker,
     before: Cost,
     /// The memory of a broker without data.
     empty_kib: u64,
 }
 
-impl Run {
+impl Measurement {
     fn new() -> Self {
-        // Checkpoints come so often that both sizes pay for them.
+        // Checkpoint often enough that both sizes include the cost.
         let broker = Broker::with(&[
             "store.shards=1",
             "store.segment_size=16MiB",
@@ -54,7 +53,7 @@ impl Run {
             "mqtt.max_subscriptions=1000000",
         ]);
         let mut run = Self { empty_kib: broker.resident_kib(), broker, before: Cost::default() };
-        run.begin();
+        run.start_measuring();
         run
     }
 
@@ -63,16 +62,16 @@ impl Run {
         wait_until_idle(&self.broker);
     }
 
-    /// What came before does not count.
-    pub(crate) fn begin(&mut self) {
+    /// Starts the measurement, excluding all earlier work.
+    pub(crate) fn start_measuring(&mut self) {
         self.settle();
-        // The peak of its memory is that of now.
+        // Reset the peak resident size to the current value.
         std::fs::write(format!("/proc/{}/clear_refs", self.broker.pid()), "5").unwrap();
         self.before = Cost { time: thread_time(&self.broker, ""), memory_kib: self.broker.resident_kib() };
     }
 
-    /// Only a start on the same data counts.
-    pub(crate) fn start_again(&mut self) {
+    /// Restarts the broker, and measures only its startup on the existing data.
+    pub(crate) fn measure_restart(&mut self) {
         self.settle();
         self.broker.restart();
         self.before = Cost { time: ms(0), memory_kib: self.empty_kib };
@@ -88,7 +87,7 @@ impl Run {
 }
 
 fn measure(row: &Row, size: usize) -> Cost {
-    let mut run = Run::new();
+    let mut run = Measurement::new();
     (row.work)(&mut run, size);
     run.cost()
 }
@@ -100,18 +99,18 @@ fn nothing_grows_faster_than_the_work() {
     setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files }).unwrap();
     let wanted = std::env::var("NIGHTJAR_GROWTH").unwrap_or_default();
     println!("\n| what | size | CPU | memory | ten times: CPU | memory | ratios |\n|{}", " --- |".repeat(7));
-    let mut wrong = Vec::new();
-    for row in rows::ROWS.iter().filter(|row| row.what.contains(&wanted)) {
+    let mut failures = Vec::new();
+    for row in rows::ROWS.iter().filter(|row| row.description.contains(&wanted)) {
         let [small, large] = [row.size, 10 * row.size].map(|size| measure(row, size));
-        let time = large.time.as_secs_f64() / small.time.max(LEAST.time).as_secs_f64();
-        let memory = large.memory_kib as f64 / small.memory_kib.max(LEAST.memory_kib) as f64;
+        let time = large.time.as_secs_f64() / small.time.max(MIN_COST.time).as_secs_f64();
+        let memory = large.memory_kib as f64 / small.memory_kib.max(MIN_COST.memory_kib) as f64;
         let show = |cost: Cost| format!("{} ms | {} MiB", cost.time.as_millis(), cost.memory_kib >> 10);
-        println!("| {} | {} | {} | {} | {time:.1}, {memory:.1} |", row.what, row.size, show(small), show(large));
-        if time > MOST || memory > MOST {
-            wrong.push(format!("{}: grows faster than the work", row.what));
-        } else if large.time < 10 * LEAST.time {
-            wrong.push(format!("{}: too small to tell", row.what));
+        println!("| {} | {} | {} | {} | {time:.1}, {memory:.1} |", row.description, row.size, show(small), show(large));
+        if time > MAX_COST_RATIO || memory > MAX_COST_RATIO {
+            failures.push(format!("{}: grows faster than the work", row.description));
+        } else if large.time < 10 * MIN_COST.time {
+            failures.push(format!("{}: too small to tell", row.description));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(failures.is_empty(), "{failures:#?}");
 }

@@ -1,25 +1,33 @@
-//! The rows of the table.
+//! The workloads of the table.
 
 use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
 use crate::support::{Broker, Client, Connect, Packet, Publish, wire};
-use crate::{Row, Run};
+use crate::{Measurement, Row};
 
 pub(crate) const ROWS: &[Row] = &[
-    Row { what: "messages that wait for a client, then sent", size: 100_000, work: queue },
-    Row { what: "a start with messages that wait", size: 100_000, work: start_with_queue },
-    Row { what: "persistent sessions, each opened, left and sent a message", size: 10_000, work: sessions },
-    Row { what: "a start with sessions", size: 10_000, work: start_with_sessions },
-    Row { what: "retained messages, stored and sent to one client", size: 50_000, work: retained },
-    Row { what: "filters of one session, and a message for each", size: 10_000, work: filters },
-    Row { what: "filters in one SUBSCRIBE, again, and in one UNSUBSCRIBE", size: 10_000, work: filters_at_once },
-    Row { what: "filters in one SUBSCRIBE, each with a retained message", size: 2_000, work: filters_with_retained },
-    Row { what: "clients that get the same 100 messages", size: 1_000, work: fan_out },
-    Row { what: "absent sessions that get the same 100 messages", size: 1_000, work: broadcast },
-    Row { what: "bytes of a queued and a retained message for 25 sessions", size: 1_000_000, work: large_message },
-    Row { what: "members of a group, a job for each, that end together", size: 1_000, work: members },
-    Row { what: "jobs for one member, beside as many busy members", size: 500, work: busy_members },
+    Row { description: "messages that wait for a client, then sent", size: 100_000, work: queue },
+    Row { description: "a start with messages that wait", size: 100_000, work: start_with_queue },
+    Row { description: "persistent sessions, each opened, left and sent a message", size: 10_000, work: sessions },
+    Row { description: "a start with sessions", size: 10_000, work: start_with_sessions },
+    Row { description: "retained messages, stored and sent to one client", size: 50_000, work: retained },
+    Row { description: "filters of one session, and a message for each", size: 10_000, work: filters },
+    Row { description: "filters in one SUBSCRIBE, again, and in one UNSUBSCRIBE", size: 10_000, work: filters_at_once },
     Row {
-        what: "absent members, and ten messages of QoS 0 each, on topics of their own",
+        description: "filters in one SUBSCRIBE, each with a retained message",
+        size: 2_000,
+        work: filters_with_retained,
+    },
+    Row { description: "clients that get the same 100 messages", size: 1_000, work: fan_out },
+    Row { description: "absent sessions that get the same 100 messages", size: 1_000, work: broadcast },
+    Row {
+        description: "bytes of a queued and a retained message for 25 sessions",
+        size: 1_000_000,
+        work: large_message,
+    },
+    Row { description: "members of a group, a job for each, that end together", size: 1_000, work: members },
+    Row { description: "jobs for one member, beside as many busy members", size: 500, work: busy_members },
+    Row {
+        description: "absent members, and ten messages of QoS 0 each, on topics of their own",
         size: 1_000,
         work: absent_members,
     },
@@ -33,7 +41,7 @@ fn publish(broker: &Broker, messages: impl Iterator<Item = Publish>) {
     assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);
 }
 
-/// Clients that have subscribed with QoS 1, and need not say anything however long it takes.
+/// Connects clients that subscribe at QoS 1, with keep alive disabled so that they never time out.
 fn subscribers(broker: &Broker, count: usize, filter: &str, connect: impl Fn(Connect) -> Connect) -> Vec<Client> {
     let subscriber = |number: usize| {
         let mut client = connect(Connect::v5(&format!("client-{number}")).keep_alive(0)).open(broker);
@@ -43,37 +51,37 @@ fn subscribers(broker: &Broker, count: usize, filter: &str, connect: impl Fn(Con
     (0..count).map(subscriber).collect()
 }
 
-fn fill_queue(run: &Run, size: usize) -> Connect {
+fn fill_queue(run: &Measurement, size: usize) -> Connect {
     let reader = absent_subscriber(&run.broker, "reader", "jobs");
     publish(&run.broker, (0..size).map(|_| Publish::new("jobs", [7; 100])));
     run.settle();
     reader
 }
 
-fn queue(run: &mut Run, size: usize) {
+fn queue(run: &mut Measurement, size: usize) {
     receive(&mut fill_queue(run, size).open(&run.broker), size);
 }
 
-fn start_with_queue(run: &mut Run, size: usize) {
+fn start_with_queue(run: &mut Measurement, size: usize) {
     fill_queue(run, size);
-    run.start_again();
+    run.measure_restart();
 }
 
-fn sessions(run: &mut Run, size: usize) {
+fn sessions(run: &mut Measurement, size: usize) {
     absent_subscribers(&run.broker, size, |number| format!("to/{number}"));
     publish(&run.broker, (0..size).map(|number| Publish::new(&format!("to/{number}"), "x")));
 }
 
-fn start_with_sessions(run: &mut Run, size: usize) {
+fn start_with_sessions(run: &mut Measurement, size: usize) {
     sessions(run, size);
-    run.start_again();
+    run.measure_restart();
 }
 
-fn retain(run: &Run, size: usize) {
+fn retain(run: &Measurement, size: usize) {
     publish(&run.broker, (0..size).map(|number| Publish::new(&format!("plant/{number}/value"), "21.5").retain()));
 }
 
-fn retained(run: &mut Run, size: usize) {
+fn retained(run: &mut Measurement, size: usize) {
     retain(run, size);
     receive(&mut subscribers(&run.broker, 1, "plant/#", |connect| connect)[0], size);
 }
@@ -87,15 +95,15 @@ fn subscribe(client: &mut Client, names: &[String]) {
     assert!(client.subscribe_many(&filters, &[]).iter().all(|&code| code == 1));
 }
 
-fn filters(run: &mut Run, size: usize) {
+fn filters(run: &mut Measurement, size: usize) {
     let mut reader = Connect::v5("reader").persistent().open(&run.broker);
     filter_names(size).chunks(500).for_each(|names| subscribe(&mut reader, names));
     publish(&run.broker, (0..size).map(|number| Publish::new(&format!("plant/{number}/value"), "x")));
     receive(&mut reader, size);
 }
 
-/// Something is retained, so that each filter has to look.
-fn filters_at_once(run: &mut Run, size: usize) {
+/// Retains a message first, so that each filter needs a retained lookup.
+fn filters_at_once(run: &mut Measurement, size: usize) {
     let (mut reader, names) = (run.broker.v5("reader"), filter_names(size));
     reader.retain("other", "x", 1);
     subscribe(&mut reader, &names);
@@ -105,16 +113,16 @@ fn filters_at_once(run: &mut Run, size: usize) {
     assert!(matches!(reader.recv(), Packet::Unsuback { .. }));
 }
 
-/// The client's window is small, so that most filters wait for it.
-fn filters_with_retained(run: &mut Run, size: usize) {
+/// Uses a small window, so that most retained replays have to wait.
+fn filters_with_retained(run: &mut Measurement, size: usize) {
     retain(run, size);
-    run.begin();
+    run.start_measuring();
     let mut reader = Connect::v5("reader").receive_maximum(10).open(&run.broker);
     subscribe(&mut reader, &filter_names(size));
     receive(&mut reader, size);
 }
 
-fn fan_out(run: &mut Run, size: usize) {
+fn fan_out(run: &mut Measurement, size: usize) {
     let mut readers = subscribers(&run.broker, size, "all", |connect| connect);
     for _ in 0..5 {
         publish(&run.broker, (0..20).map(|_| Publish::new("all", "x")));
@@ -122,13 +130,13 @@ fn fan_out(run: &mut Run, size: usize) {
     }
 }
 
-fn broadcast(run: &mut Run, size: usize) {
+fn broadcast(run: &mut Measurement, size: usize) {
     absent_subscribers(&run.broker, size, |_| "all".to_owned());
     publish(&run.broker, (0..100).map(|_| Publish::new("all", [7; 200])));
 }
 
-/// All of them are sent it at the same time, from their queues and then as a retained one.
-fn large_message(run: &mut Run, size: usize) {
+/// Sends the message to all readers at once, first from their queues and then as a retained message.
+fn large_message(run: &mut Measurement, size: usize) {
     let broker = &run.broker;
     let readers: Vec<Connect> =
         (0..25).map(|number| absent_subscriber(broker, &format!("reader-{number}"), "large")).collect();
@@ -144,8 +152,8 @@ fn large_message(run: &mut Run, size: usize) {
     }
 }
 
-/// Members with persistent sessions, each of which holds a job.
-fn members_with_a_job(run: &Run, size: usize) -> Vec<Client> {
+/// Connects members with persistent sessions, each with one unacknowledged job.
+fn members_with_a_job(run: &Measurement, size: usize) -> Vec<Client> {
     let connect = |connect: Connect| connect.persistent().manual().receive_maximum(1);
     let mut members = subscribers(&run.broker, size, "$share/all/jobs", connect);
     publish(&run.broker, (0..size).map(|_| Publish::new("jobs", "x")));
@@ -153,25 +161,25 @@ fn members_with_a_job(run: &Run, size: usize) -> Vec<Client> {
     members
 }
 
-fn members(run: &mut Run, size: usize) {
+fn members(run: &mut Measurement, size: usize) {
     for member in members_with_a_job(run, size) {
         member.disconnect_with(0, &[wire::prop::session_expiry(0)]);
     }
 }
 
-fn busy_members(run: &mut Run, size: usize) {
+fn busy_members(run: &mut Measurement, size: usize) {
     let _busy = members_with_a_job(run, size);
     publish(&run.broker, (0..size).map(|_| Publish::new("jobs", "x")));
-    run.begin();
+    run.start_measuring();
     let mut worker = Connect::v5("worker").persistent().receive_maximum(1).open(&run.broker);
     worker.subscribe("$share/all/jobs", 1);
     receive(&mut worker, size);
 }
 
-/// Half of the messages find no member, the others one.
-fn absent_members(run: &mut Run, size: usize) {
+/// Publishes half of the messages while no member is online, and the rest while one is.
+fn absent_members(run: &mut Measurement, size: usize) {
     absent_subscribers(&run.broker, size, |_| "$share/all/jobs/+".to_owned());
-    run.begin();
+    run.start_measuring();
     let mut publisher = run.broker.v5("publisher");
     let mut publish = |numbers: std::ops::Range<usize>| {
         let message = |number| Publish::new(&format!("jobs/{number}"), "x").encode(5);
