@@ -1,5 +1,5 @@
-//! One account of what is stored: queued and retained messages of all shards, with those that are on their way there.
-//! Limits, metrics and the API read it.
+//! Totals of the queued and retained messages in all shards, including reservations for messages that are not applied
+//! yet. Limits, metrics and the API read these totals.
 
 use crate::Store;
 use crate::core::Core;
@@ -9,29 +9,29 @@ use nightjar_shard::{Quantity, QueueKey, QueueOwner, Stored};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The sums of all shards.
+/// Message and byte totals over all shards.
 #[derive(Debug)]
-pub(crate) struct Account {
+pub(crate) struct UsageTotals {
     queued: AtomicU64,
     queued_bytes: AtomicU64,
     retained: AtomicU64,
     retained_bytes: AtomicU64,
-    /// By shard: what the sums hold of it. Locked only by whoever has the shard.
+    /// Each shard's contribution to the totals. Locked only while the shard's lock is held.
     shards: Box<[Mutex<Stored>]>,
 }
 
-/// The limit that leaves no room for a message.
+/// The limit that a new message would exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Full {
-    /// That of its queue, whose policy is to refuse.
+    /// The limit of the message's queue, whose overflow policy is to reject new messages.
     Queue(Quantity),
-    /// That of all queues together.
+    /// The combined limit of all queues.
     AllQueues(Quantity),
-    /// That of all retained messages together.
+    /// The combined limit of all retained messages.
     Retained(Quantity),
 }
 
-impl Account {
+impl UsageTotals {
     pub(crate) fn new(shards: usize) -> Self {
         Self {
             queued: AtomicU64::new(0),
@@ -42,10 +42,10 @@ impl Account {
         }
     }
 
-    /// Notes what a shard holds now, which the caller has locked.
-    pub(crate) fn note(&self, shard: usize, now: Stored) {
+    /// Updates the totals with a shard's current contents. The caller must hold the shard's lock.
+    pub(crate) fn update_shard(&self, shard: usize, now: Stored) {
         let before = std::mem::replace(&mut *self.shards[shard].lock(), now);
-        // Wrapping, so that the sums are right whatever the order in which differences come in.
+        // Wrapping arithmetic keeps the sums correct in any order of updates.
         let add = |sum: &AtomicU64, before: u64, now: u64| {
             if now != before {
                 sum.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
@@ -66,34 +66,34 @@ impl Account {
         }
     }
 
-    /// Bytes of all messages.
+    /// The total size of all queued and retained messages.
     pub(crate) fn bytes(&self) -> u64 {
         let Stored { queued_bytes, retained_bytes, .. } = self.read();
         queued_bytes.saturating_add(retained_bytes)
     }
 
-    /// What the queues hold more of than `most` allows.
-    fn exceeded(&self, most: &Stored) -> Option<Quantity> {
+    /// Returns the quantity, if any, for which the queue totals exceed `limits`.
+    fn exceeded(&self, limits: &Stored) -> Option<Quantity> {
         let now = self.read();
-        if now.queued > most.queued {
+        if now.queued > limits.queued {
             return Some(Quantity::Messages);
         }
-        (now.queued_bytes > most.queued_bytes).then_some(Quantity::Bytes)
+        (now.queued_bytes > limits.queued_bytes).then_some(Quantity::Bytes)
     }
 }
 
 impl Store {
-    /// What all shards hold together, with what is on its way there.
+    /// The totals of all shards, including reservations.
     #[must_use]
     pub fn stored(&self) -> Stored {
-        self.core.account.read()
+        self.core.usage.read()
     }
 
-    /// Keeps a place in a queue for a message of `bytes`, which comes with [`Self::reservation_token`]. `most` is what all
-    /// queues together may hold.
+    /// Reserves queue capacity for a message of `bytes`. The operation that enqueues the message must carry
+    /// [`Self::reservation_token`]. `most` is the combined limit of all queues.
     ///
     /// # Errors
-    /// When there is no room, and nobody else's message may go for it. Nothing is reserved then.
+    /// When a limit is reached and no other message may be dropped to make room. Nothing is reserved in that case.
     pub fn reserve(
         &self,
         shard: ShardId,
@@ -104,32 +104,32 @@ impl Store {
     ) -> Result<(), Full> {
         let mut state = self.lock(shard);
         state.reserve(queue, owner, bytes).map_err(Full::Queue)?;
-        let at = usize::from(shard.0);
-        self.core.account.note(at, state.stored());
-        if let Some(quantity) = self.core.account.exceeded(most) {
+        let shard_index = usize::from(shard.0);
+        self.core.usage.update_shard(shard_index, state.stored());
+        if let Some(quantity) = self.core.usage.exceeded(most) {
             state.cancel(queue, bytes);
-            self.core.account.note(at, state.stored());
+            self.core.usage.update_shard(shard_index, state.stored());
             return Err(Full::AllQueues(quantity));
         }
         Ok(())
     }
 
-    /// Gives up a place that [`Self::reserve`] has kept: the message does not come.
+    /// Releases a reservation made by [`Self::reserve`] for a message that will not be submitted.
     pub fn cancel(&self, shard: ShardId, queue: &QueueKey, bytes: u64) {
         let mut state = self.lock(shard);
         state.cancel(queue, bytes);
-        self.core.account.note(usize::from(shard.0), state.stored());
+        self.core.usage.update_shard(usize::from(shard.0), state.stored());
     }
 
-    /// Keeps room for a retained message. One that replaces a message at least as large always has room.
+    /// Reserves capacity for a retained message. Replacing a message of at least the same size always succeeds.
     ///
     /// # Errors
-    /// When all retained messages together would grow beyond `most`.
+    /// When the retained totals would exceed `most`.
     pub fn reserve_retained(&self, message: &Message, most: &Stored) -> Result<(), Full> {
         let shard = self.shard_of(message.topic());
-        let (mut state, at) = (self.lock(shard), usize::from(shard.0));
+        let (mut state, shard_index) = (self.lock(shard), usize::from(shard.0));
         let before = state.reserve_retained(message);
-        self.core.account.note(at, state.stored());
+        self.core.usage.update_shard(shard_index, state.stored());
         let now = self.stored();
         let exceeded = if before.messages_growth() > 0 && now.retained > most.retained {
             Quantity::Messages
@@ -139,26 +139,26 @@ impl Store {
             return Ok(());
         };
         state.cancel_retained(message.topic(), before);
-        self.core.account.note(at, state.stored());
+        self.core.usage.update_shard(shard_index, state.stored());
         Err(Full::Retained(exceeded))
     }
 
-    /// What operations carry that were reserved places: see [`Self::reserve`].
+    /// The token that an operation carries to claim its reservation. See [`Self::reserve`].
     #[must_use]
     pub fn reservation_token(&self) -> u64 {
-        self.core.reservations.load(Ordering::Relaxed)
+        self.core.reservation_token.load(Ordering::Relaxed)
     }
 }
 
 impl Core {
-    /// From now on places are reserved under another token.
-    pub(crate) fn begin_reservations(&self) {
-        let token = self.reservations.load(Ordering::Relaxed).wrapping_add(2) | 1;
-        self.reservations.store(token, Ordering::Relaxed);
-        for (at, shard) in self.shards.iter().enumerate() {
+    /// Switches to a new reservation token, which releases all outstanding reservations.
+    pub(crate) fn reset_reservations(&self) {
+        let token = self.reservation_token.load(Ordering::Relaxed).wrapping_add(2) | 1;
+        self.reservation_token.store(token, Ordering::Relaxed);
+        for (shard_index, shard) in self.shards.iter().enumerate() {
             let mut shard = shard.lock();
             shard.set_reservation_token(token);
-            self.account.note(at, shard.stored());
+            self.usage.update_shard(shard_index, shard.stored());
         }
     }
 }

@@ -1,11 +1,12 @@
-//! Copies the state of a shard while it changes, and keeps nobody waiting: no lock is held while rows are read or passed on.
+//! Online backup of a shard. No lock is held while rows are read or sent, so writers are never blocked.
 //!
 //! ```text
-//! rows, in the order of their keys ────────────────────────┬─► out
-//! what each checkpoint has changed, once the tables have it ─┘
+//! rows in key order ───────────────────────────────────────┬─► out
+//! changes of each checkpoint, once they are in the tables ─┘
 //! ```
-//! A later row takes the place of an earlier one with the same key. What a checkpoint has changed is passed on before more rows
-//! are read, which are as new or newer. So behind the changes of the last checkpoint all rows together are the state as of it.
+//! A later row replaces an earlier row with the same key. A checkpoint's changes are sent before more rows are read, so
+//! those rows are at least as new. After the changes of the last checkpoint, the output therefore equals the state at
+//! that checkpoint.
 
 use crate::Store;
 use crate::core::Core;
@@ -18,16 +19,17 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How much may have changed between two chunks. More means that whoever takes them is too slow for the changes.
-const MAX_WAITING_BYTES: usize = 256 << 20;
-/// How often to look whether a checkpoint is done, and after how many looks to ask for another one.
+/// The limit on checkpoint changes buffered between two chunks. A consumer that exceeds it is too slow for the write
+/// load.
+const MAX_BUFFERED_BYTES: usize = 256 << 20;
+/// How often to poll for a finished checkpoint, and after how many polls to request another checkpoint.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const POLLS_PER_REQUEST: u32 = 200;
 
-/// Is called with rows, some at a time.
-pub(crate) type RowTaker<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
+/// A callback that receives encoded rows, one chunk per call.
+pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 
-/// What a shard holds.
+/// Counts and sizes of a shard's contents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardTotals {
     /// Sessions.
@@ -38,14 +40,14 @@ pub struct ShardTotals {
     pub queued_bytes: u64,
     /// Retained messages.
     pub retained: u64,
-    /// Their bytes.
+    /// The total size of the retained messages.
     pub retained_bytes: u64,
     /// Users, groups and roles, and the admin API's accounts, keys and webhooks.
     pub users: u64,
 }
 
 impl ShardTotals {
-    pub(crate) fn of(shard: &Shard) -> Self {
+    pub(crate) fn from_shard(shard: &Shard) -> Self {
         let (users, groups, roles) = shard.directory().read().counts();
         let records = shard.records("").filter(|(_, record)| record.expires.is_none()).count();
         Self {
@@ -58,7 +60,7 @@ impl ShardTotals {
         }
     }
 
-    /// With what another shard holds.
+    /// Adds the totals of another shard.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self {
@@ -72,38 +74,38 @@ impl ShardTotals {
     }
 }
 
-/// The end of a copy: the last changes, and the state that they lead to.
+/// The final changes of a backup, and the index and totals of the resulting state.
 pub(crate) struct CopiedState {
     pub(crate) changes: Vec<FrozenRows>,
     pub(crate) index: u64,
     pub(crate) totals: ShardTotals,
 }
 
-/// The changes that a backup has still to pass on.
+/// Buffers the checkpoint changes that a running backup has not sent yet.
 #[derive(Default)]
 pub(crate) struct BackupFeed {
-    /// The number of backups that were begun.
-    begun: u64,
-    /// What is in the tables already, while a backup is being made, and its bytes.
+    /// The number of backups started so far, which is also the ID of the latest backup.
+    latest_id: u64,
+    /// Changes that are already in the tables; `None` unless a backup is running. `bytes` is their size.
     written: Option<Vec<FrozenRows>>,
     bytes: usize,
-    /// Why the backup cannot go on.
+    /// Why the backup cannot continue.
     failure: Option<&'static str>,
 }
 
 impl BackupFeed {
-    /// Begins a backup. One that is still being made fails.
+    /// Starts a backup and returns its ID. A backup that is still running fails.
     pub(crate) fn begin(&mut self) -> u64 {
-        let begun = self.begun + 1;
-        *self = Self { begun, written: Some(Vec::new()), ..Self::default() };
-        begun
+        let latest_id = self.latest_id + 1;
+        *self = Self { latest_id, written: Some(Vec::new()), ..Self::default() };
+        latest_id
     }
 
-    pub(crate) fn note_written(&mut self, changes: FrozenRows) {
+    pub(crate) fn record_written(&mut self, changes: FrozenRows) {
         let Some(written) = &mut self.written else { return };
         self.bytes += changes.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len)).sum::<usize>();
         written.push(changes);
-        if self.bytes > MAX_WAITING_BYTES && written.len() > 1 {
+        if self.bytes > MAX_BUFFERED_BYTES && written.len() > 1 {
             self.fail("the data changes faster than the backup is downloaded");
         }
     }
@@ -114,8 +116,8 @@ impl BackupFeed {
         }
     }
 
-    pub(crate) fn take(&mut self, number: u64) -> io::Result<Vec<FrozenRows>> {
-        if number != self.begun {
+    pub(crate) fn take(&mut self, backup_id: u64) -> io::Result<Vec<FrozenRows>> {
+        if backup_id != self.latest_id {
             return Err(io::Error::other("another backup was started"));
         }
         self.bytes = 0;
@@ -123,34 +125,35 @@ impl BackupFeed {
         self.written.as_mut().map(std::mem::take).ok_or_else(|| io::Error::other(failure))
     }
 
-    pub(crate) fn end(&mut self, number: u64) {
-        if number == self.begun {
+    pub(crate) fn end(&mut self, backup_id: u64) {
+        if backup_id == self.latest_id {
             self.written = None;
         }
     }
 }
 
 impl Store {
-    /// Passes the state of `shard` to `out`, some rows at a time: [`Restoration`](crate::Restoration) takes them. It has
-    /// everything that was applied before the call. Blocks, for as long as `out` takes. Returns what it holds.
+    /// Streams the state of `shard` to `out` in chunks of rows, which [`Restoration`](crate::Restoration) accepts. The
+    /// copy includes everything that was applied before the call. Blocks until `out` has received all rows, and returns
+    /// the totals of the copied state.
     ///
     /// # Errors
-    /// When the tables cannot be read, a checkpoint has no disk space, the shard is replaced meanwhile, `out` fails, or is too
-    /// slow.
-    pub fn copy_shard(&self, shard: ShardId, out: RowTaker<'_>) -> io::Result<ShardTotals> {
+    /// When the tables cannot be read, a checkpoint lacks disk space, a snapshot replaces the shard during the copy, or
+    /// `out` fails or is too slow.
+    pub fn copy_shard(&self, shard: ShardId, out: RowSink<'_>) -> io::Result<ShardTotals> {
         let feed = &self.core.checkpoint_feeds[usize::from(shard.0)];
-        let number = feed.begin_backup();
-        let copied = copy_shard(&self.core, shard, number, out);
-        feed.end_backup(number);
+        let backup_id = feed.begin_backup();
+        let copied = copy_shard(&self.core, shard, backup_id, out);
+        feed.end_backup(backup_id);
         copied
     }
 }
 
-fn copy_shard(core: &Core, shard: ShardId, number: u64, out: RowTaker<'_>) -> io::Result<ShardTotals> {
+fn copy_shard(core: &Core, shard: ShardId, backup_id: u64, out: RowSink<'_>) -> io::Result<ShardTotals> {
     let feed = &core.checkpoint_feeds[usize::from(shard.0)];
-    let (applied, held) = {
+    let (applied, initial_totals) = {
         let state = core.shards[usize::from(shard.0)].lock();
-        (state.applied(), ShardTotals::of(&state))
+        (state.applied(), ShardTotals::from_shard(&state))
     };
     if feed.state().point.index < applied {
         core.request_checkpoint();
@@ -158,7 +161,7 @@ fn copy_shard(core: &Core, shard: ShardId, number: u64, out: RowTaker<'_>) -> io
     let mut last_key = Vec::new();
     loop {
         check_running(core)?;
-        feed.take_written(number)?.iter().try_for_each(|changes| write_changes(changes, out))?;
+        feed.take_written(backup_id)?.iter().try_for_each(|changes| write_changes(changes, out))?;
         let RowChunk { rows, last_key: last } =
             read_chunk(&*core.engine, shard, &last_key).map_err(io::Error::other)?;
         if rows.is_empty() {
@@ -169,9 +172,9 @@ fn copy_shard(core: &Core, shard: ShardId, number: u64, out: RowTaker<'_>) -> io
     }
     let mut polls: u32 = 0;
     loop {
-        if let Some(CopiedState { changes, index, totals }) = feed.finish_backup(number, applied)? {
+        if let Some(CopiedState { changes, index, totals }) = feed.finish_backup(backup_id, applied)? {
             changes.iter().try_for_each(|changes| write_changes(changes, out))?;
-            return Ok(if index == applied { held } else { totals });
+            return Ok(if index == applied { initial_totals } else { totals });
         }
         if core.counters.checkpoint_held.load(Ordering::Relaxed) {
             return Err(io::Error::new(
@@ -185,7 +188,7 @@ fn copy_shard(core: &Core, shard: ShardId, number: u64, out: RowTaker<'_>) -> io
         if polls.is_multiple_of(POLLS_PER_REQUEST) {
             core.request_checkpoint();
         }
-        feed.take_written(number)?.iter().try_for_each(|changes| write_changes(changes, out))?;
+        feed.take_written(backup_id)?.iter().try_for_each(|changes| write_changes(changes, out))?;
     }
 }
 
@@ -193,7 +196,7 @@ fn check_running(core: &Core) -> io::Result<()> {
     if core.is_stopping() { Err(io::Error::other("the broker is shutting down")) } else { Ok(()) }
 }
 
-fn write_changes(changes: &FrozenRows, out: RowTaker<'_>) -> io::Result<()> {
+fn write_changes(changes: &FrozenRows, out: RowSink<'_>) -> io::Result<()> {
     let mut rows = Vec::new();
     for row in changes.iter() {
         encode_change(&mut rows, row);

@@ -1,7 +1,7 @@
 //! Decides when the tables are compacted, and runs the compaction in steps between checkpoints.
 //!
-//! sled reuses free space within its file, but only returns the end of the file to the file system. It also rewrites all
-//! free space when it opens. A compaction replaces the file with a copy of the live rows.
+//! sled reuses free space within its file, but only returns the end of the file to the file system. It also rewrites
+//! all free space when it opens. A compaction replaces the file with a copy of the live rows.
 
 use crate::Store;
 use crate::core::Core;
@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 /// A compaction is due when the file exceeds this multiple of the live data, plus the slack.
 const MAX_AMPLIFICATION: u64 = 4;
-/// Four of sled's segments, which a nearly empty database cycles through, and the first one.
+/// Five sled segments: the first one, plus the four that a nearly empty database cycles through.
 const SLACK_BYTES: u64 = 40 << 20;
 /// The slack while checkpoints wait for free space.
 const FULL_DISK_SLACK_BYTES: u64 = 16 << 20;
@@ -42,11 +42,11 @@ pub struct DiskUsage {
     pub is_compacting: bool,
     /// Compactions completed by this process.
     pub compactions: u64,
-    /// Why the most recent compaction failed, if it did.
+    /// The error of the most recent compaction, if it failed.
     pub compaction_error: Option<String>,
 }
 
-/// What the checkpoint thread shares about compactions.
+/// The compaction state that the checkpoint thread shares with other threads.
 #[derive(Default)]
 pub(crate) struct CompactionStatus {
     is_requested: bool,
@@ -76,7 +76,7 @@ impl Store {
         };
         let allocated_bytes = core.engine.size().0;
         DiskUsage {
-            live_bytes: Size::of(core).live.min(allocated_bytes),
+            live_bytes: TableSize::measure(core).live.min(allocated_bytes),
             allocated_bytes,
             journal_allocated_bytes: core.segments.size().allocated + core.segment_pool.spare_bytes(),
             capacity_bytes: core.files.capacity(),
@@ -90,14 +90,14 @@ impl Store {
 
 /// The size of the tables in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Size {
+pub(crate) struct TableSize {
     live: u64,
-    /// Without the space that is only reserved for the next checkpoint.
+    /// The file size, excluding space preallocated for the next checkpoint.
     file: u64,
 }
 
-impl Size {
-    pub(crate) fn of(core: &Core) -> Self {
+impl TableSize {
+    pub(crate) fn measure(core: &Core) -> Self {
         let (allocated, reserved) = core.engine.size();
         Self { live: core.shards.iter().map(|shard| shard.lock().table_bytes()).sum(), file: allocated - reserved }
     }
@@ -118,17 +118,17 @@ impl Size {
 struct Backoff {
     delay_ms: u64,
     until: Tick,
-    size: Size,
+    size: TableSize,
 }
 
 impl Backoff {
-    fn after(previous: Option<Self>, now: Tick, size: Size, max_delay_ms: u64) -> Self {
+    fn after(previous: Option<Self>, now: Tick, size: TableSize, max_delay_ms: u64) -> Self {
         let delay_ms = previous.map_or(MIN_RETRY_DELAY_MS, |previous| previous.delay_ms * 4).min(max_delay_ms);
         Self { delay_ms, until: now.plus_millis(delay_ms), size }
     }
 
     /// A large change of the size ends the delay early.
-    fn has_ended(self, now: Tick, size: Size) -> bool {
+    fn has_ended(self, now: Tick, size: TableSize) -> bool {
         now >= self.until || size.live < self.size.live / 2 || size.file / 2 > self.size.file
     }
 }
@@ -137,7 +137,7 @@ impl Backoff {
 pub(crate) struct Compactor {
     core: Arc<Core>,
     /// The size at the start of the running compaction.
-    running: Option<Size>,
+    running: Option<TableSize>,
     backoff: Option<Backoff>,
 }
 
@@ -160,7 +160,7 @@ impl Compactor {
         // A shard is empty while a snapshot replaces it, so all its new rows would count as dead space.
         let is_installing = || self.core.writing.iter().any(|group| group.load(Ordering::Acquire));
         let was_installing = is_installing();
-        let size = Size::of(&self.core);
+        let size = TableSize::measure(&self.core);
         !self.is_running()
             && !was_installing
             && !is_installing()
@@ -173,7 +173,7 @@ impl Compactor {
     }
 
     pub(crate) fn start(&mut self) {
-        let size = Size::of(&self.core);
+        let size = TableSize::measure(&self.core);
         {
             let mut status = self.core.compaction.lock();
             (status.is_requested, status.is_running) = (false, true);
@@ -185,10 +185,10 @@ impl Compactor {
         }
     }
 
-    /// Does one step of the running compaction. Returns whether that has completed it.
+    /// Runs one step of the current compaction. Returns whether the compaction has completed.
     ///
     /// # Errors
-    /// Why the tables must not be written any more.
+    /// The reason for a fatal error, after which the tables must not be written.
     pub(crate) fn step(&mut self) -> Result<bool, String> {
         let error = match self.check_space(0).map(|()| self.core.engine.compact()) {
             Ok(Ok(CompactionStep::Copied)) => return Ok(false),
@@ -202,7 +202,7 @@ impl Compactor {
         Ok(is_completed)
     }
 
-    /// Deletes the copy of a running compaction, because the store stops.
+    /// Deletes the partial copy of a running compaction at shutdown.
     pub(crate) fn cancel(&mut self) {
         if self.running.take().is_some() {
             self.core.engine.cancel_compaction();
@@ -220,8 +220,8 @@ impl Compactor {
 
     fn finish(&mut self, error: Option<String>) {
         let Some(before) = self.running.take() else { return };
-        let after = Size::of(&self.core);
-        let (now, size) = (self.core.config.clock.tick(), Size { live: before.live, file: after.file });
+        let after = TableSize::measure(&self.core);
+        let (now, size) = (self.core.config.clock.tick(), TableSize { live: before.live, file: after.file });
         let backoff = |max_delay_ms| Backoff::after(self.backoff, now, size, max_delay_ms);
         self.backoff = if let Some(error) = &error {
             self.core.engine.cancel_compaction();
@@ -241,8 +241,8 @@ impl Compactor {
 mod tests {
     use super::*;
 
-    fn mebibytes(live: u64, file: u64) -> Size {
-        Size { live: live << 20, file: file << 20 }
+    fn mebibytes(live: u64, file: u64) -> TableSize {
+        TableSize { live: live << 20, file: file << 20 }
     }
 
     #[test]

@@ -21,7 +21,8 @@ pub trait EffectHandler: Send {
     /// are dropped.
     fn effects(&mut self, shard: ShardId, effects: &mut Vec<Effect>);
 
-    /// Called once a batch: everything up to `position` is [applied](crate::Store::applied), and its waiters were called.
+    /// Called once a batch: everything up to `position` is [applied](crate::Store::applied), and its waiters were
+    /// called.
     fn applied(&mut self, position: Position);
 
     /// The state of `shard` will be replaced by a snapshot from another node, since this node was too far behind. No
@@ -31,7 +32,8 @@ pub trait EffectHandler: Send {
     /// The state of `shard` was replaced.
     fn replaced(&mut self, _shard: ShardId) {}
 
-    /// The wrapped handler, if this is the broker's own. The store calls it directly, so that it receives added effects.
+    /// The wrapped handler, if this is the broker's own. The store calls it directly, so that it receives added
+    /// effects.
     #[doc(hidden)]
     fn as_internal(&mut self) -> Option<&mut dyn internal::EffectHandler> {
         None
@@ -101,7 +103,7 @@ impl RecoveredStore {
     /// Starts the threads for a standalone node.
     ///
     /// # Errors
-    /// When the folder belongs to a cluster node, or a thread cannot be started.
+    /// When the directory belongs to a cluster node, or a thread cannot be started.
     pub fn start(self, handler: Box<dyn EffectHandler>) -> Result<Store, StoreError> {
         self.start_standalone(Box::new(Adapter(handler)))
     }
@@ -110,7 +112,7 @@ impl RecoveredStore {
     ///
     /// # Errors
     /// When a standalone node has left data that is only in the journal (start and stop it once), when there is no
-    /// journal, or the system refuses.
+    /// journal, or an I/O operation fails.
     pub fn start_replicated(
         self,
         handler: Box<dyn EffectHandler>,
@@ -140,7 +142,8 @@ impl Store {
         self.submit_ops_unsynced(&mut drain(ops))
     }
 
-    /// Like [`Self::submit_unsynced`], but `ops` may wait up to [`crate::DEFERRAL`] to share a write with other submissions.
+    /// Like [`Self::submit_unsynced`], but `ops` may wait up to [`crate::DEFERRAL`] to share a write with other
+    /// submissions.
     pub fn submit_deferred(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
         self.submit_ops_deferred(&mut drain(ops))
     }

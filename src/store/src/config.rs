@@ -8,41 +8,41 @@ use std::time::Duration;
 /// When a message is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// When it is on disk: a power cut loses nothing that was acknowledged.
+    /// After the message is synced to disk. A power failure loses no acknowledged message.
     Sync,
-    /// When it is written. The disk is synced at this interval, so a power cut loses at most that much.
+    /// After the message is written. The disk is synced at this interval, which bounds the loss in a power failure.
     Interval(Duration),
-    /// At once. Nothing is written to disk.
+    /// Immediately. Nothing is written to disk.
     Memory,
 }
 
-/// Called with the reason when the store has failed permanently. It must end the process, or have the store stopped.
+/// Called with the reason when the store has failed permanently. The callback must end the process or stop the store.
 pub type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// The settings of a store. `StoreConfig::new(folder)` gives the defaults.
 #[derive(Clone)]
 pub struct StoreConfig {
-    /// The data folder, created if it does not exist.
+    /// The data directory, created if it does not exist.
     pub folder: PathBuf,
     /// When a message is acknowledged.
     pub durability: Durability,
-    /// The number of shards of a *new* folder (1 to 1024); an existing folder keeps its own.
+    /// The number of shards for a *new* directory (1 to 1024). An existing directory keeps its shard count.
     pub shards: u16,
-    /// The id of a *new* folder's node; a random one if it is `None`.
+    /// The node ID for a *new* directory. `None` selects a random ID.
     pub node: Option<u64>,
-    /// The maximum length of a journal segment. The first ones are shorter, and they grow with the journal.
+    /// The maximum length of a journal segment. Segments start shorter and grow with the journal.
     pub segment_bytes: u64,
     /// Publishers are slowed down above this many bytes of journal without a checkpoint. At least four segments.
     pub journal_budget: u64,
     /// A checkpoint starts when the overlays of all shards use this much memory.
     pub checkpoint_overlay_bytes: usize,
-    /// A checkpoint starts when the last one is this old, or earlier when the journal has grown.
+    /// The maximum time between checkpoints. A growing journal triggers one earlier.
     pub checkpoint_interval: Duration,
     /// Size of sled's cache.
     pub sled_cache_bytes: u64,
     /// Publishers are slowed down above this many bytes of pending submissions.
     pub pending_bytes: usize,
-    /// Below this much free disk space a checkpoint begins only when the space for it is reserved.
+    /// Below this much free disk space, a checkpoint starts only after its space has been preallocated.
     pub free_space_floor: u64,
     /// Size of a reserve file that is deleted when the disk is full, so that acknowledgements and deletions still work.
     pub reserve_bytes: u64,

@@ -1,21 +1,21 @@
-//! What a data folder holds, as far as it can be read: for an export, while no broker uses it.
+//! Reads the contents of an offline data directory for an export, salvaging what it can from a damaged directory.
 //!
-//! A whole folder is opened as a start does. Of a damaged one, each row and each entry of the journal counts that is whole: an
-//! operation on a session that is lost does nothing, and its messages are listed as [strays](Contents::strays).
+//! An intact directory is opened with normal recovery. In a damaged directory, every intact row and journal entry is
+//! used. Operations on a lost session have no effect, and their messages are listed as [strays](Contents::strays).
 
 mod gaps;
 
 pub(crate) use gaps::range_with_gaps;
 
 use crate::config::StoreConfig;
-use crate::export::{Found, lock_data_folder, read_segment};
-use crate::files::{DiskFiles, Files, FolderLock};
+use crate::export::{SegmentItem, lock_data_directory, read_segment};
+use crate::files::{DirectoryLock, DiskFiles, Files};
 use crate::group_log::{Content, Log, read_payloads};
 use crate::open::RecoveredStore;
 use crate::record::{Entry, EntryKind, Part, u64_at};
-use crate::recovery::{GroupScan, ROWS_ARE_LOST, list_segments};
+use crate::recovery::{GroupScan, LOST_ROWS_MESSAGE, list_segments};
 use crate::sled::{SledEngine, wait_until_closed};
-use crate::table_engine::{FolderIdentity, MemoryEngine, TableEngine};
+use crate::table_engine::{MemoryEngine, StoreIdentity, TableEngine};
 use crate::{Store, StoreError};
 use nightjar_base::{Change, SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};
@@ -29,24 +29,24 @@ use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Entries of a log that are read at a time, in bytes.
+/// The number of bytes of log entries to read at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// A place that cannot be read.
+/// A part of the data directory that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The file.
     pub file: PathBuf,
-    /// Where in it, if that is known.
+    /// The offset in the file, or 0 if unknown.
     pub offset: u64,
-    /// What is wrong, or what is lost.
+    /// A description of the damage or the lost data.
     pub what: String,
 }
 
 /// A queued message whose session cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stray {
-    /// The shard and the number of the session.
+    /// The shard and ID of the session.
     pub session: (ShardId, SessionId),
     /// The quality of service of the delivery.
     pub qos: QoS,
@@ -54,26 +54,26 @@ pub struct Stray {
     pub message: Arc<Message>,
 }
 
-/// What a data folder holds. It stays locked until this is dropped.
+/// The contents of a data directory. The directory stays locked until this value is dropped.
 pub struct Contents {
     shards: Vec<Shard>,
     tables: Overlay,
     damage: Vec<Damage>,
     strays: Vec<Stray>,
-    /// The folder's lock, of a whole and of a damaged one.
-    _open: (Option<Store>, Option<FolderLock>),
+    /// Keeps the directory locked: through the store if it is intact, or directly if it is damaged.
+    _open: (Option<Store>, Option<DirectoryLock>),
 }
 
 impl Contents {
     /// Reads `folder`.
     ///
     /// # Errors
-    /// When it is in use, no data folder, or of a newer format. Damage is no error.
+    /// When the directory is in use, is not a data directory, or has a newer format. Damage is not an error.
     pub fn read(folder: &Path) -> Result<Self, StoreError> {
-        drop(lock_data_folder(folder)?);
+        drop(lock_data_directory(folder)?);
         match RecoveredStore::open(StoreConfig::new(folder)) {
-            Ok(opened) => Ok(Self::of_whole(opened)),
-            Err(error) if error.is_damage() => Self::of_damaged(folder, &error),
+            Ok(opened) => Ok(Self::from_intact(opened)),
+            Err(error) if error.is_damage() => Self::from_damaged(folder, &error),
             Err(error) => Err(error),
         }
     }
@@ -84,13 +84,13 @@ impl Contents {
         &self.shards
     }
 
-    /// What the shards need for their reads.
+    /// The tables to pass to the shards' read methods.
     #[must_use]
     pub fn tables(&self) -> &dyn Tables {
         &self.tables
     }
 
-    /// What could not be read.
+    /// The parts that could not be read.
     #[must_use]
     pub fn damage(&self) -> &[Damage] {
         &self.damage
@@ -102,14 +102,14 @@ impl Contents {
         &self.strays
     }
 
-    fn of_whole(opened: RecoveredStore) -> Self {
+    fn from_intact(opened: RecoveredStore) -> Self {
         let core = &opened.store.core;
         let take = |(number, shard): (u16, &parking_lot::Mutex<Shard>)| {
             std::mem::replace(&mut *shard.lock(), Shard::new(ShardId(number)))
         };
         let mut shards: Vec<Shard> = (0..).zip(&*core.shards).map(take).collect();
         let mut damage = Vec::new();
-        // In a cluster, what is behind the last checkpoint is in the logs. The end may not be committed.
+        // In a cluster, changes after the last checkpoint are in the Raft logs, whose tails may be uncommitted.
         for (shard, log) in shards.iter_mut().zip(opened.logs.iter().flatten()) {
             if let Err(error) = apply_log(&*core.files, shard, log) {
                 damage.push(Damage { file: core.files.folder().to_owned(), offset: 0, what: error.to_string() });
@@ -119,40 +119,40 @@ impl Contents {
         Self { shards, tables, damage, strays: Vec::new(), _open: (Some(opened.store), None) }
     }
 
-    /// `refusal` is why no broker starts with it.
-    fn of_damaged(folder: &Path, refusal: &StoreError) -> Result<Self, StoreError> {
-        let (files, lock) = lock_data_folder(folder)?;
-        let mut rescue = Rescue::default();
-        let below = rescue.open_tables(folder);
+    /// Salvages a damaged directory. `open_error` is the error with which normal recovery rejected it.
+    fn from_damaged(folder: &Path, open_error: &StoreError) -> Result<Self, StoreError> {
+        let (files, lock) = lock_data_directory(folder)?;
+        let mut salvage = Salvage::default();
+        let base = salvage.open_tables(folder);
         let segments = list_segments(&files)?;
-        rescue.read_journal(&files, &segments, &mut Rescue::note_checkpoint);
-        let checkpoints = std::mem::take(&mut rescue.groups).into_iter().flat_map(|group| group.rows);
-        let tables = Overlay::new(below, checkpoints.collect());
-        if let Ok(Some(identity)) = FolderIdentity::read(&*tables.below) {
-            rescue.shards = identity.shards;
+        salvage.read_journal(&files, &segments, &mut Salvage::add_checkpoint_entry);
+        let checkpoints = std::mem::take(&mut salvage.groups).into_iter().flat_map(|group| group.rows);
+        let tables = Overlay::new(base, checkpoints.collect());
+        if let Ok(Some(identity)) = StoreIdentity::read(&*tables.base) {
+            salvage.shards = identity.shards;
         }
-        let damage_of_tables =
+        let table_damage =
             |error: TablesError| Damage { file: folder.join("sled"), offset: 0, what: error.to_string() };
         let mut shards = Vec::new();
-        for number in 0..rescue.shards {
-            let damage = &mut rescue.damage;
-            let mut damaged = |error| damage.push(damage_of_tables(error));
+        for number in 0..salvage.shards {
+            let damage = &mut salvage.damage;
+            let mut damaged = |error| damage.push(table_damage(error));
             shards.push(Shard::load_readable(ShardId(number), &tables, &mut damaged));
         }
-        rescue.damage.extend(tables.gaps.take().into_iter().map(damage_of_tables));
+        salvage.damage.extend(tables.gaps.take().into_iter().map(table_damage));
         // Missing rows cause no read error, or only errors about the rows that depend on them.
-        if rescue.damage.is_empty() || refusal.to_string().contains(ROWS_ARE_LOST) {
-            rescue.damage.push(Damage { file: folder.to_owned(), offset: 0, what: refusal.to_string() });
+        if salvage.damage.is_empty() || open_error.to_string().contains(LOST_ROWS_MESSAGE) {
+            salvage.damage.push(Damage { file: folder.to_owned(), offset: 0, what: open_error.to_string() });
         }
-        let known = rescue.damage.len();
+        let first_pass_damage = salvage.damage.len();
         let (mut strays, mut logs) = (Vec::new(), vec![BTreeMap::new(); shards.len()]);
-        rescue.read_journal(&files, &segments, &mut |_, entry| {
+        salvage.read_journal(&files, &segments, &mut |_, entry| {
             let at = usize::from(entry.shard.0);
             let Some((shard, log)) = shards.get_mut(at).zip(logs.get_mut(at)) else { return };
             apply_entry(shard, log, entry, &mut strays);
         });
-        // The second pass has found the same.
-        rescue.damage.truncate(known);
+        // The second pass reports the same damage again.
+        salvage.damage.truncate(first_pass_damage);
         for (shard, log) in shards.iter_mut().zip(logs) {
             for (index, payload) in log {
                 for (_, ops) in decode_batches(&payload).unwrap_or_default() {
@@ -160,11 +160,11 @@ impl Contents {
                 }
             }
         }
-        Ok(Self { shards, tables, damage: rescue.damage, strays, _open: (None, Some(lock)) })
+        Ok(Self { shards, tables, damage: salvage.damage, strays, _open: (None, Some(lock)) })
     }
 }
 
-/// Applies what a group's log has behind the state of the shard.
+/// Applies the log entries that follow the shard's applied index.
 fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> {
     let last = log.last().index;
     let mut effects = Vec::new();
@@ -176,7 +176,7 @@ fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> 
                 continue;
             }
             for (batch, ops) in decode_batches(&entry.payload).map_err(io::Error::other)? {
-                // What was not applied was repeated, or came from a process that had ended.
+                // A rejected batch is a duplicate, or comes from a fenced process.
                 let _ = shard.apply_ops(entry.point.index, batch.incarnation, batch.sequence, ops, &mut effects);
                 effects.clear();
             }
@@ -185,40 +185,40 @@ fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> 
     Ok(())
 }
 
-/// What is known of a damaged folder.
+/// The data and damage found so far in a damaged directory.
 #[derive(Default)]
-struct Rescue {
+struct Salvage {
     shards: u16,
-    groups: Vec<Checkpoints>,
+    groups: Vec<JournalCheckpoints>,
     damage: Vec<Damage>,
 }
 
-/// Rows by key; `None` for one that is removed.
+/// Rows by key. `None` marks a deleted row.
 type NewerRows = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// What the checkpoints of a group have written: the journal has it too, when the tables have lost it.
+/// The rows of a group's checkpoints as recorded in the journal, which can replace rows that the tables have lost.
 #[derive(Default)]
-struct Checkpoints {
+struct JournalCheckpoints {
     scan: GroupScan,
-    /// Of all that follow each other without a gap, up to the one with `index`.
+    /// The merged rows of the latest gapless run of checkpoints, which ends at `index`.
     rows: NewerRows,
     index: u64,
 }
 
-impl Rescue {
-    fn note_checkpoint(&mut self, entry: &Entry<'_>) {
+impl Salvage {
+    fn add_checkpoint_entry(&mut self, entry: &Entry<'_>) {
         if entry.kind != EntryKind::Checkpoint {
             return;
         }
         let at = usize::from(entry.shard.0);
-        self.groups.resize_with(self.groups.len().max(at + 1), Checkpoints::default);
+        self.groups.resize_with(self.groups.len().max(at + 1), JournalCheckpoints::default);
         let group = &mut self.groups[at];
-        // A part that does not fit is followed by another checkpoint.
+        // Ignore a mismatched part, because another checkpoint follows it.
         let _ = group.scan.add_checkpoint_part(entry);
         let Some(checkpoint) = group.scan.checkpoint.take() else { return };
         let mut changes = Vec::new();
         for part in checkpoint.payloads.iter().filter_map(|payload| Part::parse(payload)) {
-            // What lies in between may have changed the rows of the earlier ones.
+            // A missing checkpoint may have changed the rows collected so far.
             if part.base > group.index {
                 group.rows.clear();
             }
@@ -229,7 +229,7 @@ impl Rescue {
     }
 
     fn open_tables(&mut self, folder: &Path) -> Arc<dyn TableEngine> {
-        // The first attempt may not have ended wholly. If it never does, opening fails and says so.
+        // sled may still be closing after the first attempt. If it never closes, the next open reports the error.
         let path = folder.join("sled");
         let _ = wait_until_closed(&path);
         let cache_bytes = StoreConfig::new(folder).sled_cache_bytes;
@@ -246,11 +246,11 @@ impl Rescue {
     /// Calls `each` with every entry that can be read.
     fn read_journal(&mut self, files: &DiskFiles, segments: &[u64], each: &mut dyn FnMut(&mut Self, &Entry<'_>)) {
         for (number, first) in segments.iter().enumerate() {
-            let mut found = |found: Found<'_>| {
+            let mut found = |found: SegmentItem<'_>| {
                 match found {
-                    Found::Segment(shards) => self.shards = self.shards.max(shards),
-                    Found::Damage(damage) => self.damage.push(damage),
-                    Found::Record(record) => {
+                    SegmentItem::Segment(shards) => self.shards = self.shards.max(shards),
+                    SegmentItem::Damage(damage) => self.damage.push(damage),
+                    SegmentItem::Record(record) => {
                         let read = record.entries(|entry| {
                             each(self, &entry);
                             Ok(())
@@ -263,13 +263,14 @@ impl Rescue {
                 }
                 Ok(())
             };
-            // Nothing in `found` fails.
+            // The callback never fails.
             let _ = read_segment(files, *first, segments.get(number + 1).copied(), &mut found);
         }
     }
 }
 
-/// Applies an entry of a standalone node's journal. One of a cluster node's is noted in `log`, since later entries may remove it.
+/// Applies a journal entry of a standalone node. Raft log entries are buffered in `log` instead, because a later entry
+/// may truncate them.
 fn apply_entry(shard: &mut Shard, log: &mut BTreeMap<u64, Vec<u8>>, entry: &Entry<'_>, strays: &mut Vec<Stray>) {
     match entry.kind {
         EntryKind::Ops if entry.index > shard.applied() => {
@@ -289,51 +290,51 @@ fn apply_entry(shard: &mut Shard, log: &mut BTreeMap<u64, Vec<u8>>, entry: &Entr
 fn apply_ops(shard: &mut Shard, index: u64, ops: Vec<Op>, strays: &mut Vec<Stray>) {
     let mut effects = Vec::new();
     for op in ops {
-        note_strays(shard, &op, strays);
+        collect_strays(shard, &op, strays);
         shard.apply_op(index, op, &mut effects);
         effects.clear();
     }
 }
 
-/// Notes the messages that an operation has for sessions which are not there.
-fn note_strays(shard: &Shard, op: &Op, strays: &mut Vec<Stray>) {
-    let mut note = |message: &Arc<Message>, targets: &[Target]| {
+/// Collects the messages that an operation addresses to missing sessions.
+fn collect_strays(shard: &Shard, op: &Op, strays: &mut Vec<Stray>) {
+    let mut collect = |message: &Arc<Message>, targets: &[Target]| {
         for target in targets.iter().filter(|target| shard.session(target.session).is_none()) {
             let (session, message) = ((shard.id(), target.session), Arc::clone(message));
             strays.push(Stray { session, qos: target.qos, message });
         }
     };
     match op {
-        Op::Enqueue { message, targets, .. } => note(message, targets),
+        Op::Enqueue { message, targets, .. } => collect(message, targets),
         Op::EnqueueOnce { message, targets, variants, .. } => {
-            note(message, targets);
-            variants.iter().for_each(|(message, targets)| note(message, targets));
+            collect(message, targets);
+            variants.iter().for_each(|(message, targets)| collect(message, targets));
         }
         Op::Publish { message, targets, details, .. } => {
-            note(message, targets);
-            details.variants.iter().for_each(|(message, targets)| note(message, targets));
+            collect(message, targets);
+            details.variants.iter().for_each(|(message, targets)| collect(message, targets));
         }
         _ => {}
     }
 }
 
-/// Tables with changes that are not in them yet.
+/// A view of the tables with newer rows layered on top.
 struct Overlay {
-    below: Arc<dyn TableEngine>,
+    base: Arc<dyn TableEngine>,
     rows: NewerRows,
-    /// What a scan has passed over, since it cannot be read.
+    /// The errors for unreadable ranges that scans have skipped.
     gaps: RefCell<Vec<TablesError>>,
 }
 
 impl Overlay {
-    fn new(below: Arc<dyn TableEngine>, rows: NewerRows) -> Self {
-        Self { below, rows, gaps: RefCell::default() }
+    fn new(base: Arc<dyn TableEngine>, rows: NewerRows) -> Self {
+        Self { base, rows, gaps: RefCell::default() }
     }
 }
 
 impl Tables for Overlay {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
-        self.rows.get(key).map_or_else(|| self.below.get(key), |changed| Ok(changed.clone()))
+        self.rows.get(key).map_or_else(|| self.base.get(key), |changed| Ok(changed.clone()))
     }
 
     fn range(&self, from: &[u8], to: &[u8], each: RowVisitor<'_>) -> Result<(), TablesError> {
@@ -354,7 +355,7 @@ impl Tables for Overlay {
             has_ended = each(key, value).is_break();
             if has_ended { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        range_with_gaps(&*self.below, (from, to), &mut with_newer, &mut |error| self.gaps.borrow_mut().push(error));
+        range_with_gaps(&*self.base, (from, to), &mut with_newer, &mut |error| self.gaps.borrow_mut().push(error));
         while !has_ended && let Some((changed, now)) = newer.next() {
             has_ended = now.as_ref().is_some_and(|now| each(changed, now).is_break());
         }
@@ -368,18 +369,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_lie_above_the_tables() {
-        let below = Arc::new(MemoryEngine::default());
+    fn overlay_rows_shadow_table_rows() {
+        let base = Arc::new(MemoryEngine::default());
         let put = |key: &[u8], value: &[u8]| Change { key: key.to_vec(), value: Some(value.to_vec()) };
-        below.write(&[put(b"b", b"1"), put(b"c", b"1"), put(b"d", b"1"), put(b"x", b"1")]).unwrap();
+        base.write(&[put(b"b", b"1"), put(b"c", b"1"), put(b"d", b"1"), put(b"x", b"1")]).unwrap();
         let rows = [("a", Some("2")), ("c", None), ("d", Some("2")), ("e", Some("2"))];
         let rows = rows.map(|(key, value)| (key.as_bytes().to_vec(), value.map(|value| value.as_bytes().to_vec())));
-        let tables = Overlay::new(below, rows.into());
-        let read = |most: usize| {
+        let tables = Overlay::new(base, rows.into());
+        let read = |limit: usize| {
             let mut found = String::new();
             let mut each = |key: &[u8], value: &[u8]| {
                 found.push_str(std::str::from_utf8(&[key, value].concat()).unwrap());
-                if found.len() == 2 * most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if found.len() == 2 * limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
             tables.range(b"a", b"f", &mut each).unwrap();
             found

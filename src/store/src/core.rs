@@ -2,10 +2,10 @@
 
 use super::Waiter;
 use super::config::{Durability, StoreConfig};
-use super::files::{Files, FolderLock};
+use super::files::{DirectoryLock, Files};
 use super::journal::SegmentList;
 use super::stats::{Counters, HealthCell};
-use crate::account::Account;
+use crate::account::UsageTotals;
 use crate::compaction::CompactionStatus;
 use crate::group_log::{EntryId, Log, LogEntry};
 use crate::segment_pool::SegmentPool;
@@ -33,7 +33,7 @@ pub(crate) struct Submission {
     pub(crate) needs_sync: bool,
 }
 
-/// What the checkpoint thread asks of the journal thread.
+/// A request from the checkpoint thread to the journal thread.
 pub(crate) enum JournalRequest {
     /// Writes a part of a checkpoint.
     Part { shard: ShardId, index: u64, payload: Vec<u8> },
@@ -44,11 +44,11 @@ pub(crate) enum JournalRequest {
 /// A request that the checkpoint thread waits for.
 pub(crate) struct CheckpointJob {
     pub(crate) request: JournalRequest,
-    /// Notified when the result is on disk; dropped if it never will be.
+    /// Notified when the result is durable. Dropped if the write fails.
     pub(crate) done: SyncSender<()>,
 }
 
-/// Called on the journal thread when the data it belongs to is on disk; dropped if it never will be.
+/// Called on the journal thread when the associated write is durable. Dropped if the write fails.
 pub(crate) type DurableCallback = Box<dyn FnOnce() + Send>;
 
 /// A change of a group's log that the journal thread has to write.
@@ -68,7 +68,7 @@ pub(crate) enum LogWrite {
 }
 
 impl LogWrite {
-    /// Approximate bytes in a record.
+    /// The approximate encoded size in a record.
     pub(crate) fn size(&self) -> usize {
         match self {
             Self::Append(entries) => entries.iter().map(|entry| entry.payload.len() + 24).sum(),
@@ -77,14 +77,14 @@ impl LogWrite {
         }
     }
 
-    /// Whether it must be on disk before it is reported, whatever the durability setting: losing a vote could elect two
-    /// leaders in one term, and no other node could repair that.
+    /// Whether the write must be synced before it completes, regardless of the durability setting. Losing a vote could
+    /// elect two leaders in one term, and no other node could repair that.
     pub(crate) fn must_sync(&self) -> bool {
         matches!(self, Self::Vote(_) | Self::Install(_))
     }
 }
 
-/// What a cluster node has in addition to the shards.
+/// The state that only a cluster node has.
 pub(crate) struct Replicated {
     /// The state of the control group.
     pub(crate) control: Arc<Mutex<dyn StateMachine>>,
@@ -107,10 +107,11 @@ pub(crate) struct Queue {
     pub(crate) oldest_micros: u64,
     /// The position of the newest submission.
     pub(crate) submitted: u64,
-    /// A submission is among them that must not wait for others.
+    /// Whether a queued submission must be processed without deferral.
     pub(crate) is_urgent: bool,
-    /// Whoever takes the submissions looks again within [`DEFERRAL`](crate::DEFERRAL), without being woken.
-    pub(crate) looks_again: bool,
+    /// The consumer polls the queue again within [`DEFERRAL`](crate::DEFERRAL), so deferred submissions need not wake
+    /// it.
+    pub(crate) is_polling: bool,
     /// The journal thread sleeps and must be woken.
     pub(crate) writer_asleep: bool,
     /// In a cluster: the submission queue was emptied, so the next submission must call [`Replicated::submitted`].
@@ -121,9 +122,10 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// A [`DEFERRAL`](crate::DEFERRAL) has passed. If nothing came, the next submission wakes its taker again.
+    /// Called when a [`DEFERRAL`](crate::DEFERRAL) has elapsed. If the queue is empty, polling stops and the next
+    /// submission wakes the consumer.
     pub(crate) fn end_deferral(&mut self) {
-        self.looks_again &= !self.submissions.is_empty();
+        self.is_polling &= !self.submissions.is_empty();
     }
 }
 
@@ -132,7 +134,7 @@ impl Queue {
 pub(crate) struct CheckpointSignal {
     pub(crate) requested: bool,
     pub(crate) stop: bool,
-    /// The stop waits no longer: what is not in the tables stays in the journal.
+    /// The shutdown timeout has expired. Changes that are not in the tables remain in the journal.
     pub(crate) abandon: bool,
 }
 
@@ -150,23 +152,23 @@ pub(crate) struct Core {
     pub(crate) visible_indexes: Box<[AtomicU64]>,
     /// By group: the index of the last checkpoint.
     pub(crate) checkpointed: Box<[AtomicU64]>,
-    /// By group: whether a checkpoint or a snapshot writes its rows.
+    /// By group: whether a checkpoint or a snapshot installation is writing the group's rows.
     pub(crate) writing: Box<[AtomicBool]>,
-    /// By group: what checkpoints write, for a copy that is made meanwhile.
+    /// By group: passes checkpoint changes to a concurrent backup or snapshot copy.
     pub(crate) checkpoint_feeds: Box<[CheckpointFeed]>,
     /// Set if a cluster runs the groups.
     pub(crate) replicated: OnceLock<Replicated>,
-    /// By group: its shares of the two sums below when they were last measured.
+    /// By group: the last measured contributions to `overlay_bytes` and `unbounded_overlay_bytes`.
     pub(crate) overlay_sizes: Box<[[AtomicUsize; 2]]>,
     pub(crate) overlay_bytes: AtomicUsize,
     /// The part of the overlays that only backpressure can limit.
     pub(crate) unbounded_overlay_bytes: AtomicUsize,
-    /// What the running checkpoint has taken from that part, and holds until it has written the tables. At most the size of one
-    /// checkpoint, so that publishers always have as much again.
+    /// The unbounded overlay bytes that the running checkpoint holds until it has written the tables. Capped at the
+    /// checkpoint threshold, so that publishers can always write that much in addition.
     pub(crate) frozen_bytes: AtomicUsize,
-    pub(crate) account: Account,
-    /// The token under which places in queues are reserved.
-    pub(crate) reservations: AtomicU64,
+    pub(crate) usage: UsageTotals,
+    /// The token that identifies the current queue reservations.
+    pub(crate) reservation_token: AtomicU64,
     pub(crate) queue: Mutex<Queue>,
     pub(crate) writer_wakeup: Condvar,
     /// The highest position that is applied.
@@ -174,26 +176,27 @@ pub(crate) struct Core {
     /// The highest position that is applied and as durable as the durability setting requires.
     pub(crate) durable: AtomicU64,
     pub(crate) pending_bytes: AtomicUsize,
-    /// What the journal holds, and the part of it that checkpoints can free.
+    /// The size of the journal, and the part of it that checkpoints can free.
     pub(crate) journal_bytes: AtomicU64,
     pub(crate) finished_journal_bytes: AtomicU64,
-    /// Where space is scarce, during a checkpoint: the bytes ever written to the journal beyond which publishers wait for its end.
-    pub(crate) planned_journal_bytes: AtomicU64,
+    /// The total of journal bytes written above which publishers wait for the running checkpoint. `u64::MAX` unless
+    /// disk space is low.
+    pub(crate) journal_write_limit: AtomicU64,
     pub(crate) checkpoint_signal: Mutex<CheckpointSignal>,
     pub(crate) checkpoint_wakeup: Condvar,
     pub(crate) compaction: Mutex<CompactionStatus>,
-    /// The store stops: nothing may wait for the disk any more.
+    /// The store is stopping, so no thread may wait for disk space.
     pub(crate) stopping: AtomicBool,
     pub(crate) health: HealthCell,
     pub(crate) counters: Counters,
     pub(crate) threads: Mutex<Vec<Thread>>,
     /// Limits the threads that read the tables for tasks.
     pub(crate) readers: Arc<Semaphore>,
-    pub(crate) lock: Mutex<Option<FolderLock>>,
+    pub(crate) lock: Mutex<Option<DirectoryLock>>,
 }
 
 impl Core {
-    /// Queues a job for the journal thread. False if it has ended.
+    /// Queues a job for the journal thread. Returns false if the thread has exited.
     pub(crate) fn push_job(&self, job: LogJob) -> bool {
         let mut queue = self.queue.lock();
         if queue.closed {
@@ -208,12 +211,13 @@ impl Core {
         true
     }
 
-    /// Whether [`Store::stop`](super::Store::stop) was called: what may take long ends early then.
+    /// Whether [`Store::stop`](super::Store::stop) was called. Long operations check this to end early.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed) || self.checkpoint_signal.lock().stop
     }
 
-    /// Reserves the rows of `group` for writing until [`Self::end_writing`]. False if they are being written.
+    /// Claims exclusive write access to the rows of `group` until [`Self::end_writing`]. Returns false if another
+    /// writer has it.
     pub(crate) fn begin_writing(&self, group: usize) -> bool {
         !self.writing[group].swap(true, Ordering::Acquire)
     }
@@ -236,7 +240,7 @@ impl Core {
         match self.shards.get(group) {
             Some(shard) => work(&mut *shard.lock(), &mut self.applied_states[group].lock()),
             None => {
-                let replicated = self.replicated.get().expect("only a cluster has a group behind the shards");
+                let replicated = self.replicated.get().expect("only a cluster has a control group");
                 work(&mut *replicated.control.lock(), &mut self.applied_states[group].lock())
             }
         }
@@ -246,15 +250,15 @@ impl Core {
         self.config.durability == Durability::Memory
     }
 
-    /// The effective budget. With less than four segments the journal could never be trimmed below it. On a small disk, or
-    /// one that others have filled, it is smaller, and so are the segments.
+    /// The effective journal budget. It is at least four segments, or the journal could never be trimmed below it. On a
+    /// small or nearly full disk, both the budget and the segments shrink.
     pub(crate) fn journal_budget(&self) -> u64 {
         let budget = self.config.journal_budget.max(self.config.segment_bytes.saturating_mul(4));
         budget.min(self.segment_pool.journal_share())
     }
 
-    /// Records what a group's state holds, which the caller has locked.
-    pub(crate) fn note_state(&self, group: usize, state: &dyn StateMachine) {
+    /// Updates the overlay and message totals from a group's state. The caller must hold the state's lock.
+    pub(crate) fn update_state_totals(&self, group: usize, state: &dyn StateMachine) {
         let size = state.overlay_bytes();
         let sums = [(&self.overlay_bytes, size), (&self.unbounded_overlay_bytes, size - state.bounded_overlay_bytes())];
         for ((sum, size), share) in sums.into_iter().zip(&self.overlay_sizes[group]) {
@@ -262,7 +266,7 @@ impl Core {
             sum.fetch_add(size.wrapping_sub(share.swap(size, Ordering::Relaxed)), Ordering::Relaxed);
         }
         if group < self.shards.len() {
-            self.account.note(group, state.stored());
+            self.usage.update_shard(group, state.stored());
         }
     }
 
@@ -271,8 +275,8 @@ impl Core {
         self.overlay_bytes.load(Ordering::Relaxed) > self.config.checkpoint_overlay_bytes || self.is_journal_large()
     }
 
-    /// Records how large the journal is.
-    pub(crate) fn note_journal(&self) {
+    /// Refreshes the cached journal sizes.
+    pub(crate) fn update_journal_size(&self) {
         let size = self.segments.size();
         self.journal_bytes.store(size.used, Ordering::Relaxed);
         self.finished_journal_bytes.store(size.finished, Ordering::Relaxed);
@@ -288,9 +292,9 @@ impl Core {
         self.finished_journal_bytes.load(Ordering::Relaxed) > self.journal_budget()
     }
 
-    /// Whether more has come during a checkpoint than it has space for.
-    pub(crate) fn is_ahead_of_checkpoint(&self) -> bool {
-        let planned = self.planned_journal_bytes.load(Ordering::Relaxed);
+    /// Whether publishers have written more during a checkpoint than its space budget allows.
+    pub(crate) fn exceeds_write_limit(&self) -> bool {
+        let planned = self.journal_write_limit.load(Ordering::Relaxed);
         planned != u64::MAX
             && self.counters.bytes.load(Ordering::Relaxed) + self.pending_bytes.load(Ordering::Relaxed) as u64 > planned
     }

@@ -10,7 +10,8 @@ pub trait EffectHandler: Send {
     /// are dropped.
     fn effects(&mut self, shard: ShardId, effects: &mut Vec<Effect>);
 
-    /// Called once a batch: everything up to `position` is [applied](crate::Store::applied), and its waiters were called.
+    /// Called once per batch. Everything up to `position` is [applied](crate::Store::applied), and its waiters have
+    /// been called.
     fn applied(&mut self, position: Position);
 
     /// The state of `shard` will be replaced by a snapshot from another node, since this node was too far behind. No

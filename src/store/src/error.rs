@@ -1,40 +1,40 @@
-//! Errors of a data folder, with what an operator needs to act on them.
+//! Errors of a data directory, with the details that an operator needs to act on them.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why a store cannot be opened or continue.
+/// An error that prevents a store from opening or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process uses this folder.
+    /// Another process uses this directory.
     #[error("the data directory {} is in use by another process{}", folder.display(), pid_text(*pid))]
     Locked {
-        /// The folder.
+        /// The directory.
         folder: PathBuf,
-        /// The other process, if its id is known.
+        /// The other process, if its ID is known.
         pid: Option<u32>,
     },
-    /// The journal is damaged, and not by a crash.
+    /// The journal has damage that a crash cannot explain.
     #[error("{} is damaged at offset {offset}: {what}", file.display())]
     Corrupt {
         /// The damaged file.
         file: PathBuf,
         /// Offset of the first damaged byte.
         offset: u64,
-        /// What is wrong.
+        /// A description of the damage.
         what: String,
     },
     /// The tables (sled) are damaged or do not belong to this journal.
     #[error("the database in {} is damaged{}: {what}", folder.display(), key_text(key.as_deref()))]
     Tables {
-        /// The folder of the tables.
+        /// The directory of the tables.
         folder: PathBuf,
         /// The key of the damaged row in hexadecimal, if known.
         key: Option<String>,
-        /// What is wrong.
+        /// A description of the damage.
         what: String,
     },
-    /// A newer Nightjar has written the folder.
+    /// A newer Nightjar has written the directory.
     #[error("{} has format {found}, but this version supports formats up to {known}: upgrade Nightjar", file.display())]
     NewerFormat {
         /// The file with that format.
@@ -49,18 +49,18 @@ pub enum StoreError {
     Io {
         /// The operation.
         action: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// The system's error.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The disk is full, and nothing on it could be given up.
+    /// The disk is full, and the store has no reserved space left to release.
     #[error(
         "no space left on the disk with {}: free at least 16 MiB there",
         folder.display()
     )]
     DiskFull {
-        /// The data folder.
+        /// The data directory.
         folder: PathBuf,
     },
     /// Invalid settings.
@@ -69,7 +69,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the folder is damaged, so that neither settings nor waiting help.
+    /// Whether the directory is damaged, so that neither changing settings nor retrying helps.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Corrupt { .. } | Self::Tables { .. })

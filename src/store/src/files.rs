@@ -9,17 +9,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::StoreError;
-use super::segment_pool::is_spare;
+use super::segment_pool::is_preallocated;
 
-/// What work in the background asks of the disk at a time: a sync of the journal waits behind it. Twice a full record, so
-/// that such work is faster than the journal where a sync takes long.
+/// The amount of background I/O issued at a time, which bounds how long a journal sync waits behind it. It is twice a
+/// full record, so that background work outpaces the journal on disks with slow syncs.
 pub(crate) const STEP_BYTES: u64 = 2 << 20;
 
 /// One open file.
 pub(crate) trait File: Send + Sync {
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// The whole content.
+    /// Reads the whole file.
     fn read_all(&self) -> io::Result<Vec<u8>>;
     /// Fills `buffer`, starting at `offset`.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
@@ -27,9 +27,9 @@ pub(crate) trait File: Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The files of one folder. Created, renamed and removed names are on disk after `sync_folder`.
+/// The files of one directory. Created, renamed and removed names are on disk after `sync_directory`.
 pub(crate) trait Files: Send + Sync {
-    /// The folder, for messages.
+    /// The directory's path, for error messages.
     fn folder(&self) -> &Path;
     /// Creates an empty file, or truncates an existing one.
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>>;
@@ -39,15 +39,15 @@ pub(crate) trait Files: Send + Sync {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Removes a file that nobody needs after a crash, [`STEP_BYTES`] at a time: a file system that tells the disk of freed
-    /// blocks at once keeps it busy for some 20 ms with a whole segment.
+    /// Removes a file that is not needed after a crash, freeing [`STEP_BYTES`] at a time. On a file system that
+    /// discards freed blocks immediately, removing a whole segment keeps the disk busy for about 20 ms.
     fn remove_in_steps(&self, name: &str) -> io::Result<()> {
         self.remove(name)
     }
     /// All files with their lengths, sorted by name.
     fn list(&self) -> io::Result<Vec<(String, u64)>>;
-    /// Makes the folder's names durable.
-    fn sync_folder(&self) -> io::Result<()>;
+    /// Makes the directory entries durable.
+    fn sync_directory(&self) -> io::Result<()>;
     /// Makes the next reads come from the disk: see [`drop_cached_pages`].
     fn drop_cached_pages(&self) -> io::Result<()>;
     /// Bytes that an unprivileged process may still write.
@@ -70,7 +70,7 @@ pub(crate) struct DiskFiles {
 impl DiskFiles {
     /// Opens `folder`, or creates it with its parents, accessible by its owner only.
     pub(crate) fn new(folder: &Path) -> Result<Self, StoreError> {
-        make_folder(folder)?;
+        create_directory(folder)?;
         Ok(Self { folder: folder.to_owned() })
     }
 
@@ -82,7 +82,7 @@ impl DiskFiles {
 }
 
 /// Creates `folder` and its parents, durably.
-pub(crate) fn make_folder(folder: &Path) -> Result<(), StoreError> {
+pub(crate) fn create_directory(folder: &Path) -> Result<(), StoreError> {
     if folder.is_dir() {
         return Ok(());
     }
@@ -92,13 +92,13 @@ pub(crate) fn make_folder(folder: &Path) -> Result<(), StoreError> {
         .create(folder)
         .map_err(|source| StoreError::io("cannot create", folder, source))?;
     if let Some(parent) = folder.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        sync_folder(parent).map_err(|source| StoreError::io("cannot sync", parent, source))?;
+        sync_directory(parent).map_err(|source| StoreError::io("cannot sync", parent, source))?;
     }
     Ok(())
 }
 
-/// Makes the names in `folder` durable.
-pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
+/// Makes the entries of `folder` durable.
+pub(crate) fn sync_directory(folder: &Path) -> io::Result<()> {
     std::fs::File::open(folder)?.sync_all()
 }
 
@@ -108,33 +108,34 @@ pub(crate) fn remove_in_steps(path: &Path) -> io::Result<()> {
     std::fs::remove_file(path)?;
     // After an error, closing the file frees the rest at once.
     let _ = file.and_then(|file| {
-        let left = file.metadata()?;
-        // A copy that was made of hard links keeps its content.
-        let steps = if left.nlink() == 0 { left.len() / STEP_BYTES } else { 0 };
+        let metadata = file.metadata()?;
+        // Do not truncate a file that has other hard links, such as in a copy of the directory.
+        let steps = if metadata.nlink() == 0 { metadata.len() / STEP_BYTES } else { 0 };
         (0..steps).rev().try_for_each(|step| file.set_len(step * STEP_BYTES))
     });
     Ok(())
 }
 
-/// Drops what the system has in memory of the files in `folder`, so that they are read from the disk.
+/// Evicts the files in `folder` from the page cache, so that subsequent reads come from the disk.
 ///
-/// Linux marks pages that it could not write as clean. So after a failed write or sync they still read as if they had been
-/// written, to the next process too: it would build on what the next power cut takes away. Preallocated files stay in memory:
-/// nobody reads them, and a write to a part of a page would have to.
+/// Linux marks pages as clean even if their writeback failed. They still read as if they had been written, even in the
+/// next process, which would then depend on data that a power failure loses. Preallocated files stay cached: they are
+/// never read, and a partial write to an evicted page would have to read it first.
 pub(crate) fn drop_cached_pages(folder: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
-        if entry.file_name().to_str().is_some_and(is_spare) {
+        if entry.file_name().to_str().is_some_and(is_preallocated) {
             continue;
         }
-        // What cannot be opened is not read either.
-        let Some(file) =
-            std::fs::File::open(entry.path()).ok().filter(|file| file.metadata().is_ok_and(|of| of.is_file()))
+        // A file that cannot be opened here cannot be read by recovery either.
+        let Some(file) = std::fs::File::open(entry.path())
+            .ok()
+            .filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()))
         else {
             continue;
         };
-        // Only written pages can be dropped. An error may be that of an earlier process, and is reported once: what could
-        // not be written then is dropped with the rest.
+        // Only clean pages can be evicted. The first sync may report an earlier process's error, which Linux reports
+        // only once. The pages that failed are evicted with the rest.
         file.sync_all().or_else(|_| file.sync_all())?;
         disk::evict_cached_pages(&file)?;
         let path = entry.path();
@@ -184,8 +185,8 @@ impl Files for DiskFiles {
         Ok(found)
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
-        sync_folder(&self.folder)
+    fn sync_directory(&self) -> io::Result<()> {
+        sync_directory(&self.folder)
     }
 
     fn drop_cached_pages(&self) -> io::Result<()> {
@@ -230,17 +231,17 @@ impl File for DiskFile {
     }
 }
 
-/// Whether the disk or the quota is full: the only error that can go away by itself.
+/// Whether the disk or the quota is full. This is the only I/O error that is treated as transient.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Locks the data folder for this process. The system releases the lock when the process ends.
-pub(crate) struct FolderLock {
+/// Locks the data directory for this process. The system releases the lock when the process ends.
+pub(crate) struct DirectoryLock {
     _file: std::fs::File,
 }
 
-impl FolderLock {
+impl DirectoryLock {
     /// Locks `folder` for this process.
     pub(crate) fn take(folder: &Path) -> Result<Self, StoreError> {
         let path = folder.join("lock");
@@ -261,14 +262,14 @@ impl FolderLock {
             let pid = file.read_to_string(&mut text).ok().and_then(|_| text.trim().parse().ok());
             return Err(StoreError::Locked { folder: folder.to_owned(), pid });
         }
-        // The process id is only for the message of a second process, so a full disk must not prevent the start.
+        // The process ID only improves another process's error message, so a full disk must not prevent the start.
         let _ = file.set_len(0).and_then(|()| file.rewind());
         let _ = writeln!(file, "{}", std::process::id());
         Ok(Self { _file: file })
     }
 }
 
-/// No files, for `durability = "memory"`.
+/// A [`Files`] implementation without files, for `durability = "memory"`.
 pub(crate) struct NoFiles;
 
 impl Files for NoFiles {
@@ -296,7 +297,7 @@ impl Files for NoFiles {
         Ok(Vec::new())
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         Ok(())
     }
 

@@ -1,11 +1,11 @@
 //! The logs of a cluster's groups: which entries the journal contains, and where.
 //!
 //! ```text
-//!   purged │ kept: checkpointed │ kept: applied │ committed │ appended, perhaps to be truncated
-//!          └ the first index that a follower can still be given
+//!   purged │ kept: checkpointed │ kept: applied │ committed │ appended, may be truncated
+//!          └ the first index that can still be sent to a follower
 //! ```
-//! A change is effective at once and is reported as durable later. Old entries are not cached in memory, only their
-//! location is.
+//! A change takes effect immediately and is reported as durable later. For old entries, only the disk location is kept
+//! in memory.
 
 use crate::files::Files;
 use crate::record::{EntryKind, u64_at};
@@ -36,10 +36,10 @@ impl EntryId {
     }
 }
 
-/// What an entry of a group's log contains.
+/// The kind of payload in a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// Nothing: the first entry of a new leader.
+    /// No payload. A new leader starts its term with such an entry.
     Blank,
     /// A change of the group's members, encoded by the cluster.
     Members,
@@ -69,18 +69,18 @@ impl Content {
 /// One entry of a group's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its term and index.
+    /// The entry's term and index.
     pub point: EntryId,
-    /// What it contains.
+    /// The kind of payload.
     pub content: Content,
-    /// Its bytes.
+    /// The encoded payload.
     pub payload: Bytes,
 }
 
 /// Where a payload is on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskLocation {
-    /// The first record of its segment.
+    /// The number of the segment's first record, which identifies the file.
     pub(crate) segment: u64,
     /// The offset in that file.
     pub(crate) offset: u64,
@@ -140,15 +140,15 @@ impl FoundEntry {
     }
 }
 
-/// Bytes between two entries that are read along, since one large read is faster than two.
+/// The largest gap between two entries that a single read spans, because one large read is faster than two small ones.
 const MAX_GAP_BYTES: u64 = 64 << 10;
 /// The largest read, unless a single entry is larger.
 const MAX_READ_BYTES: u64 = 1 << 20;
 
-/// Reads the payloads of these entries, those that are close to each other at once.
+/// Reads the payloads of `entries`, coalescing reads of nearby entries.
 pub(crate) fn read_payloads(files: &dyn Files, entries: &[FoundEntry]) -> io::Result<Vec<LogEntry>> {
     let mut read = Vec::with_capacity(entries.len());
-    // What was read last: the segment, the offset and the bytes.
+    // The segment, offset and bytes of the last read.
     let mut buffer = (0, 0, Bytes::new());
     for (number, entry) in entries.iter().enumerate() {
         let &FoundEntry { point, content, length, ref payload } = entry;
@@ -165,7 +165,7 @@ pub(crate) fn read_payloads(files: &dyn Files, entries: &[FoundEntry]) -> io::Re
                     files.open(&name)?.read_at(location.offset, &mut bytes)?;
                     buffer = (location.segment, location.offset, bytes.into());
                 }
-                let begin = usize::try_from(location.offset - buffer.1).expect("it is within the buffer");
+                let begin = usize::try_from(location.offset - buffer.1).expect("the entry is within the buffer");
                 let bytes = &buffer.2[begin..begin + length];
                 if crc32fast::hash(bytes) != *checksum {
                     let what = format!("{name}, offset {}: an entry has an invalid checksum", location.offset);
@@ -180,7 +180,7 @@ pub(crate) fn read_payloads(files: &dyn Files, entries: &[FoundEntry]) -> io::Re
     Ok(read)
 }
 
-/// How much to read from `location`, where the first of `entries` is, to have as many of them as are close to each other.
+/// The length of a read that starts at the first entry's `location` and covers all nearby entries that follow.
 fn length_of_read(location: DiskLocation, entries: &[FoundEntry]) -> usize {
     let mut end = location.offset + entries[0].length as u64;
     for entry in &entries[1..] {
@@ -216,7 +216,7 @@ pub(crate) struct Log {
     /// The index of the first of `entries`. Follows `purged`, except in a log that began after index 1 and was never
     /// purged.
     first: u64,
-    /// Without gaps.
+    /// Entries with consecutive indexes.
     entries: VecDeque<IndexedEntry>,
     vote: Option<Bytes>,
     /// Bytes of cached payloads.
@@ -236,7 +236,8 @@ impl Log {
     }
 
     pub(crate) fn last(&self) -> EntryId {
-        let last = |kept: &IndexedEntry| EntryId { term: kept.term, index: self.first + self.entries.len() as u64 - 1 };
+        let last =
+            |indexed: &IndexedEntry| EntryId { term: indexed.term, index: self.first + self.entries.len() as u64 - 1 };
         self.entries.back().map_or(self.purged, last)
     }
 
@@ -264,7 +265,7 @@ impl Log {
         self.vote = Some(vote);
     }
 
-    /// Adds an entry. False if it does not follow the last one; the first entry may have any index.
+    /// Appends an entry. Returns false if it does not follow the last entry. The first entry may have any index.
     pub(crate) fn push(&mut self, entry: &LogEntry, location: Option<DiskLocation>) -> bool {
         let is_first = self.entries.is_empty() && self.purged == EntryId::default();
         if entry.point.index != self.last().index + 1 && !is_first {
@@ -288,16 +289,16 @@ impl Log {
 
     /// Records where an entry is on disk. Does nothing if it was truncated meanwhile.
     pub(crate) fn set_location(&mut self, point: EntryId, location: DiskLocation) {
-        if let Some(kept) = self.get_mut(point.index).filter(|kept| kept.term == point.term) {
-            kept.location = Some(location);
+        if let Some(indexed) = self.get_mut(point.index).filter(|indexed| indexed.term == point.term) {
+            indexed.location = Some(location);
         }
     }
 
     /// Removes the entries after `index`.
     pub(crate) fn truncate(&mut self, index: u64) {
         let keep = usize::try_from((index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
-        for kept in self.entries.drain(keep.min(self.entries.len())..) {
-            self.cached_bytes -= kept.payload.cached_bytes();
+        for indexed in self.entries.drain(keep.min(self.entries.len())..) {
+            self.cached_bytes -= indexed.payload.cached_bytes();
         }
         self.evicted = self.evicted.min(self.entries.len());
     }
@@ -308,11 +309,11 @@ impl Log {
             return;
         }
         let count = usize::try_from((point.index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
-        let gone = count.min(self.entries.len());
-        for kept in self.entries.drain(..gone) {
-            self.cached_bytes -= kept.payload.cached_bytes();
+        let purged_count = count.min(self.entries.len());
+        for indexed in self.entries.drain(..purged_count) {
+            self.cached_bytes -= indexed.payload.cached_bytes();
         }
-        self.evicted = self.evicted.saturating_sub(gone);
+        self.evicted = self.evicted.saturating_sub(purged_count);
         self.first = self.first.max(point.index + 1);
         self.purged = point;
     }
@@ -320,25 +321,27 @@ impl Log {
     /// Evicts the oldest payloads that are on disk until at most `max_bytes` are cached.
     pub(crate) fn evict_payloads(&mut self, max_bytes: usize) {
         while self.cached_bytes > max_bytes {
-            let Some(kept) = self.entries.get_mut(self.evicted).filter(|kept| kept.location.is_some()) else { return };
-            if let Payload::Cached(bytes) = &kept.payload {
+            let Some(indexed) = self.entries.get_mut(self.evicted).filter(|indexed| indexed.location.is_some()) else {
+                return;
+            };
+            if let Payload::Cached(bytes) = &indexed.payload {
                 self.cached_bytes -= bytes.len();
-                kept.payload = Payload::Evicted(crc32fast::hash(bytes));
+                indexed.payload = Payload::Evicted(crc32fast::hash(bytes));
             }
             self.evicted += 1;
         }
     }
 
-    /// The term of the entry at `index`, also if it is the last one purged.
+    /// The term of the entry at `index`, which may be the last purged entry.
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.purged.index {
             return Some(self.purged.term);
         }
-        self.get(index).map(|kept| kept.term)
+        self.get(index).map(|indexed| indexed.term)
     }
 
-    /// The entries `from <= index < to`; at most `max_bytes` of them, but at least one. Their payloads are read by
-    /// [`read_payloads`], without the log being locked.
+    /// Looks up the entries in `from..to`, up to `max_bytes` but at least one. [`read_payloads`] then reads their
+    /// payloads without holding the log's lock.
     ///
     /// # Errors
     /// When an entry is missing.
@@ -346,27 +349,27 @@ impl Log {
         let mut found = Vec::new();
         let mut bytes = 0;
         for index in from..to {
-            let kept = self.get(index).ok_or_else(|| {
+            let indexed = self.get(index).ok_or_else(|| {
                 let (first, last) = (self.first, self.last().index);
                 io::Error::new(
                     io::ErrorKind::NotFound,
                     format!("entry {index} is not in the log, which has entries {first} to {last}"),
                 )
             })?;
-            let length = kept.length as usize;
+            let length = indexed.length as usize;
             bytes += length;
             if bytes > max_bytes && !found.is_empty() {
                 break;
             }
-            let payload = match (&kept.payload, kept.location) {
+            let payload = match (&indexed.payload, indexed.location) {
                 (Payload::Cached(bytes), _) => FoundPayload::Cached(bytes.clone()),
                 (Payload::Evicted(checksum), Some(location)) => FoundPayload::OnDisk(location, *checksum),
                 (Payload::Evicted(_), None) => {
                     return Err(io::Error::other("an entry was evicted from memory before it was written"));
                 }
             };
-            let point = EntryId { term: kept.term, index };
-            found.push(FoundEntry { point, content: kept.content, length, payload });
+            let point = EntryId { term: indexed.term, index };
+            found.push(FoundEntry { point, content: indexed.content, length, payload });
         }
         Ok(found)
     }

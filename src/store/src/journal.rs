@@ -4,7 +4,7 @@ use super::files::{File, Files, is_full};
 use super::record::RecordBuilder;
 use super::segment::{self, ChecksumSalt, HEADER_BLOCK, Header};
 use crate::group_log::DiskLocation;
-use crate::segment_pool::{Pace, SegmentPool};
+use crate::segment_pool::{FillMode, SegmentPool};
 use nightjar_base::ShardId;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -12,15 +12,15 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Maximum length of a new segment when the disk is nearly full. The reserve that is deleted then has room for it.
+/// The maximum length of a new segment on a nearly full disk. It fits into the space freed by deleting the reserve.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
-/// A page of the system's cache, on most machines.
+/// The page size of the page cache on most machines.
 const PAGE_BYTES: u64 = 4096;
 
 /// Why a record could not be written.
 #[derive(Debug)]
 pub(crate) enum AppendError {
-    /// The disk is full. The record does not count, and may be written again.
+    /// The disk is full. The record was not appended, and the write may be retried.
     Full(io::Error),
     /// The content on disk is unknown: the journal must not be used any more.
     Broken(io::Error),
@@ -37,23 +37,23 @@ impl AppendError {
 pub(crate) struct Segment {
     pub(crate) first_record: u64,
     pub(crate) length: u64,
-    /// Where its records end.
+    /// The offset after the segment's last record.
     pub(crate) used: u64,
-    /// Whether one of its records is on disk. The first record repeats the log state (votes, purges) that older
+    /// Whether at least one record is durable. The first record repeats the log state (votes, purges) that older
     /// segments contain.
     pub(crate) has_synced_record: bool,
     /// By group: the newest index among its entries.
     pub(crate) newest_indexes: Vec<u64>,
 }
 
-/// Bytes of the journal.
+/// The size of the journal in bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct JournalSize {
-    /// What a recovery would read.
+    /// The bytes that recovery would read.
     pub(crate) used: u64,
-    /// The part of that which checkpoints can free: not the segment that is being written.
+    /// The part of `used` that checkpoints can free. It excludes the active segment.
     pub(crate) finished: u64,
-    /// What the segments take on the disk.
+    /// The disk space of all segments.
     pub(crate) allocated: u64,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct JournalSize {
 #[derive(Default)]
 pub(crate) struct SegmentList {
     segments: Mutex<VecDeque<Segment>>,
-    /// What the oldest segments hold that only followers need.
+    /// The bytes in old segments that are kept only for followers.
     kept_for_followers: AtomicU64,
 }
 
@@ -75,7 +75,6 @@ impl SegmentList {
         self.segments.lock().push_front(segment);
     }
 
-    /// How large the journal is.
     pub(crate) fn size(&self) -> JournalSize {
         let segments = self.segments.lock();
         let used: u64 = segments.iter().map(|segment| segment.used).sum();
@@ -107,9 +106,9 @@ impl SegmentList {
         }
     }
 
-    /// By group: the newest index in segments other than the newest, which together hold about `bytes`. `None` if there
-    /// are no others.
-    pub(crate) fn newest_outside(&self, bytes: u64) -> Option<Vec<u64>> {
+    /// For each group, the newest index in the segments that precede the most recent `bytes` of the journal. `None` if
+    /// there are no such segments.
+    pub(crate) fn newest_before_recent(&self, bytes: u64) -> Option<Vec<u64>> {
         let segments = self.segments.lock();
         let mut newer = 0;
         newest_indexes(segments.iter().rev().skip_while(|segment| {
@@ -119,7 +118,8 @@ impl SegmentList {
         }))
     }
 
-    /// By group: the newest index in the finished segments that must go for the journal to fit into `bytes` on the disk.
+    /// For each group, the newest index in the finished segments that must be freed for the journal to fit into `bytes`
+    /// of disk space.
     pub(crate) fn newest_beyond_allocation(&self, bytes: u64) -> Option<Vec<u64>> {
         let segments = self.segments.lock();
         let mut allocated = segments.back()?.length;
@@ -129,10 +129,10 @@ impl SegmentList {
         }))
     }
 
-    /// The size of the segments that stay until the next checkpoint, if the tables are at these indexes.
+    /// The size of the segments that must be kept until the next checkpoint, given each group's checkpointed index.
     pub(crate) fn bytes_after(&self, checkpointed: &[u64]) -> u64 {
         let segments = self.segments.lock();
-        let first = segments.iter().position(|segment| !is_below(&segment.newest_indexes, checkpointed));
+        let first = segments.iter().position(|segment| !all_at_or_below(&segment.newest_indexes, checkpointed));
         let (Some(first), Some(current)) = (first, segments.back()) else { return 0 };
         segments.range(first..).map(|segment| segment.length).sum::<u64>() - current.length + current.used
     }
@@ -142,17 +142,18 @@ impl SegmentList {
         self.segments.lock().back().map_or(0, |current| current.length)
     }
 
-    /// Notes how much of the journal checkpoints cannot free: the oldest segments, as far as checkpoints have passed them.
-    pub(crate) fn note_kept_for_followers(&self, checkpointed: &[u64]) {
+    /// Records the size of the old segments that are fully checkpointed but still kept for followers.
+    pub(crate) fn record_kept_for_followers(&self, checkpointed: &[u64]) {
         let segments = self.segments.lock();
-        let is_passed = |segment: &&Segment| is_below(&segment.newest_indexes, checkpointed);
+        let is_passed = |segment: &&Segment| all_at_or_below(&segment.newest_indexes, checkpointed);
         let finished = segments.iter().take(segments.len().saturating_sub(1));
         let kept = finished.take_while(is_passed).map(|segment| segment.used).sum();
         self.kept_for_followers.store(kept, Ordering::Relaxed);
     }
 
-    /// The newest index of `group` in segments other than the newest, which together hold about `bytes`; 0 if there is none.
-    pub(crate) fn newest_of_group_outside(&self, bytes: u64, group: usize) -> u64 {
+    /// The newest index of `group` in the segments that precede the most recent `bytes` of the journal, or 0 if there
+    /// is none.
+    pub(crate) fn newest_of_group_before_recent(&self, bytes: u64, group: usize) -> u64 {
         let segments = self.segments.lock();
         let mut newer = 0;
         let older = segments.iter().rev().skip_while(|segment| {
@@ -170,7 +171,7 @@ impl SegmentList {
         if !segments.iter().skip(1).any(|segment| segment.has_synced_record) {
             return None;
         }
-        if is_below(&segments.front()?.newest_indexes, unneeded) { segments.pop_front() } else { None }
+        if all_at_or_below(&segments.front()?.newest_indexes, unneeded) { segments.pop_front() } else { None }
     }
 }
 
@@ -178,13 +179,13 @@ impl SegmentList {
 fn newest_indexes<'a>(mut segments: impl Iterator<Item = &'a Segment>) -> Option<Vec<u64>> {
     let mut newest = segments.next()?.newest_indexes.clone();
     for segment in segments {
-        newest.iter_mut().zip(&segment.newest_indexes).for_each(|(newest, of)| *newest = (*newest).max(*of));
+        newest.iter_mut().zip(&segment.newest_indexes).for_each(|(newest, index)| *newest = (*newest).max(*index));
     }
     Some(newest)
 }
 
-/// Whether all entries up to these indexes are up to `passed`.
-fn is_below(newest_indexes: &[u64], passed: &[u64]) -> bool {
+/// Whether each group's newest index is at or below its index in `passed`.
+fn all_at_or_below(newest_indexes: &[u64], passed: &[u64]) -> bool {
     newest_indexes.iter().zip(passed).all(|(newest, passed)| newest <= passed)
 }
 
@@ -195,7 +196,7 @@ pub(crate) struct Journal {
     segments: Arc<SegmentList>,
     node: u64,
     replicated: bool,
-    current: Option<Current>,
+    current: Option<ActiveSegment>,
     /// By group: the newest index that was written.
     indexes: Vec<u64>,
     /// The number of the next record.
@@ -204,22 +205,22 @@ pub(crate) struct Journal {
     synced_record: u64,
 }
 
-struct Current {
+struct ActiveSegment {
     file: Arc<dyn File>,
     salt: ChecksumSalt,
     length: u64,
     offset: u64,
-    /// Whether the next record begins another segment in any case.
+    /// Whether the next record must start a new segment, even if it would fit.
     is_closed: bool,
 }
 
 /// Where a recovered journal continues.
 pub(crate) struct JournalEnd {
     pub(crate) next_record: u64,
-    /// First record, length and end of the last segment.
+    /// The first record number, length and end offset of the last segment.
     pub(crate) last: Option<(u64, u64, u64)>,
-    /// Whether an older program began that segment.
-    pub(crate) is_older: bool,
+    /// Whether the last segment has an older format version.
+    pub(crate) has_older_format: bool,
 }
 
 impl Journal {
@@ -235,7 +236,7 @@ impl Journal {
             Some((first, length, offset)) => {
                 let file = files.open(&segment::file_name(first))?;
                 let salt = ChecksumSalt { node, first_record: first };
-                Some(Current { file, salt, length, offset, is_closed: end.is_older })
+                Some(ActiveSegment { file, salt, length, offset, is_closed: end.has_older_format })
             }
             None => None,
         };
@@ -279,12 +280,12 @@ impl Journal {
 
     /// Whether a record of `size` bytes would be the first of its segment. The current segment may be empty after a
     /// crash.
-    pub(crate) fn is_first(&self, size: u64) -> bool {
+    pub(crate) fn would_be_first_in_segment(&self, size: u64) -> bool {
         self.begins_segment(size) || self.current.as_ref().is_some_and(|current| current.offset == HEADER_BLOCK as u64)
     }
 
-    /// Writes the record in `builder`, whose entries have these shards and indexes. It is not synced yet. Returns its
-    /// location.
+    /// Writes the record in `builder` without syncing it, and returns its location. `entries` lists the shard and index
+    /// of each entry in the record.
     ///
     /// With `small_segment`, a new segment is only as long as necessary, for a disk that is nearly full. The segment
     /// keeps room for `reserve` more bytes after the record.
@@ -304,7 +305,7 @@ impl Journal {
             return Err(AppendError::Broken(io::Error::other("the journal has no segment")));
         };
         builder.finish(next, synced, current.salt);
-        // A page that is begun is written whole. Else the system reads it first, behind whatever others read.
+        // Pad a new page to its end. Otherwise the kernel first reads the page, queued behind other disk reads.
         let end = current.offset + size;
         let begins_page = end > current.offset.next_multiple_of(PAGE_BYTES);
         let zeros = if begins_page { end.next_multiple_of(PAGE_BYTES).min(current.length) - end } else { 0 };
@@ -350,16 +351,17 @@ impl Journal {
         let length = if small_segment { preferred.min(SMALL_SEGMENT_BYTES) } else { preferred }.max(needed);
         let (name, length) = match self.segment_pool.take_spare(needed) {
             Some(spare) => spare,
-            None => (self.segment_pool.create(length, Pace::AtOnce).map_err(AppendError::from_create)?, length),
+            None => (self.segment_pool.create(length, FillMode::Immediate).map_err(AppendError::from_create)?, length),
         };
         let salt = ChecksumSalt { node: self.node, first_record: self.next_record };
-        let header = Header { salt, shards: self.shards(), length, replicated: self.replicated, is_older: false };
+        let header =
+            Header { salt, shards: self.shards(), length, replicated: self.replicated, has_older_format: false };
         let file = self.activate_segment(&name, header).map_err(|error| {
             // A file without a segment's name is ignored, so it can stay.
             let _ = self.files.remove(&name);
             AppendError::from_create(error)
         })?;
-        self.files.sync_folder().map_err(AppendError::Broken)?;
+        self.files.sync_directory().map_err(AppendError::Broken)?;
         // After a crash the last segment may have no records. The new one has replaced it under the same name.
         if self.current.as_ref().is_some_and(|current| current.salt.first_record == salt.first_record) {
             self.segments.pop_empty();
@@ -372,7 +374,7 @@ impl Journal {
             has_synced_record: false,
             newest_indexes: newest,
         });
-        self.current = Some(Current { file, salt, length, offset: HEADER_BLOCK as u64, is_closed: false });
+        self.current = Some(ActiveSegment { file, salt, length, offset: HEADER_BLOCK as u64, is_closed: false });
         self.segment_pool.wake();
         Ok(())
     }
@@ -396,14 +398,15 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Otherwise the empty one would be obsolete at once, and its file, which is the new one's, would be removed.
+    /// Otherwise the empty segment would be obsolete at once, and removing it would delete the new segment's file,
+    /// which has the same name.
     #[test]
     fn the_first_segment_of_a_cluster_node_replaces_an_empty_one() {
         let folder = tempfile::tempdir().unwrap();
         let files: Arc<dyn Files> = Arc::new(crate::files::DiskFiles::new(folder.path()).unwrap());
         let pool = SegmentPool::open(Arc::clone(&files), 64 << 10, 0, 0, 0).unwrap();
         let (list, end) =
-            (Arc::new(SegmentList::default()), JournalEnd { next_record: 1, last: None, is_older: false });
+            (Arc::new(SegmentList::default()), JournalEnd { next_record: 1, last: None, has_older_format: false });
         let mut journal = Journal::new(files, pool, Arc::clone(&list), (1, false), vec![0], &end).unwrap();
         assert!(journal.begin_segment(0, false).is_ok());
         journal.switch_to_replicated().unwrap();
@@ -413,10 +416,10 @@ mod tests {
 
     #[test]
     fn newest_indexes_outside_recent_segments() {
-        let shelf = SegmentList::default();
-        assert_eq!(shelf.newest_outside(0), None);
+        let list = SegmentList::default();
+        assert_eq!(list.newest_before_recent(0), None);
         for (first, newest) in [(1, vec![7, 2]), (2, vec![9, 0]), (3, vec![0, 3]), (4, vec![12, 0])] {
-            shelf.push(Segment {
+            list.push(Segment {
                 first_record: first,
                 length: 100,
                 used: 100,
@@ -424,11 +427,11 @@ mod tests {
                 newest_indexes: newest,
             });
         }
-        assert_eq!(shelf.newest_outside(400), None);
-        assert_eq!(shelf.newest_outside(301), None);
-        assert_eq!(shelf.newest_outside(300), Some(vec![7, 2]));
-        assert_eq!(shelf.newest_outside(101), Some(vec![9, 2]));
-        assert_eq!(shelf.newest_outside(100), Some(vec![9, 3]));
-        assert_eq!(shelf.newest_outside(0), Some(vec![12, 3]));
+        assert_eq!(list.newest_before_recent(400), None);
+        assert_eq!(list.newest_before_recent(301), None);
+        assert_eq!(list.newest_before_recent(300), Some(vec![7, 2]));
+        assert_eq!(list.newest_before_recent(101), Some(vec![9, 2]));
+        assert_eq!(list.newest_before_recent(100), Some(vec![9, 3]));
+        assert_eq!(list.newest_before_recent(0), Some(vec![12, 3]));
     }
 }

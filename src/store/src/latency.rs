@@ -47,8 +47,7 @@ impl Latency {
         self.counts.iter().sum()
     }
 
-    /// The duration in microseconds that `percent` of them did not exceed, interpolated within its bucket; 0 if there
-    /// are none.
+    /// The given percentile in microseconds, interpolated within its bucket. Returns 0 for an empty histogram.
     #[must_use]
     pub fn quantile(&self, percent: u64) -> u64 {
         let total = self.count();

@@ -1,28 +1,29 @@
 //! The store: makes submitted operations durable, then applies them.
 //!
-//! Operations are submitted from any thread, gathered by the journal's thread, written and synced as one record, applied to
-//! their shards, and only then seen by anyone. A checkpoint moves older changes into the tables (sled).
+//! Any thread can submit operations. The journal thread batches them, writes and syncs each batch as one record, and
+//! applies it to the shards. Only then are the changes visible. A checkpoint moves older changes into the tables
+//! (sled).
 //!
 //! ```text
-//! submit ─► queue ─► journal's thread: one write, one sync ─► Shard::apply_op ─► EffectHandler, waiters
-//!                                ▲ checkpoint records              │ changes in memory
-//!                                └──────── checkpoint's thread ◄───┘ ─► tables, chunk by chunk
+//! submit ─► queue ─► journal thread: one write, one sync ─► Shard::apply_op ─► EffectHandler, waiters
+//!                                ▲ checkpoint records             │ changes in memory
+//!                                └──────── checkpoint thread ◄────┘ ─► tables, chunk by chunk
 //! ```
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! | --- | --- |
-//! | `record`, `segment`, `journal`, `segment_pool` | the journal: its format, its files, and files that are allocated ahead |
+//! | `record`, `segment`, `journal`, `segment_pool` | the journal's format, files and preallocated segments |
 //! | `writer` | group commit |
-//! | `checkpoint`, `table_engine`, `sled` | the tables, and how changes get there |
+//! | `checkpoint`, `table_engine`, `sled` | the tables, and the checkpoints that write them |
 //! | `compaction` | returns the dead space of the tables to the file system |
-//! | `state_machine` | what the store needs of a shard or of the control group |
-//! | `unlocked_reads` | reads the tables while no shard is locked |
-//! | `recovery` | reads the journal at a start |
-//! | `backup`, `restore` | copies the state while it changes; puts a copy into a new folder |
-//! | `contents`, `export` | what a folder holds, damaged or not: as a state, and as bytes |
+//! | `state_machine` | the store's interface to a shard or the control group |
+//! | `unlocked_reads` | reads the tables without holding a shard lock |
+//! | `recovery` | replays the journal at startup |
+//! | `backup`, `restore` | online backup, and restore into a new directory |
+//! | `contents`, `export` | offline reads of a possibly damaged directory, as state or as raw rows |
 //! | `group_log`, `log_writer`, `replicated` | the same journal and state for Raft groups |
-//! | `snapshot`, `snapshot_copy` | a group's state for a follower that is too far behind |
-//! | `stats`, `latency`, `files` | figures; the system calls that the store needs |
+//! | `snapshot`, `snapshot_copy` | Raft snapshots for followers that are too far behind |
+//! | `stats`, `latency`, `files` | statistics, and the file system interface |
 
 mod account;
 mod backup;
@@ -100,12 +101,12 @@ pub mod internal {
     pub use crate::effect_handler::EffectHandler;
 }
 
-/// How long [deferred submissions](Store::submit_ops_deferred) wait for another one at most.
+/// The maximum time that a [deferred submission](Store::submit_ops_deferred) waits to share a write.
 pub const DEFERRAL: Duration = Duration::from_millis(5);
-/// How often [`Store::apply_ops_blocking`] looks whether the store can write.
+/// How often [`Store::apply_ops_blocking`] checks whether the store is writable.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Is called when a submission is durable.
+/// A callback for the completion of a submission.
 pub trait Waiter: Send + Sync {
     /// The submission at `position` is durable and applied. Called on the journal thread, once for each submission that
     /// this waiter was passed with.
@@ -135,8 +136,8 @@ impl Waiter for SubmitAfterPending {
 
 /// A handle to the store; clones share it.
 ///
-/// [`submit`](Self::submit) accepts operations from any thread and returns their position. Whatever must wait until
-/// they are durable waits for that position.
+/// [`submit`](Self::submit) accepts operations from any thread and returns their position. Callers that need durability
+/// wait for that position.
 #[derive(Clone)]
 pub struct Store {
     core: Arc<Core>,
@@ -149,18 +150,18 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens or creates the data folder and recovers its state. Nothing is written before [`RecoveredStore::start`].
+    /// Opens or creates the data directory and recovers its state. Nothing is written before [`RecoveredStore::start`].
     ///
     /// # Errors
-    /// When the folder is in use, damaged or of a newer format, or the system refuses.
+    /// When the directory is in use, is damaged or has a newer format, or an I/O operation fails.
     pub fn open(config: StoreConfig) -> Result<RecoveredStore, StoreError> {
         RecoveredStore::open(config)
     }
 
     /// Submits `ops`, and calls `waiter` when all of them are durable and applied.
     ///
-    /// On a standalone node they are in one record of the journal, so a crash keeps all or none. In a cluster each
-    /// shard commits its own, and those of one shard can be durable without those of another.
+    /// A standalone node writes them in one journal record, so a crash keeps all or none. In a cluster each shard
+    /// commits independently, so one shard's operations can be durable without those of another.
     ///
     /// Never waits for a disk. After [`Store::stop`] `ops` are dropped and `waiter` is never called.
     #[doc(hidden)]
@@ -178,7 +179,8 @@ impl Store {
         self.enqueue(ops, None, Priority::Unsynced)
     }
 
-    /// Like [`Self::submit_ops_unsynced`], but `ops` may wait up to [`DEFERRAL`] to share a write with other submissions.
+    /// Like [`Self::submit_ops_unsynced`], but `ops` may wait up to [`DEFERRAL`] to share a write with other
+    /// submissions.
     #[doc(hidden)]
     pub fn submit_ops_deferred(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
         self.enqueue(ops, None, Priority::Deferred)
@@ -201,8 +203,8 @@ impl Store {
             needs_sync: priority == Priority::Synced,
         });
         queue.ops.extend(ops.drain(..));
-        // The first that could wait is taken at once, since its taker has to be woken anyway.
-        if priority == Priority::Deferred && std::mem::replace(&mut queue.looks_again, true) {
+        // The first deferred submission is processed at once, because the consumer has to be woken anyway.
+        if priority == Priority::Deferred && std::mem::replace(&mut queue.is_polling, true) {
             return position;
         }
         if !std::mem::replace(&mut queue.is_urgent, true) {
@@ -252,7 +254,7 @@ impl Store {
         Position(self.core.queue.lock().submitted)
     }
 
-    /// Returns when `position` is durable and applied; never, if the store stops before.
+    /// Waits until `position` is durable and applied. Never completes if the store stops first.
     pub async fn wait(&self, position: Position) {
         if self.is_durable(position) {
             return;
@@ -264,7 +266,7 @@ impl Store {
         }
     }
 
-    /// Like [`Store::wait`], for threads that may block. False after `timeout`, or if the store stopped before.
+    /// Blocking version of [`Store::wait`]. Returns false on timeout, or if the store stops first.
     #[must_use]
     pub fn wait_blocking(&self, position: Position, timeout: Duration) -> bool {
         if self.is_durable(position) {
@@ -278,7 +280,7 @@ impl Store {
     /// Submits `ops` and waits until they are durable and applied, for threads that may block.
     ///
     /// # Errors
-    /// Why the store cannot write, as soon as that is known.
+    /// The reason, as soon as the store is found to be stalled or failed.
     #[doc(hidden)]
     pub fn apply_ops_blocking(&self, ops: &mut Vec<(ShardId, Op)>) -> Result<(), String> {
         let position = self.submit_ops(ops, None);
@@ -290,8 +292,8 @@ impl Store {
         Ok(())
     }
 
-    /// Returns when all that was submitted is applied, and what follows from it: the end of a connection, for example, is
-    /// submitted only when all before it is applied.
+    /// Waits until all submissions and their follow-up submissions are applied. For example, the end of a connection is
+    /// submitted only after the connection's earlier operations are applied.
     pub async fn wait_idle(&self) {
         for _ in 0..2 {
             self.wait(self.submitted()).await;
@@ -301,24 +303,25 @@ impl Store {
     /// Like [`Store::wait_idle`], for threads that may block.
     pub fn wait_idle_blocking(&self, timeout: Duration) {
         for _ in 0..2 {
-            // The caller goes on in any case.
+            // The caller continues even after a timeout.
             let _ = self.wait_blocking(self.submitted(), timeout);
         }
     }
 
-    /// The shard of a client identifier or topic. Part of the format: without a seed, and never changed.
+    /// The shard of a client identifier or topic. The unseeded hash is part of the storage format and must never
+    /// change.
     #[must_use]
     pub fn shard_of(&self, key: &str) -> ShardId {
         shard_of(key, self.shard_count())
     }
 
-    /// The number of shards of this data folder.
+    /// The number of shards of this data directory.
     #[must_use]
     pub fn shard_count(&self) -> u16 {
         u16::try_from(self.core.shards.len()).unwrap_or(u16::MAX)
     }
 
-    /// This node's id: a random number, created with the folder.
+    /// This node's ID: a random number, created with the directory.
     #[must_use]
     pub fn node(&self) -> u64 {
         self.core.node
@@ -329,13 +332,13 @@ impl Store {
         self.core.shards[usize::from(shard.0)].lock()
     }
 
-    /// The tables that a shard needs for its reads.
+    /// The tables to pass to a shard's read methods.
     #[must_use]
     pub fn tables(&self) -> &dyn Tables {
         &*self.core.engine
     }
 
-    /// The store error that follows from an error of [`Self::tables`].
+    /// Converts an error from [`Self::tables`] into a store error.
     #[must_use]
     pub fn store_error(&self, error: TablesError) -> StoreError {
         recovery::tables_error(&*self.core.files, error)
@@ -345,54 +348,55 @@ impl Store {
     /// written.
     #[must_use]
     pub fn congested(&self) -> bool {
-        self.holds_too_much() || self.is_behind_with_checkpoints() || !self.core.health.is_writable()
+        self.exceeds_memory_limits() || self.is_behind_with_checkpoints() || !self.core.health.is_writable()
     }
 
-    /// Whether it is congested because its checkpoints lag. Unlike what is pending, that is so whichever node publishes.
+    /// Whether the store is congested because checkpoints lag. Unlike pending submissions, this lag builds up
+    /// regardless of which node receives the messages.
     #[must_use]
     pub fn is_behind_with_checkpoints(&self) -> bool {
-        self.core.is_overlay_too_large() || self.core.is_journal_too_large() || self.core.is_ahead_of_checkpoint()
+        self.core.is_overlay_too_large() || self.core.is_journal_too_large() || self.core.exceeds_write_limit()
     }
 
-    /// Whether it is congested so that not even one more message of each publisher fits, into memory or onto the disk.
+    /// Whether memory or disk space is too low to accept even one more message from each publisher.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.holds_too_much() || self.lacks_space()
+        self.exceeds_memory_limits() || self.lacks_space()
     }
 
-    /// Whether it is congested by its disk, which is nearly full or cannot be written.
+    /// Whether the store is congested because its disk is nearly full or not writable.
     #[must_use]
     pub fn lacks_space(&self) -> bool {
         !self.core.health.is_writable()
-            || self.core.is_ahead_of_checkpoint()
+            || self.core.exceeds_write_limit()
             || (self.core.counters.checkpoint_held.load(Ordering::Relaxed) && self.congested())
     }
 
-    /// Whether more waits in memory for the journal or for a checkpoint than may.
-    fn holds_too_much(&self) -> bool {
+    /// Whether pending submissions or changes that await a checkpoint exceed their memory limits.
+    fn exceeds_memory_limits(&self) -> bool {
         self.core.pending_bytes.load(Ordering::Relaxed) > self.core.config.pending_bytes
             || self.core.is_overlay_too_large()
     }
 
-    /// Free bytes on the disk of the data folder; `None` without a disk, or if the system does not say.
+    /// The free bytes on the data directory's disk, or `None` if the query fails. A store in memory reports `u64::MAX`.
     #[must_use]
     pub fn free_space(&self) -> Option<u64> {
         self.core.files.free_space().ok()
     }
 
-    /// The data folder.
+    /// The data directory.
     #[must_use]
     pub fn folder(&self) -> &std::path::Path {
         &self.core.config.folder
     }
 
-    /// When acknowledgements are given.
+    /// The durability setting.
     #[must_use]
     pub fn durability(&self) -> Durability {
         self.core.config.durability
     }
 
-    /// Whether anything can be written: not while the disk is full.
+    /// Whether the journal is writable. It is not while the disk is full or after a fatal error.
     #[must_use]
     pub fn is_writable(&self) -> bool {
         self.core.health.is_writable()
@@ -404,7 +408,7 @@ impl Store {
         self.core.health.get()
     }
 
-    /// Whether the store has failed for good.
+    /// Whether the store has failed permanently.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         matches!(self.health(), Health::Failed { .. })
@@ -415,7 +419,7 @@ impl Store {
         self.core.fail(why);
     }
 
-    /// Current figures.
+    /// The current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         Stats {
@@ -427,16 +431,16 @@ impl Store {
         }
     }
 
-    /// Duration of the last write and sync of the journal in milliseconds, if that was in the last ten seconds, or of the running
-    /// one if that takes longer.
+    /// The duration in milliseconds of the last journal write and sync, if it ended within the last ten seconds.
+    /// Returns the elapsed time of the write in progress if that is longer.
     #[must_use]
     pub fn recent_sync_millis(&self) -> u64 {
         const RECENT_MICROS: u64 = 10_000_000;
         let (counters, now) = (&self.core.counters, self.core.config.clock.micros());
         let since = |time: &AtomicU64| now.saturating_sub(time.load(Ordering::Relaxed));
-        let is_running = counters.write_began.load(Ordering::Relaxed) > 0;
-        let running = if is_running { since(&counters.write_began) / 1000 } else { 0 };
-        let is_recent = since(&counters.sync_ended) < RECENT_MICROS;
+        let is_running = counters.write_started_micros.load(Ordering::Relaxed) > 0;
+        let running = if is_running { since(&counters.write_started_micros) / 1000 } else { 0 };
+        let is_recent = since(&counters.sync_ended_micros) < RECENT_MICROS;
         let last = if is_recent { counters.last_sync_millis.load(Ordering::Relaxed) } else { 0 };
         last.max(running)
     }
@@ -445,11 +449,11 @@ impl Store {
     /// more than a quarter of its budget.
     #[must_use]
     pub fn compaction_targets(&self) -> Option<Vec<u64>> {
-        self.core.segments.newest_outside(self.core.journal_budget() / 4)
+        self.core.segments.newest_before_recent(self.core.journal_budget() / 4)
     }
 
-    /// Like [`Self::compaction_targets`], for the time when no node is offline. The journal then keeps only as much as
-    /// the recent load needs.
+    /// Like [`Self::compaction_targets`], for use while all nodes are online. The journal is then trimmed to the size
+    /// that the recent load needs.
     #[must_use]
     pub fn compaction_targets_for_load(&self) -> Option<Vec<u64>> {
         let kept = self.core.segment_pool.journal_bytes_for_load();
@@ -461,22 +465,22 @@ impl Store {
         self.core.request_checkpoint();
     }
 
-    /// Writes everything submitted, makes a last checkpoint and ends the threads. Later submissions through other
-    /// handles are dropped. If the disk is full, unwritten submissions are dropped; none of them was acknowledged. In a
-    /// cluster uncommitted submissions are dropped too, and the groups must have stopped before.
+    /// Writes all submissions, takes a final checkpoint and stops the threads. Later submissions through other handles
+    /// are dropped. If the disk is full, unwritten submissions are dropped; none of them was acknowledged. In a
+    /// cluster, uncommitted submissions are dropped too, and the Raft groups must be stopped first.
     pub fn stop(self) {
         self.stop_within(Duration::MAX);
     }
 
-    /// Like [`Self::stop`], but abandons the checkpoint after about `timeout`. No data is lost: the next start reads more of
-    /// the journal.
+    /// Like [`Self::stop`], but abandons the checkpoint after about `timeout`. No data is lost: the next start reads
+    /// more of the journal.
     pub fn stop_within(self, timeout: Duration) {
         self.stop_threads(timeout);
         *self.core.lock.lock() = None;
     }
 
-    /// Like [`Self::stop_within`], and also closes the database. The data directory can then be opened again in this process,
-    /// even if other handles of the store remain. Reads through those handles fail.
+    /// Like [`Self::stop_within`], and also closes the database. The data directory can then be opened again in this
+    /// process, even if other handles of the store remain. Reads through those handles fail.
     pub fn close_within(self, timeout: Duration) {
         self.stop_threads(timeout);
         self.core.engine.close();
@@ -507,9 +511,9 @@ impl Store {
         core.checkpoint_wakeup.notify_all();
         let mut threads = std::mem::take(&mut *core.threads.lock());
         let clock = nightjar_platform::clock::Clock::machine();
-        let begun = clock.tick();
+        let started = clock.tick();
         while threads.last().is_some_and(|checkpoint| !checkpoint.is_finished()) {
-            if Duration::from_millis(clock.tick().since(begun)) >= timeout {
+            if Duration::from_millis(clock.tick().since(started)) >= timeout {
                 core.checkpoint_signal.lock().abandon = true;
                 break;
             }

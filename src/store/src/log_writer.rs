@@ -1,7 +1,7 @@
 //! Writes the logs of a cluster's groups, on the journal thread.
 //!
-//! All groups share one journal and one sync: whatever gathered during the last sync becomes one record, in the order
-//! of the requests.
+//! All groups share one journal and one sync. The jobs queued during the previous sync form one record, in request
+//! order.
 
 use super::core::{Core, DurableCallback, LogJob, LogWrite};
 use super::journal::{AppendError, Journal};
@@ -23,7 +23,7 @@ pub(crate) struct LogJobs {
 }
 
 impl LogJobs {
-    /// Moves jobs into the record until it is full. Returns whether it must be synced.
+    /// Moves jobs into the record until it is full. Returns whether the record must be synced.
     pub(crate) fn encode(
         &mut self,
         jobs: &mut VecDeque<LogJob>,
@@ -78,7 +78,7 @@ impl LogJobs {
         small_segment: bool,
     ) -> Result<DiskLocation, AppendError> {
         let size = builder.len() as u64;
-        if let Some(replicated) = core.replicated.get().filter(|_| journal.is_first(size)) {
+        if let Some(replicated) = core.replicated.get().filter(|_| journal.would_be_first_in_segment(size)) {
             self.preamble.reset();
             write_preamble(replicated.logs.iter().map(Mutex::lock), &mut self.preamble);
             journal.append(&mut self.preamble, &[], small_segment, size)?;
@@ -102,8 +102,8 @@ impl LogJobs {
     }
 }
 
-/// Writes the state of all logs at the beginning of a segment, so that older segments can be deleted. A purge counts
-/// only when it is on disk itself: a purge for a snapshot that is not in the journal yet may be undone by a crash.
+/// Writes the state of all logs at the start of a segment, so that older segments can be deleted. Only durable purges
+/// are included, because a crash can undo a purge for a snapshot that is not in the journal yet.
 pub(crate) fn write_preamble(logs: impl IntoIterator<Item = impl Deref<Target = Log>>, builder: &mut RecordBuilder) {
     for (number, log) in logs.into_iter().enumerate() {
         let group = ShardId(u16::try_from(number).expect("there are at most 1025 groups"));
@@ -116,7 +116,7 @@ pub(crate) fn write_preamble(logs: impl IntoIterator<Item = impl Deref<Target = 
     }
 }
 
-/// Adds information about a group's log that is not an entry of it.
+/// Adds log metadata, such as a vote or a purge, to the record.
 fn add_metadata(builder: &mut RecordBuilder, group: ShardId, kind: EntryKind, payload: &[u8]) {
     builder.add_entry(group, kind, 0, 0, |out| out.extend_from_slice(payload));
 }
@@ -129,19 +129,19 @@ mod tests {
     fn the_preamble_contains_only_durable_purges() {
         let (mut log, mut builder) = (Log::default(), RecordBuilder::default());
         let (before, point) = (EntryId { term: 1, index: 2 }, EntryId { term: 3, index: 9 });
-        let mut begin = |log: &Log| {
+        let mut preamble_length = |log: &Log| {
             builder.reset();
             write_preamble([log], &mut builder);
             builder.len()
         };
-        let empty = begin(&log);
+        let empty = preamble_length(&log);
         log.purge(before);
-        assert_eq!(begin(&log), empty);
+        assert_eq!(preamble_length(&log), empty);
         log.record_durable_purge(before);
-        let begun = begin(&log);
+        let length_with_purge = preamble_length(&log);
         log.purge(point);
         log.record_durable_purge(before);
-        assert_eq!((log.durable_purged(), begin(&log)), (before, begun));
+        assert_eq!((log.durable_purged(), preamble_length(&log)), (before, length_with_purge));
         log.record_durable_purge(point);
         assert_eq!(log.durable_purged(), point);
     }

@@ -1,28 +1,28 @@
-//! Opens a data folder in two steps: recover its state, then start the threads.
+//! Opens a data directory in two steps: recover its state, then start the threads.
 
 use super::checkpoint::scheduler::Scheduler;
 use super::config::{Durability, StoreConfig};
 use super::core::{CheckpointSignal, Core, Queue, Replicated};
-use super::export::finish_setting_aside;
-use super::files::{DiskFiles, Files, FolderLock, is_full};
+use super::export::finish_quarantine;
+use super::files::{DirectoryLock, DiskFiles, Files, is_full};
 use super::internal::EffectHandler;
 use super::journal::{AppendError, Journal, SegmentList};
 use super::log_writer;
 use super::record::{EntryKind, RecordBuilder};
 use super::recovery::{Recovered, recover, tables_error};
-use super::restore::{delay_sessions, finish_restoring, note_started};
+use super::restore::{delay_sessions, finish_restoring, resume_session_expiry};
 use super::sled::{OpenError, SledEngine};
 use super::state_machine::StateMachine;
 use super::stats::{Counters, HealthCell};
 use super::writer::{STANDALONE_TERM, Writer};
 use super::{DiscardEffects, Store, StoreError};
-use crate::account::Account;
+use crate::account::UsageTotals;
 use crate::backup::ShardTotals;
 use crate::group_log::{EntryId, Log};
 use crate::replicated::{Applier, SubmissionQueue};
 use crate::segment_pool::{SegmentPool, free_space_for_start};
 use crate::snapshot_copy::CheckpointFeed;
-use crate::table_engine::{AppliedState, FolderIdentity, MemoryEngine, TableEngine, chunks};
+use crate::table_engine::{AppliedState, MemoryEngine, StoreIdentity, TableEngine, chunks};
 use crate::unlocked_reads::MAX_READERS;
 use bytes::Bytes;
 use nightjar_base::ShardId;
@@ -35,16 +35,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Below this much free space a folder that cannot be opened is tried again without what was allocated ahead.
-const START_ROOM: u64 = 16 << 20;
+/// If opening fails with less free space than this, it is retried after deleting the preallocated files.
+const MIN_STARTUP_FREE_BYTES: u64 = 16 << 20;
 const START_TRIES: u32 = 10;
 const START_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A store that is recovered but not running: read its state, build what handles its effects, then start it.
+/// A store that is recovered but not running. The caller reads its state, builds the effect handler, and then starts
+/// it.
 pub struct RecoveredStore {
     pub(crate) store: Store,
     journal: Option<Journal>,
-    /// By group: the logs, if this is the folder of a cluster node.
+    /// By group: the logs, if this is the directory of a cluster node.
     pub(crate) logs: Option<Vec<Log>>,
 }
 
@@ -61,10 +62,10 @@ impl RecoveredStore {
             return Self::in_memory(config);
         }
         let files = Arc::new(DiskFiles::new(&config.folder)?);
-        let has_no_space = || files.free_space().is_ok_and(|free| free < START_ROOM);
-        let mut opened = Self::open_folder(&config, &files);
-        // sled writes when it opens, and an interrupted checkpoint is completed. What else can be wrong does not come from a
-        // full disk.
+        let has_no_space = || files.free_space().is_ok_and(|free| free < MIN_STARTUP_FREE_BYTES);
+        let mut opened = Self::open_directory(&config, &files);
+        // Opening writes to disk: sled writes when it opens, and recovery completes an interrupted checkpoint. Only I/O
+        // and table errors can result from a full disk.
         let needs_space = match &opened {
             Err(StoreError::Io { source, .. }) => is_full(source) || has_no_space(),
             Err(StoreError::Tables { .. }) => has_no_space(),
@@ -75,7 +76,7 @@ impl RecoveredStore {
         }
         if free_space_for_start(&*files) {
             for _ in 0..START_TRIES {
-                opened = Self::open_folder(&config, &files);
+                opened = Self::open_directory(&config, &files);
                 if opened.is_ok() {
                     return opened;
                 }
@@ -90,18 +91,18 @@ impl RecoveredStore {
         Err(StoreError::DiskFull { folder: config.folder })
     }
 
-    fn open_folder(config: &StoreConfig, files: &Arc<DiskFiles>) -> Result<Self, StoreError> {
-        let lock = FolderLock::take(&config.folder)?;
-        finish_setting_aside(files)?;
+    fn open_directory(config: &StoreConfig, files: &Arc<DiskFiles>) -> Result<Self, StoreError> {
+        let lock = DirectoryLock::take(&config.folder)?;
+        finish_quarantine(files)?;
         finish_restoring(files)?;
         Self::open_locked(config.clone(), files, Some(lock))
     }
 
-    /// Opens a folder that is locked: by `lock`, or else by the caller.
+    /// Opens a locked directory. If `lock` is `None`, the caller holds the lock.
     pub(crate) fn open_locked(
         config: StoreConfig,
         files: &Arc<DiskFiles>,
-        lock: Option<FolderLock>,
+        lock: Option<DirectoryLock>,
     ) -> Result<Self, StoreError> {
         let folder = config.folder.join("sled");
         let engine = SledEngine::open(&folder, config.sled_cache_bytes).map_err(|error| match error {
@@ -112,16 +113,16 @@ impl RecoveredStore {
         Self::open_with(config, Arc::clone(files) as _, Arc::new(engine), lock)
     }
 
-    /// Like `open`, with any disk and tables.
+    /// Like `open`, but with the given file system and table engine.
     pub(crate) fn open_with(
         config: StoreConfig,
         files: Arc<dyn Files>,
         engine: Arc<dyn TableEngine>,
-        lock: Option<FolderLock>,
+        lock: Option<DirectoryLock>,
     ) -> Result<Self, StoreError> {
         let failed = |source| StoreError::io("cannot prepare the journal in", config.folder.clone(), source);
         let segments = Arc::new(SegmentList::default());
-        let new_identity = FolderIdentity { node: config.node.unwrap_or_else(entropy::u64), shards: config.shards };
+        let new_identity = StoreIdentity { node: config.node.unwrap_or_else(entropy::u64), shards: config.shards };
         let Recovered { identity, shards, applied_states, logs, journal_end } =
             recover(&*files, &*engine, &segments, new_identity)?;
         if identity.shards != config.shards {
@@ -156,7 +157,7 @@ impl RecoveredStore {
         if journal_end.next_record == 1 {
             write_initial_membership(&mut journal, identity).map_err(failed)?;
         }
-        if FolderIdentity::read(&*engine).map_err(|error| tables_error(&*files, error))?.is_none() {
+        if StoreIdentity::read(&*engine).map_err(|error| tables_error(&*files, error))?.is_none() {
             engine.write(&[identity.to_row()]).map_err(|error| tables_error(&*files, error.into()))?;
         }
         let core =
@@ -184,7 +185,7 @@ impl RecoveredStore {
     /// Starts the threads for a standalone node.
     ///
     /// # Errors
-    /// When the folder belongs to a cluster node, or a thread cannot be started.
+    /// When the directory belongs to a cluster node, or a thread cannot be started.
     #[doc(hidden)]
     pub fn start_standalone(self, handler: Box<dyn EffectHandler>) -> Result<Store, StoreError> {
         if self.logs.is_some() {
@@ -196,7 +197,7 @@ impl RecoveredStore {
         let failed = |source| StoreError::io("cannot start a thread for", core.config.folder.clone(), source);
         let has_journal = self.journal.is_some();
         if has_journal {
-            note_started(&core.config.folder)?;
+            resume_session_expiry(&core.config.folder)?;
         }
         let segment_pool = Arc::clone(&core.segment_pool);
         let writer = Writer::new(Arc::clone(core), handler, self.journal);
@@ -218,13 +219,13 @@ impl RecoveredStore {
 /// Initial state of the groups when a standalone node with data founds a cluster: it is the only voter of each group.
 #[derive(Clone, Debug)]
 pub struct InitialGroupState {
-    /// The vote of each group, in the only term of a standalone node.
+    /// The encoded vote for each group, in the standalone node's only term.
     pub vote: Bytes,
-    /// Their members.
+    /// The encoded membership for each group.
     pub members: Bytes,
 }
 
-/// What a cluster passes to a replicated store.
+/// The parameters with which a cluster starts a replicated store.
 pub struct Replication {
     /// The state of the control group, as loaded from the tables.
     pub control: Arc<Mutex<dyn StateMachine>>,
@@ -237,28 +238,28 @@ pub struct Replication {
 }
 
 impl RecoveredStore {
-    /// Whether this is the folder of a cluster node.
+    /// Whether this is the directory of a cluster node.
     #[must_use]
     pub fn is_replicated(&self) -> bool {
         self.logs.is_some()
     }
 
-    /// For the folder of a cluster node, by group, the control group last: the newest log entry, and the entry up to
-    /// which the tables contain its state. The latter is certainly committed; entries after it may not be.
+    /// For each group of a cluster node, the last log entry and the last checkpointed entry. The control group comes
+    /// last. The checkpointed entry is known to be committed; later entries may not be.
     #[must_use]
     pub fn reach(&self) -> Vec<(EntryId, EntryId)> {
         let applied_states = self.store.core.applied_states.iter().map(|applied_state| applied_state.lock().point);
         self.logs.iter().flatten().map(Log::last).zip(applied_states).collect()
     }
 
-    /// What all shards hold.
+    /// The totals of all shards.
     #[must_use]
     pub fn totals(&self) -> ShardTotals {
-        let of_shards = self.store.core.shards.iter().map(|shard| ShardTotals::of(&shard.lock()));
-        of_shards.fold(ShardTotals::default(), ShardTotals::plus)
+        let shard_totals = self.store.core.shards.iter().map(|shard| ShardTotals::from_shard(&shard.lock()));
+        shard_totals.fold(ShardTotals::default(), ShardTotals::plus)
     }
 
-    /// Whether a standalone node has left data in the folder.
+    /// Whether a standalone node has left data in the directory.
     #[must_use]
     pub fn has_state(&self) -> bool {
         self.logs.is_none() && self.applied().any(|applied| applied > 0)
@@ -271,8 +272,8 @@ impl RecoveredStore {
     /// Starts the threads for a cluster, which runs the groups with the returned applier and queue.
     ///
     /// # Errors
-    /// When a standalone node has left data that is only in the journal (start and stop it once), when there is no
-    /// journal, or the system refuses.
+    /// When a standalone node has left data that is only in the journal (start and stop it once), there is no journal,
+    /// or an I/O operation fails.
     #[doc(hidden)]
     pub fn start_replica(
         mut self,
@@ -300,7 +301,7 @@ impl RecoveredStore {
     }
 }
 
-/// Creates the logs of all groups in the folder of a standalone node.
+/// Creates the logs of all groups in the directory of a standalone node.
 fn create_group_logs(
     core: &Core,
     journal: &mut Journal,
@@ -357,7 +358,7 @@ fn check_config(config: &StoreConfig) -> Result<(), StoreError> {
 }
 
 /// Writes the first record: this node is the only voter of each shard's group, as a Raft log would begin.
-fn write_initial_membership(journal: &mut Journal, identity: FolderIdentity) -> std::io::Result<()> {
+fn write_initial_membership(journal: &mut Journal, identity: StoreIdentity) -> std::io::Result<()> {
     let mut builder = RecordBuilder::default();
     builder.reset();
     for number in 0..identity.shards {
@@ -379,7 +380,7 @@ fn new_core(
     engine: Arc<dyn TableEngine>,
     (segment_pool, segments): (Arc<SegmentPool>, Arc<SegmentList>),
     (shards, mut applied_states): (Vec<Shard>, Vec<AppliedState>),
-    lock: Option<FolderLock>,
+    lock: Option<DirectoryLock>,
 ) -> Core {
     // One more than the shards, for the control group of a cluster.
     applied_states.resize_with(shards.len() + 1, AppliedState::default);
@@ -393,9 +394,9 @@ fn new_core(
         applied_states: applied_states.into_iter().map(Mutex::new).collect(),
         replicated: OnceLock::new(),
         overlay_bytes: AtomicUsize::new(0),
-        account: Account::new(shards.len()),
-        // Another one than that of any process before, whose operations may still be applied.
-        reservations: AtomicU64::new(config.clock.now().0 << 16),
+        usage: UsageTotals::new(shards.len()),
+        // Must differ from the tokens of earlier processes, whose operations may still be applied.
+        reservation_token: AtomicU64::new(config.clock.now().0 << 16),
         shards: shards.into_iter().map(Mutex::new).collect(),
         queue: Mutex::new(Queue::default()),
         writer_wakeup: Condvar::default(),
@@ -405,7 +406,7 @@ fn new_core(
         journal_bytes: AtomicU64::new(0),
         frozen_bytes: AtomicUsize::new(0),
         finished_journal_bytes: AtomicU64::new(0),
-        planned_journal_bytes: AtomicU64::new(u64::MAX),
+        journal_write_limit: AtomicU64::new(u64::MAX),
         checkpoint_signal: Mutex::new(CheckpointSignal::default()),
         checkpoint_wakeup: Condvar::default(),
         compaction: Mutex::default(),
@@ -423,9 +424,9 @@ fn new_core(
         segments,
     };
     for (number, shard) in core.shards.iter().enumerate() {
-        core.note_state(number, &*shard.lock());
+        core.update_state_totals(number, &*shard.lock());
     }
-    core.note_journal();
-    core.begin_reservations();
+    core.update_journal_size();
+    core.reset_reservations();
     core
 }

@@ -1,4 +1,4 @@
-//! Counts in the reports of restores and imports.
+//! Formats counts for restore and import reports.
 
 /// A count with a noun whose plural ends in "s": "1 session", "2 sessions".
 #[must_use]

@@ -1,12 +1,12 @@
-//! The journal's records: what is written and synced at once, and so is there whole or not at all.
+//! The format of journal records. A record is the atomic unit of writing and syncing.
 //!
 //! ```text
 //! record  magic u32 | body length u32 | crc u32 | entries u32 | number u64 | synced u64 | body
 //! entry   shard u16 | kind u8 | 0 u8 | length u32 | index u64 | term u64 | payload
 //! ```
-//! All numbers are little-endian. `synced` says which records were known to be on disk when this one was written: a
-//! bad record is a torn tail only if no later one claims that it had been synced. The checksum covers the segment's
-//! [`ChecksumSalt`], so that neither a record left over in a recycled segment nor bytes of a client can pass for a record.
+//! All numbers are little-endian. `synced` is the last record known to be durable when this record was written. An
+//! invalid record is a torn tail only if no later record marks it as synced. The checksum includes the segment's
+//! [`ChecksumSalt`], so that neither a stale record in a recycled segment nor a client's payload can pass as a record.
 
 use super::segment::ChecksumSalt;
 use nightjar_base::{ChangedRow, ShardId};
@@ -18,10 +18,10 @@ const ENTRY_HEADER: usize = 24;
 const MAGIC: u32 = u32::from_le_bytes(*b"NJR1");
 const DELETED: u32 = u32::MAX;
 
-/// What an entry contains.
+/// The kind of a record entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryKind {
-    /// The voters of a Raft group, written by a standalone node: itself. Always at index 0.
+    /// The initial membership that a standalone node writes, with itself as the only voter. Always at index 0.
     Membership = 0,
     /// Ops in the order of their submission.
     Ops = 1,
@@ -33,14 +33,13 @@ pub(crate) enum EntryKind {
     Members = 4,
     /// An entry of a Raft group with batches of ops.
     Batches = 5,
-    /// The vote of a Raft group. This and the following kinds describe a log and are not entries of it; their index is
-    /// 0.
+    /// The vote of a Raft group. This and the following kinds are log metadata, not log entries, and have index 0.
     Vote = 6,
     /// The entries after this index were removed.
     Truncate = 7,
     /// The entries up to this index were removed.
     Purged = 8,
-    /// The state was replaced by a snapshot, which a file contains.
+    /// The state was replaced by a snapshot, which is stored in a separate file.
     Install = 9,
 }
 
@@ -136,11 +135,11 @@ impl RecordBuilder {
         &self.buffer
     }
 
-    /// Shows the finished record with `zeros` behind it.
-    pub(crate) fn padded<T>(&mut self, zeros: usize, show: impl FnOnce(&[u8]) -> T) -> T {
+    /// Calls `use_bytes` with the finished record, padded with `zeros` zero bytes.
+    pub(crate) fn padded<T>(&mut self, zeros: usize, use_bytes: impl FnOnce(&[u8]) -> T) -> T {
         let length = self.buffer.len();
         self.buffer.resize(length + zeros, 0);
-        let result = show(&self.buffer);
+        let result = use_bytes(&self.buffer);
         self.buffer.truncate(length);
         result
     }
@@ -192,19 +191,20 @@ impl<'a> Record<'a> {
         u64_at(bytes, 16)
     }
 
-    /// Whether `bytes` begin with what is left of record `next`, in the segment that begins with record `first`. One of the
-    /// three signs may be damaged itself; a record left over in a recycled segment has only the first.
+    /// Whether `bytes` start with a damaged copy of record `next`, in the segment whose first record is `first`. Two of
+    /// three header fields must match: one may be damaged, and a stale record in a recycled segment matches only the
+    /// magic number.
     pub(crate) fn is_remnant(bytes: &[u8], next: u64, first: u64) -> bool {
         let known_synced = first.saturating_sub(1)..next;
-        let signs = [
+        let field_matches = [
             u32_at(bytes, 0) == Some(MAGIC),
             u64_at(bytes, 16) == Some(next),
             u64_at(bytes, 24).is_some_and(|synced| known_synced.contains(&synced)),
         ];
-        signs.into_iter().filter(|&sign| sign).count() > 1
+        field_matches.into_iter().filter(|&is_match| is_match).count() > 1
     }
 
-    /// The first whole record of this segment at or after `from`, with its offset.
+    /// The first valid record of this segment at or after `from`, with its offset.
     pub(crate) fn find(bytes: &'a [u8], from: usize, salt: ChecksumSalt) -> Option<(usize, Self)> {
         let magic = MAGIC.to_le_bytes();
         let mut at = from;
@@ -218,12 +218,12 @@ impl<'a> Record<'a> {
         None
     }
 
-    /// Its length, header included.
+    /// The record's length, including the header.
     pub(crate) fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Calls `each` with every entry. An error text if the body is malformed.
+    /// Calls `each` with every entry. Returns an error message if the body is malformed.
     pub(crate) fn entries(&self, mut each: impl FnMut(Entry<'a>) -> Result<(), String>) -> Result<(), String> {
         let mut rest = &self.bytes[RECORD_HEADER..];
         for _ in 0..self.entries {
@@ -274,16 +274,16 @@ pub(crate) struct Part<'a> {
     changes: &'a [u8],
 }
 
-/// Splits `changes` into payloads of checkpoint entries of about `limit` bytes; at least one. Each is built on demand,
-/// since together they are as large as all changes.
+/// Splits `changes` into one or more checkpoint entry payloads of about `limit` bytes. Payloads are built lazily,
+/// because together they are as large as all changes.
 pub(crate) fn encode_parts<'a, I>(base: u64, changes: I, limit: usize) -> impl Iterator<Item = Vec<u8>>
 where
     I: Iterator<Item = ChangedRow<'a>> + Clone,
 {
-    let cuts = plan_parts(changes.clone(), limit);
-    let parts = length_u32(cuts.len());
+    let part_sizes = plan_parts(changes.clone(), limit);
+    let parts = length_u32(part_sizes.len());
     let mut rest = changes;
-    cuts.into_iter().enumerate().map(move |(part, (count, size))| {
+    part_sizes.into_iter().enumerate().map(move |(part, (count, size))| {
         let mut payload = Vec::with_capacity(PART_HEADER + size);
         payload.extend_from_slice(&base.to_le_bytes());
         payload.extend_from_slice(&length_u32(part).to_le_bytes());
@@ -295,21 +295,21 @@ where
 
 /// Number of changes and bytes of each part.
 fn plan_parts<'a>(changes: impl Iterator<Item = ChangedRow<'a>>, limit: usize) -> Vec<(usize, usize)> {
-    let mut cuts = Vec::new();
+    let mut part_sizes = Vec::new();
     let (mut count, mut bytes) = (0, 0);
     for (key, value) in changes {
         let size = 8 + key.len() + value.map_or(0, <[u8]>::len);
         if count > 0 && bytes + size > limit {
-            cuts.push((count, bytes));
+            part_sizes.push((count, bytes));
             (count, bytes) = (0, 0);
         }
         (count, bytes) = (count + 1, bytes + size);
     }
-    cuts.push((count, bytes));
-    cuts
+    part_sizes.push((count, bytes));
+    part_sizes
 }
 
-/// Appends a changed row to `body`; a removed one has no value.
+/// Appends a changed row to `body`. A deleted row has no value.
 pub(crate) fn encode_change(body: &mut Vec<u8>, (key, value): ChangedRow<'_>) {
     body.extend_from_slice(&length_u32(key.len()).to_le_bytes());
     match value {
@@ -332,13 +332,13 @@ impl<'a> Part<'a> {
         (part.part < part.parts).then_some(part)
     }
 
-    /// Appends its changes to `out`. `None` if they are malformed.
+    /// Appends the part's changes to `out`. Returns `None` if they are malformed.
     pub(crate) fn changes(&self, out: &mut Vec<Change>) -> Option<()> {
         decode_changes(self.changes, out)
     }
 }
 
-/// Appends the changes to `out` that [`encode_change`] has written one after the other. `None` if they are malformed.
+/// Decodes a sequence of changes written by [`encode_change`] into `out`. Returns `None` if they are malformed.
 pub(crate) fn decode_changes(mut rest: &[u8], out: &mut Vec<Change>) -> Option<()> {
     while !rest.is_empty() {
         let (key_length, value_length) = (u32_at(rest, 0)? as usize, u32_at(rest, 4)?);
@@ -361,13 +361,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const SEAL: ChecksumSalt = ChecksumSalt { node: 7, first_record: 100 };
+    const SALT: ChecksumSalt = ChecksumSalt { node: 7, first_record: 100 };
 
     fn sample(builder: &mut RecordBuilder) -> Vec<u8> {
         builder.reset();
         builder.add_entry(ShardId(3), EntryKind::Ops, 41, 1, |out| out.extend_from_slice(b"ops"));
         builder.add_entry(ShardId(9), EntryKind::Membership, 0, 1, |_| {});
-        builder.finish(101, 100, SEAL).to_vec()
+        builder.finish(101, 100, SALT).to_vec()
     }
 
     fn entries(record: Record<'_>) -> Vec<Entry<'_>> {
@@ -383,7 +383,7 @@ mod tests {
     #[test]
     fn a_record_survives_a_round_trip() {
         let bytes = sample(&mut RecordBuilder::default());
-        let record = Record::parse(&bytes, SEAL).unwrap();
+        let record = Record::parse(&bytes, SALT).unwrap();
         assert_eq!((record.number, record.synced, record.len()), (101, 100, bytes.len()));
         let found = entries(record);
         assert_eq!(found.len(), 2);
@@ -397,15 +397,15 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_detected() {
+    fn every_flipped_bit_and_truncation_is_detected() {
         let bytes = sample(&mut RecordBuilder::default());
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Record::parse(&damaged, SEAL), None, "bit {bit}");
+            assert_eq!(Record::parse(&damaged, SALT), None, "bit {bit}");
         }
         for length in 0..bytes.len() {
-            assert_eq!(Record::parse(&bytes[..length], SEAL), None, "length {length}");
+            assert_eq!(Record::parse(&bytes[..length], SALT), None, "length {length}");
         }
     }
 
@@ -422,8 +422,8 @@ mod tests {
         let mut file = b"NJR1 this is none NNJ".to_vec();
         let at = file.len();
         file.extend_from_slice(&bytes);
-        assert_eq!(Record::find(&file, 0, SEAL).unwrap().0, at);
-        assert_eq!(Record::find(&file, at + 1, SEAL), None);
+        assert_eq!(Record::find(&file, 0, SALT).unwrap().0, at);
+        assert_eq!(Record::find(&file, at + 1, SALT), None);
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! What a start does with the folder that it finds.
+//! Recovers the state of a data directory at startup.
 //!
 //! ```text
-//! check the whole journal ──► lay each shard's unfinished checkpoint over the tables ──► load ──► replay the ops behind
+//! verify the journal ─► complete each shard's interrupted checkpoint ─► load the shards ─► replay later ops
 //! ```
-//! All of it is read from the disk, not from the system's memory, which may hold what could not be written. A torn tail is
-//! wiped; all other damage is refused, with its location.
+//! Recovery bypasses the page cache, which may hold data whose write failed. A torn tail is zeroed. Any other damage
+//! causes an error that reports its location.
 
 use super::StoreError;
 use super::files::Files;
@@ -14,7 +14,7 @@ use super::segment::{self, Header, scan};
 use super::snapshot::{self, SnapshotInstall};
 use super::writer::STANDALONE_TERM;
 use crate::group_log::{Content, DiskLocation, EntryId, Log, LogEntry};
-use crate::table_engine::{AppliedState, FolderIdentity, TableEngine, chunks};
+use crate::table_engine::{AppliedState, StoreIdentity, TableEngine, chunks};
 use bytes::Bytes;
 use nightjar_base::ShardId;
 use nightjar_proposals::internal::decode_ops;
@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 
 /// The last durable state.
 pub(crate) struct Recovered {
-    pub(crate) identity: FolderIdentity,
+    pub(crate) identity: StoreIdentity,
     pub(crate) shards: Vec<Shard>,
     /// By group: the applied state of its rows in the tables.
     pub(crate) applied_states: Vec<AppliedState>,
@@ -33,17 +33,17 @@ pub(crate) struct Recovered {
     pub(crate) journal_end: JournalEnd,
 }
 
-/// Recovers the state from journal and tables. A new folder gets `new_identity`.
+/// Recovers the state from journal and tables. A new directory gets `new_identity`.
 pub(crate) fn recover(
     files: &dyn Files,
     engine: &dyn TableEngine,
     segments: &SegmentList,
-    new_identity: FolderIdentity,
+    new_identity: StoreIdentity,
 ) -> Result<Recovered, StoreError> {
-    // The names too must be those that the next power cut leaves.
-    let is_on_disk = files.drop_cached_pages().and_then(|()| files.sync_folder());
+    // Sync the directory too, so that recovery sees only entries that survive a power failure.
+    let is_on_disk = files.drop_cached_pages().and_then(|()| files.sync_directory());
     is_on_disk.map_err(|source| StoreError::io("cannot sync", files.folder(), source))?;
-    let identity = FolderIdentity::read(engine).map_err(|error| tables_error(files, error))?;
+    let identity = StoreIdentity::read(engine).map_err(|error| tables_error(files, error))?;
     let names = list_segments(files)?;
     if names.is_empty() && identity.is_some() {
         let file = files.folder().join(segment::file_name(1));
@@ -62,9 +62,9 @@ pub(crate) fn recover(
     let (mut shards, mut applied_states) = (Vec::new(), Vec::new());
     for number in 0..identity.shards + u16::from(journal_scan.replicated) {
         let id = ShardId(number);
-        let floor = journal_scan.start_indexes.get(usize::from(number)).copied().unwrap_or_default();
+        let start_index = journal_scan.start_indexes.get(usize::from(number)).copied().unwrap_or_default();
         let applied_state =
-            finish_checkpoint(files, engine, (id, floor), journal_scan.groups.get_mut(usize::from(number)))?;
+            finish_checkpoint(files, engine, (id, start_index), journal_scan.groups.get_mut(usize::from(number)))?;
         if number < identity.shards {
             shards.push(load_shard(files, engine, id, applied_state.point.index)?);
         }
@@ -75,7 +75,7 @@ pub(crate) fn recover(
     let journal_end = JournalEnd {
         next_record: journal_scan.next_record.unwrap_or(1),
         last: journal_scan.last,
-        is_older: journal_scan.is_older,
+        has_older_format: journal_scan.has_older_format,
     };
     journal_scan.segments.into_iter().for_each(|segment| segments.push(segment));
     Ok(Recovered { identity, shards, applied_states, logs, journal_end })
@@ -100,32 +100,32 @@ fn read_segment(files: &dyn Files, first: u64) -> Result<(PathBuf, Vec<u8>), Sto
 /// The first pass over the journal: checks everything, applies nothing.
 struct JournalScan<'a> {
     files: &'a dyn Files,
-    identity: Option<FolderIdentity>,
+    identity: Option<StoreIdentity>,
     /// Whether a cluster node has written a segment.
     replicated: bool,
-    /// Whether an older program began the last segment.
-    is_older: bool,
+    /// Whether the last segment has an older format version.
+    has_older_format: bool,
     segments: Vec<Segment>,
     groups: Vec<GroupScan>,
     /// By group: the newest index before the first segment.
     start_indexes: Vec<u64>,
     next_record: Option<u64>,
     last: Option<(u64, u64, u64)>,
-    /// Where the previous segment ended, for the message if a segment is missing.
+    /// The file and end offset of the previous segment, used in the error for a missing segment.
     previous_end: Option<(PathBuf, usize)>,
 }
 
-/// What the journal contains for one group.
+/// The result of the journal scan for one group.
 #[derive(Default)]
 pub(crate) struct GroupScan {
-    /// The newest entry of a standalone node.
+    /// The index of the newest entry written by a standalone node.
     newest_index: Option<u64>,
-    /// The tables have the checkpoints up to this index, so these are not gathered: they would take memory for nothing.
+    /// The checkpoint index of the tables. Checkpoints up to this index are skipped to save memory.
     checkpointed: u64,
     partial_checkpoint: Option<Checkpoint>,
     pub(crate) checkpoint: Option<Checkpoint>,
     log: Log,
-    /// Entries up to this index are missing, and no purge has explained that so far.
+    /// The last index of a run of missing entries that no purge has accounted for yet, or 0.
     gap: u64,
     install: Option<SnapshotInstall>,
 }
@@ -138,12 +138,12 @@ pub(crate) struct Checkpoint {
 }
 
 impl<'a> JournalScan<'a> {
-    fn new(files: &'a dyn Files, identity: Option<FolderIdentity>) -> Self {
+    fn new(files: &'a dyn Files, identity: Option<StoreIdentity>) -> Self {
         Self {
             files,
             identity,
             replicated: false,
-            is_older: false,
+            has_older_format: false,
             segments: Vec::new(),
             groups: Vec::new(),
             start_indexes: Vec::new(),
@@ -157,36 +157,36 @@ impl<'a> JournalScan<'a> {
         let (path, content) = read_segment(self.files, first)?;
         let header = Header::parse(&content, &path)?;
         self.check_header(first, &header, &path)?;
-        let floors = header.start_indexes(&content, &path)?;
+        let start_indexes = header.start_indexes(&content, &path)?;
         if self.segments.is_empty() {
-            self.start_indexes = floors;
+            self.start_indexes = start_indexes;
         }
         self.replicated |= header.replicated;
         let mut newest = vec![0; header.groups()];
-        let marks = &mut self.groups;
-        marks.resize_with(newest.len(), GroupScan::default);
+        let group_scans = &mut self.groups;
+        group_scans.resize_with(newest.len(), GroupScan::default);
         let end = scan(&content, &header, &path, |offset, record| {
-            let noted = record.entries(|entry| {
+            let added = record.entries(|entry| {
                 let at = usize::from(entry.shard.0);
-                let mark = marks.get_mut(at).ok_or_else(|| format!("there is no shard {}", entry.shard))?;
+                let group_scan = group_scans.get_mut(at).ok_or_else(|| format!("there is no shard {}", entry.shard))?;
                 newest[at] = entry.index.max(newest[at]);
-                mark.add_entry(&entry, DiskLocation { segment: first, offset: (offset + entry.offset) as u64 })
+                group_scan.add_entry(&entry, DiskLocation { segment: first, offset: (offset + entry.offset) as u64 })
             });
-            noted.map_err(|what| corrupt(&path, offset, what))
+            added.map_err(|what| corrupt(&path, offset, what))
         })?;
         if is_last {
             self.repair_end(first, &header, &path, &content, end)?;
         }
         self.next_record = Some(end.next);
         self.last = Some((first, header.length, end.offset as u64));
-        self.is_older = header.is_older;
+        self.has_older_format = header.has_older_format;
         self.previous_end = Some((path, end.offset));
-        let (used, begun) = (end.offset as u64, end.offset > segment::HEADER_BLOCK);
+        let (used, has_record) = (end.offset as u64, end.offset > segment::HEADER_BLOCK);
         self.segments.push(Segment {
             first_record: first,
             length: header.length,
             used,
-            has_synced_record: begun,
+            has_synced_record: has_record,
             newest_indexes: newest,
         });
         Ok(())
@@ -206,7 +206,7 @@ impl<'a> JournalScan<'a> {
             let what = format!("record {next} is damaged or missing: the next segment begins with record {first}");
             return Err(corrupt(before, *offset, what));
         }
-        let found = FolderIdentity { node: header.salt.node, shards: header.shards };
+        let found = StoreIdentity { node: header.salt.node, shards: header.shards };
         if found.shards == 0 || *self.identity.get_or_insert(found) != found {
             return Err(corrupt(path, 12, "the segment belongs to another data directory".to_owned()));
         }
@@ -223,7 +223,7 @@ impl<'a> JournalScan<'a> {
         content: &[u8],
         end: segment::SegmentEnd,
     ) -> Result<(), StoreError> {
-        let wipe = || -> io::Result<()> {
+        let zero_tail = || -> io::Result<()> {
             let file = self.files.open(&segment::file_name(first))?;
             if end.torn {
                 tracing::warn!(
@@ -238,7 +238,7 @@ impl<'a> JournalScan<'a> {
             }
             file.sync()
         };
-        wipe().map_err(|source| StoreError::io("cannot repair", path, source))
+        zero_tail().map_err(|source| StoreError::io("cannot repair", path, source))
     }
 }
 
@@ -246,14 +246,14 @@ impl<'a> JournalScan<'a> {
 const MAX_CACHED_BYTES: usize = 1 << 20;
 
 impl JournalScan<'_> {
-    /// Returns the logs of all groups, whose applied states are given.
+    /// Returns the logs of all groups, after checking them against `applied_states`.
     fn take_logs(&mut self, files: &dyn Files, applied_states: &[AppliedState]) -> Result<Vec<Log>, StoreError> {
         self.groups.resize_with(applied_states.len(), GroupScan::default);
         let mut logs = Vec::new();
-        for (number, (mark, applied_state)) in self.groups.iter_mut().zip(applied_states).enumerate() {
-            let mut log = std::mem::take(&mut mark.log);
+        for (number, (group_scan, applied_state)) in self.groups.iter_mut().zip(applied_states).enumerate() {
+            let mut log = std::mem::take(&mut group_scan.log);
             let (purged, last, at) = (log.purged().index, log.last().index, applied_state.point.index);
-            if mark.gap > 0 || purged > at {
+            if group_scan.gap > 0 || purged > at {
                 let what = format!("group {number}: entries up to {purged} are missing, its applied state is {at}");
                 return Err(corrupt(files.folder(), 0, what));
             }
@@ -322,7 +322,7 @@ impl GroupScan {
         let point = EntryId { term: entry.term, index: entry.index };
         let last = self.log.last().index;
         if entry.index <= self.log.purged().index {
-            // It was purged after a checkpoint while it waited to be written here; other nodes had made it durable.
+            // A checkpoint purged the entry while its local write was queued. Other nodes had made it durable.
             return Ok(());
         }
         if entry.index <= last {
@@ -346,13 +346,13 @@ impl GroupScan {
             let (base, index, parts) = (part.base, entry.index, part.parts);
             self.partial_checkpoint = Some(Checkpoint { base, index, parts, payloads: Vec::new() });
         }
-        let Some(gathering) = &mut self.partial_checkpoint else { return Ok(()) };
-        let next = u32::try_from(gathering.payloads.len()).unwrap_or(u32::MAX);
-        if (part.base, entry.index, part.parts, part.part) != (gathering.base, gathering.index, gathering.parts, next) {
+        let Some(partial) = &mut self.partial_checkpoint else { return Ok(()) };
+        let next = u32::try_from(partial.payloads.len()).unwrap_or(u32::MAX);
+        if (part.base, entry.index, part.parts, part.part) != (partial.base, partial.index, partial.parts, next) {
             return Err(format!("shard {}: a part of checkpoint {} is missing", entry.shard, entry.index));
         }
-        gathering.payloads.push(entry.payload.to_vec());
-        if next + 1 == gathering.parts {
+        partial.payloads.push(entry.payload.to_vec());
+        if next + 1 == partial.parts {
             self.checkpoint = self.partial_checkpoint.take();
         }
         Ok(())
@@ -360,7 +360,7 @@ impl GroupScan {
 }
 
 /// Part of the error for tables that are older than the journal's beginning.
-pub(crate) const ROWS_ARE_LOST: &str = "rows are lost";
+pub(crate) const LOST_ROWS_MESSAGE: &str = "rows are lost";
 
 /// Completes the last checkpoint or snapshot of a group if a crash has interrupted it. Returns the applied state of its
 /// rows.
@@ -374,20 +374,20 @@ fn finish_checkpoint(
     let store_error = |error: TablesError| tables_error(files, error);
     let applied_state = || AppliedState::read(engine, id).map_err(store_error);
     let mut state = applied_state()?;
-    if let Some(mark) = group {
-        mark.partial_checkpoint = None;
-        if let Some(install) = mark.install.take().filter(|found| found.point().index > state.point.index) {
+    if let Some(group_scan) = group {
+        group_scan.partial_checkpoint = None;
+        if let Some(install) = group_scan.install.take().filter(|found| found.point().index > state.point.index) {
             snapshot::install_rows(files, engine, id, &install).map_err(store_error)?;
             state = applied_state()?;
         }
         // A checkpoint contains differences, so it only fits tables of its base index.
         let fits = |found: &Checkpoint| found.base == state.point.index && found.index > state.point.index;
-        if let Some(checkpoint) = mark.checkpoint.take().filter(fits) {
+        if let Some(checkpoint) = group_scan.checkpoint.take().filter(fits) {
             apply_checkpoint(engine, id, checkpoint).map_err(store_error)?;
             state = applied_state()?;
         }
         let (newest, index) =
-            (mark.newest_index.unwrap_or(state.point.index).max(mark.log.last().index), state.point.index);
+            (group_scan.newest_index.unwrap_or(state.point.index).max(group_scan.log.last().index), state.point.index);
         if newest < index {
             return Err(damaged(format!(
                 "the database has shard {id} up to {index}, but the journal ends with {newest}"
@@ -397,7 +397,7 @@ fn finish_checkpoint(
     let index = state.point.index;
     if index < start_index {
         return Err(damaged(format!(
-            "the database has shard {id} up to {index}, but the journal starts at {start_index}: {ROWS_ARE_LOST}"
+            "the database has shard {id} up to {index}, but the journal starts at {start_index}: {LOST_ROWS_MESSAGE}"
         )));
     }
     Ok(state)

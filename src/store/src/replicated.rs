@@ -1,5 +1,5 @@
-//! The store as the groups of a cluster use it: their logs in the journal, and their states, to which only committed
-//! entries are applied.
+//! The store's interface for Raft groups: their logs in the journal, and their state machines, which apply only
+//! committed entries.
 //!
 //! ```text
 //! submit ─► SubmissionQueue ─► (the groups) ─► GroupLog::append ─► journal, synced ─► (committed) ─► Applier
@@ -31,11 +31,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The journal that is kept for followers which are catching up, if there is space for it and the budget is less.
+/// The minimum journal size kept for lagging followers, even if the budget is smaller, as long as disk space allows.
 const MIN_KEPT_BYTES: u64 = 64 << 20;
 
-/// The log of one group. A change is effective at once and on disk when `done` is called, on the journal thread. If the
-/// journal fails, the process ends.
+/// The Raft log of one group. A change takes effect immediately, and the journal thread calls `done` when it is
+/// durable. If the journal fails, the process ends.
 #[derive(Clone)]
 pub struct GroupLog {
     core: Arc<Core>,
@@ -48,7 +48,7 @@ impl GroupLog {
     }
 
     fn log(&self) -> parking_lot::MutexGuard<'_, crate::group_log::Log> {
-        let replicated = self.core.replicated.get().expect("made only for a store that is replicated");
+        let replicated = self.core.replicated.get().expect("only a replicated store has group logs");
         replicated.logs[usize::from(self.group.0)].lock()
     }
 
@@ -66,7 +66,7 @@ impl GroupLog {
     /// Appends entries, the first of which must follow the last one of the log.
     ///
     /// # Errors
-    /// When an entry does not follow, or the store has stopped.
+    /// When an index is not consecutive, or the store has stopped.
     pub fn append(&self, entries: Vec<LogEntry>, done: DurableCallback) -> io::Result<()> {
         // The log stays locked until the job is queued, so that jobs have the order of the log.
         let mut log = self.log();
@@ -110,14 +110,14 @@ impl GroupLog {
         self.push_job(LogWrite::Purge(point), Some(on_durable))
     }
 
-    /// Entries `from <= index < to`; at most `max_bytes` of them, but at least one.
+    /// Reads the entries in `from..to`, up to `max_bytes` but at least one.
     ///
     /// # Errors
     /// When an entry is missing or cannot be read.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
         let found = self.log().find(from, to, max_bytes)?;
         self.read_found(&found).or_else(|error| {
-            // After a purge, the segment may contain something else by now.
+            // If the entries were purged meanwhile, their segment may have been recycled. Report the purge instead.
             self.log().find(from, to, max_bytes).and(Err(error))
         })
     }
@@ -141,18 +141,18 @@ impl GroupLog {
         self.log().term_at(index)
     }
 
-    /// The index up to which entries have to go even if followers still need them, since the journal is too long: longer than
-    /// its budget, and than a snapshot would take twice. On a disk that is nearly full it is not kept for anybody.
+    /// The index up to which entries must be purged even if followers still need them, because the journal exceeds both
+    /// its budget and twice the size of a snapshot. On a nearly full disk, much less is kept for followers.
     #[must_use]
     pub fn too_long_up_to(&self) -> u64 {
         let core = &self.core;
         let (budget, free) = (core.journal_budget(), core.files.free_space().unwrap_or(u64::MAX));
-        let most = if core.counters.checkpoint_held.load(Ordering::Relaxed) {
+        let max_bytes = if core.counters.checkpoint_held.load(Ordering::Relaxed) {
             budget / 4
         } else {
             budget.max(MIN_KEPT_BYTES).max(core.engine.size().0.saturating_mul(2)).min(free / 2)
         };
-        core.segments.newest_of_group_outside(most, usize::from(self.group.0))
+        core.segments.newest_of_group_before_recent(max_bytes, usize::from(self.group.0))
     }
 
     /// Requests a checkpoint of all groups.
@@ -160,14 +160,14 @@ impl GroupLog {
         self.core.request_checkpoint();
     }
 
-    /// The index up to which the tables contain the state, so that the log could begin there.
+    /// The index of the last checkpoint, up to which the log can be purged.
     #[must_use]
     pub fn checkpointed(&self) -> u64 {
         self.core.checkpointed[usize::from(self.group.0)].load(Ordering::Acquire)
     }
 }
 
-/// Records a purge when it is on disk: only then may the segments with these entries be deleted.
+/// Returns a callback that marks a purge as durable. Only then may the segments with the purged entries be deleted.
 fn on_purge_durable(core: &Arc<Core>, group: ShardId, point: EntryId) -> DurableCallback {
     let core = Arc::downgrade(core);
     Box::new(move || {
@@ -181,7 +181,7 @@ fn on_purge_durable(core: &Arc<Core>, group: ShardId, point: EntryId) -> Durable
 /// Whether a batch was applied.
 pub use nightjar_shard::BatchOutcome;
 
-/// Applies committed entries. There is one, owned by the thread that runs the groups.
+/// Applies committed entries. The thread that runs the Raft groups owns the only instance.
 pub struct Applier {
     core: Arc<Core>,
     handler: Box<dyn EffectHandler>,
@@ -191,10 +191,10 @@ pub struct Applier {
     work: usize,
 }
 
-/// So many effects take a few milliseconds.
+/// The number of effects between two yields, which takes a few milliseconds.
 const EFFECTS_PER_TURN: usize = 2048;
 
-/// What is left of a log entry.
+/// The remaining work of a partially applied log entry.
 #[derive(Default)]
 struct PartialEntry {
     /// The rest of the current batch.
@@ -204,16 +204,16 @@ struct PartialEntry {
 }
 
 impl Applier {
-    pub(crate) fn new(core: Arc<Core>, sink: Box<dyn EffectHandler>) -> Self {
-        Self { core, handler: sink, effects: Vec::new(), partial: BTreeMap::new(), work: 0 }
+    pub(crate) fn new(core: Arc<Core>, handler: Box<dyn EffectHandler>) -> Self {
+        Self { core, handler, effects: Vec::new(), partial: BTreeMap::new(), work: 0 }
     }
 
-    /// Applies an entry of a shard's group. Then calls `each` with the outcome of each batch in it, while no lock is
-    /// held: to learn that this process is fenced ends all that it does in any shard.
+    /// Applies an entry of a shard's group, then calls `each` with the outcome of each batch. No lock is held during
+    /// these calls, because learning that this process is fenced ends its work in every shard.
     ///
     /// # Errors
-    /// When the entry was not encoded by [`encode_batch`](nightjar_proposals::internal::encode_batch). Then nothing was
-    /// applied.
+    /// When the entry was not encoded by [`encode_batch`](nightjar_proposals::internal::encode_batch). Nothing is
+    /// applied in that case.
     pub fn apply_batches(
         &mut self,
         shard: ShardId,
@@ -228,8 +228,8 @@ impl Applier {
         }
     }
 
-    /// Like [`Self::apply_batches`], but stops within a large fan-out. While [`Self::is_within_entry`] holds, the caller must
-    /// call it again with the same entry.
+    /// Like [`Self::apply_batches`], but stops within a large fan-out. While [`Self::is_within_entry`] holds, the
+    /// caller must call it again with the same entry.
     ///
     /// # Errors
     /// As for [`Self::apply_batches`].
@@ -260,7 +260,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Returns whether the entry is complete.
+    /// Applies the next slice of an entry. Returns whether the entry is complete.
     fn advance(&mut self, shard: ShardId, point: EntryId, rest: &mut PartialEntry) -> bool {
         let at = usize::from(shard.0);
         let mut state = self.core.shards[at].lock();
@@ -280,21 +280,21 @@ impl Applier {
                 }
             } else {
                 self.core.applied_states[at].lock().point = point;
-                self.core.note_state(at, &*state);
+                self.core.update_state_totals(at, &*state);
                 return true;
             }
         }
         false
     }
 
-    /// Whether [`Self::apply_slice`] has left a part of its entry.
+    /// Whether [`Self::apply_slice`] has applied only part of the group's current entry.
     #[doc(hidden)]
     #[must_use]
     pub fn is_within_entry(&self, group: ShardId) -> bool {
         self.partial.contains_key(&group)
     }
 
-    /// Whether so much was applied that other tasks of this thread should run.
+    /// Whether enough work was done that the caller should yield to other tasks on its thread.
     #[doc(hidden)]
     pub fn should_yield(&mut self) -> bool {
         let is_due = self.work >= EFFECTS_PER_TURN;
@@ -302,7 +302,7 @@ impl Applier {
         is_due
     }
 
-    /// Counts an entry as applied that does not change the state. `members` replaces the group's members.
+    /// Marks an entry as applied without changing the state. `members`, if given, replaces the group's membership.
     pub fn skip_entry(&mut self, group: ShardId, point: EntryId, members: Option<Bytes>) {
         self.core.with_state(usize::from(group.0), |state, applied_state| {
             state.note_index(point.index);
@@ -320,7 +320,7 @@ impl Applier {
         let mut state = control.lock();
         work(&mut state);
         self.core.applied_states[at].lock().point = point;
-        self.core.note_state(at, &*state);
+        self.core.update_state_totals(at, &*state);
     }
 
     /// Reports everything applied to `group` so far as visible. Called once after several entries.
@@ -347,13 +347,13 @@ impl SnapshotWriter {
     /// Writes the next chunk.
     ///
     /// # Errors
-    /// When it cannot be written.
-    pub fn write_chunk(&mut self, piece: &[u8]) -> io::Result<()> {
-        self.file.write(piece)
+    /// When the chunk cannot be written.
+    pub fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.file.write(chunk)
     }
 
-    /// Replaces the group's state, and its log up to that point, with the complete snapshot. Blocks meanwhile, but
-    /// locks the applier only briefly. Nothing may be applied to this group until it returns.
+    /// Replaces the group's state with the complete snapshot, and purges the log up to it. This call blocks, but locks
+    /// the applier only briefly. Nothing may be applied to the group until it returns.
     ///
     /// # Errors
     /// When the snapshot is damaged or the store cannot be written, which is also reported as fatal.
@@ -369,8 +369,8 @@ impl SnapshotWriter {
         core.checkpoint_feeds[at].begin_replacing();
         if is_shard {
             applier.lock().handler.replacing(group);
-            // Prevents reads of the tables through a state that does not match them. The control group's reads none, and its
-            // routes are needed until the new ones are there.
+            // Install an empty state, so that no reader uses the old state with the new tables. The control group is
+            // exempt: it does not read the tables, and its routes are needed until the new ones are loaded.
             replace_state(&core, at, &MemoryEngine::default(), |_, _| {})?;
         }
         let finished = snapshot::install_rows(&*core.files, &*core.engine, group, &install).map_err(io::Error::other);
@@ -388,7 +388,8 @@ impl SnapshotWriter {
     }
 }
 
-/// How often a checkpoint and the replication of a group check whether the other has finished with its state.
+/// How often a checkpoint polls for the end of a partial entry, and a snapshot installation for the end of a
+/// checkpoint.
 pub(crate) const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 fn write_install(core: &Arc<Core>, group: ShardId, install: snapshot::SnapshotInstall) -> io::Result<()> {
@@ -409,8 +410,8 @@ fn write_install(core: &Arc<Core>, group: ShardId, install: snapshot::SnapshotIn
     thread::recv(&receiver).map_err(|_| io::Error::other("the store has stopped"))
 }
 
-/// Puts the state that `tables` contain in place of the one before, and calls `then` while it is still locked. Others wait for the
-/// lock, so it is held only to exchange them.
+/// Replaces a group's state with the one stored in `tables`, and calls `then` before unlocking it. The new state is
+/// loaded first, so that the lock is held only for the swap.
 fn replace_state(
     core: &Core,
     at: usize,
@@ -429,13 +430,13 @@ fn replace_state(
     })
 }
 
-/// Goes on with the state that the tables contain.
+/// Loads a group's state from the tables and makes it current.
 fn load_state(core: &Core, group: ShardId) -> io::Result<AppliedState> {
     let (at, engine) = (usize::from(group.0), &*core.engine);
     let applied_state = AppliedState::read(engine, group).map_err(io::Error::other)?;
     replace_state(core, at, engine, |state, current| {
         *current = applied_state.clone();
-        core.note_state(at, state);
+        core.update_state_totals(at, state);
     })?;
     core.checkpoint_feeds[at].replaced(&applied_state);
     core.checkpointed[at].store(applied_state.point.index, Ordering::Release);
@@ -467,14 +468,14 @@ impl SubmissionQueue {
         Position(queue.submitted)
     }
 
-    /// Whether submissions may come without notice: then [`take`](Self::take) is due again within
-    /// [`DEFERRAL`](crate::DEFERRAL).
+    /// Whether deferred submissions may arrive without a notification. If so, the caller must call [`take`](Self::take)
+    /// again within [`DEFERRAL`](crate::DEFERRAL).
     #[must_use]
     pub fn defers(&self) -> bool {
-        self.core.queue.lock().looks_again
+        self.core.queue.lock().is_polling
     }
 
-    /// That time has passed.
+    /// Reports that [`DEFERRAL`](crate::DEFERRAL) has elapsed.
     pub fn end_deferral(&self) {
         self.core.queue.lock().end_deferral();
     }
@@ -493,32 +494,32 @@ impl SubmissionQueue {
         }
     }
 
-    /// What was taken and is not applied never will be: the places that it had reserved in queues are free.
+    /// Releases all queue reservations. Call this when submissions that were taken will never be applied.
     pub fn forget_reservations(&self) {
-        self.core.begin_reservations();
+        self.core.reset_reservations();
     }
 }
 
 impl Store {
-    /// The log of `group`: a shard's, or the control group's with the number after the last shard.
+    /// The log of `group`. The control group's number follows that of the last shard.
     #[must_use]
     pub fn group_log(&self, group: ShardId) -> GroupLog {
         GroupLog::new(Arc::clone(&self.core), group)
     }
 
-    /// The state that a snapshot of `group` has at least: that of its newest checkpoint.
+    /// The applied state of the group's latest checkpoint. Any new snapshot is at least this recent.
     #[must_use]
     pub fn checkpointed_state(&self, group: ShardId) -> AppliedState {
         self.core.checkpoint_feeds[usize::from(group.0)].state()
     }
 
-    /// Copies the state of `group` for followers that are too far behind. Blocks while it reads the tables, one copy of a
-    /// group at a time.
+    /// Copies the state of `group` for followers that are too far behind. Blocks while it reads the tables. Only one
+    /// copy per group can be in progress.
     ///
     /// # Errors
     /// When the tables cannot be read, or there is no disk space for the copy.
     pub fn copy_snapshot(&self, group: ShardId) -> io::Result<SnapshotCopy> {
-        SnapshotCopy::make(&self.core, group)
+        SnapshotCopy::create(&self.core, group)
     }
 
     /// Copies the state of `group`, and starts reading it. `None` if that fails, which is logged.
@@ -533,7 +534,7 @@ impl Store {
     /// Starts receiving the state of `group` as of `point`.
     ///
     /// # Errors
-    /// When the file for it cannot be created.
+    /// When the snapshot file cannot be created.
     pub fn receive_snapshot(&self, group: ShardId, point: EntryId) -> io::Result<SnapshotWriter> {
         let core = Arc::clone(&self.core);
         Ok(SnapshotWriter { core, group, file: SnapshotFile::create(&*self.core.files, group)?, point })
@@ -545,8 +546,8 @@ impl Store {
         self.core.applied_states[usize::from(group.0)].lock().clone()
     }
 
-    /// The index up to which entries of `group` are applied and their effects handled, for example connections closed
-    /// whose sessions are now at another node. Slightly behind [`Self::applied_state`].
+    /// The index up to which entries of `group` are applied and their effects are handled, such as closing a connection
+    /// whose session has moved to another node. Lags slightly behind [`Self::applied_state`].
     #[must_use]
     pub fn visible_index(&self, group: ShardId) -> u64 {
         self.core.visible_indexes[usize::from(group.0)].load(Ordering::Acquire)

@@ -1,18 +1,19 @@
-//! Gives a data folder a new state, whole or not at all: that of a backup, or its own with what is imported.
+//! Atomically replaces the state of a data directory, either with a backup or with its current state plus imported
+//! data.
 //!
-//! The new state is made in a data folder of its own within the other one, which [`swap`] puts in place. Its shards are changed
-//! directly, with no journal, and written to its tables now and then.
+//! The new state is built in a staging subdirectory, which [`swap`] then moves into place. Its shards are modified
+//! directly, bypassing the journal, and are periodically written to its tables.
 
 mod first_start;
 mod swap;
 
-pub(crate) use first_start::{delay_sessions, note_started};
+pub(crate) use first_start::{delay_sessions, resume_session_expiry};
 pub(crate) use swap::finish_restoring;
 
 use crate::backup::ShardTotals;
 use crate::config::StoreConfig;
-use crate::export::{CLUSTER_NOTE, finish_setting_aside};
-use crate::files::{DiskFiles, Files, FolderLock, make_folder, sync_folder};
+use crate::export::{CLUSTER_NOTE, finish_quarantine};
+use crate::files::{DirectoryLock, DiskFiles, Files, create_directory, sync_directory};
 use crate::open::RecoveredStore;
 use crate::record::decode_changes;
 use crate::recovery::tables_error;
@@ -28,82 +29,82 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// With less free space nothing more is written: sled does not fail well on a full disk.
+/// Writing stops below this much free space, because sled handles a full disk badly.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 
-const RESTORE: &str = "cannot restore into";
-const IMPORT: &str = "cannot import into";
-const RESTORE_IN_CLUSTER: &str = "the directory belongs to a node of a cluster. While the cluster is running, \
+const RESTORE_ACTION: &str = "cannot restore into";
+const IMPORT_ACTION: &str = "cannot import into";
+const CLUSTER_RESTORE_ERROR: &str = "the directory belongs to a node of a cluster. While the cluster is running, \
     the node gets its data from the others: `nightjar ctl cluster replace`. To restore the cluster, \
     stop all nodes, give each an empty directory, and restore into one";
-const IMPORT_IN_CLUSTER: &str = "the directory belongs to a node of a cluster. Import retained messages with --to. For sessions, \
+const CLUSTER_IMPORT_ERROR: &str = "the directory belongs to a node of a cluster. Import retained messages with --to. For sessions, \
     restore a backup of the cluster into an empty directory, import there, and start a new cluster from that directory";
 
-/// What was restored of a shard.
+/// A summary of a restored shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RestoredShard {
-    /// What it holds.
+    /// The shard's totals.
     pub totals: ShardTotals,
-    /// The subscriptions of its sessions.
+    /// The number of subscriptions of all sessions.
     pub subscriptions: u64,
 }
 
-/// The new state of a data folder, while it is made. If it is dropped before [`Self::finish`], the folder is as it was.
+/// A restore or import in progress. Dropping it before [`Self::finish`] leaves the data directory unchanged.
 pub struct Restoration {
     folder: PathBuf,
-    /// What is done, for errors.
+    /// The prefix of error messages, which names the operation.
     action: &'static str,
-    /// Whether the folder was made for this.
+    /// Whether this operation created the directory.
     is_new: bool,
-    /// The data folder of the new state.
-    unfinished: PathBuf,
-    /// Its store; `None` while that is closed.
+    /// The staging directory in which the new state is built.
+    staging: PathBuf,
+    /// The store of the staging directory, or `None` while it is closed.
     store: Option<Store>,
     shards: Vec<Shard>,
-    lock: Option<FolderLock>,
+    lock: Option<DirectoryLock>,
 }
 
 impl Restoration {
-    /// Checks that [`Self::begin`] takes `folder`.
+    /// Checks that [`Self::begin`] would accept `folder`.
     ///
     /// # Errors
-    /// As there.
+    /// The same as those of [`Self::begin`].
     pub fn check(folder: &Path) -> Result<(), StoreError> {
-        let failed = |source| StoreError::io(RESTORE, folder, source);
-        if folder.exists() && swap::is_data_folder(folder).map_err(failed)? {
-            Self::lock(folder, RESTORE, swap::RESTORING)?.check_unused()?;
+        let failed = |source| StoreError::io(RESTORE_ACTION, folder, source);
+        if folder.exists() && swap::is_data_directory(folder).map_err(failed)? {
+            Self::lock(folder, RESTORE_ACTION, swap::RESTORE_STAGING_DIRECTORY)?.check_unused()?;
         }
         Ok(())
     }
 
-    /// Begins an empty state for `folder`, which is made if it is not there. The node gets the id `node`, and so many shards.
+    /// Starts with an empty state that has the given node ID and shard count. Creates `folder` if necessary.
     ///
     /// # Errors
-    /// When the folder is in use, damaged, somebody else's, or holds sessions or messages.
+    /// When the directory is in use, is damaged, is neither empty nor a data directory, or holds sessions or messages.
     pub fn begin(folder: &Path, node: u64, shards: u16) -> Result<Self, StoreError> {
-        let mut restoration = Self::lock(folder, RESTORE, swap::RESTORING)?;
-        // What an interrupted one has left.
-        restoration.remove_unfinished().map_err(|source| restoration.error(source))?;
+        let mut restoration = Self::lock(folder, RESTORE_ACTION, swap::RESTORE_STAGING_DIRECTORY)?;
+        // Remove the leftovers of an interrupted restore.
+        restoration.remove_staging().map_err(|source| restoration.error(source))?;
         restoration.check_unused()?;
         restoration.open(Some(node), shards)?;
         Ok(restoration)
     }
 
-    /// Begins with the state that `folder` has. One without any gets so many shards.
+    /// Starts with the existing state of `folder`. If there is none, starts with an empty state of `shards` shards.
     ///
     /// # Errors
-    /// When the folder is in use, damaged, somebody else's, or that of a cluster's node.
+    /// When the directory is in use, is damaged, is neither empty nor a data directory, or belongs to a cluster node.
     pub fn begin_with_present(folder: &Path, shards: u16) -> Result<Self, StoreError> {
-        let mut restoration = Self::lock(folder, IMPORT, swap::IMPORTING)?;
+        let mut restoration = Self::lock(folder, IMPORT_ACTION, swap::IMPORT_STAGING_DIRECTORY)?;
         finish_restoring(&DiskFiles::new(folder)?)?;
-        let Some(present) = restoration.open_present(IMPORT_IN_CLUSTER)? else {
+        let Some(existing) = restoration.open_existing(CLUSTER_IMPORT_ERROR)? else {
             restoration.open(None, shards)?;
             return Ok(restoration);
         };
-        let core = &present.store.core;
-        restoration.open(Some(present.store.node()), present.store.shard_count())?;
+        let core = &existing.store.core;
+        restoration.open(Some(existing.store.node()), existing.store.shard_count())?;
         for (number, shard) in core.shards.iter().enumerate() {
-            // With what it has of the journal, which its next freeze writes.
+            // The shard includes the changes replayed from the journal, which its next freeze writes.
             std::mem::swap(&mut restoration.shards[number], &mut shard.lock());
             let (id, mut after) = (restoration.shards[number].id(), Vec::new());
             loop {
@@ -119,21 +120,22 @@ impl Restoration {
         Ok(restoration)
     }
 
-    fn lock(folder: &Path, action: &'static str, unfinished: &str) -> Result<Self, StoreError> {
+    fn lock(folder: &Path, action: &'static str, staging: &str) -> Result<Self, StoreError> {
         let is_new = !folder.exists();
         if !is_new {
-            swap::is_data_folder(folder).map_err(|source| StoreError::io(action, folder, source))?;
+            swap::is_data_directory(folder).map_err(|source| StoreError::io(action, folder, source))?;
         }
-        make_folder(folder)?;
-        let lock = Some(FolderLock::take(folder)?);
-        let (folder, unfinished) = (folder.to_owned(), folder.join(unfinished));
-        Ok(Self { folder, action, is_new, unfinished, store: None, shards: Vec::new(), lock })
+        create_directory(folder)?;
+        let lock = Some(DirectoryLock::take(folder)?);
+        let (folder, staging) = (folder.to_owned(), folder.join(staging));
+        Ok(Self { folder, action, is_new, staging, store: None, shards: Vec::new(), lock })
     }
 
-    /// Opens the state that the folder has, if it has one. `in_cluster` is what to do if that is a cluster's.
-    fn open_present(&mut self, in_cluster: &str) -> Result<Option<RecoveredStore>, StoreError> {
+    /// Opens the directory's existing state, if any. `cluster_error` is the error message for a cluster node's
+    /// directory.
+    fn open_existing(&mut self, cluster_error: &str) -> Result<Option<RecoveredStore>, StoreError> {
         let files = Arc::new(DiskFiles::new(&self.folder)?);
-        finish_setting_aside(&files)?;
+        finish_quarantine(&files)?;
         swap::finish(&files)?;
         let is_node = self.folder.join(CLUSTER_NOTE).is_file();
         if !is_node && !swap::has_data(&self.folder).map_err(|source| self.error(source))? {
@@ -146,16 +148,16 @@ impl Restoration {
                 return Ok(Some(opened));
             }
         }
-        Err(self.error(io::Error::new(io::ErrorKind::AlreadyExists, in_cluster)))
+        Err(self.error(io::Error::new(io::ErrorKind::AlreadyExists, cluster_error)))
     }
 
-    /// Checks that nobody has used the folder, though a broker may have started with it.
+    /// Checks that the directory holds no sessions, messages or users. A broker may have run in it.
     fn check_unused(&mut self) -> Result<(), StoreError> {
-        let held = self.open_present(RESTORE_IN_CLUSTER)?.map(|opened| opened.totals()).unwrap_or_default();
-        if held == ShardTotals::default() {
+        let totals = self.open_existing(CLUSTER_RESTORE_ERROR)?.map(|opened| opened.totals()).unwrap_or_default();
+        if totals == ShardTotals::default() {
             return Ok(());
         }
-        let (ShardTotals { sessions, queued, retained, users, .. }, data) = (held, self.folder.display());
+        let (ShardTotals { sessions, queued, retained, users, .. }, data) = (totals, self.folder.display());
         let (sessions, retained) =
             (crate::quantity(sessions, "session"), crate::quantity(retained, "retained message"));
         let what = format!(
@@ -168,14 +170,14 @@ impl Restoration {
     fn open(&mut self, node: Option<u64>, shards: u16) -> Result<(), StoreError> {
         self.check_space()?;
         let config =
-            StoreConfig { node, shards, sled_cache_bytes: STREAMING_CACHE_BYTES, ..StoreConfig::new(&self.unfinished) };
+            StoreConfig { node, shards, sled_cache_bytes: STREAMING_CACHE_BYTES, ..StoreConfig::new(&self.staging) };
         self.shards = (0..shards).map(|number| Shard::new(ShardId(number))).collect();
         self.store = Some(RecoveredStore::open(config)?.store);
-        sync_folder(&self.folder).map_err(|source| self.error(source))
+        sync_directory(&self.folder).map_err(|source| self.error(source))
     }
 
     fn store(&self) -> &Store {
-        self.store.as_ref().expect("it is open from `begin` to `finish` or `drop`")
+        self.store.as_ref().expect("the store is open from `begin` to `finish` or `drop`")
     }
 
     fn error(&self, source: io::Error) -> StoreError {
@@ -194,29 +196,30 @@ impl Restoration {
         Ok(())
     }
 
-    /// Adds rows that [`Store::copy_shard`] has passed on, in their order.
+    /// Adds rows produced by [`Store::copy_shard`]. Chunks must be added in their original order.
     ///
     /// # Errors
-    /// When these are no rows of this shard, or cannot be written.
+    /// When the rows are malformed, belong to another shard, or cannot be written.
     pub fn write_rows(&mut self, shard: ShardId, rows: &[u8]) -> Result<(), StoreError> {
         let mut changes = Vec::new();
-        let are_its_own = |changes: &[Change]| changes.iter().all(|row| row.key.starts_with(&shard.0.to_be_bytes()));
-        if decode_changes(rows, &mut changes).is_none() || !are_its_own(&changes) {
+        let belong_to_shard =
+            |changes: &[Change]| changes.iter().all(|row| row.key.starts_with(&shard.0.to_be_bytes()));
+        if decode_changes(rows, &mut changes).is_none() || !belong_to_shard(&changes) {
             return Err(self.tables_error(TablesError::Damaged(format!("the rows do not belong to shard {shard}"))));
         }
         self.write(&changes)
     }
 
-    /// Adds rows that a shard has made.
+    /// Adds rows produced by a shard.
     ///
     /// # Errors
-    /// When they cannot be written.
+    /// When the rows cannot be written.
     pub fn write(&self, changes: &[Change]) -> Result<(), StoreError> {
         self.check_space()?;
         write_rows(&*self.store().core.engine, changes).map_err(|error| self.tables_error(error))
     }
 
-    /// All rows of `shard` are there: loads it, all but its retained messages.
+    /// Loads `shard`, except for its retained messages. Call this after all its rows have been added.
     ///
     /// # Errors
     /// When the rows are damaged or of a newer format.
@@ -226,26 +229,26 @@ impl Restoration {
         let loaded = Shard::load_without_retained(shard, &*engine);
         let (state, (retained, retained_bytes)) = loaded.map_err(|error| self.tables_error(error))?;
         let subscriptions = state.sessions().map(|session| session.subscription_count() as u64).sum();
-        let totals = ShardTotals { retained, retained_bytes, ..ShardTotals::of(&state) };
+        let totals = ShardTotals { retained, retained_bytes, ..ShardTotals::from_shard(&state) };
         self.shards[usize::from(shard.0)] = state;
         Ok(RestoredShard { totals, subscriptions })
     }
 
-    /// All shards, to be changed.
+    /// Mutable access to all shards.
     pub fn shards(&mut self) -> &mut [Shard] {
         &mut self.shards
     }
 
-    /// The shard of a client identifier, a topic or a shared subscription, to be changed.
+    /// Mutable access to the shard of a client identifier, topic or shared subscription.
     pub fn shard_of(&mut self, key: &str) -> &mut Shard {
         let shard = self.store().shard_of(key);
         &mut self.shards[usize::from(shard.0)]
     }
 
-    /// Writes what has changed in the shards, so that it needs no memory any more.
+    /// Writes the shards' changes to the tables, which frees their memory.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// When the changes cannot be written.
     pub fn save(&mut self) -> Result<(), StoreError> {
         let engine = Arc::clone(&self.store().core.engine);
         for number in 0..self.shards.len() {
@@ -258,27 +261,28 @@ impl Restoration {
         Ok(())
     }
 
-    /// Adds a file that the broker keeps in its data folder.
+    /// Adds a file that the broker keeps in its data directory.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// When the file cannot be written.
     pub fn add_file(&mut self, name: &str, content: &[u8]) -> Result<(), StoreError> {
-        let path = self.unfinished.join(name);
+        let path = self.staging.join(name);
         atomic_file::write_atomic(&path, content).map_err(|source| StoreError::io("cannot write", path, source))
     }
 
-    /// The time from `now` until a broker starts with the folder does not count against its sessions.
+    /// Pauses session expiry from `now` until a broker starts with the directory.
     ///
     /// # Errors
-    /// When that cannot be noted.
+    /// When the marker file cannot be written.
     pub fn stop_time(&mut self, now: Wall) -> Result<(), StoreError> {
-        first_start::note_stopped(&self.unfinished, now)
+        first_start::pause_session_expiry(&self.staging, now)
     }
 
-    /// Puts all of it in place. A broker can start with the folder then.
+    /// Moves the new state into place, after which a broker can start with the directory.
     ///
     /// # Errors
-    /// When the system refuses. Then the folder is as it was, or gets the new state when it is opened next.
+    /// When an I/O operation fails. The directory is then either unchanged, or gets the new state when it is next
+    /// opened.
     pub fn finish(mut self) -> Result<(), StoreError> {
         self.save()?;
         let engine = Arc::clone(&self.store().core.engine);
@@ -288,32 +292,33 @@ impl Restoration {
         engine.sync().map_err(|error| self.tables_error(error))?;
         drop(engine);
         self.store = None;
-        // When they are opened, the tables note how far they reach. Without that, damage would look like their end.
-        wait_until_closed(&self.unfinished.join("sled")).map_err(|source| self.error(source))?;
-        let reopened = SledEngine::open(&self.unfinished.join("sled"), STREAMING_CACHE_BYTES);
+        // sled records the end of its log when it opens. Without a reopen, later damage would look like the end of the
+        // log.
+        wait_until_closed(&self.staging.join("sled")).map_err(|source| self.error(source))?;
+        let reopened = SledEngine::open(&self.staging.join("sled"), STREAMING_CACHE_BYTES);
         drop(reopened.map_err(|error| self.error(io::Error::other(error)))?);
-        let closed = wait_until_closed(&self.unfinished.join("sled"))
-            .and_then(|()| wait_until_closed(&self.folder.join("sled")));
-        closed.and_then(|()| swap::begin(&self.folder, &self.unfinished)).map_err(|source| self.error(source))?;
+        let closed =
+            wait_until_closed(&self.staging.join("sled")).and_then(|()| wait_until_closed(&self.folder.join("sled")));
+        closed.and_then(|()| swap::commit(&self.folder, &self.staging)).map_err(|source| self.error(source))?;
         self.is_new = false;
         swap::finish(&DiskFiles::new(&self.folder)?)
     }
 
-    fn remove_unfinished(&self) -> io::Result<()> {
-        if !self.unfinished.exists() {
+    fn remove_staging(&self) -> io::Result<()> {
+        if !self.staging.exists() {
             return Ok(());
         }
-        wait_until_closed(&self.unfinished.join("sled"))?;
-        fs::remove_dir_all(&self.unfinished)
+        wait_until_closed(&self.staging.join("sled"))?;
+        fs::remove_dir_all(&self.staging)
     }
 }
 
 impl Drop for Restoration {
     fn drop(&mut self) {
         self.store = None;
-        // What stays is removed by the next attempt.
+        // The next attempt removes any leftovers.
         if !self.shards.is_empty() {
-            let _ = self.remove_unfinished();
+            let _ = self.remove_staging();
         }
         if self.is_new {
             let _ = fs::remove_file(self.folder.join("lock")).and_then(|()| fs::remove_dir(&self.folder));

@@ -12,11 +12,11 @@ pub(crate) const HEADER_BLOCK: usize = 12 << 10;
 /// The version of the records' content. Raise it for any change, so that an older program reports a newer directory
 /// instead of a damaged one. The operations of an optional feature are the exception, because a higher version would
 /// prevent a rollback for all other users.
-const CONTENT: u32 = 2;
-/// The formats of this program. A cluster node has the second: its journal contains the logs of all Raft groups, one for
-/// each shard and the control group's.
-const STANDALONE_FORMAT: u32 = 2 * CONTENT + 1;
-const REPLICATED_FORMAT: u32 = 2 * CONTENT + 2;
+const CONTENT_VERSION: u32 = 2;
+/// The format versions that this release writes. A cluster node uses the replicated format, whose journal contains the
+/// Raft logs of all shards and of the control group.
+const STANDALONE_FORMAT: u32 = 2 * CONTENT_VERSION + 1;
+const REPLICATED_FORMAT: u32 = 2 * CONTENT_VERSION + 2;
 const MAGIC: &[u8; 8] = b"NIGHTJAR";
 const HEADER_BYTES: usize = 64;
 const START_INDEXES_CRC: usize = 40;
@@ -24,7 +24,7 @@ const START_INDEXES_CRC: usize = 40;
 /// Covered by the checksum of every record of a segment, in addition to the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChecksumSalt {
-    /// The node id, a random number.
+    /// The node ID, a random number.
     pub(crate) node: u64,
     /// The number of the segment's first record.
     pub(crate) first_record: u64,
@@ -36,10 +36,10 @@ pub(crate) struct Header {
     pub(crate) salt: ChecksumSalt,
     pub(crate) shards: u16,
     pub(crate) length: u64,
-    /// Whether a cluster node wrote it.
+    /// Whether a cluster node wrote the segment.
     pub(crate) replicated: bool,
-    /// Whether an older program began it. Then nothing more is written to it.
-    pub(crate) is_older: bool,
+    /// Whether the segment has an older format version. Nothing is appended to such a segment.
+    pub(crate) has_older_format: bool,
 }
 
 /// The file name of the segment whose first record is `first`.
@@ -54,8 +54,8 @@ pub(crate) fn parse_name(name: &str) -> Option<u64> {
 }
 
 impl Header {
-    /// Encodes the header block. `start_indexes` has the newest index of each shard when the segment was created. Older
-    /// tables cannot be recovered from this segment on.
+    /// Encodes the header block. `start_indexes` holds each group's newest index when the segment was created. A
+    /// journal that starts with this segment cannot recover tables that are older than those indexes.
     pub(crate) fn encode(&self, start_indexes: &[u64]) -> Vec<u8> {
         let mut block = vec![0; HEADER_BLOCK];
         block[0..8].copy_from_slice(MAGIC);
@@ -66,9 +66,9 @@ impl Header {
         block[24..32].copy_from_slice(&self.salt.first_record.to_le_bytes());
         block[32..40].copy_from_slice(&self.length.to_le_bytes());
         let table = HEADER_BYTES..HEADER_BYTES + 8 * start_indexes.len();
-        let floors: Vec<u8> = start_indexes.iter().flat_map(|index| index.to_le_bytes()).collect();
-        block[table].copy_from_slice(&floors);
-        block[START_INDEXES_CRC..START_INDEXES_CRC + 4].copy_from_slice(&crc32fast::hash(&floors).to_le_bytes());
+        let encoded: Vec<u8> = start_indexes.iter().flat_map(|index| index.to_le_bytes()).collect();
+        block[table].copy_from_slice(&encoded);
+        block[START_INDEXES_CRC..START_INDEXES_CRC + 4].copy_from_slice(&crc32fast::hash(&encoded).to_le_bytes());
         let crc = crc32fast::hash(&block[..HEADER_BYTES - 4]);
         block[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
         block
@@ -95,7 +95,7 @@ impl Header {
             shards: u16::from_le_bytes([content[12], content[13]]),
             length: number(32),
             replicated: format.is_multiple_of(2),
-            is_older: format < STANDALONE_FORMAT,
+            has_older_format: format < STANDALONE_FORMAT,
         };
         if header.length != content.len() as u64 {
             let what = format!("the segment is {} bytes long, its header says {}", content.len(), header.length);
@@ -107,7 +107,7 @@ impl Header {
         Ok(header)
     }
 
-    /// How many groups have entries in it: the shards, and in a cluster the control group.
+    /// The number of groups in the segment: the shards, and in a cluster the control group.
     pub(crate) fn groups(&self) -> usize {
         usize::from(self.shards) + usize::from(self.replicated)
     }
@@ -126,12 +126,12 @@ impl Header {
 /// The end of a segment's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentEnd {
-    /// Offset after the last whole record.
+    /// The offset after the last valid record.
     pub(crate) offset: usize,
     /// The number of the next record.
     pub(crate) next: u64,
-    /// The last record is not whole: a crash has cut it off, or the disk has damaged it. No later record tells which. Its
-    /// remains must be overwritten with zeros before the next record is written.
+    /// Whether the last record is invalid. No later record shows whether a crash or disk damage was the cause. Its
+    /// remains must be zeroed before the next record is written.
     pub(crate) torn: bool,
 }
 
@@ -157,7 +157,7 @@ pub(crate) fn scan<'a>(
     let mut torn = Record::is_remnant(rest, next, header.salt.first_record);
     let mut from = 1;
     while let Some((at, later)) = Record::find(rest, from, header.salt) {
-        // A later record says that this one was on disk, so the damage does not come from a crash.
+        // A later record marks this one as synced, so a crash cannot explain the damage.
         if later.number > next && later.synced >= next {
             let what = format!("record {next} is damaged: record {} follows at offset {}", later.number, offset + at);
             return Err(corrupt(offset, what));
@@ -175,14 +175,14 @@ mod tests {
     use super::*;
     use nightjar_base::ShardId;
 
-    const SEAL: ChecksumSalt = ChecksumSalt { node: 3, first_record: 50 };
+    const SALT: ChecksumSalt = ChecksumSalt { node: 3, first_record: 50 };
     const LENGTH: usize = HEADER_BLOCK + 2000;
 
     fn header() -> Header {
-        Header { salt: SEAL, shards: 4, length: LENGTH as u64, replicated: false, is_older: false }
+        Header { salt: SALT, shards: 4, length: LENGTH as u64, replicated: false, has_older_format: false }
     }
 
-    /// A segment with the records `numbers`, each saying that all up to `number - lag` were synced. Also returns their
+    /// Builds a segment with the records `numbers`, each of which marks `number - lag` as synced. Also returns their
     /// offsets.
     fn segment(numbers: &[u64], lag: u64) -> (Vec<u8>, Vec<usize>) {
         let (mut content, mut starts, mut builder) =
@@ -191,7 +191,7 @@ mod tests {
             starts.push(content.len());
             builder.reset();
             builder.add_entry(ShardId(1), EntryKind::Ops, number, 1, |out| out.extend_from_slice(&[number as u8; 40]));
-            content.extend_from_slice(builder.finish(number, number - lag, SEAL));
+            content.extend_from_slice(builder.finish(number, number - lag, SALT));
         }
         content.resize(LENGTH, 0);
         (content, starts)
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_of_the_last_record_is_a_torn_tail() {
+    fn every_truncation_of_the_last_record_is_a_torn_tail() {
         let (content, starts) = segment(&[50, 51, 52], 1);
         let end = starts[2] + (starts[2] - starts[1]);
         for cut in starts[2]..end {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_before_the_last_record_is_refused_with_its_place() {
+    fn damage_before_the_last_record_is_reported_with_its_offset() {
         let (content, starts) = segment(&[50, 51, 52], 1);
         for byte in starts[0]..starts[2] {
             let mut damaged = content.clone();
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn a_new_operation_raises_the_format() {
-        // An operation begins with its number, and what follows is missing here.
+        // An encoded operation starts with its variant index. The fields that follow are omitted here.
         let is_known = |number: &u32| {
             let one_op = [&1_u64.to_le_bytes()[..], &number.to_le_bytes()].concat();
             !nightjar_proposals::internal::decode_ops(&one_op)
@@ -309,9 +309,9 @@ mod tests {
         };
         let operations = (0..).take_while(is_known).count();
         assert_eq!(
-            (CONTENT, operations),
+            (CONTENT_VERSION, operations),
             (2, 58),
-            "raise CONTENT, unless only an optional feature writes the operation"
+            "raise CONTENT_VERSION, unless only an optional feature writes the operation"
         );
     }
 

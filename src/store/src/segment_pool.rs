@@ -1,4 +1,5 @@
-//! Preallocated segments: files filled with zeros by a thread of their own, or recycled from the trimmed journal.
+//! Preallocated segments: files that a background thread fills with zeros, or that are recycled from the trimmed
+//! journal.
 //! Overwriting existing blocks halves the time of a sync, and filling a file takes tens of milliseconds.
 
 use crate::files::{Files, STEP_BYTES, is_full};
@@ -10,19 +11,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The length of the first segments, so that the folder of an idle broker stays small.
+/// The length of the first segments, so that the directory of an idle broker stays small.
 const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
-/// The journal has a quarter of the disk, as far as others leave it: see [`SegmentPool::journal_share`].
+/// The minimum segment length, even on a nearly full disk. See [`SegmentPool::journal_share`].
 const MIN_SEGMENT_BYTES: u64 = 64 << 10;
 const RESERVE_FILE: &str = "reserve";
-/// Given up only by a start on a full disk: sled writes when it opens.
+/// Reserved space that is released only when starting on a full disk, because sled writes while opening.
 const START_RESERVE_FILE: &str = "reserve-for-start";
 const START_RESERVE_BYTES: u64 = 1 << 20;
 const SPARE_PREFIX: &str = "spare-";
 const MIN_READY_FILES: usize = 1;
 /// This many freed segments are kept even if the load is low or space is scarce.
 const ALWAYS_KEPT_FILES: usize = 2;
-/// The size of the journal at which a periodic checkpoint is worth its writes. A restart replays about this much.
+/// The journal size from which a periodic checkpoint justifies its disk writes. A restart replays about this much.
 pub(crate) const CHECKPOINT_JOURNAL_BYTES: u64 = 4 * FIRST_SEGMENT_BYTES;
 const FILL_BLOCK_BYTES: usize = 256 << 10;
 
@@ -30,11 +31,11 @@ const FILL_BLOCK_BYTES: usize = 256 << 10;
 /// whether there were any.
 pub(crate) fn free_space_for_start(files: &dyn Files) -> bool {
     let found = files.list().unwrap_or_default().into_iter().map(|(name, _)| name);
-    found.filter(|name| is_spare(name)).filter(|name| files.remove(name).is_ok()).count() > 0
+    found.filter(|name| is_preallocated(name)).filter(|name| files.remove(name).is_ok()).count() > 0
 }
 
-/// Whether a file is there for its space alone.
-pub(crate) fn is_spare(name: &str) -> bool {
+/// Whether a file exists only to reserve disk space.
+pub(crate) fn is_preallocated(name: &str) -> bool {
     name == RESERVE_FILE || name == START_RESERVE_FILE || name.starts_with(SPARE_PREFIX)
 }
 
@@ -44,8 +45,8 @@ pub(crate) struct SegmentPool {
     max_length: u64,
     reserve_bytes: u64,
     free_space_floor: u64,
-    /// What the journal takes of the disk and what is free there, when it was last looked at.
-    room: AtomicU64,
+    /// The space available to the journal at the last measurement: its segments, the spare files and the free space.
+    available_bytes: AtomicU64,
     /// Bytes written to the journal in the current load period, and in the two before it.
     load: [AtomicU64; 3],
     state: Mutex<PoolState>,
@@ -59,24 +60,24 @@ struct PoolState {
     /// The length of files that are allocated from now on.
     next_length: u64,
     next_number: u64,
-    /// The length of the reserve; 0 if there is none.
+    /// The length of the reserve file, or 0 if there is none.
     reserve: u64,
     has_start_reserve: bool,
     stop: bool,
 }
 
-/// How a file is filled.
+/// How quickly a new file is filled with zeros.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pace {
-    /// Somebody waits for it.
-    AtOnce,
-    /// Beside the journal, with a sync after each [`STEP_BYTES`]. It is given up when the store stops.
-    InSteps,
+pub(crate) enum FillMode {
+    /// As fast as possible, because a writer is waiting for the file.
+    Immediate,
+    /// In the background, with a sync after every [`STEP_BYTES`]. Aborted when the store stops.
+    Incremental,
 }
 
 impl SegmentPool {
-    /// Adopts the preallocated files of an earlier process if they have the first length. Deletes the others and
-    /// unfinished ones.
+    /// Adopts the preallocated files of an earlier process that have the initial segment length. Deletes all other
+    /// preallocated files, including unfinished ones.
     pub(crate) fn open(
         files: Arc<dyn Files>,
         max_length: u64,
@@ -89,16 +90,17 @@ impl SegmentPool {
             max_length,
             reserve_bytes,
             free_space_floor: floor,
-            room: AtomicU64::new(u64::MAX),
+            available_bytes: AtomicU64::new(u64::MAX),
             load: Default::default(),
             state: Mutex::default(),
             wakeup: Condvar::default(),
         };
         let free = pool.measure_space(journal_allocated)?;
-        let mut state = PoolState { next_length: pool.longest().min(FIRST_SEGMENT_BYTES), ..PoolState::default() };
+        let mut state =
+            PoolState { next_length: pool.max_segment_length().min(FIRST_SEGMENT_BYTES), ..PoolState::default() };
         for (name, length) in pool.files.list()? {
             if name == RESERVE_FILE {
-                // On a full disk any reserve will do.
+                // On a full disk, keep a reserve of any length.
                 let is_wanted = length == pool.reserve_length() || free < pool.floor() + pool.reserve_length();
                 state.reserve = if is_wanted { length } else { 0 };
             } else if name == START_RESERVE_FILE {
@@ -114,9 +116,9 @@ impl SegmentPool {
             }
         }
         pool.state = Mutex::new(state);
-        // On a full disk it was given up a moment ago, and nobody has taken its space yet.
+        // On a full disk, the startup reserve was just released. Recreate it before anything else takes the space.
         if !pool.state.lock().has_start_reserve {
-            let _ = pool.make_start_reserve();
+            let _ = pool.create_start_reserve();
         }
         Ok(Arc::new(pool))
     }
@@ -125,49 +127,50 @@ impl SegmentPool {
         START_RESERVE_BYTES.min(self.reserve_bytes)
     }
 
-    fn make_start_reserve(&self) -> io::Result<()> {
+    fn create_start_reserve(&self) -> io::Result<()> {
         if self.start_reserve_length() > 0 {
-            self.fill(START_RESERVE_FILE, self.start_reserve_length(), Pace::AtOnce)?;
+            self.fill(START_RESERVE_FILE, self.start_reserve_length(), FillMode::Immediate)?;
         }
         self.state.lock().has_start_reserve = true;
         Ok(())
     }
 
-    /// Asks how much disk space is free, and notes what the journal could have, which takes `allocated` bytes now.
+    /// Returns the free disk space, and updates the space available to a journal that occupies `allocated` bytes.
     pub(crate) fn measure_space(&self, allocated: u64) -> io::Result<u64> {
         let free = self.files.free_space()?;
-        self.room.store(free.saturating_add(allocated + self.spare_bytes()), Ordering::Relaxed);
+        self.available_bytes.store(free.saturating_add(allocated + self.spare_bytes()), Ordering::Relaxed);
         Ok(free)
     }
 
-    /// Bytes of files that are given up when the disk is full.
+    /// The size of the files that can be deleted when the disk is full.
     pub(crate) fn spare_bytes(&self) -> u64 {
         let state = self.state.lock();
         state.ready.iter().map(|(_, length)| length).sum::<u64>() + state.reserve
     }
 
-    /// The most that the journal may take: a quarter of what there is for it, since the tables need space too.
+    /// The journal's maximum size: a quarter of the available space, because the tables need space too.
     pub(crate) fn journal_share(&self) -> u64 {
-        self.part_of_room(4).max(4 * MIN_SEGMENT_BYTES)
+        self.fraction_of_available(4).max(4 * MIN_SEGMENT_BYTES)
     }
 
-    fn part_of_room(&self, part: u64) -> u64 {
-        self.room.load(Ordering::Relaxed) / part
+    fn fraction_of_available(&self, divisor: u64) -> u64 {
+        self.available_bytes.load(Ordering::Relaxed) / divisor
     }
 
-    /// The longest segment: of shorter ones more can be freed. A power of two, so that files can be used again.
-    fn longest(&self) -> u64 {
+    /// The maximum segment length. Shorter segments let checkpoints free more of the journal, and a power of two keeps
+    /// files reusable.
+    fn max_segment_length(&self) -> u64 {
         let share = self.journal_share() / 8;
         self.max_length.min((1 << share.ilog2()).max(MIN_SEGMENT_BYTES))
     }
 
     fn reserve_length(&self) -> u64 {
-        self.reserve_bytes.min((1 << self.part_of_room(32).max(1).ilog2()).max(MIN_SEGMENT_BYTES))
+        self.reserve_bytes.min((1 << self.fraction_of_available(32).max(1).ilog2()).max(MIN_SEGMENT_BYTES))
     }
 
-    /// Free space that files made ahead leave to others.
+    /// The free space that preallocation must leave.
     fn floor(&self) -> u64 {
-        self.free_space_floor.min(self.part_of_room(10))
+        self.free_space_floor.min(self.fraction_of_available(10))
     }
 
     /// Counts bytes that were written to the journal.
@@ -201,7 +204,7 @@ impl SegmentPool {
         }
     }
 
-    /// Makes sure that a file which is not oversized is ready, and deletes the oversized ones.
+    /// Ensures that a spare of suitable size is ready, then deletes the oversized spares.
     ///
     /// # Errors
     /// When no file can be created. Then all files stay, because the journal may need them on a full disk.
@@ -214,7 +217,7 @@ impl SegmentPool {
             if self.files.free_space()? <= length + self.floor() / 2 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            let name = self.create(length, Pace::InSteps)?;
+            let name = self.create(length, FillMode::Incremental)?;
             self.state.lock().ready.push((name, length));
         }
         let oversized: Vec<_> = self.state.lock().ready.extract_if(.., |file| self.is_oversized(file.1)).collect();
@@ -222,7 +225,7 @@ impl SegmentPool {
         Ok(())
     }
 
-    /// Deletes the preallocated files that exceed `max_bytes`, or what the recent load needs.
+    /// Deletes the preallocated files in excess of `max_bytes` or of the recent write volume.
     pub(crate) fn trim(&self, max_bytes: u64) {
         let wanted = self.recent_bytes().max(CHECKPOINT_JOURNAL_BYTES).min(max_bytes);
         let surplus = {
@@ -234,13 +237,13 @@ impl SegmentPool {
         surplus.into_iter().for_each(|(name, length)| self.delete(name, length));
     }
 
-    /// The length of the next segment. It grows with the journal, as far as that was written recently.
+    /// The length of the next segment. It grows with the journal, limited by the recent write volume.
     pub(crate) fn next_length(&self, journal: JournalSize) -> u64 {
-        // If the system does not say how much is free, what it said last still holds.
+        // If the query fails, the previous measurement stays in effect.
         let _ = self.measure_space(journal.allocated);
         let mut state = self.state.lock();
         let wanted = journal.used.min(self.recent_bytes()).next_power_of_two();
-        state.next_length = state.next_length.max(wanted).min(self.longest());
+        state.next_length = state.next_length.max(wanted).min(self.max_segment_length());
         state.next_length
     }
 
@@ -252,10 +255,10 @@ impl SegmentPool {
     }
 
     /// Creates a file of this length, syncs it, and returns its name.
-    pub(crate) fn create(&self, length: u64, pace: Pace) -> io::Result<String> {
+    pub(crate) fn create(&self, length: u64, mode: FillMode) -> io::Result<String> {
         let name = self.new_name();
         let unfinished = format!("{name}.new");
-        self.fill(&unfinished, length, pace)?;
+        self.fill(&unfinished, length, mode)?;
         self.files.rename(&unfinished, &name).inspect_err(|_| drop(self.files.remove(&unfinished)))?;
         Ok(name)
     }
@@ -266,8 +269,8 @@ impl SegmentPool {
         format!("{SPARE_PREFIX}{}", state.next_number - 1)
     }
 
-    /// Creates a file of this length, on disk when this returns. Nothing is left of it if that fails.
-    fn fill(&self, name: &str, length: u64, pace: Pace) -> io::Result<()> {
+    /// Creates and syncs a zero-filled file of this length. Removes the file on failure.
+    fn fill(&self, name: &str, length: u64, mode: FillMode) -> io::Result<()> {
         let write = || {
             let file = self.files.create(name)?;
             let zeros = vec![0; FILL_BLOCK_BYTES];
@@ -276,7 +279,7 @@ impl SegmentPool {
                 let size = (length - at).min(FILL_BLOCK_BYTES as u64);
                 file.write_at(at, &zeros[..usize::try_from(size).unwrap_or(FILL_BLOCK_BYTES)])?;
                 at += size;
-                if pace == Pace::InSteps && at < length && at.is_multiple_of(STEP_BYTES) {
+                if mode == FillMode::Incremental && at < length && at.is_multiple_of(STEP_BYTES) {
                     file.sync()?;
                     if self.state.lock().stop {
                         return Err(io::ErrorKind::Interrupted.into());
@@ -288,8 +291,8 @@ impl SegmentPool {
         write().inspect_err(|_| drop(self.files.remove(name)))
     }
 
-    /// Renames a segment that the journal no longer needs, for [`Self::take_back`]; or deletes it, where a full disk has no room
-    /// for another name. The caller must sync the folder then.
+    /// Renames an obsolete segment so that it can be passed to [`Self::recycle`]. Deletes it instead if a full disk has
+    /// no room for the new name. The caller must sync the directory afterwards.
     pub(crate) fn retire(&self, segment: &str) -> io::Result<Option<String>> {
         let name = self.new_name();
         match self.files.rename(segment, &name) {
@@ -298,9 +301,9 @@ impl SegmentPool {
         }
     }
 
-    /// Keeps a retired segment for reuse if it has the current length, or deletes it. Its new name is durable: otherwise a crash could
-    /// restore the old name with a new header, or with a part of its records.
-    pub(crate) fn take_back(&self, name: String, length: u64) {
+    /// Keeps a retired segment for reuse if it has the current length, and deletes it otherwise. The rename must
+    /// already be durable, or a crash could restore the old name with a new header or with only some of its records.
+    pub(crate) fn recycle(&self, name: String, length: u64) {
         let mut state = self.state.lock();
         if length == state.next_length {
             return state.ready.push((name, length));
@@ -317,7 +320,7 @@ impl SegmentPool {
     }
 
     /// Deletes the reserve and all preallocated files but one. Returns whether that freed anything.
-    pub(crate) fn free_space(&self) -> bool {
+    pub(crate) fn release_space(&self) -> bool {
         self.state.lock().reserve = 0;
         let mut freed = self.files.remove(RESERVE_FILE).is_ok();
         while let Some(name) = self.pop_spare_above(MIN_READY_FILES) {
@@ -331,7 +334,7 @@ impl SegmentPool {
         if state.ready.len() > count { state.ready.pop().map(|(name, _)| name) } else { None }
     }
 
-    /// Makes the thread check whether files are missing.
+    /// Wakes the preallocation thread, so that it replaces missing files.
     pub(crate) fn wake(&self) {
         self.wakeup.notify_one();
     }
@@ -364,11 +367,11 @@ impl SegmentPool {
         }
     }
 
-    /// Preallocates a segment, which is shorter than `wanted` if other programs have filled the disk since that was chosen.
-    /// It could otherwise take the space of the checkpoint that has to free the journal.
+    /// Preallocates a segment of up to `wanted` bytes. The segment is shorter if other programs have filled the disk,
+    /// so that it does not take the space of the checkpoint that must free the journal.
     fn add_spare(&self, wanted: u64, free: u64) -> io::Result<()> {
         let length = wanted.min(1 << (free / 4).max(MIN_SEGMENT_BYTES).ilog2());
-        let name = self.create(length, Pace::InSteps)?;
+        let name = self.create(length, FillMode::Incremental)?;
         if length > MIN_SEGMENT_BYTES && self.files.free_space().is_ok_and(|free| free < length) {
             // The disk has filled up meanwhile.
             self.delete(name, length);
@@ -390,11 +393,11 @@ impl SegmentPool {
         }
         if !reserve && space > self.reserve_length() + self.floor() {
             let length = self.reserve_length();
-            self.fill(RESERVE_FILE, length, Pace::InSteps)?;
+            self.fill(RESERVE_FILE, length, FillMode::Incremental)?;
             self.state.lock().reserve = length;
         }
         if !self.state.lock().has_start_reserve && space > self.start_reserve_length() + self.floor() {
-            self.make_start_reserve()?;
+            self.create_start_reserve()?;
         }
         let state = self.state.lock();
         let has_reserves = (state.reserve > 0 || self.reserve_bytes == 0) && state.has_start_reserve;
@@ -412,27 +415,27 @@ mod tests {
     const LENGTH: u64 = 4 * STEP_BYTES;
 
     #[test]
-    fn a_file_that_nobody_waits_for_is_synced_in_steps_until_the_store_stops() {
+    fn background_fill_syncs_in_steps_and_aborts_on_stop() {
         let disk = SimDisk::new(1);
         let pool = SegmentPool::open(Arc::new(disk.clone()), LENGTH, 0, 0, 0).unwrap();
-        for (pace, syncs) in [(Pace::AtOnce, 1), (Pace::InSteps, 4)] {
+        for (mode, syncs) in [(FillMode::Immediate, 1), (FillMode::Incremental, 4)] {
             let before = disk.syncs();
-            pool.create(LENGTH, pace).unwrap();
+            pool.create(LENGTH, mode).unwrap();
             assert_eq!(disk.syncs() - before, syncs);
         }
         pool.stop();
-        assert!(pool.create(LENGTH, Pace::InSteps).is_err());
+        assert!(pool.create(LENGTH, FillMode::Incremental).is_err());
         assert_eq!(disk.used(), 2 * LENGTH);
     }
 
     #[test]
-    fn a_spare_leaves_room_for_a_checkpoint_on_a_disk_that_others_have_filled() {
+    fn a_spare_leaves_room_for_a_checkpoint_on_a_nearly_full_disk() {
         let disk = SimDisk::new(1);
         let pool = SegmentPool::open(Arc::new(disk.clone()), LENGTH, 0, 0, 0).unwrap();
         pool.state.lock().next_length = LENGTH;
         disk.set_capacity(LENGTH + LENGTH / 4);
         pool.add_spare(LENGTH, 8 * LENGTH).unwrap();
-        assert_eq!(disk.used(), 0, "it was filled during the allocation");
+        assert_eq!(disk.used(), 0, "the disk filled up during the allocation");
         pool.fill_pool().unwrap();
         assert_eq!(disk.used(), LENGTH / 4);
     }
@@ -443,7 +446,7 @@ mod tests {
         let pool = SegmentPool::open(Arc::new(disk.clone()), LENGTH, 0, 0, 0).unwrap();
         pool.record_write(5 * LENGTH);
         assert_eq!(pool.next_length(JournalSize { used: LENGTH, finished: 0, allocated: 0 }), LENGTH);
-        (0..5).for_each(|_| pool.take_back(pool.create(LENGTH, Pace::AtOnce).unwrap(), LENGTH));
+        (0..5).for_each(|_| pool.recycle(pool.create(LENGTH, FillMode::Immediate).unwrap(), LENGTH));
         for expected in [4 * LENGTH, 4 * LENGTH, FIRST_SEGMENT_BYTES] {
             pool.end_load_period();
             pool.replace_oversized().unwrap();
@@ -453,17 +456,17 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_is_not_wanted_is_given_back_unless_it_has_another_name() {
+    fn a_surplus_segment_is_truncated_unless_it_has_other_hard_links() {
         let (folder, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let files = Arc::new(DiskFiles::new(folder.path()).unwrap());
         let pool = SegmentPool::open(files.clone(), LENGTH, 0, 0, 0).unwrap();
         for (is_linked, left) in [(false, 0), (true, LENGTH)] {
-            let name = pool.create(LENGTH, Pace::AtOnce).unwrap();
+            let name = pool.create(LENGTH, FillMode::Immediate).unwrap();
             let file = std::fs::File::open(folder.path().join(&name)).unwrap();
             if is_linked {
                 std::fs::hard_link(folder.path().join(&name), copies.path().join("copy")).unwrap();
             }
-            pool.take_back(pool.retire(&name).unwrap().unwrap(), LENGTH);
+            pool.recycle(pool.retire(&name).unwrap().unwrap(), LENGTH);
             assert_eq!((files.list().unwrap(), file.metadata().unwrap().len()), (Vec::new(), left));
         }
     }

@@ -1,5 +1,5 @@
-//! A disk in memory for tests: loses what was not synced, fails once or from a given call on, and can be full. Also for
-//! other crates, with the feature `simulation`.
+//! An in-memory disk for tests. It can lose unsynced data, fail once or permanently at a given call, and fill up. Other
+//! crates can use it through the `simulation` feature.
 #![allow(
     missing_docs,
     clippy::unwrap_used,
@@ -42,11 +42,11 @@ impl Random {
 
 #[derive(Default)]
 struct Inode {
-    /// What a process reads: the system's memory.
+    /// The content in the page cache, which is what reads return.
     content: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<(usize, Vec<u8>)>,
-    /// How often it was synced.
+    /// The number of syncs of this file.
     syncs: u64,
 }
 
@@ -78,7 +78,7 @@ struct DiskState {
 pub struct SimDisk {
     state: Arc<Mutex<DiskState>>,
     latency: Arc<DiskLatency>,
-    /// The process that owns this handle. After it was killed, its remaining threads cannot write to the disk.
+    /// The process that owns this handle. Threads left over from a killed process cannot write to the disk.
     process: u64,
 }
 
@@ -91,16 +91,16 @@ fn bad_block() -> io::Error {
 }
 
 impl DiskState {
-    /// Counts a call. `Ok(true)`: the power goes off during this one.
-    fn count_call(&mut self, life: u64) -> io::Result<bool> {
-        if life != self.process {
+    /// Counts a call. Returns `Ok(true)` if the power fails during this call.
+    fn count_call(&mut self, process: u64) -> io::Result<bool> {
+        if process != self.process {
             return Err(power_off());
         }
         self.calls += 1;
         if self.calls > self.fail_at { Err(power_off()) } else { Ok(self.calls == self.fail_at) }
     }
 
-    /// Whether this call of a file is the one that the disk fails.
+    /// Whether this call should return the one-time injected error.
     fn fails_once(&mut self) -> bool {
         let fails = self.calls >= self.fail_once_at;
         if fails {
@@ -113,14 +113,14 @@ impl DiskState {
         self.names.values().map(|&inode| self.inodes[inode].content.len() as u64).sum()
     }
 
-    fn change_name(&mut self, naming: NameChange, life: u64) -> io::Result<()> {
-        let cut = self.count_call(life)?;
-        if cut && self.random.below(2) == 0 {
+    fn change_name(&mut self, change: NameChange, process: u64) -> io::Result<()> {
+        let loses_power = self.count_call(process)?;
+        if loses_power && self.random.below(2) == 0 {
             return Err(power_off());
         }
-        apply_name_change(&mut self.names, &naming)?;
-        self.unsynced_names.push(naming);
-        if cut { Err(power_off()) } else { Ok(()) }
+        apply_name_change(&mut self.names, &change)?;
+        self.unsynced_names.push(change);
+        if loses_power { Err(power_off()) } else { Ok(()) }
     }
 
     fn inode(&self, name: &str) -> io::Result<usize> {
@@ -128,9 +128,9 @@ impl DiskState {
     }
 }
 
-fn apply_name_change(names: &mut Names, naming: &NameChange) -> io::Result<()> {
+fn apply_name_change(names: &mut Names, change: &NameChange) -> io::Result<()> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
-    match naming {
+    match change {
         NameChange::Create(name, inode) => drop(names.insert(name.clone(), *inode)),
         NameChange::Rename(from, to) => {
             let inode = names.remove(from).ok_or_else(missing)?;
@@ -167,14 +167,14 @@ impl SimDisk {
         Self { state, latency: Arc::default(), process: 0 }
     }
 
-    /// The power goes off in the `n`th call from now.
+    /// Cuts the power during the `n`th call from now.
     pub fn fail_in(&self, n: u64) {
         let mut state = self.state.lock();
         state.fail_at = state.calls + n.max(1);
     }
 
-    /// From the `n`th call from now on, the first write or sync fails, and all others succeed. Like Linux, the disk
-    /// then forgets what it could not write, but goes on showing it to all who read.
+    /// Fails the first write or sync at or after the `n`th call from now. As on Linux, the failed data never reaches
+    /// the disk, but reads still return it from the cache.
     pub fn fail_once_in(&self, n: u64) {
         let mut state = self.state.lock();
         state.fail_once_at = state.calls + n.max(1);
@@ -191,7 +191,7 @@ impl SimDisk {
         Self { state: Arc::clone(&self.state), latency: Arc::clone(&self.latency), process: state.process }
     }
 
-    /// From now on each sync and each write of the tables takes this long, in the time that [`Self::advance`] moves.
+    /// Sets the duration of each sync and each table write, in the simulated time that [`Self::advance`] controls.
     pub fn set_latency(&self, millis: u64) {
         self.latency.set(millis);
     }
@@ -205,7 +205,7 @@ impl SimDisk {
         self.latency.advance(millis);
     }
 
-    /// Whether the journal's thread waits for the disk, so that the time may advance.
+    /// Whether the journal thread is waiting for the disk, so that the simulation may advance time.
     pub fn holds_journal(&self) -> bool {
         self.latency.holds_journal()
     }
@@ -227,23 +227,23 @@ impl SimDisk {
         self.state.lock().syncs
     }
 
-    /// Power off and on. Any part of the unsynced data may have reached the disk, in sectors of 512 bytes; of unsynced
-    /// name changes, any number of the first ones.
+    /// Simulates a power cycle. Any subset of the unsynced 512-byte sectors survives, as does any prefix of the
+    /// unsynced directory changes.
     pub fn power_cut(&self) {
         let mut state = self.state.lock();
-        let DiskState { inodes, names, durable_names, unsynced_names, random, drops_syncs: lies, .. } = &mut *state;
+        let DiskState { inodes, names, durable_names, unsynced_names, random, drops_syncs, .. } = &mut *state;
         let kept = random.below(unsynced_names.len() as u64 + 1);
-        for naming in unsynced_names.drain(..).take(usize::try_from(kept).unwrap()) {
-            let _ = apply_name_change(durable_names, &naming);
+        for change in unsynced_names.drain(..).take(usize::try_from(kept).unwrap()) {
+            let _ = apply_name_change(durable_names, &change);
         }
         *names = durable_names.clone();
         for inode in inodes {
-            let mood = if *lies { 0 } else { random.below(4) };
+            let survival_mode = if *drops_syncs { 0 } else { random.below(4) };
             for (offset, bytes) in std::mem::take(&mut inode.unsynced) {
                 let mut at = 0;
                 while at < bytes.len() {
                     let end = (((offset + at) / SECTOR + 1) * SECTOR - offset).min(bytes.len());
-                    let survives = match mood {
+                    let survives = match survival_mode {
                         0 => false,
                         1 => true,
                         _ => random.below(2) == 0,
@@ -259,7 +259,7 @@ impl SimDisk {
         state.fail_at = u64::MAX;
     }
 
-    /// A copy with everything written so far, as after the end of a process without a power cut.
+    /// A copy of everything written so far, as after a process crash without a power failure.
     pub fn image(&self) -> Self {
         let image = Self::new(0);
         {
@@ -275,7 +275,7 @@ impl SimDisk {
         image
     }
 
-    /// Changes a file without the process noticing.
+    /// Corrupts a file, both in the cache and on the disk.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state.lock();
         let at = state.inode(name).unwrap();
@@ -295,13 +295,14 @@ impl File for SimFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         let offset = usize::try_from(offset).unwrap();
-        let cut = state.count_call(self.disk.process)?;
+        let loses_power = state.count_call(self.disk.process)?;
         let growth = (offset + bytes.len()).saturating_sub(state.inodes[self.inode].content.len());
         if growth > 0 && state.used() + growth as u64 > state.capacity {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let fails = state.fails_once();
-        let written = if cut || fails { state.random.below(bytes.len() as u64 + 1) } else { bytes.len() as u64 };
+        let written =
+            if loses_power || fails { state.random.below(bytes.len() as u64 + 1) } else { bytes.len() as u64 };
         let bytes = &bytes[..usize::try_from(written).unwrap()];
         let inode = &mut state.inodes[self.inode];
         write_content(&mut inode.content, offset, bytes);
@@ -309,7 +310,7 @@ impl File for SimFile {
         if fails {
             return Err(bad_block());
         }
-        if cut { Err(power_off()) } else { Ok(()) }
+        if loses_power { Err(power_off()) } else { Ok(()) }
     }
 
     fn read_all(&self) -> io::Result<Vec<u8>> {
@@ -335,10 +336,10 @@ impl File for SimFile {
             return Err(bad_block());
         }
         state.syncs += 1;
-        let lies = state.drops_syncs;
+        let drops_syncs = state.drops_syncs;
         let inode = &mut state.inodes[self.inode];
         inode.syncs += 1;
-        if lies && inode.syncs > 1 {
+        if drops_syncs && inode.syncs > 1 {
             return Ok(());
         }
         for (offset, bytes) in std::mem::take(&mut inode.unsynced) {
@@ -380,7 +381,7 @@ impl Files for SimDisk {
         Ok(state.names.iter().map(|(name, inode)| (name.clone(), length(inode))).collect())
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         if state.count_call(self.process)? {
             return Err(power_off());
@@ -414,17 +415,17 @@ impl Files for SimDisk {
 pub struct SimTables {
     rows: Arc<MemoryEngine>,
     disk: SimDisk,
-    /// One of so many writes fails; 0 for none.
+    /// On average, one in this many writes fails. 0 disables failures.
     pub failure_rate: u64,
     is_paused: (Mutex<bool>, Condvar),
 }
 
 impl SimTables {
-    pub fn new(disk: &SimDisk, moods: u64) -> Self {
-        Self { rows: Arc::default(), disk: disk.clone(), failure_rate: moods, is_paused: Default::default() }
+    pub fn new(disk: &SimDisk, failure_rate: u64) -> Self {
+        Self { rows: Arc::default(), disk: disk.clone(), failure_rate, is_paused: Default::default() }
     }
 
-    /// Lets writes wait, or go on. The journal is written all the same.
+    /// Pauses or resumes table writes. The journal is not affected.
     pub fn set_paused(&self, is_paused: bool) {
         *self.is_paused.0.lock() = is_paused;
         self.is_paused.1.notify_all();
@@ -472,24 +473,25 @@ impl TableEngine for SimTables {
         }
         drop(is_paused);
         self.disk.latency.wait();
-        let (cut, done, mood) = {
+        let (loses_power, is_applied, fails) = {
             let mut state = self.disk.state.lock();
-            let cut = state.count_call(self.disk.process).map_err(|error| EngineError::Lost(error.to_string()))?;
-            let done = state.random.below(2) == 0;
-            let mood = self.failure_rate > 0 && state.random.below(self.failure_rate) == 0;
-            (cut, done, mood)
+            let loses_power =
+                state.count_call(self.disk.process).map_err(|error| EngineError::Lost(error.to_string()))?;
+            let is_applied = state.random.below(2) == 0;
+            let fails = self.failure_rate > 0 && state.random.below(self.failure_rate) == 0;
+            (loses_power, is_applied, fails)
         };
-        if !(cut || mood) || done {
+        if !(loses_power || fails) || is_applied {
             self.rows.write(chunk)?;
         }
-        if cut {
+        if loses_power {
             return Err(EngineError::Lost(power_off().to_string()));
         }
-        if mood { Err(TablesError::Unavailable("simulated failure".to_owned()).into()) } else { Ok(()) }
+        if fails { Err(TablesError::Unavailable("simulated failure".to_owned()).into()) } else { Ok(()) }
     }
 
-    /// As sled does for large ones, new rows are there without their values first.
-    fn announce(&self, changes: &[Change]) -> Result<(), EngineError> {
+    /// Inserts new keys with empty values, as the sled engine does for large rows.
+    fn preinsert_keys(&self, changes: &[Change]) -> Result<(), EngineError> {
         let state = self.disk.state.lock();
         if state.process != self.disk.process || state.calls >= state.fail_at {
             return Err(EngineError::Lost(power_off().to_string()));

@@ -1,11 +1,15 @@
-//! sled, and everything that must be known about it; no other module names it.
+//! The table engine on sled. No other module uses sled directly.
 //!
-//! Version 0.34.7 answers `flush` before the disk has anything: what it writes is therefore also synced through a handle of
-//! our own on its file. A crash while it starts can leave a snapshot that keeps it from opening; a damaged file can make
-//! it panic; and after one failed write it answers every call with that error until it is opened again. That is done only
-//! when the disk was full or sled has panicked: what the system has once failed to write is lost, and sled would find it in
-//! the system's memory, build on it, and never write it again. It also takes a read that fails for the end of its data
-//! ([`failed_reads`]), and its cache is only as small as it was told where pages are used often.
+//! This module works around these problems of sled 0.34.7:
+//!
+//! - `flush` returns before the data is durable, so the engine also syncs the file through its own handle.
+//! - A crash during startup can leave a partial snapshot that prevents sled from opening.
+//! - A damaged file can cause a panic.
+//! - After a failed write, every call returns that error until sled is reopened. The engine reopens sled only after a
+//!   full disk or a panic. After any other write error, sled would read the lost data from the page cache, depend on
+//!   it, and never write it again.
+//! - A failed read is treated as the end of the log. See [`failed_reads`].
+//! - The cache respects its size limit only if pages are accessed often.
 
 mod compaction;
 mod failed_reads;
@@ -13,10 +17,10 @@ mod failed_reads;
 pub(crate) use compaction::is_database_directory;
 pub use failed_reads::install_recovery_guard;
 
-use super::files::{drop_cached_pages, is_full, sync_folder};
+use super::files::{drop_cached_pages, is_full, sync_directory};
 use crate::table_engine::{CompactionStep, EngineError, TableEngine, file_error};
 use compaction::PartialCopy;
-use failed_reads::{FailedRead, stop_at_failed_read, system_error};
+use failed_reads::{FailedRead, parse_os_error, stop_at_failed_read};
 use nightjar_platform::{disk, entropy};
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::{Mutex, RwLock};
@@ -33,55 +37,56 @@ use std::time::Duration;
 /// The length of sled's segments. sled never syncs the separate files that it creates for pages above a quarter of a
 /// segment, and a page has more than 16 rows, with topics of up to 64 KiB.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// sled's log is synced whenever it has passed a multiple of this, which each end of a segment is. For sled overwrites an old
-/// segment as soon as its rows are in one that has ended, synced or not. Only within a chunk it does not, however much it
-/// moves because of it: a few small rows may each have a page of large ones written again.
+/// sled's log is synced whenever it passes a multiple of this size, which includes every segment boundary. sled
+/// overwrites an old segment as soon as its rows are in a completed segment, even an unsynced one. It never does so
+/// within a batch, however much the batch writes: a few small rows may each cause a page of large rows to be rewritten.
 const SYNC_BYTES: i64 = SEGMENT_BYTES as i64 / 4;
-/// sled writes a whole page again whenever it splits it, so a run of new rows would be written several times. If they have this
-/// size, and are so many, their keys come first, and the values when the pages are split.
-const LARGE_ROW: usize = 2048;
-const LONG_RUN: usize = 8;
-/// So many keys split at most 9 pages, and for each sled moves two old ones at most: much less than a segment.
-const KEYS_AT_A_TIME: usize = 64;
+/// sled rewrites a whole page when it splits it, so a run of new rows would be written several times. For at least
+/// `MIN_PREINSERT_RUN` rows of this size, the keys are inserted first, and the values follow after the splits.
+const LARGE_ROW_BYTES: usize = 2048;
+const MIN_PREINSERT_RUN: usize = 8;
+/// This many keys split at most 9 pages, and each split moves at most two old pages, which is far less than a segment.
+const KEYS_PER_FLUSH: usize = 64;
 
-/// A cache for rows that are written once and read once, in order. With it the memory does not grow with the tables.
+/// The cache size for rows that are written once and read once, in order. It keeps memory independent of the table
+/// size.
 pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
-/// sled evicts pages only after some 16,000 accesses, whatever the size of its cache, and a scan makes one a page: it would keep
-/// a gigabyte. A row that was read or written is therefore asked for once more for each so many of its bytes, or
-/// of the page that was loaded for it: a small row may have 16 large ones beside it. sled does not report the size of
-/// that page, but it reads the file in the calling thread.
+/// sled evicts pages only after about 16,000 accesses, regardless of the cache size. A scan accesses each page once, so
+/// it could keep a gigabyte cached. The engine therefore adds one lookup for every this many bytes of a row that it
+/// reads or writes, or of the page loaded for that row: a small row may share a page with 16 large ones. sled does not
+/// report page sizes, but it reads in the calling thread, whose read bytes can be measured.
 const BYTES_PER_ACCESS: usize = 1024;
-/// After so many accesses to one page sled has counted it.
-const MOST_ACCESSES: usize = 64;
-/// An empty file beside sled's own, which says that a read has found damage.
+/// The number of accesses to one page after which sled's cache has registered it.
+const MAX_ACCESSES: usize = 64;
+/// An empty file in sled's directory that records that a read has found damage.
 const SUSPECT_MARKER: &str = "verify-at-startup";
 const CLOSE_TRIES: u32 = 500;
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// sled's default tree in its own folder.
+/// sled's default tree in its own directory.
 pub(crate) struct SledEngine {
     folder: PathBuf,
     cache_bytes: u64,
-    open: RwLock<Option<Open>>,
+    open: RwLock<Option<OpenDatabase>>,
     /// The running compaction. Every writer holds this lock, and takes it before `open`.
     copy: Mutex<Option<PartialCopy>>,
 }
 
-struct Open {
+struct OpenDatabase {
     database: Database,
     /// The same file as sled's own handle: syncing one syncs both.
     file: std::fs::File,
-    /// Where sled's log ended at the last sync.
+    /// The end of sled's log at the last sync.
     synced: AtomicI64,
 }
 
-/// sled, which is closed without a panic: closing flushes, which may meet an old error or a new one. Neither matters, since
-/// only what was synced counts.
+/// A sled database that never panics on drop. Closing flushes, which may hit an old or a new error. Such errors do not
+/// matter, because only synced data counts.
 struct Database(Option<sled::Db>);
 
 impl Database {
-    /// Where the part of its log ends that sled has written. `flush` tells less: not what sled's threads wrote before it.
-    fn written(&self) -> i64 {
+    /// The end of the written part of sled's log. The result of `flush` omits what sled's own threads have written.
+    fn log_end(&self) -> i64 {
         self.context.pagecache.log.stable_offset() + 1
     }
 }
@@ -90,7 +95,7 @@ impl std::ops::Deref for Database {
     type Target = sled::Db;
 
     fn deref(&self) -> &sled::Db {
-        self.0.as_ref().expect("only dropping takes it")
+        self.0.as_ref().expect("the database is taken only on drop")
     }
 }
 
@@ -100,32 +105,32 @@ impl Drop for Database {
     }
 }
 
-impl Open {
-    /// Has sled's cache count a row that was read or written as so many `bytes`: see [`BYTES_PER_ACCESS`].
-    fn note_use(&self, key: &[u8], bytes: usize) -> Result<(), sled::Error> {
-        (0..MOST_ACCESSES.min(bytes / BYTES_PER_ACCESS)).try_for_each(|_| self.database.contains_key(key).map(drop))
+impl OpenDatabase {
+    /// Makes sled's cache account for `bytes` that were read or written for `key`. See [`BYTES_PER_ACCESS`].
+    fn register_cache_access(&self, key: &[u8], bytes: usize) -> Result<(), sled::Error> {
+        (0..MAX_ACCESSES.min(bytes / BYTES_PER_ACCESS)).try_for_each(|_| self.database.contains_key(key).map(drop))
     }
 
-    /// Has sled write. An error of the disk is final; otherwise the write can be repeated after opening sled again.
+    /// Runs a write. A disk error is fatal. After any other error, the write can be retried once sled is reopened.
     fn write(&self, work: impl FnOnce(&Self) -> Result<(), sled::Error>) -> Result<(), EngineError> {
         match catch_panic(|| work(self))? {
-            Err(sled::Error::Io(error)) if !is_full(&error) => Err(lost(&error)),
+            Err(sled::Error::Io(error)) if !is_full(&error) => Err(fatal_write_error(&error)),
             Err(error) => Err(tables_error(error).into()),
             Ok(()) => Ok(()),
         }
     }
 }
 
-/// Whether a log that ends at `written` has to be synced, if it ended at `synced` the last time: see [`SYNC_BYTES`].
-fn is_sync_due(written: i64, synced: i64) -> bool {
-    written / SYNC_BYTES != synced / SYNC_BYTES
+/// Whether the log must be synced, given its current end and its end at the last sync. See [`SYNC_BYTES`].
+fn is_sync_due(log_end: i64, synced: i64) -> bool {
+    log_end / SYNC_BYTES != synced / SYNC_BYTES
 }
 
 fn sync(file: &std::fs::File) -> Result<(), EngineError> {
-    file.sync_data().map_err(|error| lost(&error))
+    file.sync_data().map_err(|error| fatal_write_error(&error))
 }
 
-fn lost(error: &std::io::Error) -> EngineError {
+fn fatal_write_error(error: &std::io::Error) -> EngineError {
     EngineError::Lost(format!("the database could not be written: {error}"))
 }
 
@@ -137,8 +142,9 @@ impl SledEngine {
         Ok(Self { folder: folder.to_owned(), cache_bytes, open: RwLock::new(Some(open)), copy: Mutex::default() })
     }
 
-    /// Opens the tables as they were before a damage in their newest segment. sled refuses them then, since its snapshot is of
-    /// a later time; so this is a copy without snapshots, which has no name any more once it is open.
+    /// Opens the tables in the state that precedes damage in their newest segment. sled rejects such a directory
+    /// because its snapshot is newer than its log, so this opens a temporary copy without snapshots, and then unlinks
+    /// the copy.
     pub(crate) fn open_before_damage(folder: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
         let copy = std::env::temp_dir().join(format!("nightjar-tables-{:016x}", entropy::u64()));
         DirBuilder::new().mode(0o700).create(&copy)?;
@@ -158,10 +164,12 @@ impl SledEngine {
             }
         }
         let mut copy = self.copy.lock();
-        let applied = self.change(|open| {
+        let applied = self.write_exclusive(|open| {
             open.database.apply_batch(batch)?;
             let loaded = disk::bytes_read_since_last_call().unwrap_or(0) / chunk.len().max(1);
-            chunk.iter().try_for_each(|row| open.note_use(&row.key, loaded.max(row.value.as_ref().map_or(0, Vec::len))))
+            chunk.iter().try_for_each(|row| {
+                open.register_cache_access(&row.key, loaded.max(row.value.as_ref().map_or(0, Vec::len)))
+            })
         });
         match (&mut *copy, &applied) {
             (Some(copy), Ok(())) => copy.mirror(chunk),
@@ -171,34 +179,34 @@ impl SledEngine {
         applied
     }
 
-    /// Has sled write all that it has in memory, and syncs if `is_due` says so of the ends of its log now and at the last sync.
+    /// Flushes sled's buffers. Then syncs if `is_due` holds for the log's current end and its end at the last sync.
     fn flush(&self, is_due: impl FnOnce(i64, i64) -> bool) -> Result<(), EngineError> {
         let open = self.open.read_recursive();
         let open = open.as_ref().ok_or_else(|| tables_error(closed_error()))?;
         open.write(|open| open.database.flush().map(drop))?;
-        let written = open.database.written();
-        if is_due(written, open.synced.load(Ordering::Relaxed)) {
+        let log_end = open.database.log_end();
+        if is_due(log_end, open.synced.load(Ordering::Relaxed)) {
             sync(&open.file)?;
-            open.synced.store(written, Ordering::Relaxed);
+            open.synced.store(log_end, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    /// Has sled change rows. Readers wait meanwhile: concurrent reads and writes have caused deadlocks in sled.
-    fn change(&self, work: impl FnOnce(&Open) -> Result<(), sled::Error>) -> Result<(), EngineError> {
+    /// Runs a write under the exclusive lock, because concurrent reads and writes have caused deadlocks in sled.
+    fn write_exclusive(&self, work: impl FnOnce(&OpenDatabase) -> Result<(), sled::Error>) -> Result<(), EngineError> {
         self.open.write().as_ref().ok_or_else(|| tables_error(closed_error()))?.write(work)
     }
 
-    /// How many of `keys`, from the first on, have no row, and none between them.
-    fn new_run(&self, keys: &[&[u8]]) -> Result<usize, TablesError> {
+    /// The number of leading `keys` that are new and have no existing row between them.
+    fn count_new_keys(&self, keys: &[&[u8]]) -> Result<usize, TablesError> {
         self.read(|open| {
             let next = open.database.range(keys[0]..).keys().next().transpose()?;
-            open.note_use(keys[0], disk::bytes_read_since_last_call().unwrap_or(0))?;
+            open.register_cache_access(keys[0], disk::bytes_read_since_last_call().unwrap_or(0))?;
             Ok(keys.iter().take_while(|&&key| next.as_deref().is_none_or(|next| key < next)).count())
         })
     }
 
-    fn read<T>(&self, work: impl FnOnce(&Open) -> Result<T, sled::Error>) -> Result<T, TablesError> {
+    fn read<T>(&self, work: impl FnOnce(&OpenDatabase) -> Result<T, sled::Error>) -> Result<T, TablesError> {
         // Recursive, since a reader may read again within a range while a checkpoint waits to write.
         let open = self.open.read_recursive();
         catch_errors(|| work(open.as_ref().ok_or_else(closed_error)?)).inspect_err(|error| {
@@ -210,13 +218,13 @@ impl SledEngine {
     }
 }
 
-/// Why sled cannot be opened.
+/// An error from opening sled.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
-    /// There is no space for what sled writes when it opens. The data is fine.
+    /// The disk is too full for the writes that sled makes while opening. The data is intact.
     #[error("{0}")]
     Full(std::io::Error),
-    /// Anything else.
+    /// Any other error.
     #[error(transparent)]
     Tables(#[from] TablesError),
 }
@@ -236,8 +244,8 @@ impl From<OpenError> for TablesError {
     }
 }
 
-/// Waits until sled's threads have released the files in `directory`. They may write for a moment after sled was closed,
-/// or has failed to open.
+/// Waits until sled's threads have released the files in `directory`. They may write for a moment after sled was
+/// closed, or has failed to open.
 pub(crate) fn wait_until_closed(directory: &Path) -> std::io::Result<()> {
     let Ok(file) = std::fs::File::open(directory.join("db")) else { return Ok(()) };
     for _ in 0..CLOSE_TRIES {
@@ -271,15 +279,15 @@ fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, TablesError> {
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown");
-            Err(system_error(text)
+            Err(parse_os_error(text)
                 .map_or_else(|| TablesError::Damaged(format!("sled panicked: {text}")), |error| file_error(&error)))
         }
     }
 }
 
-fn open(folder: &Path, cache_bytes: u64) -> Result<Open, OpenError> {
+fn open(folder: &Path, cache_bytes: u64) -> Result<OpenDatabase, OpenError> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    keep_private(folder)?;
+    restrict_permissions(folder)?;
     remove_leftovers(folder)?;
     drop_cached_pages(folder)?;
     // Without a flusher thread: only checkpoints write, and they sync themselves.
@@ -293,27 +301,27 @@ fn open(folder: &Path, cache_bytes: u64) -> Result<Open, OpenError> {
     };
     let file = std::fs::OpenOptions::new().read(true).write(true).open(folder.join("db"))?;
     file.sync_all()?;
-    // sled never syncs this one, and opens nothing if its write has failed later.
+    // sled never syncs its `conf` file, and cannot open again if the writeback of that file fails.
     std::fs::File::open(folder.join("conf"))?.sync_all()?;
-    // It has made files.
-    keep_private(folder)?;
-    sync_folder(folder)?;
+    // sled has created new files.
+    restrict_permissions(folder)?;
+    sync_directory(folder)?;
     if let Some(parent) = folder.parent() {
-        sync_folder(parent)?;
+        sync_directory(parent)?;
     }
-    Ok(Open { synced: database.written().into(), database, file })
+    Ok(OpenDatabase { synced: database.log_end().into(), database, file })
 }
 
-/// Makes sled's files accessible by their owner alone, as all others are, also in copies: it makes them with the mode that
-/// is usual on the system, and messages are in them.
-fn keep_private(folder: &Path) -> std::io::Result<()> {
+/// Restricts sled's files to their owner, like all other files of the store, so that copies are private too. The files
+/// contain messages, and sled creates them with the default permissions.
+fn restrict_permissions(folder: &Path) -> std::io::Result<()> {
     let set = |path: &Path, mode: u32| {
         let permissions = std::fs::metadata(path)?.permissions();
         if permissions.mode() & 0o077 == 0 {
             return Ok(());
         }
         match std::fs::set_permissions(path, Permissions::from_mode(mode)) {
-            // The folder may belong to another user who lets us write, as in some containers.
+            // The directory may belong to another user who lets us write, as in some containers.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
             other => other,
         }
@@ -326,14 +334,15 @@ fn keep_private(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Takes the disk space for the rest of the last segment, which sled fills with zeros when it opens, so that a start on a full
-/// disk needs none; and for `bytes` more in segments behind it, since sled writes more than it is told. Takes `room` at most.
+/// Preallocates the rest of the last segment and whole segments for `bytes` more, but at most `room` bytes in total.
+/// sled fills its last segment with zeros when it opens, so this lets it start on a full disk. Rounding up covers
+/// sled's write overhead.
 fn allocate(file: &std::fs::File, bytes: u64, room: u64) -> std::io::Result<()> {
     let segment = SEGMENT_BYTES as u64;
     let length = file.metadata()?.len();
     let end = length.next_multiple_of(segment) + bytes.next_multiple_of(segment);
     match disk::preallocate(file, length, (end - length).min(room).max(1)) {
-        // Some file systems cannot do this.
+        // Ignore other errors, because some file systems do not support preallocation.
         Err(error) if is_full(&error) => Err(error),
         _ => Ok(()),
     }
@@ -351,14 +360,14 @@ fn remove_leftovers(folder: &Path) -> std::io::Result<()> {
             std::fs::remove_file(entry.path())?;
         }
     }
-    sync_folder(folder)
+    sync_directory(folder)
 }
 
 impl Tables for SledEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
         self.read(|open| {
             let Some(value) = open.database.get(key)? else { return Ok(None) };
-            open.note_use(key, disk::bytes_read_since_last_call().unwrap_or(value.len()))?;
+            open.register_cache_access(key, disk::bytes_read_since_last_call().unwrap_or(value.len()))?;
             Ok(Some(value.to_vec()))
         })
     }
@@ -375,7 +384,7 @@ impl Tables for SledEngine {
         self.read(|open| {
             for row in open.database.range(from..to) {
                 let (key, value) = row?;
-                open.note_use(&key, value.len())?;
+                open.register_cache_access(&key, value.len())?;
                 if each(&key, &value).is_break() {
                     break;
                 }
@@ -406,21 +415,22 @@ impl TableEngine for SledEngine {
         self.flush(is_sync_due)
     }
 
-    fn announce(&self, changes: &[Change]) -> Result<(), EngineError> {
-        let large = changes.iter().filter(|row| row.value.as_ref().is_some_and(|value| value.len() >= LARGE_ROW));
+    fn preinsert_keys(&self, changes: &[Change]) -> Result<(), EngineError> {
+        let large = changes.iter().filter(|row| row.value.as_ref().is_some_and(|value| value.len() >= LARGE_ROW_BYTES));
         let keys: Vec<&[u8]> = large.map(|row| &*row.key).collect();
         let mut rest = &keys[..];
         // The placeholders are not mirrored, because their values follow.
         let _writing = self.copy.lock();
-        while rest.len() >= LONG_RUN {
-            let (run, after) = rest.split_at(self.new_run(rest)?);
-            if run.len() < LONG_RUN {
-                rest = &rest[LONG_RUN..];
+        while rest.len() >= MIN_PREINSERT_RUN {
+            let (run, after) = rest.split_at(self.count_new_keys(rest)?);
+            if run.len() < MIN_PREINSERT_RUN {
+                rest = &rest[MIN_PREINSERT_RUN..];
                 continue;
             }
-            // In order, which a batch of sled's is not. So a segment may be overwritten meanwhile: see `SYNC_BYTES`.
-            for keys in run.chunks(KEYS_AT_A_TIME) {
-                self.change(|open| keys.iter().try_for_each(|key| open.database.insert(key, &[]).map(drop)))?;
+            // Insert the keys singly, because a sled batch is unordered. sled may then overwrite a segment: see
+            // `SYNC_BYTES`.
+            for keys in run.chunks(KEYS_PER_FLUSH) {
+                self.write_exclusive(|open| keys.iter().try_for_each(|key| open.database.insert(key, &[]).map(drop)))?;
                 self.flush(is_sync_due)?;
             }
             rest = after;
@@ -437,7 +447,8 @@ impl TableEngine for SledEngine {
     }
 
     fn size(&self) -> (u64, u64) {
-        // By its name: a checkpoint has the lock while it reads the disk, and the thread of a cluster asks too.
+        // Use the path instead of the locked handle: a checkpoint holds the lock during disk reads, and the cluster
+        // thread calls this too.
         let Ok(file) = std::fs::metadata(self.folder.join("db")) else { return (0, 0) };
         let allocated = file.blocks() * 512;
         (allocated, allocated.saturating_sub(file.len()))
@@ -447,7 +458,7 @@ impl TableEngine for SledEngine {
         // Reopening may lose unsynced rows that the copy has, and a full disk needs the copy's space.
         self.discard_copy();
         let mut current = self.open.write();
-        if let Some(Open { database, file, .. }) = current.take() {
+        if let Some(OpenDatabase { database, file, .. }) = current.take() {
             drop(database);
             sync(&file)?;
         }
@@ -512,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_is_loaded_for_a_small_row_is_read_by_the_thread_that_asks() {
+    fn sled_loads_pages_in_the_calling_thread() {
         let folder = tempfile::tempdir().unwrap();
         let engine = SledEngine::open(folder.path(), 1 << 20).unwrap();
         engine.write(&[put(b"a", &[7; 12_000]), put(b"b", b"1"), put(b"c", &[7; 12_000])]).unwrap();
@@ -524,48 +535,48 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_has_ended_is_synced_before_the_next_chunk_whatever_sled_writes_for_one() {
+    fn a_completed_segment_is_synced_before_the_next_chunk() {
         let folder = tempfile::tempdir().unwrap();
         let engine = SledEngine::open(folder.path(), 64 << 20).unwrap();
         let ends = || {
             let open = engine.open.read();
             let open = open.as_ref().unwrap();
             open.database.flush().unwrap();
-            (open.database.written(), open.synced.load(Ordering::Relaxed))
+            (open.database.log_end(), open.synced.load(Ordering::Relaxed))
         };
-        let mut most = 0;
+        let mut max_written = 0;
         let mut write = |chunk: Vec<Change>| {
             let before = ends().0;
             engine.write_unsynced(&chunk).unwrap();
-            let (written, synced) = ends();
-            assert!(written - synced < SYNC_BYTES && written / SEGMENT_BYTES as i64 == synced / SEGMENT_BYTES as i64);
-            most = most.max(written - before);
+            let (log_end, synced) = ends();
+            assert!(log_end - synced < SYNC_BYTES && log_end / SEGMENT_BYTES as i64 == synced / SEGMENT_BYTES as i64);
+            max_written = max_written.max(log_end - before);
         };
-        // Long queues, of which each then gets a short message at each checkpoint.
+        // Create long queues, then append a short message to each of them per checkpoint.
         for (queue, pages) in (0..200).flat_map(|queue| [(queue, 0..4), (queue, 4..8)]) {
             write(pages.map(|page| put(&[queue, page], &[7; 12_000])).collect());
         }
         (8..20).for_each(|page| write((0..200).map(|queue| put(&[queue, page], b"short")).collect()));
-        assert!(most > SEGMENT_BYTES as i64, "{most} bytes for one chunk");
+        assert!(max_written > SEGMENT_BYTES as i64, "{max_written} bytes for one chunk");
     }
 
     #[test]
-    fn new_large_rows_that_are_announced_are_written_about_once() {
+    fn preinserted_large_rows_are_written_about_once() {
         let folder = tempfile::tempdir().unwrap();
         let engine = SledEngine::open(folder.path(), 64 << 20).unwrap();
         engine.write(&[put(&[1, 200], b"between"), put(&[2, 0], b"replaced")]).unwrap();
         let rows: Vec<Change> =
             (0..4).flat_map(|queue| (0..150).map(move |page| put(&[queue, page], &[page; 12_000]))).collect();
-        engine.announce(&rows).unwrap();
+        engine.preinsert_keys(&rows).unwrap();
         chunks(&rows).for_each(|chunk| engine.write_unsynced(chunk).unwrap());
-        let written = engine.open.read().as_ref().unwrap().database.written();
-        assert!(written < 600 * 12_000 * 3 / 2, "{written}");
+        let log_end = engine.open.read().as_ref().unwrap().database.log_end();
+        assert!(log_end < 600 * 12_000 * 3 / 2, "{log_end}");
         rows.iter().for_each(|row| assert_eq!(engine.get(&row.key).unwrap(), row.value));
         assert_eq!(engine.get(&[1, 200]).unwrap().unwrap(), b"between");
     }
 
     #[test]
-    fn a_damaged_folder_is_an_error_not_a_panic() {
+    fn a_damaged_directory_is_an_error_not_a_panic() {
         let folder = tempfile::tempdir().unwrap();
         drop(SledEngine::open(folder.path(), 1 << 20).unwrap());
         std::fs::write(folder.path().join("conf"), [0; 40]).unwrap();

@@ -1,16 +1,16 @@
-//! A group's state as its rows: read from the tables for a follower that is too far behind, and put in place of what the
-//! follower had.
+//! Raft snapshots, which consist of a group's rows. The leader reads the rows from its tables, and a follower that is
+//! too far behind replaces its own rows with them.
 //!
 //! ```text
 //! leader    rows ─► a copy ─► chunks
 //! follower  chunks ─► a file, synced ─► an `Install` entry in the journal, synced ─► old rows out, new rows in ─► loaded
 //! ```
-//! Up to the entry in the journal the follower has what it had, and behind it what the file holds: a crash in between is
-//! finished by the recovery.
+//! The `Install` entry is the commit point. Before it, the follower keeps its old state. After it, recovery completes
+//! an interrupted installation from the file.
 
 use super::files::{File, Files};
 use super::record::{u32_at, u64_at};
-use crate::checkpoint::AMPLE_SPACE;
+use crate::checkpoint::AMPLE_SPACE_BYTES;
 use crate::group_log::EntryId;
 use crate::table_engine::{AppliedState, TableEngine, chunks, file_error};
 use nightjar_base::ShardId;
@@ -79,16 +79,17 @@ pub(crate) struct RowChunk {
     pub(crate) last_key: Vec<u8>,
 }
 
-/// The rows of a group after the key `after`, or from the first row if it is empty. No rows at the end.
+/// Reads the next chunk of a group's rows after the key `after`, or from the start if `after` is empty. An empty chunk
+/// marks the end.
 pub(crate) fn read_chunk(engine: &dyn TableEngine, group: ShardId, after: &[u8]) -> Result<RowChunk, String> {
     let (mut from, to) = key_range(group);
     if !after.is_empty() {
         // The next key in byte order.
         from = [after, &[0]].concat();
     }
-    let mut piece = RowChunk::default();
+    let mut chunk = RowChunk::default();
     let read = engine.range(&from, &to, &mut |key, value| {
-        let RowChunk { rows, last_key: last } = &mut piece;
+        let RowChunk { rows, last_key: last } = &mut chunk;
         if !rows.is_empty() && rows.len() + key.len() + value.len() > CHUNK_BYTES {
             return ControlFlow::Break(());
         }
@@ -98,26 +99,26 @@ pub(crate) fn read_chunk(engine: &dyn TableEngine, group: ShardId, after: &[u8])
         ControlFlow::Continue(())
     });
     read.map_err(|error| error.to_string())?;
-    Ok(piece)
+    Ok(chunk)
 }
 
 /// The last chunk: the applied-state row.
 pub(crate) fn applied_state_chunk(group: ShardId, applied_state: &AppliedState) -> Vec<u8> {
-    let mut piece = Vec::new();
+    let mut chunk = Vec::new();
     let Change { key, value } = applied_state.to_row(group);
-    push_row(&mut piece, &key, &value.unwrap_or_default());
-    piece
+    push_row(&mut chunk, &key, &value.unwrap_or_default());
+    chunk
 }
 
-pub(crate) fn push_row(piece: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+pub(crate) fn push_row(chunk: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("rows are split at some 16 KiB").to_le_bytes();
-    piece.extend_from_slice(&length(key));
-    piece.extend_from_slice(&length(value));
-    piece.extend_from_slice(key);
-    piece.extend_from_slice(value);
+    chunk.extend_from_slice(&length(key));
+    chunk.extend_from_slice(&length(value));
+    chunk.extend_from_slice(key);
+    chunk.extend_from_slice(value);
 }
 
-/// The rows in a chunk: the key of each, and its bytes with key and lengths.
+/// Iterates over the rows in a chunk, yielding each row's key and its complete encoding.
 pub(crate) fn encoded_rows(mut chunk: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     std::iter::from_fn(move || {
         let (key, value) = (u32_at(chunk, 0)? as usize, u32_at(chunk, 4)? as usize);
@@ -141,17 +142,17 @@ impl SnapshotFile {
         Ok(Self { file: files.create(&name)?, name, length: 0, hasher: crc32fast::Hasher::new() })
     }
 
-    pub(crate) fn write(&mut self, piece: &[u8]) -> io::Result<()> {
-        self.file.write_at(self.length, piece)?;
-        self.length += piece.len() as u64;
-        self.hasher.update(piece);
+    pub(crate) fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.file.write_at(self.length, chunk)?;
+        self.length += chunk.len() as u64;
+        self.hasher.update(chunk);
         Ok(())
     }
 
     /// Completes the snapshot. It is on disk when this returns.
     pub(crate) fn finish(self, files: &dyn Files, point: EntryId) -> io::Result<SnapshotInstall> {
         self.file.sync()?;
-        files.sync_folder()?;
+        files.sync_directory()?;
         Ok(SnapshotInstall { point, length: self.length, checksum: self.hasher.finalize(), file: self.name })
     }
 }
@@ -175,7 +176,7 @@ pub(crate) fn install_rows(
         return Err(damaged("the snapshot has an invalid checksum"));
     }
     delete_rows(engine, group)?;
-    let has_ample_space = files.free_space().is_ok_and(|free| free >= AMPLE_SPACE + install.length);
+    let has_ample_space = files.free_space().is_ok_and(|free| free >= AMPLE_SPACE_BYTES + install.length);
     let (mut rest, mut applied_state) = (Vec::new(), None);
     read_file(&*file, install.length, |bytes| {
         rest.extend_from_slice(bytes);
@@ -190,7 +191,7 @@ pub(crate) fn install_rows(
             return Err(damaged("the snapshot holds rows of another group"));
         }
         if has_ample_space {
-            engine.announce(&changes)?;
+            engine.preinsert_keys(&changes)?;
         }
         write_rows(engine, &changes)
     })?;
@@ -216,7 +217,7 @@ fn read_file(
     Ok(())
 }
 
-/// Parses the whole rows at the beginning of `bytes` into `out`. Returns how many bytes they are.
+/// Parses the complete rows at the start of `bytes` into `out`. Returns the number of bytes consumed.
 fn parse_rows(bytes: &[u8], out: &mut Vec<Change>) -> usize {
     let mut at = 0;
     while let (Some(key), Some(value)) = (u32_at(bytes, at), u32_at(bytes, at + 4)) {
@@ -245,7 +246,7 @@ fn delete_rows(engine: &dyn TableEngine, group: ShardId) -> Result<(), TablesErr
     }
 }
 
-/// Without a sync for each chunk: what a power cut takes is written again.
+/// Writes rows without syncing each chunk. Rows lost in a power failure are written again.
 pub(crate) fn write_rows(engine: &dyn TableEngine, changes: &[Change]) -> Result<(), TablesError> {
     Ok(chunks(changes).try_for_each(|chunk| engine.write_unsynced(chunk))?)
 }

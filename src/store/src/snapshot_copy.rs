@@ -1,12 +1,12 @@
-//! A copy of a group's rows, which a leader makes for followers that are too far behind. It is read at the speed of the
-//! disk and sent at that of the follower, and checkpoints go on all the time.
+//! A temporary copy of a group's rows, which a leader creates for followers that are too far behind. The copy is
+//! written at the speed of the disk and sent at the speed of the follower, while checkpoints continue.
 //!
 //! ```text
-//! rows, in the order of their keys ─► file ◄─ what checkpoints write meanwhile
-//!                                      └─► chunks: first the rows that none of them has changed, then the changed ones
+//! rows in key order ─► file ◄─ changes of concurrent checkpoints
+//!                       └─► chunks: first the unchanged rows, then the changed rows
 //! ```
-//! A row may be read before a checkpoint changes it, or after. Either way the file has the changed one too, and only that
-//! one is sent. So the chunks together are the state as of the newest of these checkpoints.
+//! A row may be read before or after a checkpoint changes it. In both cases the file also contains the changed row, and
+//! only that version is sent. The chunks therefore form the state at the latest of these checkpoints.
 
 use crate::backup::{BackupFeed, CopiedState, ShardTotals};
 use crate::core::Core;
@@ -27,15 +27,15 @@ pub(crate) struct CheckpointFeed(Mutex<FeedState>);
 struct FeedState {
     /// The state as of the newest checkpoint, which may not be written completely yet.
     state: AppliedState,
-    /// What it writes, until that is done.
+    /// The changes of the running checkpoint, until they are in the tables.
     writing: Option<FrozenRows>,
     /// A snapshot of another node is replacing the rows.
     is_replacing: bool,
-    /// The number of copies that were begun.
-    copies: u64,
-    /// All changes since the newest copy began, while it is being made.
-    copied: Option<Vec<FrozenRows>>,
-    /// What the group held at the newest checkpoint.
+    /// The number of copies started so far, which is also the ID of the latest copy.
+    latest_copy_id: u64,
+    /// The changes that the running copy has not taken yet. `None` if no copy is running.
+    copy_changes: Option<Vec<FrozenRows>>,
+    /// The group's totals at the newest checkpoint.
     totals: ShardTotals,
     backup: BackupFeed,
 }
@@ -45,32 +45,32 @@ impl CheckpointFeed {
         Self(Mutex::new(FeedState { state, ..FeedState::default() }))
     }
 
-    /// A checkpoint begins to write `changes`, and then the tables contain `state`.
+    /// Records that a checkpoint is starting to write `changes`, after which the tables will contain `state`.
     pub(crate) fn begin(&self, changes: &FrozenRows, state: &AppliedState, totals: ShardTotals) {
         let mut feed = self.0.lock();
         (feed.state, feed.totals) = (state.clone(), totals);
         feed.writing = Some(changes.clone());
-        if let Some(copied) = &mut feed.copied {
-            copied.push(changes.clone());
+        if let Some(copy_changes) = &mut feed.copy_changes {
+            copy_changes.push(changes.clone());
         }
     }
 
-    /// The changes are in the tables.
+    /// Records that the checkpoint's changes are in the tables.
     pub(crate) fn end(&self) {
         let mut feed = self.0.lock();
         if let Some(written) = feed.writing.take() {
-            feed.backup.note_written(written);
+            feed.backup.record_written(written);
         }
     }
 
-    /// All rows will be replaced. A copy that is being made is worth nothing, and none can be made until that is done.
+    /// Records that a snapshot is about to replace all rows. Copies and backups fail until the replacement is complete.
     pub(crate) fn begin_replacing(&self) {
         let mut feed = self.0.lock();
-        (feed.is_replacing, feed.copied) = (true, None);
+        (feed.is_replacing, feed.copy_changes) = (true, None);
         feed.backup.fail("a snapshot from another node replaced the shard during the backup: try again");
     }
 
-    /// The rows are those of `state` now.
+    /// Records that the rows have been replaced and correspond to `state`.
     pub(crate) fn replaced(&self, state: &AppliedState) {
         let mut feed = self.0.lock();
         (feed.is_replacing, feed.state) = (false, state.clone());
@@ -81,7 +81,7 @@ impl CheckpointFeed {
         self.0.lock().state.clone()
     }
 
-    /// A backup begins to read the rows. Returns its number.
+    /// Registers a new backup and returns its ID.
     pub(crate) fn begin_backup(&self) -> u64 {
         let mut feed = self.0.lock();
         let number = feed.backup.begin();
@@ -91,12 +91,13 @@ impl CheckpointFeed {
         number
     }
 
-    /// The changes that have come into the tables since the last call, oldest first.
+    /// Takes the changes written to the tables since the last call, oldest first.
     pub(crate) fn take_written(&self, backup: u64) -> io::Result<Vec<FrozenRows>> {
         self.0.lock().backup.take(backup)
     }
 
-    /// The last changes, and the state that all rows together are; `None` if that is still older than the entry `wanted`.
+    /// Takes the final changes and the resulting state. Returns `None` if the newest checkpoint is older than index
+    /// `wanted`.
     pub(crate) fn finish_backup(&self, backup: u64, wanted: u64) -> io::Result<Option<CopiedState>> {
         let mut feed = self.0.lock();
         if feed.state.point.index < wanted {
@@ -107,64 +108,64 @@ impl CheckpointFeed {
         Ok(Some(CopiedState { changes, index: feed.state.point.index, totals: feed.totals }))
     }
 
-    /// No backup follows the changes any more.
+    /// Stops buffering changes for the backup.
     pub(crate) fn end_backup(&self, backup: u64) {
         self.0.lock().backup.end(backup);
     }
 
-    /// Begins a copy, and returns its number. One that is still being made is worth nothing any more.
+    /// Starts a copy and returns its ID. A copy that is still running fails.
     fn begin_copy(&self) -> u64 {
         let mut feed = self.0.lock();
-        feed.copied = (!feed.is_replacing).then(|| feed.writing.iter().cloned().collect());
-        feed.copies += 1;
-        feed.copies
+        feed.copy_changes = (!feed.is_replacing).then(|| feed.writing.iter().cloned().collect());
+        feed.latest_copy_id += 1;
+        feed.latest_copy_id
     }
 
-    /// The changes since the last call, with the state that they lead to. `None` if another copy was begun, or the rows are being
-    /// replaced.
+    /// Takes the changes since the last call, and the resulting state. Returns `None` if another copy has started or
+    /// the rows are being replaced.
     fn take_changes(&self, copy: u64) -> Option<(Vec<FrozenRows>, AppliedState)> {
         let mut feed = self.0.lock();
-        let is_newest = feed.copies == copy;
-        let changes = std::mem::take(feed.copied.as_mut().filter(|_| is_newest)?);
+        let is_newest = feed.latest_copy_id == copy;
+        let changes = std::mem::take(feed.copy_changes.as_mut().filter(|_| is_newest)?);
         Some((changes, feed.state.clone()))
     }
 
     fn end_copy(&self, copy: u64) {
         let mut feed = self.0.lock();
-        if feed.copies == copy {
-            feed.copied = None;
+        if feed.latest_copy_id == copy {
+            feed.copy_changes = None;
         }
     }
 }
 
-/// Where a row or a series of rows is in the file.
+/// The location of one or more rows in the file.
 #[derive(Clone, Copy)]
-struct Range {
+struct FileRange {
     offset: u64,
     length: usize,
 }
 
-/// The state of a group as of a checkpoint, in a file without a name: the system deletes it with the process.
+/// The state of a group at a checkpoint. It is stored in an unlinked file, which disappears when the process exits.
 pub struct SnapshotCopy {
     group: ShardId,
     state: AppliedState,
     file: Arc<dyn File>,
     /// The rows in the order of their keys.
-    rows: Vec<Range>,
-    /// The newest version of each row that was changed meanwhile; `None` if it was deleted.
-    changed: HashMap<Vec<u8>, Option<Range>>,
+    rows: Vec<FileRange>,
+    /// The newest version of each row that changed during the copy, or `None` if the row was deleted.
+    changed: HashMap<Vec<u8>, Option<FileRange>>,
     /// The changed rows, by chunk.
-    changed_chunks: Vec<Vec<Range>>,
+    changed_chunks: Vec<Vec<FileRange>>,
 }
 
 impl SnapshotCopy {
-    /// Copies the rows of `group`. Reads and writes files.
-    pub(crate) fn make(core: &Core, group: ShardId) -> io::Result<Self> {
+    /// Copies the rows of `group`. Blocks on file I/O.
+    pub(crate) fn create(core: &Core, group: ShardId) -> io::Result<Self> {
         let feed = &core.checkpoint_feeds[usize::from(group.0)];
         let number = feed.begin_copy();
-        let made = Self::copy(core, group, || feed.take_changes(number));
+        let result = Self::copy(core, group, || feed.take_changes(number));
         feed.end_copy(number);
-        made
+        result
     }
 
     fn copy(
@@ -173,7 +174,8 @@ impl SnapshotCopy {
         take_changes: impl Fn() -> Option<(Vec<FrozenRows>, AppliedState)>,
     ) -> io::Result<Self> {
         let name = format!("{}-copy", file_name(group));
-        let mut writer = CopyWriter { file: core.files.create(&name)?, length: 0, room: core.files.free_space()? / 2 };
+        let mut writer =
+            CopyWriter { file: core.files.create(&name)?, length: 0, max_length: core.files.free_space()? / 2 };
         core.files.remove(&name)?;
         let (mut rows, mut changed, mut last_key) = (Vec::new(), HashMap::new(), Vec::new());
         let state = loop {
@@ -207,10 +209,10 @@ impl SnapshotCopy {
         &self.state
     }
 
-    /// The chunk with this number, always the same one; `None` after the last. Reads the file.
+    /// Reads chunk `number` from the file, or returns `None` after the last chunk. Repeated calls return the same data.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// When the file cannot be read.
     pub fn chunk(&self, number: usize) -> io::Result<Option<Vec<u8>>> {
         if let Some(range) = self.rows.get(number) {
             let rows = self.read(*range)?;
@@ -235,7 +237,7 @@ impl SnapshotCopy {
         Ok((number == self.changed_chunks.len()).then(|| applied_state_chunk(self.group, &self.state)))
     }
 
-    fn read(&self, Range { offset, length }: Range) -> io::Result<Vec<u8>> {
+    fn read(&self, FileRange { offset, length }: FileRange) -> io::Result<Vec<u8>> {
         let mut rows = vec![0; length];
         self.file.read_at(offset, &mut rows)?;
         Ok(rows)
@@ -272,10 +274,10 @@ impl SnapshotReader {
     }
 }
 
-/// Puts rows together until a chunk is full, in the order in which they are in the file.
-fn into_chunks(mut ranges: Vec<Range>) -> Vec<Vec<Range>> {
+/// Groups rows into chunks of up to [`CHUNK_BYTES`], in file order.
+fn into_chunks(mut ranges: Vec<FileRange>) -> Vec<Vec<FileRange>> {
     ranges.sort_unstable_by_key(|range| range.offset);
-    let (mut chunks, mut bytes) = (Vec::<Vec<Range>>::new(), CHUNK_BYTES);
+    let (mut chunks, mut bytes) = (Vec::<Vec<FileRange>>::new(), CHUNK_BYTES);
     for range in ranges {
         bytes += range.length;
         match chunks.last_mut().filter(|_| bytes <= CHUNK_BYTES) {
@@ -292,14 +294,14 @@ fn into_chunks(mut ranges: Vec<Range>) -> Vec<Vec<Range>> {
 struct CopyWriter {
     file: Arc<dyn File>,
     length: u64,
-    /// The largest length. The journal and the tables need space too.
-    room: u64,
+    /// The maximum file length, which leaves space for the journal and the tables.
+    max_length: u64,
 }
 
 impl CopyWriter {
-    fn append(&mut self, rows: &[u8]) -> io::Result<Range> {
-        let range = Range { offset: self.length, length: rows.len() };
-        if self.length + rows.len() as u64 > self.room {
+    fn append(&mut self, rows: &[u8]) -> io::Result<FileRange> {
+        let range = FileRange { offset: self.length, length: rows.len() };
+        if self.length + rows.len() as u64 > self.max_length {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 "the snapshot would use more than half of the free disk space",
@@ -310,7 +312,7 @@ impl CopyWriter {
         Ok(range)
     }
 
-    fn append_row(&mut self, key: &[u8], value: &[u8]) -> io::Result<Range> {
+    fn append_row(&mut self, key: &[u8], value: &[u8]) -> io::Result<FileRange> {
         let mut row = Vec::with_capacity(8 + key.len() + value.len());
         push_row(&mut row, key, value);
         self.append(&row)

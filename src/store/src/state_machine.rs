@@ -1,4 +1,4 @@
-//! What checkpoints and snapshots need of the state of a group, be it a shard or the control group.
+//! The interface through which checkpoints and snapshots access the state of a shard or of the control group.
 
 use crate::backup::ShardTotals;
 use nightjar_base::{Change, FrozenRows};
@@ -13,24 +13,24 @@ pub trait StateMachine: Send {
     fn applied(&self) -> u64;
     /// Counts the entry at `index` as applied although it changes nothing.
     fn note_index(&mut self, index: u64);
-    /// The net absolute changes since the last freeze.
+    /// Returns the net changes since the last freeze, as absolute row values.
     ///
     /// # Errors
-    /// When the tables cannot be read; then nothing has changed.
+    /// When the tables cannot be read. The state is then unchanged.
     fn freeze(&mut self, tables: &dyn Tables) -> Result<Arc<Vec<Change>>, TablesError>;
-    /// Makes a later freeze cheaper, by about `work` rows. Returns whether it may begin.
+    /// Does about `work` rows of preparation for a freeze. Returns whether the freeze may begin.
     fn prepare_freeze(&mut self, _work: usize) -> bool {
         true
     }
-    /// Begins a freeze in steps: the net changes up to now, whatever is applied later. False if the state is frozen in one step,
-    /// with the changes up to then.
+    /// Starts an incremental freeze, which captures the net changes up to this call and excludes later ones. Returns
+    /// false if the state instead freezes in a single step, which includes all changes up to that step.
     fn begin_freeze(&mut self) -> bool {
         false
     }
-    /// A step of about `work` rows. Returns the changes when all are there.
+    /// Freezes about `work` more rows. Returns the changes once the freeze is complete.
     ///
     /// # Errors
-    /// When the tables cannot be read. It goes on with the next call.
+    /// When the tables cannot be read. The next call resumes the freeze.
     fn continue_freeze(&mut self, tables: &dyn Tables, _work: usize) -> Result<Option<FrozenRows>, TablesError> {
         Ok(Some(self.freeze(tables)?.iter().cloned().collect()))
     }
@@ -39,7 +39,7 @@ pub trait StateMachine: Send {
     /// Approximate memory of the changes since the last freeze.
     fn overlay_bytes(&self) -> usize;
 
-    /// The part of it that does not count towards backpressure.
+    /// The part of [`Self::overlay_bytes`] that does not count towards backpressure.
     #[doc(hidden)]
     fn bounded_overlay_bytes(&self) -> usize {
         0
@@ -50,11 +50,11 @@ pub trait StateMachine: Send {
     fn is_within_entry(&self) -> bool {
         false
     }
-    /// The messages that it holds, if it holds any.
+    /// The totals of the stored messages, including reservations.
     fn stored(&self) -> Stored {
         Stored::default()
     }
-    /// The same with its sessions, and without what is on its way there.
+    /// The totals of the sessions, messages and users, excluding reservations.
     fn totals(&self) -> ShardTotals {
         ShardTotals::default()
     }
@@ -63,10 +63,10 @@ pub trait StateMachine: Send {
     /// Replaces the state with what the tables contain.
     ///
     /// # Errors
-    /// When they cannot be read or are damaged; then nothing has changed.
+    /// When the tables cannot be read or are damaged. The state is then unchanged.
     fn reload(&mut self, tables: &dyn Tables) -> Result<(), TablesError>;
-    /// What reads another state of this group from the tables, which may take long: without this one being locked. Without a
-    /// loader the state is reloaded, and others wait meanwhile.
+    /// Returns a function that loads a new state from the tables without locking this one, because loading can be slow.
+    /// Without a loader, [`Self::reload`] runs under the lock.
     fn loader(&self) -> Option<Loader> {
         None
     }
@@ -76,7 +76,7 @@ pub trait StateMachine: Send {
 
 /// Reads the state that the tables contain.
 pub type Loader = Box<dyn Fn(&dyn Tables) -> Result<LoadedState, TablesError> + Send>;
-/// A state of the type that the group has.
+/// A type-erased state returned by a [`Loader`].
 pub type LoadedState = Box<dyn Any + Send>;
 
 impl StateMachine for Shard {
@@ -126,7 +126,7 @@ impl StateMachine for Shard {
     }
 
     fn totals(&self) -> ShardTotals {
-        ShardTotals::of(self)
+        ShardTotals::from_shard(self)
     }
 
     fn clear(&mut self) {

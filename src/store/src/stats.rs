@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// Whether acknowledgements are possible.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// Yes.
+    /// The journal is writable.
     Writable,
-    /// Not now, since the disk is full. The store keeps trying.
+    /// The disk is full. The store keeps retrying the write.
     Stalled {
-        /// The system's error.
+        /// The operating system's error.
         why: String,
-        /// When it began, by the store's clock.
+        /// When the stall began, on the store's clock.
         since: Tick,
     },
     /// The store has failed and cannot recover in this process.
@@ -70,9 +70,9 @@ pub(crate) struct Counters {
     pub(crate) bytes: AtomicU64,
     pub(crate) last_sync_millis: AtomicU64,
     /// When the last sync ended, in microseconds.
-    pub(crate) sync_ended: AtomicU64,
-    /// When the journal's thread began with what it writes and syncs now, in microseconds; 0 if it does neither.
-    pub(crate) write_began: AtomicU64,
+    pub(crate) sync_ended_micros: AtomicU64,
+    /// When the current write and sync started, in microseconds, or 0 if none is in progress.
+    pub(crate) write_started_micros: AtomicU64,
     pub(crate) sync_times: Histogram,
     pub(crate) ack_times: Histogram,
     pub(crate) checkpoints: AtomicU64,

@@ -14,30 +14,30 @@ use std::ops::ControlFlow;
 pub(crate) trait TableEngine: Tables + Send + Sync {
     /// Applies `chunk` atomically. It is on disk when this returns.
     fn write(&self, chunk: &[Change]) -> Result<(), EngineError>;
-    /// Applies `chunk` atomically. It is on disk after the next [`Self::sync`]; until then a power cut may take it, but
-    /// nothing that was synced before.
+    /// Applies `chunk` atomically. It is durable after the next [`Self::sync`]. Until then, a power failure may lose
+    /// it, but does not affect previously synced data.
     fn write_unsynced(&self, chunk: &[Change]) -> Result<(), EngineError> {
         self.write(chunk)
     }
-    /// Prepares for `changes`, which are ordered by key and written next. Until then their rows may hold anything, also after
-    /// a crash.
-    fn announce(&self, _changes: &[Change]) -> Result<(), EngineError> {
+    /// Inserts the keys of `changes` ahead of their values, to reduce write amplification. `changes` must be sorted by
+    /// key and written next. Until then their rows have arbitrary values, even after a crash.
+    fn preinsert_keys(&self, _changes: &[Change]) -> Result<(), EngineError> {
         Ok(())
     }
     /// Returns when everything that was written is on disk.
     fn sync(&self) -> Result<(), EngineError> {
         Ok(())
     }
-    /// Makes sure that there is disk space for so many bytes more, and takes no more than `room`.
+    /// Preallocates disk space for `bytes` more, using at most `room` bytes.
     fn reserve(&self, _bytes: u64, _room: u64) -> io::Result<()> {
         Ok(())
     }
-    /// Bytes that the tables take on the disk, and those of them that are only reserved.
+    /// The disk space of the tables, and the part of it that is only preallocated.
     fn size(&self) -> (u64, u64) {
         (0, 0)
     }
-    /// Reads every row if an earlier read has found damage. A normal start skips the payloads, so without this, a cluster
-    /// node would never replace them.
+    /// Reads every row if an earlier read has found damage. A normal start skips the payloads, so without this, a
+    /// cluster node would never replace them.
     fn verify_if_suspect(&self) -> Result<(), TablesError> {
         Ok(())
     }
@@ -45,11 +45,11 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     fn reopen(&self) -> Result<(), EngineError>;
     /// Releases the files and their lock. Later reads fail.
     fn close(&self) {}
-    /// Does the next step of a compaction, or the first. After an error, [`Self::cancel_compaction`] must follow.
+    /// Starts a compaction or runs its next step. After an error, the caller must call [`Self::cancel_compaction`].
     fn compact(&self) -> Result<CompactionStep, EngineError> {
         Ok(CompactionStep::Finished)
     }
-    /// Deletes what an unfinished compaction has written.
+    /// Deletes the files of an unfinished compaction.
     fn cancel_compaction(&self) {}
 }
 
@@ -68,8 +68,7 @@ pub(crate) enum EngineError {
     /// The write can be repeated after [`TableEngine::reopen`].
     #[error(transparent)]
     Retry(#[from] TablesError),
-    /// The disk has failed to take a write, so earlier ones may be lost too. Only a recovery from the journal can repair
-    /// that.
+    /// A disk write has failed, so earlier writes may be lost too. Only recovery from the journal can repair that.
     #[error("{0}")]
     Lost(String),
 }
@@ -85,23 +84,23 @@ impl From<EngineError> for TablesError {
 
 /// Classifies an error of a file that the tables are read from.
 pub(crate) fn file_error(error: &io::Error) -> TablesError {
-    if is_system_refusal(error) {
+    if is_environment_error(error) {
         TablesError::Unavailable(error.to_string())
     } else {
         TablesError::Damaged(error.to_string())
     }
 }
 
-/// Whether the system refused the operation, whatever the file contains. The other error kinds can come from damaged
-/// lengths, offsets or names. sled's lock error is of kind `Other`, but says nothing about the file.
-fn is_system_refusal(error: &io::Error) -> bool {
+/// Whether the error comes from the environment, regardless of the file's content. The other error kinds can result
+/// from damaged lengths, offsets or names. sled's lock error has kind `Other`, but does not indicate damage.
+fn is_environment_error(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, Other, UnexpectedEof};
     !matches!(error.kind(), InvalidData | InvalidInput | NotFound | Other | UnexpectedEof)
         || error.to_string().starts_with("could not acquire lock")
 }
 
-/// Limits for one atomic write. They keep the engine's memory small and its readers' waits short; each write costs sled two
-/// round trips to the disk.
+/// Limits for one atomic write. They keep the engine's memory small and its readers' waits short; each write costs sled
+/// two round trips to the disk.
 const CHUNK_ROWS: usize = 256;
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -121,8 +120,8 @@ pub(crate) fn chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
     })
 }
 
-/// Splits the changes of a freeze into batches for [`TableEngine::announce`], each made when it is needed: together they are
-/// as large as all changes.
+/// Splits frozen changes into batches for [`TableEngine::preinsert_keys`]. Batches are built lazily, because together
+/// they are as large as all changes.
 pub(crate) fn frozen_batches(rows: &FrozenRows) -> impl Iterator<Item = Vec<Change>> {
     const CHUNKS: usize = 8;
     let mut rows = rows.iter();
@@ -146,9 +145,9 @@ const ROW_FORMAT: u8 = 1;
 /// Format of the applied-state row of a replicated group.
 const APPLIED_STATE_FORMAT: u8 = 2;
 
-/// Node id and number of shards, as stored in the tables.
+/// Node ID and number of shards, as stored in the tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FolderIdentity {
+pub(crate) struct StoreIdentity {
     pub(crate) node: u64,
     pub(crate) shards: u16,
 }
@@ -161,7 +160,7 @@ fn checkpoint_key(shard: ShardId) -> Vec<u8> {
     [STORE_PREFIX.as_slice(), b"checkpoint", &shard.0.to_be_bytes()].concat()
 }
 
-impl FolderIdentity {
+impl StoreIdentity {
     pub(crate) fn to_row(self) -> Change {
         let value = [&[ROW_FORMAT], self.node.to_le_bytes().as_slice(), &self.shards.to_le_bytes()].concat();
         Change { key: identity_key(), value: Some(value) }
@@ -204,7 +203,7 @@ impl AppliedState {
         Change { key: checkpoint_key(group), value: Some(value) }
     }
 
-    /// Reads the state that belongs to a group's rows. The default if there was no checkpoint.
+    /// Reads the applied state of a group's rows. Returns the default if the group has no checkpoint.
     pub(crate) fn read(tables: &dyn Tables, group: ShardId) -> Result<Self, TablesError> {
         let key = checkpoint_key(group);
         let Some(value) = tables.get(&key)? else { return Ok(Self::default()) };
@@ -297,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_the_system_is_not_damage() {
+    fn environment_errors_are_not_damage() {
         use rustix::io::Errno;
         let is_damage = |error: io::Error| matches!(file_error(&error), TablesError::Damaged(_));
         for errno in [Errno::NOSPC, Errno::ACCESS, Errno::MFILE, Errno::IO, Errno::ROFS, Errno::DQUOT] {
@@ -311,24 +310,28 @@ mod tests {
     #[test]
     fn rows_of_the_store_survive_a_round_trip() {
         let engine = MemoryEngine::default();
-        assert_eq!(FolderIdentity::read(&engine).unwrap(), None);
+        assert_eq!(StoreIdentity::read(&engine).unwrap(), None);
         assert_eq!(AppliedState::read(&engine, ShardId(3)).unwrap(), AppliedState::default());
-        let identity = FolderIdentity { node: u64::MAX - 5, shards: 16 };
+        let identity = StoreIdentity { node: u64::MAX - 5, shards: 16 };
         let (standalone, point) = (AppliedState::standalone(0x0102_0304_0506), EntryId { term: 77, index: 1 << 40 });
         let replicated = AppliedState { point, members: Bytes::from_static(b"members") };
         engine.write(&[identity.to_row(), standalone.to_row(ShardId(3)), replicated.to_row(ShardId(5))]).unwrap();
-        assert_eq!(FolderIdentity::read(&engine).unwrap(), Some(identity));
+        assert_eq!(StoreIdentity::read(&engine).unwrap(), Some(identity));
         assert_eq!(AppliedState::read(&engine, ShardId(3)).unwrap(), standalone);
         assert_eq!(AppliedState::read(&engine, ShardId(5)).unwrap(), replicated);
         assert_eq!(AppliedState::read(&engine, ShardId(4)).unwrap(), AppliedState::default());
         let row = standalone.to_row(ShardId(3));
-        assert_eq!(row.value.as_ref().map(|value| (value[0], value.len())), Some((1, 9)), "as it ever was");
+        assert_eq!(
+            row.value.as_ref().map(|value| (value[0], value.len())),
+            Some((1, 9)),
+            "the released format is unchanged"
+        );
     }
 
     #[test]
     fn a_row_of_a_newer_format_is_refused() {
         let engine = MemoryEngine::default();
         engine.write(&[Change { key: identity_key(), value: Some(vec![9, 1, 2]) }]).unwrap();
-        assert!(matches!(FolderIdentity::read(&engine), Err(TablesError::Newer { found: 9, .. })));
+        assert!(matches!(StoreIdentity::read(&engine), Err(TablesError::Newer { found: 9, .. })));
     }
 }

@@ -1,4 +1,5 @@
-//! Reads a shard without waiting for the disk while it is locked: everything durable of all other clients needs that lock.
+//! Reads from a shard without holding its lock during disk I/O, because every durable operation on the shard needs that
+//! lock.
 
 use crate::Store;
 use nightjar_base::ShardId;
@@ -8,9 +9,9 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Rows that are kept after they were used.
-const MAX_SPENT: usize = 256;
-/// The threads that read for tasks at a time.
+/// The number of fetched rows above which a sequential reader discards them.
+const MAX_FETCHED_ROWS: usize = 256;
+/// The maximum number of threads that read on behalf of async tasks.
 pub(crate) const MAX_READERS: usize = 4;
 
 struct FetchedRow {
@@ -18,7 +19,8 @@ struct FetchedRow {
     value: Option<Vec<u8>>,
 }
 
-/// Rows in memory for one reader, which learns by an error that some are missing, and begins again when they are there.
+/// A row cache for one reader. A miss records the key and returns an error, and the reader retries after the rows are
+/// fetched.
 #[derive(Default)]
 pub(crate) struct FetchedRows {
     rows: RefCell<HashMap<Vec<u8>, FetchedRow>>,
@@ -50,12 +52,12 @@ impl Tables for FetchedRows {
 }
 
 impl FetchedRows {
-    /// Whether a reader that needs each row for one step only should begin anew with none, since it needs others now.
-    pub(crate) fn are_spent(&self) -> bool {
-        self.rows.borrow().len() > MAX_SPENT && !self.missing.borrow().is_empty()
+    /// Whether a reader that uses each row for only one step should discard the cache before fetching more rows.
+    pub(crate) fn should_discard(&self) -> bool {
+        self.rows.borrow().len() > MAX_FETCHED_ROWS && !self.missing.borrow().is_empty()
     }
 
-    /// Reads what is missing from `tables`. Returns whether anything was.
+    /// Reads the missing rows from `tables`. Returns whether any rows were missing.
     pub(crate) fn fetch(&self, tables: &dyn Tables) -> Result<bool, TablesError> {
         let missing = std::mem::take(&mut *self.missing.borrow_mut());
         let any = !missing.is_empty();
@@ -68,11 +70,11 @@ impl FetchedRows {
 }
 
 impl Store {
-    /// Calls `read` with a locked shard and its rows. What has to come from the disk is read while the shard is not locked;
-    /// then `read` is called again, and its result of before, which must be an error, is dropped.
+    /// Calls `read` with the locked shard and its rows. If `read` needs rows from disk, it must return the error that
+    /// it gets. The rows are then fetched without the lock, and `read` is called again.
     ///
     /// # Errors
-    /// Those of `read`, and when the tables cannot be read.
+    /// When `read` fails or the tables cannot be read.
     pub fn read<T>(
         &self,
         shard: ShardId,
@@ -82,7 +84,7 @@ impl Store {
         loop {
             let result = {
                 let shard = self.lock(shard);
-                // Rows of before a snapshot took the shard's place say nothing about it.
+                // Discard rows that were fetched before a snapshot replaced the shard.
                 if generation.replace(shard.generation()).is_some_and(|before| before != shard.generation()) {
                     fetched = FetchedRows::default();
                 }
@@ -94,10 +96,10 @@ impl Store {
         }
     }
 
-    /// The same for tasks: another thread waits for the disk.
+    /// Async version of [`Self::read`], which waits for the disk on another thread.
     ///
     /// # Errors
-    /// Also when no thread can be started.
+    /// The same as those of [`Self::read`], and when no thread can be started.
     pub async fn read_in_task<T: Send + 'static>(
         &self,
         shard: ShardId,
@@ -115,7 +117,7 @@ impl Store {
             .unwrap_or_else(|error| Err(TablesError::Unavailable(format!("cannot start a reader thread: {error}"))))
     }
 
-    /// The same for threads that must not wait for the disk: `None` if something would have to come from there.
+    /// Non-blocking version of [`Self::read`]. Returns `None` if `read` needs rows from disk.
     pub fn read_from_memory<T>(
         &self,
         shard: ShardId,

@@ -1,8 +1,8 @@
 //! The journal thread: group commit.
 //!
-//! While one batch is synced, the next one gathers. A batch is one record: written and synced at once, then applied.
-//! Its effects become visible only after that. A batch that no acknowledgement depends on is applied after the write,
-//! and shares a later sync.
+//! While one batch is being synced, the next one accumulates. Each batch is written and synced as one record, and then
+//! applied, which makes its effects visible. A batch that no acknowledgement depends on is applied after the write, and
+//! shares a later sync.
 
 use super::config::Durability;
 use super::core::{CheckpointJob, Core, JournalRequest, LogJob, Queue, Submission};
@@ -29,7 +29,7 @@ pub(crate) const STANDALONE_TERM: u64 = 1;
 /// The longest time that a record stays unsynced with `durability = "sync"`. Each sync rewrites a disk block, so a
 /// shorter time multiplies the writes of a small installation.
 const MAX_SYNC_DELAY: Duration = Duration::from_secs(5);
-/// The most unsynced bytes with `durability = "sync"`. The next acknowledgement has to wait for them.
+/// The limit on unsynced bytes with `durability = "sync"`, because the next acknowledgement has to wait for them.
 const MAX_UNSYNCED_BYTES: usize = 256 << 10;
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -144,7 +144,7 @@ impl Writer {
         }
     }
 
-    /// Fetches queued work, or sleeps until there is some. False if the store stops.
+    /// Fetches queued work, sleeping until some arrives. Returns false if the store is stopping.
     fn fetch_work(&mut self) -> bool {
         let core = Arc::clone(&self.core);
         let mut queue = core.queue.lock();
@@ -157,7 +157,7 @@ impl Writer {
                 }
                 break;
             }
-            let deferral = (queue.looks_again && !replicated).then_some(DEFERRAL);
+            let deferral = (queue.is_polling && !replicated).then_some(DEFERRAL);
             queue.writer_asleep = true;
             let is_due = match self.time_until_sync().into_iter().chain(deferral).min() {
                 None => {
@@ -288,7 +288,7 @@ impl Writer {
             return Ok(());
         }
         let started = self.core.config.clock.micros();
-        self.core.counters.write_began.store(started, Ordering::Relaxed);
+        self.core.counters.write_started_micros.store(started, Ordering::Relaxed);
         if write {
             self.append_record()?;
         }
@@ -297,10 +297,10 @@ impl Writer {
             let now = self.core.config.clock.micros();
             let elapsed = now.saturating_sub(started);
             self.core.counters.last_sync_millis.store(elapsed / 1000, Ordering::Relaxed);
-            self.core.counters.sync_ended.store(now, Ordering::Relaxed);
+            self.core.counters.sync_ended_micros.store(now, Ordering::Relaxed);
             self.core.counters.sync_times.record(elapsed);
         }
-        self.core.counters.write_began.store(0, Ordering::Relaxed);
+        self.core.counters.write_started_micros.store(0, Ordering::Relaxed);
         Ok(())
     }
 
@@ -310,16 +310,16 @@ impl Writer {
         let mut small_segment = false;
         let location = loop {
             match self.jobs.append(&self.core, journal, &mut self.builder, &self.entries, small_segment) {
-                Ok(place) => break place,
+                Ok(location) => break location,
                 Err(AppendError::Broken(error)) => return Err(write_failed(&error)),
                 Err(AppendError::Full(error)) => {
-                    if !self.core.segment_pool.free_space() {
-                        // The disk is not slow.
-                        self.core.counters.write_began.store(0, Ordering::Relaxed);
+                    if !self.core.segment_pool.release_space() {
+                        // Do not report the wait for space as disk latency.
+                        self.core.counters.write_started_micros.store(0, Ordering::Relaxed);
                         let why =
                             format!("{error}: free space on the disk with {}", self.core.files.folder().display());
                         self.core.health.stall(why, self.core.config.clock.tick());
-                        // It may free segments without writing anything.
+                        // A checkpoint round may free segments without writing anything.
                         self.core.request_checkpoint();
                         // [`Store::stop`](super::Store::stop) waits for the checkpoint thread, which may wait for this
                         // record.
@@ -335,7 +335,7 @@ impl Writer {
         self.jobs.set_locations(&self.core, location);
         self.core.health.recover(&self.core.config.clock);
         Counters::add(&self.core.counters.bytes, self.builder.len() as u64);
-        self.core.note_journal();
+        self.core.update_journal_size();
         if self.unsynced_bytes == 0 {
             self.unsynced_since = self.core.config.clock.tick();
         }
@@ -383,7 +383,7 @@ impl Writer {
                 for op in bucket.drain(..) {
                     shard.apply_op(index, op, &mut self.effects);
                 }
-                self.core.note_state(usize::from(id.0), &*shard);
+                self.core.update_state_totals(usize::from(id.0), &*shard);
             }
             self.handler.effects(id, &mut self.effects);
             self.effects.clear();

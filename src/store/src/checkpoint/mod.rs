@@ -1,7 +1,7 @@
 //! Checkpoints: writes the net changes of each group into the tables and frees old journal segments.
 //!
 //! ```text
-//! shard locked, again and again: freeze ──► checkpoint record, synced ──► tables, chunk by chunk, each synced ──► shard locked: thaw
+//! freeze (in short locked steps) ─► checkpoint record (synced) ─► tables (in chunks, synced) ─► thaw (locked)
 //! ```
 //! After the record is written, recovery completes an interrupted checkpoint; before that the tables are unchanged. A
 //! segment is freed one round after the checkpoints of all groups have passed it.
@@ -13,7 +13,7 @@ use super::core::{CheckpointJob, Core, JournalRequest};
 use super::record::encode_parts;
 use super::segment;
 use super::stats::Counters;
-use crate::compaction::Size;
+use crate::compaction::TableSize;
 use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, EngineError, chunks, frozen_batches};
 use crate::unlocked_reads::FetchedRows;
@@ -25,22 +25,23 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 const MAX_PART_BYTES: usize = 512 << 10;
-/// Entries or KiB that are encoded while a shard is locked, roughly: a millisecond or two, in which nothing durable is
-/// acknowledged.
+/// The approximate number of entries or KiB encoded per hold of the shard lock. That takes 1 to 2 ms, during which no
+/// durable operation is acknowledged.
 const FREEZE_WORK: usize = 1000;
-/// The pause between such steps during a large fan-out. It needs the same lock, and all acknowledgements wait for it.
+/// The pause between freeze steps during a large fan-out, which needs the same lock and delays all acknowledgements.
 const FAN_OUT_PAUSE: Duration = Duration::from_millis(20);
-/// How much more may be stored where space is scarce: a few values that are a little longer stop nobody.
-const MAX_GROWTH: u64 = 1 << 20;
-/// Space that the journal needs besides twice the changes, of which a part may fill a segment only half: other records are
-/// written meanwhile.
-const JOURNAL_ROOM: u64 = 1 << 20;
-/// The space that a change takes until its checkpoint has ended: twice its size in the journal, and up to three times in sled,
-/// which writes a row again when its page is split.
+/// How much the stored data may grow while disk space is low, so that slightly longer values do not pause checkpoints.
+const MAX_GROWTH_BYTES: u64 = 1 << 20;
+/// Journal space for other records written during a checkpoint. The checkpoint itself needs twice the size of its
+/// changes, because a part may leave a segment half empty.
+const JOURNAL_HEADROOM_BYTES: u64 = 1 << 20;
+/// The disk space that a change needs until its checkpoint ends, as a multiple of its size: 2 in the journal and up to
+/// 3 in sled, which rewrites a row when it splits the row's page.
 const SPACE_PER_CHANGE: u64 = 5;
-/// Free space from which on rows are announced to the tables. They then lie so densely that to delete them takes new segments
-/// first; otherwise sled leaves unused ones between them, with which a full disk can be emptied.
-pub(crate) const AMPLE_SPACE: u64 = 256 << 20;
+/// The minimum free space for using `TableEngine::preinsert_keys`. Preinserted rows are packed so densely that deleting
+/// them first needs new sled segments. Without preinsertion, sled leaves unused segments that allow a full disk to be
+/// emptied.
+pub(crate) const AMPLE_SPACE_BYTES: u64 = 256 << 20;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a longer pause checks whether the store stops.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -49,22 +50,22 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 struct Checkpointer {
     core: Arc<Core>,
     /// By group: the index of the checkpoint before the last round.
-    previous: Vec<u64>,
-    /// Bytes of the messages that were stored when there was enough free space the last time.
-    stored: u64,
-    /// Whether [`AMPLE_SPACE`] was free when this round began.
+    previous_checkpoints: Vec<u64>,
+    /// The size of the stored messages at the last check that found enough free space.
+    baseline_stored_bytes: u64,
+    /// Whether [`AMPLE_SPACE_BYTES`] was free when this round began.
     has_ample_space: bool,
 }
 
-/// The round was aborted: the store stops, or the journal has failed.
+/// The round was aborted because the store is stopping or the journal has failed.
 struct CheckpointAborted;
 
 impl Checkpointer {
     fn new(core: Arc<Core>) -> Self {
-        let previous = vec![0; core.checkpointed.len()];
+        let previous_checkpoints = vec![0; core.checkpointed.len()];
         // sled reuses dead space, so a file that once held more messages can take them again without growing.
-        let stored = core.account.bytes() + Size::of(&core).reusable_bytes();
-        Self { core, previous, stored, has_ample_space: false }
+        let stored = core.usage.bytes() + TableSize::measure(&core).reusable_bytes();
+        Self { core, previous_checkpoints, baseline_stored_bytes: stored, has_ample_space: false }
     }
 
     fn checkpointed(&self, group: usize) -> u64 {
@@ -74,12 +75,12 @@ impl Checkpointer {
     /// Writes the groups that have changed, and frees old segments. The control group is written even without
     /// `with_shards`: it is small, and a restarted node needs it to find the others.
     fn checkpoint_groups(&mut self, with_shards: bool) -> Result<(), CheckpointAborted> {
-        let held = self.is_disk_nearly_full();
+        let is_paused = self.is_disk_nearly_full();
         for group in 0..self.core.groups() {
             let applied = self.core.with_state(group, |state, _| state.applied());
             if applied <= self.checkpointed(group) || (!with_shards && group < self.core.shards.len()) {
-                self.previous[group] = self.checkpointed(group);
-            } else if !held && self.core.begin_writing(group) {
+                self.previous_checkpoints[group] = self.checkpointed(group);
+            } else if !is_paused && self.core.begin_writing(group) {
                 let done = self.checkpoint_group(group);
                 self.core.frozen_bytes.store(0, Ordering::Relaxed);
                 self.core.end_writing(group);
@@ -87,36 +88,39 @@ impl Checkpointer {
             }
         }
         self.trim_journal()?;
-        self.end_plan();
-        if held {
-            // Publishers may wait for it, so it looks again soon.
+        self.clear_write_limit();
+        if is_paused {
+            // Publishers may be waiting for the checkpoint, so retry soon.
             thread::sleep(MIN_RETRY_DELAY);
             self.core.request_checkpoint();
         }
         Ok(())
     }
 
-    /// Lets publishers add as much as the checkpoint that begins has space for, beyond its `changes`. It takes along what comes
-    /// until it freezes, and fast publishers would make it twice as large as it was measured.
-    fn plan(&self, changes: u64, space: u64) {
-        // They are in the journal once.
-        let more = space.saturating_sub((SPACE_PER_CHANGE - 1) * changes) / SPACE_PER_CHANGE;
+    /// Limits what publishers may write during the next checkpoint, so that it fits into `space` together with the
+    /// existing `changes`. A checkpoint includes all writes up to its freeze, so fast publishers could otherwise double
+    /// its size.
+    fn set_write_limit(&self, changes: u64, space: u64) {
+        // The existing changes already occupy the journal once.
+        let allowance = space.saturating_sub((SPACE_PER_CHANGE - 1) * changes) / SPACE_PER_CHANGE;
         let written = self.core.counters.bytes.load(Ordering::Relaxed);
-        self.core.planned_journal_bytes.store(written + more.max(JOURNAL_ROOM), Ordering::Relaxed);
+        self.core.journal_write_limit.store(written + allowance.max(JOURNAL_HEADROOM_BYTES), Ordering::Relaxed);
     }
 
-    fn end_plan(&self) {
-        self.core.planned_journal_bytes.store(u64::MAX, Ordering::Relaxed);
+    fn clear_write_limit(&self) {
+        self.core.journal_write_limit.store(u64::MAX, Ordering::Relaxed);
     }
 
-    /// Whether there is too little disk space for what a checkpoint writes. The journal must notice a full disk first, since
-    /// sled recovers badly from one: where space is scarce, it is reserved for sled. And where more messages are stored than
-    /// before, some must stay free for the time when they leave the tables: that is written too before it frees any.
+    /// Whether there is too little disk space for a checkpoint.
+    ///
+    /// sled recovers badly from a full disk, so the journal must hit the limit first: when space is low, sled's share
+    /// is preallocated. If the stored data has grown, space must also remain for deleting it later, because deletions
+    /// are written before they free anything.
     fn is_disk_nearly_full(&mut self) -> bool {
         if self.core.is_memory() {
             return false;
         }
-        let (changes, stored) = (self.core.overlay_bytes.load(Ordering::Relaxed) as u64, self.core.account.bytes());
+        let (changes, stored) = (self.core.overlay_bytes.load(Ordering::Relaxed) as u64, self.core.usage.bytes());
         let floor = self.core.config.free_space_floor;
         let journal = self.core.segments.size();
         self.trim_spares();
@@ -127,36 +131,38 @@ impl Checkpointer {
                 u64::MAX
             }
         };
-        self.has_ample_space = free >= AMPLE_SPACE.saturating_add(SPACE_PER_CHANGE * changes);
-        let held = if !self.is_scarce(free, changes) {
-            self.stored = stored;
+        self.has_ample_space = free >= AMPLE_SPACE_BYTES.saturating_add(SPACE_PER_CHANGE * changes);
+        let is_paused = if !self.is_space_low(free, changes) {
+            self.baseline_stored_bytes = stored;
             false
         } else {
             let (tables, reserved) = self.core.engine.size();
-            let all = free + journal.allocated + tables;
-            // Half of it may be what the journal has finished, which checkpoints free.
-            let (now, soon) = (free + reserved, free + reserved + journal.finished);
-            self.plan(changes, now.saturating_sub(floor.min(all / 6)));
-            let has_floor = now >= 3 * changes + floor.min(all / 6) && soon >= 3 * changes + floor.min(all / 3);
+            let total_space = free + journal.allocated + tables;
+            // Half of the floor may consist of finished journal segments, which checkpoints free.
+            let (free_now, free_after_trim) = (free + reserved, free + reserved + journal.finished);
+            self.set_write_limit(changes, free_now.saturating_sub(floor.min(total_space / 6)));
+            let has_floor = free_now >= 3 * changes + floor.min(total_space / 6)
+                && free_after_trim >= 3 * changes + floor.min(total_space / 3);
             if has_floor {
-                self.stored = stored;
+                self.baseline_stored_bytes = stored;
             }
-            // The changes go into the journal, for which what was allocated ahead is given up, and into the tables. What the
-            // journal needs must stay free: it waits for space, and the checkpoint waits for the journal.
-            let in_journal = (2 * changes + JOURNAL_ROOM).saturating_sub(self.core.segment_pool.spare_bytes());
+            // The changes are written to the journal, which can use the preallocated files, and to the tables. The
+            // journal's share must stay free: otherwise the journal waits for space while the checkpoint waits for it.
+            let in_journal =
+                (2 * changes + JOURNAL_HEADROOM_BYTES).saturating_sub(self.core.segment_pool.spare_bytes());
             let room = (free + reserved).saturating_sub(in_journal);
-            let may_grow = has_floor || stored <= self.stored + MAX_GROWTH;
+            let may_grow = has_floor || stored <= self.baseline_stored_bytes + MAX_GROWTH_BYTES;
             !(may_grow && 2 * changes <= room && self.core.engine.reserve(2 * changes, room).is_ok())
         };
-        if held != self.core.counters.checkpoint_held.swap(held, Ordering::Relaxed) {
+        if is_paused != self.core.counters.checkpoint_held.swap(is_paused, Ordering::Relaxed) {
             let folder = self.core.files.folder().display();
-            if held {
+            if is_paused {
                 tracing::warn!(%folder, "the disk is nearly full: checkpoints are paused until space is freed");
             } else {
                 tracing::info!(%folder, "disk space is available again: checkpoints resume");
             }
         }
-        held
+        is_paused
     }
 
     fn checkpoint_group(&mut self, number: usize) -> Result<(), CheckpointAborted> {
@@ -168,8 +174,8 @@ impl Checkpointer {
         let applied_states = [applied_state.to_row(id)];
         if !self.core.is_memory() {
             // A standalone node derives this row from the index and does not write it.
-            let ends: &[Change] = if applied_state.members.is_empty() { &[] } else { &applied_states };
-            self.write_parts(id, applied_state.point.index, &changes, ends)?;
+            let trailing_rows: &[Change] = if applied_state.members.is_empty() { &[] } else { &applied_states };
+            self.write_parts(id, applied_state.point.index, &changes, trailing_rows)?;
         }
         let feed = &self.core.checkpoint_feeds[number];
         feed.begin(&changes, &applied_state, totals);
@@ -177,16 +183,17 @@ impl Checkpointer {
         feed.end();
         self.core.with_state(number, |state, _| {
             state.thaw();
-            self.core.note_state(number, state);
+            self.core.update_state_totals(number, state);
         });
-        self.previous[number] = self.checkpointed(number);
+        self.previous_checkpoints[number] = self.checkpointed(number);
         self.core.checkpointed[number].store(applied_state.point.index, Ordering::Release);
         Counters::add(&self.core.counters.checkpoints, 1);
         Counters::add(&self.core.counters.rows, changes.len() as u64);
         Ok(())
     }
 
-    /// The changes up to now, the state that they lead to, and what it holds. They are gathered in steps, so that operations need not wait.
+    /// Freezes a group in steps, so that operations are not blocked for long. Returns the applied state, the totals and
+    /// the changes since the last checkpoint.
     fn freeze_group(&self, number: usize) -> Result<(AppliedState, ShardTotals, FrozenRows), CheckpointAborted> {
         let replicated = self.core.replicated.get().is_some();
         while !self.core.with_state(number, |state, _| state.prepare_freeze(FREEZE_WORK)) {}
@@ -194,30 +201,30 @@ impl Checkpointer {
             let applied = if replicated { applied_state.clone() } else { AppliedState::standalone(state.applied()) };
             (applied, state.totals())
         };
-        let begun = loop {
-            let begun = self.core.with_state(number, |state, applied| {
+        let frozen_position = loop {
+            let frozen_position = self.core.with_state(number, |state, applied| {
                 (!state.is_within_entry()).then(|| state.begin_freeze().then(|| position(state, applied)))
             });
-            match begun {
-                Some(begun) => break begun,
-                // The rest of the entry may never be applied. The journal has all of it.
+            match frozen_position {
+                Some(frozen_position) => break frozen_position,
+                // The rest of the entry may never be applied, but the journal contains the whole entry.
                 None if self.core.is_stopping() => return Err(CheckpointAborted),
                 None => thread::sleep(crate::replicated::CHECKPOINT_POLL_INTERVAL),
             }
         };
         let (mut pause, mut rows) = (MIN_RETRY_DELAY, FetchedRows::default());
         loop {
-            self.go_on()?;
+            self.check_not_abandoned()?;
             if self.core.with_state(number, |state, _| state.is_within_entry()) {
                 thread::sleep(FAN_OUT_PAUSE);
             }
             let (frozen, (applied_state, totals)) = self.core.with_state(number, |state, applied| {
                 let frozen = state.continue_freeze(&rows, FREEZE_WORK);
-                self.core.note_state(number, state);
-                (frozen, begun.clone().unwrap_or_else(|| position(state, applied)))
+                self.core.update_state_totals(number, state);
+                (frozen, frozen_position.clone().unwrap_or_else(|| position(state, applied)))
             });
-            if rows.are_spent() {
-                // All pages of a long queue may be read.
+            if rows.should_discard() {
+                // Bounds memory, because the freeze may read every page of a long queue.
                 rows = FetchedRows::default();
                 continue;
             }
@@ -235,21 +242,23 @@ impl Checkpointer {
         shard: ShardId,
         index: u64,
         changes: &FrozenRows,
-        ends: &[Change],
+        trailing_rows: &[Change],
     ) -> Result<(), CheckpointAborted> {
         let base = self.checkpointed(usize::from(shard.0));
-        for payload in encode_parts(base, changes.iter().chain(ends.iter().map(Change::as_row)), MAX_PART_BYTES) {
-            self.go_on()?;
-            // The plan is about what others write.
+        for payload in
+            encode_parts(base, changes.iter().chain(trailing_rows.iter().map(Change::as_row)), MAX_PART_BYTES)
+        {
+            self.check_not_abandoned()?;
+            // The limit applies to other writers, so raise it by the size of this part.
             let with_part = |planned: u64| planned.checked_add(payload.len() as u64);
-            let _ = self.core.planned_journal_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_part);
-            self.ask_journal(JournalRequest::Part { shard, index, payload })?;
+            let _ = self.core.journal_write_limit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_part);
+            self.request_and_wait(JournalRequest::Part { shard, index, payload })?;
         }
         Ok(())
     }
 
     /// Passes `request` to the journal thread, and waits until the result is on disk.
-    fn ask_journal(&self, request: JournalRequest) -> Result<(), CheckpointAborted> {
+    fn request_and_wait(&self, request: JournalRequest) -> Result<(), CheckpointAborted> {
         let (done, written) = mpsc::sync_channel(1);
         {
             let mut queue = self.core.queue.lock();
@@ -262,19 +271,22 @@ impl Checkpointer {
         thread::recv(&written).map_err(|_| CheckpointAborted)
     }
 
-    /// Writes the changes into the tables. They are absolute, so they overwrite what an earlier attempt has left.
+    /// Writes the changes into the tables. They are absolute values, so a retry overwrites a failed attempt.
     fn write_tables(&self, changes: &FrozenRows, last: &[Change]) -> Result<(), CheckpointAborted> {
         let mut pause = MIN_RETRY_DELAY;
         loop {
             let engine = &self.core.engine;
-            // What a power cut takes of them is in the journal. The last row says that the others are on disk.
-            let written = frozen_batches(changes).take_while(|_| self.go_on().is_ok()).try_for_each(|batch| {
-                if self.has_ample_space {
-                    engine.announce(&batch)?;
-                }
-                chunks(&batch).take_while(|_| self.go_on().is_ok()).try_for_each(|chunk| engine.write_unsynced(chunk))
-            });
-            self.go_on()?;
+            // The journal covers rows lost in a power failure. The last row marks all earlier rows as durable.
+            let written =
+                frozen_batches(changes).take_while(|_| self.check_not_abandoned().is_ok()).try_for_each(|batch| {
+                    if self.has_ample_space {
+                        engine.preinsert_keys(&batch)?;
+                    }
+                    chunks(&batch)
+                        .take_while(|_| self.check_not_abandoned().is_ok())
+                        .try_for_each(|chunk| engine.write_unsynced(chunk))
+                });
+            self.check_not_abandoned()?;
             let written = written.and_then(|()| engine.sync()).and_then(|()| engine.write(last));
             match written {
                 Ok(()) => return Ok(()),
@@ -307,8 +319,8 @@ impl Checkpointer {
         }
     }
 
-    /// Fails from the moment on at which a stop waits no longer. A start finds the same as after a crash at this point.
-    fn go_on(&self) -> Result<(), CheckpointAborted> {
+    /// Fails once the shutdown timeout has expired. Recovery treats the abandoned checkpoint like a crash.
+    fn check_not_abandoned(&self) -> Result<(), CheckpointAborted> {
         if self.core.checkpoint_signal.lock().abandon { Err(CheckpointAborted) } else { Ok(()) }
     }
 
@@ -317,11 +329,15 @@ impl Checkpointer {
         CheckpointAborted
     }
 
-    /// By group: the index up to which the journal is not needed. Followers may need what a group's log contains.
+    /// For each group, the index up to which the journal is obsolete. Unpurged log entries are kept for followers.
     fn unneeded_indexes(&self) -> Vec<u64> {
-        let Some(replicated) = self.core.replicated.get() else { return self.previous.clone() };
+        let Some(replicated) = self.core.replicated.get() else { return self.previous_checkpoints.clone() };
         let purged = replicated.logs.iter().map(|log| log.lock().durable_purged().index);
-        self.previous.iter().zip(purged).map(|(previous, purged)| purged.min(*previous)).collect()
+        self.previous_checkpoints
+            .iter()
+            .zip(purged)
+            .map(|(previous_checkpoints, purged)| purged.min(*previous_checkpoints))
+            .collect()
     }
 
     fn trim_journal(&self) -> Result<(), CheckpointAborted> {
@@ -329,22 +345,22 @@ impl Checkpointer {
             let name = segment::file_name(old.first_record);
             let retired = match self.core.segment_pool.retire(&name) {
                 Ok(retired) => retired,
-                // Otherwise it would stand before all later ones for ever.
+                // Treat a missing file as removed, or it would block the removal of all later segments forever.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
                 Err(error) => {
-                    // Recovery skips it. It only takes up space until the next start.
+                    // Recovery skips the segment, so it only wastes space until the next start.
                     tracing::warn!(%error, segment = %name, "cannot remove a segment of the journal");
                     self.core.segments.put_back(old);
                     break;
                 }
             };
-            if let Err(error) = self.core.files.sync_folder() {
+            if let Err(error) = self.core.files.sync_directory() {
                 return Err(self.fail(&format!("the data directory could not be synced: {error}")));
             }
-            retired.into_iter().for_each(|name| self.core.segment_pool.take_back(name, old.length));
+            retired.into_iter().for_each(|name| self.core.segment_pool.recycle(name, old.length));
         }
-        self.core.segments.note_kept_for_followers(&self.previous);
-        self.core.note_journal();
+        self.core.segments.record_kept_for_followers(&self.previous_checkpoints);
+        self.core.update_journal_size();
         self.trim_spares();
         Ok(())
     }
@@ -353,12 +369,12 @@ impl Checkpointer {
     fn trim_spares(&self) {
         let core = &self.core;
         let changes = core.overlay_bytes.load(Ordering::Relaxed) as u64;
-        let is_scarce = core.files.free_space().is_ok_and(|free| self.is_scarce(free, changes));
-        core.segment_pool.trim(if is_scarce { 0 } else { core.journal_budget() });
+        let is_space_low = core.files.free_space().is_ok_and(|free| self.is_space_low(free, changes));
+        core.segment_pool.trim(if is_space_low { 0 } else { core.journal_budget() });
     }
 
-    /// Whether `free` bytes are so few that the space for a checkpoint of `changes` has to be planned.
-    fn is_scarce(&self, free: u64, changes: u64) -> bool {
+    /// Whether `free` is so low that the space for a checkpoint of `changes` bytes must be budgeted.
+    fn is_space_low(&self, free: u64, changes: u64) -> bool {
         free / 2 < self.core.config.free_space_floor.saturating_add(3 * changes)
     }
 }

@@ -1,7 +1,7 @@
 //! The checkpoint thread: decides when to write a checkpoint and when to compact.
 //!
-//! A round begins on request, and every [`ROUND_INTERVAL`]. A periodic round writes a checkpoint only if that is worth
-//! its writes. Between rounds the thread compacts the tables.
+//! A round starts on request, and every [`ROUND_INTERVAL`]. A periodic round writes a checkpoint only if the benefit
+//! justifies the disk writes. Between rounds the thread compacts the tables.
 
 use super::{CheckpointAborted, Checkpointer, MIN_RETRY_DELAY};
 use crate::compaction::Compactor;
@@ -25,7 +25,7 @@ pub(crate) struct Scheduler {
     core: Arc<Core>,
     checkpointer: Checkpointer,
     compactor: Compactor,
-    /// The clock that the thread sleeps by. The store's clock may be a manual one.
+    /// The clock that measures the thread's sleeps. The store's own clock may be a manual test clock.
     clock: Clock,
     last_round: Tick,
     last_checkpoint: Tick,
@@ -56,9 +56,9 @@ impl Scheduler {
     }
 
     fn serve(&mut self) -> Result<(), CheckpointAborted> {
-        // Reserves what a start needs while there is space.
+        // As a side effect, preallocates the space that sled needs at the next start.
         self.checkpointer.is_disk_nearly_full();
-        self.checkpointer.end_plan();
+        self.checkpointer.clear_write_limit();
         if self.compactor.is_due() {
             self.core.request_checkpoint();
         }
@@ -69,10 +69,10 @@ impl Scheduler {
             let wakeup = self.wait(if self.compactor.is_running() { compaction_pause } else { until_round });
             if wakeup == Wakeup::Stop {
                 self.compactor.cancel();
-                // Whatever the last checkpoint cannot write stays in the journal.
+                // Changes that the final checkpoint cannot write remain in the journal.
                 self.checkpointer.checkpoint_groups(true)?;
-                // One more round frees a long journal, so that the next start need not read it. A short one is worth more
-                // as a source of recycled segments.
+                // An extra round frees a long journal, so that the next start need not read it. A short journal is
+                // kept, because its segments can be recycled.
                 let is_long = self.core.segments.size().finished > self.core.journal_budget() / 8;
                 return if is_long { self.checkpointer.checkpoint_groups(false) } else { Ok(()) };
             }
@@ -93,7 +93,8 @@ impl Scheduler {
         while self.compactor.is_running() && !self.core.is_stopping() {
             if self.compactor.step().map_err(|reason| self.checkpointer.fail(&reason))? {
                 // The new file has no dead space for additional messages.
-                self.checkpointer.stored = self.checkpointer.stored.min(self.core.account.bytes());
+                self.checkpointer.baseline_stored_bytes =
+                    self.checkpointer.baseline_stored_bytes.min(self.core.usage.bytes());
             }
             if self.elapsed(began) >= duration {
                 break;
@@ -157,16 +158,16 @@ impl Scheduler {
             || self.core.shards[0].lock().has_user_changes()
     }
 
-    /// Replaces the large segments that a past load has left with small ones.
+    /// Replaces large segments left over from a period of high load with small ones.
     fn fit_journal_to_load(&self) -> Result<(), CheckpointAborted> {
         let pool = &self.core.segment_pool;
         pool.end_load_period();
-        // A stalled journal would not answer, and it needs this thread to free segments.
+        // A stalled journal thread would not reply, and it depends on this thread to free segments.
         if self.core.health.is_writable()
             && pool.replace_oversized().is_ok()
             && pool.is_oversized(self.core.segments.current_length())
         {
-            self.checkpointer.ask_journal(JournalRequest::NewSegment)?;
+            self.checkpointer.request_and_wait(JournalRequest::NewSegment)?;
         }
         Ok(())
     }

@@ -1,13 +1,13 @@
-//! Reads tables of which some pages are damaged. A scan ends at such a page, and nothing says where the next one begins: that is
-//! searched for, by trying keys.
+//! Scans tables that have damaged pages. A scan stops at a damaged page, and the first key of the next page is unknown,
+//! so this module searches for it by probing keys.
 
 use nightjar_shard::{RowVisitor, Tables, TablesError};
 use std::ops::ControlFlow;
 
-/// No key is longer. Shorter ones are filled up with zeros, to be counted with.
+/// The maximum key length. Shorter keys are padded with zeros, so that they can be treated as numbers.
 const KEY_BYTES: usize = 24;
 
-/// As [`Tables::range`], but goes on behind what cannot be read, of which `damaged` is told.
+/// Like [`Tables::range`], but skips unreadable ranges and reports each of them to `damaged`.
 pub(crate) fn range_with_gaps(
     tables: &dyn Tables,
     (from, to): (&[u8], &[u8]),
@@ -32,7 +32,7 @@ pub(crate) fn range_with_gaps(
     }
 }
 
-/// The first key behind `last` at which a scan can begin.
+/// The first key after `last` from which a scan succeeds.
 fn next_readable(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let mask = |bit: usize| 0x80 >> (bit % 8);
     let with_bit = |mut key: Vec<u8>, bit: usize| {
@@ -42,7 +42,7 @@ fn next_readable(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option<Vec
     let mut base = last.to_vec();
     base.resize(KEY_BYTES, 0);
     let (mut bad, mut found) = (base.clone(), None);
-    // Ever larger steps: `last` up to a bit that it lacks, that bit, and zeros.
+    // Exponential search. Each probe is a prefix of `last`, then a 1 where `last` has a 0, then zeros.
     for bit in (0..KEY_BYTES * 8).rev() {
         if base[bit / 8] & mask(bit) != 0 {
             base[bit / 8] &= !mask(bit);
@@ -55,7 +55,7 @@ fn next_readable(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option<Vec
         }
         bad = key;
     }
-    // Then ever smaller ones, from the last bad key on.
+    // Binary search, starting from the last unreadable key.
     let (mut good, step) = found?;
     for bit in step + 1..KEY_BYTES * 8 {
         let key = with_bit(bad.clone(), bit);
@@ -65,7 +65,7 @@ fn next_readable(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option<Vec
             bad = key;
         }
     }
-    // The first row may have this key without some of its zeros.
+    // The key of the first readable row may lack some of the trailing zeros.
     let shortest = good.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
     (shortest..=KEY_BYTES).map(|length| good[..length].to_vec()).find(|key| is_readable(key))
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    /// Rows in pages of ten, of which some cannot be read.
+    /// Rows in pages of ten. The pages listed in `bad` are unreadable.
     struct Pages {
         rows: BTreeMap<Vec<u8>, Vec<u8>>,
         bad: Vec<usize>,

@@ -1,28 +1,30 @@
-//! Puts a new state in place of the one that a data folder has. Nothing is removed that is not the store's by its exact name.
+//! Moves a new state into place in a data directory. Only files whose names exactly match the store's are removed.
 //!
 //! ```text
-//! restore.unfinished/ ┐                    the old state goes                   what is in it moves up
+//! restore.unfinished/ ┐                    delete old state                     move contents up
 //! import.unfinished/  ┴─► new-state.whole/ ──────────────────► new-state.moving/ ─────────────────────►
 //! ```
-//! The first rename decides: from then on, whoever opens the folder completes the rest. Before it, an import has not happened.
-//! Nor has a restore, but no broker starts with the folder, since it would begin with an empty state.
+//! The first rename is the commit point: after it, the next process that opens the directory completes the swap. Before
+//! it, an interrupted import is discarded. An interrupted restore prevents the broker from starting, because it would
+//! start with an empty state.
 
 use super::first_start;
-use crate::export::is_data;
-use crate::files::{DiskFiles, Files, sync_folder};
-use crate::segment_pool::is_spare;
+use crate::export::is_store_data;
+use crate::files::{DiskFiles, Files, sync_directory};
+use crate::segment_pool::is_preallocated;
 use crate::{Store, StoreError, segment};
 use std::fs::{self, DirEntry};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 
-pub(super) const RESTORING: &str = "restore.unfinished";
-pub(super) const IMPORTING: &str = "import.unfinished";
-const WHOLE: &str = "new-state.whole";
-const MOVING: &str = "new-state.moving";
-/// With these a folder is still empty: the file system's own, the Finder's, and what stays when the data is set aside.
-const IN_EMPTY_FOLDER: [&str; 3] = ["lost+found", ".DS_Store", "backups"];
+pub(super) const RESTORE_STAGING_DIRECTORY: &str = "restore.unfinished";
+pub(super) const IMPORT_STAGING_DIRECTORY: &str = "import.unfinished";
+const COMMITTED_DIRECTORY: &str = "new-state.whole";
+const MOVING_DIRECTORY: &str = "new-state.moving";
+/// Entries that do not prevent a directory from counting as empty. They come from the file system, the macOS Finder, or
+/// a broker whose data was quarantined.
+const IGNORED_ENTRIES: [&str; 3] = ["lost+found", ".DS_Store", "backups"];
 
 fn entries(folder: &Path) -> io::Result<Vec<DirEntry>> {
     fs::read_dir(folder)?.collect()
@@ -32,53 +34,53 @@ fn name_of(entry: &DirEntry) -> String {
     entry.file_name().to_string_lossy().into_owned()
 }
 
-/// Whether a broker has used a folder. If not, it is an error unless the folder is empty.
-pub(super) fn is_data_folder(folder: &Path) -> io::Result<bool> {
+/// Whether a broker has used the directory. Returns an error for any other directory that is not empty.
+pub(super) fn is_data_directory(folder: &Path) -> io::Result<bool> {
     let mut names: Vec<String> = entries(folder)?.iter().map(name_of).collect();
     if folder.join("lock").is_file() || names.iter().any(|name| segment::parse_name(name).is_some()) {
         return Ok(true);
     }
-    names.retain(|name| !IN_EMPTY_FOLDER.contains(&name.as_str()));
+    names.retain(|name| !IGNORED_ENTRIES.contains(&name.as_str()));
     let Some(name) = names.iter().min() else { return Ok(false) };
     let what = format!("it is not a data directory, and contains {name:?}: choose an empty or new directory");
     Err(io::Error::new(io::ErrorKind::DirectoryNotEmpty, what))
 }
 
-/// Whether there is a state in the folder.
+/// Whether the directory contains store data.
 pub(super) fn has_data(folder: &Path) -> io::Result<bool> {
-    Ok(entries(folder)?.iter().any(is_data))
+    Ok(entries(folder)?.iter().any(is_store_data))
 }
 
-/// The state in `unfinished` is whole, and is that of `folder` from now on. The caller has locked the folder.
-pub(super) fn begin(folder: &Path, unfinished: &Path) -> io::Result<()> {
+/// Commits the complete state in `staging` as the new state of `folder`. The caller must hold the directory lock.
+pub(super) fn commit(folder: &Path, staging: &Path) -> io::Result<()> {
     Store::give_to_owner(folder)?;
-    sync_folder(unfinished)?;
-    fs::rename(unfinished, folder.join(WHOLE))?;
-    sync_folder(folder)
+    sync_directory(staging)?;
+    fs::rename(staging, folder.join(COMMITTED_DIRECTORY))?;
+    sync_directory(folder)
 }
 
-/// Does what is left to do behind [`begin`]. The caller has locked the folder.
+/// Completes the swap after [`commit`]. The caller must hold the directory lock.
 pub(super) fn finish(files: &DiskFiles) -> Result<(), StoreError> {
     let folder = files.folder();
-    let (whole, moving) = (folder.join(WHOLE), folder.join(MOVING));
+    let (committed, moving) = (folder.join(COMMITTED_DIRECTORY), folder.join(MOVING_DIRECTORY));
     let swap = || {
-        if whole.exists() {
-            // Spare segments hold records of the old journal, which the new one could take for its own.
-            for entry in entries(folder)?.iter().filter(|entry| is_data(entry) || is_spare_segment(entry)) {
+        if committed.exists() {
+            // Spare segments hold records of the old journal, which the new journal could mistake for its own.
+            for entry in entries(folder)?.iter().filter(|entry| is_store_data(entry) || is_spare_segment(entry)) {
                 let path = entry.path();
                 if entry.file_type()?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
             }
-            files.sync_folder()?;
-            fs::rename(&whole, &moving)?;
-            files.sync_folder()?;
+            files.sync_directory()?;
+            fs::rename(&committed, &moving)?;
+            files.sync_directory()?;
         }
         if moving.exists() {
             for entry in entries(&moving)?.iter().filter(|entry| entry.file_name() != "lock") {
                 fs::rename(entry.path(), folder.join(entry.file_name()))?;
             }
-            files.sync_folder()?;
+            files.sync_directory()?;
             fs::remove_dir_all(&moving)?;
-            files.sync_folder()?;
+            files.sync_directory()?;
         }
         Ok(())
     };
@@ -89,9 +91,10 @@ fn is_spare_segment(entry: &DirEntry) -> bool {
     name_of(entry).strip_prefix("spare-").is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
-/// Makes up for a restore or an import that was interrupted. The caller has locked the folder.
+/// Recovers from an interrupted restore or import. The caller must hold the directory lock.
 pub(crate) fn finish_restoring(files: &DiskFiles) -> Result<(), StoreError> {
-    let (restoring, importing) = (files.folder().join(RESTORING), files.folder().join(IMPORTING));
+    let (restoring, importing) =
+        (files.folder().join(RESTORE_STAGING_DIRECTORY), files.folder().join(IMPORT_STAGING_DIRECTORY));
     if restoring.exists() {
         let what = "a restore was interrupted: run `nightjar store restore` again, or delete this directory to start without data";
         return Err(StoreError::io("cannot use", restoring, io::Error::other(what)));
@@ -104,28 +107,40 @@ pub(crate) fn finish_restoring(files: &DiskFiles) -> Result<(), StoreError> {
 }
 
 impl Store {
-    /// Gives the files that root has made in a data folder to the user whom the folder belongs to, so that a broker of that
-    /// user can open them. Whoever opens the tables makes some.
+    /// Transfers files that root created in a data directory to the directory's owner, so that a broker running as that
+    /// user can open them. Even opening the tables creates files.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When an I/O operation fails.
     pub fn give_to_owner(folder: &Path) -> io::Result<()> {
-        let Some(owner) = fs::metadata(folder).ok().filter(|of| of.is_dir() && of.uid() != 0) else { return Ok(()) };
+        let Some(owner) = fs::metadata(folder).ok().filter(|metadata| metadata.is_dir() && metadata.uid() != 0) else {
+            return Ok(());
+        };
         if !rustix::process::geteuid().is_root() || !folder.join("lock").is_file() {
             return Ok(());
         }
-        let others = ["lock", "damaged", first_start::NOTE, RESTORING, IMPORTING, WHOLE, MOVING];
-        let mut open = entries(folder)?;
-        open.retain(|entry| is_data(entry) || is_spare(&name_of(entry)) || others.contains(&name_of(entry).as_str()));
-        while let Some(entry) = open.pop() {
-            // The tables may still be at work, and have renamed it.
+        let others = [
+            "lock",
+            "damaged",
+            first_start::PAUSE_MARKER_FILE,
+            RESTORE_STAGING_DIRECTORY,
+            IMPORT_STAGING_DIRECTORY,
+            COMMITTED_DIRECTORY,
+            MOVING_DIRECTORY,
+        ];
+        let mut pending = entries(folder)?;
+        pending.retain(|entry| {
+            is_store_data(entry) || is_preallocated(&name_of(entry)) || others.contains(&name_of(entry).as_str())
+        });
+        while let Some(entry) = pending.pop() {
+            // sled may still be running, and may have renamed the file.
             let Ok(found) = entry.metadata() else { continue };
-            // A file with another name elsewhere was not made here.
+            // Skip files with other hard links, because the store did not create them.
             if found.uid() == 0 && (found.is_dir() || found.nlink() == 1) {
                 lchown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
             }
             if found.is_dir() {
-                open.extend(entries(&entry.path())?);
+                pending.extend(entries(&entry.path())?);
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The time that a simulated disk takes. It passes only as the simulation says.
+//! The latency of a simulated disk, measured in time that only the simulation advances.
 
 use nightjar_platform::thread::{self, Condvar};
 use nightjar_platform::{entropy, simulation};
@@ -17,7 +17,7 @@ struct State {
     now: u64,
     latency: u64,
     jitter: u64,
-    /// The time until which the journal's thread waits.
+    /// The time until which the journal thread waits.
     journal_until: u64,
 }
 
@@ -41,7 +41,7 @@ impl DiskLatency {
         state.latency > 0 && state.now < state.journal_until
     }
 
-    /// Waits as long as the disk takes. Only simulated threads can wait: recovery runs in a task, and takes no time.
+    /// Blocks for the disk's latency. Only simulated threads wait, so recovery, which runs in a task, takes no time.
     pub(super) fn wait(&self) {
         let Some(name) = simulation::current_thread() else { return };
         let jitter = self.state.lock().jitter;

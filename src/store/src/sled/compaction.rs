@@ -3,11 +3,12 @@
 //! ```text
 //! sled + sled.compacting ─► sled.replaced + sled.compacting ─► sled.replaced + sled ─► sled
 //! ```
-//! The rows are copied in key order. A write to a key that was already copied goes to both databases. Nothing is written
-//! between the last sync of the copy and the sync of the renames, so after a crash either directory is complete.
+//! The rows are copied in key order. A write to a key that was already copied goes to both databases. Nothing is
+//! written between the last sync of the copy and the sync of the renames, so after a crash either directory is
+//! complete.
 
 use super::{STREAMING_CACHE_BYTES, SledEngine, is_sync_due, open, wait_until_closed};
-use crate::files::{remove_in_steps, sync_folder};
+use crate::files::{remove_in_steps, sync_directory};
 use crate::table_engine::{CompactionStep, EngineError, TableEngine, chunks, file_error};
 use nightjar_shard::{Change, TablesError};
 use std::fs::{self, File};
@@ -39,7 +40,7 @@ pub(super) struct PartialCopy {
 }
 
 impl PartialCopy {
-    /// Repeats a write to the original, as far as its rows were already copied.
+    /// Mirrors a write to the original, for those rows whose keys have already been copied.
     pub(super) fn mirror(&mut self, chunk: &[Change]) {
         let (Some(last_key), None) = (&self.last_key, &self.error) else { return };
         let written = self.write(chunk.iter().filter(|row| row.key <= *last_key));
@@ -53,13 +54,13 @@ impl PartialCopy {
 
     /// Writes single rows: a batch would take sled's process-wide lock, which blocks the readers of the original.
     fn write<'a>(&self, rows: impl Iterator<Item = &'a Change>) -> Result<(), EngineError> {
-        self.target.change(|open| {
+        self.target.write_exclusive(|open| {
             yielding(rows).try_for_each(|Change { key, value }| {
                 let previous = match value {
                     Some(value) => open.database.insert(key, value.as_slice())?,
                     None => open.database.remove(key)?,
                 };
-                open.note_use(key, value.as_deref().or(previous.as_deref()).map_or(0, <[u8]>::len))
+                open.register_cache_access(key, value.as_deref().or(previous.as_deref()).map_or(0, <[u8]>::len))
             })
         })?;
         self.target.flush(is_sync_due)
@@ -118,7 +119,7 @@ impl SledEngine {
             let start = key.map_or(Bound::Unbounded, Bound::Excluded);
             for row in yielding(open.database.range::<&[u8], _>((start, Bound::Unbounded)).take(STEP_ROWS)) {
                 let (key, value) = row?;
-                open.note_use(&key, value.len())?;
+                open.register_cache_access(&key, value.len())?;
                 bytes += key.len() + value.len();
                 rows.push(Change { key: key.to_vec(), value: Some(value.to_vec()) });
                 if bytes >= STEP_BYTES {
@@ -133,7 +134,7 @@ impl SledEngine {
     /// open.
     fn replace_with(&self, copy: Self) -> Result<(), EngineError> {
         copy.sync().map_err(TablesError::from)?;
-        let copy_end = copy.read(|open| Ok(open.database.written()))?;
+        let copy_end = copy.read(|open| Ok(open.database.log_end()))?;
         let (current, copied) = (&self.folder, copy.folder.clone());
         let replaced = current.with_extension(REPLACED_EXTENSION);
         // sled remembers its path, so the copy has to be opened again under its final name.
@@ -145,7 +146,7 @@ impl SledEngine {
         let renamed = rename(current, &replaced).and_then(|()| rename(&copied, current));
         let opened = renamed.map_err(|error| file_error(&error)).and_then(|()| Ok(open(current, self.cache_bytes)?));
         // sled treats damage as the end of its log and does not report it.
-        let verified = opened.and_then(|new| match new.database.written() >= copy_end {
+        let verified = opened.and_then(|new| match new.database.log_end() >= copy_end {
             true => Ok(new),
             false => Err(TablesError::Unavailable("the disk did not return all of the copy".to_owned())),
         });
@@ -224,13 +225,13 @@ pub(super) fn clean_up(directory: &Path) -> io::Result<()> {
         _ => {}
     }
     // A power cut must not undo a rename after the other database is gone.
-    sync_folder(parent_of(directory))?;
+    sync_directory(parent_of(directory))?;
     for unused in [copied, replaced].iter().filter(|unused| unused.exists()) {
         // `remove_dir_all` reports the error, if it matters.
         let _ = remove_in_steps(&unused.join("db"));
         fs::remove_dir_all(unused)?;
     }
-    sync_folder(parent_of(directory))
+    sync_directory(parent_of(directory))
 }
 
 #[cfg(test)]
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_keeps_the_complete_database_of_each_interrupted_state() {
+    fn cleanup_keeps_the_complete_database_after_any_interruption() {
         for (found, kept) in [
             (&["sled", "sled.compacting"][..], Some("sled")),
             (&["sled.replaced", "sled.compacting"], Some("sled.replaced")),

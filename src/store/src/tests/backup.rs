@@ -1,4 +1,4 @@
-//! Copies of shards, made while they change, and folders that are made of them.
+//! Online backups of shards, and the data directories restored from them.
 
 use super::{RecordingHandler, enqueue, retain, retained, small_config, until};
 use crate::backup::BackupFeed;
@@ -21,7 +21,7 @@ fn number(store: &Store, topic: &str) -> u64 {
     retained(store, topic).map_or(0, |payload| String::from_utf8(payload).unwrap().parse().unwrap())
 }
 
-/// Copies the only shard into a new folder.
+/// Copies the only shard into a new directory.
 fn copy(store: &Store, folder: &Path) -> RestoredShard {
     let mut restoration = Restoration::begin(folder, 7, 1).unwrap();
     let copied = store.copy_shard(ShardId(0), &mut |rows| {
@@ -30,12 +30,12 @@ fn copy(store: &Store, folder: &Path) -> RestoredShard {
     });
     let restored = restoration.load_shard(ShardId(0)).unwrap();
     restoration.shards()[0].resume_copy(Wall(5), Wall(5));
-    assert_eq!(restored.totals, copied.unwrap(), "what was said to be copied is there");
+    assert_eq!(restored.totals, copied.unwrap(), "the restored totals match the reported totals");
     restoration.finish().unwrap();
     restored
 }
 
-/// Ends a thread also when the test fails.
+/// Sets a flag on drop, which stops a thread even if the test panics.
 struct SetWhenDropped<'a>(&'a AtomicBool);
 
 impl Drop for SetWhenDropped<'_> {
@@ -45,27 +45,27 @@ impl Drop for SetWhenDropped<'_> {
 }
 
 #[test]
-fn a_copy_is_the_state_of_one_moment_after_it_was_asked_for() {
+fn a_backup_is_consistent_and_includes_earlier_writes() {
     let folder = tempfile::tempdir().unwrap();
     let store = start(&folder.path().join("data"));
-    // So many topics that reading them takes several chunks.
+    // Enough topics to need several chunks.
     let mut ops = (0..4_000).map(|n| retain(&store, &format!("many/{n}"), &[9; 200])).collect();
     store.submit_ops(&mut ops, None);
-    let is_over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for n in 1_u64.. {
                 let text = n.to_string();
-                // The last of them lies behind all others, and the first before.
+                // "a" sorts before all other topics, and "z" after them.
                 let mut ops = ["a", "many/17", "z"].map(|topic| retain(&store, topic, text.as_bytes())).to_vec();
                 let position = store.submit_ops(&mut ops, None);
                 assert!(store.wait_blocking(position, super::WAIT_TIMEOUT));
-                if is_over.load(Ordering::Relaxed) {
+                if is_done.load(Ordering::Relaxed) {
                     break;
                 }
             }
         });
-        let _over = SetWhenDropped(&is_over);
+        let _stop_writer = SetWhenDropped(&is_done);
         until("all topics are there", || number(&store, "z") > 0);
         for round in 0..10 {
             let before = number(&store, "a");
@@ -92,15 +92,15 @@ fn a_copy_in_memory_mode_needs_no_disk() {
 }
 
 #[test]
-fn a_backup_fails_rather_than_take_all_memory() {
+fn a_backup_fails_when_too_many_changes_are_buffered() {
     let rows = |bytes| [Change { key: vec![1], value: Some(vec![0; bytes]) }].into_iter().collect::<FrozenRows>();
     let mut feed = BackupFeed::default();
-    feed.note_written(rows(1));
+    feed.record_written(rows(1));
     let first = feed.begin();
-    feed.note_written(rows(300 << 20));
+    feed.record_written(rows(300 << 20));
     assert_eq!(feed.take(first).unwrap().len(), 1, "a single checkpoint is taken, however large it is");
-    feed.note_written(rows(150 << 20));
-    feed.note_written(rows(150 << 20));
+    feed.record_written(rows(150 << 20));
+    feed.record_written(rows(150 << 20));
     assert!(feed.take(first).unwrap_err().to_string().contains("changes faster"));
     let second = feed.begin();
     assert!(feed.take(first).unwrap_err().to_string().contains("another backup"));
@@ -111,19 +111,19 @@ fn a_backup_fails_rather_than_take_all_memory() {
 }
 
 #[test]
-fn what_can_be_read_of_a_damaged_folder_is_there() {
+fn readable_data_is_salvaged_from_a_damaged_directory() {
     let folder = tempfile::tempdir().unwrap();
-    let (whole, damaged) = (folder.path().join("whole"), folder.path().join("damaged"));
-    let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&whole) };
+    let (intact, damaged) = (folder.path().join("whole"), folder.path().join("damaged"));
+    let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&intact) };
     let store = Store::open(config.clone()).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     let mut ops = (0..50).map(|n| retain(&store, &format!("t/{n}"), &[9; 300])).collect::<Vec<_>>();
-    // Nobody has this session.
+    // This session does not exist.
     ops.push(enqueue(ShardId(0), SessionId(77), b"stray"));
     let position = store.submit_ops(&mut ops, None);
     assert!(store.wait_blocking(position, super::WAIT_TIMEOUT));
-    // The journal alone, as a kill leaves it, and cut off: without its tables.
+    // Copy only the journal, as a killed process leaves it, and truncate its segments.
     std::fs::create_dir(&damaged).unwrap();
-    for entry in std::fs::read_dir(&whole).unwrap().map(Result::unwrap) {
+    for entry in std::fs::read_dir(&intact).unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
         if name == "lock" || name.starts_with("journal-") {
             std::fs::copy(entry.path(), damaged.join(&name)).unwrap();
@@ -134,7 +134,7 @@ fn what_can_be_read_of_a_damaged_folder_is_there() {
         }
     }
     store.stop();
-    let contents = Contents::read(&whole).unwrap();
+    let contents = Contents::read(&intact).unwrap();
     assert!(contents.damage().is_empty() && contents.strays().is_empty());
     assert_eq!(contents.shards()[0].retained_count(), 50);
 

@@ -1,5 +1,5 @@
-//! Power cuts at any moment, and disks that fail once. Afterwards the state must be that after some submission, complete, and
-//! not older than the newest acknowledged one.
+//! Power failures at any moment, and one-time disk errors. The recovered state must equal the state after some
+//! submission, and must include every acknowledged submission.
 
 use super::*;
 use std::collections::{BTreeMap, VecDeque};
@@ -26,9 +26,9 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64, durability: Durability, moods: u64) -> Self {
+    fn new(seed: u64, durability: Durability, failure_rate: u64) -> Self {
         let disk = SimDisk::new(seed);
-        let tables = Arc::new(SimTables::new(&disk, moods));
+        let tables = Arc::new(SimTables::new(&disk, failure_rate));
         let (model, sessions) = (Model::default(), BTreeMap::new());
         let mut run = Self { disk, tables, durability, random: Random(seed), model, sessions, written: 0 };
         let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
@@ -51,7 +51,7 @@ impl Run {
                 Ok(opened) => return opened,
                 // Temporary errors of tables and disk: open again, as a service manager does.
                 Err(error)
-                    if ["simulated failure", "a block cannot"].iter().any(|of| error.to_string().contains(of)) => {}
+                    if ["simulated failure", "a block cannot"].iter().any(|text| error.to_string().contains(text)) => {}
                 Err(error) => panic!("does not open: {error}"),
             }
         }
@@ -106,8 +106,8 @@ impl Run {
         ops
     }
 
-    /// Submits until the power goes off or `steps` are done, cuts it, opens again (the power may fail during that too)
-    /// and compares.
+    /// Submits until the power fails or `steps` are done. Then power-cycles the disk, recovers, and compares the state
+    /// with the model. The power may fail during recovery too.
     fn round(&mut self, steps: u64, calls: u64) {
         let (store, history, acknowledged) = self.submit_until_failure(steps, |disk| disk.fail_in(calls));
         self.disk.fail_in(1 + self.random.below(3));
@@ -121,15 +121,16 @@ impl Run {
         self.compare(&history, &acknowledged);
     }
 
-    /// The same with one write or sync that fails. The process ends, and the next one finds what the system shows it.
+    /// Like `round`, but with one failed write or sync. The next process starts without a power cycle, so the page
+    /// cache survives.
     fn round_with_bad_block(&mut self, steps: u64, calls: u64) {
         let (store, history, acknowledged) = self.submit_until_failure(steps, |disk| disk.fail_once_in(calls));
         store.stop();
         self.compare(&history, &acknowledged);
     }
 
-    /// Opens the store, arms the disk, and submits until the store fails or `steps` are done. Returns the store, the state
-    /// after each submission, and what was acknowledged.
+    /// Opens the store, injects a fault with `arm`, and submits until the store fails or `steps` are done. Returns the
+    /// store, the expected state after each submission, and the last acknowledged position.
     fn submit_until_failure(
         &mut self,
         steps: u64,
@@ -160,7 +161,7 @@ impl Run {
         let found = self.observed(&store);
         let newest = history.iter().rposition(|model| *model == found);
         let Some(newest) = newest else {
-            panic!("the state is that after no submission.\nfound: {found:?}\nexpected: {:?}", self.model);
+            panic!("the state matches no submission.\nfound: {found:?}\nexpected: {:?}", self.model);
         };
         if self.durability == Durability::Sync {
             assert!(newest >= acknowledged, "acknowledged up to {acknowledged}, but there up to {newest}");
@@ -189,7 +190,8 @@ fn a_power_cut_at_each_of_the_first_calls_loses_nothing() {
     }
 }
 
-/// Whoever reads what could not be written, and goes on behind it, loses everything with the next power cut.
+/// A recovery that read unwritten data from the page cache and appended after it would lose everything in the next
+/// power failure.
 #[test]
 fn a_failed_write_or_sync_and_then_a_power_cut_lose_nothing() {
     for seed in 0..40 {
@@ -258,23 +260,23 @@ fn a_clean_stop_checkpoints_everything() {
 }
 
 #[test]
-fn a_stop_that_gives_up_its_checkpoint_loses_nothing() {
-    let (mut run, mut given_up) = (Run::new(7, Durability::Sync, 0), 0);
-    // Each at another point of the checkpoint.
-    for patience in [0, 1, 0, 1, 0, 1, 0, 2, 0, 3, 0] {
+fn a_stop_that_abandons_its_checkpoint_loses_nothing() {
+    let (mut run, mut abandoned) = (Run::new(7, Durability::Sync, 0), 0);
+    // Different timeouts abandon the checkpoint at different points.
+    for timeout_ms in [0, 1, 0, 1, 0, 1, 0, 2, 0, 3, 0] {
         let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
         for _ in 0..50 {
             let ops = run.step(&store);
             submit(&store, ops);
         }
-        store.clone().stop_within(std::time::Duration::from_millis(patience));
+        store.clone().stop_within(std::time::Duration::from_millis(timeout_ms));
         let is_behind = |group: usize| {
             let checkpointed = store.core.checkpointed[group].load(std::sync::atomic::Ordering::Acquire);
             store.core.with_state(group, |state, _| state.applied()) > checkpointed
         };
-        given_up += usize::from((0..store.core.groups()).any(is_behind));
+        abandoned += usize::from((0..store.core.groups()).any(is_behind));
         drop(store);
         assert_eq!(run.observed(run.open().store()), run.model);
     }
-    assert!(given_up > 0, "every checkpoint was waited for");
+    assert!(abandoned > 0, "no checkpoint was abandoned");
 }

@@ -6,7 +6,7 @@ use crate::segment::HEADER_BLOCK;
 use crate::{Health, segment};
 use std::sync::atomic::Ordering;
 
-fn fresh(seed: u64) -> (SimDisk, Arc<SimTables>) {
+fn new_disk_and_tables(seed: u64) -> (SimDisk, Arc<SimTables>) {
     let disk = SimDisk::new(seed);
     let tables = Arc::new(SimTables::new(&disk, 0));
     (disk, tables)
@@ -23,7 +23,7 @@ fn without_checkpoints() -> StoreConfig {
 
 /// The disk of a killed store, with `count` submissions in its journal and none in its tables.
 fn journal_only(count: u64) -> (SimDisk, Arc<SimTables>) {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let store = start(without_checkpoints(), &disk, &tables);
     for number in 0..count {
         submit_and_wait(&store, vec![retain(&store, &format!("t/{number}"), &[7; 100])]);
@@ -41,9 +41,10 @@ fn open_error(disk: &SimDisk, tables: &Arc<SimTables>) -> StoreError {
 
 #[test]
 fn submissions_are_applied_and_reported_in_order() {
-    let (disk, tables) = fresh(1);
-    let ear = RecordingHandler::default();
-    let store = open(without_checkpoints(), &disk, &tables).unwrap().start_standalone(Box::new(ear.clone())).unwrap();
+    let (disk, tables) = new_disk_and_tables(1);
+    let handler = RecordingHandler::default();
+    let store =
+        open(without_checkpoints(), &disk, &tables).unwrap().start_standalone(Box::new(handler.clone())).unwrap();
     let waiter = Arc::new(LastPosition::default());
     for number in 0..1000 {
         let mut ops = vec![attach(&store, &format!("client {number}"))];
@@ -53,9 +54,9 @@ fn submissions_are_applied_and_reported_in_order() {
     }
     assert_eq!(store.barrier(Arc::clone(&waiter) as _), Position(1001));
     until("all waiters", || *waiter.0.lock() == Position(1001));
-    until("the watermark", || ear.0.lock().applied.last() == Some(&Position(1001)));
+    until("the watermark", || handler.0.lock().applied.last() == Some(&Position(1001)));
     assert_eq!((store.applied(), store.submitted()), (Position(1001), Position(1001)));
-    let recorded = ear.0.lock();
+    let recorded = handler.0.lock();
     assert_eq!(recorded.effects.len(), 1000);
     assert!(recorded.applied.is_sorted());
     for (shard, effect) in &recorded.effects {
@@ -71,7 +72,7 @@ fn submissions_are_applied_and_reported_in_order() {
 
 #[test]
 fn submissions_after_a_stop_are_dropped() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let store = start(without_checkpoints(), &disk, &tables);
     let other = store.clone();
     store.stop();
@@ -124,7 +125,7 @@ fn every_flipped_bit_before_the_last_record_is_refused() {
 fn a_truncated_tail_never_reappears() {
     let config =
         || StoreConfig { durability: Durability::Interval(Duration::from_secs(3600)), ..without_checkpoints() };
-    // The disk after a process was killed that had written these topics.
+    // Writes these topics, and returns the disk as a killed process would leave it.
     let killed = |disk: &SimDisk, tables: &Arc<SimTables>, topics: &[&str]| {
         let store = start(config(), disk, tables);
         topics.iter().for_each(|topic| submit_and_wait(&store, vec![retain(&store, topic, &[7; 100])]));
@@ -132,7 +133,7 @@ fn a_truncated_tail_never_reappears() {
         store.stop();
         (image.clone(), Arc::new(SimTables::new(&image, 0)))
     };
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let (disk, tables) = killed(&disk, &tables, &["t/1", "t/2", "t/3"]);
     // Damage a record that was not synced; the one after it, of equal length, stays valid.
     let last = last_record(&disk);
@@ -164,7 +165,7 @@ fn lost_tables_are_rebuilt_only_from_a_complete_journal() {
     let opened = open(without_checkpoints(), &disk, &empty).unwrap();
     assert_eq!(retained(opened.store(), "t/19"), Some(vec![7; 100]));
 
-    let (disk, tables) = fresh(3);
+    let (disk, tables) = new_disk_and_tables(3);
     let store = start(small_config(Durability::Sync), &disk, &tables);
     for number in 0..2000 {
         submit(&store, vec![retain(&store, &format!("t/{}", number % 50), &[7; 100])]);
@@ -188,7 +189,7 @@ fn temporary_table_errors_are_not_reported_as_damage() {
 
 #[test]
 fn a_full_disk_stalls_and_recovers_by_itself() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let store = start(StoreConfig { reserve_bytes: 0, ..without_checkpoints() }, &disk, &tables);
     submit_and_wait(&store, vec![retain(&store, "before", b"1")]);
     until("a spare", || disk.used() >= 128 << 10);
@@ -217,7 +218,7 @@ fn a_full_disk_stalls_and_recovers_by_itself() {
 
 #[test]
 fn the_reserve_is_used_first_and_restored_later() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let config = StoreConfig { reserve_bytes: 256 << 10, ..without_checkpoints() };
     let store = start(config, &disk, &tables);
     let has_reserve = || disk.open("reserve").is_ok();
@@ -237,7 +238,7 @@ fn the_reserve_is_used_first_and_restored_later() {
 
 #[test]
 fn a_store_on_a_full_disk_can_be_stopped() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let store = start(StoreConfig { reserve_bytes: 0, ..without_checkpoints() }, &disk, &tables);
     disk.set_capacity(disk.used());
     until("the stall", || {
@@ -249,7 +250,7 @@ fn a_store_on_a_full_disk_can_be_stopped() {
 
 #[test]
 fn checkpoints_wait_for_disk_space_and_slow_publishers_down() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let store = start(without_checkpoints(), &disk, &tables);
     until("the start", || disk.open("reserve").is_ok());
     disk.set_capacity(disk.used() + (256 << 10));
@@ -259,7 +260,7 @@ fn checkpoints_wait_for_disk_space_and_slow_publishers_down() {
         submit(&store, vec![retain(&store, &format!("t/{number}"), &[1; 4000])]);
         store.congested()
     });
-    until("it is said", || store.stats().checkpoint_held);
+    until("the pause is reported", || store.stats().checkpoint_held);
     assert_eq!(store.stats().checkpoints, 0);
     disk.set_capacity(u64::MAX);
     until("the journal is trimmed", || !store.congested());
@@ -268,7 +269,7 @@ fn checkpoints_wait_for_disk_space_and_slow_publishers_down() {
 
 #[test]
 fn the_rows_of_a_running_checkpoint_count_towards_backpressure() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let config = StoreConfig { checkpoint_overlay_bytes: 100_000, journal_budget: 64 << 20, ..without_checkpoints() };
     let store = start(config, &disk, &tables);
     tables.set_paused(true);
@@ -284,10 +285,10 @@ fn the_rows_of_a_running_checkpoint_count_towards_backpressure() {
     store.stop();
 }
 
-/// Others have filled the disk of a broker that was busy: the segment that it writes is larger than all that is free.
+/// Other programs fill the disk of a busy broker, so that its active segment is larger than the free space.
 #[test]
-fn a_long_segment_on_a_nearly_full_disk_stops_no_publisher() {
-    let (disk, tables) = fresh(1);
+fn a_long_segment_on_a_nearly_full_disk_does_not_block_publishers() {
+    let (disk, tables) = new_disk_and_tables(1);
     let config = StoreConfig { segment_bytes: 16 << 20, journal_budget: 64 << 20, ..small_config(Durability::Sync) };
     let store = start(config, &disk, &tables);
     for number in 0..1500_u32 {
@@ -303,7 +304,7 @@ fn a_long_segment_on_a_nearly_full_disk_stops_no_publisher() {
 
 #[test]
 fn the_journal_stays_within_its_budget_and_recycles_segments() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let store = start(StoreConfig { pending_bytes: 64 << 10, ..small_config(Durability::Sync) }, &disk, &tables);
     for number in 0..4000_u32 {
         while store.congested() {
@@ -321,7 +322,7 @@ fn the_journal_stays_within_its_budget_and_recycles_segments() {
 
 #[test]
 fn a_message_larger_than_a_segment_is_stored() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let store = start(without_checkpoints(), &disk, &tables);
     let payload = vec![3; 300 << 10];
     submit_and_wait(&store, vec![retain(&store, "large", &payload)]);
@@ -336,7 +337,7 @@ fn a_message_larger_than_a_segment_is_stored() {
 
 #[test]
 fn a_failed_sync_is_fatal() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let reasons = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&reasons);
     let fatal = Arc::new(move |why: &str| sink.lock().push(why.to_owned()));
@@ -354,7 +355,7 @@ fn a_failed_sync_is_fatal() {
 
 #[test]
 fn interval_durability_syncs_periodically_and_memory_never() {
-    let (disk, tables) = fresh(1);
+    let (disk, tables) = new_disk_and_tables(1);
     let config = StoreConfig { durability: Durability::Interval(Duration::from_millis(5)), ..without_checkpoints() };
     let store = start(config, &disk, &tables);
     until("the start", || disk.open("reserve").is_ok());

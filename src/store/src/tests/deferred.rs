@@ -1,4 +1,4 @@
-//! Submissions that nobody waits for share the syncs of others.
+//! Deferred and unsynced submissions, which share writes and syncs with other submissions.
 
 use super::*;
 use crate::DEFERRAL;
@@ -17,7 +17,7 @@ fn start_on(disk: SimDisk, clock: Clock) -> Store {
 }
 
 #[test]
-fn deferred_submissions_are_stored_though_nothing_follows() {
+fn deferred_submissions_are_stored_without_later_submissions() {
     let store = start();
     let (began, mut last) = (Instant::now(), Position::default());
     for number in 0..500_u16 {
@@ -26,15 +26,15 @@ fn deferred_submissions_are_stored_though_nothing_follows() {
     }
     until("the last one is applied", || store.applied() == last);
     assert_eq!(retained(&store, "t").unwrap(), 499_u16.to_be_bytes());
-    // One for each deferral, or at its beginning after one in which nothing came.
-    let most = 2 + began.elapsed().as_micros() / DEFERRAL.as_micros();
-    assert!(u128::from(store.stats().batches) <= most, "{} writes, not {most}", store.stats().batches);
-    until("the journal sleeps without a timer", || !store.core.queue.lock().looks_again);
+    // One write per deferral period: at its end, or at its start if the previous period was idle.
+    let max_writes = 2 + began.elapsed().as_micros() / DEFERRAL.as_micros();
+    assert!(u128::from(store.stats().batches) <= max_writes, "{} writes, not {max_writes}", store.stats().batches);
+    until("the journal sleeps without a timer", || !store.core.queue.lock().is_polling);
     store.stop();
 }
 
 #[test]
-fn a_stop_stores_what_is_deferred() {
+fn a_stop_writes_deferred_submissions() {
     let store = start();
     for payload in [b"1", b"2", b"3"] {
         let position = store.submit_ops_deferred(&mut vec![retain(&store, "t", payload)]);

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the store has reported.
+/// The effects and positions that the store has reported.
 #[derive(Default)]
 pub(super) struct RecordedEffects {
     pub(super) effects: Vec<(ShardId, Effect)>,

@@ -13,8 +13,8 @@ fn start(folder: &Path) -> Store {
     Store::open(config(folder)).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
 }
 
-/// Creates a folder with data in journal and tables.
-fn fill_folder(folder: &Path) {
+/// Creates a directory with data in journal and tables.
+fn fill_directory(folder: &Path) {
     let store = start(folder);
     for number in 0..200 {
         submit(&store, vec![retain(&store, &format!("t/{number}"), &[9; 300])]);
@@ -27,7 +27,7 @@ fn fill_folder(folder: &Path) {
 fn acknowledged_messages_survive_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("data");
-    fill_folder(&path);
+    fill_directory(&path);
     let opened = Store::open(config(&path)).unwrap();
     for number in 0..200 {
         assert_eq!(retained(opened.store(), &format!("t/{number}")), Some(vec![9; 300]), "{number}");
@@ -43,7 +43,7 @@ fn acknowledged_messages_survive_a_restart() {
 }
 
 #[test]
-fn a_second_process_learns_which_one_holds_the_lock() {
+fn the_lock_error_names_the_holding_process() {
     let folder = tempfile::tempdir().unwrap();
     let store = start(folder.path());
     let error = Store::open(config(folder.path())).unwrap_err();
@@ -55,7 +55,7 @@ fn a_second_process_learns_which_one_holds_the_lock() {
 }
 
 #[test]
-fn an_existing_folder_keeps_its_number_of_shards() {
+fn an_existing_directory_keeps_its_shard_count() {
     let folder = tempfile::tempdir().unwrap();
     start(folder.path()).stop();
     let store = Store::open(StoreConfig { shards: 7, ..config(folder.path()) }).unwrap();
@@ -70,10 +70,10 @@ fn shards_of_keys_never_change() {
 }
 
 #[test]
-fn damage_is_refused_exported_and_set_aside() {
+fn damage_is_rejected_exported_and_quarantined() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("data");
-    fill_folder(&path);
+    fill_directory(&path);
     let segment = std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
     let segment = segment.filter(|path| path.to_string_lossy().contains("journal-")).max().unwrap();
     let content = std::fs::read(&segment).unwrap();
@@ -102,8 +102,8 @@ fn damage_is_refused_exported_and_set_aside() {
 #[test]
 fn lost_records_at_the_end_of_a_segment_are_exported_as_damage() {
     let folder = tempfile::tempdir().unwrap();
-    let (lived, path) = (folder.path().join("lived"), folder.path().join("data"));
-    let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&lived) };
+    let (original, path) = (folder.path().join("lived"), folder.path().join("data"));
+    let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&original) };
     let store = Store::open(config).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     for number in 0..300 {
         submit(&store, vec![retain(&store, &format!("t/{number}"), &[9; 300])]);
@@ -117,12 +117,12 @@ fn lost_records_at_the_end_of_a_segment_are_exported_as_damage() {
             segments.push(path.join(&name));
         }
         if name == "lock" || name.starts_with("journal-") {
-            std::fs::copy(lived.join(&name), path.join(&name)).unwrap();
+            std::fs::copy(original.join(&name), path.join(&name)).unwrap();
         }
     }
     store.stop();
     segments.sort();
-    let [.., segment, _] = &segments[..] else { panic!("one segment is no end: {segments:?}") };
+    let [.., segment, _] = &segments[..] else { panic!("expected at least two segments: {segments:?}") };
     let mut content = std::fs::read(segment).unwrap();
     let last = content.windows(4).rposition(|window| window == b"NJR1").unwrap();
     content[last..].fill(0);
@@ -141,7 +141,7 @@ fn damaged_tables_never_open_as_empty_ones() {
     for (number, file) in ["db", "conf"].into_iter().enumerate() {
         for cut in [0, 1, 2] {
             let path = folder.path().join(format!("{number}-{cut}"));
-            fill_folder(&path);
+            fill_directory(&path);
             let target = path.join("sled").join(file);
             let mut content = std::fs::read(&target).unwrap();
             match cut {

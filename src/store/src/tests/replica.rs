@@ -1,5 +1,5 @@
-//! The store of a cluster node: whatever was reported as durable exists after any power cut, and the state matches a
-//! log index.
+//! The store of a cluster node. Every write reported as durable survives a power failure, and the recovered state
+//! matches a log index.
 
 use super::*;
 use crate::snapshot::encoded_rows;
@@ -21,7 +21,7 @@ struct Node {
 }
 
 impl Node {
-    /// Releases everything that keeps the folder open.
+    /// Releases everything that keeps the directory open.
     fn stop(self) {
         let Self { store, applier } = self;
         drop(applier);
@@ -36,7 +36,7 @@ fn start(opened: RecoveredStore, founding: Option<InitialGroupState>) -> Node {
     Node { store, applier: Mutex::new(applier) }
 }
 
-/// Large enough that new segments are needed all the time.
+/// A retain operation large enough to cause frequent segment changes.
 fn retain_op(value: u64) -> Op {
     let mut payload = value.to_be_bytes().to_vec();
     payload.resize(8 + (value * 37 % 2000) as usize, 7);
@@ -157,7 +157,7 @@ impl Run {
         }
     }
 
-    /// Works until the power goes off, cuts it, opens again, and compares.
+    /// Runs until the power fails. Then power-cycles the disk, recovers, and compares the logs with the model.
     fn round(&mut self, steps: u64, calls: u64) {
         let node = self.open();
         self.disk.fail_in(calls);
@@ -185,7 +185,7 @@ impl Run {
         );
         let (durable, last) = (log_model.durable.load(Ordering::SeqCst), state.last.index);
         assert!(last >= durable, "group {number}: {durable} were on disk, {last} are there");
-        // Unconfirmed entries may exist or not, also those of before a truncation.
+        // Unconfirmed entries may or may not exist, including entries whose truncation was not durable.
         log_model.entries.split_off(&(last + 1));
         for found in log.read(state.purged.index + 1, last + 1, usize::MAX).unwrap() {
             let index = found.point.index;
@@ -248,7 +248,7 @@ fn an_entry_without_batches_counts_as_applied() {
     let node = start(open(), None);
     let (group, point) = (ShardId(0), EntryId { term: 1, index: 1 });
     let empty = LogEntry { point, content: Content::Batches, payload: Bytes::new() };
-    node.applier.lock().apply_batches(group, &empty, |_, _| panic!("there is none")).unwrap();
+    node.applier.lock().apply_batches(group, &empty, |_, _| panic!("the entry has no batches")).unwrap();
     assert_eq!((node.store.lock(group).applied(), node.store.applied_state(group).point), (1, point));
     node.store.stop();
 }
@@ -281,8 +281,8 @@ fn installing_a_snapshot_keeps_later_log_entries() {
     log.append((1..=4).map(|index| entry(point(index), index)).collect(), Box::new(|| {})).unwrap();
     let mut outgoing = from.store.send_snapshot(group).unwrap();
     let mut received = to.store.receive_snapshot(group, point(3)).unwrap();
-    while let Some(piece) = outgoing.next_chunk().unwrap() {
-        received.write_chunk(&piece).unwrap();
+    while let Some(chunk) = outgoing.next_chunk().unwrap() {
+        received.write_chunk(&chunk).unwrap();
     }
     let (sender, durable) = std::sync::mpsc::channel();
     log.append(vec![entry(point(5), 5)], Box::new(move || sender.send(()).unwrap())).unwrap();
@@ -312,7 +312,7 @@ fn applied_entries_become_visible_with_publish_applied() {
     let indexes = |store: &Store| {
         (store.applied_state(group).point.index, store.visible_index(group), store.visible_index(ShardId(0)))
     };
-    assert_eq!(indexes(&node.store), (1, 0, 0), "its effects may not have come to everybody yet");
+    assert_eq!(indexes(&node.store), (1, 0, 0), "its effects may not be handled yet");
     node.applier.lock().publish_applied(ShardId(0));
     assert_eq!(indexes(&node.store), (1, 0, 0));
     node.applier.lock().publish_applied(group);
@@ -327,7 +327,7 @@ fn applied_entries_become_visible_with_publish_applied() {
 }
 
 #[test]
-fn a_standalone_node_cannot_open_the_folder_of_a_cluster_node() {
+fn a_standalone_node_cannot_open_the_directory_of_a_cluster_node() {
     let folder = tempfile::tempdir().unwrap();
     let open =
         || Store::open(StoreConfig { folder: folder.path().to_owned(), ..small_config(Durability::Sync) }).unwrap();
@@ -355,11 +355,11 @@ fn retained_in(copy: &SnapshotCopy, group: ShardId, topics: &[String]) -> (Vec<u
 }
 
 #[test]
-fn a_copy_for_followers_is_one_state_though_checkpoints_go_on() {
+fn a_snapshot_copy_is_consistent_despite_concurrent_checkpoints() {
     let disk = SimDisk::new(5);
     let node = start(open(small_config(Durability::Sync), &disk, &Arc::new(SimTables::new(&disk, 0))).unwrap(), None);
     let group = ShardId(0);
-    // Several chunks of rows, all of which each entry changes. One of the topics comes and goes.
+    // Each entry changes all rows, which span several chunks. One topic is alternately deleted and recreated.
     let topics: Vec<String> = (0..40).map(|number| format!("topic/{number}")).collect();
     let apply = |index: u64| {
         let retain = |(number, topic): (usize, &String)| {

@@ -1,4 +1,4 @@
-//! A slow disk: what one reader waits for holds up nobody else.
+//! A reader that waits for a slow disk must not block other operations.
 
 use super::*;
 use crate::table_engine::{EngineError, MemoryEngine, TableEngine};
@@ -10,14 +10,14 @@ use std::sync::atomic::Ordering;
 #[derive(Default)]
 struct SlowTables {
     rows: MemoryEngine,
-    /// Whether reads wait, and how many do.
+    /// Whether reads are blocked, and the number of waiting reads.
     state: Mutex<(bool, usize)>,
     changed: Condvar,
 }
 
 impl SlowTables {
-    fn hold(&self, hold: bool) {
-        self.state.lock().0 = hold;
+    fn set_blocked(&self, is_blocked: bool) {
+        self.state.lock().0 = is_blocked;
         self.changed.notify_all();
     }
 
@@ -54,7 +54,7 @@ impl TableEngine for SlowTables {
 }
 
 #[test]
-fn who_reads_from_a_slow_disk_holds_up_nobody() {
+fn a_slow_read_does_not_block_other_operations() {
     let tables = Arc::new(SlowTables::default());
     let disk = Arc::new(SimDisk::new(1));
     let opened = RecoveredStore::open_with(small_config(Durability::Sync), disk, Arc::clone(&tables) as _, None);
@@ -71,7 +71,7 @@ fn who_reads_from_a_slow_disk_holds_up_nobody() {
         until("all is in the tables", || checkpointed.load(Ordering::Acquire) == store.lock(shard).applied());
     }
 
-    tables.hold(true);
+    tables.set_blocked(true);
     let reader = {
         let store = store.clone();
         std::thread::spawn(move || {
@@ -88,14 +88,14 @@ fn who_reads_from_a_slow_disk_holds_up_nobody() {
     submit_and_wait(&store, vec![enqueue(shard, session, b"new")]);
     assert!(!reader.is_finished());
 
-    // A task waits, and its thread goes on.
+    // A waiting task does not block its thread.
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let read = store.read_in_task(store.shard_of("large"), |shard, tables| shard.retained(tables, "large"));
-    let mend = async {
+    let unblock = async {
         until("the task waits for the disk", || tables.waiting() > 1);
-        tables.hold(false);
+        tables.set_blocked(false);
     };
-    let (read, ()) = runtime.block_on(async { tokio::join!(biased; read, mend) });
+    let (read, ()) = runtime.block_on(async { tokio::join!(biased; read, unblock) });
     assert_eq!(read.unwrap().unwrap().0.payload(), large);
     let (end, page, retained) = reader.join().unwrap();
     let payloads: Vec<&[u8]> = page.iter().map(|entry| entry.message.payload()).collect();
