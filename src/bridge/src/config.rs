@@ -58,7 +58,7 @@ pub(crate) fn filters(rules: &TopicRules, direction: Direction, max_qos: QoS) ->
                     qos,
                     no_local: true,
                     retain_as_published: true,
-                    // The `replay` module requests retained messages separately.
+                    // The `retained` module requests retained messages separately.
                     retain_handling: RetainHandling::Never,
                     identifier: None,
                 };

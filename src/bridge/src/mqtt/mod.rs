@@ -12,7 +12,8 @@
 //! | `selection` | Applies `exclude` and `filter` |
 //! | `test_connection` | Checks the credentials without using the bridge's session |
 //! | `memory` | The persisted state of the remote session |
-//! | `replay`, `retained_sync`, `read_back` | Synchronizes retained messages |
+//! | `retained` | Reconciles retained messages |
+//! | `overlap` | Selects one copy of a message that matches several filters |
 //! | `backlog` | Detects the end of the remote's queue |
 //! | `progress` | Timeouts that tolerate slow networks |
 
@@ -26,10 +27,9 @@ mod link;
 mod memory;
 #[cfg(test)]
 mod model;
+mod overlap;
 mod progress;
-mod read_back;
-mod replay;
-mod retained_sync;
+mod retained;
 pub(crate) mod selection;
 mod splice;
 pub(crate) mod test_connection;

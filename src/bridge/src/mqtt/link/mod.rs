@@ -40,7 +40,7 @@ use crate::destination::Outcome;
 use crate::internal::BridgeConfig;
 use crate::mqtt::capabilities::Capabilities;
 use crate::mqtt::memory::RemoteMemory;
-use crate::mqtt::replay::Unmarked;
+use crate::mqtt::retained::Unmarked;
 use crate::mqtt::splice::{Handover, RefusalTracker, Splice};
 use crate::status::BridgeStatus;
 use crate::ways::Ways;
@@ -311,7 +311,9 @@ impl Link {
     /// Whether the link forwards messages under its configured client ID, with all subscriptions in place.
     pub(super) fn is_settled(&self) -> bool {
         self.relay().is_some_and(|relay| {
-            relay.role == leave::Role::Forward && relay.pending_subscribes.is_empty() && relay.splice.replay.is_asked()
+            relay.role == leave::Role::Forward
+                && relay.pending_subscribes.is_empty()
+                && relay.splice.reconciler.has_requested()
         })
     }
 

@@ -8,7 +8,7 @@ use super::relay::Relay;
 use super::{Action, Context, End, Io, Link, Note, Subscriptions};
 use crate::mqtt::Filters;
 use crate::mqtt::capabilities::{Feature, Stage};
-use crate::mqtt::splice::Overlaps;
+use crate::mqtt::overlap::Overlaps;
 use crate::status::BridgeState;
 use nightjar_base::{Tick, millis};
 use nightjar_broker::bridge_state_topic;
@@ -112,7 +112,7 @@ impl Link {
             if relay.role != Role::Subscribe && relay.opening.replaced.is_empty() {
                 wanted.retain(|(filter, _)| self.cx.subscriptions.get(filter) != Some(&true));
             }
-            relay.splice.replay.unmarked.expect(wanted.iter().map(|(filter, _)| filter));
+            relay.splice.reconciler.unmarked.expect(wanted.iter().map(|(filter, _)| filter));
         }
         if relay.remote.has_identifiers() {
             relay.splice.overlaps = Overlaps::take_from(&mut wanted);

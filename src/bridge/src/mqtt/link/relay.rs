@@ -136,9 +136,13 @@ impl Relay {
         if is_check_due || has_response {
             self.poll_replay(cx, io);
         }
-        self.poll_read_back(cx, io);
+        if let Some(task) = self.splice.reconciler.poll_verification(now) {
+            self.perform(task, cx, io);
+        }
         // The response to PINGREQ may show that the remote's backlog has ended.
-        if self.splice.replay.backlog.wants_ping(now) && !self.ping.is_pending() && self.opening.unanswered().is_none()
+        if self.splice.reconciler.backlog.wants_ping(now)
+            && !self.ping.is_pending()
+            && self.opening.unanswered().is_none()
         {
             self.ping(cx, io);
         }
@@ -198,7 +202,7 @@ impl Relay {
                 SpliceEvent::Subscribed(response) => self.on_suback(&response, cx),
                 SpliceEvent::Unsubscribed(packet_id) => {
                     self.on_unsuback(packet_id);
-                    self.splice.read_back.on_unsuback(packet_id);
+                    self.resend_unverified(packet_id, cx, io);
                 }
                 SpliceEvent::ReplayStarted => self.awaits_replay = false,
                 SpliceEvent::RemoteBridge { client_id, connected } => {
@@ -208,7 +212,7 @@ impl Relay {
                 SpliceEvent::DeadLetter { packet_id, qos, why, message } => {
                     let message = message.or_else(|| cx.broker.message(packet_id));
                     if let Some(message) = message.as_ref().filter(|_| why.is_rejection()) {
-                        self.splice.record_dead_letter(message);
+                        self.splice.reconciler.on_rejected(&cx.config.rules, message);
                     }
                     io.actions.push_back(Action::DeadLetter { packet_id, qos, why, message });
                 }
@@ -242,7 +246,7 @@ impl Relay {
     pub(super) fn ping(&mut self, cx: &Context, io: &mut Io) {
         io.output.remote.extend_from_slice(&[(PacketType::PingReq as u8) << 4, 0]);
         self.ping.sent(io.position().queued);
-        self.splice.replay.backlog.ping_sent(cx.now.tick);
+        self.splice.reconciler.backlog.ping_sent(cx.now.tick);
     }
 
     /// From now on, each message is checked against the copy that the remote's own bridge may forward.
@@ -256,7 +260,7 @@ impl Relay {
 
     pub(super) fn next_wake(&self, now: Tick) -> Tick {
         let paced = self.splice.next_paced_at();
-        let timers = [self.splice.paused_until, paced, self.opening.until(), self.splice.read_back.wake_at(now)];
+        let timers = [self.splice.paused_until, paced, self.opening.until(), self.splice.reconciler.wake_at(now)];
         timers.into_iter().flatten().fold(self.next_check(), Tick::min).max(now)
     }
 
@@ -303,7 +307,7 @@ impl Relay {
         if queue.messages > 0 || self.splice.in_flight() > 0 {
             return Ok(());
         }
-        let (backlog, idle_ms) = (&self.splice.replay.backlog, now.since(self.traffic_at));
+        let (backlog, idle_ms) = (&self.splice.reconciler.backlog, now.since(self.traffic_at));
         let is_quiet = self.partial_bytes == 0 && idle_ms >= CHECK_INTERVAL_MS;
         if bridge.mode == Mode::Draining && is_quiet && (backlog.is_through() || !backlog.is_watched()) {
             return Err(End::Drained);
@@ -383,7 +387,8 @@ impl Relay {
 
     /// Whether a session that is not the current one has delivered its backlog and completed its exchanges.
     fn has_emptied_session(&self, is_queue_empty: bool, cx: &Context) -> bool {
-        let (now, timeout, backlog) = (cx.now.tick, millis(cx.config.bridge.ack_timeout), &self.splice.replay.backlog);
+        let (now, timeout, backlog) =
+            (cx.now.tick, millis(cx.config.bridge.ack_timeout), &self.splice.reconciler.backlog);
         if self.opening.unanswered().is_some() {
             return false;
         }

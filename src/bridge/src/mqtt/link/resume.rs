@@ -8,8 +8,7 @@ use super::verdict::Probe;
 use super::{Action, End, Link, Now, Phase};
 use crate::mqtt::capabilities::Feature;
 use crate::mqtt::memory::RemoteSession;
-use crate::mqtt::replay::Replay;
-use crate::mqtt::retained_sync::RetainedHere;
+use crate::mqtt::retained::{Reconciler, RetainedHere};
 use crate::mqtt::splice::{Forwarding, Leaving, Pacer, RemoteLimits, SendRateLimit, Splice};
 use crate::ways::OwnWay;
 use nightjar_base::{Wall, fnv1a, millis};
@@ -94,35 +93,42 @@ impl Link {
     /// Creates the splice, which owns the state of the remote session until [`Self::take_back`].
     fn new_splice(&mut self, remote: &RemoteInfo) -> Splice {
         let (limits, way) = (self.remote_limits(remote), self.own_way(remote));
-        let (cx, is_present) = (&self.cx, remote.connack.session_present);
-        let (bridge, broker) = (&cx.config.bridge, Arc::clone(&cx.broker));
-        let lookup = Box::new(move |topic: &str| broker.retained(topic));
-        let mut retained = RetainedHere::new(lookup, cx.broker.identity().id, take(&mut self.memory.values));
-        retained.has_other_ways = cx.broker.has_several_bridges();
-        retained.values.expect_replay();
+        let reconciler = self.new_reconciler(remote, limits.retain);
+        let (cx, bridge) = (&self.cx, &self.cx.config.bridge);
         let mut splice =
-            Splice::new(Arc::clone(&cx.config.rules), cx.status.counts(), limits, cx.broker.limits(), retained);
+            Splice::new(Arc::clone(&cx.config.rules), cx.status.counts(), limits, cx.broker.limits(), reconciler);
         splice.rate_limit = SendRateLimit::new(bridge.publish_rate, bridge.publish_bytes);
         (splice.pacer, splice.way) = (Pacer::new(bridge), way);
         (splice.selector, splice.filtered) = (cx.config.selector.clone(), Arc::clone(&cx.status.filtered));
         (splice.refusals, splice.handover) = (take(&mut self.refusals), take(&mut self.handover));
-        (splice.identifiers, splice.gaps) = (take(&mut self.memory.identifiers), self.memory.gaps);
+        splice.identifiers = take(&mut self.memory.identifiers);
         splice.refusals.start_connection();
-        // The queue does not count the messages that it drops for their age.
-        splice.gaps.has_dropped |= bridge.queue_age.is_some();
         (splice.forwarding, splice.leaving) = match remote.role {
             Role::ReceiveBacklog => (Forwarding::Incoming, Some(Leaving::default())),
             Role::Subscribe => (Forwarding::Nothing, None),
             Role::DrainOld => (Forwarding::Both, Some(Leaving::after(self.run.leave.received.clone()))),
             Role::Forward => (Forwarding::Both, None),
         };
-        // Before MQTT 5, the first SUBSCRIBE of a new session requests the retained messages.
-        splice.replay = Replay::new(is_present, !is_present && remote.version() != Version::V5, cx.now.tick);
-        if is_present {
-            let queued_since = if cx.broker.queue().messages == 0 { cx.now.wall } else { Wall(0) };
-            splice.expect_backlog(queued_since, take(&mut self.unmarked));
-        }
         splice
+    }
+
+    fn new_reconciler(&mut self, remote: &RemoteInfo, sends_retain: bool) -> Reconciler {
+        let (cx, bridge, broker) = (&self.cx, &self.cx.config.bridge, Arc::clone(&self.cx.broker));
+        let lookup = Box::new(move |topic: &str| broker.retained(topic));
+        let mut tracker = RetainedHere::new(lookup, cx.broker.identity().id, take(&mut self.memory.values));
+        tracker.has_other_ways = cx.broker.has_several_bridges();
+        let mut reconciler = Reconciler::new(tracker, self.memory.gaps, remote.version() != Version::V5, cx.now.tick);
+        // The queue does not count the messages that it drops for their age.
+        reconciler.gaps.has_dropped |= bridge.queue_age.is_some();
+        if remote.connack.session_present {
+            let queued_since = if cx.broker.queue().messages == 0 { cx.now.wall } else { Wall(0) };
+            // A Nightjar broker stores what it acknowledges, so it needs no verification.
+            let verifies =
+                bridge.verify_retained && bridge.mode != Mode::Draining && sends_retain && remote.nightjar.is_none();
+            let filters = cx.config.filters(Direction::Out).into_iter().map(|(filter, _)| filter);
+            reconciler.resume(queued_since, take(&mut self.unmarked), verifies.then(|| filters.collect()));
+        }
+        reconciler
     }
 
     /// How many messages may be in flight to the remote.
@@ -206,8 +212,8 @@ impl Link {
                 || (matches!(end, End::Finished) && relay.role == Role::DrainOld);
             self.disconnect(&mut relay, ends_session);
         }
-        // If the retain flag was cleared or a value was filtered by mistake, the next connection resends the values.
-        relay.splice.gaps.has_dropped |= !self.may_retain() || relay.splice.has_withheld_value;
+        // If the retain flag was cleared by mistake, the next connection resends the values.
+        relay.splice.reconciler.gaps.has_dropped |= !self.may_retain();
         self.run.synced_at = relay.synced_until().filter(|_| !relay.opening.has_refused);
         self.run.has_unsubscribed = matches!(end, End::Drained);
         self.judge(&relay, end);
@@ -241,14 +247,14 @@ impl Link {
         {
             relay.unfinished.drain(..).for_each(|sequences| self.memory.keep_unfinished(session.clone(), sequences));
         }
-        self.unmarked = splice.take_unfinished();
-        splice.retained.end_connection();
-        self.memory.values = take(&mut splice.retained.values);
+        self.unmarked = splice.reconciler.end_connection();
+        self.memory.values = take(&mut splice.reconciler.tracker.values);
         self.io.save_values(self.memory.values.take_changed());
         // A rejected filter changes the subscription identifiers of the others.
         let list = splice.overlaps.list();
         let has_other_list = !list.is_empty() && self.memory.note_list(list);
-        if std::mem::replace(&mut self.memory.gaps, splice.gaps) != splice.gaps || has_other_list {
+        if std::mem::replace(&mut self.memory.gaps, splice.reconciler.gaps) != splice.reconciler.gaps || has_other_list
+        {
             self.save_session();
         }
     }

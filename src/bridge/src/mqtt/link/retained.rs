@@ -1,13 +1,12 @@
 //! Sends the packets and saves the notes that synchronize retained messages.
 //!
-//! [`replay`](crate::mqtt::replay) and [`read_back`](crate::mqtt::read_back) decide what is due.
+//! The [`Reconciler`](crate::mqtt::retained::Reconciler) decides what is due.
 
 use super::leave::Role;
 use super::relay::Relay;
 use super::{Action, Context, Io};
 use crate::mqtt::Filters;
-use crate::mqtt::read_back::{Expected, Step};
-use crate::mqtt::replay::Request;
+use crate::mqtt::retained::{Conditions, Expected, Request, Task};
 use nightjar_base::Tick;
 use nightjar_broker::RETAINED_WITHIN_PROPERTY;
 use nightjar_config::Mode;
@@ -56,38 +55,56 @@ impl Relay {
         if self.opening.is_pending() || !is_subscribed || self.role != Role::Forward {
             return;
         }
-        let (bridge, is_first) = (&cx.config.bridge, !self.splice.replay.is_asked());
-        let is_replayed = |filter: &str| bridge.wildcard_replay || !topic::has_wildcard(filter);
-        let filters: Filters = self.opening.filters.iter().filter(|(filter, _)| is_replayed(filter)).cloned().collect();
-        self.splice.replay.is_partial = filters.len() < self.opening.filters.len();
-        self.splice.replay.may_bypass_queue =
-            bridge.max_filters > 1 && filters.iter().any(|(_, options)| options.qos > QoS::AtMostOnce);
-        let queue = cx.broker.pending_replays().is_empty().then(|| cx.broker.queue());
-        let due = self.splice.check_replay(queue.as_ref(), (cx.now.tick, cx.now.wall));
-        if due.asks {
-            self.request_replay(&filters, cx, io);
-        }
-        if due.has_gone_back {
-            tracing::warn!(bridge = bridge.name, "the remote has reverted to older data: resending retained messages");
-            self.splice.remote_has_gone_back(cx.broker.queue().next);
-        }
-        if bridge.mode == Mode::Draining {
-            return;
-        }
-        if due.fills {
-            cx.request_retained(|_| true, io);
-        }
-        // The remote has now acknowledged the backlog, so it should have every value.
-        if due.asks && is_first && bridge.verify_retained && self.splice.may_have_stale_values() {
-            self.splice.read_back.start(cx.config.filters(Direction::Out).into_iter().map(|(filter, _)| filter));
+        let (filters, is_nightjar) = (self.replayed_filters(cx), self.remote.nightjar.is_some());
+        let has_qos = filters.iter().any(|(_, options)| options.qos > QoS::AtMostOnce);
+        // A Nightjar broker loses no value unnoticed, and may replay only the changes.
+        let conditions = Conditions {
+            queue: cx.broker.pending_replays().is_empty().then(|| cx.broker.queue()),
+            detects_losses: !is_nightjar && filters.len() == self.opening.filters.len(),
+            may_bypass_queue: !is_nightjar && has_qos && cx.config.bridge.max_filters > 1,
+        };
+        for task in self.splice.reconciler.poll_replay(&conditions, cx.now.tick, cx.now.wall) {
+            self.perform(task, cx, io);
         }
     }
 
-    fn request_replay(&mut self, filters: &Filters, cx: &Context, io: &mut Io) {
+    pub(super) fn perform(&mut self, task: Task, cx: &Context, io: &mut Io) {
+        let bridge = &cx.config.bridge;
+        match task {
+            Task::RequestReplay => self.request_replay(cx, io),
+            Task::HandleRevert => {
+                tracing::warn!(
+                    bridge = bridge.name,
+                    "the remote has reverted to older data: resending retained messages"
+                );
+                self.splice.remote_has_gone_back(cx.broker.queue().next);
+            }
+            Task::EndBacklog => self.splice.handover.clear(),
+            Task::Fill if bridge.mode == Mode::Draining => {}
+            Task::Fill => _ = cx.request_retained(|_| true, io),
+            Task::SubscribePage { filter, cursor } => self.subscribe_page(&filter, cursor.as_deref(), cx, io),
+            Task::UnsubscribePage(topics) => {
+                let packet_id = self.unsubscribe(topics, cx, io);
+                self.splice.reconciler.on_page_unsubscribed(packet_id);
+            }
+        }
+    }
+
+    /// The incoming filters whose retained messages the bridge may request.
+    fn replayed_filters(&self, cx: &Context) -> Filters {
+        let is_replayed = |filter: &str| cx.config.bridge.wildcard_replay || !topic::has_wildcard(filter);
+        self.opening.filters.iter().filter(|(filter, _)| is_replayed(filter)).cloned().collect()
+    }
+
+    fn request_replay(&mut self, cx: &Context, io: &mut Io) {
         let outage = self.synced_at.map(|at| cx.now.tick.since(at)).filter(|outage| *outage < MAX_OUTAGE_MS);
         let within =
             outage.map(|outage| (RETAINED_WITHIN_PROPERTY.to_owned(), (outage / 1_000 + MARGIN_SECONDS).to_string()));
-        let requests = self.splice.replay_requests(filters, self.remote.has_identifiers(), cx.now.tick);
+        let filters = self.replayed_filters(cx);
+        let requests = match self.remote.has_identifiers() {
+            true => self.splice.reconciler.replay_requests(&filters, &self.splice.overlaps),
+            false => self.splice.reconciler.unmarked_requests(&filters, self.remote.version(), cx.now.tick),
+        };
         for Request { filters, identifier, is_atomic } in requests {
             let packets = if is_atomic { vec![filters] } else { self.in_packets(filters, |(filter, _)| filter, cx) };
             for filters in packets {
@@ -100,44 +117,34 @@ impl Relay {
         }
     }
 
-    /// Performs the next step of verifying the values that only outgoing rules cover.
-    pub(super) fn poll_read_back(&mut self, cx: &Context, io: &mut Io) {
-        match self.splice.read_back.next_step(cx.now.tick) {
-            None => {}
-            Some(Step::List { filter, cursor }) => {
-                let (topics, next) =
-                    cx.broker.retained_topics(&filter, cursor.as_deref(), cx.config.bridge.max_filters);
-                let expected = topics.into_iter().filter_map(|topic| self.splice.expected_value(topic, &filter));
-                let expected: Vec<Expected> = expected.collect();
-                if !self.may_read_back {
-                    expected.into_iter().for_each(|value| cx.resend_retained(value.local_topic, None, io));
-                    return self.splice.read_back.listed(Vec::new(), next, cx.now.tick);
-                }
-                let filters = expected.iter().map(|value| (value.remote_topic.clone(), SubscriptionOptions::default()));
-                for filters in self.in_packets(filters.collect(), |(filter, _)| filter, cx) {
-                    self.subscribe(filters, None, Vec::new(), cx, io);
-                }
-                self.splice.read_back.listed(expected, next, cx.now.tick);
-            }
-            Some(Step::Unsubscribe(topics)) => {
-                let packet_id = self.unsubscribe(topics, cx, io);
-                self.splice.read_back.unsubscribed(packet_id);
-            }
-            Some(Step::Resend(missing)) => {
-                // A newer value is already on its way.
-                let mut missing = missing.into_iter().filter(|value| self.splice.is_current(value)).peekable();
-                if let Some(first) = missing.peek().filter(|_| self.log_throttle.admit(cx.now.tick).is_some()) {
-                    let (bridge, topic) = (&cx.config.bridge.name, nightjar_telemetry::escape(&first.local_topic));
-                    tracing::info!(bridge, %topic, "the remote does not return the current retained messages: resending them");
-                }
-                missing.for_each(|value| cx.resend_retained(value.local_topic, None, io));
-            }
+    /// Subscribes to one page of the values to verify. Resends them instead if the remote does not tolerate that.
+    fn subscribe_page(&mut self, filter: &str, cursor: Option<&str>, cx: &Context, io: &mut Io) {
+        let (topics, next) = cx.broker.retained_topics(filter, cursor, cx.config.bridge.max_filters);
+        let expected_value = |topic| self.splice.reconciler.expected_value(&cx.config.rules, topic, filter);
+        let mut expected: Vec<Expected> = topics.into_iter().filter_map(expected_value).collect();
+        if !self.may_read_back {
+            expected.drain(..).for_each(|value| cx.resend_retained(value.local_topic, None, io));
         }
+        let filters = expected.iter().map(|value| (value.remote_topic.clone(), SubscriptionOptions::default()));
+        for filters in self.in_packets(filters.collect(), |(filter, _)| filter, cx) {
+            self.subscribe(filters, None, Vec::new(), cx, io);
+        }
+        self.splice.reconciler.on_page_subscribed(expected, next, cx.now.tick);
+    }
+
+    /// Resends the values that the remote has not returned before the UNSUBACK with this packet identifier.
+    pub(super) fn resend_unverified(&mut self, packet_id: u16, cx: &Context, io: &mut Io) {
+        let missing = self.splice.reconciler.on_unsuback(packet_id);
+        if let Some(first) = missing.first().filter(|_| self.log_throttle.admit(cx.now.tick).is_some()) {
+            let (bridge, topic) = (&cx.config.bridge.name, nightjar_telemetry::escape(first));
+            tracing::info!(bridge, %topic, "the remote does not return the current retained messages: resending them");
+        }
+        missing.into_iter().for_each(|topic| cx.resend_retained(topic, None, io));
     }
 
     /// Confirms, expires and saves what is known about the remote's values.
     pub(super) fn maintain_values(&mut self, cx: &Context, io: &mut Io) {
-        let (now, retained) = (cx.now.tick, &mut self.splice.retained);
+        let (now, retained) = (cx.now.tick, &mut self.splice.reconciler.tracker);
         retained.has_other_ways = cx.broker.has_several_bridges();
         if now >= self.confirm_values_at {
             self.confirm_values_at = now.plus_millis(CONFIRM_INTERVAL_MS);
@@ -154,7 +161,8 @@ impl Relay {
 
     /// Until when this broker has all retained messages of the remote, as far as the link can tell.
     pub(super) fn synced_until(&self) -> Option<Tick> {
-        let is_complete = self.splice.replay.active_at().is_some_and(|at| self.received_at.since(at) >= QUIET_MS);
+        let is_complete =
+            self.splice.reconciler.replay_active_at().is_some_and(|at| self.received_at.since(at) >= QUIET_MS);
         if is_complete { Some(self.received_at) } else { self.synced_at }
     }
 }

@@ -82,7 +82,7 @@ impl Link {
             // Only a packet that was sent alone can be blamed.
             Some([feature]) => Failure::new(Stage::Opening, vec![feature.clone()], OWN_PACKET_THRESHOLD),
             Some(_) => Failure::new(Stage::Opening, Vec::new(), OWN_PACKET_THRESHOLD),
-            None if relay.splice.read_back.is_asking() => {
+            None if relay.splice.reconciler.is_verifying() => {
                 Failure::new(Stage::ReadBack, vec![Feature::ReadBack], OWN_PACKET_THRESHOLD)
             }
             None => return self.judge_message(relay, end),
@@ -98,11 +98,11 @@ impl Link {
         let capabilities = &mut self.run.capabilities[self.run.address_index];
         capabilities.passed(Stage::Opening);
         relay.opening.features.iter().for_each(|feature| capabilities.prove(Stage::Opening, feature, now));
-        if splice.read_back.is_finished() {
+        if splice.reconciler.has_verified() {
             capabilities.passed(Stage::ReadBack);
         }
         for (stage, feature, has_worked) in [
-            (Stage::ReadBack, Feature::ReadBack, splice.read_back.is_finished() && relay.may_read_back),
+            (Stage::ReadBack, Feature::ReadBack, splice.reconciler.has_verified() && relay.may_read_back),
             (Stage::Publish, Feature::Qos2, splice.proven().qos2),
             (Stage::Publish, Feature::Retain, splice.proven().retain),
             (Stage::Publish, Feature::StateTopic, splice.has_acknowledged() && relay.state.is_some()),

@@ -182,11 +182,9 @@ impl Bridge {
 
     pub(super) fn is_idle(&self) -> bool {
         let (Some(connection), Some(splice)) = (&self.connection, self.link.splice()) else { return !self.is_up };
-        let has_gaps = splice.gaps.has_lost || (splice.gaps.has_dropped && !splice.replay.has_filled_again);
         let output = &self.link.io.output;
         let is_empty = [&connection.outgoing, &connection.incoming, &output.local, &output.remote].map(Vec::is_empty);
-        let is_syncing = splice.replay.backlog.is_watched() || splice.read_back.wake_at(splice.now).is_some();
-        is_empty == [true; 4] && !has_gaps && !is_syncing && !splice.read_back.is_asking()
+        is_empty == [true; 4] && splice.reconciler.is_idle()
     }
 
     /// Advances by `passed` milliseconds.

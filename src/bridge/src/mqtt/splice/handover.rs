@@ -4,11 +4,10 @@
 //! of QoS 2 on only at PUBREL. All later messages are held back for the new session. For a moment both sessions are subscribed, so
 //! the new one may bring again what the old one has brought last. That is known by its stamp; without one it arrives twice.
 
+use crate::mqtt::retained::stamp_of;
 use crate::mqtt::splice::Splice;
 use nightjar_base::{Tick, fnv1a};
-use nightjar_broker::STAMP_PROPERTY;
 use nightjar_mqtt::{PublishRef, QoS};
-use nightjar_policy::Stamp;
 use std::collections::{HashSet, VecDeque};
 
 /// How many of the old session's last messages are remembered.
@@ -78,7 +77,7 @@ impl Splice {
     /// Whether the old session can be ended. `is_queue_empty`: that of this broker. `timeout`: for how many milliseconds a remote
     /// is waited for that does not complete an exchange of QoS 2.
     pub(crate) fn has_left(&self, is_queue_empty: bool, now: Tick, timeout: u64) -> bool {
-        let (Some(leaving), backlog) = (&self.leaving, &self.replay.backlog) else { return false };
+        let (Some(leaving), backlog) = (&self.leaving, &self.reconciler.backlog) else { return false };
         let is_complete =
             (leaving.is_holding || is_queue_empty) && leaving.incomplete.is_empty() && backlog.was_quiet_for(QUIET_MS);
         self.in_flight() == 0 && (is_complete || now.since(backlog.moved_at()) >= timeout.max(10 * QUIET_MS))
@@ -87,7 +86,7 @@ impl Splice {
 
 /// Identifies a stamped message, whatever its hop count.
 fn handover_key(publish: &PublishRef<'_>, remote_topic: &[u8]) -> Option<u64> {
-    let stamp: Stamp = publish.properties.user(STAMP_PROPERTY)?.parse().ok()?;
+    let stamp = stamp_of(publish)?;
     // A QoS 0 copy does not replace one that offline clients would get.
     let head = [stamp.node, stamp.number, u64::from(publish.qos > QoS::AtMostOnce)].map(u64::to_be_bytes);
     Some(fnv1a(head.as_flattened().iter().chain(remote_topic).chain(publish.payload)))

@@ -1,8 +1,7 @@
 //! From the remote to this broker.
 
-use crate::mqtt::backlog::MAY_BE_FULL;
-use crate::mqtt::memory::{hash_topic, hash_value};
-use crate::mqtt::retained_sync::Replayed;
+use crate::mqtt::memory::hash_topic;
+use crate::mqtt::retained::Decision;
 use crate::mqtt::splice::outgoing::original_message;
 use crate::mqtt::splice::refusals::Answer;
 use crate::mqtt::splice::{Buffers, Forwarding, Splice, SpliceError, SpliceEvent};
@@ -11,14 +10,7 @@ use nightjar_mqtt::{
     Delivery, Frame, PacketType, PublishParts, PublishRef, QoS, ReasonCode, Version, decode_publish_from_server,
     encode_ack, encode_publish, frame, publish_size, topic, without_user,
 };
-use nightjar_policy::{Direction, Stamp};
-
-/// How a message of the remote is passed on.
-#[derive(Clone, Copy, Debug)]
-struct Passing {
-    retain: bool,
-    loses_stamp: bool,
-}
+use nightjar_policy::Direction;
 
 impl Splice {
     /// Handles a PUBLISH of the remote.
@@ -26,7 +18,7 @@ impl Splice {
         let publish = decode_publish_from_server(frame, self.remote.version).map_err(SpliceError::Remote)?;
         let name = topic::validate_name(publish.topic).map_err(SpliceError::Remote)?;
         if publish.qos > QoS::AtMostOnce {
-            self.replay.backlog.opened(publish.packet_id, self.now);
+            self.reconciler.backlog.opened(publish.packet_id, self.now);
         }
         if self.overlaps.has_better(name, publish.properties.identifiers()) {
             self.ack_remote(publish.packet_id, publish.qos, out);
@@ -38,7 +30,7 @@ impl Splice {
                     let (client_id, there) = (client_id.to_owned(), publish.payload == b"1");
                     self.events.push(SpliceEvent::RemoteBridge { client_id, connected: there });
                 }
-                None if self.read_back.on_publish(name, &publish, self.wall) => {}
+                None if self.reconciler.on_unmatched(name, &publish, self.wall) => {}
                 // The remote queued it for a rule that has changed since.
                 None => {
                     self.counts.unmatched.add(1);
@@ -65,20 +57,24 @@ impl Splice {
             self.filter_out(&publish, (name, &renamed), objection.err(), out);
             return Ok(());
         }
-        let Some(Passing { retain, loses_stamp }) = self.passing(&publish, (name, &renamed), retain) else {
+        let decision = self.decide(&publish, (name, &renamed), retain);
+        let Decision::Forward { retain, strips_stamp } = decision else {
+            if let Decision::ResendOurs(stamp) = decision {
+                self.events.push(SpliceEvent::Outdated { topic: renamed, stamp });
+            }
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
         };
         let mut scratch = std::mem::take(&mut self.scratch);
         let properties = self.forwarded_properties(Direction::In, &publish, &mut scratch);
         let mut unstamped = Vec::new();
-        if loses_stamp {
+        if strips_stamp {
             // The message may have been published here, and comes back as the value that counts.
             without_user(properties, STAMP_PROPERTY, &mut unstamped);
         }
         let parts = PublishParts {
             topic: renamed.as_bytes(),
-            properties: if loses_stamp { &unstamped } else { properties },
+            properties: if strips_stamp { &unstamped } else { properties },
             payload: publish.payload,
             expiry: publish.properties.message_expiry,
         };
@@ -107,7 +103,7 @@ impl Splice {
             self.counts.rules[number].received.add(publish.payload.len());
         } else {
             let (topic, packet_id, qos) = (name.to_owned(), publish.packet_id, publish.qos);
-            self.retained.record_answer(packet_id, false);
+            self.reconciler.tracker.record_answer(packet_id, false);
             self.reject_oversized(topic, packet_id, qos, out);
         }
         Ok(())
@@ -125,12 +121,12 @@ impl Splice {
 
     /// Handles a message that `exclude` or `filter` has removed, or on which the filter has failed with `error`.
     fn filter_out(&mut self, publish: &PublishRef<'_>, names: (&str, &str), error: Option<String>, out: &mut Buffers) {
+        let is_marked = self.is_marked(publish);
         if publish.retain {
-            // Otherwise the value would seem lost, and an older local one would replace it.
-            self.retained.values.record_shown(hash_topic(names));
+            self.reconciler.on_filtered(publish, names, is_marked, self.now);
         }
-        if publish.retain && publish.properties.identifiers().any(|id| self.overlaps.is_replay(id)) {
-            self.record_replayed(names, publish, true, Replayed::Overtaken);
+        if is_marked {
+            // A replayed value is not counted again.
         } else if let Some(why) = error {
             self.counts.refused_here.add(1);
             self.events.push(SpliceEvent::Rejected { topic: names.0.to_owned(), why });
@@ -141,112 +137,32 @@ impl Splice {
         self.ack_remote(publish.packet_id, publish.qos, out);
     }
 
-    /// Whether and how a message is passed on, by its topic at the remote and here. `retain`: whether it may be retained here.
+    /// Whether a message is retained and has the subscription identifier of a replay.
     #[inline]
-    fn passing(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> Option<Passing> {
-        // No replay has a deletion.
+    fn is_marked(&self, publish: &PublishRef<'_>) -> bool {
+        publish.retain && publish.properties.identifiers().any(|id| self.overlaps.is_replay(id))
+    }
+
+    /// Decides on a message with these remote and local topics. `retain`: this broker would retain it.
+    #[inline]
+    fn decide(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> Decision {
+        // No replay contains a deletion.
         let is_value = publish.retain && !publish.payload.is_empty();
-        let is_marked = is_value && publish.properties.identifiers().any(|id| self.overlaps.is_replay(id));
+        let is_marked = is_value && self.is_marked(publish);
         if !is_marked && self.came_by_old_session(publish) {
-            return None;
+            return Decision::Discard;
         }
         if !retain {
-            let is_replay = is_marked || (is_value && self.repeats_unretained(publish, names.0));
-            return (!is_replay).then_some(Passing { retain, loses_stamp: false });
+            let is_replay = is_marked || (is_value && self.reconciler.repeats_unretained(publish, names.0, self.now));
+            return if is_replay { Decision::Discard } else { Decision::UNRETAINED };
         }
-        let stamp = publish.properties.user(STAMP_PROPERTY).and_then(|stamp| stamp.parse::<Stamp>().ok());
-        let (is_timed, times) = (stamp.is_some_and(|stamp| stamp.is_timed), (self.now, self.wall));
-        let packet_id = (publish.qos != QoS::AtMostOnce).then_some(publish.packet_id);
-        let is_replay = is_marked
-            || (is_value && self.replay.may_be_unmarked(names.0, publish.dup, self.now))
-            || (is_value && self.replay.expects_unmarked() && self.retained.is_old(names, publish.payload));
-        if is_value && publish.properties.message_expiry.is_some() {
-            self.retained.values.expect_expiring((hash_topic(names), hash_value(publish.payload)));
-        }
-        if is_marked && !is_timed && self.replay.is_asked() {
-            let would_have_waited = packet_id.is_some() && self.replay.backlog.length() < MAY_BE_FULL;
-            self.retained.recognize_older(names, publish.payload, would_have_waited);
-        }
-        if is_replay {
-            let judged = self.retained.judge(names, publish.payload, stamp.as_ref(), times);
-            self.record_replayed(names, publish, is_marked, judged);
-            match judged {
-                Replayed::News => {}
-                // What comes before the question is of an earlier one, and ours may be on its way.
-                Replayed::Outdated if self.replay.is_asked() => {
-                    self.events.push(SpliceEvent::Outdated { topic: names.1.to_owned(), stamp });
-                    return None;
-                }
-                // It may as well be a new message.
-                Replayed::Overtaken if !is_marked => return Some(Passing { retain: false, loses_stamp: false }),
-                _ => return None,
-            }
-        }
-        // The answer to this connection's question is behind all of ours. Any other replay is as old as what has waited.
-        let is_answer = is_marked && self.replay.is_asked();
-        let may_be_old = !is_answer && !is_timed && (packet_id.is_some() || is_replay);
-        if may_be_old && self.is_replaced_there(names, (is_replay || self.replay.backlog.is_running(), is_value)) {
-            return Some(Passing { retain: false, loses_stamp: false });
-        }
-        if packet_id.is_none() {
-            self.retained.record_overtaking(names.1, is_replay);
-        }
-        let loses_stamp = is_replay && !stamp.is_some_and(|stamp| stamp.is_timed && !self.retained.is_own(&stamp));
-        self.retained.record(names, publish.payload, (packet_id, is_timed && !loses_stamp), times);
-        let is_own = is_timed && stamp.is_some_and(|stamp| self.retained.is_own(&stamp));
-        if let Some(packet_id) = packet_id.filter(|_| is_own || publish.dup) {
-            self.retained.record_origin(packet_id, is_own, publish.dup);
-        }
-        Some(Passing { retain, loses_stamp })
-    }
-
-    /// Whether a value that is not retained here has come before, and now again in a replay that nothing marks.
-    fn repeats_unretained(&mut self, publish: &PublishRef<'_>, there: &str) -> bool {
-        // Without a name here: it must not look like a value that was deleted here.
-        let entry = (hash_topic((there, "")), hash_value(publish.payload));
-        let is_known = self.retained.values.get_entry(entry.0) == Some(entry.1);
-        self.retained.values.record_theirs(entry);
-        let is_replay = is_known && !publish.dup && self.replay.may_be_unmarked(there, false, self.now);
-        if is_replay {
-            self.replay.record_unmarked(there, false);
-        }
-        is_replay
-    }
-
-    /// Records a message that belongs to a replay: for certain if it `is_marked`.
-    fn record_replayed(
-        &mut self,
-        (there, here): (&str, &str),
-        publish: &PublishRef<'_>,
-        is_marked: bool,
-        judged: Replayed,
-    ) {
-        let is_known = matches!(judged, Replayed::Known | Replayed::Outdated);
-        (self.replay.last_at, self.replay.answers) = (self.now, self.replay.answers + 1);
-        if !is_marked && !publish.dup {
-            self.replay.record_unmarked(there, !is_known);
-        }
-        if publish.qos == QoS::AtMostOnce {
-            if is_known {
-                self.retained.record_overtaking(here, true);
-            }
-        } else if (is_marked || (is_known && !self.replay.unmarked.is_carried_over)) && self.replay.is_asked() {
-            self.replay.backlog.end_seen();
-        }
-    }
-
-    /// Whether the remote has another value by now than the one that has just come, or will have when it has ours.
-    /// `has_waited` and `is_value` are those of [`RetainedHere::is_doubtful`](crate::mqtt::retained_sync::RetainedHere::is_doubtful).
-    fn is_replaced_there(&mut self, names: (&str, &str), (has_waited, is_value): (bool, bool)) -> bool {
-        let goes_out = || self.remote.retain && self.rules.map(Direction::Out, names.1).is_some();
-        if self.retained.is_doubtful(names, (has_waited, is_value), goes_out) {
-            return true;
-        }
-        // The two have crossed: the remote has sent this one before it has acknowledged ours.
-        let topic = hash_topic(names);
-        !self.remote.knows_order
-            && self.retained.minds_crossings()
-            && self.unacknowledged.iter().any(|sent| sent.value.is_some_and(|(of, _)| of == topic))
+        let is_sent_back = || self.remote.retain && self.rules.map(Direction::Out, names.1).is_some();
+        let is_in_flight = || {
+            let topic = hash_topic(names);
+            let mut values = self.unacknowledged.iter().filter_map(|sent| sent.value);
+            !self.remote.knows_order && values.any(|(other, _)| other == topic)
+        };
+        self.reconciler.on_retained(publish, names, is_marked, (self.now, self.wall), is_sent_back, is_in_flight)
     }
 
     /// Handles a PUBACK, PUBREC or PUBCOMP of this broker, which confirms that the message is durable.
@@ -264,14 +180,14 @@ impl Splice {
 
     /// Passes a final answer of this broker to the remote.
     fn finish_incoming(&mut self, (kind, packet_id, reason): Answer, out: &mut Buffers) {
-        self.retained.record_answer(packet_id, !reason.is_error());
+        self.reconciler.tracker.record_answer(packet_id, !reason.is_error());
         if reason.is_error() {
             self.counts.refused_here.add(1);
             let why = format!("the local broker refused it: {reason}");
             self.events.push(SpliceEvent::Rejected { topic: String::new(), why });
         }
         if kind != PacketType::PubRec {
-            self.replay.backlog.completed(packet_id, self.now);
+            self.reconciler.backlog.completed(packet_id, self.now);
         }
         if kind == PacketType::PubComp {
             encode_ack(kind, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
@@ -318,7 +234,7 @@ impl Splice {
     pub(in crate::mqtt) fn ack_unmatched(&mut self, packet_id: u16, qos: QoS, out: &mut Buffers) {
         let kind = if qos == QoS::ExactlyOnce { PacketType::PubRec } else { PacketType::PubAck };
         if kind == PacketType::PubAck {
-            self.replay.backlog.completed(packet_id, self.now);
+            self.reconciler.backlog.completed(packet_id, self.now);
         }
         self.ack_order.acknowledged(kind, packet_id, self.remote.version, &mut out.remote);
     }
@@ -332,7 +248,7 @@ impl Splice {
             QoS::ExactlyOnce => PacketType::PubRec,
         };
         if kind == PacketType::PubAck {
-            self.replay.backlog.completed(packet_id, self.now);
+            self.reconciler.backlog.completed(packet_id, self.now);
         }
         self.ack_order.dropped(kind, packet_id, self.remote.version, &mut out.remote);
     }

@@ -18,7 +18,6 @@ mod ack_order;
 mod handover;
 mod incoming;
 mod outgoing;
-mod overlap;
 mod pacer;
 mod rate_limit;
 mod refusals;
@@ -27,16 +26,14 @@ mod trial;
 
 use self::ack_order::AckOrder;
 pub(super) use self::handover::{Handover, Leaving};
-pub(super) use self::overlap::{Overlaps, of_replay};
 use self::pacer::Outgoing;
 pub(super) use self::pacer::Pacer;
 use super::echo::Echoes;
-use super::retained_sync::RetainedHere;
 use crate::Count;
 use crate::counts::Counts;
-use crate::mqtt::memory::{Gaps, Identifiers};
-use crate::mqtt::read_back::ReadBack;
-use crate::mqtt::replay::Replay;
+use crate::mqtt::memory::Identifiers;
+use crate::mqtt::overlap::Overlaps;
+use crate::mqtt::retained::Reconciler;
 use crate::mqtt::selection;
 pub(super) use crate::mqtt::splice::rate_limit::SendRateLimit;
 pub(super) use crate::mqtt::splice::refusals::RefusalTracker;
@@ -253,15 +250,12 @@ pub(super) struct Splice {
     pub(super) forwarding: Forwarding,
     pub(super) pacer: Pacer,
     pub(super) rejections: rejections::Rejections,
-    pub(super) read_back: ReadBack,
     /// Whether the remote takes others than the suspect.
     pub(super) trial: Option<Trial>,
     /// This bridge among others to the same remote.
     pub(super) way: OwnWay,
     pub(super) selector: Option<Arc<Selector>>,
     pub(super) filtered: Arc<Count>,
-    /// The selector has withheld a retained value, which other settings may pass.
-    pub(super) has_withheld_value: bool,
     /// Packet identifiers that the remote may hold.
     pub(super) identifiers: Identifiers,
     /// Those that it was told to release: its PUBCOMP for them is not passed on.
@@ -286,16 +280,7 @@ pub(super) struct Splice {
     pub(super) refusals: RefusalTracker,
     /// Overlapping filters that the remote was subscribed to.
     pub(super) overlaps: Overlaps,
-    /// Which of the remote's retained messages are news here.
-    pub(super) retained: RetainedHere,
-    /// When the remote is asked for them.
-    pub(super) replay: Replay,
-    /// What the remote may lack of ours.
-    pub(super) gaps: Gaps,
-    /// Set when this broker sends its retained messages once more, so that the remote gets those that it lacks.
-    pub(super) is_filling: bool,
-    /// Hashes of the topics and values that overlapping rules bring more than once, and that were sent.
-    pub(super) overlapping_values: HashSet<(u64, u32)>,
+    pub(super) reconciler: Reconciler,
     /// Set if this is the session of an old client identifier.
     pub(super) leaving: Option<Leaving>,
     /// What such a session has brought last.
@@ -326,7 +311,7 @@ impl Splice {
         counts: Arc<Counts>,
         remote: RemoteLimits,
         local: LocalLimits,
-        retained: RetainedHere,
+        reconciler: Reconciler,
     ) -> Self {
         Self {
             rules,
@@ -344,12 +329,10 @@ impl Splice {
             forwarding: Forwarding::Both,
             pacer: Pacer::default(),
             rejections: rejections::Rejections::default(),
-            read_back: ReadBack::default(),
             trial: None,
             way: OwnWay::default(),
             selector: None,
             filtered: Arc::default(),
-            has_withheld_value: false,
             identifiers: Identifiers::default(),
             released_ids: HashSet::new(),
             unreleased: 0,
@@ -362,11 +345,7 @@ impl Splice {
             paused_until: None,
             refusals: Default::default(),
             overlaps: Overlaps::default(),
-            retained,
-            replay: Replay::default(),
-            gaps: Gaps::default(),
-            is_filling: false,
-            overlapping_values: HashSet::new(),
+            reconciler,
             leaving: None,
             handover: Handover::new(),
             reverse_bridge: None,
@@ -391,10 +370,6 @@ impl Splice {
     /// The largest packet that the remote accepts, in bytes.
     pub(super) fn max_packet(&self) -> usize {
         self.remote.max_packet
-    }
-
-    pub(super) fn rules(&self) -> &TopicRules {
-        &self.rules
     }
 
     /// Makes the first message a dead letter if it has this packet identifier.
@@ -450,11 +425,6 @@ impl Splice {
     /// Whether the remote has acknowledged anything on this connection.
     pub(super) fn has_acknowledged(&self) -> bool {
         self.acknowledged
-    }
-
-    /// Whether the remote is a Nightjar.
-    pub(super) fn knows_order(&self) -> bool {
-        self.remote.knows_order
     }
 
     /// What the remote has acknowledged on this connection.
@@ -624,21 +594,21 @@ impl Splice {
                 Packet::PubRec(ack) => self.handle_remote_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
                 Packet::PubComp(ack) if self.released_ids.remove(&ack.packet_id) => self.identifiers.confirm(),
                 Packet::PubComp(ack) => {
-                    self.retained.record_complete(ack.packet_id);
+                    self.reconciler.tracker.record_complete(ack.packet_id);
                     (self.uncompleted, self.proven.qos2) = (self.uncompleted.saturating_sub(1), true);
                     if let Some(leaving) = &mut self.leaving {
                         leaving.incomplete.remove(&ack.packet_id);
-                        self.replay.backlog.moved(self.now);
+                        self.reconciler.backlog.moved(self.now);
                     }
                     encode_ack(PacketType::PubComp, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
                 }
                 Packet::PubRel(ack) => {
-                    self.replay.backlog.opened(ack.packet_id, self.now);
+                    self.reconciler.backlog.opened(ack.packet_id, self.now);
                     encode_ack(PacketType::PubRel, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
                 }
                 Packet::SubAck(answer) => self.events.push(SpliceEvent::Subscribed(answer)),
                 Packet::PingResp => {
-                    self.replay.backlog.ping_answered();
+                    self.reconciler.backlog.ping_answered();
                     self.events.push(SpliceEvent::Pong);
                 }
                 Packet::UnsubAck(answer) => self.events.push(SpliceEvent::Unsubscribed(answer.packet_id)),

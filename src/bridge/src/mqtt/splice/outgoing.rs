@@ -1,25 +1,23 @@
 //! From this broker to the remote.
 
 use super::rejections::Held;
-use crate::mqtt::memory::{OUT_ONLY, hash_topic, hash_value};
+use crate::mqtt::memory::hash_value;
+use crate::mqtt::retained::{stamp_of, value_entry};
 use crate::mqtt::selection;
 use crate::mqtt::splice::pacer::Outgoing;
 use crate::mqtt::splice::refusals::Answer;
 use crate::mqtt::splice::{Buffers, DeadLetterReason, Sent, Splice, SpliceError, SpliceEvent};
 use nightjar_base::{Tick, Wall, fnv1a};
 use nightjar_broker::internal::StoredEntry;
-use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, OVERLAPPING_IDENTIFIER, OtherWay, STAMP_PROPERTY};
+use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, OtherWay};
 use nightjar_mqtt::{
     Delivery, Frame, MAX_PACKET_SIZE, Message, PacketType, PublishParts, PublishRef, QoS, ReasonCode, Version,
     decode_publish_from_server, encode_ack, encode_publish, frame, publish_size, topic, without_user,
 };
-use nightjar_policy::{Direction, Stamp, TopicRule};
+use nightjar_policy::{Direction, TopicRule};
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::ops::Range;
-
-/// How many values are remembered that overlapping rules bring more than once.
-const MAX_OVERLAPPING: usize = 1_000_000;
 
 impl Splice {
     /// What the remote's own bridge does with a PUBLISH of this broker.
@@ -55,28 +53,11 @@ impl Splice {
         }
     }
 
-    /// Hashes of the topic, by its names at the remote and here, and of the value of a retained message.
-    pub(crate) fn value(&self, names: (&str, &str), payload: &[u8]) -> (u64, u32) {
-        let comes_in = |rule: &TopicRule| rule.carries(Direction::In) && topic::matches(rule.remote_filter(), names.0);
-        let kind = if self.rules.rules().iter().any(comes_in) { 0 } else { OUT_ONLY };
-        (hash_topic(names) | kind, hash_value(payload))
-    }
-
-    /// Whether the remote needs a message that this broker has retained before. `retain`: it would be retained there.
+    /// Whether the remote needs a retained message that this broker has queued again. `retain`: the remote would retain it.
     fn needs_replayed(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> bool {
-        let value = self.value(names, publish.payload);
-        let overlaps = publish.properties.identifiers().any(|identifier| identifier == OVERLAPPING_IDENTIFIER);
-        let had_it = self.retained.values.get_entry(value.0) == Some(value.1)
-            || self.unacknowledged.iter().any(|sent| sent.value == Some(value));
-        let is_needed = match (self.is_filling, value.0 & OUT_ONLY == 0) {
-            (true, _) => retain && !had_it,
-            // If it has not any more, it may have a newer one: its replay will tell.
-            (false, true) => !had_it,
-            (false, false) => !had_it || self.gaps.has_lost,
-        };
-        is_needed
-            && (value.0 & OUT_ONLY != 0 || !self.retained.is_replaced(names.1, publish.payload))
-            && (!overlaps || self.overlapping_values.len() >= MAX_OVERLAPPING || self.overlapping_values.insert(value))
+        let entry = value_entry(&self.rules, names, publish.payload);
+        let is_in_flight = self.unacknowledged.iter().any(|sent| sent.value == Some(entry));
+        self.reconciler.is_needed(publish, names.1, entry, retain, is_in_flight)
     }
 
     /// Handles a PUBLISH of this broker.
@@ -98,7 +79,7 @@ impl Splice {
                 Err(_) => (&self.counts.refused, DeadLetterReason::Expression),
             };
             count.add(u64::from(!is_replayed));
-            self.has_withheld_value |= retain;
+            self.reconciler.has_withheld_value |= retain;
             self.skip(&publish, &name, why, out);
             return Ok(());
         }
@@ -206,7 +187,7 @@ impl Splice {
         self.timed_message.take_if(|(timed, _)| *timed == packet_id);
         if !reason.is_error() {
             self.counts.acknowledged.add(1);
-            sent.value.into_iter().for_each(|value| self.retained.values.record_entry(value));
+            sent.value.into_iter().for_each(|value| self.reconciler.tracker.values.record_entry(value));
             self.rejections.accepted(sent.message);
             self.events.push(SpliceEvent::ControlAccepted { sequence });
         }
@@ -221,13 +202,14 @@ impl Splice {
         out: &mut Buffers,
     ) {
         let qos = publish.qos.min(self.remote.max_qos);
-        let is_newest =
-            || self.remote.knows_order || !self.retained.has_newer((renamed, name), stamp(publish), self.wall);
+        let is_newest = || {
+            self.remote.knows_order || !self.reconciler.tracker.has_newer((renamed, name), stamp_of(publish), self.wall)
+        };
         // The remote may keep either copy of a retransmission, so a value that it has acknowledged keeps its flag.
         let is_known = || {
             publish.dup
                 && qos == QoS::ExactlyOnce
-                && self.retained.values.has((renamed, name), hash_value(publish.payload))
+                && self.reconciler.tracker.values.has((renamed, name), hash_value(publish.payload))
         };
         message.retain = message.retain && (is_newest() || is_known());
         let retain = message.retain;
@@ -279,19 +261,19 @@ impl Splice {
             echoes.record_sent(renamed, publish.payload, self.now);
         }
         if retain {
-            self.retained.record_sent(name);
+            self.reconciler.tracker.record_sent(name);
             // With MQTT 5 no replay comes before the exchange is complete.
             if qos == QoS::ExactlyOnce && self.remote.version != Version::V5 {
-                self.retained.record_incomplete(publish.packet_id, name);
+                self.reconciler.tracker.record_incomplete(publish.packet_id, name);
             }
         }
-        let value = retain.then(|| self.value((renamed, name), publish.payload));
+        let value = retain.then(|| value_entry(&self.rules, (renamed, name), publish.payload));
         if let Some(value) = value.filter(|_| expiry.is_some()) {
-            self.retained.values.expect_expiring(value);
+            self.reconciler.tracker.values.expect_expiring(value);
         }
         if qos == QoS::AtMostOnce {
             // The remote does not acknowledge QoS 0.
-            value.into_iter().for_each(|value| self.retained.values.record_entry(value));
+            value.into_iter().for_each(|value| self.reconciler.tracker.values.record_entry(value));
             Self::ack_dropped(publish.packet_id, publish.qos, out);
             return;
         }
@@ -411,7 +393,7 @@ impl Splice {
         self.counts.acknowledged.add(1);
         self.acknowledged = true;
         if let Some(value) = sent.and_then(|sent| sent.value) {
-            self.retained.values.record_entry(value);
+            self.reconciler.tracker.values.record_entry(value);
             self.proven.retain = true;
         }
         if let Some(trial) = &mut self.trial {
@@ -441,10 +423,6 @@ impl Splice {
         let (packet_id, qos, message) = (publish.packet_id, publish.qos, Some(original_message(publish, name)));
         self.events.push(SpliceEvent::DeadLetter { packet_id, qos, why, message });
     }
-}
-
-fn stamp(publish: &PublishRef<'_>) -> Option<Stamp> {
-    publish.properties.user(STAMP_PROPERTY)?.parse().ok()
 }
 
 /// Makes the remote forget a packet identifier.

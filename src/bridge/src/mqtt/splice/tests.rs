@@ -1,6 +1,8 @@
 use super::*;
-use crate::mqtt::memory::RemoteValues;
-use crate::mqtt::replay::REPLAY_IDENTIFIER;
+use crate::mqtt::backlog::Backlog;
+use crate::mqtt::memory::{Gaps, RemoteValues};
+use crate::mqtt::overlap::REPLAY_IDENTIFIER;
+use crate::mqtt::retained::RetainedHere;
 use nightjar_broker::{RetainedValue, STAMP_PROPERTY};
 use nightjar_mqtt::{Ack, Delivery, PublishParts, decode_publish_from_server, encode, encode_publish};
 
@@ -16,8 +18,9 @@ fn splice(lines: &[&str], remote: RemoteLimits) -> Splice {
         published: None,
     };
     let lookup = move |topic: &str| (topic == "a").then(|| value(topic));
-    let retained = RetainedHere::new(Box::new(lookup), 7, RemoteValues::default());
-    Splice::new(Arc::new(rules), counts, remote, LocalLimits { max_packet: 1_000, retain: true }, retained)
+    let tracker = RetainedHere::new(Box::new(lookup), 7, RemoteValues::default());
+    let reconciler = Reconciler::new(tracker, Gaps::default(), false, Tick(0));
+    Splice::new(Arc::new(rules), counts, remote, LocalLimits { max_packet: 1_000, retain: true }, reconciler)
 }
 
 fn remote(version: Version) -> RemoteLimits {
@@ -211,7 +214,7 @@ fn what_is_published_just_after_a_connection_keeps_its_retain_flag() {
         let mut splice = splice(&["kept in 1", "dropped in 1 retain=drop"], remote(version));
         if version != V5 {
             // The messages look like those of the first SUBSCRIBE.
-            splice.replay.unmarked.expect(["#".to_owned()].iter());
+            splice.reconciler.unmarked.expect(["#".to_owned()].iter());
         }
         for payload in [&b"m1"[..], b"", b"m2"] {
             for (topic, keeps) in [("kept", true), ("dropped", false)] {
@@ -336,10 +339,10 @@ fn a_message_that_this_broker_refuses_temporarily_for_ever_is_dropped() {
 #[test]
 fn the_session_of_an_old_name_completes_what_it_knows_and_gets_nothing_new() {
     let mut splice = splice(&["# both 2"], remote(V5));
-    (splice.leaving, splice.replay) = (Some(Leaving::default()), Replay::new(true, false, Tick(0)));
+    (splice.leaving, splice.reconciler.backlog) = (Some(Leaving::default()), Backlog::new(true, Tick(0)));
     let has_left = |splice: &mut Splice| {
-        splice.replay.backlog.ping_sent(Tick(2_000));
-        splice.replay.backlog.ping_answered();
+        splice.reconciler.backlog.ping_sent(Tick(2_000));
+        splice.reconciler.backlog.ping_answered();
         splice.has_left(false, Tick(2_000), 60_000)
     };
     assert!(!has_left(&mut splice), "this broker has not yet sent what was in flight");

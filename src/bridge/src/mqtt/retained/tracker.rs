@@ -27,7 +27,7 @@ type Lookup = Box<dyn Fn(&str) -> Option<RetainedValue> + Send>;
 
 /// What to do with a retained message that the remote sends once more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Replayed {
+pub(crate) enum Replayed {
     /// It is newer than what is here.
     News,
     /// It is here, or ours is on its way.
@@ -80,12 +80,12 @@ struct Newer {
 }
 
 /// Tells which of the remote's retained messages are news here.
-pub(super) struct RetainedHere {
+pub(crate) struct RetainedHere {
     lookup: Lookup,
     /// The node id in our own stamps.
     node: u64,
     /// What the remote has.
-    pub(super) values: RemoteValues,
+    pub(crate) values: RemoteValues,
     /// Hashes of the topics that the remote has sent on this connection, and of their last values.
     of_remote: HashMap<u64, u32>,
     /// By the hash of the topic.
@@ -112,11 +112,11 @@ pub(super) struct RetainedHere {
     /// The remote has an older value again than it had.
     has_gone_back: bool,
     /// This broker has other bridges.
-    pub(super) has_other_ways: bool,
+    pub(crate) has_other_ways: bool,
 }
 
 impl RetainedHere {
-    pub(super) fn new(lookup: Lookup, node: u64, values: RemoteValues) -> Self {
+    pub(crate) fn new(lookup: Lookup, node: u64, values: RemoteValues) -> Self {
         Self {
             lookup,
             node,
@@ -139,45 +139,45 @@ impl RetainedHere {
 
     /// The remote has kept the session, and may have messages that wait there. What was retained here before `queued_since` does
     /// not wait here. `sent`: topics whose values it has got on an earlier connection, after something that still waits.
-    pub(super) fn expect_backlog(&mut self, queued_since: Wall, sent: HashSet<u64>) {
+    pub(crate) fn expect_backlog(&mut self, queued_since: Wall, sent: HashSet<u64>) {
         self.newer = Some(Newer { queued_since, sent, ..Newer::default() });
     }
 
     /// Those topics, at the end of a connection.
-    pub(super) fn take_sent(&mut self) -> HashSet<u64> {
+    pub(crate) fn take_sent(&mut self) -> HashSet<u64> {
         self.newer.take().map(|newer| newer.sent).unwrap_or_default()
     }
 
     /// A value of `topic` is sent with QoS 2.
-    pub(super) fn record_incomplete(&mut self, packet_id: u16, topic: &str) {
+    pub(crate) fn record_incomplete(&mut self, packet_id: u16, topic: &str) {
         self.incomplete.insert(packet_id, hash(topic));
     }
 
     #[inline]
-    pub(super) fn record_complete(&mut self, packet_id: u16) {
+    pub(crate) fn record_complete(&mut self, packet_id: u16) {
         if !self.incomplete.is_empty() {
             self.incomplete.remove(&packet_id);
         }
     }
 
     /// The topics of those that are not complete at the end of a connection: the next one completes them.
-    pub(super) fn take_incomplete(&mut self) -> impl Iterator<Item = u64> {
+    pub(crate) fn take_incomplete(&mut self) -> impl Iterator<Item = u64> {
         self.incomplete.drain().map(|(_, topic)| topic)
     }
 
     /// Whether a value that has crossed another one is passed on without the retain flag. Where it may come by another way too, it
     /// would arrive twice for that: there it is left to the next replay, except just after an outage.
-    pub(super) fn minds_crossings(&self) -> bool {
+    pub(crate) fn minds_crossings(&self) -> bool {
         !self.has_other_ways || self.newer.is_some()
     }
 
     /// The remote is asked when it has what was retained here until `now`: what is retained later is newer than its answer.
-    pub(super) fn record_queued_until(&mut self, now: Wall) {
+    pub(crate) fn record_queued_until(&mut self, now: Wall) {
         self.asked_at = now;
     }
 
     /// The remote is asked for its retained messages.
-    pub(super) fn begin_replay(&mut self) {
+    pub(crate) fn begin_replay(&mut self) {
         self.just_published.clear();
         self.sent_again.clear();
         // The rest of an earlier connection's replay is old for a harmless reason.
@@ -185,29 +185,29 @@ impl RetainedHere {
     }
 
     /// Nothing waits at the remote any more. Returns whether it has to be asked again, and whether it has older data than it had.
-    pub(super) fn end_backlog(&mut self) -> (bool, bool) {
+    pub(crate) fn end_backlog(&mut self) -> (bool, bool) {
         self.newer = None;
         (std::mem::take(&mut self.has_doubt), std::mem::take(&mut self.has_gone_back))
     }
 
     /// What this broker has retained on `topic`.
-    pub(super) fn local_value(&self, topic: &str) -> Option<RetainedValue> {
+    pub(crate) fn local_value(&self, topic: &str) -> Option<RetainedValue> {
         (self.lookup)(topic)
     }
 
     /// Whether a local value had left the queue when the replay was requested.
-    pub(super) fn predates_replay(&self, ours: &RetainedValue) -> bool {
+    pub(crate) fn predates_replay(&self, ours: &RetainedValue) -> bool {
         ours.at < self.asked_at
     }
 
     /// Whether a stamp is this broker's.
-    pub(super) fn is_own(&self, stamp: &Stamp) -> bool {
+    pub(crate) fn is_own(&self, stamp: &Stamp) -> bool {
         stamp.node == self.node
     }
 
     /// Records a retained message for this broker: its topic at the remote, and here. The value counts as known when
     /// this broker has answered. `packet_id` is `None` at QoS 0: then only when it is found here later.
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         (there, here): (&str, &str),
         payload: &[u8],
@@ -237,7 +237,7 @@ impl RetainedHere {
     }
 
     /// More about the message that was just recorded: whether it has been published here, and whether it has the DUP flag.
-    pub(super) fn record_origin(&mut self, packet_id: u16, is_own: bool, is_repeated: bool) {
+    pub(crate) fn record_origin(&mut self, packet_id: u16, is_own: bool, is_repeated: bool) {
         if let Some(unanswered) = self.unanswered.get_mut(&packet_id) {
             (unanswered.is_own, unanswered.is_repeated) = (is_own, is_repeated);
         }
@@ -245,7 +245,7 @@ impl RetainedHere {
 
     /// The connection has ended: looks which values this broker has taken without saying so. Otherwise they would count as ours,
     /// and go back over newer ones.
-    pub(super) fn end_connection(&mut self) {
+    pub(crate) fn end_connection(&mut self) {
         self.confirm_values();
         for (_, Unanswered { topic, entry, is_own, .. }) in self.unanswered.drain() {
             if !is_own && (self.lookup)(&topic).is_some_and(|ours| hash_value(ours.message.payload()) == entry.1) {
@@ -255,7 +255,7 @@ impl RetainedHere {
     }
 
     /// Looks which of the values of QoS 0 this broker has taken: it has them, or later ones.
-    pub(super) fn confirm_values(&mut self) {
+    pub(crate) fn confirm_values(&mut self) {
         for (here, Unconfirmed { entry: (topic, value), before, at }) in self.unconfirmed.drain() {
             let is_unchanged = self.values.get_entry(topic) == before;
             let is_known = match (self.lookup)(&here) {
@@ -272,7 +272,7 @@ impl RetainedHere {
 
     /// This broker has answered a message of the remote. What it has refused was never here, so that it is missing here later
     /// says nothing.
-    pub(super) fn record_answer(&mut self, packet_id: u16, is_taken: bool) {
+    pub(crate) fn record_answer(&mut self, packet_id: u16, is_taken: bool) {
         let Some(Unanswered { topic, entry, is_own, is_repeated }) = self.unanswered.remove(&packet_id) else { return };
         // This broker answers the repetition of a message of QoS 2 without taking it again.
         let is_unchanged = || {
@@ -288,7 +288,7 @@ impl RetainedHere {
     }
 
     /// A value of `topic` has come with QoS 0, in a replay or not.
-    pub(super) fn record_overtaking(&mut self, topic: &str, is_replay: bool) {
+    pub(crate) fn record_overtaking(&mut self, topic: &str, is_replay: bool) {
         if !is_replay {
             remember(&mut self.just_published, hash(topic));
         }
@@ -299,7 +299,7 @@ impl RetainedHere {
 
     /// A value of `topic` was sent to the remote.
     #[inline]
-    pub(super) fn record_sent(&mut self, topic: &str) {
+    pub(crate) fn record_sent(&mut self, topic: &str) {
         if let Some(newer) = &mut self.newer {
             remember(&mut newer.sent, hash(topic));
         }
@@ -307,7 +307,7 @@ impl RetainedHere {
 
     /// Looks whether a value without a time is one that the remote had before ours. If a client there had published it once more,
     /// and it `would_have_waited` for the bridge, it would have come before the replay: so the remote has older data.
-    pub(super) fn recognize_older(&mut self, (there, here): (&str, &str), payload: &[u8], would_have_waited: bool) {
+    pub(crate) fn recognize_older(&mut self, (there, here): (&str, &str), payload: &[u8], would_have_waited: bool) {
         let (entry, here) = ((hash_topic((there, here)), hash_value(payload)), hash(here));
         let is_untouched =
             self.newer.as_ref().is_some_and(|newer| !newer.sent.contains(&here)) && !self.of_remote.contains_key(&here);
@@ -318,7 +318,7 @@ impl RetainedHere {
     }
 
     /// Judges a message of a replay by its topic at the remote, and here. News are passed on, and recorded then.
-    pub(super) fn judge(
+    pub(crate) fn judge(
         &mut self,
         (there, here): (&str, &str),
         payload: &[u8],
@@ -392,7 +392,7 @@ impl RetainedHere {
 
     /// Whether the message with this stamp would replace a later one at the remote. One of the remote that tells no time is as new
     /// as its arrival: since it has replaced ours here, ours must not replace it there.
-    pub(super) fn has_newer(&self, (there, here): (&str, &str), stamp: Option<Stamp>, now: Wall) -> bool {
+    pub(crate) fn has_newer(&self, (there, here): (&str, &str), stamp: Option<Stamp>, now: Wall) -> bool {
         let Some((stamp, published)) = stamp.and_then(|stamp| Some((stamp, stamp.published(now)?))) else {
             return false;
         };
@@ -407,12 +407,12 @@ impl RetainedHere {
     }
 
     /// Whether the remote was last known to have this value, and another one is here.
-    pub(super) fn is_old(&self, (there, here): (&str, &str), payload: &[u8]) -> bool {
+    pub(crate) fn is_old(&self, (there, here): (&str, &str), payload: &[u8]) -> bool {
         self.values.get((there, here)) == Some(hash_value(payload)) && self.is_replaced(here, payload)
     }
 
     /// Whether `payload` is not the value of `topic` any more.
-    pub(super) fn is_replaced(&self, topic: &str, payload: &[u8]) -> bool {
+    pub(crate) fn is_replaced(&self, topic: &str, payload: &[u8]) -> bool {
         let is_coming = |last: &Pending| last.value != hash_value(payload) && self.is_unanswered(last.value);
         self.pending.get(&hash(topic)).is_some_and(is_coming)
             || (self.lookup)(topic).is_none_or(|ours| ours.message.payload() != payload)
@@ -432,7 +432,7 @@ impl RetainedHere {
     }
 
     /// The remote never accepts this value of ours: it is not sent again.
-    pub(super) fn record_refused(&mut self, topic: &str, payload: &[u8]) {
+    pub(crate) fn record_refused(&mut self, topic: &str, payload: &[u8]) {
         if self.refused.len() < MAX_REFUSED {
             self.refused.insert(hash_message(topic, payload));
         }
@@ -441,7 +441,7 @@ impl RetainedHere {
     /// Whether a retained message without a time is older than the value that the remote has by now, or gets from here.
     /// `has_waited`: it has probably waited at the remote. `is_value`: it is no deletion. `goes_out`: whether a rule
     /// carries the topic there.
-    pub(super) fn is_doubtful(
+    pub(crate) fn is_doubtful(
         &mut self,
         (there, here): (&str, &str),
         (has_waited, is_value): (bool, bool),

@@ -8,11 +8,12 @@
 //! has a second identifier, which stands for the same.
 
 use crate::mqtt::memory::FilterList;
-use crate::mqtt::replay::REPLAY_IDENTIFIER;
 use nightjar_base::fnv1a;
 use nightjar_mqtt::{SubscriptionOptions, topic};
 use nightjar_policy::overlaps;
 
+/// The subscription identifier of a replay. No other subscription has it.
+pub(crate) const REPLAY_IDENTIFIER: u32 = 268_435_455;
 /// The highest subscription identifier that a filter may have [MQTT5 3.8.2.1.2]; the last one marks replays.
 const MAX_IDENTIFIER: u64 = REPLAY_IDENTIFIER as u64 - 1;
 
@@ -94,7 +95,7 @@ impl Overlaps {
     }
 
     /// Whether a retained message with this subscription identifier belongs to a replay.
-    pub(super) fn is_replay(&self, identifier: u32) -> bool {
+    pub(crate) fn is_replay(&self, identifier: u32) -> bool {
         let earlier = self.earlier.iter().flatten().map(|(_, known)| *known);
         let mut known = self.filters.iter().map(|asked| asked.identifier).chain(earlier);
         identifier == REPLAY_IDENTIFIER || known.any(|known| of_replay(known) == identifier)
@@ -122,7 +123,7 @@ impl Overlaps {
 
     /// Whether the remote sends a preferred copy of the message on topic `name` besides this one, which has
     /// `identifiers`.
-    pub(super) fn has_better(&self, name: &str, identifiers: impl Iterator<Item = u32>) -> bool {
+    pub(crate) fn has_better(&self, name: &str, identifiers: impl Iterator<Item = u32>) -> bool {
         if self.filters.is_empty() && self.earlier.is_empty() {
             return false;
         }

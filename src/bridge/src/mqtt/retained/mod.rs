@@ -1,0 +1,266 @@
+//! Reconciles the retained messages of both brokers on each connection.
+//!
+//! The two sessions do not preserve every change during an outage: a queue may drop messages, and the remote may restart
+//! with older data. The bridge therefore requests a *replay* of the remote's retained messages, and then *fills* in the
+//! values that the remote lacks. [`Reconciler`] is the state machine for this. It has no I/O and no clock: the splice
+//! reports packets to it, and the link performs its [`Task`]s.
+//!
+//! ```text
+//! Queueing
+//!    │ this broker has queued its own retained messages
+//! Sending
+//!    │ the remote has acknowledged them, and its backlog has ended or had 3 s
+//!    ├────────────────────────────────────────────────────────────┐ an `out` value may be stale
+//! Replaying <─┐ a queued value may have overwritten the        Listing <─────────┐
+//!    ├────────┘ replay, or the replay may have overflowed         │ next page    │
+//!    ├───────────────────┐                                     Subscribed        │
+//!    │ nothing missing   │ the remote lacks values                │ all values   │ UNSUBACK: resend
+//! Complete            Filling                                     │ or 500 ms    │ the missing values
+//!    ├───────────────────┘                                     Unsubscribing ────┘
+//!    │ the queue has dropped messages, and is empty again
+//! Refilling                                                    Listing ─ no page left ─> Finished
+//! ```
+//!
+//! The right branch, [`Verification`], covers the topics that no replay contains. It runs beside the left one, because a
+//! busy remote can keep that in `Replaying` for minutes. Before MQTT 5, a new session starts in `Replaying`, because its
+//! first SUBSCRIBE causes a replay.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `request` | The subscriptions that request a replay |
+//! | `verify` | The right branch |
+//! | `messages` | Whether and how each retained message is forwarded |
+//! | `tracker` | Which of two values is newer |
+//! | `unmarked` | Recognizes replays that have no subscription identifier |
+
+mod messages;
+mod request;
+mod tracker;
+mod unmarked;
+mod verify;
+
+pub(super) use messages::{Decision, stamp_of, value_entry};
+pub(super) use request::Request;
+pub(super) use tracker::RetainedHere;
+pub(super) use unmarked::Unmarked;
+pub(super) use verify::Expected;
+
+use crate::mqtt::backlog::{Backlog, MAY_BE_FULL};
+use crate::mqtt::memory::Gaps;
+use nightjar_base::{Tick, Wall};
+use nightjar_broker::BridgeQueue;
+use std::collections::HashSet;
+use verify::Verification;
+
+/// mosquitto's default queue limit. A replay of more values would overflow that queue, and displace new messages.
+const QUEUE_LIMIT: usize = 1_000;
+/// How long the first request waits for the end of the remote's backlog.
+const BACKLOG_WAIT_MS: u64 = 3_000;
+/// If the remote is never idle, a replay counts as ended after this long, or after the longer time behind a backlog.
+const REPLAY_TIMEOUT_MS: u64 = 30_000;
+const BACKLOG_TIMEOUT_MS: u64 = 600_000;
+/// A replay has no pause of this length.
+const REPLAY_PAUSE_MS: u64 = 2_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// This broker queues its own retained messages for the remote.
+    Queueing,
+    /// The remote has not yet acknowledged everything before the sequence `end`.
+    Sending { end: u64 },
+    /// A replay is requested, and has delivered `received` messages. One with QoS 0 bypasses the remote's queue, which
+    /// silently drops the messages that do not fit.
+    Replaying { received: usize, bypasses_queue: bool },
+    /// The replay has ended, and the remote lacks nothing.
+    Complete,
+    /// This broker has queued its retained messages again, and the remote gets those that it lacks.
+    Filling,
+    /// As `Filling`, after the queue has dropped messages. This state is final, because a small queue may drop some again.
+    Refilling,
+}
+
+/// What the link must do.
+#[derive(Debug)]
+pub(super) enum Task {
+    /// Send the subscriptions of [`Reconciler::replay_requests`].
+    RequestReplay,
+    /// The remote has restarted with older data, so it may also hold old packet identifiers.
+    HandleRevert,
+    /// Discard the state that was kept for the remote's backlog, which has ended.
+    EndBacklog,
+    /// Ask this broker to queue all its retained messages.
+    Fill,
+    /// List a page of this broker's retained topics, subscribe to them, and call [`Reconciler::on_page_subscribed`].
+    SubscribePage { filter: String, cursor: Option<String> },
+    /// Unsubscribe from these topics, and call [`Reconciler::on_page_unsubscribed`].
+    UnsubscribePage(Vec<String>),
+}
+
+/// The inputs of [`Reconciler::poll_replay`].
+#[derive(Debug)]
+pub(super) struct Conditions {
+    /// This broker's queue, or `None` while its retained messages are not all queued.
+    pub(super) queue: Option<BridgeQueue>,
+    /// A value that the replay omits may have been lost by the remote.
+    pub(super) detects_losses: bool,
+    /// A replay can be requested with a lower QoS than the rules have.
+    pub(super) may_bypass_queue: bool,
+}
+
+/// The reconciliation on one connection.
+pub(super) struct Reconciler {
+    state: State,
+    verification: Verification,
+    /// When the last replay was requested. Before that, when the connection began.
+    waiting_since: Tick,
+    /// When the last message of a replay arrived.
+    replayed_at: Tick,
+    /// The remote has kept the session, so messages may have been queued there.
+    session_present: bool,
+    pub(super) backlog: Backlog,
+    pub(super) unmarked: Unmarked,
+    pub(super) tracker: RetainedHere,
+    pub(super) gaps: Gaps,
+    /// `exclude` or `filter` has withheld a retained value, which other settings may pass.
+    pub(super) has_withheld_value: bool,
+    /// The values that were sent, out of those that overlapping rules queue more than once.
+    overlapping_values: HashSet<(u64, u32)>,
+}
+
+impl Reconciler {
+    /// Starts with a new remote session. `subscribe_replays`: the first SUBSCRIBE requests the retained messages.
+    pub(super) fn new(mut tracker: RetainedHere, gaps: Gaps, subscribe_replays: bool, now: Tick) -> Self {
+        tracker.values.expect_replay();
+        let replaying = State::Replaying { received: 0, bypasses_queue: false };
+        Self {
+            state: if subscribe_replays { replaying } else { State::Queueing },
+            verification: Verification::Off,
+            waiting_since: now,
+            replayed_at: now,
+            session_present: false,
+            backlog: Backlog::new(false, now),
+            unmarked: Unmarked::default(),
+            tracker,
+            gaps,
+            has_withheld_value: false,
+            overlapping_values: HashSet::new(),
+        }
+    }
+
+    /// Continues a session that the remote has kept. `unfinished` comes from [`Self::end_connection`], and `queued_since`
+    /// is as in [`RetainedHere::expect_backlog`]. The values of `verified_filters`, if given, are verified.
+    pub(super) fn resume(
+        &mut self,
+        queued_since: Wall,
+        mut unfinished: Unmarked,
+        verified_filters: Option<Vec<String>>,
+    ) {
+        self.tracker.expect_backlog(queued_since, std::mem::take(&mut unfinished.sent));
+        self.state = State::Queueing;
+        self.verification = verified_filters.map_or(Verification::Off, Verification::Waiting);
+        self.session_present = true;
+        self.backlog = Backlog::new(true, self.waiting_since);
+        self.unmarked = unfinished;
+    }
+
+    /// Returns the replays that the next connection must still expect.
+    pub(super) fn end_connection(&mut self) -> Unmarked {
+        let mut unfinished = Unmarked::default();
+        if self.backlog.is_watched() && self.unmarked.is_expected() {
+            unfinished = std::mem::take(&mut self.unmarked);
+            (unfinished.is_carried_over, unfinished.sent) = (true, self.tracker.take_sent());
+        }
+        unfinished.sent.extend(self.tracker.take_incomplete());
+        self.tracker.end_connection();
+        // If the value was filtered by mistake, the next connection resends it.
+        self.gaps.has_dropped |= self.has_withheld_value;
+        unfinished
+    }
+
+    /// Whether a replay was requested on this connection.
+    pub(super) fn has_requested(&self) -> bool {
+        !matches!(self.state, State::Queueing | State::Sending { .. })
+    }
+
+    /// When the replay was requested, or its last message arrived.
+    pub(super) fn replay_active_at(&self) -> Option<Tick> {
+        self.has_requested().then(|| self.waiting_since.max(self.replayed_at))
+    }
+
+    /// Makes the transitions of the left branch that are due.
+    pub(super) fn poll_replay(&mut self, conditions: &Conditions, now: Tick, wall: Wall) -> Vec<Task> {
+        let (queue, mut tasks) = (conditions.queue, Vec::new());
+        if let Some(queue) = queue {
+            self.gaps.record_overflow(queue.overflowed);
+            if self.state == State::Queueing {
+                self.state = State::Sending { end: queue.next };
+                self.tracker.record_queued_until(wall);
+            }
+        }
+        let may_request = !self.backlog.is_running() || now.since(self.waiting_since) >= BACKLOG_WAIT_MS;
+        match self.state {
+            State::Sending { end } if may_request && queue.is_some_and(|queue| queue.head >= end) => {
+                let bypasses_queue = conditions.may_bypass_queue && self.tracker.values.incoming() > QUEUE_LIMIT;
+                tasks.push(self.request_replay(bypasses_queue, now));
+                // The remote has acknowledged this broker's backlog, so it should have every value.
+                self.start_verification();
+            }
+            State::Replaying { received, bypasses_queue } if self.has_replay_ended(now) => {
+                let (has_doubt, has_reverted) = self.tracker.end_backlog();
+                self.gaps.has_lost |= has_reverted;
+                tasks.extend(has_reverted.then_some(Task::HandleRevert));
+                let may_have_overflowed = self.backlog.length() + received >= MAY_BE_FULL;
+                let must_bypass = may_have_overflowed && conditions.may_bypass_queue && !bypasses_queue;
+                if has_doubt || must_bypass {
+                    tasks.push(self.request_replay(bypasses_queue || must_bypass, now));
+                    return tasks;
+                }
+                // A value that is missing from an incomplete replay may be newer than ours, so it is not resent.
+                let is_whole = conditions.detects_losses && !may_have_overflowed && self.backlog.is_through();
+                let lacks_values = self.tracker.values.end_replay(self.gaps.has_lost, is_whole);
+                self.state = State::Complete;
+                self.backlog.stop();
+                tasks.push(Task::EndBacklog);
+                if lacks_values || self.gaps.has_lost || self.gaps.has_dropped {
+                    tasks.push(self.fill(State::Filling));
+                }
+            }
+            State::Complete | State::Filling
+                if self.gaps.has_dropped && queue.is_some_and(|queue| queue.messages == 0) =>
+            {
+                tasks.push(self.fill(State::Refilling));
+            }
+            _ => {}
+        }
+        tasks
+    }
+
+    fn request_replay(&mut self, bypasses_queue: bool, now: Tick) -> Task {
+        self.state = State::Replaying { received: 0, bypasses_queue };
+        self.waiting_since = now;
+        self.backlog.moved(now);
+        self.tracker.begin_replay();
+        Task::RequestReplay
+    }
+
+    fn has_replay_ended(&self, now: Tick) -> bool {
+        let timeout = if self.backlog.is_running() { BACKLOG_TIMEOUT_MS } else { REPLAY_TIMEOUT_MS };
+        let waited = now.since(self.waiting_since);
+        let has_timed_out = waited >= timeout && now.since(self.replayed_at) >= REPLAY_PAUSE_MS;
+        self.backlog.is_through() || has_timed_out || waited >= BACKLOG_TIMEOUT_MS
+    }
+
+    fn fill(&mut self, state: State) -> Task {
+        self.state = state;
+        (self.gaps.has_lost, self.gaps.has_dropped) = (false, false);
+        self.overlapping_values.clear();
+        Task::Fill
+    }
+
+    /// Whether this connection has nothing left to reconcile.
+    #[cfg(test)]
+    pub(super) fn is_idle(&self) -> bool {
+        let has_gaps = self.gaps.has_lost || (self.gaps.has_dropped && self.state != State::Refilling);
+        !has_gaps && !self.backlog.is_watched() && self.wake_at(Tick(0)).is_none() && !self.is_verifying()
+    }
+}
