@@ -15,9 +15,13 @@
 //! to end because each half of the way is. Pure: bytes in, bytes and events out.
 
 mod ack_order;
+mod dispatch;
+mod events;
 mod handover;
 mod incoming;
+mod limits;
 mod outgoing;
+mod outgoing_acks;
 mod pacer;
 mod rate_limit;
 mod refusals;
@@ -25,7 +29,9 @@ mod rejections;
 mod trial;
 
 use self::ack_order::AckOrder;
+pub(super) use self::events::{DeadLetterReason, SpliceError, SpliceEvent};
 pub(super) use self::handover::{Handover, Leaving};
+pub(super) use self::limits::{LocalLimits, RemoteLimits};
 use self::pacer::Outgoing;
 pub(super) use self::pacer::Pacer;
 use super::echo::Echoes;
@@ -41,39 +47,11 @@ pub(super) use crate::mqtt::splice::trial::Trial;
 use crate::ways::OwnWay;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::OtherWay;
-use nightjar_broker::internal::Reason;
-use nightjar_mqtt::{
-    DecodeError, Disconnect, Message, Packet, PacketType, PublishRef, QoS, ReasonCode, SubAck, Version, decode,
-    decode_publish_from_server, encode_ack, frame,
-};
-use nightjar_policy::{Direction, Stamp, TopicRules};
+use nightjar_mqtt::{PacketType, PublishRef, QoS, ReasonCode, Version, encode_ack};
+use nightjar_policy::{Direction, TopicRules};
 use nightjar_sink::internal::Selector;
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
-
-/// What the remote accepts.
-#[derive(Clone, Debug)]
-pub(super) struct RemoteLimits {
-    pub(super) version: Version,
-    /// The largest packet, in bytes.
-    pub(super) max_packet: usize,
-    pub(super) max_qos: QoS,
-    /// Whether retain flags are sent: the remote supports retained messages, and no setting forbids it.
-    pub(super) retain: bool,
-    /// Whether it keeps the newest retained message, not the last one that comes: a Nightjar does.
-    pub(super) knows_order: bool,
-    pub(super) max_topic_length: usize,
-    pub(super) max_topic_levels: usize,
-    /// For how many milliseconds sent messages are remembered, if the remote may send them back.
-    pub(super) echo_window_ms: Option<u64>,
-}
-
-impl RemoteLimits {
-    /// A remote without QoS 2 may close the connection at PUBREL.
-    fn takes_pubrel(&self) -> bool {
-        self.max_qos == QoS::ExactlyOnce
-    }
-}
 
 /// Which messages a connection forwards. The others stay unacknowledged, so a later connection gets them again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,98 +72,11 @@ pub(super) struct Proven {
 /// would bring it back.
 pub(super) type ReverseBridge = Box<dyn Fn(&str, &[u8], bool) -> OtherWay + Send>;
 
-/// How many milliseconds a message waits before that is asked again.
-const OTHER_WAY_WAIT_MS: u64 = 5;
-
-/// What this broker accepts.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LocalLimits {
-    /// The largest packet, in bytes.
-    pub(super) max_packet: usize,
-    /// Whether it supports retained messages.
-    pub(super) retain: bool,
-}
-
 /// Output for both sides.
 #[derive(Debug, Default)]
 pub(crate) struct Buffers {
     pub(super) local: Vec<u8>,
     pub(super) remote: Vec<u8>,
-}
-
-/// What the relay has to do besides passing bytes on.
-#[derive(Debug)]
-pub(super) enum SpliceEvent {
-    /// The remote will never accept a message of this broker's queue. Call [`Splice::ack_dropped`] when it is stored as
-    /// a dead letter. `message` is `None` if it is still in the queue.
-    DeadLetter { packet_id: u16, qos: QoS, why: DeadLetterReason, message: Option<Message> },
-    /// No rule matches a message of the remote. Call [`Splice::ack_unmatched`] when it is stored.
-    Unmatched { packet_id: u16, message: Message },
-    /// The remote has accepted the control message with this sequence.
-    ControlAccepted { sequence: u64 },
-    /// The remote answered SUBSCRIBE.
-    Subscribed(SubAck),
-    /// The remote answered UNSUBSCRIBE with this packet identifier.
-    Unsubscribed(u16),
-    /// This broker has started to replay retained messages.
-    ReplayStarted,
-    /// The remote reports whether its bridge with this client identifier is connected.
-    RemoteBridge { client_id: String, connected: bool },
-    /// The remote answered PINGREQ.
-    Pong,
-    /// The remote turned out not to know QoS 2: messages are sent with QoS 1 from now on.
-    WithoutQos2,
-    /// The remote has temporarily refused a message, which will be retried.
-    Throttled { packet_id: u16, reason: ReasonCode },
-    /// The remote has an older retained message than this broker on this topic.
-    Outdated { topic: String, stamp: Option<Stamp> },
-    /// A message of the remote was too large for this broker, or refused by it.
-    Rejected { topic: String, why: String },
-}
-
-/// Why the remote will never accept a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DeadLetterReason {
-    /// Its packet or its topic is too large, or its topic has too many levels.
-    TooLarge,
-    /// The remote refused it with this reason code.
-    Refused(ReasonCode),
-    /// The remote has repeatedly closed the connection at it.
-    ClosedAt,
-    /// No rule matches it any more.
-    Unmatched,
-    /// It expired while it waited for a retry.
-    Expired,
-    /// `exclude` or `filter` has removed it.
-    Filtered,
-    /// The filter has failed on it.
-    Expression,
-}
-
-impl DeadLetterReason {
-    pub(super) fn stored(self) -> Reason {
-        match self {
-            Self::TooLarge => Reason::TooLarge,
-            Self::Refused(_) | Self::ClosedAt => Reason::Rejected,
-            Self::Unmatched => Reason::Unmatched,
-            Self::Expired => Reason::Expired,
-            Self::Filtered => Reason::Filtered,
-            Self::Expression => Reason::Expression,
-        }
-    }
-
-    pub(super) fn is_rejection(self) -> bool {
-        !matches!(self, Self::Unmatched | Self::Expired | Self::Filtered | Self::Expression)
-    }
-
-    pub(super) fn describe(self) -> String {
-        match self {
-            Self::Unmatched | Self::Expired | Self::Filtered | Self::Expression => String::new(),
-            Self::TooLarge => "the packet or its topic is larger than the remote accepts".to_owned(),
-            Self::Refused(reason) => format!("the remote refused it: {reason}"),
-            Self::ClosedAt => "the remote closed the connection repeatedly after receiving this message".to_owned(),
-        }
-    }
 }
 
 /// A message that the remote has not acknowledged.
@@ -198,31 +89,6 @@ struct Sent {
     value: Option<(u64, u32)>,
     /// Its bytes.
     size: usize,
-}
-
-/// Why the two connections can no longer be spliced.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum SpliceError {
-    #[error("the remote sent invalid MQTT: {0}")]
-    Remote(DecodeError),
-    #[error("the remote sent {}, which only a client may send", .0.name())]
-    UnexpectedPacket(PacketType),
-    #[error("the remote closed the connection: {}{}", .0.reason, reason_string(.0))]
-    RemoteClosed(Box<Disconnect>),
-    #[error("the remote temporarily refuses messages: {reason}")]
-    RemoteBusy { reason: ReasonCode, packet_id: u16 },
-    #[error("the remote sent more unacknowledged messages than there are packet identifiers")]
-    TooManyMessages,
-    #[error("this broker ended the bridge's connection: {0}")]
-    LocalClosed(ReasonCode),
-    #[error("this broker temporarily refuses messages: {0}")]
-    LocalBusy(ReasonCode),
-    #[error("local broker error: {0}")]
-    Local(DecodeError),
-}
-
-fn reason_string(disconnect: &Disconnect) -> String {
-    disconnect.properties.reason_string.as_ref().map(|text| format!(": {}", text.escape_debug())).unwrap_or_default()
 }
 
 /// Joins a connection to the remote with one to this broker: handles input of one side and produces output for the
@@ -499,124 +365,6 @@ impl Splice {
         match response_topic {
             Some(topic) => publish.properties.forwarded_answering_to(&topic, scratch),
             None => publish.properties.forwarded(scratch),
-        }
-    }
-
-    /// Handles input from this broker. Returns how many bytes are consumed.
-    pub(super) fn handle_local(&mut self, input: &[u8], out: &mut Buffers) -> Result<usize, SpliceError> {
-        let mut consumed = 0;
-        (self.paused_until, self.is_blocked) = (None, false);
-        while let Some(frame) =
-            frame::peek(&input[consumed..], nightjar_mqtt::MAX_PACKET_SIZE, Version::V5).map_err(SpliceError::Local)?
-        {
-            if self.is_opening && matches!(frame.kind, PacketType::Publish | PacketType::PubRel) {
-                self.is_blocked = true;
-                return Ok(consumed);
-            }
-            if frame.kind == PacketType::Publish {
-                self.paused_until = self.rate_limit.wait_until(self.now);
-                if self.paused_until.is_some() {
-                    return Ok(consumed);
-                }
-                let other_way = self.other_way(&frame)?;
-                if other_way == OtherWay::Unknown {
-                    self.paused_until = Some(self.now.plus_millis(OTHER_WAY_WAIT_MS));
-                    return Ok(consumed);
-                }
-                let bytes = &input[consumed..consumed + frame.size];
-                consumed += frame.size;
-                if other_way == OtherWay::Same {
-                    self.leave_out(&decode_publish_from_server(&frame, Version::V5).map_err(SpliceError::Local)?, out);
-                    continue;
-                }
-                if self.leaving.as_mut().is_some_and(|leaving| leaving.holds_back(bytes[0]))
-                    || ((self.is_finishing || self.forwarding != Forwarding::Both) && bytes[0] & 0b110 != 0)
-                    || self.holds_back(&frame, bytes)?
-                {
-                    continue;
-                }
-                let before = out.remote.len();
-                self.publish_out(&frame, out)?;
-                self.rate_limit.record_sent(out.remote.len() - before, self.now);
-                continue;
-            }
-            consumed += frame.size;
-            match decode(&frame, Version::V5).map_err(SpliceError::Local)? {
-                // The exchange belongs to another session.
-                Packet::PubRel(_) if self.forwarding != Forwarding::Both => {}
-                Packet::PubRel(ack) => self.forward_pubrel(ack.packet_id, out),
-                Packet::PubAck(ack) => self.handle_local_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
-                Packet::PubRec(ack) => self.handle_local_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
-                Packet::PubComp(ack) if self.unsolicited_ids.remove(&ack.packet_id) => {}
-                Packet::PubComp(ack) => {
-                    self.handle_local_ack(PacketType::PubComp, ack.packet_id, ReasonCode::Success, out)?;
-                }
-                Packet::SubAck(_) => self.events.push(SpliceEvent::ReplayStarted),
-                Packet::Disconnect(disconnect) => return Err(SpliceError::LocalClosed(disconnect.reason)),
-                _ => {}
-            }
-        }
-        Ok(consumed)
-    }
-
-    /// Handles input from the remote. Returns how many bytes are consumed.
-    pub(super) fn handle_remote(&mut self, input: &[u8], out: &mut Buffers) -> Result<usize, SpliceError> {
-        let mut consumed = self.bytes_to_skip.min(input.len());
-        self.bytes_to_skip -= consumed;
-        loop {
-            let rest = &input[consumed..];
-            if self.ack_order.is_full() {
-                return Err(SpliceError::TooManyMessages);
-            }
-            if let Some(done) = self.skip_oversized(rest, out)? {
-                consumed += done;
-                if done == 0 || self.bytes_to_skip > 0 {
-                    return Ok(consumed);
-                }
-                continue;
-            }
-            let Some(frame) =
-                frame::peek(rest, nightjar_mqtt::MAX_PACKET_SIZE, self.remote.version).map_err(SpliceError::Remote)?
-            else {
-                return Ok(consumed);
-            };
-            consumed += frame.size;
-            if self.forwarding == Forwarding::Nothing && matches!(frame.kind, PacketType::Publish | PacketType::PubRel)
-            {
-                continue;
-            }
-            if frame.kind == PacketType::Publish {
-                self.publish_in(&frame, out)?;
-                continue;
-            }
-            match decode(&frame, self.remote.version).map_err(SpliceError::Remote)? {
-                Packet::PubAck(ack) => self.handle_remote_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
-                Packet::PubRec(ack) => self.handle_remote_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
-                Packet::PubComp(ack) if self.released_ids.remove(&ack.packet_id) => self.identifiers.confirm(),
-                Packet::PubComp(ack) => {
-                    self.reconciler.tracker.record_complete(ack.packet_id);
-                    (self.uncompleted, self.proven.qos2) = (self.uncompleted.saturating_sub(1), true);
-                    if let Some(leaving) = &mut self.leaving {
-                        leaving.incomplete.remove(&ack.packet_id);
-                        self.reconciler.backlog.moved(self.now);
-                    }
-                    encode_ack(PacketType::PubComp, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
-                }
-                Packet::PubRel(ack) => {
-                    self.reconciler.backlog.opened(ack.packet_id, self.now);
-                    encode_ack(PacketType::PubRel, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
-                }
-                Packet::SubAck(answer) => self.events.push(SpliceEvent::Subscribed(answer)),
-                Packet::PingResp => {
-                    self.reconciler.backlog.ping_answered();
-                    self.events.push(SpliceEvent::Pong);
-                }
-                Packet::UnsubAck(answer) => self.events.push(SpliceEvent::Unsubscribed(answer.packet_id)),
-                Packet::Disconnect(disconnect) if self.remote.version == Version::V5 => {
-                    return Err(SpliceError::RemoteClosed(Box::new(disconnect)));
-                }
-                other => return Err(SpliceError::UnexpectedPacket(other.kind())),
-            }
         }
     }
 }

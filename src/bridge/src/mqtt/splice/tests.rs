@@ -4,7 +4,9 @@ use crate::mqtt::memory::{Gaps, RemoteValues};
 use crate::mqtt::overlap::REPLAY_IDENTIFIER;
 use crate::mqtt::retained::RetainedHere;
 use nightjar_broker::{RetainedValue, STAMP_PROPERTY};
-use nightjar_mqtt::{Ack, Delivery, PublishParts, decode_publish_from_server, encode, encode_publish};
+use nightjar_mqtt::{
+    Ack, Delivery, Message, Packet, PublishParts, decode, decode_publish_from_server, encode, encode_publish, frame,
+};
 
 const V5: Version = Version::V5;
 

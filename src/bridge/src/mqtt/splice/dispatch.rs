@@ -1,0 +1,128 @@
+//! Splits the input of each side into packets, and dispatches them.
+
+use super::{Buffers, Forwarding, Splice, SpliceError, SpliceEvent};
+use nightjar_broker::OtherWay;
+use nightjar_mqtt::{Packet, PacketType, ReasonCode, Version, decode, decode_publish_from_server, encode_ack, frame};
+
+/// How many milliseconds a message waits before that is asked again.
+const OTHER_WAY_WAIT_MS: u64 = 5;
+
+impl Splice {
+    /// Handles input from this broker. Returns how many bytes are consumed.
+    pub(crate) fn handle_local(&mut self, input: &[u8], out: &mut Buffers) -> Result<usize, SpliceError> {
+        let mut consumed = 0;
+        (self.paused_until, self.is_blocked) = (None, false);
+        while let Some(frame) =
+            frame::peek(&input[consumed..], nightjar_mqtt::MAX_PACKET_SIZE, Version::V5).map_err(SpliceError::Local)?
+        {
+            if self.is_opening && matches!(frame.kind, PacketType::Publish | PacketType::PubRel) {
+                self.is_blocked = true;
+                return Ok(consumed);
+            }
+            if frame.kind == PacketType::Publish {
+                self.paused_until = self.rate_limit.wait_until(self.now);
+                if self.paused_until.is_some() {
+                    return Ok(consumed);
+                }
+                let other_way = self.other_way(&frame)?;
+                if other_way == OtherWay::Unknown {
+                    self.paused_until = Some(self.now.plus_millis(OTHER_WAY_WAIT_MS));
+                    return Ok(consumed);
+                }
+                let bytes = &input[consumed..consumed + frame.size];
+                consumed += frame.size;
+                if other_way == OtherWay::Same {
+                    self.leave_out(&decode_publish_from_server(&frame, Version::V5).map_err(SpliceError::Local)?, out);
+                    continue;
+                }
+                if self.leaving.as_mut().is_some_and(|leaving| leaving.holds_back(bytes[0]))
+                    || ((self.is_finishing || self.forwarding != Forwarding::Both) && bytes[0] & 0b110 != 0)
+                    || self.holds_back(&frame, bytes)?
+                {
+                    continue;
+                }
+                let before = out.remote.len();
+                self.publish_out(&frame, out)?;
+                self.rate_limit.record_sent(out.remote.len() - before, self.now);
+                continue;
+            }
+            consumed += frame.size;
+            match decode(&frame, Version::V5).map_err(SpliceError::Local)? {
+                // The exchange belongs to another session.
+                Packet::PubRel(_) if self.forwarding != Forwarding::Both => {}
+                Packet::PubRel(ack) => self.forward_pubrel(ack.packet_id, out),
+                Packet::PubAck(ack) => self.handle_local_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
+                Packet::PubRec(ack) => self.handle_local_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
+                Packet::PubComp(ack) if self.unsolicited_ids.remove(&ack.packet_id) => {}
+                Packet::PubComp(ack) => {
+                    self.handle_local_ack(PacketType::PubComp, ack.packet_id, ReasonCode::Success, out)?;
+                }
+                Packet::SubAck(_) => self.events.push(SpliceEvent::ReplayStarted),
+                Packet::Disconnect(disconnect) => return Err(SpliceError::LocalClosed(disconnect.reason)),
+                _ => {}
+            }
+        }
+        Ok(consumed)
+    }
+
+    /// Handles input from the remote. Returns how many bytes are consumed.
+    pub(crate) fn handle_remote(&mut self, input: &[u8], out: &mut Buffers) -> Result<usize, SpliceError> {
+        let mut consumed = self.bytes_to_skip.min(input.len());
+        self.bytes_to_skip -= consumed;
+        loop {
+            let rest = &input[consumed..];
+            if self.ack_order.is_full() {
+                return Err(SpliceError::TooManyMessages);
+            }
+            if let Some(done) = self.skip_oversized(rest, out)? {
+                consumed += done;
+                if done == 0 || self.bytes_to_skip > 0 {
+                    return Ok(consumed);
+                }
+                continue;
+            }
+            let Some(frame) =
+                frame::peek(rest, nightjar_mqtt::MAX_PACKET_SIZE, self.remote.version).map_err(SpliceError::Remote)?
+            else {
+                return Ok(consumed);
+            };
+            consumed += frame.size;
+            if self.forwarding == Forwarding::Nothing && matches!(frame.kind, PacketType::Publish | PacketType::PubRel)
+            {
+                continue;
+            }
+            if frame.kind == PacketType::Publish {
+                self.publish_in(&frame, out)?;
+                continue;
+            }
+            match decode(&frame, self.remote.version).map_err(SpliceError::Remote)? {
+                Packet::PubAck(ack) => self.handle_remote_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
+                Packet::PubRec(ack) => self.handle_remote_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
+                Packet::PubComp(ack) if self.released_ids.remove(&ack.packet_id) => self.identifiers.confirm(),
+                Packet::PubComp(ack) => {
+                    self.reconciler.tracker.record_complete(ack.packet_id);
+                    (self.uncompleted, self.proven.qos2) = (self.uncompleted.saturating_sub(1), true);
+                    if let Some(leaving) = &mut self.leaving {
+                        leaving.incomplete.remove(&ack.packet_id);
+                        self.reconciler.backlog.moved(self.now);
+                    }
+                    encode_ack(PacketType::PubComp, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
+                }
+                Packet::PubRel(ack) => {
+                    self.reconciler.backlog.opened(ack.packet_id, self.now);
+                    encode_ack(PacketType::PubRel, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
+                }
+                Packet::SubAck(answer) => self.events.push(SpliceEvent::Subscribed(answer)),
+                Packet::PingResp => {
+                    self.reconciler.backlog.ping_answered();
+                    self.events.push(SpliceEvent::Pong);
+                }
+                Packet::UnsubAck(answer) => self.events.push(SpliceEvent::Unsubscribed(answer.packet_id)),
+                Packet::Disconnect(disconnect) if self.remote.version == Version::V5 => {
+                    return Err(SpliceError::RemoteClosed(Box::new(disconnect)));
+                }
+                other => return Err(SpliceError::UnexpectedPacket(other.kind())),
+            }
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The events and errors that a splice reports to the link.
+
+use nightjar_broker::internal::Reason;
+use nightjar_mqtt::{DecodeError, Disconnect, Message, PacketType, QoS, ReasonCode, SubAck};
+use nightjar_policy::Stamp;
+
+/// What the relay has to do besides passing bytes on.
+#[derive(Debug)]
+pub(crate) enum SpliceEvent {
+    /// The remote will never accept a message of this broker's queue. Call [`Splice::ack_dropped`] when it is stored as
+    /// a dead letter. `message` is `None` if it is still in the queue.
+    DeadLetter { packet_id: u16, qos: QoS, why: DeadLetterReason, message: Option<Message> },
+    /// No rule matches a message of the remote. Call [`Splice::ack_unmatched`] when it is stored.
+    Unmatched { packet_id: u16, message: Message },
+    /// The remote has accepted the control message with this sequence.
+    ControlAccepted { sequence: u64 },
+    /// The remote answered SUBSCRIBE.
+    Subscribed(SubAck),
+    /// The remote answered UNSUBSCRIBE with this packet identifier.
+    Unsubscribed(u16),
+    /// This broker has started to replay retained messages.
+    ReplayStarted,
+    /// The remote reports whether its bridge with this client identifier is connected.
+    RemoteBridge { client_id: String, connected: bool },
+    /// The remote answered PINGREQ.
+    Pong,
+    /// The remote turned out not to know QoS 2: messages are sent with QoS 1 from now on.
+    WithoutQos2,
+    /// The remote has temporarily refused a message, which will be retried.
+    Throttled { packet_id: u16, reason: ReasonCode },
+    /// The remote has an older retained message than this broker on this topic.
+    Outdated { topic: String, stamp: Option<Stamp> },
+    /// A message of the remote was too large for this broker, or refused by it.
+    Rejected { topic: String, why: String },
+}
+
+/// Why the remote will never accept a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DeadLetterReason {
+    /// Its packet or its topic is too large, or its topic has too many levels.
+    TooLarge,
+    /// The remote refused it with this reason code.
+    Refused(ReasonCode),
+    /// The remote has repeatedly closed the connection at it.
+    ClosedAt,
+    /// No rule matches it any more.
+    Unmatched,
+    /// It expired while it waited for a retry.
+    Expired,
+    /// `exclude` or `filter` has removed it.
+    Filtered,
+    /// The filter has failed on it.
+    Expression,
+}
+
+impl DeadLetterReason {
+    pub(crate) fn stored(self) -> Reason {
+        match self {
+            Self::TooLarge => Reason::TooLarge,
+            Self::Refused(_) | Self::ClosedAt => Reason::Rejected,
+            Self::Unmatched => Reason::Unmatched,
+            Self::Expired => Reason::Expired,
+            Self::Filtered => Reason::Filtered,
+            Self::Expression => Reason::Expression,
+        }
+    }
+
+    pub(crate) fn is_rejection(self) -> bool {
+        !matches!(self, Self::Unmatched | Self::Expired | Self::Filtered | Self::Expression)
+    }
+
+    pub(crate) fn describe(self) -> String {
+        match self {
+            Self::Unmatched | Self::Expired | Self::Filtered | Self::Expression => String::new(),
+            Self::TooLarge => "the packet or its topic is larger than the remote accepts".to_owned(),
+            Self::Refused(reason) => format!("the remote refused it: {reason}"),
+            Self::ClosedAt => "the remote closed the connection repeatedly after receiving this message".to_owned(),
+        }
+    }
+}
+
+/// Why the two connections can no longer be spliced.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SpliceError {
+    #[error("the remote sent invalid MQTT: {0}")]
+    Remote(DecodeError),
+    #[error("the remote sent {}, which only a client may send", .0.name())]
+    UnexpectedPacket(PacketType),
+    #[error("the remote closed the connection: {}{}", .0.reason, reason_string(.0))]
+    RemoteClosed(Box<Disconnect>),
+    #[error("the remote temporarily refuses messages: {reason}")]
+    RemoteBusy { reason: ReasonCode, packet_id: u16 },
+    #[error("the remote sent more unacknowledged messages than there are packet identifiers")]
+    TooManyMessages,
+    #[error("this broker ended the bridge's connection: {0}")]
+    LocalClosed(ReasonCode),
+    #[error("this broker temporarily refuses messages: {0}")]
+    LocalBusy(ReasonCode),
+    #[error("local broker error: {0}")]
+    Local(DecodeError),
+}
+
+fn reason_string(disconnect: &Disconnect) -> String {
+    disconnect.properties.reason_string.as_ref().map(|text| format!(": {}", text.escape_debug())).unwrap_or_default()
+}

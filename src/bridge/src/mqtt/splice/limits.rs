@@ -1,0 +1,36 @@
+//! The limits of the two brokers.
+
+use nightjar_mqtt::{QoS, Version};
+
+/// What the remote accepts.
+#[derive(Clone, Debug)]
+pub(crate) struct RemoteLimits {
+    pub(crate) version: Version,
+    /// The largest packet, in bytes.
+    pub(crate) max_packet: usize,
+    pub(crate) max_qos: QoS,
+    /// Whether retain flags are sent: the remote supports retained messages, and no setting forbids it.
+    pub(crate) retain: bool,
+    /// Whether it keeps the newest retained message, not the last one that comes: a Nightjar does.
+    pub(crate) knows_order: bool,
+    pub(crate) max_topic_length: usize,
+    pub(crate) max_topic_levels: usize,
+    /// For how many milliseconds sent messages are remembered, if the remote may send them back.
+    pub(crate) echo_window_ms: Option<u64>,
+}
+
+impl RemoteLimits {
+    /// A remote without QoS 2 may close the connection at PUBREL.
+    pub(super) fn takes_pubrel(&self) -> bool {
+        self.max_qos == QoS::ExactlyOnce
+    }
+}
+
+/// What this broker accepts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LocalLimits {
+    /// The largest packet, in bytes.
+    pub(crate) max_packet: usize,
+    /// Whether it supports retained messages.
+    pub(crate) retain: bool,
+}

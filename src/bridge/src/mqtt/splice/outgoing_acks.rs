@@ -1,0 +1,150 @@
+//! The acknowledgements of messages that were sent to the remote.
+
+use super::refusals::Answer;
+use super::rejections::Held;
+use super::{Buffers, DeadLetterReason, Sent, Splice, SpliceError, SpliceEvent};
+use nightjar_mqtt::{PacketType, QoS, ReasonCode, Version, encode_ack};
+
+impl Splice {
+    /// Handles a PUBREL of this broker.
+    pub(super) fn forward_pubrel(&mut self, packet_id: u16, out: &mut Buffers) {
+        self.unreleased = self.unreleased.saturating_sub(1);
+        if self.remote.takes_pubrel() {
+            self.expect_pubcomp(packet_id);
+            self.uncompleted += 1;
+            encode_ack(PacketType::PubRel, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
+        } else {
+            // The remote received the message with QoS 1 and has acknowledged it.
+            encode_ack(PacketType::PubComp, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
+        }
+    }
+
+    fn expect_pubcomp(&mut self, packet_id: u16) {
+        if let Some(leaving) = &mut self.leaving {
+            leaving.incomplete.insert(packet_id);
+        }
+    }
+
+    /// Handles a PUBACK or PUBREC of the remote.
+    pub(super) fn handle_remote_ack(
+        &mut self,
+        kind: PacketType,
+        packet_id: u16,
+        reason: ReasonCode,
+        out: &mut Buffers,
+    ) -> Result<(), SpliceError> {
+        if let Some((_, sequence)) = self.rejections.control.take_if(|(control, _)| *control == packet_id) {
+            self.finish_control(packet_id, sequence, reason);
+            return Ok(());
+        }
+        if !reason.is_error() || is_permanent(reason) {
+            self.finish_outgoing((kind, packet_id, reason), out);
+            return Ok(());
+        }
+        // The refusal is not passed on, so this broker keeps the message.
+        let busy = SpliceError::RemoteBusy { reason, packet_id };
+        // Only a new connection resolves a disagreement about a packet identifier.
+        let may_retry = reason != ReasonCode::PacketIdentifierInUse && self.trial.is_none();
+        let Some(sent) = self.take_sent(packet_id).filter(|_| may_retry) else { return Err(busy) };
+        self.downgraded_ids.remove(&packet_id);
+        self.timed_message.take_if(|(timed, _)| *timed == packet_id);
+        if !self.pacer.refused(sent.message, self.unacknowledged.iter().map(|other| other.message), self.now) {
+            return Err(busy);
+        }
+        self.events.push(SpliceEvent::Throttled { packet_id, reason });
+        Ok(())
+    }
+
+    /// Removes a message that the remote has answered.
+    fn take_sent(&mut self, packet_id: u16) -> Option<Sent> {
+        let index = self.unacknowledged.iter().position(|sent| sent.message.packet_id == packet_id)?;
+        self.is_overtaken = index > 0;
+        self.unacknowledged.remove(index)
+    }
+
+    /// Passes a final answer of the remote to this broker.
+    fn finish_outgoing(&mut self, (kind, packet_id, reason): Answer, out: &mut Buffers) {
+        let sent = self.take_sent(packet_id);
+        if let Some(sent) = sent {
+            self.pacer.finished(sent.message);
+        }
+        if kind == PacketType::PubAck && sent.is_some_and(|sent| sent.qos == QoS::ExactlyOnce) {
+            // The remote has taken a message of QoS 2 as one of QoS 1, as RabbitMQ 3 does.
+            self.lower_qos();
+            self.downgraded_ids.insert(packet_id);
+        }
+        if let Some((_, sent)) = self.timed_message.take_if(|(timed, _)| *timed == packet_id) {
+            self.round_trip_ms = Some(self.now.since(sent));
+        }
+        if kind == PacketType::PubRec && !reason.is_error() {
+            self.proven.qos2 = true;
+            self.expect_pubcomp(packet_id);
+        }
+        let kind = if self.downgraded_ids.remove(&packet_id) { PacketType::PubRec } else { kind };
+        let qos = if kind == PacketType::PubRec { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
+        if let Some(Sent { message, .. }) = sent {
+            let held = Held { message, qos, reason: Some(reason) };
+            match reason.is_error() {
+                false => self.rejections.accepted(message),
+                // These connections end only when their messages are finished.
+                true if self.trial.is_some() || self.leaving.is_some() => self.rejections.dead.push(held),
+                true => self.rejections.rejected(held, self.now),
+            }
+            self.collect_rejected();
+        }
+        if reason.is_error() {
+            return;
+        }
+        self.counts.acknowledged.add(1);
+        self.acknowledged = true;
+        if let Some(value) = sent.and_then(|sent| sent.value) {
+            self.reconciler.tracker.values.record_entry(value);
+            self.proven.retain = true;
+        }
+        if let Some(trial) = &mut self.trial {
+            trial.acknowledged(packet_id);
+        }
+        self.unreleased += usize::from(kind == PacketType::PubRec);
+        encode_ack(kind, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
+    }
+
+    /// Sends with QoS 1 what would have QoS 2. This broker's PUBREL is then answered here.
+    fn lower_qos(&mut self) {
+        if self.remote.max_qos == QoS::ExactlyOnce {
+            (self.remote.max_qos, self.lacks_qos2) = (QoS::AtLeastOnce, true);
+            self.events.push(SpliceEvent::WithoutQos2);
+        }
+    }
+
+    fn finish_control(&mut self, packet_id: u16, sequence: u64, reason: ReasonCode) {
+        let Some(sent) = self.take_sent(packet_id) else { return };
+        self.pacer.finished(sent.message);
+        self.timed_message.take_if(|(timed, _)| *timed == packet_id);
+        if !reason.is_error() {
+            self.counts.acknowledged.add(1);
+            sent.value.into_iter().for_each(|value| self.reconciler.tracker.values.record_entry(value));
+            self.rejections.accepted(sent.message);
+            self.events.push(SpliceEvent::ControlAccepted { sequence });
+        }
+    }
+
+    /// Makes dead letters of the rejected messages that are to blame.
+    pub(crate) fn collect_rejected(&mut self) {
+        for Held { message, qos, reason } in self.rejections.dead.drain(..) {
+            self.counts.refused.add(1);
+            let why = DeadLetterReason::Refused(reason.unwrap_or(ReasonCode::UnspecifiedError));
+            self.events.push(SpliceEvent::DeadLetter { packet_id: message.packet_id, qos, why, message: None });
+        }
+    }
+}
+
+/// Whether the remote would refuse the message again.
+fn is_permanent(reason: ReasonCode) -> bool {
+    !matches!(
+        reason,
+        ReasonCode::UnspecifiedError
+            | ReasonCode::ImplementationSpecificError
+            | ReasonCode::QuotaExceeded
+            | ReasonCode::PacketIdentifierInUse
+    )
+}
