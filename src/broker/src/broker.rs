@@ -19,7 +19,7 @@ use crate::ids::Ids;
 use crate::incidents::Incidents;
 use crate::limits::Limits;
 use crate::limits::counts::ConnectionCounts;
-use crate::limits::half_sent::HalfSent;
+use crate::limits::memory_budget::MemoryBudget;
 use crate::limits::overload::{Pressure, Shortage};
 use crate::listener::{Listener, OpenListeners};
 use crate::loops::LoopDetection;
@@ -78,7 +78,7 @@ pub struct Broker {
     pub(crate) renewals: Renewals,
     pub(crate) pressure: Pressure,
     pub(crate) counts: ConnectionCounts,
-    pub(crate) half_sent: HalfSent,
+    pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) unfinished: Arc<UnfinishedPackets>,
 
     // Clients.
@@ -146,7 +146,7 @@ impl Broker {
             renewals: Renewals::default(),
             pressure: Pressure::default(),
             counts: ConnectionCounts::default(),
-            half_sent: HalfSent::default(),
+            memory: Arc::default(),
             unfinished: Arc::default(),
             listeners: OpenListeners::default(),
             registry: Registry::new(),

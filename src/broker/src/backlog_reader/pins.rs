@@ -3,6 +3,7 @@
 
 use super::pin_pieces::{Upload, is_piece};
 use crate::Broker;
+use crate::limits::memory_budget::Pool;
 use nightjar_base::{Position, ShardId};
 use nightjar_mqtt::Message;
 use nightjar_platform::{entropy, task};
@@ -16,8 +17,7 @@ pub(super) const MIN_BYTES: usize = 4 << 10;
 /// Messages below this size may take only half of the pins, so that they cannot displace a firmware image.
 const LARGE_BYTES: usize = 64 << 10;
 const MAX_PINS: usize = 64;
-/// Pinned messages stay in memory. They may use this part of the memory watermark, up to a fixed size.
-const MEMORY_PART: u64 = 8;
+/// Pinned messages stay in memory. They may use at most this much, however large their memory pool is.
 const MAX_BYTES: u64 = 128 << 20;
 /// An unused pin is removed after one to two of these periods.
 const IDLE_MS: u64 = 30_000;
@@ -71,7 +71,7 @@ fn look_up(broker: &Broker, pending: &mut Vec<Submitted>, shard: ShardId, messag
     known.dedup_by_key(|(.., pinned)| Arc::as_ptr(pinned));
     let bytes =
         known.iter().map(|(.., pinned)| pinned).chain([message]).map(|pinned| pinned.size() as u64).sum::<u64>();
-    if bytes > MAX_BYTES.min(broker.limits.load().memory_mark / MEMORY_PART) {
+    if bytes > MAX_BYTES.min(Pool::Pins.limit(broker.limits.load().memory_mark)) {
         return Lookup::Unavailable;
     }
     Lookup::Missing

@@ -1,24 +1,21 @@
 //! Holds the [memory of all that waits](crate::outbound::waiting) to its limit.
 
 use crate::Broker;
+use crate::limits::memory_budget::{Pool, eviction_headroom};
 use crate::limits::overload;
 use crate::outbound::waiting::WaitingMemory;
 use std::cmp::Reverse;
 
-/// The part of `limits.memory_high_watermark` that may wait, and the part while memory is above that mark.
-const PART: u64 = 4;
-
-const PART_ABOVE_MARK: u64 = 16;
-
-/// When it is too much, this part of the limit is made free, so that the next count is not due at once.
-const ROOM: usize = 8;
+/// While memory is above the watermark, the pool shrinks by this factor.
+const PRESSURE_DIVISOR: u64 = 4;
 
 /// Counts what waits for all clients, and takes from those who hold most until it is within its limit.
 pub(super) fn limit(broker: &Broker, account: &WaitingMemory) {
     account.begin_count();
     overload::check_memory(broker);
-    let part = if broker.pressure.memory() { PART_ABOVE_MARK } else { PART };
-    let limit = usize::try_from(broker.limits.load().memory_mark / part).unwrap_or(usize::MAX);
+    let divisor = if broker.pressure.memory() { PRESSURE_DIVISOR } else { 1 };
+    let limit = usize::try_from(Pool::Backlogs.limit(broker.limits.load().memory_mark) / divisor).unwrap_or(usize::MAX);
+    let headroom = eviction_headroom(limit as u64) as usize;
     let (mut holders, mut largest) = (Vec::new(), 0);
     for client in broker.registry.clients() {
         let (held, message) = {
@@ -32,10 +29,10 @@ pub(super) fn limit(broker: &Broker, account: &WaitingMemory) {
     }
     // One large message alone makes nobody slow: its receivers could never get it.
     let total = holders.iter().map(|(held, _)| held.bytes()).sum::<usize>().saturating_sub(largest);
-    let mut room = limit.saturating_sub(total).max(limit / ROOM);
+    let mut room = limit.saturating_sub(total).max(headroom);
     if total > limit {
         holders.sort_unstable_by_key(|(held, _)| Reverse(held.bytes()));
-        let mut excess = total - (limit - limit / ROOM);
+        let mut excess = total - (limit - headroom);
         let level = level(holders.iter().map(|(held, _)| held.bytes()), excess);
         for (held, client) in holders {
             if excess == 0 || held.bytes() <= level {

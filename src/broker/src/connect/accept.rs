@@ -1,11 +1,11 @@
 //! Accepts sockets, counts them, and runs each from its handshake to its end.
 
 use crate::connect::handshake::receive_connect;
+use crate::connect::handshake_memory::HandshakeMemory;
 use crate::connect::places::Places;
 use crate::connect::{places, session};
 use crate::connection::Connection;
 use crate::events::event::EventKind;
-use crate::limits::half_sent::ArrivingShare;
 use crate::limits::quotas::Counted;
 use crate::listener::{Arrival, Ingress, Listener};
 use crate::outbound::event_loop::EventLoop;
@@ -152,9 +152,9 @@ async fn enter(
     // Counted before anything is waited for. The address of a proxy is not that of its clients.
     let by_balancer = settings.transport.trusts_proxy(&direct);
     let counted = if by_balancer { None } else { places::count_address(broker, &direct)? };
-    let half_sent = ArrivingShare::new(broker);
+    let memory = HandshakeMemory::new(broker);
     let opening = async {
-        let (may_hold, mut read) = (|bytes| half_sent.may_hold(bytes), Vec::new());
+        let (may_hold, mut read) = (|bytes| memory.may_hold(bytes), Vec::new());
         let arrived = nightjar_transport::accept_within(socket, &settings.transport, &may_hold, Some(&mut read)).await;
         let arrived = arrived.map_err(|refused| match &refused {
             // As with a wrong password, it is the name that the client claims.
@@ -166,7 +166,7 @@ async fn enter(
         })?;
         *remote = arrived.remote;
         let counted = if by_balancer { places::count_address(broker, remote)? } else { counted };
-        let request = receive_connect(&arrived.socket, read, &settings.limits, &half_sent).await?;
+        let request = receive_connect(&arrived.socket, read, &settings.limits, &memory).await?;
         Ok((arrived, counted, request))
     };
     // One deadline for all of it: proxies, handshakes and CONNECT. Pinned here, it is not copied on its way.
@@ -186,7 +186,7 @@ async fn enter(
     };
     let entered =
         session::attach(broker, arrived.socket, ingress, arrived.tls, event_loop, request, (place, counted)).await?;
-    drop((half_open, half_sent));
+    drop((half_open, memory));
     Ok(entered)
 }
 

@@ -2,9 +2,9 @@
 
 use crate::access::Access;
 use crate::connect::handshake::{ConnectRequest, read_some};
+use crate::connect::handshake_memory::HandshakeMemory;
 use crate::connect::refuse::Applicant;
 use crate::connection::reauthentication::auth_packet;
-use crate::limits::half_sent::ArrivingShare;
 use crate::listener::Ingress;
 use crate::refusal::{ConnectRefused, cause_of_denial};
 use crate::{Broker, stats};
@@ -161,8 +161,8 @@ async fn by_exchange(
                 sent.map_err(|error| Failed::Socket(error.into()))?;
                 stats::add(|s| &s.packets_sent, 1);
                 let left = deadline.since(broker.clock.tick());
-                let half_sent = ArrivingShare::new(broker);
-                let answer = read_auth(socket, rest, &method, limits.max_connect, &half_sent);
+                let memory = HandshakeMemory::new(broker);
+                let answer = read_auth(socket, rest, &method, limits.max_connect, &memory);
                 let answer = task::timeout(std::time::Duration::from_millis(left), answer).await;
                 data = answer.unwrap_or(Err(ConnectRefused::Timeout)).map_err(Failed::Socket)?;
             }
@@ -222,7 +222,7 @@ async fn read_auth(
     rest: &mut Vec<u8>,
     method: &str,
     most: usize,
-    half_sent: &ArrivingShare<'_>,
+    memory: &HandshakeMemory<'_>,
 ) -> Result<Vec<u8>, ConnectRefused> {
     loop {
         if let Some(frame) = frame::peek(rest, most, Version::V5)? {
@@ -238,6 +238,6 @@ async fn read_auth(
             rest.drain(..size);
             return Ok(auth.properties.authentication_data.unwrap_or_default());
         }
-        read_some(socket, rest, half_sent).await?;
+        read_some(socket, rest, memory).await?;
     }
 }

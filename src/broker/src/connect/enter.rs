@@ -44,7 +44,7 @@ pub(super) fn connect(
     let AuthenticatedClient { socket, ingress, tls, event_loop, connect, rest, limits, access, authenticated, .. } =
         client;
     let Authenticated { identity, method, data } = authenticated;
-    let state = send_state(&connect, &limits, &start, &rights);
+    let state = send_state(broker, &connect, &limits, &start, &rights);
     start.subscriber.set_owner(&identity, rights);
     let info = ConnectionInfo {
         ingress,
@@ -92,11 +92,17 @@ pub(super) fn connect(
 }
 
 /// The state of sending, which goes on where the session's last connection has ended.
-fn send_state(connect: &Connect, limits: &Arc<Limits>, start: &SessionStart, rights: &Rights) -> SendState {
+fn send_state(
+    broker: &Broker,
+    connect: &Connect,
+    limits: &Arc<Limits>,
+    start: &SessionStart,
+    rights: &Rights,
+) -> SendState {
     let mut out = Outbound::new(limits.window(connect), start.head, start.subscriber.first_unsent());
     start.exchanges.packet_ids.iter().for_each(|(sequence, packet_id)| out.keep(*sequence, *packet_id));
     out.keep_sent(start.exchanges.sent.iter().copied());
-    let mut state = limits.sending_state(connect, out, start.queue());
+    let mut state = limits.sending_state(connect, out, Arc::clone(&broker.memory), start.queue());
     (state.certainly_sent, state.in_flight_before) = (start.certainly_sent, start.exchanges.in_flight_before);
     state.set_rights(rights, None);
     state.escapes_properties = match limits.escape_properties {

@@ -1,7 +1,7 @@
 //! From a new socket to an accepted CONNECT.
 
+use crate::connect::handshake_memory::HandshakeMemory;
 use crate::delays::Delay;
-use crate::limits::half_sent::ArrivingShare;
 use crate::limits::overload::Lasting;
 use crate::limits::{Limits, overload};
 use crate::refusal::{ConnectError, ConnectRefused, SHUTTING_DOWN, send_connack};
@@ -46,7 +46,7 @@ pub(super) async fn receive_connect(
     socket: &Socket,
     mut buffer: Vec<u8>,
     limits: &Limits,
-    half_sent: &ArrivingShare<'_>,
+    memory: &HandshakeMemory<'_>,
 ) -> Result<ConnectRequest, ConnectRefused> {
     stats::add(|s| &s.bytes_received, buffer.len() as u64);
     loop {
@@ -54,7 +54,7 @@ pub(super) async fn receive_connect(
             return Err(ConnectRefused::NotConnect);
         }
         let Some(frame) = frame::peek(&buffer, limits.max_connect, Version::V31)? else {
-            read_some(socket, &mut buffer, half_sent).await?;
+            read_some(socket, &mut buffer, memory).await?;
             continue;
         };
         let size = frame.size;
@@ -70,7 +70,7 @@ pub(super) async fn receive_connect(
             }
         };
         let request = ConnectRequest { connect: Box::new(connect), rest: buffer.split_off(size) };
-        let has_room = half_sent.may_hold(request.held(size) + socket.held());
+        let has_room = memory.may_hold(request.held(size) + socket.held());
         return if has_room { Ok(request) } else { Err(ConnectRefused::Full) };
     }
 }
@@ -192,7 +192,7 @@ pub(super) fn check_will_topic(
 pub(super) async fn read_some(
     socket: &Socket,
     buffer: &mut Vec<u8>,
-    half_sent: &ArrivingShare<'_>,
+    memory: &HandshakeMemory<'_>,
 ) -> Result<(), ConnectRefused> {
     let mut rounds = 0_u32;
     loop {
@@ -205,7 +205,7 @@ pub(super) async fn read_some(
         buffer.resize(length + READ, 0);
         let result = socket.try_read(&mut buffer[length..]);
         buffer.truncate(length + *result.as_ref().unwrap_or(&0));
-        if !half_sent.may_hold(buffer.capacity().saturating_sub(READ) + socket.held()) {
+        if !memory.may_hold(buffer.capacity().saturating_sub(READ) + socket.held()) {
             return Err(ConnectRefused::Full);
         }
         match result {

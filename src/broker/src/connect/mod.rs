@@ -17,6 +17,7 @@ pub(crate) mod acquire_session;
 pub(crate) mod authenticate;
 pub(crate) mod enter;
 pub(crate) mod handshake;
+mod handshake_memory;
 pub(crate) mod negotiate;
 pub(crate) mod places;
 mod refuse;

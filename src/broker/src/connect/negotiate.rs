@@ -1,6 +1,7 @@
 //! The answer to CONNECT: keep alive, session expiry, limits for sending, and the CONNACK.
 
 use crate::limits::Limits;
+use crate::limits::memory_budget::MemoryBudget;
 use crate::outbound::send_state::SendState;
 use crate::refusal::client_maximum;
 use nightjar_base::{SessionId, ShardId};
@@ -31,13 +32,14 @@ impl Limits {
         self: &Arc<Self>,
         connect: &Connect,
         out: Outbound,
+        memory: Arc<MemoryBudget>,
         session: Option<(ShardId, SessionId)>,
     ) -> SendState {
-        let limits = (Arc::clone(self), client_maximum(connect));
+        let max_packet = client_maximum(connect);
         // No client before v5 has any.
         let aliases = connect.properties.topic_alias_maximum.min(self.topic_alias_maximum_out);
         let aliases = (aliases > 0).then(|| Aliases::new(aliases));
-        let mut state = SendState::new(connect.version, out, aliases, limits, session);
+        let mut state = SendState::new(connect.version, out, aliases, Arc::clone(self), memory, max_packet, session);
         state.explains_refusals = connect.version == Version::V5 && connect.properties.request_problem_information;
         state
     }

@@ -275,7 +275,7 @@ impl Connection {
 
     /// Submits the ops of this read together, lines up its acknowledgements, and uses the room that it made.
     fn finish_read(&mut self, results: &mut ReadResults) {
-        self.routes.keep_within(self.limits.memory_mark);
+        self.routes.keep_within(&self.broker.memory, self.limits.memory_mark);
         if !results.is_empty() {
             self.waits_for_earlier = false;
             if let Some(position) = results.submit(&self.broker, &self.client, self.binding.as_ref()) {

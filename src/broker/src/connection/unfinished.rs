@@ -1,8 +1,10 @@
-//! The memory of packets of connected clients that have arrived in part. It has one limit together, since nobody knows yet
-//! whether they are worth it. Who has held most for longest is disconnected, not who happens to come last. The
-//! one that has come furthest and goes on is spared: else uploads of the same pace would all be cut just before their end.
+//! Limits the memory of partially received packets of connected clients.
+//!
+//! When the pool is full, the broker disconnects the clients that have held the most bytes for the longest time. It spares
+//! the largest packet that is still growing. Otherwise, uploads of equal speed would all be aborted just before their end.
 
 use crate::Broker;
+use crate::limits::memory_budget::{Charge, Pool, eviction_headroom};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use nightjar_base::Tick;
 use nightjar_platform::collections::HashMap;
@@ -11,106 +13,93 @@ use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-/// The part of `limits.memory_high_watermark` that they may hold.
-const PART: u64 = 4;
-/// When it is too much, this part of the limit is made free, so that not every read has to look for somebody.
-const ROOM: u64 = 8;
-/// A packet goes on if it has grown within so many milliseconds.
-const GOES_ON_MS: u64 = 1_000;
-/// What holds less is not counted.
+/// A packet that has not grown for this many milliseconds is stalled.
+const STALL_MS: u64 = 1_000;
+/// Smaller packets are not charged.
 const SMALL_PACKET: usize = 4 * 1024;
 
-/// The unfinished packets of all connections.
+/// The connections that have had a large partial packet, by connection ID.
 #[derive(Debug, Default)]
-pub(crate) struct UnfinishedPackets {
-    bytes: AtomicU64,
-    /// The connections that have had one that counts, by their number.
-    holders: Mutex<HashMap<u64, Arc<Holder>>>,
-}
+pub(crate) struct UnfinishedPackets(Mutex<HashMap<u64, Arc<Upload>>>);
 
+/// The current partial packet of one connection.
 #[derive(Debug)]
-struct Holder {
-    id: u64,
+struct Upload {
+    connection: u64,
     client: Weak<ClientHandle>,
-    bytes: AtomicU64,
-    /// When its packet began.
-    since: AtomicU64,
-    /// When it last grew.
-    grown: AtomicU64,
-    /// A cycle, which [`UnfinishedPacket`] breaks when it is dropped.
-    all: Arc<UnfinishedPackets>,
+    charge: Charge,
+    started_at: AtomicU64,
+    last_growth_at: AtomicU64,
+    /// A reference cycle, which [`UnfinishedPacket`] breaks when it is dropped.
+    registry: Arc<UnfinishedPackets>,
 }
 
-impl Holder {
-    /// Sets its bytes. Returns those of all connections together.
-    fn set(&self, bytes: u64) -> u64 {
-        // Wrapping, so that the sum may shrink.
-        let more = bytes.wrapping_sub(self.bytes.swap(bytes, Ordering::Relaxed));
-        self.all.bytes.fetch_add(more, Ordering::Relaxed).wrapping_add(more)
-    }
-}
-
-/// The part of one connection. Most never have any.
+/// A connection's entry in [`UnfinishedPackets`]. Most connections never need one.
 #[derive(Default)]
-pub(crate) struct UnfinishedPacket(Option<Arc<Holder>>);
+pub(crate) struct UnfinishedPacket(Option<Arc<Upload>>);
 
 impl Drop for UnfinishedPacket {
     fn drop(&mut self) {
-        if let Some(holder) = &self.0 {
-            holder.all.holders.lock().remove(&holder.id);
-            holder.set(0);
+        if let Some(upload) = &self.0 {
+            upload.registry.0.lock().remove(&upload.connection);
         }
     }
 }
 
-/// Notes that `client` holds `bytes` of a packet of which more is to come. If all hold too much, connections are told to
-/// end; this one may be among them.
+/// Records that `client` holds `bytes` of an incomplete packet. If the pool is full, this closes connections, possibly
+/// including this one.
 #[inline]
 pub(super) fn note(broker: &Broker, packet: &mut UnfinishedPacket, client: &Arc<ClientHandle>, bytes: usize) {
     let bytes = if bytes < SMALL_PACKET { 0 } else { bytes as u64 };
-    let before = packet.0.as_ref().map_or(0, |holder| holder.bytes.load(Ordering::Relaxed));
-    if bytes == before {
+    let previous = packet.0.as_ref().map_or(0, |upload| upload.charge.bytes());
+    if bytes == previous {
         return;
     }
-    let all = &broker.unfinished;
-    let holder = packet.0.get_or_insert_with(|| {
-        let (id, client, (bytes, since, grown)) = (client.id, Arc::downgrade(client), Default::default());
-        let holder = Arc::new(Holder { id, client, bytes, since, grown, all: Arc::clone(all) });
-        all.holders.lock().insert(id, Arc::clone(&holder));
-        holder
+    let upload = packet.0.get_or_insert_with(|| {
+        let upload = Arc::new(Upload {
+            connection: client.id,
+            client: Arc::downgrade(client),
+            charge: broker.memory.charge(Pool::PartialPackets),
+            started_at: AtomicU64::new(0),
+            last_growth_at: AtomicU64::new(0),
+            registry: Arc::clone(&broker.unfinished),
+        });
+        broker.unfinished.0.lock().insert(client.id, Arc::clone(&upload));
+        upload
     });
     let now = broker.clock.tick();
-    holder.grown.store(now.0, Ordering::Relaxed);
-    if bytes > 0 && (before == 0 || bytes < before) {
-        holder.since.store(now.0, Ordering::Relaxed);
+    upload.last_growth_at.store(now.0, Ordering::Relaxed);
+    if bytes > 0 && (previous == 0 || bytes < previous) {
+        upload.started_at.store(now.0, Ordering::Relaxed);
     }
-    if holder.set(bytes) > broker.limits.load().memory_mark / PART && bytes > before {
-        end_largest(broker);
+    if upload.charge.set(bytes) && upload.charge.is_pool_exceeded(broker.limits.load().memory_mark) {
+        evict(broker);
     }
 }
 
 #[cold]
-fn end_largest(broker: &Broker) {
-    let (limit, now) = (broker.limits.load().memory_mark / PART, broker.clock.tick());
-    // Locked to the end, so that two threads do not both make room.
-    let holders = broker.unfinished.holders.lock();
-    let mut held: Vec<_> = holders.values().map(|of| (of.bytes.load(Ordering::Relaxed), of)).collect();
-    let mut total: u64 = held.iter().map(|(bytes, _)| bytes).sum();
+fn evict(broker: &Broker) {
+    let limit = Pool::PartialPackets.limit(broker.limits.load().memory_mark);
+    let now = broker.clock.tick();
+    // The lock is held to the end, so that two threads do not both evict.
+    let registry = broker.unfinished.0.lock();
+    let mut uploads: Vec<_> = registry.values().map(|upload| (upload.charge.bytes(), upload)).collect();
+    let mut total: u64 = uploads.iter().map(|(bytes, _)| bytes).sum();
     if total <= limit {
         return;
     }
-    let goes_on = |holder: &Holder| now.since(Tick(holder.grown.load(Ordering::Relaxed))) < GOES_ON_MS;
-    let may_finish = held.iter().filter(|(bytes, holder)| *bytes <= limit / 2 && goes_on(holder));
-    let spared = may_finish.max_by_key(|(bytes, _)| *bytes).map(|(_, holder)| holder.id);
-    held.retain(|(_, holder)| Some(holder.id) != spared);
-    let age = |holder: &Holder| now.since(Tick(holder.since.load(Ordering::Relaxed))) + 1;
-    held.sort_by_cached_key(|(bytes, holder)| Reverse(bytes.saturating_mul(age(holder))));
-    for (bytes, holder) in held {
-        if total <= limit - limit / ROOM {
+    let is_growing = |upload: &Upload| now.since(Tick(upload.last_growth_at.load(Ordering::Relaxed))) < STALL_MS;
+    let may_finish = uploads.iter().filter(|(bytes, upload)| *bytes <= limit / 2 && is_growing(upload));
+    let spared = may_finish.max_by_key(|(bytes, _)| *bytes).map(|(_, upload)| upload.connection);
+    uploads.retain(|(_, upload)| Some(upload.connection) != spared);
+    let age = |upload: &Upload| now.since(Tick(upload.started_at.load(Ordering::Relaxed))) + 1;
+    uploads.sort_by_cached_key(|(bytes, upload)| Reverse(bytes.saturating_mul(age(upload))));
+    for (bytes, upload) in uploads {
+        if total <= limit - eviction_headroom(limit) {
             break;
         }
         total -= bytes;
-        holder.set(0);
-        holder.client.upgrade().iter().for_each(|client| client.close(CloseReason::MemoryShort));
+        upload.charge.set(0);
+        upload.client.upgrade().iter().for_each(|client| client.close(CloseReason::MemoryShort));
     }
 }

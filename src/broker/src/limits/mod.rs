@@ -1,7 +1,7 @@
 //! The limits of connections and sessions, from the checked configuration.
 
 pub(crate) mod counts;
-pub(crate) mod half_sent;
+pub(crate) mod memory_budget;
 pub(crate) mod overload;
 pub(crate) mod quotas;
 pub(crate) mod reached;

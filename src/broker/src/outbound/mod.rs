@@ -7,7 +7,7 @@
 //! | `outbox`, `flush` | the bytes for a client, and the one write at the end of a pass |
 //! | `write_gate` | delays writes after a pause of the process |
 //! | `event_loop`, `timers` | what the connections of one thread share; their deadlines |
-//! | `transient_queue`, `waiting`, `memory_share`, `drops` | what waits in memory, how much that is for all clients, and what was dropped |
+//! | `transient_queue`, `waiting`, `drops` | what waits in memory, how much that is for all clients, and what was dropped |
 //! | `retained_replay`, `replays` | retained messages that are still to be sent |
 //! | `local_group` | a shared subscription with members here |
 //! | `lanes` | who waits for the backlog reader |
@@ -20,7 +20,6 @@ pub(crate) mod event_loop;
 pub(crate) mod flush;
 pub(crate) mod lanes;
 pub(crate) mod local_group;
-pub(crate) mod memory_share;
 pub(crate) mod outbox;
 pub(crate) mod replays;
 pub(crate) mod retained_replay;

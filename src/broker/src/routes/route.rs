@@ -3,8 +3,8 @@
 use crate::access::MayPublish;
 use crate::cluster::remote_routes::RemoteRoutes;
 use crate::delays::{Delay, DelayError};
+use crate::limits::memory_budget::{Charge, MemoryBudget, Pool};
 use crate::notices::prefixes::ForeignPrefix;
-use crate::outbound::memory_share::CachedRoutes;
 use crate::outbound::subscriber::Subscriber;
 use crate::topic_policies::TopicOptions;
 use crate::topics::Publisher as Source;
@@ -25,9 +25,8 @@ const CACHED_RECEIVERS: u32 = 16_384;
 /// Bytes of topics that a connection's routes may hold.
 const CACHED_TOPICS: u32 = 256 * 1024;
 
-/// The caches of all connections may take this part of the memory mark, besides so many bytes each.
-const MEMORY_SHARE: u64 = 16;
-const UNCOUNTED: usize = 2048;
+/// The bytes of each cache that are not charged to the memory budget.
+const FREE_BYTES: usize = 2048;
 
 /// A topic and its recipients.
 pub(crate) struct Route {
@@ -126,7 +125,7 @@ pub(crate) struct RouteCache {
     receivers: u32,
     /// Bytes of their topics.
     topics: u32,
-    counted: CachedRoutes,
+    charge: Option<Box<Charge>>,
     /// Only for a publisher with several topics.
     #[allow(clippy::box_collection, reason = "seldom there")]
     routes: Option<Box<HashSet<ByTopic, foldhash::fast::RandomState>>>,
@@ -158,16 +157,19 @@ impl Eq for ByTopic {}
 impl RouteCache {
     /// Forgets the routes if all caches together are too large. Each publisher has its own copy of a topic's recipients.
     #[inline]
-    pub(crate) fn keep_within(&mut self, memory_mark: u64) {
+    pub(crate) fn keep_within(&mut self, memory: &Arc<MemoryBudget>, memory_mark: u64) {
         let bytes = self.receivers as usize * size_of::<Recipient<Arc<Subscriber>>>()
             + self.topics as usize
             + self.routes.as_ref().map_or(0, |routes| routes.len() * size_of::<Route>());
-        let before = self.counted.bytes();
-        self.counted.set(bytes.saturating_sub(UNCOUNTED));
-        if self.counted.bytes() > before && CachedRoutes::all() > memory_mark / MEMORY_SHARE {
+        if bytes <= FREE_BYTES {
+            self.charge = None;
+            return;
+        }
+        let charge = self.charge.get_or_insert_with(|| Box::new(memory.charge(Pool::RouteCaches)));
+        if charge.set((bytes - FREE_BYTES) as u64) && charge.is_pool_exceeded(memory_mark) {
             self.clear();
             self.routes = None;
-            self.counted.set(0);
+            self.charge = None;
         }
     }
 
@@ -281,7 +283,7 @@ mod tests {
         for (topic, memory_mark, is_kept) in [(10_000, u64::MAX, true), (10_000, 1 << 10, false), (10, 0, true)] {
             let (mut cache, topic) = (RouteCache::default(), "t".repeat(topic));
             cache.insert(&route(&topic));
-            cache.keep_within(memory_mark);
+            cache.keep_within(&Arc::default(), memory_mark);
             assert_eq!(cache.get(topic.as_bytes()).is_some(), is_kept);
         }
     }

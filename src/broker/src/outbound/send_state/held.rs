@@ -13,8 +13,6 @@ use nightjar_shard::{Entry, Holder};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The part of the memory that large messages of groups without a queue in the store may take while members have them.
-const MEMORY_SHARE: u64 = 8;
 /// Milliseconds after which messages that were chosen for a member are not expected any more: the store may have refused them.
 const EXPECTED_MS: u64 = 5_000;
 
@@ -112,7 +110,7 @@ impl SendState {
 
     /// Whether the member has to acknowledge a large message before it gets more, since memory is short.
     pub(super) fn holds_too_much(&self) -> bool {
-        self.membership.as_ref().is_some_and(|of| of.in_flight.exceeds(self.limits.memory_mark / MEMORY_SHARE))
+        self.membership.as_ref().is_some_and(|of| of.in_flight.exceeds_budget(self.limits.memory_mark))
     }
 
     /// Notes if the member is too slow for a message that waits, which [`Self::take_slow_mark`] then tells.

@@ -21,6 +21,7 @@ pub(crate) use receivable::MutedFilters;
 
 use crate::drop_reason::DropReason;
 use crate::limits::Limits;
+use crate::limits::memory_budget::MemoryBudget;
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::drops::Drops;
@@ -77,6 +78,7 @@ pub(crate) struct SendState {
     aliases: Option<Box<Aliases>>,
     /// Those that were in force at CONNECT.
     limits: Arc<Limits>,
+    memory: Arc<MemoryBudget>,
     /// The client's Maximum Packet Size [MQTT-3.1.2-24].
     max_packet: usize,
     /// What the client may receive; `None` for everything.
@@ -122,7 +124,9 @@ impl SendState {
         version: Version,
         out: Outbound,
         aliases: Option<Aliases>,
-        (limits, max_packet): (Arc<Limits>, usize),
+        limits: Arc<Limits>,
+        memory: Arc<MemoryBudget>,
+        max_packet: usize,
         session: Option<(ShardId, SessionId)>,
     ) -> Self {
         Self {
@@ -140,6 +144,7 @@ impl SendState {
             out,
             aliases: aliases.map(Box::new),
             limits,
+            memory,
             max_packet,
             rights: None,
             certainly_sent: 0,
@@ -338,7 +343,7 @@ impl SendState {
         }
         let (sequence, packet_id) = self.out.assign(options.qos);
         if let Some(share) = options.share {
-            self.membership.get_or_insert_default().in_flight.push(sequence, source, options.qos, share);
+            self.membership.get_or_insert_default().in_flight.push(sequence, source, options.qos, share, &self.memory);
         }
         self.send(source, options, packet_id, false, by_reference)
     }

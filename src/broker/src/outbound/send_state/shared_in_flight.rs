@@ -5,8 +5,8 @@
 //! each of them would cost more than all else that is done for it. The few that take long are allocated once most others
 //! are done.
 
+use crate::limits::memory_budget::{Charge, MemoryBudget, Pool};
 use crate::message::MessageView;
-use crate::outbound::memory_share::LargeJobs;
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::share_label;
 use nightjar_base::Wall;
@@ -23,7 +23,8 @@ const MAX_KEPT_BYTES: usize = 64 * 1024;
 
 #[derive(Default)]
 pub(super) struct InFlightMessages {
-    large: LargeJobs,
+    /// The bytes of the messages above [`MAX_COPIED_BYTES`].
+    large: Option<Charge>,
     records: VecDeque<Record>,
     /// Topic, properties and payload of each record that has them here.
     bytes: VecDeque<u8>,
@@ -55,7 +56,14 @@ enum Content {
 }
 
 impl InFlightMessages {
-    pub(super) fn push(&mut self, sequence: u64, source: &MessageView<'_>, qos: QoS, share: &Arc<str>) {
+    pub(super) fn push(
+        &mut self,
+        sequence: u64,
+        source: &MessageView<'_>,
+        qos: QoS,
+        share: &Arc<str>,
+        memory: &Arc<MemoryBudget>,
+    ) {
         let parts = source.parts();
         let fields = [parts.topic, parts.properties, parts.payload];
         let lengths = fields.map(<[u8]>::len);
@@ -69,15 +77,18 @@ impl InFlightMessages {
                 Content::Copied { lengths, qos: source.qos, retain: source.retain, expires: source.expires() }
             }
         };
-        self.large.set(self.large.bytes() + content.large_bytes());
+        if let bytes @ 1.. = content.large_bytes() {
+            let charge = self.large.get_or_insert_with(|| memory.charge(Pool::SharedInFlight));
+            charge.set(charge.bytes() + bytes);
+        }
         let share = self.place_of(share);
         self.records.push_back(Record { sequence, share, qos, is_done: false, content });
         self.open += 1;
     }
 
-    /// Whether the client has a large message, and those of all clients have more than `bytes`.
-    pub(super) fn exceeds(&self, bytes: u64) -> bool {
-        self.large.bytes() > 0 && LargeJobs::all() > bytes
+    /// Whether the client holds a large message while the pool for such messages is full.
+    pub(super) fn exceeds_budget(&self, watermark: u64) -> bool {
+        self.large.as_ref().is_some_and(|charge| charge.bytes() > 0 && charge.is_pool_exceeded(watermark))
     }
 
     fn place_of(&mut self, share: &Arc<str>) -> Share {
@@ -107,7 +118,9 @@ impl InFlightMessages {
         let record = &mut self.records[index];
         if !std::mem::replace(&mut record.is_done, true) {
             self.open -= 1;
-            self.large.set(self.large.bytes() - record.content.large_bytes());
+            if let Some(charge) = &self.large {
+                charge.set(charge.bytes() - record.content.large_bytes());
+            }
             if matches!(record.content, Content::Allocated(_)) {
                 // The record may stay for long, behind one that takes long.
                 record.content = Content::Copied { lengths: [0; 3], qos: record.qos, retain: false, expires: None };
@@ -160,11 +173,11 @@ impl InFlightMessages {
 }
 
 impl Content {
-    fn large_bytes(&self) -> usize {
+    fn large_bytes(&self) -> u64 {
         let Self::Allocated(message) = self else { return 0 };
         Some(message.topic_bytes().len() + message.properties_and_payload().len())
             .filter(|bytes| *bytes > MAX_COPIED_BYTES)
-            .unwrap_or(0)
+            .map_or(0, |bytes| bytes as u64)
     }
 
     /// Topic, properties and payload, if they are the next ones of `bytes`.
@@ -204,7 +217,7 @@ mod tests {
         for (number, payload) in payloads.iter().enumerate() {
             let expiry = Some((number as u32, Wall(1_000_000)));
             let view = MessageView::arrived("topic", &[], payload.as_bytes(), QoS::ExactlyOnce, true, expiry);
-            in_flight.push(10 + number as u64, &view, QoS::AtLeastOnce, &shares[number % 2]);
+            in_flight.push(10 + number as u64, &view, QoS::AtLeastOnce, &shares[number % 2], &Arc::default());
         }
         // The second before the first, and one that is not there.
         [11, 10, 13, 99].into_iter().for_each(|sequence| in_flight.done(sequence));
@@ -221,12 +234,12 @@ mod tests {
     fn a_large_message_is_freed_when_it_is_done_and_counts_until_then() {
         let (mut in_flight, share) = (InFlightMessages::default(), "$share/a/t".into());
         let [small, large] = [1, 100_000].map(|bytes| Arc::new(Message::new("t", &[], &vec![7; bytes])));
-        in_flight.push(0, &MessageView::of_message(&small, Wall(0)), QoS::AtLeastOnce, &share);
-        assert!(!in_flight.exceeds(0));
-        in_flight.push(1, &MessageView::of_message(&large, Wall(0)), QoS::AtLeastOnce, &share);
-        assert!(in_flight.exceeds(99_999) && !in_flight.exceeds(u64::MAX));
+        in_flight.push(0, &MessageView::of_message(&small, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
+        assert!(!in_flight.exceeds_budget(0));
+        in_flight.push(1, &MessageView::of_message(&large, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
+        assert!(in_flight.exceeds_budget(8 * 99_999) && !in_flight.exceeds_budget(u64::MAX));
         in_flight.done(1);
-        assert!(Arc::strong_count(&large) == 1 && !in_flight.exceeds(0));
+        assert!(Arc::strong_count(&large) == 1 && !in_flight.exceeds_budget(0));
     }
 
     #[test]
@@ -234,7 +247,7 @@ mod tests {
         let mut in_flight = InFlightMessages::default();
         let view = MessageView::arrived("topic", &[], &[0; 4_000], QoS::AtLeastOnce, false, None);
         for sequence in 0..100 {
-            in_flight.push(sequence, &view, QoS::AtLeastOnce, &"$share/a/t".into());
+            in_flight.push(sequence, &view, QoS::AtLeastOnce, &"$share/a/t".into(), &Arc::default());
         }
         assert!(in_flight.bytes.capacity() > MAX_KEPT_BYTES);
         (0..100).for_each(|sequence| in_flight.done(sequence));
@@ -246,7 +259,7 @@ mod tests {
         let view = MessageView::arrived("topic", &[], &[7; 1_000], QoS::AtLeastOnce, false, None);
         let share: Arc<str> = "$share/a/t".into();
         for sequence in 0..100_000 {
-            in_flight.push(sequence, &view, QoS::AtLeastOnce, &share);
+            in_flight.push(sequence, &view, QoS::AtLeastOnce, &share, &Arc::default());
             if sequence % 30_000 != 0 {
                 in_flight.done(sequence);
             }

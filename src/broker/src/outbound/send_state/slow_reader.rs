@@ -1,8 +1,8 @@
 //! Clients that read more slowly than they are written to. They lose messages of QoS 0, but not for a burst: one that reads
 //! all the time gets whatever comes at once. What waits for all of them has a limit: see [`crate::outbound::waiting`].
 
+use crate::limits::memory_budget::{Charge, Pool};
 use crate::outbound::client::CloseReason;
-use crate::outbound::memory_share::Burst;
 use crate::outbound::outbox::Outbox;
 use crate::outbound::send_state::SendState;
 use crate::outbound::socket_state::SocketState;
@@ -13,8 +13,6 @@ use nightjar_shard::Overflow;
 
 /// How long the bytes that wait may take to leave before more of them are dropped, in milliseconds.
 const MAX_LAG_MS: u64 = 5_000;
-/// The part of the memory that bursts to all clients may take together.
-const MEMORY_SHARE: u64 = 8;
 
 /// A client that is behind.
 pub(super) struct Lag {
@@ -23,7 +21,7 @@ pub(super) struct Lag {
     since: Tick,
     /// The count of written bytes at which everything is written that waited then.
     until: u32,
-    burst: Burst,
+    burst: Charge,
 }
 
 impl SendState {
@@ -57,8 +55,9 @@ impl SendState {
         let Some(client) = self.client.upgrade() else { return true };
         let (now, written) = (clock::uptime(), client.written());
         let until = written.wrapping_add(u32::try_from(self.outbox.len()).unwrap_or(u32::MAX));
-        let lag =
-            self.lag.get_or_insert_with(|| Box::new(Lag { began: now, since: now, until, burst: Burst::default() }));
+        let lag = self.lag.get_or_insert_with(|| {
+            Box::new(Lag { began: now, since: now, until, burst: self.memory.charge(Pool::Bursts) })
+        });
         // What waited then is written: the count has passed it, by less than half of all numbers.
         if written.wrapping_sub(lag.until) < u32::MAX / 2 {
             (lag.since, lag.until) = (now, until);
@@ -67,8 +66,8 @@ impl SendState {
             return true;
         }
         // What has left since does not count any more.
-        lag.burst.set((self.outbox.backlog() + bytes).saturating_sub(self.limits.outbox_high));
-        Burst::all() > self.limits.memory_mark / MEMORY_SHARE
+        lag.burst.set((self.outbox.backlog() + bytes).saturating_sub(self.limits.outbox_high) as u64);
+        lag.burst.is_pool_exceeded(self.limits.memory_mark)
     }
 
     /// The memory of what waits for the client. None if that is about to be freed, or the client is a bridge of our own.
