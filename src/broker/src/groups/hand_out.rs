@@ -6,12 +6,12 @@
 use crate::Broker;
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::drop_reason::DropReason;
-use crate::groups::choose_member::{MAX_MEMBERS_TRIED, fits, reserve_for};
+use crate::groups::dispatch::{self, Candidates, MAX_MEMBERS_TRIED, fits, has_room, options_for};
 use crate::groups::hand_over::{hand_over, move_if_stalled, move_to_store};
 use crate::groups::transit::end_transits;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::local_group::roster::{Candidate, Roster};
+use crate::outbound::local_group::roster::Roster;
 use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Round, Waiting, persistent_members};
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
 use crate::outbound::{flush, lanes};
@@ -136,19 +136,17 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         return;
     }
     // The largest message that a member has found too large, and where the first such member began to look.
-    let (largest, large_from, mut last) = (Cell::new(0), Cell::new(u64::MAX), None);
+    let (largest, large_from) = (Cell::new(0), Cell::new(u64::MAX));
+    let mut candidates = Candidates::all(members);
     while !kept.is_empty()
-        && let Some(candidate) = round.roster.behind(last)
+        && let Some((candidate, member, client)) = candidates.next(&round.roster)
     {
-        last = Some(candidate);
-        let Some((member, client)) = connection_of(members, &candidate) else { continue };
         let mut state = client.lock();
         let (mut next, mut is_served) = (candidate.next, false);
-        if !is_ready(&mut round.roster, member, &client, &mut state) {
+        if !has_room(&mut round.roster, member, &client, &mut state) {
             continue;
         }
-        let mut has_room = true;
-        while has_room {
+        loop {
             let may_have = |message: &Arc<Message>| {
                 let fits = fits(&state, member, message);
                 if !fits {
@@ -165,14 +163,12 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
                 state.drops.note(DropReason::Expired, waiting.message.topic_bytes());
                 continue;
             }
-            let options = DeliveryOptions {
-                qos: waiting.qos.min(member.qos),
-                retain: waiting.retain && member.retain_as_published,
-                identifiers: member.identifiers.as_slice(),
-                share: Some(&group.share),
-            };
+            let options =
+                DeliveryOptions { share: Some(&group.share), ..options_for(member, waiting.qos, waiting.retain) };
             state.deliver(&MessageView::of_message(&waiting.message, now), &options, true);
-            has_room = is_ready(&mut round.roster, member, &client, &mut state);
+            if !has_room(&mut round.roster, member, &client, &mut state) {
+                break;
+            }
         }
         if next == candidate.next {
             // Nothing is new to it, nor to those behind it.
@@ -263,7 +259,7 @@ fn reserve_found(
                 unasked.push(entry.sequence);
                 break;
             }
-            let holder = reserve_for(broker, group.number, member, client.id, &mut state, entry.qos);
+            let holder = dispatch::reserve(broker, group.number, member, client.id, &mut state, entry.qos);
             state.expect(entry.message.payload().len());
             let maybe_sent = entry.sequence < first_unsent;
             reserved.push(HeldMessage { queue, holder, entry, begun: false, maybe_sent });
@@ -409,41 +405,18 @@ fn is_any_away_or(group: &LocalGroup, members: &GroupMembers, takes: impl Fn(&Se
     found.inspect(|&at| group.large_taker.store(at, Ordering::Relaxed)).is_some()
 }
 
-/// A candidate's subscription and connection, if it has a route and is connected.
-pub(super) fn connection_of<'a>(
-    members: &'a GroupMembers,
-    candidate: &Candidate,
-) -> Option<(&'a Member, Arc<ClientHandle>)> {
-    let member = &members.members[members.members.binary_search_by_key(&candidate.subscriber, |of| of.id).ok()?];
-    let client = member.handle.client().clone().filter(|client| client.id == candidate.connection)?;
-    Some((member, client))
-}
-
-/// Whether a member can take a message now. One whose window is full is not asked again until it has room.
-pub(super) fn is_ready(roster: &mut Roster, member: &Member, client: &ClientHandle, state: &mut SendState) -> bool {
-    let is_ready = state.readiness_for(member.qos) == Readiness::Ready;
-    if !is_ready {
-        state.mark_if_slow();
-        if member.qos > QoS::AtMostOnce && state.mark_if_full() {
-            roster.note_full(client.id);
-        }
-    }
-    is_ready
-}
-
 /// The first local members with room.
 fn ready_members<'a>(members: &'a GroupMembers, round: &mut Round) -> Vec<ReadyMember<'a>> {
-    let (mut ready, mut last) = (Vec::new(), None);
+    let mut ready = Vec::new();
+    let mut candidates = Candidates::all(members);
     while ready.len() < MAX_MEMBERS_TRIED
-        && let Some(candidate) = round.roster.behind(last)
+        && let Some((candidate, member, client)) = candidates.next(&round.roster)
     {
-        last = Some(candidate);
-        let Some((member, client)) = connection_of(members, &candidate) else { continue };
         if member.handle.session.is_some_and(|session| round.transits.holds_up(session)) {
             continue;
         }
         let mut state = client.lock();
-        if is_ready(&mut round.roster, member, &client, &mut state) {
+        if has_room(&mut round.roster, member, &client, &mut state) {
             let room = if member.qos == QoS::AtMostOnce { PAGE_ENTRIES } else { state.out.room() };
             drop(state);
             let (entries, reserved) = (Vec::new(), Vec::new());

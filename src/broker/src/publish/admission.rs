@@ -5,7 +5,7 @@
 
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::{ENTRY_BYTES, size_in_queue, stays_in_memory};
-use crate::groups::idle_member;
+use crate::groups::dispatch;
 use crate::limits::overload;
 use crate::limits::overload::Lasting;
 use crate::limits::reached::LimitReached;
@@ -138,7 +138,7 @@ fn reserve_all(
             let room = group.check_room(source, &limits.waiting, now, &mut drops);
             broker.incidents.collect_of_share(&group.share, drops);
             if let Err(quantity) = room
-                && idle_member::find(broker, source, &group, members, false, |_, _, _| ()).is_none()
+                && dispatch::find_idle(broker, source, &group, members, false, |_, _, _| ()).is_none()
             {
                 broker.incidents.queue_refused(&group.share, now);
                 return Err(LimitReached::of_transient_queue(quantity));

@@ -6,7 +6,7 @@ use crate::deliver::forward;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::drop_reason::DropReason;
 use crate::groups::affinity;
-use crate::groups::choose_member::{GroupOffer, Origin, forwarded_to};
+use crate::groups::direct::{GroupOffer, Origin, forwarded_to};
 use crate::message::MessageView;
 use crate::outbound::local_group::Member;
 use crate::outbound::share_label;

@@ -1,0 +1,248 @@
+//! Dispatches a new message that does not go through a group's queue in the store.
+//!
+//! This applies to groups of transient sessions, and to QoS 0. A member with room gets the message at once. Otherwise, a
+//! QoS 1 or 2 message waits in the group's in-memory queue.
+
+use crate::cluster::remote_routes::RemoteMembers;
+use crate::deliver::queued::QueuedDeliveries;
+use crate::groups::dispatch::{self, MAX_MEMBERS_TRIED, Turn, connection_of, options_for};
+use crate::groups::hand_out::hand_out;
+use crate::groups::stored_queue::queue_limits;
+use crate::message::MessageView;
+use crate::outbound::drops::Drops;
+use crate::outbound::local_group::{GroupMembers, Member, Waiting, persistent_members};
+use crate::outbound::send_state::{DeliveryOptions, Readiness};
+use crate::{Broker, deliver};
+use nightjar_base::IncarnationId;
+use nightjar_mqtt::QoS;
+use nightjar_shard::{GroupTarget, QueueKey, QueueLimits, QueueOwner, Session};
+use std::sync::Arc;
+
+/// How a message has come to this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Published,
+    /// Another node has chosen this one.
+    Forwarded,
+    /// It has waited at another node, so no limit is asked again.
+    HandedOver,
+}
+
+/// How a message is offered to the members of a group.
+#[derive(Clone, Copy)]
+pub(crate) struct GroupOffer {
+    pub(crate) origin: Origin,
+    /// Whose turn it is.
+    pub(crate) start: usize,
+    pub(crate) by_reference: bool,
+}
+
+/// The process of another node to which a message for this member would be forwarded.
+pub(crate) fn forwarded_to(member: &Member, qos: QoS) -> Option<IncarnationId> {
+    member.handle.remote_incarnation().filter(|_| qos.min(member.qos) == QoS::AtMostOnce)
+}
+
+/// Delivers to one member of a group without a queue in the store [MQTT-4.8.2-4]: a connected one with room, else
+/// the first member that can take it. Each occurrence of a responsive node in `remote_members` counts as one connected
+/// member.
+pub(crate) fn deliver(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    remote_members: &RemoteMembers,
+    by_reference: bool,
+    queued: &mut QueuedDeliveries,
+) -> bool {
+    let start = match dispatch::next_turn(group, remote_members) {
+        Turn::Local(turn) => turn,
+        Turn::Remote(node) => {
+            queued.forward_targets.add(node, Some(&group.share));
+            return true;
+        }
+    };
+    let offer = GroupOffer { origin: Origin::Published, start, by_reference };
+    deliver_to_member(broker, source, group, offer, || remote_members.candidates().first().copied(), queued)
+}
+
+/// The same when it is this node's turn. If no member here can ever take the message, it goes to `next_node`.
+pub(crate) fn deliver_to_member(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    GroupOffer { origin, start, by_reference }: GroupOffer,
+    next_node: impl FnOnce() -> Option<IncarnationId>,
+    queued: &mut QueuedDeliveries,
+) -> bool {
+    let keeps_qos0 = source.qos == QoS::AtMostOnce && queued.queue_qos0 && persistent_members(group) > 0;
+    if keeps_qos0
+        && has_older_qos0(broker, &group.share)
+        && let Some(limits) = queue_limits(broker, &group.share)
+    {
+        return queue_qos0_for_group(broker, source, group, limits, queued);
+    }
+    // Only `next_node` decides where a forwarded message goes on to, so that it comes to an end.
+    let in_turn = dispatch::rotation(group, start)
+        .filter(|member| origin == Origin::Published || forwarded_to(member, source.qos).is_none());
+    let mut busy = Vec::new();
+    let mut absent = Vec::new();
+    let mut unfit = Vec::new();
+    for (asked, member) in in_turn.enumerate() {
+        match offer_to(broker, source, member, &group.share, by_reference, false, queued) {
+            Readiness::Ready => {
+                dispatch::skip_turns(group, asked);
+                return true;
+            }
+            Readiness::Absent => absent.push(member),
+            Readiness::Busy => busy.push(member),
+            Readiness::Unfit => unfit.push(member),
+        }
+        if asked >= MAX_MEMBERS_TRIED && !busy.is_empty() {
+            break;
+        }
+        if asked == MAX_MEMBERS_TRIED {
+            match offer_to_connected(broker, source, group, by_reference, queued) {
+                Readiness::Ready => return true,
+                Readiness::Absent if are_absent_alike(broker, source) => break,
+                _ => {}
+            }
+        }
+    }
+    if busy.is_empty()
+        && let Some(incarnation) = next_node()
+    {
+        queued.forward_targets.add(incarnation, Some(&group.share));
+        return true;
+    }
+    if keeps_qos0
+        && busy.is_empty()
+        && let Some(limits) = queue_limits(broker, &group.share)
+    {
+        return queue_qos0_for_group(broker, source, group, limits, queued);
+    }
+    if source.qos > QoS::AtMostOnce
+        && let Some(member) = busy.first()
+        && member.handle.session.is_none()
+        && let Some(local) = broker.groups.get(&group.share)
+    {
+        let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { broker.limits.load().waiting };
+        if let Some(member) = dispatch::find_idle(broker, source, &local, group, true, |member, _, _| member)
+            && offer_to(broker, source, member, &group.share, by_reference, true, queued) == Readiness::Ready
+        {
+            return true;
+        }
+        let mut drops = Drops::default();
+        let kept = queued.skip_live || local.keep(source, &limits, queued.now(), &mut drops);
+        broker.incidents.collect_of_share(&group.share, drops);
+        // A member may have got room meanwhile.
+        hand_out(broker, &local);
+        return kept;
+    }
+    busy.into_iter()
+        .chain(absent)
+        .chain(unfit)
+        .any(|member| deliver::to_subscriber(broker, source, member, Some(&group.share), by_reference, queued))
+}
+
+/// Delivers to the next ready member that is connected here, without a look at those that are away, which may be thousands.
+fn offer_to_connected(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    by_reference: bool,
+    queued: &mut QueuedDeliveries,
+) -> Readiness {
+    let Some(local) = broker.groups.get(&group.share) else { return Readiness::Absent };
+    let connected = local.round.lock().roster.len();
+    let in_turn = std::iter::from_fn(|| local.round.lock().roster.next_in_turn());
+    for candidate in in_turn.take(connected.min(MAX_MEMBERS_TRIED)) {
+        if let Some((member, _)) = connection_of(group, &candidate)
+            && offer_to(broker, source, member, &group.share, by_reference, false, queued) == Readiness::Ready
+        {
+            return Readiness::Ready;
+        }
+    }
+    if connected == 0 { Readiness::Absent } else { Readiness::Busy }
+}
+
+/// Whether the members that are not connected here all do the same with a message. In a cluster some may be at other nodes,
+/// and bridges keep what others do not: see [`deliver::to_subscriber`].
+fn are_absent_alike(broker: &Broker, source: &MessageView<'_>) -> bool {
+    broker.cluster.is_standalone() && !source.retain && !broker.expected_bridges.any_keeps_qos0()
+}
+
+/// Whether messages of QoS 0 are in a group's queue, on their way to it, or on their way from it to a member. A new one
+/// must not overtake them [MQTT-4.6.0-5]; it does overtake what waits for a window.
+fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
+    // No member is connected here, but one may be in a moment. In a cluster the message may be for another node.
+    let Some(group) = broker.groups.get(share) else { return broker.cluster.is_standalone() };
+    let mut round = group.round.lock();
+    let shard = broker.store.lock(group.shard);
+    round.expects_qos0 &= shard.is_reserved(&QueueKey::Group(Arc::clone(share)));
+    let waits = |queue: &Session| {
+        // What is on its way back still seems to be held.
+        let returning = queue.held().next().filter(|_| group.has(Waiting::Transit)).map(|(sequence, _)| sequence);
+        let has_qos0 = |from: Option<u64>| from.is_some_and(|from| queue.may_have_qos0_from(from));
+        // What waits for a member that is away holds up no other.
+        let is_for_those_here =
+            || has_qos0(queue.unheld_from(if round.in_store { round.roster.passed_by_all() } else { 0 }));
+        has_qos0(returning) || (has_qos0(queue.oldest_waiting()) && is_for_those_here())
+    };
+    round.expects_qos0 || (round.takes_qos0 && round.unknown > 0) || shard.group(share).is_some_and(waits)
+}
+
+/// Puts a message of QoS 0 into the queue of a group, if there is room.
+fn queue_qos0_for_group(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    limits: QueueLimits,
+    queued: &mut QueuedDeliveries,
+) -> bool {
+    let share = Arc::clone(&group.share);
+    let shard = broker.store.shard_of(&share);
+    let place = QueueKey::Group(Arc::clone(&share));
+    let has_room = queued.reservation_token == 0
+        || deliver::reserve_one(broker, source, shard, &place, QueueOwner::Group(limits), 0);
+    if has_room {
+        broker.groups.get(&share).iter().for_each(|group| group.round.lock().expects_qos0 = true);
+        queued.add_group(shard, GroupTarget { share, qos: source.qos, limits, holder: None, incarnation: 0 });
+    }
+    has_room
+}
+
+/// Delivers to a member of a group if it is ready. Returns whether it was. `is_idle`: nothing that waits is for it.
+#[inline]
+fn offer_to(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    member: &Member,
+    share: &Arc<str>,
+    by_reference: bool,
+    is_idle: bool,
+    queued: &mut QueuedDeliveries,
+) -> Readiness {
+    let current = member.handle.client();
+    let Some(client) = &*current else {
+        // `to_subscriber` looks at the connection again.
+        drop(current);
+        let elsewhere = member.handle.remote_incarnation().is_some();
+        let taken = elsewhere && deliver::to_subscriber(broker, source, member, Some(share), by_reference, queued);
+        return if taken { Readiness::Ready } else { Readiness::Absent };
+    };
+    let mut state = client.lock();
+    let would_overtake = || source.qos > QoS::AtMostOnce && !is_idle && state.number_unless_behind(share).is_none();
+    match dispatch::readiness(&state, member, source) {
+        // A message must not wait for a member that will never take it.
+        Readiness::Unfit => return Readiness::Unfit,
+        _ if would_overtake() => return Readiness::Busy,
+        Readiness::Ready => {}
+        not_ready => return not_ready,
+    }
+    let options = DeliveryOptions { share: Some(share), ..options_for(member, source.qos, source.retain) };
+    if let (Some(session), true) = (member.handle.session, options.qos > QoS::AtMostOnce) {
+        queued.add(&member.handle, session, options);
+    } else if !queued.skip_live && state.deliver(source, &options, by_reference) {
+        client.schedule(&mut state);
+    }
+    Readiness::Ready
+}

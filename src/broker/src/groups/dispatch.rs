@@ -1,0 +1,177 @@
+//! The rules that select the member of a group for a message. Every delivery path uses them.
+//!
+//! 1. Members and other nodes take turns ([`next_turn`]). A member that cannot take the message is skipped ([`readiness`]).
+//! 2. A new message must not overtake the group's backlog. It may still go to a member that has checked the whole backlog
+//!    and can receive none of it ([`find_idle`]).
+//! 3. The backlog goes to the members with room, starting with the one that has checked the least of it ([`Candidates`]).
+//!
+//! A member stays locked from the check until the caller has used its room, because other threads dispatch concurrently.
+
+use crate::Broker;
+use crate::cluster::remote_routes::RemoteMembers;
+use crate::message::MessageView;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::local_group::roster::{Candidate, Roster};
+use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Waiting};
+use crate::outbound::send_state::{DeliveryOptions, Readiness, SendState};
+use nightjar_base::{IncarnationId, Wall};
+use nightjar_mqtt::{Message, QoS};
+use nightjar_shard::Holder;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The number of members that one search checks for room. It bounds the cost of a message in a large group.
+pub(super) const MAX_MEMBERS_TRIED: usize = 64;
+
+/// Whose turn it is to receive a message.
+pub(super) enum Turn {
+    /// The position in the rotation of this node's members.
+    Local(usize),
+    Remote(IncarnationId),
+}
+
+/// Advances the rotation. Each occurrence of a responsive node in `remote_members` counts as one member.
+#[inline]
+pub(super) fn next_turn(group: &GroupMembers, remote_members: &RemoteMembers) -> Turn {
+    let turn = group.next_member.fetch_add(1, Ordering::Relaxed);
+    let nodes = remote_members.responsive();
+    // A standalone broker avoids the division, which is a noticeable part of the cost of a message.
+    if nodes.is_empty() {
+        return Turn::Local(turn);
+    }
+    nodes.get(turn % (nodes.len() + group.members.len())).map_or(Turn::Local(turn), |node| Turn::Remote(*node))
+}
+
+/// All members, starting with the one whose turn it is.
+#[inline]
+pub(super) fn rotation(group: &GroupMembers, turn: usize) -> impl Iterator<Item = &Member> {
+    let members = &group.members;
+    (0..members.len()).map(move |offset| &members[turn.wrapping_add(offset) % members.len()])
+}
+
+/// Consumes the turns of skipped members. Otherwise, the member after them would get all their messages.
+#[inline]
+pub(super) fn skip_turns(group: &GroupMembers, skipped: usize) {
+    if skipped > 0 {
+        group.next_member.fetch_add(skipped, Ordering::Relaxed);
+    }
+}
+
+/// The options of a member's copy of a message.
+#[inline]
+pub(super) fn options_for(member: &Member, qos: QoS, retain: bool) -> DeliveryOptions<'_> {
+    let (qos, retain) = (qos.min(member.qos), retain && member.retain_as_published);
+    DeliveryOptions { qos, retain, identifiers: member.identifiers.as_slice(), share: None }
+}
+
+/// Whether a member can take a new message now. A message that is too large is left to other members [MQTT-3.1.2-25].
+#[inline]
+pub(super) fn readiness(state: &SendState, member: &Member, source: &MessageView<'_>) -> Readiness {
+    let options = options_for(member, source.qos, source.retain);
+    if state.takes_message(&source.parts(), &options) { state.readiness_for(options.qos) } else { Readiness::Unfit }
+}
+
+/// Whether a message of the backlog is within a member's Maximum Packet Size.
+pub(super) fn fits(state: &SendState, member: &Member, message: &Arc<Message>) -> bool {
+    let source = MessageView::of_message(message, Wall::default());
+    state.takes_message(&source.parts(), &options_for(member, message.qos, message.retain))
+}
+
+/// Whether a member has room for a message of the backlog. If not, it is marked, so that the group resumes when it has.
+pub(super) fn has_room(roster: &mut Roster, member: &Member, client: &ClientHandle, state: &mut SendState) -> bool {
+    let has_room = state.readiness_for(member.qos) == Readiness::Ready;
+    if !has_room {
+        state.mark_if_slow();
+        if member.qos > QoS::AtMostOnce && state.mark_if_full() {
+            roster.note_full(client.id);
+        }
+    }
+    has_room
+}
+
+/// Reserves a packet identifier in a member's window, for a stored message that was published at `qos`.
+pub(super) fn reserve(
+    broker: &Broker,
+    group_number: u64,
+    member: &Member,
+    connection: u64,
+    state: &mut SendState,
+    qos: QoS,
+) -> Holder {
+    let qos = qos.min(member.qos);
+    let packet_id = if qos > QoS::AtMostOnce { state.out.reserve_shared(group_number) } else { 0 };
+    let incarnation = broker.cluster.incarnation();
+    Holder { incarnation, connection, session: member.handle.session, packet_id, qos, left: false }
+}
+
+/// A candidate's subscription and connection, if it has a route and is connected.
+pub(super) fn connection_of<'a>(
+    members: &'a GroupMembers,
+    candidate: &Candidate,
+) -> Option<(&'a Member, Arc<ClientHandle>)> {
+    let index = members.members.binary_search_by_key(&candidate.subscriber, |member| member.id).ok()?;
+    let member = &members.members[index];
+    let client = member.handle.client().clone().filter(|client| client.id == candidate.connection)?;
+    Some((member, client))
+}
+
+/// A cursor over the connected members that may have room. It borrows the roster only per step, so callers can update it.
+pub(super) struct Candidates<'a> {
+    members: &'a GroupMembers,
+    last: Option<Candidate>,
+    remaining: usize,
+}
+
+impl<'a> Candidates<'a> {
+    pub(super) fn all(members: &'a GroupMembers) -> Self {
+        Self { members, last: None, remaining: usize::MAX }
+    }
+
+    pub(super) fn next(&mut self, roster: &Roster) -> Option<(Candidate, &'a Member, Arc<ClientHandle>)> {
+        loop {
+            self.remaining = self.remaining.checked_sub(1)?;
+            let candidate = *self.last.insert(roster.behind(self.last)?);
+            if let Some((member, client)) = connection_of(self.members, &candidate) {
+                return Some((candidate, member, client));
+            }
+        }
+    }
+}
+
+/// Finds a member that can take a new message now, and will receive nothing of the backlog.
+///
+/// `use_member` runs while that still holds. With `takes_turn`, the other members come first in the next search.
+pub(crate) fn find_idle<'a, T>(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &LocalGroup,
+    members: &'a GroupMembers,
+    takes_turn: bool,
+    use_member: impl FnOnce(&'a Member, &Arc<ClientHandle>, &mut SendState) -> T,
+) -> Option<T> {
+    let memory_queue = group.memory_queue.lock();
+    let mut round = group.round.lock();
+    let in_store = round.in_store;
+    let is_empty_from = |next: u64| match in_store {
+        true => {
+            broker.store.lock(group.shard).group(&group.share).is_none_or(|queue| queue.unheld_from(next).is_none())
+        }
+        false => !memory_queue.has_from(next),
+    };
+    let is_moving = group.has(Waiting::Transit) || group.has(if in_store { Waiting::Memory } else { Waiting::Store });
+    let furthest = round.roster.last().filter(|last| !is_moving && is_empty_from(last.next))?.next;
+    let mut candidates = Candidates { remaining: MAX_MEMBERS_TRIED, ..Candidates::all(members) };
+    while let Some((candidate, member, client)) = candidates.next(&round.roster) {
+        if round.wanted.contains_key(&client.id) || (candidate.next < furthest && !is_empty_from(candidate.next)) {
+            continue;
+        }
+        let mut state = client.lock();
+        if has_room(&mut round.roster, member, &client, &mut state)
+            && readiness(&state, member, source) == Readiness::Ready
+        {
+            round.roster.advance(client.id, furthest.max(candidate.next), takes_turn);
+            return Some(use_member(member, &client, &mut state));
+        }
+    }
+    None
+}

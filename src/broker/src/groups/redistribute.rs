@@ -1,0 +1,194 @@
+//! Returns messages to their group when the member that was to receive them leaves.
+
+use crate::Broker;
+use crate::cluster::remote_routes::RemoteMembers;
+use crate::deliver::queued::QueuedDeliveries;
+use crate::deliver::{forward, remove_unauthorized};
+use crate::drop_reason::DropReason;
+use crate::groups::affinity;
+use crate::groups::direct::deliver;
+use crate::groups::stored_queue::{offer, queue_limits};
+use crate::message::MessageView;
+use crate::outbound::send_state::SharedInFlight;
+use crate::outbound::share_label;
+use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_mqtt::QoS;
+use nightjar_proposals::Publication;
+use nightjar_shard::internal::Op;
+use nightjar_shard::{Entry, GroupTarget, QueueLimits, Session};
+use std::sync::Arc;
+
+/// Entries of an expired session's queue that are read together.
+const PAGE_ENTRIES: usize = 256;
+
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Among the numbers of a session's publications, those that went to another member of a group have this bit.
+const REDISTRIBUTION_NUMBER: u64 = 1 << 62;
+
+/// Gives a message of a shared subscription to its group again, without the member `leaver`.
+pub(super) fn redistribute(
+    broker: &Broker,
+    of_group: &SharedInFlight,
+    leaver: Option<u64>,
+    publication: Option<Publication>,
+    ops: &mut Vec<(ShardId, Op)>,
+    now: Wall,
+) -> bool {
+    let SharedInFlight { message, qos, share } = of_group;
+    let keyed_share = share_label::parse(share).map(|(share, _)| share);
+    if message.is_expired(broker.time.now_for(message.expires, now)) {
+        broker.incidents.dropped_for_share(keyed_share.unwrap_or(share), DropReason::Expired, message.topic_bytes());
+        return true;
+    }
+    let mut source = MessageView::of_message(message, now);
+    (source.qos, source.publication) = (*qos, publication);
+    let mut queued = QueuedDeliveries::at(now);
+    let taken = match keyed_share {
+        None => offer_again(broker, &source, share, leaver, &mut queued),
+        Some(_) if affinity::reassign(broker, &source, share, leaver, &mut queued) => true,
+        // The last member's session may be replaced by a new one, which then finds the messages in the group's queue.
+        Some(share) if leaver.is_some() => {
+            let (limits, shard) = (QueueLimits::UNLIMITED, broker.store.shard_of(share));
+            queued
+                .add_group(shard, GroupTarget { share: share.into(), qos: *qos, limits, holder: None, incarnation: 0 });
+            true
+        }
+        Some(_) => false,
+    };
+    forward::to_other_nodes(broker, &source, std::mem::take(&mut queued.forward_targets), 0);
+    queued.into_ops(&source, now, ops);
+    taken
+}
+
+/// Offers a message to the members other than `leaver`, in turn.
+fn offer_again(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    share: &Arc<str>,
+    leaver: Option<u64>,
+    queued: &mut QueuedDeliveries,
+) -> bool {
+    let message = source.message();
+    let mut plan = broker.routes.router().plan(message.topic(), 0);
+    remove_unauthorized(broker, &mut plan, message.topic());
+    let remote_routes = broker.cluster.remote_routes(message.topic());
+    let remote_members = RemoteMembers::of(remote_routes.as_deref(), share);
+    let group = plan.groups.iter().find(|group| group.share == *share).and_then(|group| {
+        // Mostly its route is gone already.
+        let is_there = leaver.is_some_and(|leaver| group.members.binary_search_by_key(&leaver, |of| of.id).is_ok());
+        let others = if is_there { group.only(|member| Some(member.id) != leaver) } else { group.clone() };
+        Some(others).filter(|others| !others.members.is_empty())
+    });
+    match (group, remote_members.candidates().first()) {
+        (Some(group), _) => {
+            if source.qos > QoS::AtMostOnce && queue_limits(broker, share).is_some() {
+                // It was accepted, so no limit applies.
+                let (target, _) = offer(broker, source, &group, remote_members, QueueLimits::UNLIMITED);
+                queued.add_group(broker.store.shard_of(share), target);
+                true
+            } else {
+                deliver(broker, source, &group, remote_members, true, queued)
+            }
+        }
+        // All others are at other nodes.
+        (None, Some(incarnation)) => {
+            queued.forward_targets.add(*incarnation, Some(share));
+            true
+        }
+        (None, None) => false,
+    }
+}
+
+fn member_and_first_unsent(broker: &Broker, shard: ShardId, session: SessionId) -> (u64, u64) {
+    // The member may have been connected to another node.
+    let stored = broker.store.lock(shard).session(session).map_or(0, Session::first_unsent);
+    let subscriber = broker.routes.subscriber(shard, session);
+    subscriber.map_or((0, stored), |subscriber| (subscriber.id, subscriber.first_unsent().max(stored)))
+}
+
+/// A QoS 2 message that was sent stays with the client that was sent it [MQTT-4.8.2-5].
+fn may_move(entry: &Entry, first_unsent: u64) -> bool {
+    !entry.pubrec_received && (entry.qos != QoS::ExactlyOnce || entry.sequence >= first_unsent)
+}
+
+/// Gives another member a message that reached an ending session after [`redistribute_queue`] had read its queue. Every node
+/// sees such a message, so only the leader of the shard acts.
+pub(crate) fn redistribute_orphan(
+    broker: &Broker,
+    (shard, session): (ShardId, SessionId),
+    entry: Entry,
+    ops: &mut Vec<(ShardId, Op)>,
+) {
+    let (leaver, sent) = member_and_first_unsent(broker, shard, session);
+    if broker.cluster.leads(shard)
+        && may_move(&entry, sent)
+        && let Entry { message, qos, share: Some(share), .. } = entry
+    {
+        redistribute(broker, &SharedInFlight { message, qos, share }, Some(leaver), None, ops, broker.clock.now());
+    }
+}
+
+/// Moves messages of shared subscriptions from the queue of a session to those of their groups, a page at a time. A
+/// message leaves one queue and enters the other in one submission. Such messages exist if a hash strategy has chosen
+/// the session, or if the groups had no queues when they were published. `ends`: the session is no longer a member.
+/// Otherwise it keeps the messages of hash strategies.
+pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session: SessionId, ends: bool) {
+    if !broker.store.lock(shard).session(session).is_some_and(Session::may_have_shared) {
+        return;
+    }
+    let (leaver, sent) = member_and_first_unsent(broker, shard, session);
+    let mut from = 0;
+    loop {
+        let Some(incarnation) = broker.cluster.leased_incarnation().await else { continue };
+        let read = broker.store.read_in_task(shard, move |store, tables| {
+            let mut page = Vec::new();
+            let end = store.read_queue(tables, session, from, PAGE_ENTRIES, PAGE_BYTES, &mut page)?;
+            Ok((page, end, store.session(session).map_or(0, Session::next_sequence)))
+        });
+        let (page, end, next) = match read.await {
+            Ok(read) => read,
+            Err(error) => {
+                return tracing::error!(%error, "cannot read a session's queue to redistribute shared messages");
+            }
+        };
+        let now = broker.clock.now();
+        let mut ops = Vec::new();
+        let mut moved = Vec::new();
+        let mut is_finished = end >= next || end <= from;
+        for entry in page.iter().filter(|entry| may_move(entry, sent)) {
+            let Some(share) = &entry.share else { continue };
+            if !ends && share_label::parse(share).is_some() {
+                // All later entries are from a release with group queues too.
+                is_finished = true;
+                break;
+            }
+            let publication = (!broker.cluster.is_standalone()).then(|| {
+                let number = REDISTRIBUTION_NUMBER | entry.sequence;
+                Publication::new((shard, session), number, &entry.message, true)
+            });
+            let (message, share) = (Arc::clone(&entry.message), Arc::clone(share));
+            let of_group = SharedInFlight { message, qos: entry.qos, share };
+            if redistribute(broker, &of_group, ends.then_some(leaver), publication, &mut ops, now) {
+                moved.push(entry.sequence);
+            }
+        }
+        if !broker.cluster.is_standalone() && !ops.is_empty() {
+            // Other shards have them before this one removes them; repeated ones are ignored.
+            let position = broker.store.submit_ops(&mut ops, None);
+            broker.store.wait(position).await;
+            if incarnation != broker.cluster.incarnation() {
+                continue;
+            }
+        }
+        if !moved.is_empty() {
+            ops.push((shard, Op::RemoveEntries { session, sequences: moved }));
+            let position = broker.store.submit_ops(&mut ops, None);
+            broker.store.wait(position).await;
+        }
+        if is_finished {
+            return;
+        }
+        from = end;
+    }
+}

@@ -1,0 +1,121 @@
+//! Dispatches a new QoS 1 or 2 message to a group whose queue is in the store.
+//!
+//! A group has such a queue if it has persistent members. Every message enters the queue. If a member has room, the entry
+//! names it as the holder. Otherwise, the entry waits for [`hand_out`](super::hand_out()).
+
+use crate::Broker;
+use crate::cluster::remote_routes::RemoteMembers;
+use crate::groups::dispatch::{self, MAX_MEMBERS_TRIED, Turn};
+use crate::groups::hand_over::move_to_store;
+use crate::message::MessageView;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::local_group::{GroupMembers, Member, persistent_members};
+use crate::outbound::send_state::{Readiness, SendState};
+use nightjar_base::IncarnationId;
+use nightjar_shard::{GroupTarget, Holder, Overflow, QueueLimits};
+use std::sync::Arc;
+
+/// The receiver of a new entry.
+enum Assignment {
+    /// A local member, whose window has a reserved packet identifier for the message.
+    Member(Holder, Arc<ClientHandle>),
+    /// Another node, which selects one of its members.
+    Node(IncarnationId),
+    Unassigned,
+}
+
+/// Assigns a message to a local member with room, to another node, or to nobody yet. Returns the target for the queue, and
+/// the member's reserved packet identifier.
+pub(crate) fn offer(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    remote_members: &RemoteMembers,
+    limits: QueueLimits,
+) -> (GroupTarget, Option<(Arc<ClientHandle>, u16)>) {
+    let target = GroupTarget { share: Arc::clone(&group.share), qos: source.qos, limits, holder: None, incarnation: 0 };
+    let incarnation = match assign(broker, source, group, remote_members) {
+        Assignment::Member(holder, client) => {
+            return (GroupTarget { holder: Some(holder), ..target }, Some((client, holder.packet_id)));
+        }
+        Assignment::Node(incarnation) => incarnation.0,
+        Assignment::Unassigned => 0,
+    };
+    // Older messages may have entered the in-memory queue since the route was computed.
+    broker.groups.get(&group.share).iter().for_each(|local| move_to_store(broker, local));
+    (GroupTarget { incarnation, ..target }, None)
+}
+
+fn assign(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    remote_members: &RemoteMembers,
+) -> Assignment {
+    let turn = match dispatch::next_turn(group, remote_members) {
+        Turn::Local(turn) => turn,
+        Turn::Remote(node) => return Assignment::Node(node),
+    };
+    // This message must not overtake the publisher's earlier ones, which are submitted but unassigned.
+    if source.queued_job(&group.share).is_some_and(|job| job.waits) {
+        return Assignment::Unassigned;
+    }
+    let hold = |group_number, member: &Member, client: &Arc<ClientHandle>, state: &mut SendState| {
+        let holder = dispatch::reserve(broker, group_number, member, client.id, state, source.qos);
+        state.expect(source.parts().payload.len());
+        Assignment::Member(holder, Arc::clone(client))
+    };
+    for (skipped, member) in dispatch::rotation(group, turn).take(MAX_MEMBERS_TRIED).enumerate() {
+        let current = member.handle.client();
+        let Some(client) = &*current else {
+            if let Some(node) = member.handle.remote_incarnation().filter(|_| skipped == 0) {
+                return Assignment::Node(node);
+            }
+            continue;
+        };
+        let mut state = client.lock();
+        if let Some(group_number) = state.number_unless_behind(&group.share)
+            && dispatch::readiness(&state, member, source) == Readiness::Ready
+        {
+            dispatch::skip_turns(group, skipped);
+            return hold(group_number, member, client, &mut state);
+        }
+    }
+    let Some(local) = broker.groups.get(&group.share) else { return Assignment::Unassigned };
+    let hold = |member, client: &_, state: &mut _| hold(local.number, member, client, state);
+    dispatch::find_idle(broker, source, &local, group, true, hold).unwrap_or(Assignment::Unassigned)
+}
+
+/// The room for new messages in a group's queue in the store; `None` if it has none. Each persistent member adds the
+/// room of its own queue. After the last one has left, the queue stays until it is empty, with the room that a group
+/// has in memory.
+///
+/// It is the same for all messages of the group: members count whether they may receive one or not.
+///
+/// Whoever asks is about to put messages there. So those that still wait in memory go there first.
+pub(crate) fn queue_limits(broker: &Broker, share: &str) -> Option<QueueLimits> {
+    let limits = queue_limits_with(broker, share, broker.routes.members_of(share).as_ref())?;
+    broker.groups.get(share).iter().for_each(|group| move_to_store(broker, group));
+    Some(limits)
+}
+
+/// The room alone, if all members are known already.
+pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
+    let has_persistent = members.is_some_and(|of| persistent_members(of) > 0);
+    let has_queue = || broker.store.lock(broker.store.shard_of(share)).group(share).is_some();
+    (broker.cluster.has_group_queues() && (has_persistent || has_queue())).then(|| room_in_store(broker, members))
+}
+
+/// The room in the store that a group with these members has, or will have once its queue is there.
+pub(crate) fn room_in_store(broker: &Broker, members: Option<&GroupMembers>) -> QueueLimits {
+    let (persistent, limits) = (members.map_or(0, persistent_members), broker.limits.load());
+    let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.waiting };
+    // What was accepted stays, however few members are left.
+    let policy = if policy == Overflow::DropOldest && broker.cluster.knows_identifiers() {
+        Overflow::ReplaceOldest
+    } else {
+        policy
+    };
+    let members = persistent.max(1);
+    QueueLimits { messages: messages.saturating_mul(members), bytes: bytes.saturating_mul(members), policy }
+}
