@@ -2,13 +2,12 @@
 
 use crate::drop_reason::DropReason;
 use crate::dynsec::follow;
-use crate::events::Receiver;
-use crate::events::event::EventKind;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
 use crate::outbound::local_group::LocalGroup;
 use crate::outbound::send_state::{OfferResult, Reading, queue_entries};
 use crate::outbound::subscriber::Subscriber;
+use crate::reporting::{ClientEvent, report};
 use crate::session::takeover::AttachedSession;
 use crate::session::{shard_replacement, takeover};
 use crate::{Broker, dynsec, groups, routes, stats, stream_catalog};
@@ -148,18 +147,6 @@ impl EffectApplier {
         Some(self.broker.store.lock(shard).session(session)?.client_id().trim_start_matches('\0').to_owned())
     }
 
-    /// Every node applies the same drops, so only the leader of the shard reports them.
-    fn record_drop_event(&self, (shard, session): (ShardId, SessionId), name: &str, reason: DropReason, count: u64) {
-        let broker = &*self.broker;
-        if !broker.events.records(EventKind::Dropped) || !broker.cluster.leads(shard) {
-            return;
-        }
-        let user = broker.store.lock(shard).session(session).and_then(|session| session.user().cloned());
-        let client = broker.registry.find(name);
-        let receiver = client.as_deref().map_or(Receiver::Queue { name, user: user.as_deref() }, Receiver::Connected);
-        broker.events.dropped(receiver, "", reason, count, broker.clock.now());
-    }
-
     fn overflowed(&mut self, shard: ShardId, session: SessionId, reason: StoreDrop) {
         self.note_overflow(shard, session);
         if self.overflowed.len() >= REMEMBERED_OVERFLOWS {
@@ -241,7 +228,7 @@ impl EffectHandler for EffectApplier {
                         self.broker.routes.changed();
                     }
                     if incarnation != self.broker.cluster.incarnation() {
-                        self.broker.incidents.connected_elsewhere(client_id);
+                        report(&self.broker, ClientEvent::ConnectedElsewhere { client_id });
                     }
                     takeover::attached(
                         &self.broker,
@@ -257,7 +244,8 @@ impl EffectHandler for EffectApplier {
                         self.broker.cluster.recent_publications.note_loss();
                         // A node that catches up cannot tell when it was.
                         if !self.broker.cluster.has_lost_quorum() {
-                            self.broker.incidents.lost_with_node(&client_id, IncarnationId(incarnation), now);
+                            let node = IncarnationId(incarnation);
+                            report(&self.broker, ClientEvent::LostWithNode { client_id: &client_id, node });
                         }
                     }
                 }
@@ -305,8 +293,8 @@ impl EffectHandler for EffectApplier {
         std::mem::take(&mut self.waiting).values().for_each(|group| groups::hand_out(&self.broker, group));
         for ((shard, session, reason), count) in std::mem::take(&mut self.lost) {
             if let Some(name) = self.queue_name(shard, session) {
-                self.broker.incidents.dropped_from_store(&name, reason, count, self.broker.clock.now());
-                self.record_drop_event((shard, session), &name, reason, count);
+                let session = (shard, session);
+                report(&self.broker, ClientEvent::DroppedFromStore { queue: &name, session, reason, count });
             }
         }
         if !self.done.is_empty() {

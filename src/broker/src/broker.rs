@@ -103,7 +103,7 @@ pub struct Broker {
     pub(crate) counters: CounterRegistry,
     pub(crate) incidents: Incidents,
     pub(crate) notices: Notices,
-    pub(crate) events: Arc<Events>,
+    pub(crate) events: Events,
     pub(crate) event_publisher: EventPublisher,
     pub(crate) topics: Topics,
     pub(crate) sys: SysTopics,
@@ -129,7 +129,7 @@ impl Broker {
         // Epochs grow over restarts too, so that nothing of an earlier process can pass for the present connection.
         // In a cluster nothing but chance keeps those of two processes apart.
         let first_epoch = if cluster.is_standalone() { clock.now().0 << 16 } else { entropy::u64() };
-        let events = Arc::new(Events::default());
+        let events = Events::default();
         events.select(EventKinds::from_names(&limits.client_events));
         let broker = Arc::new(Self {
             store,
@@ -162,7 +162,7 @@ impl Broker {
             replaced_shards: ReplacedShards::default(),
             backlog_reader: Arc::default(),
             counters: CounterRegistry::default(),
-            incidents: Incidents::new(Arc::clone(&events)),
+            incidents: Incidents::new(),
             notices: Notices::default(),
             events,
             event_publisher: EventPublisher::default(),

@@ -4,14 +4,11 @@
 //! counted, and one tally per kind of trouble and cause. A client that keeps retrying therefore uses no more memory than one that
 //! tried once, and evicts no other client's records.
 
-use crate::Broker;
 use crate::disconnect::DisconnectCause;
 use crate::drop_reason::DropReason;
 use crate::events::event::Action;
-use crate::events::{Events, Receiver};
 use crate::names::{is_assigned, short};
-use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::{DropRun, Drops};
+use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::AckReason;
 use crate::refusal::{ConnectRefused, cause_of_violation};
 use crate::time::streak::Streak;
@@ -123,8 +120,6 @@ impl<'a> Incident<'a> {
 
 /// All that is remembered.
 pub(crate) struct Incidents {
-    /// Receives refusals and drops as client events.
-    events: Arc<Events>,
     refusals: Mutex<Table>,
     ends: Mutex<Table>,
     /// By address. The client ID of a refused connection is not trustworthy.
@@ -135,14 +130,6 @@ pub(crate) struct Incidents {
     collected_drops: AtomicU64,
 }
 
-/// Records the messages that connections have dropped. Connections only count them until this is called.
-pub(crate) fn collect_drops(broker: &Broker) {
-    let dropped: u64 = broker.counters.totals().dropped().map(|(_, count)| count).sum();
-    if broker.incidents.has_new_drops(dropped) {
-        broker.registry.clients().iter().for_each(|client| broker.incidents.collect(client));
-    }
-}
-
 fn logged(cause: Cause, message: &str) -> Why {
     Why::Logged(cause, short(message).into())
 }
@@ -151,20 +138,39 @@ fn of_disconnect(end: &DisconnectCause) -> Why {
     logged(end.cause(), &end.describe())
 }
 
+/// Whether the broker closed the connection for the client's behaviour. A denial is already counted as a refused request.
+fn is_client_fault(end: &DisconnectCause) -> bool {
+    match end {
+        DisconnectCause::Violation(reason, _) => *reason != ReasonCode::NotAuthorized,
+        DisconnectCause::Decode(_) | DisconnectCause::PacketTimeout | DisconnectCause::WriteTimeout => true,
+        DisconnectCause::Told(reason) => {
+            matches!(reason, CloseReason::TooSlow | CloseReason::TooSmall | CloseReason::MemoryShort)
+        }
+        _ => false,
+    }
+}
+
 impl Incidents {
-    pub(crate) fn new(events: Arc<Events>) -> Self {
+    pub(crate) fn new() -> Self {
         let table = |capacity| Mutex::new(Table::new(capacity));
         let (refusals, ends, strangers) = (table(MAX_REFUSALS), table(MAX_ENDS), table(MAX_STRANGERS));
-        Self { events, refusals, ends, strangers, stored_drops: AtomicU64::new(0), collected_drops: AtomicU64::new(0) }
+        Self { refusals, ends, strangers, stored_drops: AtomicU64::new(0), collected_drops: AtomicU64::new(0) }
     }
 
-    /// A PUBLISH or SUBSCRIBE of a client was refused.
-    pub(crate) fn refused(&self, client: &ClientHandle, kind: Kind, topic: &str, reason: AckReason, now: Wall) {
-        let (trouble, action) = match kind {
-            Kind::PublishRefused => (Trouble::Publish, Action::Publish),
-            _ => (Trouble::Subscribe, Action::Subscribe),
+    /// Records a refused PUBLISH or SUBSCRIBE.
+    pub(crate) fn request_refused(
+        &self,
+        client: &ClientHandle,
+        action: Action,
+        topic: &str,
+        reason: AckReason,
+        now: Wall,
+    ) {
+        let (kind, trouble) = match action {
+            Action::Publish => (Kind::PublishRefused, Trouble::Publish),
+            Action::Subscribe => (Kind::SubscribeRefused, Trouble::Subscribe),
+            Action::Unsubscribe => return,
         };
-        self.events.refused(client, action, topic, reason.code, now);
         let incident = Incident::new(kind, Why::Refused(reason), topic, Streak::new(1, now)).of(Some(client));
         self.refusals.lock().note(&client.client_id, &incident, Some(trouble));
     }
@@ -189,39 +195,21 @@ impl Incidents {
         self.refusals.lock().note(name, &incident, Some(Trouble::QueueFull));
     }
 
-    /// Takes what a connection has dropped since it was last asked.
-    pub(crate) fn collect(&self, client: &ClientHandle) {
-        let drops = client.lock().drops.take_new();
-        self.dropped(&client.client_id, Some(client), &drops);
+    /// Records messages that were dropped in memory, for a client or a shared subscription.
+    pub(crate) fn dropped(
+        &self,
+        queue: &str,
+        client: Option<&ClientHandle>,
+        topic: &str,
+        reason: DropReason,
+        streak: Streak,
+    ) {
+        let incident = Incident::new(Kind::Dropped, Why::Dropped(reason), topic, streak).of(client);
+        self.refusals.lock().note(queue, &incident, reason.trouble());
     }
 
-    /// Takes what was dropped for a shared subscription.
-    #[inline]
-    pub(crate) fn collect_of_share(&self, share: &str, mut drops: Drops) {
-        if !drops.is_empty() {
-            self.dropped(share, None, &drops.take_new());
-        }
-    }
-
-    /// A message for a shared subscription is dropped.
-    pub(crate) fn dropped_for_share(&self, share: &str, reason: DropReason, topic: &[u8]) {
-        let mut drops = Drops::default();
-        drops.note(reason, topic);
-        self.collect_of_share(share, drops);
-    }
-
-    fn dropped(&self, name: &str, client: Option<&ClientHandle>, drops: &[DropRun]) {
-        for run in drops {
-            let Some(streak) = run.new else { continue };
-            let receiver = client.map_or(Receiver::Queue { name, user: None }, Receiver::Connected);
-            self.events.dropped(receiver, &run.topic, run.reason, streak.count, streak.last.0);
-            let incident = Incident::new(Kind::Dropped, Why::Dropped(run.reason), &run.topic, streak).of(client);
-            self.refusals.lock().note(name, &incident, run.reason.trouble());
-        }
-    }
-
-    /// Whether connections may have something to [collect](Self::collect), now that so many messages were dropped in all.
-    fn has_new_drops(&self, dropped: u64) -> bool {
+    /// Whether the node's total of dropped messages has changed since the previous call.
+    pub(crate) fn has_new_drops(&self, dropped: u64) -> bool {
         self.collected_drops.swap(dropped, Ordering::Relaxed) != dropped
     }
 
@@ -230,17 +218,8 @@ impl Incidents {
         self.stored_drops.load(Ordering::Relaxed)
     }
 
-    /// The broker ends a connection for what its client does.
-    pub(crate) fn thrown_out(&self, client: &ClientHandle, end: &DisconnectCause, now: Wall) {
-        let incident = Incident::new(Kind::Disconnected, of_disconnect(end), "", Streak::new(1, now)).of(Some(client));
-        if !client.info.identity.is_operator() {
-            // Its end, which follows, is the example.
-            self.ends.lock().change(&client.client_id, |of| of.count(&incident, Trouble::ThrownOut));
-        }
-    }
-
-    /// A connection is over. What it did not get is kept beyond its end.
-    pub(crate) fn ended(&self, client: &ClientHandle, end: &DisconnectCause, drops: &[DropRun], now: Wall) {
+    /// Records the end of a connection.
+    pub(crate) fn disconnected(&self, client: &ClientHandle, end: &DisconnectCause, now: Wall) {
         if client.info.identity.is_operator() {
             return;
         }
@@ -249,13 +228,13 @@ impl Incidents {
         // A command such as `mosquitto_pub` has finished. It is not a missing device.
         let is_finished = end.cause() == Cause::ClientDisconnected && is_assigned(&client.client_id);
         self.ends.lock().change(&client.client_id, |entries| {
+            if is_client_fault(end) {
+                entries.count(&incident, Trouble::ThrownOut);
+            }
             entries.note(&incident, trouble);
             (entries.is_offline, entries.last_message) =
                 (trouble.is_none() && !is_finished, client.activity.last_message());
         });
-        if drops.iter().any(|run| run.new.is_some()) {
-            self.collect(client);
-        }
     }
 
     /// The connection of a persistent session is over, because its node is.
@@ -267,17 +246,12 @@ impl Incidents {
         });
     }
 
-    /// A client has connected to this node. Returns the time of its last message on an earlier connection.
+    /// Marks a client as connected, to any node. Returns the time of its last message on an earlier connection.
     pub(crate) fn connected(&self, client_id: &str) -> Option<Wall> {
         let mut ends = self.ends.lock();
         let entries = ends.entries.get_mut(&*short(client_id))?;
         entries.is_offline = false;
         entries.last_message.take()
-    }
-
-    /// A client has connected to another node, so what this node knows about its last message is outdated.
-    pub(crate) fn connected_elsewhere(&self, client_id: &str) {
-        self.connected(client_id);
     }
 
     /// When a client last published, if it has disconnected from this node and not returned.
@@ -297,7 +271,7 @@ impl Incidents {
     }
 
     /// A connection was refused.
-    pub(crate) fn stranger(&self, address: &ClientAddress, refusal: &ConnectRefused, now: Wall) {
+    pub(crate) fn connect_refused(&self, address: &ClientAddress, refusal: &ConnectRefused, now: Wall) {
         let why = logged(refusal.cause(), &refusal.stable_reason());
         let client_id = refusal.client_id().unwrap_or_default();
         let mut incident = Incident::new(Kind::ConnectRefused, why, client_id, Streak::new(1, now));

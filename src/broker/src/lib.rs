@@ -23,6 +23,7 @@
 //! | `disconnect`, `registry`, `drain` | how a connection ends; who is connected; clients that have to go |
 //! | `events` | collects client events |
 //! | `incidents`, `users` | what was refused lately and why; users, groups and roles as they are asked for |
+//! | `reporting` | passes each client event to the log, the trace, `incidents` and `events` |
 //! | `notices` | topics that are accepted, but probably do not do what their clients expect |
 //! | `routes`, `retained`, `rights` | subscriptions; retained messages in the store; keeps the rights of sessions current |
 //! | `rule_warnings` | mistakes that show only when the sources of permissions are combined |
@@ -84,6 +85,7 @@ mod presence;
 mod publish;
 mod refusal;
 mod registry;
+mod reporting;
 mod retained;
 mod rights;
 mod routes;

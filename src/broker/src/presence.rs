@@ -23,6 +23,7 @@ use nightjar_policy::is_bridge;
 use nightjar_shard::RetainedMessage;
 use nightjar_shard::internal::Op;
 use parking_lot::{Condvar, Mutex};
+use serde_json::json;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -271,8 +272,8 @@ fn publish_state(broker: &Broker, client_id: &ClientId, (was_absent, is_absent):
     broker.presence.absent.store(others + usize::from(is_absent), Ordering::Relaxed);
     let node = broker.cluster.own_name();
     // The node that tells of a lost connection is not the one that had it.
-    let node = node.filter(|_| why != LOST).map_or_else(|| "null".to_owned(), |node| json_text(&node));
-    let (since, why) = (Time(since), json_text(why));
+    let node = json!(node.as_deref().filter(|_| why != LOST));
+    let (since, why) = (Time(since), json!(why));
     let details = format!(r#"{{"connected":{is_connected},"since":"{since}","why":{why},"node":{node}}}"#);
     let state = if is_connected { "1" } else { "0" };
     let expires = is_absent.then(|| broker.clock.now().plus_seconds(KEPT_SECONDS));
@@ -444,20 +445,6 @@ fn client_of(topic: &str) -> Option<String> {
     Some(id.replace("%23", "#").replace("%2B", "+").replace("%25", "%"))
 }
 
-/// A text as JSON.
-fn json_text(text: &str) -> String {
-    let mut json = String::from('"');
-    for character in text.chars() {
-        match character {
-            '"' | '\\' => json.extend(['\\', character]),
-            control if control.is_control() => json.push_str(&format!("\\u{:04x}", u32::from(control))),
-            plain => json.push(plain),
-        }
-    }
-    json.push('"');
-    json
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -472,6 +459,5 @@ mod tests {
         assert_eq!(topic_of("lamp", STATE).as_deref(), Some("$SYS/broker/connection/client/lamp/state"));
         assert_eq!(topic_of(&"+".repeat(30_000), STATE), None);
         assert_eq!(client_of("$SYS/broker/connection/client/lamp/details"), None);
-        assert_eq!(json_text("a\"\\\n"), r#""a\"\\\u000a""#);
     }
 }

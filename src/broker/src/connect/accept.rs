@@ -10,23 +10,19 @@ use crate::limits::quotas::Counted;
 use crate::listener::{Arrival, Ingress, Listener};
 use crate::outbound::event_loop::EventLoop;
 use crate::refusal::{ConnectRefused, cause_of_transport};
-use crate::{Broker, stats, trace};
+use crate::reporting::{ClientEvent, report};
+use crate::{Broker, stats};
 use nightjar_platform::task;
-use nightjar_telemetry::{LogThrottle, escape};
+use nightjar_telemetry::LogThrottle;
 use nightjar_transport::{AcceptError, ClientAddress, NewSocket};
 use std::future::poll_fn;
-use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tracing::field;
 
 /// So often it is logged that there are no files for more connections.
 static NO_FILES: LogThrottle = LogThrottle::new(Duration::from_secs(60));
-/// A PROXY listener closes connections from untrusted addresses without reading, so it cannot tell port probes from clients.
-/// There is one throttle for each last byte of an address: memory is bounded, and a regular probe rarely hides another host.
-static UNTRUSTED_PROXY: [LogThrottle; 256] = [const { LogThrottle::new(Duration::from_secs(60)) }; 256];
 
 /// Accepts a socket, or closes it if there are too many.
 pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener: &Arc<Listener>, socket: NewSocket) {
@@ -94,44 +90,17 @@ async fn open(
     let (mut remote, name) = (socket.remote(), Arc::clone(&listener.name));
     let mut claimed_user = None;
     let result = enter(&broker, &event_loop, listener, place, socket, &mut remote, &mut claimed_user).await;
-    if let (Err(refusal), true) = (&result, trace::is_enabled()) {
-        trace::refused(broker.clock.now(), &remote, refusal.to_string());
-    }
-    if let Err(refusal) = &result
-        && !refusal.is_probe()
-    {
-        broker.incidents.stranger(&remote, refusal, broker.clock.now());
-        broker.events.login_refused(remote, refusal, claimed_user.as_deref(), broker.clock.now());
-    }
     match result {
         Ok((connection, places)) => Some((Box::new(connection), places)),
         Err(refusal) => {
-            log_refused(&broker, &remote, &name, &refusal);
+            let claimed_user = claimed_user.as_deref();
+            report(
+                &broker,
+                ClientEvent::ConnectRefused { address: remote, listener: &name, refusal: &refusal, claimed_user },
+            );
             None
         }
     }
-}
-
-fn untrusted_proxy_throttle(address: &ClientAddress) -> &'static LogThrottle {
-    let last_byte = match address.ip() {
-        Some(IpAddr::V4(ip)) => ip.octets()[3],
-        Some(IpAddr::V6(ip)) => ip.octets()[15],
-        None => 0,
-    };
-    &UNTRUSTED_PROXY[usize::from(last_byte)]
-}
-
-fn log_refused(broker: &Broker, address: &ClientAddress, listener: &str, refusal: &ConnectRefused) {
-    let is_throttled = matches!(refusal, ConnectRefused::Transport(AcceptError::Untrusted));
-    let held_back = if is_throttled { untrusted_proxy_throttle(address).admit(broker.clock.tick()) } else { None };
-    if refusal.is_quiet() || (is_throttled && held_back.is_none()) {
-        tracing::debug!(%address, %listener, reason = %escape(&refusal.reason()), "refused");
-        return;
-    }
-    let client = refusal.client_id().filter(|id| !id.is_empty()).map(|id| field::display(escape(id)));
-    let user = refusal.user().map(|user| field::display(escape(user)));
-    // Text from the client follows the address, so a log filter that takes the first `address=` cannot be misled.
-    tracing::info!(%address, %listener, reason = %escape(&refusal.reason()), client, user, held_back, "refused");
 }
 
 /// Sets `remote` and `claimed_user` as soon as they are known, so that the caller can report a refusal.

@@ -8,16 +8,15 @@ use crate::deliver::backlog;
 use crate::limits::Limits;
 use crate::limits::quotas::UserQuota;
 use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, connects_as_bridge, is_nightjar};
-use crate::names::version_name;
 use crate::notices::prefixes::{self, Usage};
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::SendState;
 use crate::registry::ClientLock;
+use crate::reporting::{ClientEvent, report};
 use crate::session::{SessionBinding, takeover};
-use crate::{Broker, groups, ids, notices, rights, stats, trace};
-use nightjar_auth::shown_user;
+use crate::{Broker, groups, ids, notices, rights, stats};
 use nightjar_config::ControlCharacters;
 use nightjar_config::internal::EscapeProperties;
 use nightjar_flow::Outbound;
@@ -26,7 +25,6 @@ use nightjar_mqtt::{ConnAck, Connect, Packet, PacketType, ReasonCode, disallowed
 use nightjar_policy::internal::{Prefix, sent_client_id};
 use nightjar_policy::{Rights, is_bridge};
 use nightjar_shard::Will;
-use nightjar_telemetry::escape;
 use nightjar_transport::Socket;
 use std::sync::{Arc, Weak};
 
@@ -64,7 +62,8 @@ pub(super) fn connect(
     let mut connack = connack(broker, &client, &connect, &limits, is_assigned);
     (connack.properties.authentication_method, connack.properties.authentication_data) = (method.clone(), data);
     queue_connack(&client, connack, &mut start);
-    log_connected(broker, &client, &connect);
+    stats::add(|s| &s.connections, 1);
+    report(broker, ClientEvent::Accepted { client: &client, keep_alive: connect.keep_alive });
     note_topics(broker, &client, &connect, &limits, &start);
 
     client_lock.connect(&client);
@@ -72,7 +71,7 @@ pub(super) fn connect(
     rights::catch_up(broker, &client, &start.subscriber, &access);
     close_if_overtaken(broker, &client, &start);
     resume_queues(broker, &client, &start, &shares);
-    broker.events.connected(&client);
+    report(broker, ClientEvent::Connected { client: &client });
 
     let SessionStart { subscriber, binding, inbound, unconfirmed_ids, .. } = start;
     let start = Start {
@@ -128,12 +127,10 @@ fn new_handle(
     // A persistent session's subscriber outlives connections, so each connection gets a number of its own.
     let id = if start.queue().is_some() { broker.ids.new_id() } else { subscriber.id };
     let (client_id, backlog_reader) = (Arc::clone(&subscriber.client_id), Arc::clone(&broker.backlog_reader));
-    let client = Arc::new_cyclic(|client| {
+    Arc::new_cyclic(|client| {
         state.client = Weak::clone(client);
         ClientHandle::new(id, client_id, state.version, info, socket, event_loop, backlog_reader, subscriber, state)
-    });
-    client.activity.inherit(broker.incidents.connected(&client.client_id));
-    client
+    })
 }
 
 /// The CONNACK that accepts the client. Another Nightjar learns by it who this one is.
@@ -172,20 +169,6 @@ fn queue_connack(client: &Arc<ClientHandle>, connack: ConnAck, start: &mut Sessi
     state.lagging = start.queue().is_some();
     start.replays.drain(..).for_each(|replay| state.replays.push_back(replay));
     client.schedule(&mut state);
-}
-
-fn log_connected(broker: &Broker, client: &ClientHandle, connect: &Connect) {
-    stats::add(|s| &s.connections, 1);
-    tracing::info!(
-        client = %escape(&client.client_id), user = %escape(client.info.identity.user.as_deref().map(shown_user).unwrap_or_default()),
-        address = %client.info.ingress.client_address, listener = %client.info.ingress.listener.name,
-        transport = client.info.ingress.transport.name(), version = client.version as u8, clean = connect.clean_start,
-        present = client.info.present, keep_alive = connect.keep_alive, expiry = client.info.expiry,
-        mqtt = %version_name(client.version), "connected"
-    );
-    if trace::is_enabled() {
-        trace::connected(broker.clock.now(), client.traced(), client.info.present);
-    }
 }
 
 /// Reports the will and the resumed subscriptions if they may not do what the client expects.

@@ -5,6 +5,7 @@ use crate::disconnect::DisconnectCause;
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::publish::delayed::Author;
+use crate::reporting::report_client_drops;
 use crate::session::{SessionBinding, takeover, wills};
 use crate::{Broker, groups, rights, routes, stats};
 use nightjar_base::{ShardId, Wall};
@@ -24,15 +25,17 @@ impl Connection {
             self.broker.loops.bridge_disconnected(&self.client.client_id, self.subscriber.id, own);
             self.broker.routes.changed();
         }
-        let (shared, sent, is_exact, drops) = {
+        let (shared, sent, is_exact, has_drops) = {
             let mut state = self.client.lock();
             let sent = state.out.sent();
-            let drops = state.drops.runs();
-            (state.finish(), sent, sent <= state.out.next().max(state.certainly_sent), drops)
+            let has_drops = !state.drops.is_empty();
+            (state.finish(), sent, sent <= state.out.next().max(state.certainly_sent), has_drops)
         };
         // Before its routes go: with the last of them, what waits behind these is passed on.
         groups::take_back(&self.broker, shared);
-        self.broker.incidents.ended(&self.client, end, &drops, self.broker.clock.now());
+        if has_drops && !self.client.info.identity.is_operator() {
+            report_client_drops(&self.broker, &self.client);
+        }
         let filters = self.subscriber.disconnected(&self.client, sent);
         // All nodes queue the same for it, and the others do not know what its credentials grant. One of them may even have let
         // somebody in while this connection was here.

@@ -34,9 +34,10 @@ use crate::limits::Limits;
 use crate::limits::quotas::{QuotaGuard, Throttle};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::subscriber::Subscriber;
+use crate::reporting::{ClientEvent, report};
 use crate::routes::route::RouteCache;
 use crate::session::SessionBinding;
-use crate::{Broker, groups, trace};
+use crate::{Broker, groups};
 use nightjar_base::Wall;
 use nightjar_flow::{Inbound, Liveness};
 use nightjar_mqtt::Version;
@@ -119,8 +120,8 @@ pub(crate) struct Connection {
     is_shedding: bool,
     /// All that follows from its end is done.
     finished: bool,
-    /// Whether the client event for the end of the connection was recorded.
-    is_end_recorded: bool,
+    /// Whether [`ClientEvent::Disconnecting`] was reported.
+    is_end_reported: bool,
     /// A wait during which the client's packets are held back: it has published too much, or the store is behind.
     pause: Option<std::pin::Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
@@ -135,8 +136,8 @@ impl Drop for Connection {
                 DisconnectCause::Panicked
             };
             tracing::warn!(client = %escape(&self.client.client_id), reason = end.describe(), "connection aborted");
-            if !self.is_end_recorded {
-                self.broker.events.disconnected(&self.client, &end, self.broker.clock.now());
+            if !self.is_end_reported {
+                report(&self.broker, ClientEvent::Disconnecting { client: &self.client, cause: &end });
             }
             self.finish(&end);
             self.release_client_id(&end);
@@ -170,9 +171,9 @@ impl Connection {
             End::AfterRest(told) => self.read_rest(told).await,
         };
         self.send_disconnect(&end).await;
-        self.note_end(&end);
-        let events_forwarded = event_topics::connection_ended(&self.broker, &self.client, &end);
-        self.is_end_recorded = true;
+        report(&self.broker, ClientEvent::Disconnecting { client: &self.client, cause: &end });
+        self.is_end_reported = true;
+        let events_forwarded = event_topics::publish_before_detach(&self.broker);
         // The wait for the client's messages includes its events.
         if let Some(forwarded) = self.forwarded().or(events_forwarded) {
             if matches!(end, DisconnectCause::Told(_)) {
@@ -182,13 +183,7 @@ impl Connection {
             forwarded.await;
         }
         self.finish(&end);
-        if trace::is_enabled() {
-            trace::disconnected(self.broker.clock.now(), self.client.traced(), end.describe());
-        }
-        tracing::info!(
-            client = %escape(&self.client.client_id), address = %self.client.info.ingress.client_address, listener = %self.client.info.ingress.listener.name,
-            version = self.client.version as u8, reason = %escape(&end.describe()), "disconnected"
-        );
+        report(&self.broker, ClientEvent::Disconnected { client: &self.client, cause: &end });
         // Released after the log line, so that a successor's `connected` follows it.
         self.release_client_id(&end);
         self.finished = true;

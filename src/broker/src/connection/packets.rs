@@ -5,6 +5,7 @@ use crate::connection::Connection;
 use crate::connection::results::ReadResults;
 use crate::delays::{Delay, DelayError};
 use crate::disconnect::DisconnectCause;
+use crate::events::event::Action;
 use crate::loops::{LoopVerdict, Sender};
 use crate::message::MessageView;
 use crate::outbound::client::CloseReason;
@@ -82,8 +83,8 @@ impl Connection {
         if let Some(throttle) = &mut self.throttle {
             throttle.note(publish.payload.len());
         }
-        self.check_publish(publish).inspect_err(|end| self.note_violation(publish.topic, end, results.now))?;
-        let route = self.resolve(publish).inspect_err(|end| self.note_violation(publish.topic, end, results.now))?;
+        self.check_publish(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
+        let route = self.resolve(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
         let (mut digest, mut is_reused, mut arrival) = (0, false, Arrival::New);
         if publish.qos == QoS::ExactlyOnce {
             // Without the retain flag: some bridges repeat a message with another one.
@@ -117,7 +118,7 @@ impl Connection {
             let denied = self.denied();
             if denied.is_err() {
                 // Its connection ends, and nothing below is done.
-                self.log_refused("PUBLISH", &route.topic, ReasonCode::NotAuthorized.into());
+                self.report_refusal(Action::Publish, &route.topic, ReasonCode::NotAuthorized.into());
             }
             denied?.into()
         } else if let Some(Ok(delay)) = route.delay {
@@ -150,7 +151,7 @@ impl Connection {
         }
         if reason.code.is_error() {
             let topic = if reason.delay_error.is_some() { &route.sent_topic } else { &route.topic };
-            self.log_refused("PUBLISH", topic, reason);
+            self.report_refusal(Action::Publish, topic, reason);
             if self.is_bridge_connection && reason.limit.is_some() {
                 loops::forget_refused(&self.broker, publish, &route.topic);
             }

@@ -88,7 +88,7 @@ impl Connection {
             ending: false,
             is_shedding: false,
             finished: false,
-            is_end_recorded: false,
+            is_end_reported: false,
             partial: rest,
             unfinished: UnfinishedPacket::default(),
             held: 0,

@@ -15,6 +15,7 @@ use crate::notices::prefixes::{self, Usage};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::{AckReason, PendingAck};
+use crate::reporting::{ClientEvent, report};
 use crate::session::bridge::RETAINED_WITHIN_PROPERTY;
 use crate::{Broker, SubscriptionScope, groups, notices, retained, routes, stats};
 use nightjar_base::{Position, ShardId, Wall};
@@ -116,12 +117,12 @@ impl Connection {
                         starts.push((Arc::clone(&grant.filter), start));
                     }
                     codes.push(ReasonCode::granted(grant.options.qos));
-                    broker.events.subscribed(&self.client, filter, grant.options, results.now);
+                    report(&broker, ClientEvent::Subscribed { client: &self.client, filter, options: grant.options });
                     self.note_subscription(&name);
                     granted.push(grant);
                 }
                 Err(reason) => {
-                    self.log_refused("SUBSCRIBE", filter, reason);
+                    self.report_refusal(Action::Subscribe, filter, reason);
                     codes.push(reason.code);
                     refusals.push(reason);
                 }
@@ -319,7 +320,7 @@ impl Connection {
             let filter = name.stored();
             if !rights.allows(Request::Unsubscribe, &name) {
                 let code = ReasonCode::NotAuthorized;
-                self.broker.events.refused(&self.client, Action::Unsubscribe, filter, code, results.now);
+                self.report_refusal(Action::Unsubscribe, filter, code.into());
                 codes.push(code);
                 continue;
             }
@@ -331,7 +332,7 @@ impl Connection {
                     groups::leave(&self.broker, &filter, &self.client, &mut results.ops);
                 }
                 codes.push(ReasonCode::Success);
-                self.broker.events.unsubscribed(&self.client, &filter, results.now);
+                report(&self.broker, ClientEvent::Unsubscribed { client: &self.client, filter: &filter });
                 removed.push(filter);
             } else {
                 codes.push(ReasonCode::NoSubscriptionExisted);

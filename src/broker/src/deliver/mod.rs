@@ -15,14 +15,13 @@ pub(crate) mod queued;
 
 use crate::deliver::queued::QueuedDeliveries;
 use crate::drop_reason::DropReason;
-use crate::events::Receiver;
-use crate::events::event::EventKind;
 use crate::limits::overload::{self, Lasting};
 use crate::message::MessageView;
 use crate::outbound::bridge_queue::BridgeQueuePolicy;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::DeliveryOptions;
 use crate::outbound::subscriber::Subscriber;
+use crate::reporting::{ClientEvent, report};
 use crate::{Broker, stats};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
@@ -124,10 +123,8 @@ fn queue_for(
             subscriber.note_queued_qos0();
         }
         queued.add(subscriber, session, options);
-    } else if broker.events.records(EventKind::Dropped) {
-        let (user, topic) = (subscriber.user(), String::from_utf8_lossy(source.parts().topic));
-        let receiver = Receiver::Queue { name: &subscriber.client_id, user: user.as_deref() };
-        broker.events.dropped(receiver, &topic, DropReason::QueueFull, 1, queued.now());
+    } else {
+        report(broker, ClientEvent::NotQueued { subscriber, topic: source.parts().topic });
     }
 }
 

@@ -1,7 +1,7 @@
 //! Client events as EMQX publishes them: `$SYS/brokers/NODE/clients/ID/connected` and so on.
 
 use crate::event_topics::format::{json_message, protocol_name};
-use crate::events::event::{ClientEvent, Detail};
+use crate::events::event::{Detail, QueuedEvent};
 use crate::sys_topics::EMQX_PREFIX;
 use nightjar_mqtt::{Message, Version};
 use serde_json::json;
@@ -10,7 +10,7 @@ use serde_json::json;
 const STANDALONE: &str = "nightjar";
 
 /// The message for an event of the cluster node `node`, if EMQX has one for its kind.
-pub(super) fn message(event: &ClientEvent, node: Option<&str>) -> Option<Message> {
+pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Option<Message> {
     let (client, at) = (&event.client, json!(event.at.0));
     let connection = |version: Version, port: u16| {
         vec![

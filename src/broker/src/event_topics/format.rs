@@ -1,6 +1,6 @@
 //! The topic and JSON payload of a client event under `$events`. The names follow the event topics of EMQX's rule engine.
 
-use crate::events::event::{Action, ClientEvent, Detail};
+use crate::events::event::{Action, Detail, QueuedEvent};
 use crate::events::{DENIED_TOPIC, DROPPED_TOPIC, REJECTED_TOPIC};
 use nightjar_mqtt::{Message, QoS, ReasonCode, Version};
 use serde::{Serialize, Serializer};
@@ -16,7 +16,7 @@ impl Serialize for Fields {
 }
 
 /// The message for an event of the cluster node `node`.
-pub(super) fn message(event: &ClientEvent, node: Option<&str>) -> Message {
+pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Message {
     let ((topic, name), client) = (names(&event.detail), &event.client);
     let mut fields = vec![
         ("event", json!(name)),
@@ -58,7 +58,7 @@ fn names(detail: &Detail) -> (&'static str, &'static str) {
 }
 
 /// The fields that depend on the kind of event.
-fn details(event: &ClientEvent) -> Vec<(&'static str, Value)> {
+fn details(event: &QueuedEvent) -> Vec<(&'static str, Value)> {
     let (topic, count, denied) = (("topic", json!(event.topic)), ("count", json!(event.count)), json!("deny"));
     match &event.detail {
         Detail::Connected { version, keep_alive, clean_start, expiry, session_present, .. } => vec![

@@ -8,14 +8,12 @@ mod emqx;
 mod format;
 
 use crate::cluster::api::BoxFuture;
-use crate::disconnect::DisconnectCause;
 use crate::events::DROPPED_TOPIC;
 use crate::events::event::EventKind;
 use crate::limits::overload::Shortage;
-use crate::outbound::client::ClientHandle;
 use crate::publish::internal::{self, InternalPublish};
 use crate::sys_topics::ALERT_PREFIX;
-use crate::{Broker, Handle, incidents, loops, publish};
+use crate::{Broker, Handle, loops, publish, reporting};
 use nightjar_base::Position;
 use nightjar_config::ClientEventFormat;
 use nightjar_mqtt::{Message, QoS};
@@ -77,16 +75,14 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     }
 }
 
-/// Records the end of a connection, and publishes its remaining events. Call it before the session is detached, because
+/// Publishes the remaining events of a closing connection. Call it before the session is detached, because
 /// the client can then connect to another node, whose events must come later.
 ///
 /// In a cluster, the returned future completes when the events have reached the other nodes, or after a short timeout.
-pub(crate) fn connection_ended(broker: &Broker, client: &ClientHandle, end: &DisconnectCause) -> Option<BoxFuture<()>> {
+pub(crate) fn publish_before_detach(broker: &Broker) -> Option<BoxFuture<()>> {
     if !broker.events.is_enabled() {
         return None;
     }
-    broker.incidents.collect(client);
-    broker.events.disconnected(client, end, broker.clock.now());
     publish_batch(broker);
     let forwarded = broker.cluster.forwarded()?;
     // An unreachable subscriber must not delay the client's will or its next connection for long.
@@ -105,7 +101,7 @@ pub(crate) fn publish_remaining(broker: &Broker) {
 fn end_window(broker: &Broker) {
     if broker.events.records(EventKind::Dropped) {
         update_drop_subscribers(broker);
-        incidents::collect_drops(broker);
+        reporting::report_connection_drops(broker);
     }
     broker.events.end_window();
     let discarded = broker.events.take_discarded();

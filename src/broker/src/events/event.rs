@@ -122,9 +122,9 @@ impl Detail {
     }
 }
 
-/// One event, or `count` similar events.
+/// An event that waits to be published, or `count` similar events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ClientEvent {
+pub(crate) struct QueuedEvent {
     /// The time of the last occurrence.
     pub(crate) at: Wall,
     pub(crate) client: EventClient,

@@ -8,7 +8,7 @@ mod repeats;
 
 use crate::disconnect::DisconnectCause;
 use crate::drop_reason::DropReason;
-use crate::events::event::{Action, ClientEvent, Detail, EventClient, EventKind, EventKinds, name};
+use crate::events::event::{Action, Detail, EventClient, EventKind, EventKinds, QueuedEvent, name};
 use crate::events::repeats::Repeats;
 use crate::outbound::client::ClientHandle;
 use crate::refusal::ConnectRefused;
@@ -43,7 +43,7 @@ pub(crate) struct Events {
 
 #[derive(Default)]
 struct State {
-    queue: VecDeque<ClientEvent>,
+    queue: VecDeque<QueuedEvent>,
     repeats: Repeats,
     /// The number of events that did not fit into the queue, and are not logged yet.
     discarded: u64,
@@ -52,7 +52,7 @@ struct State {
 }
 
 impl State {
-    fn push(&mut self, event: ClientEvent) {
+    fn push(&mut self, event: QueuedEvent) {
         let has_priority = matches!(event.detail.kind(), EventKind::Connected | EventKind::Disconnected);
         if self.queue.len() < if has_priority { MAX_QUEUED } else { MAX_QUEUED / 2 } {
             self.queue.push_back(event);
@@ -142,7 +142,7 @@ impl Events {
         };
         if self.records(detail.kind()) && is_client(client) && !(action == Action::Publish && is_report(topic)) {
             let (client, topic) = (EventClient::of(client), name(topic));
-            self.record_limited(client.id.clone(), ClientEvent { at: now, client, topic, detail, count: 1 });
+            self.record_limited(client.id.clone(), QueuedEvent { at: now, client, topic, detail, count: 1 });
         }
     }
 
@@ -160,7 +160,7 @@ impl Events {
         let detail = Detail::LoginDenied { cause, description: name(&refusal.stable_reason()) };
         // The client ID is only a claim, so the limit applies to the address.
         let source = address.ip().map_or_else(|| address.to_string(), |ip| ip.to_string());
-        self.record_limited(Some(source.into()), ClientEvent { at, client, topic: None, detail, count: 1 });
+        self.record_limited(Some(source.into()), QueuedEvent { at, client, topic: None, detail, count: 1 });
     }
 
     /// Records messages that were dropped for a receiver.
@@ -179,18 +179,18 @@ impl Events {
             return;
         }
         let (topic, detail) = (name(topic), Detail::Dropped(reason));
-        self.record_limited(client.id.clone(), ClientEvent { at, client, topic, detail, count });
+        self.record_limited(client.id.clone(), QueuedEvent { at, client, topic, detail, count });
     }
 
     fn record(&self, client: &ClientHandle, topic: &str, detail: Detail, at: Wall) {
         if is_client(client) {
-            let event = ClientEvent { at, client: EventClient::of(client), topic: name(topic), detail, count: 1 };
+            let event = QueuedEvent { at, client: EventClient::of(client), topic: name(topic), detail, count: 1 };
             self.state.lock().push(event);
             self.changed.notify_one();
         }
     }
 
-    fn record_limited(&self, source: Option<Box<str>>, event: ClientEvent) {
+    fn record_limited(&self, source: Option<Box<str>>, event: QueuedEvent) {
         let mut state = self.state.lock();
         if let Some(event) = state.repeats.admit(source.as_deref().unwrap_or_default(), event) {
             state.push(event);
@@ -212,7 +212,7 @@ impl Events {
     }
 
     /// Removes the oldest event.
-    pub(crate) fn pop(&self) -> Option<ClientEvent> {
+    pub(crate) fn pop(&self) -> Option<QueuedEvent> {
         let queue = &mut self.state.lock().queue;
         if queue.is_empty() {
             // Frees the memory of a backlog.
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_keeps_room_for_disconnects() {
-        let event = |detail| ClientEvent { at: Wall(1), client: EventClient::default(), topic: None, detail, count: 1 };
+        let event = |detail| QueuedEvent { at: Wall(1), client: EventClient::default(), topic: None, detail, count: 1 };
         let (version, port) = (nightjar_mqtt::Version::V5, 1883);
         let end =
             Detail::Disconnected { version, port, reason: "normal", description: "".into(), connected_at: Wall(0) };

@@ -3,7 +3,7 @@
 //! Within one window, the first occurrence of an event is published at once, and its repetitions are only counted. Events
 //! beyond the limits are counted in summaries that omit the fields in which they differ. The counts always add up.
 
-use crate::events::event::{ClientEvent, Detail, EventClient};
+use crate::events::event::{Detail, EventClient, QueuedEvent};
 use std::collections::BTreeMap;
 
 /// The number of different events in one window, for one source and for all sources.
@@ -16,19 +16,19 @@ const ANY_SOURCE: &str = "";
 /// of occurrences that are not published yet.
 #[derive(Default)]
 pub(super) struct Repeats {
-    sources: BTreeMap<Box<str>, Vec<ClientEvent>>,
+    sources: BTreeMap<Box<str>, Vec<QueuedEvent>>,
     len: usize,
 }
 
 impl Repeats {
     /// Returns the event if it should be published now. Otherwise the event is counted.
-    pub(super) fn admit(&mut self, source: &str, mut event: ClientEvent) -> Option<ClientEvent> {
+    pub(super) fn admit(&mut self, source: &str, mut event: QueuedEvent) -> Option<QueuedEvent> {
         if self.count_repetition(source, &event) {
             return None;
         }
         let is_full = self.len >= MAX_TOTAL;
         if !is_full && self.sources.get(source).map_or(0, Vec::len) < MAX_PER_SOURCE {
-            self.insert(source, ClientEvent { count: 0, ..event.clone() });
+            self.insert(source, QueuedEvent { count: 0, ..event.clone() });
             return Some(event);
         }
         event.topic = None;
@@ -46,17 +46,17 @@ impl Repeats {
     }
 
     /// Removes and returns the counted occurrences of one source. Its limit still applies until the window ends.
-    pub(super) fn take_counts(&mut self, source: &str) -> Vec<ClientEvent> {
+    pub(super) fn take_counts(&mut self, source: &str) -> Vec<QueuedEvent> {
         let counted = self.sources.get_mut(source).into_iter().flatten().filter(|event| event.count > 0);
-        counted.map(|event| ClientEvent { count: std::mem::take(&mut event.count), ..event.clone() }).collect()
+        counted.map(|event| QueuedEvent { count: std::mem::take(&mut event.count), ..event.clone() }).collect()
     }
 
     /// Starts a new window, and returns the counted occurrences of the previous one.
-    pub(super) fn end_window(&mut self) -> Vec<ClientEvent> {
+    pub(super) fn end_window(&mut self) -> Vec<QueuedEvent> {
         std::mem::take(self).sources.into_values().flatten().filter(|event| event.count > 0).collect()
     }
 
-    fn count_repetition(&mut self, source: &str, event: &ClientEvent) -> bool {
+    fn count_repetition(&mut self, source: &str, event: &QueuedEvent) -> bool {
         let mut known = self.sources.get_mut(source).into_iter().flatten();
         let Some(known) = known.find(|known| is_repetition(known, event)) else { return false };
         known.count += event.count;
@@ -64,15 +64,15 @@ impl Repeats {
         true
     }
 
-    fn insert(&mut self, source: &str, event: ClientEvent) {
+    fn insert(&mut self, source: &str, event: QueuedEvent) {
         self.sources.entry(source.into()).or_default().push(event);
         self.len += 1;
     }
 }
 
 /// Ignores the port, because a client that retries uses a new port each time.
-fn is_repetition(known: &ClientEvent, event: &ClientEvent) -> bool {
-    let ip = |event: &ClientEvent| event.client.address.map(|address| address.ip());
+fn is_repetition(known: &QueuedEvent, event: &QueuedEvent) -> bool {
+    let ip = |event: &QueuedEvent| event.client.address.map(|address| address.ip());
     (&known.detail, &known.topic, ip(known)) == (&event.detail, &event.topic, ip(event))
         && (&known.client.id, &known.client.user) == (&event.client.id, &event.client.user)
 }
@@ -83,16 +83,16 @@ mod tests {
     use crate::events::event::Action;
     use nightjar_base::Wall;
 
-    fn denial(client: &str, topic: &str) -> ClientEvent {
+    fn denial(client: &str, topic: &str) -> QueuedEvent {
         let (client, detail) = (EventClient::new(Some(client), None, None), Detail::Denied(Action::Publish));
-        ClientEvent { at: Wall(1), client, topic: Some(topic.into()), detail, count: 1 }
+        QueuedEvent { at: Wall(1), client, topic: Some(topic.into()), detail, count: 1 }
     }
 
     #[test]
     fn repetitions_are_counted_once() {
         let mut repeats = Repeats::default();
         assert_eq!((0..10).filter_map(|_| repeats.admit("a", denial("a", "t"))).count(), 1);
-        assert_eq!(repeats.take_counts("a"), [ClientEvent { count: 9, ..denial("a", "t") }]);
+        assert_eq!(repeats.take_counts("a"), [QueuedEvent { count: 9, ..denial("a", "t") }]);
         assert_eq!(repeats.admit("a", denial("a", "t")), None);
         assert_eq!(repeats.end_window(), [denial("a", "t")]);
         assert_eq!(repeats.admit("a", denial("a", "t")), Some(denial("a", "t")));

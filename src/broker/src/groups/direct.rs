@@ -12,6 +12,7 @@ use crate::message::MessageView;
 use crate::outbound::drops::Drops;
 use crate::outbound::local_group::{GroupMembers, Member, Waiting, persistent_members};
 use crate::outbound::send_state::{DeliveryOptions, Readiness};
+use crate::reporting::report_group_drops;
 use crate::{Broker, deliver};
 use nightjar_base::IncarnationId;
 use nightjar_mqtt::QoS;
@@ -132,7 +133,7 @@ pub(crate) fn deliver_to_member(
         }
         let mut drops = Drops::default();
         let kept = queued.skip_live || local.keep(source, &limits, queued.now(), &mut drops);
-        broker.incidents.collect_of_share(&group.share, drops);
+        report_group_drops(broker, &group.share, drops);
         // A member may have got room meanwhile.
         hand_out(broker, &local);
         return kept;

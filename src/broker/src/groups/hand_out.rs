@@ -15,6 +15,7 @@ use crate::outbound::local_group::roster::Roster;
 use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Round, Waiting, persistent_members};
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
 use crate::outbound::{flush, lanes};
+use crate::reporting::report_group_drop;
 use nightjar_base::SessionId;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::internal::Reason;
@@ -183,7 +184,7 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         let mut next = large_from.get();
         let is_for_none = |message: &Arc<Message>| is_too_large_for_all(broker, group, members, message);
         while let Some(waiting) = kept.take_from(&mut next, identity, is_for_none) {
-            broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, waiting.message.topic_bytes());
+            report_group_drop(broker, &group.share, DropReason::TooLarge, waiting.message.topic_bytes());
         }
     }
     if kept.is_empty() {
@@ -345,11 +346,7 @@ fn find_messages(
                 passed += 1;
                 if is_too_large && is_too_large_for_all(broker, group, members, &entry.message) {
                     if broker.undelivered.add((group.shard, queue), entry.sequence, Reason::TooLarge) {
-                        broker.incidents.dropped_for_share(
-                            &group.share,
-                            DropReason::TooLarge,
-                            entry.message.topic_bytes(),
-                        );
+                        report_group_drop(broker, &group.share, DropReason::TooLarge, entry.message.topic_bytes());
                     }
                 } else if is_too_large {
                     let mut round = group.round.lock();

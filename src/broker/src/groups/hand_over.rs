@@ -17,6 +17,7 @@ use crate::outbound::local_group::{LocalGroup, Waiting, persistent_members};
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::share_label;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
+use crate::reporting::report_group_drop;
 use nightjar_base::Wall;
 use nightjar_shard::{GroupTarget, QueueLimits};
 use std::sync::Arc;
@@ -54,7 +55,7 @@ fn take_all(broker: &Broker, group: &LocalGroup, kept: &mut TransientQueue, now:
     let is_alive = |TransientMessage { message, .. }: &TransientMessage| {
         let is_expired = message.is_expired(broker.time.now_for(message.expires, now));
         if is_expired {
-            broker.incidents.dropped_for_share(&group.share, DropReason::Expired, message.topic_bytes());
+            report_group_drop(broker, &group.share, DropReason::Expired, message.topic_bytes());
         }
         !is_expired
     };

@@ -11,6 +11,7 @@ use crate::groups::stored_queue::{offer, queue_limits};
 use crate::message::MessageView;
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::share_label;
+use crate::reporting::report_group_drop;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::QoS;
 use nightjar_proposals::Publication;
@@ -38,7 +39,7 @@ pub(super) fn redistribute(
     let SharedInFlight { message, qos, share } = of_group;
     let keyed_share = share_label::parse(share).map(|(share, _)| share);
     if message.is_expired(broker.time.now_for(message.expires, now)) {
-        broker.incidents.dropped_for_share(keyed_share.unwrap_or(share), DropReason::Expired, message.topic_bytes());
+        report_group_drop(broker, keyed_share.unwrap_or(share), DropReason::Expired, message.topic_bytes());
         return true;
     }
     let mut source = MessageView::of_message(message, now);

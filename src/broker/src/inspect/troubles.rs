@@ -1,9 +1,10 @@
 //! Clients that are refused, are disconnected or lose messages. Alerts add up the counts of all nodes.
 
 use crate::Handle;
-use crate::incidents::{self, host};
+use crate::incidents::host;
 use crate::inspect::Streak;
 use crate::notices::{self, Notice, PrefixNotice};
+use crate::reporting::report_connection_drops;
 use crate::trouble::Trouble;
 use nightjar_diagnostics::{Cause, IncidentKind};
 use serde::{Deserialize, Serialize};
@@ -72,6 +73,6 @@ impl Handle {
 
     /// Records the messages that connections have dropped. Connections only count them until a query needs them.
     pub(super) fn collect_drops(&self) {
-        incidents::collect_drops(&self.broker);
+        report_connection_drops(&self.broker);
     }
 }

@@ -13,6 +13,7 @@ use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::Drops;
 use crate::outbound::local_group::GroupMembers;
+use crate::reporting::{ClientEvent, report, report_group_drops};
 use crate::routes::route::Route;
 use crate::sys_topics::is_presence;
 use crate::{Broker, groups};
@@ -136,11 +137,11 @@ fn reserve_all(
         for (group, members) in in_memory.filter_map(|(of, _)| Some((broker.groups.get(&of.share)?, of))) {
             let (now, mut drops) = (broker.clock.now(), Drops::default());
             let room = group.check_room(source, &limits.waiting, now, &mut drops);
-            broker.incidents.collect_of_share(&group.share, drops);
+            report_group_drops(broker, &group.share, drops);
             if let Err(quantity) = room
                 && dispatch::find_idle(broker, source, &group, members, false, |_, _, _| ()).is_none()
             {
-                broker.incidents.queue_refused(&group.share, now);
+                report(broker, ClientEvent::QueueRefusedPublisher { queue: &group.share });
                 return Err(LimitReached::of_transient_queue(quantity));
             }
         }
@@ -168,7 +169,7 @@ fn reserve_all(
 fn refused_by(broker: &Broker, name: &str, full: Full) -> LimitReached {
     let limit = LimitReached::from(full);
     if limit.is_of_one_queue() {
-        broker.incidents.queue_refused(name, broker.clock.now());
+        report(broker, ClientEvent::QueueRefusedPublisher { queue: name });
     }
     limit
 }

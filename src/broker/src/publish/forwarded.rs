@@ -10,6 +10,7 @@ use crate::groups::direct::{GroupOffer, Origin, forwarded_to};
 use crate::message::MessageView;
 use crate::outbound::local_group::Member;
 use crate::outbound::share_label;
+use crate::reporting::report_group_drop;
 use crate::routes::route::Route;
 use crate::{Broker, deliver, groups, publish};
 use nightjar_base::{IncarnationId, ShardId, Wall};
@@ -116,7 +117,7 @@ fn deliver_to_group_here(
             Some(incarnation) => queued.forward_targets.add(incarnation, Some(label)),
             // The last member has left.
             None if remote_members.is_empty() && (own.is_some() || broker.routes.members_of(share).is_none()) => {}
-            None => broker.incidents.dropped_for_share(share, DropReason::Denied, source.parts().topic),
+            None => report_group_drop(broker, share, DropReason::Denied, source.parts().topic),
         },
     }
     forward::to_other_nodes(broker, source, std::mem::take(&mut queued.forward_targets), hops.saturating_add(1));

@@ -1,0 +1,96 @@
+//! The log lines for client events. Their messages and fields are an interface: `docs/logging.md` lists them.
+
+use crate::Broker;
+use crate::disconnect::DisconnectCause;
+use crate::events::event::Action;
+use crate::names::version_name;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::send_state::AckReason;
+use crate::refusal::ConnectRefused;
+use nightjar_auth::shown_user;
+use nightjar_mqtt::ReasonCode;
+use nightjar_telemetry::{LogThrottle, escape};
+use nightjar_transport::{AcceptError, ClientAddress};
+use std::net::IpAddr;
+use std::time::Duration;
+use tracing::field;
+
+/// Limits the lines about refused requests, for all clients together.
+static REFUSED_REQUESTS: LogThrottle = LogThrottle::new(Duration::from_secs(10));
+/// A PROXY listener closes connections from untrusted addresses without reading, so it cannot tell port probes from clients.
+/// There is one throttle for each last byte of an address: memory is bounded, and a regular probe rarely hides another host.
+static UNTRUSTED_PROXY: [LogThrottle; 256] = [const { LogThrottle::new(Duration::from_secs(60)) }; 256];
+
+pub(super) fn connected(client: &ClientHandle, keep_alive: u16) {
+    let info = &client.info;
+    tracing::info!(
+        client = %escape(&client.client_id), user = %escape(user_of(client)),
+        address = %info.ingress.client_address, listener = %info.ingress.listener.name,
+        transport = info.ingress.transport.name(), version = client.version as u8, clean = info.clean_start,
+        present = info.present, keep_alive, expiry = info.expiry, mqtt = %version_name(client.version), "connected"
+    );
+}
+
+pub(super) fn disconnected(client: &ClientHandle, cause: &DisconnectCause) {
+    let ingress = &client.info.ingress;
+    tracing::info!(
+        client = %escape(&client.client_id), address = %ingress.client_address, listener = %ingress.listener.name,
+        version = client.version as u8, reason = %escape(&cause.describe()), "disconnected"
+    );
+}
+
+fn untrusted_proxy_throttle(address: &ClientAddress) -> &'static LogThrottle {
+    let last_byte = match address.ip() {
+        Some(IpAddr::V4(ip)) => ip.octets()[3],
+        Some(IpAddr::V6(ip)) => ip.octets()[15],
+        None => 0,
+    };
+    &UNTRUSTED_PROXY[usize::from(last_byte)]
+}
+
+pub(super) fn connect_refused(broker: &Broker, address: &ClientAddress, listener: &str, refusal: &ConnectRefused) {
+    let is_throttled = matches!(refusal, ConnectRefused::Transport(AcceptError::Untrusted));
+    let held_back = if is_throttled { untrusted_proxy_throttle(address).admit(broker.clock.tick()) } else { None };
+    if refusal.is_quiet() || (is_throttled && held_back.is_none()) {
+        tracing::debug!(%address, %listener, reason = %escape(&refusal.reason()), "refused");
+        return;
+    }
+    let client = refusal.client_id().filter(|id| !id.is_empty()).map(|id| field::display(escape(id)));
+    let user = refusal.user().map(|user| field::display(escape(user)));
+    // Text from the client follows the address, so a log filter that takes the first `address=` cannot be misled.
+    tracing::info!(%address, %listener, reason = %escape(&refusal.reason()), client, user, held_back, "refused");
+}
+
+pub(super) fn request_refused(broker: &Broker, client: &ClientHandle, action: Action, topic: &str, reason: AckReason) {
+    let packet = match action {
+        Action::Publish => "PUBLISH",
+        Action::Subscribe => "SUBSCRIBE",
+        Action::Unsubscribe => return,
+    };
+    let Some(held_back) = REFUSED_REQUESTS.admit(broker.clock.tick()) else { return };
+    let text = reason.delay_error.map(|error| error.text()).or(reason.stream_refusal.map(|refusal| refusal.text()));
+    tracing::info!(
+        client = %escape(&client.client_id), user = %escape(user_of(client)),
+        listener = %client.info.ingress.listener.name, packet, topic = %escape(topic),
+        reason = text.map_or_else(|| reason.code.to_string(), str::to_owned), setting = deciding_setting(reason),
+        held_back, "refused"
+    );
+}
+
+fn user_of(client: &ClientHandle) -> &str {
+    client.info.identity.user.as_deref().map(shown_user).unwrap_or_default()
+}
+
+/// The settings that can have caused a refusal.
+fn deciding_setting(reason: AckReason) -> &'static str {
+    if let Some(limit) = reason.limit {
+        return limit.setting();
+    }
+    match reason.code {
+        _ if reason.delay_error.is_some() => "mqtt.delayed_publish",
+        ReasonCode::NotAuthorized => "access.rules, access.mosquitto_acl, or a role",
+        _ if reason.stream_refusal.is_some() => "streams",
+        ReasonCode::TopicFilterInvalid | ReasonCode::TopicNameInvalid => "mqtt.max_topic_length, mqtt.max_topic_levels",
+        _ => "none",
+    }
+}
