@@ -1,4 +1,4 @@
-//! What the shard costs, in nanoseconds and bytes; one figure a line.
+//! Measures the shard's time and memory costs, and prints one figure per line.
 // A measurement reads the clock.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
@@ -53,7 +53,7 @@ fn report(what: &str, count: u64, start: Instant) {
     println!("{what:<52} {:>9.1} ns", start.elapsed().as_nanos() as f64 / count as f64);
 }
 
-/// Entries that are acknowledged before the next freeze; the ops are made beforehand.
+/// Measures entries that are acknowledged before the next freeze. Creating the operations is not timed.
 fn enqueue_and_acknowledge(sessions: u64) {
     const COUNT: u64 = 1_000_000;
     const WINDOW: u64 = 64;

@@ -1,11 +1,11 @@
-//! Applying ops. Nothing here reads the tables or depends on when a freeze happened.
+//! Applies operations. This code never reads the tables, and its results do not depend on when freezes happen.
 
 use crate::attach::Attachment;
 use crate::deadlines::Deadline;
 use crate::delayed::DelayedMessage;
 use crate::dirty::DirtyList;
 use crate::effect::Effect;
-use crate::large_messages::LONG_MESSAGE;
+use crate::large_messages::LONG_MESSAGE_BYTES;
 use crate::ledger::Reason;
 use crate::loaded;
 use crate::op::{Op, RetainedDelivery, STANDALONE, Subscription, Target};
@@ -18,9 +18,9 @@ use nightjar_mqtt::Message;
 use std::sync::Arc;
 
 impl Shard {
-    /// Applies one op of the batch `index`; the ops of one batch share it, and nothing may be frozen between them.
+    /// Applies one operation of the log entry `index`. No freeze may begin between operations with the same index.
     ///
-    /// Never fails: an op for a session or an epoch that is not there any more does nothing.
+    /// Never fails: an operation for a session or epoch that no longer exists is ignored.
     #[doc(hidden)]
     #[inline]
     pub fn apply_op(&mut self, index: u64, op: Op, effects: &mut Vec<Effect>) {
@@ -37,7 +37,7 @@ impl Shard {
         if matches!(op, Op::Subscribe { .. } | Op::Attach { .. } | Op::AttachFrom { .. } | Op::AttachOwn { .. }) {
             self.unfrozen_session_bytes += op.weight();
         }
-        share_long_messages(&mut op);
+        intern_long_messages(&mut op);
         if let Op::Enqueue { now, .. } | Op::EnqueueOnce { now, .. } | Op::Publish { now, .. } = &op {
             if self.ledger.is_none() {
                 self.enable_ledger_for_streams(&op);
@@ -57,7 +57,7 @@ impl Shard {
                 self.attach(client_id, clean_start, attachment, now, effects);
             }
             Op::AttachOwn { incarnation, client_id, user, epoch, .. }
-                if self.is_foreign(&client_id, user.as_deref()) =>
+                if self.belongs_to_other_user(&client_id, user.as_deref()) =>
             {
                 effects.push(Effect::NotAttached { incarnation, epoch });
             }
@@ -77,9 +77,9 @@ impl Shard {
             Op::Retain { message, now } => self.retain(message, index, now),
             Op::RemoveRetained { topic, index } => {
                 if self.retained.index_of(&topic) == Some(index) {
-                    let growth = self.growth_of(&topic);
-                    self.forget(&topic);
-                    self.note_growth(&topic, growth);
+                    let growth = self.pending_growth(&topic);
+                    self.remove_retained(&topic);
+                    self.update_retained_growth(&topic, growth);
                 }
             }
             Op::QueueRetained { session, filter, entries, after } => {
@@ -91,7 +91,7 @@ impl Shard {
             Op::QueuePinned { session, filter, key, qos, identifiers, now } => {
                 // The pin can be missing only after its replay has ended, and `queue_retained` ignores such a replay too.
                 if let Some(message) = self.pins.get(key, now) {
-                    self.added.expect_reference(&message);
+                    self.added_bytes.expect_reference(&message);
                     let after = Some(message.topic().into());
                     self.queue_retained(
                         session,
@@ -109,14 +109,14 @@ impl Shard {
             }
             Op::DetachIncarnation { incarnation, now } => {
                 self.detach_incarnation(incarnation, now, effects);
-                self.return_held(incarnation, effects);
+                self.return_entries_of_incarnation(incarnation, effects);
                 self.batch_dedup.fence(incarnation, index);
             }
             Op::EnqueueOnce { id, digest, targets, variants, .. } if targets.is_empty() && variants.is_empty() => {
-                self.publication_dedup.note_without_recipients(id, digest);
+                self.publication_dedup.record_without_recipients(id, digest);
             }
             Op::EnqueueOnce { id, digest, message, targets, variants, now: _ } => {
-                if self.publication_dedup.note(id, PublicationKind::Enqueued, digest) {
+                if self.publication_dedup.record(id, PublicationKind::Enqueued, digest) {
                     self.enqueue(&message, targets, effects);
                     for (message, targets) in variants {
                         self.enqueue(&message, targets, effects);
@@ -124,17 +124,17 @@ impl Shard {
                 }
             }
             Op::RetainOnce { id, digest, message, now } => {
-                if self.publication_dedup.note(id, PublicationKind::Retained, digest) {
+                if self.publication_dedup.record(id, PublicationKind::Retained, digest) {
                     self.retain(message, index, now);
                 }
             }
             Op::ForgetPublications { session, numbers } => self.publication_dedup.forget(session, &numbers),
             Op::Publish { message, targets, details, now: _ } => self.publish(&message, targets, *details, effects),
-            Op::Take { queue, share, holder, entries } => self.take(queue, share, *holder, &entries, effects),
+            Op::Take { queue, share, holder, entries } => self.assign_entries(queue, share, *holder, &entries, effects),
             Op::Return { queue, holder, sequences, maybe_sent } => {
-                self.give_back(queue, holder, &sequences, maybe_sent, effects)
+                self.return_entries(queue, holder, &sequences, maybe_sent, effects)
             }
-            Op::Leave { queue, session } => self.leave(queue, session),
+            Op::Leave { queue, session } => self.leave_group(queue, session),
             Op::EndGroup { queue, next } | Op::RetireGroup { queue, next, .. } if !self.is_idle_group(queue, next) => {}
             Op::EndGroup { queue, .. } => self.end(queue, effects),
             Op::RetireGroup { queue, now, .. } => self.retire(queue, Reason::SessionExpired, now, effects),
@@ -152,8 +152,8 @@ impl Shard {
                     self.remove_undelivered(queue, sequence, reason);
                 }
             }
-            Op::SetAside { queue, reason, entries, now } => self.set_aside(queue, reason, entries, now),
-            Op::KeepUnmatched { destination, messages, now } => self.keep_unmatched(destination, messages, now),
+            Op::SetAside { queue, reason, entries, now } => self.move_to_dead_letters(queue, reason, entries, now),
+            Op::KeepUnmatched { destination, messages, now } => self.store_unmatched(destination, messages, now),
             Op::ChangeRecords { changes, now } => {
                 effects.extend(self.records.apply(changes, now).then_some(Effect::RecordsChanged));
             }
@@ -184,7 +184,7 @@ impl Shard {
                 );
             }
             Op::SetDelayedAside { id, user, reason, delayed, now } => {
-                self.set_delayed_aside(id, Arc::unwrap_or_clone(delayed), user, reason, now)
+                self.move_delayed_to_dead_letters(id, Arc::unwrap_or_clone(delayed), user, reason, now)
             }
             Op::SetLogin { client_id, epoch, login } => self.record_login(&client_id, epoch, login),
             Op::RemoveDelayed { ids } => {
@@ -277,7 +277,7 @@ impl Shard {
         mark_dirty(&mut self.dirty_sessions, session);
         self.record_arrival(requested_at);
         for RetainedDelivery { message, qos, identifiers } in entries {
-            let message = loaded::share(message, None);
+            let message = loaded::intern(message, None);
             self.enqueue_one(&message, Target { session: id, qos, retain: true, identifiers, share: None }, effects);
         }
     }
@@ -310,14 +310,14 @@ impl Shard {
     }
 
     fn retain(&mut self, message: Arc<Message>, index: u64, now: Wall) {
-        let (topic, growth) = (message.clone(), self.growth_of(message.topic()));
+        let (topic, growth) = (message.clone(), self.pending_growth(message.topic()));
         self.replace_retained(message, index, now);
-        self.retained_applied(topic.topic(), growth);
+        self.release_retained_reservation(topic.topic(), growth);
     }
 
     fn replace_retained(&mut self, message: Arc<Message>, index: u64, now: Wall) {
         if message.payload().is_empty() {
-            return self.forget(message.topic());
+            return self.remove_retained(message.topic());
         }
         let expires = message.expires;
         let (topic, old) = self.retained.put(message, index, now, &mut self.sessions.freezer);
@@ -329,29 +329,30 @@ impl Shard {
         }
     }
 
-    fn forget(&mut self, topic: &str) {
+    fn remove_retained(&mut self, topic: &str) {
         if let Some((topic, Some(at))) = self.retained.remove(topic, &mut self.sessions.freezer) {
             self.deadlines.clear(at, Deadline::Retained(topic));
         }
     }
 }
 
-/// Each shard has a copy of its own of a message that was decoded, from the journal or from another node.
-fn share_long_messages(op: &mut Op) {
+/// Deduplicates the operation's long messages in memory. Otherwise each shard would keep its own copy of a message that
+/// was decoded from the journal or received from another node.
+fn intern_long_messages(op: &mut Op) {
     let (message, variants, now) = match op {
         Op::Enqueue { message, now, .. } => (message, &mut [][..], now),
         Op::EnqueueOnce { message, variants, now, .. } => (message, &mut variants[..], now),
         Op::Publish { message, details, now, .. } => (message, &mut details.variants[..], now),
         _ => return,
     };
-    if message.size() >= LONG_MESSAGE {
+    if message.size() >= LONG_MESSAGE_BYTES {
         for message in variants.iter_mut().map(|(message, _)| message).chain([message]) {
-            *message = loaded::share(Arc::clone(message), Some(*now));
+            *message = loaded::intern(Arc::clone(message), Some(*now));
         }
     }
 }
 
-/// Has the next freeze look at the session.
+/// Marks the session to be written by the next freeze.
 pub(crate) fn mark_dirty(dirty_sessions: &mut DirtyList<SessionId>, session: &mut Session) {
-    dirty_sessions.note(&mut session.rows.dirty, session.id);
+    dirty_sessions.mark(&mut session.rows.dirty, session.id);
 }

@@ -1,12 +1,12 @@
-//! The queue of a shared subscription: which member holds which message.
+//! Tracks which member of a shared subscription holds each message of the group's queue.
 //!
 //! ```text
 //!  waiting --Take--> held by a connection --PUBACK or PUBCOMP--> removed
 //!     ^------Return-----------|
 //! ```
-//! A member holds a message from the moment its window has room for it. A message that was sent stays with the member's
-//! session [MQTT-4.8.2-4]. When the session ends, the message waits again, except one of QoS 2 that the client may have
-//! received in part [MQTT-4.8.2-5].
+//! A message is assigned to a member as soon as the member's send window has room. A sent message stays with the
+//! member's session [MQTT-4.8.2-4]. When the session ends, the message returns to the waiting state, unless it is a QoS
+//! 2 message whose delivery may have begun [MQTT-4.8.2-5].
 
 use crate::op::STANDALONE;
 use crate::queue::Queue;
@@ -20,16 +20,16 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Holder {
     /// The process that the member is connected to.
     pub incarnation: u64,
-    /// Its connection there. 0 after that process has ended, since another process may have a connection of the same
-    /// number.
+    /// The member's connection number in that process. Reset to 0 when the process ends, because another process may
+    /// use the same number.
     pub connection: u64,
-    /// Its session, if that is persistent.
+    /// The member's session, if it is persistent.
     pub session: Option<(ShardId, SessionId)>,
     /// The packet identifier of the delivery; 0 at QoS 0.
     pub packet_id: u16,
     /// The quality of service of the delivery.
     pub qos: QoS,
-    /// Whether the session has unsubscribed since.
+    /// Whether the session unsubscribed after the message was assigned.
     pub left: bool,
 }
 
@@ -37,24 +37,24 @@ pub struct Holder {
 #[derive(Debug, Default)]
 pub(crate) struct Assignments {
     held: BTreeMap<u64, Holder>,
-    /// The messages of each persistent session: the end of one is not to cost as much as there are others.
+    /// Indexes the held messages by persistent session, so that ending one session need not scan the others.
     by_session: BTreeSet<(ShardId, SessionId, u64)>,
-    /// The number of held entries that are still in the queue, and their bytes. Entries with a PUBREC have left it.
+    /// The number and total size of the held entries that are still queued. A PUBREC removes an entry from the queue.
     messages: u64,
     bytes: u64,
-    /// Entries that wait before `reached`: they were given back, or passed over.
+    /// The waiting entries before `assigned_end`. They were returned or skipped.
     returned: BTreeSet<u64>,
-    /// From here on nothing was ever held.
-    reached: u64,
+    /// No entry at or after this sequence has been assigned yet.
+    assigned_end: u64,
 }
 
 impl Assignments {
-    /// Restores the holders during a load, when the queue is complete.
+    /// Restores the holders during a load, after the queue has been loaded completely.
     pub(crate) fn restore(queue: &Queue, held: BTreeMap<u64, Holder>) -> Self {
-        let reached = held.last_key_value().map_or(0, |(&last, _)| last + 1);
-        let by_session = held.iter().filter_map(|(&sequence, holder)| key(holder, sequence)).collect();
-        let mut group = Self { held, by_session, reached, ..Self::default() };
-        for (sequence, weight) in queue.live_from(0).take_while(|(at, _)| *at < reached) {
+        let assigned_end = held.last_key_value().map_or(0, |(&last, _)| last + 1);
+        let by_session = held.iter().filter_map(|(&sequence, holder)| session_key(holder, sequence)).collect();
+        let mut group = Self { held, by_session, assigned_end, ..Self::default() };
+        for (sequence, weight) in queue.live_from(0).take_while(|(at, _)| *at < assigned_end) {
             if group.held.contains_key(&sequence) {
                 group.messages += 1;
                 group.bytes += weight.bytes();
@@ -76,7 +76,7 @@ impl Assignments {
         own.filter_map(|(_, _, sequence)| Some((*sequence, self.held.get(sequence)?)))
     }
 
-    /// The sessions that hold any, in order.
+    /// The persistent sessions that hold at least one message, in order.
     pub(crate) fn holders(&self) -> impl Iterator<Item = (ShardId, SessionId)> {
         let next = |last: &&(ShardId, SessionId, u64)| self.by_session.range((last.0, last.1, u64::MAX)..).next();
         std::iter::successors(self.by_session.first(), next).map(|(shard, session, _)| (*shard, *session))
@@ -92,38 +92,38 @@ impl Assignments {
         self.waiting_from(queue, 0)
     }
 
-    /// The first one from the sequence `from` on.
+    /// The first entry at or after `from` that has no holder.
     pub(crate) fn waiting_from(&self, queue: &Queue, from: u64) -> Option<u64> {
-        let new = || queue.live_from(self.reached.max(from)).next().map(|(sequence, _)| sequence);
+        let new = || queue.live_from(self.assigned_end.max(from)).next().map(|(sequence, _)| sequence);
         self.returned.range(from..).next().copied().or_else(new)
     }
 
-    /// Assigns the entry at `sequence` to a member, unless another one holds it. The session that holds it may take it
-    /// again with its next connection.
-    pub(crate) fn take(&mut self, queue: &Queue, sequence: u64, holder: Holder) -> bool {
+    /// Assigns the entry at `sequence` to a member, unless another member holds it. A session may reclaim its own entry
+    /// on a new connection. Returns whether the entry was assigned.
+    pub(crate) fn assign(&mut self, queue: &Queue, sequence: u64, holder: Holder) -> bool {
         if let Some(held) = self.held.get_mut(&sequence) {
             let is_other = (held.incarnation, held.connection) != (holder.incarnation, holder.connection);
-            let goes_on = held.session.is_some() && held.session == holder.session && is_other;
-            if goes_on {
+            let is_resumed = held.session.is_some() && held.session == holder.session && is_other;
+            if is_resumed {
                 *held = Holder { left: held.left, ..holder };
             }
-            return goes_on;
+            return is_resumed;
         }
         let Some(weight) = queue.weight(sequence) else { return false };
         if !self.returned.remove(&sequence) {
-            let passed = queue.live_from(self.reached).map(|(at, _)| at).take_while(|&at| at < sequence);
-            self.returned.extend(passed);
-            self.reached = sequence + 1;
+            let skipped = queue.live_from(self.assigned_end).map(|(at, _)| at).take_while(|&at| at < sequence);
+            self.returned.extend(skipped);
+            self.assigned_end = sequence + 1;
         }
         self.held.insert(sequence, holder);
-        self.by_session.extend(key(&holder, sequence));
+        self.by_session.extend(session_key(&holder, sequence));
         self.messages += 1;
         self.bytes += weight.bytes();
         true
     }
 
     /// Marks the entries of a session that has unsubscribed. Returns whether it holds any.
-    pub(crate) fn leave(&mut self, session: (ShardId, SessionId)) -> bool {
+    pub(crate) fn mark_departed(&mut self, session: (ShardId, SessionId)) -> bool {
         let own: Vec<u64> = self.held_by(session).map(|(sequence, _)| sequence).collect();
         for sequence in &own {
             self.held.entry(*sequence).and_modify(|holder| holder.left = true);
@@ -131,35 +131,35 @@ impl Assignments {
         !own.is_empty()
     }
 
-    /// A process has ended. The messages that its persistent sessions held are for their next connections.
+    /// Handles the end of a process. Its persistent sessions keep their messages for their next connections.
     pub(crate) fn detach(&mut self, incarnation: u64) {
         let lost =
             self.held.values_mut().filter(|holder| holder.incarnation == incarnation && holder.session.is_some());
         lost.for_each(|holder| holder.connection = 0);
     }
 
-    /// All members were connected to processes that nobody here knows: they count as those of a standalone node that has
-    /// ended.
+    /// Reassigns all holders to `STANDALONE` after a restore, because their processes are unknown to the restored
+    /// broker.
     pub(crate) fn forget_incarnations(&mut self) {
         self.held.values_mut().for_each(|holder| holder.incarnation = STANDALONE);
     }
 
-    /// The held entry at `sequence` waits again. Returns false if it has left the queue.
-    pub(crate) fn give_back(&mut self, queue: &Queue, sequence: u64) -> bool {
+    /// Returns the held entry at `sequence` to the waiting state. Returns false if it has left the queue.
+    pub(crate) fn return_entry(&mut self, queue: &Queue, sequence: u64) -> bool {
         let Some(weight) = queue.weight(sequence) else { return false };
-        self.forget(sequence);
+        self.remove_holder(sequence);
         self.messages -= 1;
         self.bytes -= weight.bytes();
         self.returned.insert(sequence);
         true
     }
 
-    /// The oldest waiting entry was removed: the search for the next one starts behind it.
-    pub(crate) fn pass(&mut self, sequence: u64) {
-        self.reached = self.reached.max(sequence + 1);
+    /// Starts later searches for a waiting entry after `sequence`. Called when the oldest waiting entry is removed.
+    pub(crate) fn advance_past(&mut self, sequence: u64) {
+        self.assigned_end = self.assigned_end.max(sequence + 1);
     }
 
-    /// The entry at `sequence` is about to leave the queue. After a PUBREC its holder stays.
+    /// Updates the counts before the entry at `sequence` leaves the queue. The holder is kept if the cause is a PUBREC.
     pub(crate) fn release(&mut self, queue: &Queue, sequence: u64, received: bool) {
         let weight = queue.weight(sequence);
         if self.held.contains_key(&sequence)
@@ -170,18 +170,18 @@ impl Assignments {
         }
         self.returned.remove(&sequence);
         if !received {
-            self.forget(sequence);
+            self.remove_holder(sequence);
         }
     }
 
-    fn forget(&mut self, sequence: u64) {
-        if let Some(key) = self.held.remove(&sequence).and_then(|holder| key(&holder, sequence)) {
-            self.by_session.remove(&key);
+    fn remove_holder(&mut self, sequence: u64) {
+        if let Some(session_key) = self.held.remove(&sequence).and_then(|holder| session_key(&holder, sequence)) {
+            self.by_session.remove(&session_key);
         }
     }
 }
 
-/// Where a message is found by the persistent session that holds it.
-fn key(holder: &Holder, sequence: u64) -> Option<(ShardId, SessionId, u64)> {
+/// The key of a held message in `by_session`, if the holder has a persistent session.
+fn session_key(holder: &Holder, sequence: u64) -> Option<(ShardId, SessionId, u64)> {
     holder.session.map(|(shard, session)| (shard, session, sequence))
 }

@@ -1,11 +1,11 @@
-//! A session and its connection: attached, detached, its will done, ended.
+//! The session lifecycle: attaching and detaching connections, completing wills and ending sessions.
 
 use crate::apply::mark_dirty;
 use crate::deadlines::Deadline;
 use crate::effect::Effect;
 use crate::ledger::{self, Reason};
 use crate::op::{NEVER, QueueLimits, STANDALONE, Will};
-use crate::queue_ops::{orphaned, share_of};
+use crate::queue_ops::{orphaned_effect, queue_name};
 use crate::session::Session;
 use crate::shard::Shard;
 use nightjar_base::{SessionId, Wall};
@@ -22,8 +22,8 @@ pub(crate) struct Attachment {
 }
 
 impl Shard {
-    /// Whether this client has a session of another user. One that was left without a name belongs to nobody.
-    pub(crate) fn is_foreign(&self, client_id: &str, user: Option<&str>) -> bool {
+    /// Whether the client ID's session belongs to a different user. A session without a user name has no owner.
+    pub(crate) fn belongs_to_other_user(&self, client_id: &str, user: Option<&str>) -> bool {
         self.session_by_client(client_id).and_then(Session::user).is_some_and(|owner| Some(&**owner) != user)
     }
 
@@ -40,14 +40,14 @@ impl Shard {
         if let Some(id) = self.session_id_by_client(&client_id)
             && let Some(session) = self.sessions.get_mut(&id)
         {
-            // Another incarnation has the session, and its last operations may still be in flight. The broker closes
-            // that connection before it attaches, unless it came in between.
+            // Another incarnation holds the session, and its last operations may still be in flight. The broker closes
+            // the old connection before it attaches, so this only happens when two connections race.
             let is_elsewhere = session.attached && session.incarnation != incarnation;
             // A session without an expiry interval ends with its connection: there is nothing to resume
             // [MQTT-3.1.2-6 in 3.1.1].
             let resumes = !clean_start && session.expiry != 0 && !session.is_expired(now);
-            // The will of the last connection must be published first: the broker does so and attaches again. A
-            // standalone node publishes it when it detaches.
+            // The previous connection's will must be published first. The broker does that and then retries the attach.
+            // A standalone node publishes the will when it detaches.
             if incarnation != STANDALONE && (is_elsewhere || session.owes_will(resumes, now)) {
                 return effects.push(Effect::NotAttached { incarnation, epoch });
             }
@@ -113,7 +113,8 @@ impl Shard {
         if incarnation != STANDALONE {
             effects.push(Effect::Detached { session: id, client_id: session.client_id.clone(), incarnation, epoch });
         }
-        // The broker may have limited an interval that DISCONNECT has raised.
+        // If DISCONNECT raised the interval, the broker may have capped it, so it no longer counts as the client's
+        // choice.
         session.ledger.has_own_expiry &= expiry.is_none_or(|expiry| expiry <= session.expiry);
         session.expiry = expiry.unwrap_or(session.expiry);
         if discard_will {
@@ -134,11 +135,11 @@ impl Shard {
         session.rows.session_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         if let Some(at) = session.queue.next_expiry(Wall(0)) {
-            self.expect_expiry(id, at);
+            self.schedule_message_expiry(id, at);
         }
     }
 
-    /// Detaches all sessions of an incarnation that has ended. What its connections were sent is unknown.
+    /// Detaches all sessions of an incarnation that has ended. Any of their queued messages may have been sent.
     pub(crate) fn detach_incarnation(&mut self, incarnation: u64, now: Wall, effects: &mut Vec<Effect>) {
         let lost: Vec<(SessionId, u64)> =
             self.sessions_at(incarnation).map(|session| (session.id, session.epoch)).collect();
@@ -184,7 +185,7 @@ impl Shard {
         let Some(mut session) = self.sessions.remove(&id) else { return };
         self.crowded.remove(&mut session);
         if session.assignments.is_some() {
-            self.groups.remove(&share_of(&session));
+            self.groups.remove(&queue_name(&session));
             self.groups_with_departed_members.remove(&id);
         }
         if let Some(at) = session.queue.deadline {
@@ -200,7 +201,8 @@ impl Shard {
         self.totals.bytes -= session.queue.bytes();
         self.totals.subscriptions -= session.subscriptions.len() as u64;
         if session.may_have_shared() {
-            effects.extend(session.queue.tail_from(session.first_unsent()).filter_map(|entry| orphaned(id, entry)));
+            effects
+                .extend(session.queue.tail_from(session.first_unsent()).filter_map(|entry| orphaned_effect(id, entry)));
         }
         effects.push(Effect::Ended {
             session: id,
@@ -208,7 +210,7 @@ impl Shard {
             subscriptions: session.subscriptions.iter().map(|(filter, _)| Arc::clone(filter)).collect(),
         });
         let queued = session.queued();
-        ledger::count(&mut self.ledger, &mut session, reason, queued);
+        ledger::count_undelivered(&mut self.ledger, &mut session, reason, queued);
         if queued > 0 && reason.keeps_message() && self.has_ledger() {
             return self.keep_as_dead_letters(*session, reason, now);
         }

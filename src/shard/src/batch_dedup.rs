@@ -1,12 +1,12 @@
 //! Deduplicates batches: no batch of an incarnation is applied twice.
 //!
-//! An incarnation numbers its batches for a shard from 1 and sends them in order. It repeats a batch until it sees it
-//! applied, since a leader that it asked may have lost its leadership and have had the batch committed all the same.
+//! An incarnation numbers its batches for a shard from 1 and sends them in order. It resends a batch until it sees the
+//! batch applied. This can create duplicates, because a batch may commit even though its leader lost leadership.
 //!
-//! A fenced incarnation is remembered for a while, since a batch of it may be committed after its `DetachIncarnation`.
-//! That batch must not be applied. It would attach sessions to a process that is never declared dead again, so their
-//! wills would not be published and they would not expire. A batch that was applied long ago would be applied twice. A
-//! later batch of a forgotten incarnation is a gap in any case.
+//! A fenced incarnation is remembered for a while, because one of its batches may commit after its `DetachIncarnation`.
+//! Applying that batch would attach sessions to a process that is never fenced again, so they would never expire or
+//! publish their wills. An old batch could also be applied twice. Once the incarnation is forgotten, all its batches
+//! except the first are still rejected, as gaps.
 
 use crate::codec;
 use crate::codec::ProposerV1;
@@ -17,16 +17,16 @@ use crate::shard::Shard;
 use nightjar_base::{Change, ShardId, TablesError, parts};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of fenced incarnations that are remembered: more than processes die while a batch is in flight.
+/// The number of fenced incarnations to remember. Fewer processes than this can die while one batch is in flight.
 const MAX_FENCED: usize = 1000;
 
 /// The result of a batch.
 #[must_use = "a batch that was not applied may have to be sent again"]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchOutcome {
-    /// It was applied.
+    /// The batch was applied.
     Applied,
-    /// It was applied before, so nothing was done.
+    /// The batch was already applied, and was ignored.
     Repeated,
     /// An earlier batch is missing, so nothing was applied; resend from `expected`. If `expected` is 1 although batches
     /// were sent before, the incarnation was fenced and forgotten.
@@ -34,18 +34,18 @@ pub enum BatchOutcome {
         /// The sequence of the next batch that can be applied.
         expected: u64,
     },
-    /// The incarnation is fenced: nothing was applied, and nothing of it ever will be. The process needs a new
+    /// The incarnation is fenced, so this batch and all its later batches are ignored. The process needs a new
     /// incarnation.
     Gone,
 }
 
-/// One incarnation.
+/// The deduplication state of one incarnation.
 #[derive(Clone, Copy, Debug, Default)]
 struct Proposer {
     /// The sequence of the last batch that was applied.
-    last: u64,
-    /// The log index at which it was fenced.
-    gone: Option<u64>,
+    last_sequence: u64,
+    /// The log index at which the incarnation was fenced.
+    fenced_at: Option<u64>,
 }
 
 /// All incarnations that are known to a shard.
@@ -54,7 +54,7 @@ pub(crate) struct BatchDedup {
     incarnations: BTreeMap<u64, Proposer>,
     /// Fenced incarnations by log index, oldest first.
     fenced: BTreeSet<(u64, u64)>,
-    /// Incarnations that differ from their rows.
+    /// The incarnations that have changed since the last freeze.
     dirty: BTreeSet<u64>,
     /// Incarnations that have rows.
     stored: BTreeSet<u64>,
@@ -63,7 +63,7 @@ pub(crate) struct BatchDedup {
 impl Shard {
     /// Applies all operations of the batch `sequence` of `incarnation`, or none. `index` counts as applied in any case.
     ///
-    /// A standalone node repeats nothing: batches of [`STANDALONE`] are always applied, whatever their sequence.
+    /// A standalone node never resends, so batches of [`STANDALONE`] are always applied, regardless of their sequence.
     #[doc(hidden)]
     pub fn apply_ops(
         &mut self,
@@ -85,7 +85,7 @@ impl Shard {
         outcome
     }
 
-    /// The entry `index` had no ops.
+    /// Marks the log entry `index` as applied, for an entry without operations.
     pub fn note_index(&mut self, index: u64) {
         self.applied = index;
     }
@@ -96,8 +96,8 @@ impl Shard {
         self.batch_dedup
             .incarnations
             .get(&incarnation)
-            .filter(|proposer| proposer.gone.is_none())
-            .map_or(0, |proposer| proposer.last)
+            .filter(|proposer| proposer.fenced_at.is_none())
+            .map_or(0, |proposer| proposer.last_sequence)
     }
 
     /// The fenced incarnations that are remembered, newest first.
@@ -105,13 +105,13 @@ impl Shard {
         self.batch_dedup.fenced.iter().rev().map(|(_, incarnation)| *incarnation)
     }
 
-    /// Whether `incarnation` is fenced: nothing of it will be applied.
+    /// Whether `incarnation` is fenced, so that its batches are ignored.
     #[must_use]
     pub fn is_fenced(&self, incarnation: u64) -> bool {
-        self.batch_dedup.incarnations.get(&incarnation).is_some_and(|proposer| proposer.gone.is_some())
+        self.batch_dedup.incarnations.get(&incarnation).is_some_and(|proposer| proposer.fenced_at.is_some())
     }
 
-    /// How many incarnations propose batches.
+    /// The number of known incarnations that are not fenced.
     #[must_use]
     pub fn proposer_count(&self) -> usize {
         self.batch_dedup.incarnations.len() - self.batch_dedup.fenced.len()
@@ -119,9 +119,10 @@ impl Shard {
 }
 
 impl BatchDedup {
-    /// Whether a batch is the next of its incarnation; counts it if so.
+    /// Checks that a batch is the next one of its incarnation, and if so records it as applied.
     fn admit(&mut self, incarnation: u64, sequence: u64) -> BatchOutcome {
-        let Proposer { last, gone } = self.incarnations.get(&incarnation).copied().unwrap_or_default();
+        let Proposer { last_sequence: last, fenced_at: gone } =
+            self.incarnations.get(&incarnation).copied().unwrap_or_default();
         if gone.is_some() {
             return BatchOutcome::Gone;
         }
@@ -132,21 +133,21 @@ impl BatchDedup {
         if sequence != expected {
             return BatchOutcome::Gap { expected };
         }
-        self.incarnations.insert(incarnation, Proposer { last: sequence, gone });
+        self.incarnations.insert(incarnation, Proposer { last_sequence: sequence, fenced_at: gone });
         self.dirty.insert(incarnation);
         BatchOutcome::Applied
     }
 
-    /// Fences an incarnation at the log entry `index`: nothing of it is applied from now on.
+    /// Fences an incarnation at the log entry `index`. Its later batches are ignored.
     pub(crate) fn fence(&mut self, incarnation: u64, index: u64) {
         if incarnation == STANDALONE {
             return;
         }
         let proposer = self.incarnations.entry(incarnation).or_default();
-        if proposer.gone.is_some() {
+        if proposer.fenced_at.is_some() {
             return;
         }
-        proposer.gone = Some(index);
+        proposer.fenced_at = Some(index);
         self.fenced.insert((index, incarnation));
         self.dirty.insert(incarnation);
         while self.fenced.len() > MAX_FENCED {
@@ -156,13 +157,13 @@ impl BatchDedup {
         }
     }
 
-    /// Forgets all incarnations: they belong to a cluster that this state is no part of any more.
+    /// Forgets all incarnations. Used after a restore, because they belong to the original cluster.
     pub(crate) fn clear(&mut self) {
         self.dirty.extend(std::mem::take(&mut self.incarnations).into_keys());
         self.fenced.clear();
     }
 
-    /// The bytes in memory since the last freeze, roughly.
+    /// The approximate size of the changes since the last freeze.
     pub(crate) fn overlay_bytes(&self) -> usize {
         self.dirty.len() * 48
     }
@@ -171,7 +172,7 @@ impl BatchDedup {
     pub(crate) fn freeze(&mut self, shard: ShardId, changes: &mut Vec<Change>) {
         for incarnation in std::mem::take(&mut self.dirty) {
             let base = keys::proposer(shard, incarnation);
-            if let Some(&Proposer { last, gone }) = self.incarnations.get(&incarnation) {
+            if let Some(&Proposer { last_sequence: last, fenced_at: gone }) = self.incarnations.get(&incarnation) {
                 parts::put(changes, &base, codec::encode(&ProposerV1 { last, gone }), 0);
                 self.stored.insert(incarnation);
             } else if self.stored.remove(&incarnation) {
@@ -180,10 +181,10 @@ impl BatchDedup {
         }
     }
 
-    /// During a load: one row.
+    /// Restores one row during a load.
     pub(crate) fn restore(&mut self, incarnation: u64, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let ProposerV1 { last, gone } = codec::decode(key, value)?;
-        self.incarnations.insert(incarnation, Proposer { last, gone });
+        self.incarnations.insert(incarnation, Proposer { last_sequence: last, fenced_at: gone });
         self.fenced.extend(gone.map(|index| (index, incarnation)));
         self.stored.insert(incarnation);
         Ok(())

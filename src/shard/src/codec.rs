@@ -1,7 +1,7 @@
-//! The values of rows: a format version, then bincode; split into parts where long (`base::parts`).
+//! Encodes row values as a format version followed by bincode. Long values are split into parts (`base::parts`).
 //!
-//! The structs are formats, so their fields are never changed. A new layout is a new struct under the next version
-//! number.
+//! The structs are stored formats, so their fields must never change. A new layout needs a new struct and the next
+//! version number.
 
 use crate::DelayedMessage;
 use crate::assignments::Holder;
@@ -19,34 +19,34 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The format of all rows but those that say otherwise.
+/// The default format version of a row.
 pub(crate) const VERSION: u8 = 1;
 
-/// The version of a session row with an incarnation. Without one it is [`VERSION`].
+/// The version of a session row with an incarnation. Other session rows use [`VERSION`].
 const SESSION_VERSION: u8 = 2;
 
-/// The format of a queue with something in flight; of one without it is [`VERSION`].
+/// The version of a queue row with in-flight state. Other queue rows use [`VERSION`].
 const QUEUE_VERSION: u8 = 2;
 
 /// The format of a queue with [`IdentifiersV3`].
 const QUEUE_IDENTIFIERS_VERSION: u8 = 3;
 
-/// The format of the meta row of a shard that has had delayed messages. A release without them reads this row before
-/// theirs, and so reports newer data instead of damaged data. It can still open all other shards.
+/// The version of the meta row of a shard that has had delayed messages. An older release reads this row before the
+/// delayed messages, so it reports newer data instead of corruption. It can still open all other shards.
 const META_DELAYED_VERSION: u8 = 2;
 
 /// The formats of cluster protocol 5: a meta row and a queue with a ledger, and the session row of a dead-letter queue.
 const META_LEDGER_VERSION: u8 = 3;
 const QUEUE_LEDGER_VERSION: u8 = 4;
 const DEAD_LETTERS_VERSION: u8 = 3;
-/// Also of protocol 5: a session row with its login, and a delayed message with its publisher.
+/// Added in cluster protocol 5: a session row with its login, and a delayed message with its publisher.
 const SESSION_LOGIN_VERSION: u8 = 4;
 const DELAYED_PUBLISHER_VERSION: u8 = 2;
-/// Also of protocol 5: a subscription with its position in a stream.
+/// Added in cluster protocol 5: a subscription with its position in a stream.
 const SUBSCRIPTION_STREAM_VERSION: u8 = 2;
 
-/// No row decodes to more: a packet is at most 256 MiB on the wire.
-const LIMIT: u64 = 1 << 30;
+/// The size limit for decoding a row. An MQTT packet is at most 256 MiB.
+const MAX_ROW_BYTES: u64 = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MetaV1 {
@@ -69,7 +69,7 @@ pub(crate) struct SessionRowV1 {
     pub(crate) limits: QueueLimits,
 }
 
-/// Written only if there is an incarnation, so the rows of a standalone node stay as they were.
+/// Written only if the session has an incarnation, so a standalone node keeps writing version 1.
 #[derive(Serialize, Deserialize)]
 struct SessionRowV2 {
     session_row: SessionRowV1,
@@ -85,41 +85,41 @@ pub(crate) struct QueueV1 {
     pub(crate) inbound: Vec<u16>,
 }
 
-/// Written only if something is in flight, or may be with the client. Other rows stay as they were.
+/// Written only if the queue has in-flight state. Other queue rows use version 1.
 #[derive(Serialize, Deserialize)]
 struct QueueV2 {
     queue: QueueV1,
-    flight: FlightV2,
+    flight: InFlightV2,
 }
 
 /// The part of a queue that is in flight, and the entries before its head.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct FlightV2 {
+pub(crate) struct InFlightV2 {
     pub(crate) stragglers: Vec<u64>,
     pub(crate) window: u16,
     pub(crate) end: u64,
 }
 
-/// Written only if there is any of it. Other rows stay as they were.
+/// Written only if `identifiers` is not empty. Other queue rows use an earlier version.
 #[derive(Serialize, Deserialize)]
 struct QueueV3 {
     queue: QueueV1,
-    flight: FlightV2,
+    flight: InFlightV2,
     identifiers: IdentifiersV3,
 }
 
-/// What is known of packet identifiers besides the identifiers.
+/// Additional state for a session's inbound and outbound packet identifiers.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct IdentifiersV3 {
     /// The digests of the messages in [`QueueV1::inbound`]; empty if all are unknown.
     pub(crate) digests: Vec<u64>,
-    /// Those that do not follow from their sequence.
+    /// The sequence and packet identifier of each entry whose identifier is not derived from its sequence.
     pub(crate) packet_ids: Vec<(u64, u16)>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GroupV1<Held = BTreeMap<u64, Holder>> {
-    /// A reference for writing: it may be long.
+    /// Generic so that encoding can borrow the map, which may be large.
     pub(crate) held: Held,
 }
 
@@ -152,7 +152,7 @@ pub(crate) struct PublicationsV1 {
 }
 
 fn options() -> impl Options {
-    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(LIMIT)
+    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_ROW_BYTES)
 }
 
 /// Appends `value` to `out`.
@@ -166,27 +166,29 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     encode_as(VERSION, value)
 }
 
-/// The length of what [`encode`] returns.
+/// The length of the output of [`encode`].
 pub(crate) fn encoded_length(value: &impl Serialize) -> usize {
     1 + options().serialized_size(value).expect("no value comes near the limit") as usize
 }
 
-/// The bytes `range` of what [`encode`] returns, or those of them that there are. A payload costs nothing where it is left out.
+/// Returns `range` of the output of [`encode`], truncated at its end. Payload bytes outside the range are not copied.
 pub(crate) fn encode_range(value: &impl Serialize, range: Range<usize>) -> Vec<u8> {
-    let mut window = Window { bytes: Vec::with_capacity(range.len()), range, at: 0 };
-    window.add(&[VERSION]);
-    options().serialize_into(&mut window, value).expect("a window takes all, and no value comes near the limit");
-    window.bytes
+    let mut writer = RangeWriter { bytes: Vec::with_capacity(range.len()), range, at: 0 };
+    writer.add(&[VERSION]);
+    options()
+        .serialize_into(&mut writer, value)
+        .expect("a RangeWriter accepts every write, and no value comes near the limit");
+    writer.bytes
 }
 
 /// Keeps a range of the bytes that are written to it.
-struct Window {
+struct RangeWriter {
     range: Range<usize>,
     at: usize,
     bytes: Vec<u8>,
 }
 
-impl Window {
+impl RangeWriter {
     fn add(&mut self, bytes: &[u8]) {
         let within = |offset: usize| offset.saturating_sub(self.at).min(bytes.len());
         self.bytes.extend_from_slice(&bytes[within(self.range.start)..within(self.range.end)]);
@@ -194,7 +196,7 @@ impl Window {
     }
 }
 
-impl std::io::Write for Window {
+impl std::io::Write for RangeWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.add(bytes);
         Ok(bytes.len())
@@ -295,7 +297,7 @@ pub(crate) fn decode_delayed(key: &[u8], bytes: &[u8]) -> Result<DelayedMessage,
 /// Encodes a queue, with the part that is in flight.
 pub(crate) fn encode_queue(
     queue: QueueV1,
-    flight: FlightV2,
+    flight: InFlightV2,
     identifiers: IdentifiersV3,
     ledger: &QueueLedger,
 ) -> Vec<u8> {
@@ -303,7 +305,7 @@ pub(crate) fn encode_queue(
         encode_as(QUEUE_LEDGER_VERSION, &(queue, flight, identifiers, ledger))
     } else if identifiers != IdentifiersV3::default() {
         encode_as(QUEUE_IDENTIFIERS_VERSION, &QueueV3 { queue, flight, identifiers })
-    } else if flight != FlightV2::default() {
+    } else if flight != InFlightV2::default() {
         encode_as(QUEUE_VERSION, &QueueV2 { queue, flight })
     } else {
         encode(&queue)
@@ -314,19 +316,19 @@ pub(crate) fn encode_queue(
 pub(crate) fn decode_queue(
     key: &[u8],
     bytes: &[u8],
-) -> Result<(QueueV1, FlightV2, IdentifiersV3, QueueLedger), TablesError> {
+) -> Result<(QueueV1, InFlightV2, IdentifiersV3, QueueLedger), TablesError> {
     let (version, rest) = split_version(key, bytes, QUEUE_LEDGER_VERSION)?;
     let (queue, flight, identifiers) = match version {
         QUEUE_LEDGER_VERSION => return read(key, rest),
         QUEUE_IDENTIFIERS_VERSION => read(key, rest).map(|row: QueueV3| (row.queue, row.flight, row.identifiers))?,
         QUEUE_VERSION => read(key, rest).map(|QueueV2 { queue, flight }| (queue, flight, IdentifiersV3::default()))?,
-        _ => (read(key, rest)?, FlightV2::default(), IdentifiersV3::default()),
+        _ => (read(key, rest)?, InFlightV2::default(), IdentifiersV3::default()),
     };
     Ok((queue, flight, identifiers, QueueLedger::default()))
 }
 
-/// When the message expires that begins `bytes`, as it was written.
-pub(crate) fn expiry(key: &[u8], bytes: &[u8]) -> Result<Option<Wall>, TablesError> {
+/// Reads the expiry time of the serialized message at the start of `bytes`.
+pub(crate) fn read_expiry(key: &[u8], bytes: &[u8]) -> Result<Option<Wall>, TablesError> {
     read_start::<MessageStart>(key, bytes).map(|start| start.expires)
 }
 

@@ -1,9 +1,9 @@
-//! An index of the queues that approach their limits, so that alerts need not look at every session.
+//! An index of the queues that approach their limits, so that alerts need not scan every session.
 //!
 //! A queue enters or moves up when it grows or its limits change. It moves down only when the index is read, which keeps
 //! deliveries free of this work.
 
-use crate::queue_ops::share_of;
+use crate::queue_ops::queue_name;
 use crate::{Session, Shard};
 use nightjar_base::SessionId;
 use std::collections::BTreeSet;
@@ -49,11 +49,11 @@ impl Shard {
     pub fn for_each_crowded_queue(&mut self, limit: usize, mut visit: impl FnMut(&Arc<str>, &Session)) {
         let fullest: Vec<_> = self.crowded.0.iter().rev().take(limit).map(|(_, id)| *id).collect();
         for id in fullest {
-            let Some((session, _)) = self.sessions.get_unwritten(&id) else { continue };
+            let Some((session, _)) = self.sessions.get_mut_without_write(&id) else { continue };
             self.crowded.remove(session);
             self.crowded.update(session);
             if session.crowded_tenths > 0 {
-                visit(&share_of(session), session);
+                visit(&queue_name(session), session);
             }
         }
     }

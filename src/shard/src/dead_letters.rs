@@ -1,16 +1,17 @@
 //! Dead letters: messages that left their queue undelivered, and are kept for an operator.
 //!
-//! A dead-letter queue has one destination and one reason. It is stored like the queue of a session, so an ending session
-//! becomes one without copying its pages. Single messages travel in their operation, because applying reads no tables.
+//! A dead-letter queue has one destination and one reason. It is stored like a session's queue, so an ending session is
+//! converted without copying its pages. An operation that moves single messages includes their contents, because
+//! applying an operation never reads the tables.
 
 use crate::apply::mark_dirty;
 use crate::effect::{Effect, Entry, GroupEntry};
 use crate::ledger::{self, Reason};
 use crate::op::{QueueLimits, STANDALONE};
 use crate::queue::Released;
-use crate::queue_ops::share_of;
+use crate::queue_ops::queue_name;
 use crate::reserve::QueueKey;
-use crate::session::{Rows, Session};
+use crate::session::{RowState, Session};
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
@@ -23,14 +24,14 @@ use std::sync::Arc;
 /// A dead-letter queue accepts messages for this long, because the age limit applies to whole queues.
 const APPEND_WINDOW_MS: u64 = 3_600_000;
 
-/// What the messages of a dead-letter queue have in common, besides their destination. This is a stored format.
+/// The metadata of a dead-letter queue, besides its destination. This is a stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterInfo {
-    /// Why they were not delivered.
+    /// Why the messages were not delivered.
     pub reason: Reason,
-    /// When the first one became a dead letter.
+    /// When the first message was added.
     pub since: Wall,
-    /// When the last one became a dead letter.
+    /// When the last message was added.
     pub latest: Wall,
 }
 
@@ -45,7 +46,7 @@ pub struct DeadLetterTotals {
     pub bytes: u64,
 }
 
-/// Finds dead-letter queues. A queue is taken out before it changes, and inserted again afterwards.
+/// Indexes of the dead-letter queues. A queue must be removed before it changes, and inserted again afterwards.
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetterIndex {
     by_destination: BTreeSet<(Arc<str>, Reason, SessionId)>,
@@ -96,7 +97,7 @@ impl Session {
 }
 
 impl Shard {
-    /// The dead-letter queues from the ID `from` on, in the order of their IDs. None is empty.
+    /// The dead-letter queues whose ID is at least `from`, in ID order. None of them is empty.
     #[doc(hidden)]
     pub fn dead_letter_queues(&self, from: SessionId) -> impl DoubleEndedIterator<Item = &Session> {
         self.sessions.dead_letters.range(from..).map(|(_, queue)| &**queue)
@@ -159,20 +160,26 @@ impl Shard {
             stored.entry.sequence = queue.queue.next();
             let weight = Weight::of_stored(&stored);
             self.totals.unfrozen_bytes += weight.bytes();
-            self.added.add(&stored.message, weight);
+            self.added_bytes.add(&stored.message, weight);
             queue.queue.push(stored, weight);
         }
         self.save_dead_letter_queue(queue);
     }
 
-    pub(crate) fn set_aside(&mut self, queue: SessionId, reason: Reason, mut entries: Vec<StoredEntry>, now: Wall) {
+    pub(crate) fn move_to_dead_letters(
+        &mut self,
+        queue: SessionId,
+        reason: Reason,
+        mut entries: Vec<StoredEntry>,
+        now: Wall,
+    ) {
         entries.retain(|entry| self.remove_undelivered(queue, entry.sequence, reason));
         if let Some(session) = self.session(queue).filter(|_| !entries.is_empty()) {
-            self.add_dead_letters(share_of(session), session.user.clone(), reason, entries, now);
+            self.add_dead_letters(queue_name(session), session.user.clone(), reason, entries, now);
         }
     }
 
-    pub(crate) fn keep_unmatched(&mut self, destination: Arc<str>, messages: Vec<Arc<Message>>, now: Wall) {
+    pub(crate) fn store_unmatched(&mut self, destination: Arc<str>, messages: Vec<Arc<Message>>, now: Wall) {
         let stored = |message: Arc<Message>| {
             self.record_arrival(now);
             let entry = Entry {
@@ -193,18 +200,19 @@ impl Shard {
     /// Turns the queue of a session that has ended into a dead-letter queue.
     pub(crate) fn keep_as_dead_letters(&mut self, ended: Session, reason: Reason, now: Wall) {
         self.deleted_rows.delete_memberships(&ended);
-        let Rows { dirty, session_row_parts, queue_parts, .. } = ended.rows;
-        let blank = Session::new(ended.id, share_of(&ended), QueueLimits::UNLIMITED);
+        let RowState { dirty, session_row_parts, queue_parts, .. } = ended.rows;
+        let blank = Session::new(ended.id, queue_name(&ended), QueueLimits::UNLIMITED);
         self.save_dead_letter_queue(Box::new(Session {
             user: ended.user,
             queue: ended.queue,
             dead_letters: Some(Box::new(DeadLetterInfo { reason, since: now, latest: now })),
-            rows: Rows { dirty, session_row_parts, queue_parts, ..Rows::default() },
+            rows: RowState { dirty, session_row_parts, queue_parts, ..RowState::default() },
             ..blank
         }));
     }
 
-    /// Appends entries to a queue, whatever its limits. With a `source`, only the entries that it still has are moved.
+    /// Appends entries to a queue, ignoring its limits. If `source` is set, only the entries still in that dead-letter
+    /// queue are moved.
     pub(crate) fn requeue(
         &mut self,
         source: Option<SessionId>,
@@ -243,7 +251,7 @@ impl Shard {
         let Some(mut queue) = self.take_dead_letter_queue(id) else { return };
         let removed = sequences.iter().filter(|sequence| self.release_dead_letter(&mut queue, **sequence)).count();
         if let Some(reason) = reason {
-            ledger::count(&mut self.ledger, &mut queue, reason, removed as u64);
+            ledger::count_undelivered(&mut self.ledger, &mut queue, reason, removed as u64);
         }
         self.save_dead_letter_queue(queue);
     }
@@ -273,7 +281,7 @@ impl Shard {
     }
 
     pub(crate) fn insert_dead_letter_queue(&mut self, mut queue: Box<Session>) {
-        queue.queue.forget_deliveries();
+        queue.queue.clear_delivery_state();
         self.dead_letters.insert(&queue);
         self.sessions.dead_letters.insert(queue.id, queue);
     }

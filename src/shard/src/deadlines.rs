@@ -4,7 +4,8 @@ use nightjar_base::{SessionId, Wall};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A deadline. At the same time wills come first: they are due at their session's end at the latest.
+/// The event that a deadline triggers. Wills sort first, so a will that is due at its session's expiry precedes that
+/// expiry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Deadline {
     Will(SessionId),
@@ -13,7 +14,7 @@ pub(crate) enum Deadline {
     Retained(Arc<str>),
 }
 
-/// All deadlines that were not handed out yet.
+/// The pending deadlines.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines(BTreeSet<(Wall, Deadline)>);
 
@@ -37,7 +38,7 @@ impl Deadlines {
         self.0.pop_first()
     }
 
-    /// Hands out the wills behind `after`, until `now`.
+    /// Removes the will deadlines in `(after, now]` and returns their sessions.
     pub(crate) fn take_wills(&mut self, after: Wall, now: Wall) -> Vec<SessionId> {
         let first = (Wall(after.0.saturating_add(1)), Deadline::Will(SessionId(0)));
         let late = self.0.range(first..).take_while(|(at, _)| *at <= now);

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Bytes of messages that are read together.
+/// The number of message bytes after which a read stops.
 const PAGE_BYTES: usize = 1 << 20;
 /// The approximate memory of an unwritten message or deletion, in addition to the message itself.
 const ENTRY_BYTES: usize = 128;
@@ -36,7 +36,7 @@ const DEAD_LETTER_PREFIX: &str = "$delayed/";
 pub struct DelayedId {
     /// When the message is due.
     pub due: Wall,
-    /// Counts the shard's delayed messages, which keeps those with the same due time in order.
+    /// A per-shard counter, which orders messages with the same due time.
     pub number: u64,
 }
 
@@ -61,7 +61,7 @@ impl DelayedId {
 pub struct DelayedMessage {
     /// The message, with the topic to which it will be published.
     pub message: Arc<Message>,
-    /// When it is due.
+    /// When the message is due.
     pub due: Wall,
     /// The client ID of its publisher, unless it came from the broker itself.
     pub client_id: Option<Arc<str>>,
@@ -78,7 +78,8 @@ impl DelayedMessage {
         Self { message, due, client_id, publisher: None }
     }
 
-    /// The delayed message that a dead letter was, if any. The due time is rounded up to a second.
+    /// Reconstructs the delayed message from its dead letter, if `entry` is one. The due time is rounded up to a
+    /// second.
     #[doc(hidden)]
     #[must_use]
     pub fn of_dead_letter(destination: &str, entry: &StoredEntry) -> Option<Self> {
@@ -98,8 +99,8 @@ impl DelayedMessage {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Slot {
-    /// Finds the messages of a user without reading all rows.
+struct IndexEntry {
+    /// The hash of the publisher's user name, for finding a user's messages without reading all rows.
     user_hash: u64,
     bytes: u32,
     /// The number of parts of the row, or 0 before it is written.
@@ -109,16 +110,16 @@ struct Slot {
 /// The delayed messages of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct DelayedStore {
-    index: BTreeMap<DelayedId, Slot>,
+    index: BTreeMap<DelayedId, IndexEntry>,
     pub(crate) last_number: u64,
     bytes: u64,
     /// The messages that were added, and the rows that were removed, since the last freeze began.
     added: BTreeMap<DelayedId, DelayedMessage>,
     added_bytes: usize,
     removed: Vec<(DelayedId, u16)>,
-    /// What the freeze in progress has still to write and delete.
+    /// The messages and deletions that the freeze in progress has not written yet.
     unwritten: BTreeMap<DelayedId, DelayedMessage>,
-    undeleted: Vec<(DelayedId, u16)>,
+    pending_deletions: Vec<(DelayedId, u16)>,
 }
 
 impl DelayedStore {
@@ -134,11 +135,11 @@ impl DelayedStore {
         let bytes = u32::try_from(delayed.message.size()).unwrap_or(u32::MAX);
         self.bytes += u64::from(bytes);
         let user_hash = delayed.user().map_or(0, |user| fnv1a(user.as_bytes()));
-        self.index.insert(id, Slot { user_hash, bytes, parts });
+        self.index.insert(id, IndexEntry { user_hash, bytes, parts });
     }
 
     pub(crate) fn remove(&mut self, shard: ShardId, id: DelayedId, freezer: &mut Freezer) {
-        // The freeze stands for an earlier state, which still has this message.
+        // The freeze in progress captures an earlier state, which still contains this message.
         if let Some(delayed) = self.unwritten.remove(&id) {
             self.write(shard, id, &delayed, freezer);
         }
@@ -158,7 +159,7 @@ impl DelayedStore {
     }
 
     pub(crate) fn begin_freeze(&mut self) {
-        (self.unwritten, self.undeleted) = (std::mem::take(&mut self.added), std::mem::take(&mut self.removed));
+        (self.unwritten, self.pending_deletions) = (std::mem::take(&mut self.added), std::mem::take(&mut self.removed));
         self.added_bytes = 0;
     }
 
@@ -166,25 +167,25 @@ impl DelayedStore {
     pub(crate) fn write_next(&mut self, shard: ShardId, freezer: &mut Freezer) -> bool {
         if let Some((id, delayed)) = self.unwritten.pop_first() {
             self.write(shard, id, &delayed, freezer);
-        } else if let Some((id, parts)) = self.undeleted.pop() {
+        } else if let Some((id, parts)) = self.pending_deletions.pop() {
             let mut changes = Vec::new();
             parts::remove(&mut changes, &keys::delayed(shard, id), parts);
             freezer.write(changes);
         } else {
             return false;
         }
-        freezer.note_work(1);
+        freezer.add_work(1);
         true
     }
 
     /// Restores one row, during a load.
     pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
-        let id = DelayedId::new(Wall(keys::number(base, 3)), keys::number(base, 11));
+        let id = DelayedId::new(Wall(keys::read_u64(base, 3)), keys::read_u64(base, 11));
         self.insert(id, &codec::decode_delayed(base, value)?, parts);
         Ok(())
     }
 
-    /// The approximate memory of what the next freeze writes.
+    /// The approximate memory used by the changes since the last freeze began.
     pub(crate) fn overlay_bytes(&self) -> usize {
         self.added_bytes + (self.added.len() + self.removed.len()) * ENTRY_BYTES
     }
@@ -196,12 +197,12 @@ impl DelayedStore {
 
 impl Shard {
     pub(crate) fn delay(&mut self, delayed: DelayedMessage, publication: Option<(PublicationId, u64)>) {
-        if publication.is_none_or(|(id, digest)| self.publication_dedup.note(id, PublicationKind::Enqueued, digest)) {
+        if publication.is_none_or(|(id, digest)| self.publication_dedup.record(id, PublicationKind::Enqueued, digest)) {
             self.delayed.add(delayed);
         }
     }
 
-    pub(crate) fn set_delayed_aside(
+    pub(crate) fn move_delayed_to_dead_letters(
         &mut self,
         id: DelayedId,
         delayed: DelayedMessage,
@@ -270,7 +271,7 @@ impl Shard {
         start.due >= since || self.delayed_ids(Some(start)).next().is_some_and(|id| id.publisher() == publisher)
     }
 
-    /// Reads the pending ones among these delayed messages. Stops after a megabyte.
+    /// Reads the delayed messages with these IDs, skipping any that are not pending. Stops after 1 MiB.
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.
@@ -280,7 +281,7 @@ impl Shard {
         ids: impl IntoIterator<Item = DelayedId>,
     ) -> Result<Vec<(DelayedId, DelayedMessage)>, TablesError> {
         let (store, reader, mut bytes) = (&self.delayed, self.reader(tables), 0);
-        let fits = |(_, slot): &(DelayedId, Slot)| {
+        let fits = |(_, slot): &(DelayedId, IndexEntry)| {
             let had_room = bytes < PAGE_BYTES;
             bytes += slot.bytes as usize;
             had_room
@@ -288,7 +289,8 @@ impl Shard {
         let page: Vec<_> =
             ids.into_iter().filter_map(|id| Some((id, *store.index.get(&id)?))).take_while(fits).collect();
         reader.prepare(page.iter().map(|(id, slot)| (keys::delayed(self.id, *id), slot.parts, 0)))?;
-        let read = |(id, slot): (DelayedId, Slot)| match store.added.get(&id).or_else(|| store.unwritten.get(&id)) {
+        let read = |(id, slot): (DelayedId, IndexEntry)| match store.added.get(&id).or_else(|| store.unwritten.get(&id))
+        {
             Some(delayed) => Ok((id, delayed.clone())),
             None => {
                 let base = keys::delayed(self.id, id);

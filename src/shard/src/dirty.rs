@@ -1,64 +1,65 @@
-//! What differs from its rows in the tables.
+//! Tracks the items that have changed in memory and that a freeze must write to the tables.
 
-/// Since which freeze something differs from its row.
+/// Whether an item has unwritten changes, and which freeze will write them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Dirty {
-    /// It does not.
+    /// The item matches its row.
     #[default]
     Clean,
-    /// Freezes take turns: only the last one may still be under way.
-    Since(bool),
+    /// The item changed in this generation. Each freeze starts a new generation. One bit suffices, because at most one
+    /// freeze is in progress.
+    Changed(bool),
 }
 
 impl Dirty {
     /// The mark for the freeze after this one.
-    pub(crate) fn following(self) -> Self {
+    pub(crate) fn next_generation(self) -> Self {
         match self {
             Self::Clean => Self::Clean,
-            Self::Since(turn) => Self::Since(!turn),
+            Self::Changed(generation) => Self::Changed(!generation),
         }
     }
 }
 
-/// Things that differ from their rows. A freeze takes those that were noted before it began, and what changes meanwhile is
-/// noted for the next one.
+/// The items with unwritten changes. A freeze takes the items that were marked before it began. Later changes are left
+/// to the next freeze.
 #[derive(Debug)]
 pub(crate) struct DirtyList<T> {
-    noted: Vec<T>,
-    turn: bool,
+    items: Vec<T>,
+    generation: bool,
 }
 
 impl<T> Default for DirtyList<T> {
     fn default() -> Self {
-        Self { noted: Vec::new(), turn: false }
+        Self { items: Vec::new(), generation: false }
     }
 }
 
 impl<T> DirtyList<T> {
-    /// Has the next freeze write this thing, whose mark is `dirty`.
-    pub(crate) fn note(&mut self, dirty: &mut Dirty, thing: T) {
-        if std::mem::replace(dirty, Dirty::Since(self.turn)) != Dirty::Since(self.turn) {
-            self.noted.push(thing);
+    /// Marks `item` for the next freeze, and updates its `dirty` flag.
+    pub(crate) fn mark(&mut self, dirty: &mut Dirty, item: T) {
+        if std::mem::replace(dirty, Dirty::Changed(self.generation)) != Dirty::Changed(self.generation) {
+            self.items.push(item);
         }
     }
 
-    /// The same for a thing that keeps its mark until the freeze under way has written it.
-    pub(crate) fn note_unmarked(&mut self, thing: T) {
-        self.noted.push(thing);
+    /// Adds an item for the next freeze without updating its flag, because the freeze in progress has yet to write it.
+    pub(crate) fn push_unmarked(&mut self, item: T) {
+        self.items.push(item);
     }
 
-    /// A freeze begins. Returns what it writes, and the mark that each of them has until then.
+    /// Begins a new generation. Returns the items for the new freeze to write, and the flag that they have until then.
     pub(crate) fn take(&mut self) -> (Vec<T>, Dirty) {
-        let mark = Dirty::Since(self.turn);
-        self.turn = !self.turn;
-        (std::mem::take(&mut self.noted), mark)
+        let mark = Dirty::Changed(self.generation);
+        self.generation = !self.generation;
+        (std::mem::take(&mut self.items), mark)
     }
 
-    pub(crate) fn noted(&self) -> &[T] {
-        &self.noted
+    pub(crate) fn items(&self) -> &[T] {
+        &self.items
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.noted.len()
+        self.items.len()
     }
 }

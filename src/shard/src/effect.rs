@@ -1,4 +1,4 @@
-//! The effects of an applied operation, for the broker to act on now that the operation is durable.
+//! The effects of an applied operation, which the broker acts on.
 
 use crate::assignments::Holder;
 use nightjar_base::{SessionId, Wall};
@@ -13,7 +13,7 @@ pub enum Effect {
     Attached {
         /// The session that the connection now has.
         session: SessionId,
-        /// Its client identifier.
+        /// The session's client identifier.
         client_id: Arc<str>,
         /// The incarnation of the connection.
         incarnation: u64,
@@ -22,7 +22,8 @@ pub enum Effect {
         /// Whether the session existed before.
         present: bool,
     },
-    /// An attachment was ignored: the session is at another incarnation, owes a will, or is another user's.
+    /// An attach was ignored, because the session is attached to another incarnation, has an unpublished will, or
+    /// belongs to another user.
     NotAttached {
         /// The incarnation of the connection.
         incarnation: u64,
@@ -38,13 +39,13 @@ pub enum Effect {
     },
     /// A message is in the queue of a shared subscription.
     QueuedForGroup(Box<GroupEntry>),
-    /// The answer to a member that asked for messages of a shared subscription.
+    /// The result of a member's request for messages of a shared subscription.
     Taken(Box<TakeResult>),
-    /// A message of a shared subscription waits again.
+    /// A message of a shared subscription was returned to the queue, for another member to take.
     Returned {
         /// `$share/group/filter`.
         share: Arc<str>,
-        /// Its place in the queue.
+        /// The message's sequence in the queue.
         sequence: u64,
     },
     /// PUBREC is durable: PUBREL may be sent.
@@ -63,25 +64,25 @@ pub enum Effect {
         /// The packet identifier that is free again.
         packet_id: u16,
     },
-    /// A message was dropped from a queue, or never got in.
+    /// A queue dropped an existing entry or rejected a new message.
     Dropped {
         /// The session, or the shared subscription's queue.
         session: SessionId,
         /// The removed entry; `None` if the new message was dropped, which never got a sequence.
         sequence: Option<u64>,
-        /// Why.
+        /// Why the message was dropped.
         reason: DropReason,
     },
     /// The session has ended, with its queue and subscriptions.
     Ended {
         /// The session.
         session: SessionId,
-        /// Its client identifier.
+        /// The session's client identifier.
         client_id: Arc<str>,
-        /// Its filters, as they were subscribed: routes to remove.
+        /// The session's filters as the client sent them. The broker removes their routes.
         subscriptions: Vec<Arc<str>>,
     },
-    /// On a replica: a subscription was made or replaced, by whichever node.
+    /// In a cluster: a subscription was added or replaced through any node.
     Subscribed {
         /// The session.
         session: SessionId,
@@ -90,28 +91,28 @@ pub enum Effect {
         /// The subscription's options.
         options: SubscriptionOptions,
     },
-    /// On a replica: a subscription was removed, and the session stays.
+    /// In a cluster: a subscription was removed from a session that still exists.
     Unsubscribed {
         /// The session.
         session: SessionId,
         /// The filter, as it was subscribed.
         filter: Arc<str>,
     },
-    /// In a cluster: the session's connection has ended, by itself or with its incarnation.
+    /// In a cluster: the session's connection was closed, or its incarnation was fenced.
     Detached {
         /// The session.
         session: SessionId,
-        /// Its client identifier.
+        /// The session's client identifier.
         client_id: Arc<str>,
-        /// The incarnation that the connection was at.
+        /// The incarnation that had the connection.
         incarnation: u64,
         /// The connection's epoch.
         epoch: u64,
     },
-    /// Users, groups or roles were changed, or commands that would do so were refused.
+    /// Commands that change users, groups or roles were applied or rejected.
     UsersChanged(Box<Applied>),
-    /// A message of a hash strategy was queued just before its session ended, or arrived just after that. Another member
-    /// of the shared subscription should get it.
+    /// A hash strategy routed a message to a session that ended before sending it. The broker should deliver the
+    /// message to another member of the shared subscription.
     Orphaned {
         /// The session that has ended.
         session: SessionId,
@@ -133,14 +134,14 @@ pub struct GroupEntry {
     pub share: Arc<str>,
     /// The entry.
     pub entry: Entry,
-    /// The member that has it.
+    /// The member that the message is assigned to, if any.
     pub holder: Option<Holder>,
-    /// The process whose members should take it; 0 for any.
+    /// The process whose members should take the message, or 0 for any process.
     pub incarnation: u64,
 }
 
 impl GroupEntry {
-    /// Whether the queue begins with it.
+    /// Whether this is the first entry that the queue has ever had.
     #[must_use]
     pub fn is_first(&self) -> bool {
         self.entry.sequence == crate::queue::FIRST_SEQUENCE
@@ -156,29 +157,29 @@ pub struct TakeResult {
     pub share: Arc<str>,
     /// The member.
     pub holder: Holder,
-    /// Sequence and packet identifier of each message that it asked for, and whether it got it.
+    /// For each requested message: its sequence, its packet identifier, and whether it was assigned to the member.
     pub entries: Vec<(u64, u16, bool)>,
 }
 
 /// Why a queue dropped a message. The broker counts all but `Expired` as a full queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropReason {
-    /// The queue had as many messages as it may have.
+    /// The queue reached its message limit.
     Messages,
-    /// The queue had no room for its bytes.
+    /// The queue reached its byte limit.
     Bytes,
-    /// It is larger than the whole queue may be.
+    /// The message alone exceeds the queue's byte limit.
     TooLarge,
-    /// It had expired.
+    /// The message expired.
     Expired,
 }
 
 /// One message in a session's queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its position in the session's order; never reused.
+    /// The entry's position in the queue. Sequences are never reused.
     pub sequence: u64,
-    /// The message. Of an entry that is `received` only an empty one: it is never sent again.
+    /// The message. It is empty if `pubrec_received` is set, because it is never sent again.
     pub message: Arc<Message>,
     /// The quality of service of this delivery.
     pub qos: QoS,
@@ -186,7 +187,7 @@ pub struct Entry {
     pub retain: bool,
     /// The subscription identifiers to send along; `None` if there are none.
     pub identifiers: Option<Arc<[u32]>>,
-    /// `$share/group/filter`, if it came by a shared subscription.
+    /// `$share/group/filter`, if the message was routed through a shared subscription.
     pub share: Option<Arc<str>>,
     /// Whether PUBREC was received: PUBREL follows, never PUBLISH.
     pub pubrec_received: bool,
@@ -199,32 +200,32 @@ pub enum Due {
     Will {
         /// The session.
         session: SessionId,
-        /// Its client identifier.
+        /// The session's client identifier.
         client_id: Arc<str>,
         /// The epoch of the connection that left the will.
         epoch: u64,
         /// The will.
         message: Arc<Message>,
     },
-    /// A session's expiry interval has passed: `Expire`.
+    /// A session's expiry interval has passed. Submit `Expire`.
     Expired {
         /// The session.
         session: SessionId,
-        /// Its client identifier.
+        /// The session's client identifier.
         client_id: Arc<str>,
-        /// When it expired.
+        /// When the session expired.
         expires: Wall,
     },
-    /// Messages in a queue have expired: `DropExpired`.
+    /// Messages in a queue have expired. Submit `DropExpired`.
     Messages {
         /// The session, or the shared subscription's queue.
         session: SessionId,
     },
-    /// A retained message has expired: `Forget`.
+    /// A retained message has expired. Submit `RemoveRetained`.
     Retained {
         /// The topic.
         topic: Arc<str>,
-        /// The index at which it was retained.
+        /// The log index at which the message was retained.
         index: u64,
     },
 }

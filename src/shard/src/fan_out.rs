@@ -6,15 +6,15 @@ use nightjar_mqtt::Message;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The recipients of one slice, which takes about two milliseconds.
-const SLICE: usize = 1024;
+/// The number of recipients in one slice. A slice takes about two milliseconds.
+const SLICE_RECIPIENTS: usize = 1024;
 
 /// The messages of the current operation, each with the recipients that do not have it yet.
 pub(crate) type FanOuts = VecDeque<(Arc<Message>, std::vec::IntoIter<Target>)>;
 
 impl Shard {
     pub(crate) fn enqueue(&mut self, message: &Arc<Message>, targets: Vec<Target>, effects: &mut Vec<Effect>) {
-        if targets.len() > SLICE || self.is_within_op() {
+        if targets.len() > SLICE_RECIPIENTS || self.is_within_op() {
             return self.fan_outs.push_back((Arc::clone(message), targets.into_iter()));
         }
         for target in targets {
@@ -22,7 +22,8 @@ impl Shard {
         }
     }
 
-    /// Whether [`Self::begin_op`] has left work. Until that is done, no other operation and no freeze may begin.
+    /// Whether an operation started by [`Self::begin_op`] is unfinished. No other operation or freeze may begin until
+    /// it finishes.
     #[doc(hidden)]
     #[must_use]
     #[inline]
@@ -34,7 +35,7 @@ impl Shard {
     #[doc(hidden)]
     pub fn continue_op(&mut self, effects: &mut Vec<Effect>) {
         let Some((message, mut targets)) = self.fan_outs.pop_front() else { return };
-        for target in targets.by_ref().take(SLICE) {
+        for target in targets.by_ref().take(SLICE_RECIPIENTS) {
             self.enqueue_one(&message, target, effects);
         }
         if targets.len() > 0 {

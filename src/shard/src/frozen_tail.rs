@@ -1,12 +1,13 @@
 //! The entries that a queue had in memory when a freeze wrote its row, until they are packed into pages.
 //!
-//! Like a page it stays as it was, whatever is removed from the queue meanwhile: the queue's weights say what is left.
+//! Like a page, a frozen tail does not change when entries leave the queue. The queue's weights record which entries
+//! remain.
 
 use crate::queue::Queue;
 use crate::stored_entry::StoredEntry;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Entries behind the pages of a queue, and before its tail.
+/// The entries between a queue's pages and its tail.
 #[derive(Debug)]
 pub(crate) struct FrozenTail {
     /// Entries before `start`.

@@ -1,7 +1,7 @@
-//! The rows' keys: `shard u16 | kind u8 | … | part u16`, all big-endian, so that one shard is one range.
+//! Row keys: `shard u16 | kind u8 | … | part u16`. All numbers are big-endian, so each shard is one key range.
 //!
-//! A row's *base* is its key without the part. Variable texts (client identifiers, filters, topics) are in the values,
-//! never in the keys: they may be 64 KiB long.
+//! A row's *base* is its key without the part number. Client identifiers, filters and topics are stored in values and
+//! never in keys, because they may be 64 KiB long.
 
 use crate::delayed::DelayedId;
 use nightjar_base::{SessionId, ShardId};
@@ -23,7 +23,7 @@ pub(crate) enum Kind {
     User = 10,
     Delayed = 11,
     Pinned = 12,
-    /// The contents of a large page or message, whose own row is then only a summary. A start does not read these.
+    /// The contents of a large page or message, whose own row is then only a summary. Startup does not read these rows.
     Body = 13,
     Record = 14,
 }
@@ -50,7 +50,7 @@ impl Kind {
         KINDS.get(usize::from(kind)).copied()
     }
 
-    /// How long the base of such a key is.
+    /// The length of a base key of this kind.
     pub(crate) fn base_length(self) -> usize {
         3 + match self {
             Self::Meta => 0,
@@ -70,31 +70,31 @@ impl Kind {
     }
 }
 
-fn start(shard: ShardId, kind: Kind) -> Vec<u8> {
+fn key_prefix(shard: ShardId, kind: Kind) -> Vec<u8> {
     let mut key = Vec::with_capacity(24);
     key.extend_from_slice(&shard.0.to_be_bytes());
     key.push(kind as u8);
     key
 }
 
-fn numbered(shard: ShardId, kind: Kind, number: u64) -> Vec<u8> {
-    let mut key = start(shard, kind);
+fn numbered_key(shard: ShardId, kind: Kind, number: u64) -> Vec<u8> {
+    let mut key = key_prefix(shard, kind);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
 
-/// The first key of a shard, and the first behind it.
-fn bounds(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
+/// The half-open key range of a shard.
+fn shard_range(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
     let from = shard.0.to_be_bytes().to_vec();
     let mut to = from.clone();
     to.push(u8::MAX);
     (from, to)
 }
 
-/// The same in several ranges. Messages come first: they say when the entries of pages expire.
-pub(crate) fn in_order_of_loading(shard: ShardId, with_bodies: bool) -> [(Vec<u8>, Vec<u8>); 4] {
-    let (from, to) = bounds(shard);
-    let at = |kind| start(shard, kind);
+/// A shard's key ranges in load order. Messages come first, because page entries take their expiry times from them.
+pub(crate) fn ranges_in_load_order(shard: ShardId, with_bodies: bool) -> [(Vec<u8>, Vec<u8>); 4] {
+    let (from, to) = shard_range(shard);
+    let at = |kind| key_prefix(shard, kind);
     let mut rest = at(Kind::Body);
     rest[2] += u8::from(!with_bodies);
     [
@@ -106,93 +106,93 @@ pub(crate) fn in_order_of_loading(shard: ShardId, with_bodies: bool) -> [(Vec<u8
 }
 
 pub(crate) fn meta(shard: ShardId) -> Vec<u8> {
-    start(shard, Kind::Meta)
+    key_prefix(shard, Kind::Meta)
 }
 
 pub(crate) fn session(shard: ShardId, session: SessionId) -> Vec<u8> {
-    numbered(shard, Kind::Session, session.0)
+    numbered_key(shard, Kind::Session, session.0)
 }
 
 pub(crate) fn queue(shard: ShardId, session: SessionId) -> Vec<u8> {
-    numbered(shard, Kind::Queue, session.0)
+    numbered_key(shard, Kind::Queue, session.0)
 }
 
 /// The holders of a shared subscription's messages. `session` is the id of its queue.
 pub(crate) fn group(shard: ShardId, session: SessionId) -> Vec<u8> {
-    numbered(shard, Kind::Group, session.0)
+    numbered_key(shard, Kind::Group, session.0)
 }
 
 pub(crate) fn subscription(shard: ShardId, session: SessionId, row: u32) -> Vec<u8> {
-    let mut key = numbered(shard, Kind::Subscription, session.0);
+    let mut key = numbered_key(shard, Kind::Subscription, session.0);
     key.extend_from_slice(&row.to_be_bytes());
     key
 }
 
 pub(crate) fn page(shard: ShardId, session: SessionId, first: u64) -> Vec<u8> {
-    let mut key = numbered(shard, Kind::Page, session.0);
+    let mut key = numbered_key(shard, Kind::Page, session.0);
     key.extend_from_slice(&first.to_be_bytes());
     key
 }
 
 pub(crate) fn message(shard: ShardId, id: u64) -> Vec<u8> {
-    numbered(shard, Kind::Message, id)
+    numbered_key(shard, Kind::Message, id)
 }
 
-/// The owner of the bodies of messages. No session has this number.
-pub(crate) const MESSAGES: SessionId = SessionId(0);
+/// The reserved owner ID in the keys of message bodies. No session has this ID.
+pub(crate) const MESSAGE_BODY_OWNER: SessionId = SessionId(0);
 
 /// `number` is the first sequence of a page, or the ID of a message.
 pub(crate) fn body(shard: ShardId, owner: SessionId, number: u64) -> Vec<u8> {
-    let mut key = numbered(shard, Kind::Body, owner.0);
+    let mut key = numbered_key(shard, Kind::Body, owner.0);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
 
 pub(crate) fn pinned(shard: ShardId, key: u64) -> Vec<u8> {
-    numbered(shard, Kind::Pinned, key)
+    numbered_key(shard, Kind::Pinned, key)
 }
 
 pub(crate) fn retained(shard: ShardId, row: u64) -> Vec<u8> {
-    numbered(shard, Kind::Retained, row)
+    numbered_key(shard, Kind::Retained, row)
 }
 
 pub(crate) fn delayed(shard: ShardId, id: DelayedId) -> Vec<u8> {
-    let mut key = numbered(shard, Kind::Delayed, id.due.0);
+    let mut key = numbered_key(shard, Kind::Delayed, id.due.0);
     key.extend_from_slice(&id.number.to_be_bytes());
     key
 }
 
 pub(crate) fn proposer(shard: ShardId, incarnation: u64) -> Vec<u8> {
-    numbered(shard, Kind::Proposer, incarnation)
+    numbered_key(shard, Kind::Proposer, incarnation)
 }
 
-/// A user, group or role, or the settings of them all.
+/// The key of a user, a group, a role or the dynamic security settings.
 pub(crate) fn user(shard: ShardId, id: u64) -> Vec<u8> {
-    numbered(shard, Kind::User, id)
+    numbered_key(shard, Kind::User, id)
 }
 
 pub(crate) fn record(shard: ShardId, row: u64) -> Vec<u8> {
-    numbered(shard, Kind::Record, row)
+    numbered_key(shard, Kind::Record, row)
 }
 
-pub(crate) fn publications(shard: ShardId, (of, session): (ShardId, SessionId)) -> Vec<u8> {
-    let mut key = start(shard, Kind::Publications);
-    key.extend_from_slice(&of.0.to_be_bytes());
+pub(crate) fn publications(shard: ShardId, (publisher_shard, session): (ShardId, SessionId)) -> Vec<u8> {
+    let mut key = key_prefix(shard, Kind::Publications);
+    key.extend_from_slice(&publisher_shard.0.to_be_bytes());
     key.extend_from_slice(&session.0.to_be_bytes());
     key
 }
 
-/// The session, and its shard, that such a key is of.
+/// Extracts the publisher's shard and session from the key of a publications row.
 pub(crate) fn publisher(key: &[u8]) -> (ShardId, SessionId) {
-    (ShardId(u16::from_be_bytes([key[3], key[4]])), SessionId(number(key, 5)))
+    (ShardId(u16::from_be_bytes([key[3], key[4]])), SessionId(read_u64(key, 5)))
 }
 
-/// The number at `at` of a key whose length was checked.
-pub(crate) fn number(key: &[u8], at: usize) -> u64 {
+/// Reads the 64-bit number at offset `at`. The caller must have checked the key's length.
+pub(crate) fn read_u64(key: &[u8], at: usize) -> u64 {
     key[at..at + 8].iter().fold(0, |number, &byte| number << 8 | u64::from(byte))
 }
 
-/// The 32-bit number at `at` of a key whose length was checked.
-pub(crate) fn number32(key: &[u8], at: usize) -> u32 {
+/// Reads the 32-bit number at offset `at`. The caller must have checked the key's length.
+pub(crate) fn read_u32(key: &[u8], at: usize) -> u32 {
     key[at..at + 4].iter().fold(0, |number, &byte| number << 8 | u32::from(byte))
 }

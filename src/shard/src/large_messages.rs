@@ -1,4 +1,5 @@
-//! Messages with rows of their own: large ones that several sessions have in their queues, stored once, and very large ones.
+//! Messages that are stored in their own rows instead of inline in pages: large messages that several queues share, and
+//! all very large messages.
 
 use crate::codec;
 use crate::keys;
@@ -10,85 +11,85 @@ use nightjar_mqtt::Message;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
-/// Smaller messages are written into every queue: a read more costs more than the bytes.
-pub(crate) const THRESHOLD: usize = 1024;
-/// Unless the copies take more than this together,
-pub(crate) const MAX_COPIED: usize = 64 << 10;
-/// and the message is larger than this.
-pub(crate) const TINY: usize = 128;
-/// The size from which on a message takes too long to be encoded at once.
-pub(crate) const LONG_MESSAGE: usize = 64 << 10;
+/// A shared message up to this size is normally copied into each queue's page, which is cheaper than an extra read.
+pub(crate) const MAX_INLINE_BYTES: usize = 1024;
+/// A small message still gets its own row if its copies together would exceed this size.
+pub(crate) const MAX_COPIED_BYTES: usize = 64 << 10;
+/// A message up to this size is always stored inline.
+pub(crate) const ALWAYS_INLINE_BYTES: usize = 128;
+/// A message of at least this size is encoded in several steps, because one step would take too long.
+pub(crate) const LONG_MESSAGE_BYTES: usize = 64 << 10;
 
-/// Which messages have rows, and how many entries in pages name each.
+/// The messages that have their own rows, with the number of page entries that reference each.
 #[derive(Debug, Default)]
 pub(crate) struct LargeMessages {
-    rows: BTreeMap<u64, Row>,
-    /// The id that the next message gets, less one; ids begin at 1, since 0 in a page means "inline".
-    last: u64,
+    rows: BTreeMap<u64, MessageRow>,
+    /// The last assigned message ID. IDs begin at 1, because 0 in a page means "inline".
+    last_id: u64,
     /// The bytes that copies would take: each reference to a message counts, except the first.
     saved_bytes: u64,
     loaded: LoadedMessages,
-    /// The ids of messages that were written, by their address in memory. The weak reference keeps others from getting that
-    /// address. Never iterated where the order could show.
+    /// The IDs of written messages, by memory address. The weak reference prevents reuse of the address. Iteration
+    /// order must never affect the state.
     by_address: HashMap<usize, (Weak<Message>, u64)>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Row {
-    place: Place,
+struct MessageRow {
+    location: MessageLocation,
     weight: Weight,
     references: u64,
 }
 
 /// Where the contents of a message are stored.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Place {
+pub(crate) struct MessageLocation {
     pub(crate) parts: u16,
-    /// Whether they are in a separate row behind a [summary](crate::summary).
+    /// Whether the contents are in a separate body row, with a [summary](crate::summary) in the message's own row.
     pub(crate) has_summary: bool,
 }
 
-impl Place {
+impl MessageLocation {
     pub(crate) fn key(self, shard: ShardId, id: u64) -> Vec<u8> {
-        if self.has_summary { keys::body(shard, keys::MESSAGES, id) } else { keys::message(shard, id) }
+        if self.has_summary { keys::body(shard, keys::MESSAGE_BODY_OWNER, id) } else { keys::message(shard, id) }
     }
 }
 
 impl LargeMessages {
-    /// During a load: the id given last.
-    pub(crate) fn restore(&mut self, last: u64) {
-        self.last = last;
+    /// Restores the last assigned ID during a load.
+    pub(crate) fn restore(&mut self, last_id: u64) {
+        self.last_id = last_id;
     }
 
-    pub(crate) fn last(&self) -> u64 {
-        self.last
+    pub(crate) fn last_id(&self) -> u64 {
+        self.last_id
     }
 
-    /// Restores the place of a message, during a load.
-    pub(crate) fn restore_row(&mut self, id: u64, place: Place) {
-        self.rows.entry(id).or_default().place = place;
+    /// Restores a message's location during a load.
+    pub(crate) fn restore_row(&mut self, id: u64, location: MessageLocation) {
+        self.rows.entry(id).or_default().location = location;
     }
 
-    /// A message that is named but has no row, at the end of a load.
-    pub(crate) fn missing(&self) -> Option<u64> {
-        self.rows.iter().find(|(_, row)| row.place.parts == 0).map(|(&id, _)| id)
+    /// The ID of a message that a page references but that has no row. Checked at the end of a load.
+    pub(crate) fn first_missing(&self) -> Option<u64> {
+        self.rows.iter().find(|(_, row)| row.location.parts == 0).map(|(&id, _)| id)
     }
 
     /// The id that the next message gets.
     pub(crate) fn next_id(&self) -> u64 {
-        self.last + 1
+        self.last_id + 1
     }
 
-    /// An entry of a new page names a message, whose row has [the next id](Self::next_id).
-    pub(crate) fn add(&mut self, message: &Arc<Message>, place: Place) {
-        self.last += 1;
-        self.rows.insert(self.last, Row { place, weight: Weight::of_entry(message, &[]), references: 1 });
-        self.loaded.note(self.last, 0, message);
-        self.by_address.insert(Arc::as_ptr(message) as usize, (Arc::downgrade(message), self.last));
+    /// Registers a message under [the next ID](Self::next_id), with one reference from a new page.
+    pub(crate) fn add(&mut self, message: &Arc<Message>, location: MessageLocation) {
+        self.last_id += 1;
+        self.rows.insert(self.last_id, MessageRow { location, weight: Weight::of_entry(message, &[]), references: 1 });
+        self.loaded.register(self.last_id, 0, message);
+        self.by_address.insert(Arc::as_ptr(message) as usize, (Arc::downgrade(message), self.last_id));
     }
 
-    /// Another entry of a new page names the message, if that has a row. Returns its id then.
-    pub(crate) fn refer_again(&mut self, message: &Arc<Message>) -> Option<u64> {
+    /// Adds a reference from a new page and returns the message's ID, if the message already has a row.
+    pub(crate) fn add_reference(&mut self, message: &Arc<Message>) -> Option<u64> {
         let &(_, id) = self.by_address.get(&(Arc::as_ptr(message) as usize))?;
         let row = self.rows.get_mut(&id)?;
         row.references += 1;
@@ -97,13 +98,13 @@ impl LargeMessages {
     }
 
     /// Forgets the addresses of messages that have left memory.
-    pub(crate) fn forget_addresses(&mut self) {
+    pub(crate) fn prune_addresses(&mut self) {
         self.by_address.retain(|_, (message, _)| message.strong_count() > 0);
         self.by_address.shrink_to_fit();
     }
 
-    /// During a load: an entry of a page names the message.
-    pub(crate) fn refer(&mut self, id: u64, weight: Weight) {
+    /// Counts a page entry's reference to the message during a load.
+    pub(crate) fn restore_reference(&mut self, id: u64, weight: Weight) {
         let row = self.rows.entry(id).or_default();
         match row.references {
             0 => row.weight = weight,
@@ -117,27 +118,27 @@ impl LargeMessages {
         self.saved_bytes
     }
 
-    /// An entry that named the message was deleted with its page. With the last one its row must be deleted, whose place
-    /// is returned then.
-    pub(crate) fn release(&mut self, id: u64) -> Option<Place> {
+    /// Releases the reference of a deleted page entry. After the last reference, returns the location of the row, which
+    /// the caller must delete.
+    pub(crate) fn release(&mut self, id: u64) -> Option<MessageLocation> {
         let row = self.rows.get_mut(&id)?;
         row.references = row.references.saturating_sub(1);
         if row.references == 0 {
-            return self.rows.remove(&id).map(|row| row.place);
+            return self.rows.remove(&id).map(|row| row.location);
         }
         self.saved_bytes -= row.weight.bytes();
         None
     }
 
-    /// Says that the messages `ids` are read next.
+    /// Prefetches the rows of the messages `ids`.
     pub(crate) fn prepare(&self, shard: ShardId, ids: &[u64], reader: &RowReader<'_>) -> Result<(), TablesError> {
         let absent = ids.iter().filter(|&&id| self.loaded.get(id, 0).is_none());
         reader.prepare(
-            absent.filter_map(|&id| self.rows.get(&id).map(|row| (row.place.key(shard, id), row.place.parts, 0))),
+            absent.filter_map(|&id| self.rows.get(&id).map(|row| (row.location.key(shard, id), row.location.parts, 0))),
         )
     }
 
-    /// Reads the message that `key` names.
+    /// Reads the message `id`. `key` is the referencing page, for error messages.
     pub(crate) fn read(
         &self,
         shard: ShardId,
@@ -151,9 +152,9 @@ impl LargeMessages {
         if let Some(message) = self.loaded.get(id, 0) {
             return Ok(message);
         }
-        let base = row.place.key(shard, id);
-        let message = loaded::share(Arc::new(codec::decode(&base, &reader.row(&base, row.place.parts)?)?), None);
-        self.loaded.note(id, 0, &message);
+        let base = row.location.key(shard, id);
+        let message = loaded::intern(Arc::new(codec::decode(&base, &reader.row(&base, row.location.parts)?)?), None);
+        self.loaded.register(id, 0, &message);
         Ok(message)
     }
 }

@@ -126,7 +126,7 @@ pub(crate) struct ShardLedger {
     pub(crate) undelivered: ReasonCounts,
 }
 
-/// The same for a queue. This is a stored format.
+/// The state that the ledger adds to a queue. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct QueueLedger {
     /// Sequences that were skipped, or whose messages had left before counting began.
@@ -138,6 +138,7 @@ pub(crate) struct QueueLedger {
     pub(crate) is_over_limit: bool,
 }
 
+/// The part of a queue's ledger that most queues do not need. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Exceptions {
     undelivered: ReasonCounts,
@@ -157,7 +158,7 @@ pub struct BridgeOptions {
     pub is_sink: bool,
 }
 
-/// What has become of a queue's messages. `accepted` is the sum of the other fields.
+/// The outcomes of a queue's messages. `accepted` is the sum of the other fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Account {
     /// Messages that were routed or replayed to the queue.
@@ -171,7 +172,12 @@ pub struct Account {
 }
 
 /// Counts messages that have left `session` undelivered. The caller marks the session as changed.
-pub(crate) fn count(ledger: &mut Option<ShardLedger>, session: &mut Session, reason: Reason, messages: u64) {
+pub(crate) fn count_undelivered(
+    ledger: &mut Option<ShardLedger>,
+    session: &mut Session,
+    reason: Reason,
+    messages: u64,
+) {
     let Some(ledger) = ledger.as_mut().filter(|_| messages > 0) else { return };
     *ledger.undelivered.entry(reason).or_default() += messages;
     *session.ledger.exceptions.get_or_insert_default().undelivered.entry(reason).or_default() += messages;
@@ -186,7 +192,7 @@ impl Session {
         self.ledger.exceptions.as_ref()?.bridge
     }
 
-    /// What has become of the queue's messages.
+    /// The outcomes of the queue's messages.
     #[doc(hidden)]
     #[must_use]
     pub fn account(&self) -> Account {
@@ -255,7 +261,7 @@ impl Shard {
     pub(crate) fn remove_undelivered(&mut self, queue: SessionId, sequence: u64, reason: Reason) -> bool {
         let Some(session) = self.sessions.get_mut(&queue) else { return false };
         let was_queued = release(session, sequence, &mut self.totals, false);
-        count(&mut self.ledger, session, reason, was_queued.into());
+        count_undelivered(&mut self.ledger, session, reason, was_queued.into());
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         was_queued
@@ -263,7 +269,7 @@ impl Shard {
 
     pub(crate) fn count_missed_qos0(&mut self, id: SessionId, messages: u64) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        count(&mut self.ledger, session, Reason::Qos0Offline, messages);
+        count_undelivered(&mut self.ledger, session, Reason::Qos0Offline, messages);
         session.ledger.exceptions.get_or_insert_default().never_queued += messages;
         mark_dirty(&mut self.dirty_sessions, session);
     }

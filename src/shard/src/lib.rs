@@ -1,10 +1,10 @@
 //! The shard: a deterministic state machine for durable state.
 //!
-//! [`Shard::apply_op`] takes operations in order and returns their effects. The same operations in the same order give the
-//! same state on every node, no matter when each node froze its changes into the tables. There is no clock, disk or
-//! random number here.
+//! [`Shard::apply_op`] applies operations in order and returns their effects. The same operations in the same order
+//! produce the same state on every node, regardless of when each node *freezes* its changes, that is, encodes them as
+//! table rows for a checkpoint. This crate uses no clock or disk, and no state depends on random numbers.
 //!
-//! In a cluster operations come in batches, which may be repeated: [`Shard::apply_ops`].
+//! In a cluster, operations arrive in batches, which may be duplicated: see [`Shard::apply_ops`].
 
 mod added_bytes;
 mod apply;

@@ -1,17 +1,17 @@
-//! Loading: each row of a shard is read once. Only a check or a restore reads the [bodies](crate::summary) too.
+//! Loads a shard by reading each of its rows once. Only a check or a restore also reads the [bodies](crate::summary).
 
 use crate::assignments::{Assignments, Holder};
 use crate::codec::{self, GroupV1};
 use crate::deadlines::Deadline;
 use crate::keys::{self, Kind};
-use crate::large_messages::Place;
+use crate::large_messages::MessageLocation;
 use crate::ledger::QueueLedger;
 use crate::logs::LOG_PREFIX;
 use crate::page::{self, PageRef};
 use crate::queue::Queue;
 use crate::queue_ops::GROUP_PREFIX;
 use crate::retained;
-use crate::session::{Inbound, RetainedCursor, Rows, Session, SubscriptionState};
+use crate::session::{Inbound, RetainedCursor, RowState, Session, SubscriptionState};
 use crate::shard::Shard;
 use crate::small_map::SmallMap;
 use crate::summary::{self, EntrySummary};
@@ -21,14 +21,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Shard {
-    /// The shard that the tables hold.
+    /// Loads a shard from the tables.
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.
     pub fn load(id: ShardId, tables: &dyn Tables) -> Result<Self, TablesError> {
         let mut loader = Loader::new(id, false);
-        for (from, to) in keys::in_order_of_loading(id, false) {
-            parts::scan(tables, &from, &to, &mut |base, value, parts| loader.row(base, value, parts))?;
+        for (from, to) in keys::ranges_in_load_order(id, false) {
+            parts::scan(tables, &from, &to, &mut |base, value, parts| loader.read_row(base, value, parts))?;
         }
         match loader.finish() {
             (shard, None) => Ok(shard),
@@ -36,8 +36,8 @@ impl Shard {
         }
     }
 
-    /// The shard without its retained messages, which may take much more memory than all the rest. They are only checked.
-    /// Returns how many they are, and their bytes.
+    /// Loads a shard without its retained messages, which may need far more memory than the rest. They are only
+    /// validated. Also returns their number and total size.
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.
@@ -45,13 +45,13 @@ impl Shard {
         let (mut loader, mut retained) = (Loader::new(id, true), (0, 0));
         let mut row = |base: &[u8], value: &[u8], parts| {
             if base.get(2) != Some(&(Kind::Retained as u8)) {
-                return loader.row(base, value, parts);
+                return loader.read_row(base, value, parts);
             }
             let (messages, bytes) = retained::measure_row(base, value)?;
             retained = (retained.0 + messages, retained.1 + bytes);
             Ok(())
         };
-        for (from, to) in keys::in_order_of_loading(id, true) {
+        for (from, to) in keys::ranges_in_load_order(id, true) {
             parts::scan(tables, &from, &to, &mut row)?;
         }
         match loader.finish() {
@@ -60,56 +60,62 @@ impl Shard {
         }
     }
 
-    /// As much of the shard as can be read of damaged tables. `damaged` is told of each row that is left out.
+    /// Loads the readable part of a shard from damaged tables. Calls `damaged` for each skipped row.
     pub fn load_readable(id: ShardId, tables: &dyn Tables, damaged: &mut dyn FnMut(TablesError)) -> Self {
         let mut loader = Loader::new(id, true);
-        for (from, to) in keys::in_order_of_loading(id, true) {
-            parts::scan_readable(tables, &from, &to, &mut |base, value, parts| loader.row(base, value, parts), damaged);
+        for (from, to) in keys::ranges_in_load_order(id, true) {
+            parts::scan_readable(
+                tables,
+                &from,
+                &to,
+                &mut |base, value, parts| loader.read_row(base, value, parts),
+                damaged,
+            );
         }
         let (shard, missing) = loader.finish();
         missing.into_iter().for_each(damaged);
         shard
     }
 
-    /// Replaces the state by that of the tables, as after a snapshot of another replica.
+    /// Reloads the state from the tables, for example after installing another replica's snapshot.
     ///
     /// # Errors
-    /// When the tables cannot be read or are damaged; nothing has changed then.
+    /// When the tables cannot be read or are damaged. The state is then unchanged.
     pub fn reload(&mut self, tables: &dyn Tables) -> Result<(), TablesError> {
         let mut loaded = Self::load(self.id, tables)?;
         self.swap(&mut loaded);
         Ok(())
     }
 
-    /// Exchanges the state with `loaded`, which was read from the tables. That takes no time, unlike to load or to drop one.
+    /// Swaps the state with `loaded`, which was read from the tables. Unlike loading or dropping a shard, this is fast.
     pub fn swap(&mut self, loaded: &mut Self) {
         loaded.replicated = self.replicated;
-        loaded.reservations = self.reservations.forget();
+        loaded.reservations = self.reservations.cleared();
         loaded.generation = self.generation + 1;
-        // Users stay until others are there: while a snapshot is put in place there are none, and then nobody could come in, or
-        // everybody.
+        // The shard is empty while a snapshot is being installed. Keep the current users until then, because without
+        // any the broker would reject or accept every client.
         if loaded.applied > 0 {
             self.users.exchange(&mut loaded.users);
         } else {
-            loaded.records.answer_from(&mut self.records);
+            loaded.records.serve_queries_from(&mut self.records);
         }
         std::mem::swap(self, loaded);
         std::mem::swap(&mut self.users, &mut loaded.users);
     }
 }
 
-/// Puts rows into the shard.
+/// Builds a shard from its rows.
 struct Loader {
     shard: Shard,
     /// Entries that were removed out of order, by session.
-    gone: Vec<(SessionId, Vec<u64>)>,
+    removed_entries: Vec<(SessionId, Vec<u64>)>,
     /// The holders of messages, by the queue of the shared subscription.
     held: BTreeMap<SessionId, BTreeMap<u64, Holder>>,
-    /// When the messages expire that have rows of their own, by the number of the row.
+    /// The expiry times of the messages that have their own rows, by message ID.
     expiry_in_row: BTreeMap<u64, Wall>,
-    /// If bodies are checked: those that a summary names and that were not read yet, each with its number of parts.
+    /// When bodies are checked: the unread bodies that summaries refer to, each with its number of parts.
     missing_bodies: Option<BTreeMap<(SessionId, u64), u16>>,
-    /// How many parts the row has that is taken in.
+    /// The number of parts of the row being loaded.
     parts: u16,
 }
 
@@ -117,7 +123,7 @@ impl Loader {
     fn new(id: ShardId, with_bodies: bool) -> Self {
         Self {
             shard: Shard::new(id),
-            gone: Vec::new(),
+            removed_entries: Vec::new(),
             held: BTreeMap::new(),
             expiry_in_row: BTreeMap::new(),
             missing_bodies: with_bodies.then(BTreeMap::new),
@@ -125,25 +131,25 @@ impl Loader {
         }
     }
 
-    fn row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
+    fn read_row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         self.parts = parts;
         let kind = base.get(2).and_then(|&kind| Kind::from_u8(kind));
         let Some(kind) = kind.filter(|kind| kind.base_length() == base.len()) else {
             return Err(TablesError::corrupt(base, "unknown key"));
         };
         match kind {
-            Kind::Meta => self.meta(base, value)?,
+            Kind::Meta => self.read_meta(base, value)?,
             Kind::Session => self.read_session(base, value)?,
-            Kind::Queue => self.queue(base, value)?,
-            Kind::Subscription => self.subscription(base, value)?,
-            Kind::Page => self.page(base, value)?,
-            Kind::Message => self.message(base, value)?,
+            Kind::Queue => self.read_queue(base, value)?,
+            Kind::Subscription => self.read_subscription(base, value)?,
+            Kind::Page => self.read_page(base, value)?,
+            Kind::Message => self.read_message(base, value)?,
             Kind::Group => {
                 let GroupV1 { held }: GroupV1 = codec::decode(base, value)?;
                 self.session(base)?.rows.group_parts = parts;
-                self.held.insert(SessionId(keys::number(base, 3)), held);
+                self.held.insert(SessionId(keys::read_u64(base, 3)), held);
             }
-            Kind::Proposer => self.shard.batch_dedup.restore(keys::number(base, 3), base, value)?,
+            Kind::Proposer => self.shard.batch_dedup.restore(keys::read_u64(base, 3), base, value)?,
             Kind::Pinned => self.shard.pins.restore(base, value, parts)?,
             Kind::Body => self.check_body(base, value)?,
             Kind::User => self.shard.users.restore(base, value, parts)?,
@@ -151,7 +157,7 @@ impl Loader {
             Kind::Delayed => self.shard.delayed.restore(base, value, parts)?,
             Kind::Publications => self.shard.publication_dedup.restore(keys::publisher(base), parts, base, value)?,
             Kind::Retained => {
-                let row = keys::number(base, 3);
+                let row = keys::read_u64(base, 3);
                 for (topic, expires) in self.shard.retained.restore(row, parts, base, value)? {
                     if let Some(at) = expires {
                         self.shard.deadlines.set(at, Deadline::Retained(topic));
@@ -162,7 +168,7 @@ impl Loader {
         Ok(())
     }
 
-    fn meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+    fn read_meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let (meta, last_delayed, ledger) = codec::decode_meta(key, value)?;
         self.shard.ledger = ledger;
         self.shard.delayed.last_number = last_delayed;
@@ -174,7 +180,7 @@ impl Loader {
     }
 
     fn read_session(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let id = SessionId(keys::number(key, 3));
+        let id = SessionId(keys::read_u64(key, 3));
         let (session_row, incarnation, dead_letters, login) = codec::decode_session_row(key, value)?;
         if let Some(at) = session_row.will_due {
             self.shard.deadlines.set(at, Deadline::Will(id));
@@ -213,10 +219,10 @@ impl Loader {
             packet_ids: None,
             ledger: QueueLedger::default(),
             crowded_tenths: 0,
-            knows_login: false,
+            is_login_known: false,
             login: None,
             dead_letters: dead_letters.map(Box::new),
-            rows: Rows { session_row_parts: self.parts, ..Rows::default() },
+            rows: RowState { session_row_parts: self.parts, ..RowState::default() },
         };
         session.set_login(login);
         self.shard.sessions.insert(id, Box::new(session));
@@ -224,11 +230,11 @@ impl Loader {
     }
 
     fn session(&mut self, key: &[u8]) -> Result<&mut Session, TablesError> {
-        let session = self.shard.sessions.get_mut(&SessionId(keys::number(key, 3)));
+        let session = self.shard.sessions.get_mut(&SessionId(keys::read_u64(key, 3)));
         session.ok_or_else(|| TablesError::corrupt(key, "its session does not exist"))
     }
 
-    fn queue(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+    fn read_queue(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let parts = self.parts;
         let (queue, flight, mut identifiers, ledger) = codec::decode_queue(key, value)?;
         if queue.head > queue.next {
@@ -237,7 +243,7 @@ impl Loader {
         identifiers.digests.resize(queue.inbound.len(), 0);
         let session = self.session(key)?;
         session.queue = Queue::restore(queue.head, queue.next, queue.received.into());
-        session.queue.restore_flight(&flight.stragglers, flight.window, flight.end);
+        session.queue.restore_in_flight(&flight.stragglers, flight.window, flight.end);
         let inbound = Inbound { packet_ids: queue.inbound, digests: identifiers.digests };
         session.inbound = (!inbound.packet_ids.is_empty()).then(|| Box::new(inbound));
         let packet_ids = identifiers.packet_ids;
@@ -245,13 +251,13 @@ impl Loader {
         session.ledger = ledger;
         session.rows.queue_parts = parts;
         let id = session.id;
-        self.gone.push((id, queue.gone));
+        self.removed_entries.push((id, queue.gone));
         Ok(())
     }
 
-    fn subscription(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+    fn read_subscription(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let (row, stream_position) = codec::decode_subscription(key, value)?;
-        let (parts, number) = (self.parts, keys::number32(key, 11));
+        let (parts, number) = (self.parts, keys::read_u32(key, 11));
         let session = self.session(key)?;
         let replay = row.replaying.then(|| row.after.map_or(RetainedCursor::Start, RetainedCursor::After));
         let subscribed = SubscriptionState {
@@ -271,9 +277,9 @@ impl Loader {
         Ok(())
     }
 
-    fn page(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let id = SessionId(keys::number(key, 3));
-        let first = keys::number(key, 11);
+    fn read_page(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+        let id = SessionId(keys::read_u64(key, 3));
+        let first = keys::read_u64(key, 11);
         let summary = summary::decode(summary::PAGE_VERSION, key, value)?;
         let has_summary = summary.is_some();
         let (parts, entries) =
@@ -300,7 +306,11 @@ impl Loader {
         }
         session.queue.add_page(page);
         for entry in entries.iter().filter(|entry| entry.large_message != 0) {
-            self.shard.sessions.freezer.large_messages.refer(entry.large_message, Weight::from_bits(entry.weight));
+            self.shard
+                .sessions
+                .freezer
+                .large_messages
+                .restore_reference(entry.large_message, Weight::from_bits(entry.weight));
         }
         if let Some(missing) = self.missing_bodies.as_mut().filter(|_| has_summary) {
             missing.insert((id, first), parts);
@@ -308,41 +318,41 @@ impl Loader {
         Ok(())
     }
 
-    fn message(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let id = keys::number(key, 3);
-        let (place, expires) = match summary::decode(summary::MESSAGE_VERSION, key, value)? {
-            Some((parts, expires)) => (Place { parts, has_summary: true }, expires),
+    fn read_message(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+        let id = keys::read_u64(key, 3);
+        let (location, expires) = match summary::decode(summary::MESSAGE_VERSION, key, value)? {
+            Some((parts, expires)) => (MessageLocation { parts, has_summary: true }, expires),
             None => (
-                Place { parts: self.parts, has_summary: false },
-                codec::expiry(key, codec::strip_version(key, value)?)?,
+                MessageLocation { parts: self.parts, has_summary: false },
+                codec::read_expiry(key, codec::strip_version(key, value)?)?,
             ),
         };
-        self.shard.sessions.freezer.large_messages.restore_row(id, place);
+        self.shard.sessions.freezer.large_messages.restore_row(id, location);
         self.expiry_in_row.extend(expires.map(|at| (id, at)));
-        if let Some(missing) = self.missing_bodies.as_mut().filter(|_| place.has_summary) {
-            missing.insert((keys::MESSAGES, id), place.parts);
+        if let Some(missing) = self.missing_bodies.as_mut().filter(|_| location.has_summary) {
+            missing.insert((keys::MESSAGE_BODY_OWNER, id), location.parts);
         }
         Ok(())
     }
 
     fn check_body(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let owner = SessionId(keys::number(key, 3));
-        if self.missing_bodies.as_mut().and_then(|missing| missing.remove(&(owner, keys::number(key, 11))))
+        let owner = SessionId(keys::read_u64(key, 3));
+        if self.missing_bodies.as_mut().and_then(|missing| missing.remove(&(owner, keys::read_u64(key, 11))))
             != Some(self.parts)
         {
             return Err(TablesError::corrupt(key, "it does not match its summary"));
         }
         match owner {
-            keys::MESSAGES => codec::expiry(key, codec::strip_version(key, value)?).map(drop),
+            keys::MESSAGE_BODY_OWNER => codec::read_expiry(key, codec::strip_version(key, value)?).map(drop),
             _ => summarize(key, value).map(drop),
         }
     }
 
-    /// The shard, and what is wrong with it as a whole.
+    /// Completes the load. Returns the shard, and an error if a referenced message or body is missing.
     fn finish(mut self) -> (Shard, Option<TablesError>) {
-        for (id, gone) in &self.gone {
+        for (id, gone) in &self.removed_entries {
             let Some(session) = self.shard.sessions.get_mut(id) else { continue };
-            session.queue.restore_gone(gone);
+            session.queue.restore_removed(gone);
             if session.dead_letters.is_some() {
                 if let Some(queue) = self.shard.sessions.remove(id) {
                     self.shard.insert_dead_letter_queue(queue);
@@ -351,7 +361,7 @@ impl Loader {
             }
             if session.client_id.starts_with(LOG_PREFIX) {
                 if let Some(mut log) = self.shard.sessions.remove(id) {
-                    log.queue.forget_deliveries();
+                    log.queue.clear_delivery_state();
                     self.shard.sessions.logs.insert(*id, log);
                 }
                 continue;
@@ -367,10 +377,11 @@ impl Loader {
                 session.assignments = Some(Box::new(Assignments::restore(&session.queue, held)));
             }
             if let Some(at) = session.queue.next_expiry(Wall(0)) {
-                self.shard.expect_expiry(*id, at);
+                self.shard.schedule_message_expiry(*id, at);
             }
         }
-        let message = self.shard.sessions.freezer.large_messages.missing().map(|id| keys::message(self.shard.id, id));
+        let message =
+            self.shard.sessions.freezer.large_messages.first_missing().map(|id| keys::message(self.shard.id, id));
         let body = self.missing_bodies.and_then(|mut missing| missing.pop_first());
         let missing = message.or(body.map(|((owner, number), _)| keys::body(self.shard.id, owner, number)));
         (self.shard, missing.map(|key| TablesError::corrupt(&key, "it is missing")))
@@ -379,6 +390,6 @@ impl Loader {
 
 /// Reads the summaries of a page's entries from the entries themselves.
 fn summarize(key: &[u8], value: &[u8]) -> Result<Vec<EntrySummary>, TablesError> {
-    let first = keys::number(key, 11);
+    let first = keys::read_u64(key, 11);
     page::records(key, first, value)?.map(|record| record?.summary(key, first)).collect()
 }

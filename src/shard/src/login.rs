@@ -1,4 +1,4 @@
-//! What the store remembers about a login, for decisions that are made after its connection has ended.
+//! The stored details of a login, for decisions that are made after its connection has ended.
 
 use crate::apply::mark_dirty;
 use crate::{Session, Shard};
@@ -47,23 +47,23 @@ pub struct Login {
 pub enum PasswordEntry {
     /// The entry at the time of the login. It may have changed since.
     Used(u64),
-    /// The entry was removed. If the name returns with other lines, it is another user.
+    /// The entry was removed. If the name is added again with different lines, it counts as a different user.
     Removed(u64),
 }
 
-static PLAIN: Login = Login { mount_point: None, password_entry: None, will: None };
+static DEFAULT_LOGIN: Login = Login { mount_point: None, password_entry: None, will: None };
 
 impl Session {
     /// The last login. `None` if it happened before cluster protocol 5.
     #[doc(hidden)]
     #[must_use]
     pub fn login(&self) -> Option<&Login> {
-        self.knows_login.then(|| self.login.as_deref().unwrap_or(&PLAIN))
+        self.is_login_known.then(|| self.login.as_deref().unwrap_or(&DEFAULT_LOGIN))
     }
 
     pub(crate) fn set_login(&mut self, login: Option<Login>) {
-        self.knows_login = login.is_some();
-        self.login = login.filter(|login| *login != PLAIN).map(Box::new);
+        self.is_login_known = login.is_some();
+        self.login = login.filter(|login| *login != DEFAULT_LOGIN).map(Box::new);
     }
 }
 

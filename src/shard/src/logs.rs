@@ -15,8 +15,8 @@ use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use std::sync::Arc;
 
-/// Begins the client ID in the row of a log. No client ID contains a zero byte [MQTT-1.5.4-2], and the row of a shared
-/// subscription has only one.
+/// The prefix of the client ID in a log's session row. Real client IDs contain no zero byte [MQTT-1.5.4-2], and a
+/// shared subscription's prefix is a single zero byte.
 pub(crate) const LOG_PREFIX: &str = "\0\0";
 
 impl Shard {
@@ -53,11 +53,11 @@ impl Shard {
         let Some(log) = self.sessions.log_mut(id) else { return };
         let (weight, expires) = (Weight::of_stored(&stored), stored.message.expires);
         self.totals.unfrozen_bytes += weight.bytes();
-        self.added.add(&stored.message, weight);
+        self.added_bytes.add(&stored.message, weight);
         stored.entry.sequence = log.queue.next();
         log.queue.push(stored, weight);
         if expires.is_some() {
-            log.queue.forget_deliveries();
+            log.queue.clear_delivery_state();
         }
         log.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, log);

@@ -1,11 +1,11 @@
-//! The operations: every change to a shard's durable state, as plain values that carry their own time.
+//! Operations: every change to a shard's durable state, as a plain value that includes any timestamp it needs.
 //!
-//! The journal holds them and every replica applies them. So variants are only appended, and the fields and meaning of
-//! a variant never change.
+//! The journal stores operations and every replica applies them. New variants must therefore be appended, and the
+//! fields and meaning of a variant must never change.
 
 use crate::assignments::Holder;
 use crate::delayed::{DelayedId, DelayedMessage};
-use crate::large_messages::{MAX_COPIED, THRESHOLD};
+use crate::large_messages::{MAX_COPIED_BYTES, MAX_INLINE_BYTES};
 use crate::ledger::{BridgeOptions, Reason};
 use crate::login::{Login, Publisher};
 use crate::records::RecordChange;
@@ -24,13 +24,13 @@ pub const NEVER: u32 = u32::MAX;
 /// The incarnation of a standalone node. In a cluster, an incarnation is the random number of one process.
 pub const STANDALONE: u64 = 0;
 
-/// Added to `first_unsent` of [`Op::Detach`]: every entry before it was certainly sent. Without this flag, some may not
-/// have been.
+/// A flag bit in `first_unsent` of [`Op::Detach`]: every earlier entry was definitely sent. Without the flag, some may
+/// not have been.
 pub const FIRST_UNSENT_IS_EXACT: u64 = 1 << 63;
 
 /// One change to a shard's durable state.
 ///
-/// An op that names a session or an epoch that is not there any more is ignored.
+/// An operation for a session or epoch that no longer exists is ignored.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Op {
     /// Attaches a connection to its session, which is created if there is none.
@@ -41,35 +41,35 @@ pub enum Op {
         user: Option<Arc<str>>,
         /// Whether to end an existing session first.
         clean_start: bool,
-        /// Session expiry interval in seconds; [`NEVER`]; 0 ends with the connection (the session then exists only for
-        /// its will).
+        /// The session expiry interval in seconds, or [`NEVER`]. With 0, the session ends with the connection and is
+        /// stored only for its will.
         expiry: u32,
-        /// The connection's number. Operations of older connections are refused from now on.
+        /// The connection's number. Later operations with another epoch are ignored.
         epoch: u64,
         /// The connection's will.
         will: Option<Will>,
         /// The bounds of the session's queue.
         limits: QueueLimits,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// The connection with this epoch is over.
+    /// Detaches the connection with this epoch from its session.
     Detach {
-        /// Its session.
+        /// The session.
         session: SessionId,
-        /// Its epoch.
+        /// The connection's epoch.
         epoch: u64,
         /// The expiry interval, if DISCONNECT changed it.
         expiry: Option<u32>,
-        /// Whether the will is not to be sent (normal DISCONNECT, or published in the same submission).
+        /// Whether to discard the will: after a normal DISCONNECT, or if the same submission publishes it.
         discard_will: bool,
-        /// The first sequence of the queue that was never sent. Entries before it carry DUP if they are sent again
-        /// [MQTT-3.3.1-1]. 0: nothing of the queue was sent. See [`FIRST_UNSENT_IS_EXACT`].
+        /// The first sequence that was never sent, or 0 if nothing was sent. Earlier entries carry DUP when they are
+        /// resent [MQTT-3.3.1-1]. See [`FIRST_UNSENT_IS_EXACT`].
         first_unsent: u64,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// Drops the session with all it has.
+    /// Ends the session, and deletes its queue and subscriptions.
     End {
         /// The session.
         session: SessionId,
@@ -101,9 +101,9 @@ pub enum Op {
     Enqueue {
         /// The message.
         message: Arc<Message>,
-        /// The sessions that get it, with their options.
+        /// The recipient sessions, with their delivery options.
         targets: Vec<Target>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Removes queue entries: the client has sent PUBACK or PUBCOMP, or the broker has dropped or moved them.
@@ -113,7 +113,7 @@ pub enum Op {
         /// The entries.
         sequences: Vec<u64>,
     },
-    /// PUBREC seen: from now on PUBREL is sent, never PUBLISH again [MQTT-4.3.3-6].
+    /// Records PUBREC for entries. From then on the broker sends PUBREL and never resends PUBLISH [MQTT-4.3.3-6].
     PubrecReceived {
         /// The session.
         session: SessionId,
@@ -127,25 +127,25 @@ pub enum Op {
         /// The packet identifier.
         packet_id: u16,
     },
-    /// PUBREL seen: the packet identifier is free again.
+    /// Records the client's PUBREL, which frees the packet identifier.
     InboundReleased {
         /// The session.
         session: SessionId,
         /// The packet identifier.
         packet_id: u16,
     },
-    /// Makes this the retained message of its topic; an empty payload removes [MQTT-3.3.1-6].
+    /// Stores the topic's retained message. An empty payload removes it [MQTT-3.3.1-6].
     Retain {
         /// The message.
         message: Arc<Message>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Removes an expired retained message, if it is still the one stored at `index`.
     RemoveRetained {
         /// The topic.
         topic: Arc<str>,
-        /// The index at which it was retained.
+        /// The log index at which the message was retained.
         index: u64,
     },
     /// Puts a page of retained messages into the queue of a session that subscribed.
@@ -161,18 +161,18 @@ pub enum Op {
         /// The last topic that was examined; `None` when the replay is finished.
         after: Option<Arc<str>>,
     },
-    /// Ends the session if it is still detached and has expired: the answer to `Due::Expired`.
+    /// Ends the session if it is still detached and has expired. Submitted in response to `Due::Expired`.
     ///
-    /// Safer there than [`Op::End`], since an `Attach` may have come in between.
+    /// Unlike [`Op::End`], this is safe if the client has reconnected in the meantime.
     Expire {
         /// The session.
         session: SessionId,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// [`Op::Attach`] in a cluster, with the node of the connection.
+    /// The cluster form of [`Op::Attach`], which also records the connection's incarnation.
     ///
-    /// It does nothing as long as the will of the session's last connection must be published: see
+    /// Ignored while the previous connection's will still has to be published: see
     /// [`Session::owes_will`](crate::Session::owes_will).
     AttachFrom {
         /// The process that has the connection.
@@ -183,85 +183,86 @@ pub enum Op {
         user: Option<Arc<str>>,
         /// Whether to end an existing session first.
         clean_start: bool,
-        /// Session expiry interval in seconds; [`NEVER`]; 0 ends with the connection (the session then exists only for
-        /// its will).
+        /// The session expiry interval in seconds, or [`NEVER`]. With 0, the session ends with the connection and is
+        /// stored only for its will.
         expiry: u32,
-        /// The connection's number, unique among all incarnations: it alone identifies a connection when it ends or its
-        /// will is published.
+        /// The connection's number. It is unique across all incarnations, because `Detach` and `WillDone` identify the
+        /// connection by it alone.
         epoch: u64,
         /// The connection's will; boxed, to keep operations small.
         will: Option<Box<Will>>,
         /// The bounds of the session's queue.
         limits: QueueLimits,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// Fences a process that has ended. Its sessions lose their connections, and none of its batches that may still be
-    /// in flight is applied.
+    /// Fences a process that has ended. Its sessions are detached, and its batches that are still in flight are
+    /// ignored.
     DetachIncarnation {
         /// The process.
         incarnation: u64,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// `Enqueue` with a deduplication id: ignored if this shard has the same id and digest. It may be repeated after a
-    /// crash, or by a client that sends its message again.
+    /// `Enqueue` with a deduplication ID, for a publication that may be repeated after a crash or resent by the client.
+    /// Ignored if this shard already knows the same ID and digest.
     ///
-    /// It lists all recipients of the shard, since a second one of the same publication would be ignored. Without
-    /// recipients it only records the publication, unless the id is known.
+    /// The operation must list all recipients in the shard, because a second operation for the publication would be
+    /// ignored. Without recipients it only records the publication, unless the ID is already known.
     EnqueueOnce {
-        /// Which publication it is.
+        /// The publication's deduplication ID.
         id: PublicationId,
-        /// The digest of the message. Another message under a known id is a new publication.
+        /// The digest of the message. A different digest under a known ID is a new publication.
         digest: u64,
         /// The message.
         message: Arc<Message>,
-        /// The sessions that get it, with their options.
+        /// The recipient sessions, with their delivery options.
         targets: Vec<Target>,
-        /// The same for sessions that get it with another expiry.
+        /// Copies of the message with other expiry times, each with its recipients.
         variants: Box<[(Arc<Message>, Vec<Target>)]>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// `Retain` with a deduplication id, as [`Op::EnqueueOnce`]. The two are remembered separately.
+    /// `Retain` with a deduplication ID, like [`Op::EnqueueOnce`]. The two operations track their IDs separately.
     RetainOnce {
-        /// Which publication it is.
+        /// The publication's deduplication ID.
         id: PublicationId,
-        /// The digest of the message. Another message under a known id is a new publication.
+        /// The digest of the message. A different digest under a known ID is a new publication.
         digest: u64,
         /// The message.
         message: Arc<Message>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// Forgets publications of a session that are complete, or whose session has ended: they will not be repeated.
+    /// Removes the deduplication IDs of publications that cannot be repeated, because they are complete or their
+    /// session has ended.
     ForgetPublications {
         /// The session that published them.
         session: (ShardId, SessionId),
-        /// The numbers of the publications; empty for all of the session.
+        /// The publication numbers. Empty means all publications of the session.
         numbers: Vec<u64>,
     },
-    /// [`Op::Enqueue`] and [`Op::EnqueueOnce`] with shared subscriptions and reserved places. Used once all nodes of
-    /// the cluster know it.
+    /// Like [`Op::Enqueue`] or [`Op::EnqueueOnce`], with shared subscriptions and reservations. Used only when all
+    /// nodes of the cluster support it.
     Publish {
         /// The message.
         message: Arc<Message>,
-        /// The sessions that get it, and how.
+        /// The recipient sessions, with their delivery options.
         targets: Vec<Target>,
-        /// All that most messages do without.
+        /// The rarely used fields, boxed to keep operations small.
         details: Box<PublishDetails>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// Assigns waiting messages of a shared subscription to a member. Messages that another member holds are left out.
+    /// Assigns waiting messages of a shared subscription to a member. Skips messages that another member holds.
     Take {
         /// The shared subscription's queue.
         queue: SessionId,
         /// `$share/group/filter`, so that the member gets an answer even if the queue has ended.
         share: Arc<str>,
-        /// The member; each message has a packet identifier and a quality of service of its own.
+        /// The member. Its packet identifier and QoS are replaced by those in `entries`.
         holder: Box<Holder>,
-        /// Sequence, packet identifier and quality of service of each.
+        /// The sequence, packet identifier and QoS of each message.
         entries: Vec<(u64, u16, QoS)>,
     },
     /// Returns messages of a shared subscription that this connection still holds, so that they wait for another
@@ -269,11 +270,11 @@ pub enum Op {
     Return {
         /// The shared subscription's queue.
         queue: SessionId,
-        /// The process and the connection that held them.
+        /// The incarnation and connection number of the holder.
         holder: (u64, u64),
         /// The messages.
         sequences: Vec<u64>,
-        /// Whether they may have been sent.
+        /// Whether the messages may have been sent.
         maybe_sent: bool,
     },
     /// A session has unsubscribed from a shared subscription. It keeps the messages that it holds until they are
@@ -288,35 +289,35 @@ pub enum Op {
     EndGroup {
         /// The queue.
         queue: SessionId,
-        /// The sequence of its next message at the time when it had no members.
+        /// The queue's next sequence at the time when the group was found to have no members.
         next: u64,
     },
-    /// Sets how many messages the session's connection takes at a time. Without a connection, messages that were sent
-    /// count as in flight up to this number.
+    /// Sets the send window of the session's connection. If the session is already detached, up to this many sent
+    /// messages count as in flight.
     SetWindow {
         /// The client identifier.
         client_id: Arc<str>,
         /// The connection's epoch.
         epoch: u64,
-        /// How many.
+        /// The maximum number of messages in flight.
         window: u16,
     },
-    /// Other bounds for the queues of sessions.
+    /// Changes the queue limits of sessions.
     SetLimits {
         /// The sessions.
         sessions: Vec<SessionId>,
-        /// The bounds from now on.
+        /// The new limits.
         limits: QueueLimits,
     },
-    /// Removes the messages from a queue that have expired and were not sent.
+    /// Removes the expired messages that were not sent from a queue.
     DropExpired {
         /// The session, or the shared subscription's queue.
         session: SessionId,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// [`Op::InboundReceived`] with a digest of the message: one with the same packet identifier and another digest is
-    /// another message. Used, as all that follow, once all nodes of the cluster know it.
+    /// [`Op::InboundReceived`] with a digest, which distinguishes different messages with the same packet identifier.
+    /// This and all later variants are used only when all nodes of the cluster support them.
     InboundAccepted {
         /// The session.
         session: SessionId,
@@ -325,23 +326,24 @@ pub enum Op {
         /// The digest; 0 if it is unknown.
         digest: u64,
     },
-    /// Gives entries other packet identifiers than those that follow from their sequences, which were in use when their
-    /// turn came.
+    /// Assigns explicit packet identifiers to entries whose sequence-derived identifiers were still in use when they
+    /// were due to be sent.
     SetPacketIds {
         /// The session.
         session: SessionId,
-        /// Sequence and packet identifier of each. Some entries may still have to come.
+        /// The sequence and packet identifier of each entry. Some of the entries may not be queued yet.
         packet_ids: Vec<(u64, u16)>,
     },
-    /// Changes users, groups and roles: the commands of one request in order, each for itself. Only for shard 0.
+    /// Applies the commands of one request to users, groups and roles, in order. Each command succeeds or fails
+    /// independently. Only for shard 0.
     ChangeUsers {
-        /// A random number, by which the node that was asked knows the outcome.
+        /// A random ID with which the requesting node recognizes the result.
         request: u64,
         /// The commands.
         commands: Vec<Command>,
     },
-    /// [`Op::AttachFrom`], which does nothing either if the session belongs to another user. That one may have made it after
-    /// the node has looked.
+    /// Like [`Op::AttachFrom`], but also ignored if the session belongs to another user. That user may have created the
+    /// session after the node checked its owner.
     AttachOwn {
         /// The process that has the connection.
         incarnation: u64,
@@ -359,7 +361,7 @@ pub enum Op {
         will: Option<Box<Will>>,
         /// The bounds of the session's queue.
         limits: QueueLimits,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Stores a message until it is due. Requires cluster protocol 4.
@@ -393,7 +395,7 @@ pub enum Op {
         /// The entries.
         sequences: Vec<u64>,
     },
-    /// Makes dead letters of the entries that the queue still has.
+    /// Moves entries to a dead-letter queue. Skips entries that have already left their queue.
     SetAside {
         /// The session, or the shared subscription's queue.
         queue: SessionId,
@@ -401,7 +403,7 @@ pub enum Op {
         reason: Reason,
         /// The entries, each prepared by [`StoredEntry::leaving`].
         entries: Vec<StoredEntry>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Like [`Op::End`], but the queue becomes a dead-letter queue.
@@ -412,19 +414,19 @@ pub enum Op {
         epoch: Option<u64>,
         /// The reason.
         reason: Reason,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Like [`Op::EndGroup`], but the queue becomes a dead-letter queue.
     RetireGroup {
         /// The queue.
         queue: SessionId,
-        /// The sequence of its next message at the time when it had no members.
+        /// The queue's next sequence at the time when the group was found to have no members.
         next: u64,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
-    /// Appends replayed dead letters to a queue, whatever its limits. Ignored if the session has ended.
+    /// Appends replayed dead letters to a queue, ignoring its limits. Ignored if the session has ended.
     Requeue {
         /// Their dead-letter queue, if it is in this shard. The entries then move atomically.
         source: Option<SessionId>,
@@ -439,7 +441,7 @@ pub enum Op {
         queue: SessionId,
         /// The entries.
         sequences: Vec<u64>,
-        /// How they are counted. `None` if they were replayed to another shard.
+        /// The reason under which the removals are counted. `None` if the messages were replayed to another shard.
         reason: Option<Reason>,
     },
     /// Counts QoS 0 messages that were not queued for a disconnected bridge.
@@ -474,7 +476,7 @@ pub enum Op {
         /// As in [`Op::Delay`].
         publication: Option<(PublicationId, u64)>,
     },
-    /// Makes a dead letter of a delayed message that is still pending.
+    /// Moves a pending delayed message to a dead-letter queue.
     SetDelayedAside {
         /// The message.
         id: DelayedId,
@@ -482,18 +484,18 @@ pub enum Op {
         user: Option<Arc<str>>,
         /// The reason.
         reason: Reason,
-        /// Its contents, because applying reads no tables.
+        /// The message's contents, because applying an operation never reads the tables.
         delayed: Arc<DelayedMessage>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Keeps a retained message in memory for [`Op::QueuePinned`].
     Pin {
-        /// A random number.
+        /// A random key that identifies the pin.
         key: u64,
         /// The message.
         message: Arc<Message>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// [`Op::QueueRetained`] for one pinned message. The replay continues after its topic.
@@ -502,20 +504,20 @@ pub enum Op {
         session: SessionId,
         /// The subscription's filter.
         filter: Arc<str>,
-        /// The message.
+        /// The key of the pinned message.
         key: u64,
         /// The quality of service of this delivery.
         qos: QoS,
         /// The subscription identifiers to send along.
         identifiers: Vec<u32>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Removes pins, except those that a replay in progress may use.
     Unpin {
         /// The pins.
         keys: Vec<u64>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Replaces pinned pieces of a payload with the whole message. Does nothing if a piece is missing.
@@ -526,7 +528,7 @@ pub enum Op {
         head: Arc<Message>,
         /// The keys of the pieces, in order.
         pieces: Vec<u64>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Stores incoming messages of a bridge that match none of its rules, as dead letters.
@@ -535,14 +537,14 @@ pub enum Op {
         destination: Arc<str>,
         /// The messages, with the remote's topics.
         messages: Vec<Arc<Message>>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Removes the expired records. Then applies all changes if all their conditions hold.
     ChangeRecords {
         /// The changes.
         changes: Vec<RecordChange>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Appends messages to a log, which is created if necessary.
@@ -553,7 +555,7 @@ pub enum Op {
         messages: Vec<Arc<Message>>,
         /// The oldest messages beyond this number are removed.
         max_messages: u64,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
     /// Records a QoS 0 message that enters no queue. Any other message names its streams among its [`Target`]s.
@@ -595,22 +597,22 @@ pub enum Op {
         session: SessionId,
         /// The messages.
         entries: Vec<StoredEntry>,
-        /// When.
+        /// The time of the operation.
         now: Wall,
     },
 }
 
-/// The parts of a publication that most do without.
+/// The rarely used fields of [`Op::Publish`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishDetails {
     /// The id of the publication and the digest of its message, if it may be repeated: see [`Op::EnqueueOnce`].
     pub publication: Option<(PublicationId, u64)>,
-    /// The recipients that get it with another expiry.
+    /// Copies of the message with other expiry times, each with its recipients.
     pub variants: Vec<(Arc<Message>, Vec<Target>)>,
-    /// The shared subscriptions that get it.
+    /// The shared subscriptions that receive the message.
     pub groups: Vec<GroupTarget>,
-    /// The token under which places were reserved for it: see [`Shard::reserve`](crate::Shard::reserve). 0 if none
-    /// were.
+    /// The token under which queue space was reserved for the message, or 0 if none was. See
+    /// [`Shard::reserve`](crate::Shard::reserve).
     pub reservation_token: u64,
 }
 
@@ -619,85 +621,90 @@ pub struct PublishDetails {
 pub struct GroupTarget {
     /// `$share/group/filter`.
     pub share: Arc<str>,
-    /// The quality of service at which it was published.
+    /// The QoS at which the message was published.
     pub qos: QoS,
-    /// The bounds of its queue, as of now.
+    /// The current limits of the group's queue.
     pub limits: QueueLimits,
-    /// The member that has room for it, if one has.
+    /// The member to assign the message to, if one has room in its send window.
     pub holder: Option<Holder>,
-    /// The process whose members should take it, if there is no holder; 0 for any.
+    /// Without a holder: the process whose members should take the message, or 0 for any process.
     pub incarnation: u64,
 }
 
 impl Op {
-    /// Bytes that it costs in memory while it waits, roughly.
+    /// The approximate memory use of the operation, in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        const PLAIN: usize = size_of::<Op>() + 16;
+        const BASE_BYTES: usize = size_of::<Op>() + 16;
         match self {
-            Self::Enqueue { message, targets, .. } => PLAIN + copies(message, targets),
+            Self::Enqueue { message, targets, .. } => BASE_BYTES + enqueue_weight(message, targets),
             Self::EnqueueOnce { message, targets, variants, .. } => {
-                let variants = variants.iter().map(|(message, targets)| copies(message, targets));
-                PLAIN + copies(message, targets) + variants.sum::<usize>()
+                let variants = variants.iter().map(|(message, targets)| enqueue_weight(message, targets));
+                BASE_BYTES + enqueue_weight(message, targets) + variants.sum::<usize>()
             }
             Self::Publish { message, targets, details, .. } => {
-                let variants = details.variants.iter().map(|(message, targets)| copies(message, targets));
-                PLAIN + copies(message, targets) + variants.sum::<usize>() + (details.groups.len() + 1) * 128
+                let variants = details.variants.iter().map(|(message, targets)| enqueue_weight(message, targets));
+                BASE_BYTES
+                    + enqueue_weight(message, targets)
+                    + variants.sum::<usize>()
+                    + (details.groups.len() + 1) * 128
             }
             Self::SetDelayedAside { delayed, .. } | Self::Delay { delayed, .. } | Self::DelayFor { delayed, .. } => {
-                PLAIN + delayed.message.size() + 64
+                BASE_BYTES + delayed.message.size() + 64
             }
             Self::SetAside { entries, .. }
             | Self::Requeue { entries, .. }
             | Self::QueueFromStream { entries, .. }
             | Self::RequeueIf { entries, .. } => {
-                PLAIN + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
+                BASE_BYTES + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
             }
-            Self::Discard { sequences, .. } | Self::RemoveDeadLetters { sequences, .. } => PLAIN + sequences.len() * 8,
+            Self::Discard { sequences, .. } | Self::RemoveDeadLetters { sequences, .. } => {
+                BASE_BYTES + sequences.len() * 8
+            }
             Self::ChangeRecords { changes, .. } => {
                 let values = changes.iter().filter_map(|change| change.record.as_ref());
-                PLAIN + changes.len() * 128 + values.map(|record| record.value.len()).sum::<usize>()
+                BASE_BYTES + changes.len() * 128 + values.map(|record| record.value.len()).sum::<usize>()
             }
             Self::KeepUnmatched { messages, .. } | Self::AppendToLog { messages, .. } => {
-                PLAIN + messages.iter().map(|message| message.size()).sum::<usize>()
+                BASE_BYTES + messages.iter().map(|message| message.size()).sum::<usize>()
             }
-            Self::RemoveDelayed { ids } => PLAIN + ids.len() * 16,
-            Self::Take { entries, .. } => PLAIN + entries.len() * 16,
-            Self::SetPacketIds { packet_ids, .. } => PLAIN + packet_ids.len() * 16,
-            Self::SetLimits { sessions, .. } => PLAIN + sessions.len() * 8,
+            Self::RemoveDelayed { ids } => BASE_BYTES + ids.len() * 16,
+            Self::Take { entries, .. } => BASE_BYTES + entries.len() * 16,
+            Self::SetPacketIds { packet_ids, .. } => BASE_BYTES + packet_ids.len() * 16,
+            Self::SetLimits { sessions, .. } => BASE_BYTES + sessions.len() * 8,
             Self::Retain { message, .. }
             | Self::RetainOnce { message, .. }
             | Self::Pin { message, .. }
-            | Self::RecordUnacknowledged { message, .. } => PLAIN + message.size(),
+            | Self::RecordUnacknowledged { message, .. } => BASE_BYTES + message.size(),
             Self::QueueRetained { entries, .. } => {
-                PLAIN + entries.iter().map(|entry| entry.message.size() + 64).sum::<usize>()
+                BASE_BYTES + entries.iter().map(|entry| entry.message.size() + 64).sum::<usize>()
             }
-            Self::ForgetPublications { numbers, .. } => PLAIN + numbers.len() * 8,
+            Self::ForgetPublications { numbers, .. } => BASE_BYTES + numbers.len() * 8,
             Self::Subscribe { subscriptions, .. } => {
-                PLAIN + subscriptions.iter().map(|of| of.filter.len() + 128).sum::<usize>()
+                BASE_BYTES + subscriptions.iter().map(|subscription| subscription.filter.len() + 128).sum::<usize>()
             }
-            Self::ChangeUsers { commands, .. } => PLAIN + commands.iter().map(Command::weight).sum::<usize>(),
+            Self::ChangeUsers { commands, .. } => BASE_BYTES + commands.iter().map(Command::weight).sum::<usize>(),
             Self::Attach { client_id, will, .. } => {
-                PLAIN + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
+                BASE_BYTES + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
             }
             Self::AttachFrom { client_id, will, .. } | Self::AttachOwn { client_id, will, .. } => {
-                PLAIN + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
+                BASE_BYTES + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
             }
-            _ => PLAIN,
+            _ => BASE_BYTES,
         }
     }
 }
 
-fn copies(message: &Message, targets: &[Target]) -> usize {
-    // A checkpoint writes a small one into each queue.
-    let written = if message.size() <= THRESHOLD { message.size() * targets.len() } else { 0 };
-    message.size().max(written.min(MAX_COPIED)) + targets.len() * 64
+fn enqueue_weight(message: &Message, targets: &[Target]) -> usize {
+    // A checkpoint copies a small message into each queue.
+    let written = if message.size() <= MAX_INLINE_BYTES { message.size() * targets.len() } else { 0 };
+    message.size().max(written.min(MAX_COPIED_BYTES)) + targets.len() * 64
 }
 
 /// Identifies a publication that may be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublicationId {
-    /// The session that published it, of this or another shard.
+    /// The publishing session, which may be in another shard.
     pub session: (ShardId, SessionId),
     /// The number of the publication within the session: the packet identifier, or a number for a will.
     pub number: u64,
@@ -706,27 +713,27 @@ pub struct PublicationId {
 /// A will: the message that is published when a connection ends without a normal DISCONNECT.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Will {
-    /// The message; quality of service and retain flag inside.
+    /// The message, including its QoS and retain flag.
     pub message: Arc<Message>,
     /// Will delay interval in seconds.
     pub delay: u32,
 }
 
 impl Will {
-    /// For how many seconds after the end of its connection it waits, in a session that ends after `expiry` seconds: for
-    /// its delay or the end of the session, whichever is first [MQTT-3.1.2-8], [MQTT-3.1.3-9].
+    /// The seconds from disconnect until the will is due: its delay or the session's `expiry`, whichever is shorter
+    /// [MQTT-3.1.2-8], [MQTT-3.1.3-9].
     #[must_use]
     pub fn due_after(&self, expiry: u32) -> u32 {
         self.delay.min(expiry)
     }
 }
 
-/// One subscription, as a client asked for it.
+/// A subscription as the client requested it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
     /// The filter as sent, `$share/…/` included.
     pub filter: Arc<str>,
-    /// Its options.
+    /// The subscription's options.
     pub options: SubscriptionOptions,
     /// Whether to send retained messages: starts (or restarts) the replay.
     pub replay: bool,
@@ -743,7 +750,7 @@ pub struct Target {
     pub retain: bool,
     /// The subscription identifiers to send along.
     pub identifiers: Vec<u32>,
-    /// `$share/group/filter`, if it came by a shared subscription.
+    /// `$share/group/filter`, if the message was routed through a shared subscription.
     pub share: Option<Arc<str>>,
 }
 
@@ -761,9 +768,9 @@ pub struct RetainedDelivery {
 /// The bounds of one session's queue; `u64::MAX` is unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueLimits {
-    /// Most entries.
+    /// The maximum number of waiting entries.
     pub messages: u64,
-    /// Most bytes.
+    /// The maximum total size of the waiting entries, in bytes.
     pub bytes: u64,
     /// The policy for a full queue.
     pub policy: Overflow,

@@ -1,12 +1,12 @@
-//! A page: consecutive queue entries in one row, since a store's cost is per row.
+//! A page stores consecutive queue entries in one row, because the database's cost is mostly per row.
 //!
 //! ```text
 //! version u8 | record | record | …
 //! record: sequence - first u32 | weight u16 | message id u64, 0 inline | length u32 | body (bincode)
 //! ```
 //! In version 2, each body ends with the arrival time and the history.
-//! Numbers are little-endian. The head of a record is enough to rebuild a queue's weights and the messages' reference
-//! counts, and to skip entries.
+//! Numbers are little-endian. The record headers are enough to skip entries, and to rebuild a queue's weights and the
+//! messages' reference counts.
 
 use crate::effect::Entry;
 use crate::stored_entry::StoredEntry;
@@ -18,26 +18,27 @@ use nightjar_mqtt::{Message, MessageStart, QoS};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-const HEAD: usize = 18;
+const RECORD_HEADER_BYTES: usize = 18;
 const ARRIVAL_VERSION: u8 = 2;
 
-/// Where one page of entries lies; its row is in the tables (or among the frozen changes).
+/// A reference to a page, whose row is in the tables or in the frozen changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PageRef {
-    /// Sequence of its first entry; part of its key.
+    /// The sequence of the first entry, which is part of the page's key.
     pub(crate) first: u64,
-    /// How many sequences it spans, from its first entry to its last.
+    /// The number of sequences from the first entry to the last, inclusive.
     pub(crate) span: u32,
-    /// Into how many rows it is split.
+    /// The number of parts of the page's row.
     pub(crate) parts: u16,
-    /// Whether some of its entries name messages that are stored on their own.
+    /// Whether any entry references a message that has its own row.
     pub(crate) has_large_messages: bool,
-    /// Whether its entries are in a separate row behind a [summary](crate::summary). `parts` are those of that row.
+    /// Whether the entries are in a separate body row, with a [summary](crate::summary) in the page's own row. `parts`
+    /// then refers to the body.
     pub(crate) has_summary: bool,
 }
 
 impl PageRef {
-    /// The row with its entries.
+    /// The base key of the row that contains the entries.
     pub(crate) fn key(&self, shard: ShardId, session: SessionId) -> Vec<u8> {
         if self.has_summary { keys::body(shard, session, self.first) } else { keys::page(shard, session, self.first) }
     }
@@ -49,7 +50,7 @@ impl PageRef {
 }
 
 #[derive(Serialize)]
-struct BodyOut<'a> {
+struct BodyRef<'a> {
     qos: QoS,
     retain: bool,
     identifiers: Option<&'a [u32]>,
@@ -58,7 +59,7 @@ struct BodyOut<'a> {
 }
 
 #[derive(Deserialize)]
-struct BodyIn {
+struct OwnedBody {
     qos: QoS,
     retain: bool,
     identifiers: Option<Vec<u32>>,
@@ -66,7 +67,7 @@ struct BodyIn {
     message: Option<Message>,
 }
 
-/// The beginning of a body, up to when its message expires.
+/// The beginning of a record's body, up to the message's expiry time.
 #[derive(Deserialize)]
 struct BodyStart<'a> {
     qos: QoS,
@@ -88,14 +89,14 @@ pub(crate) struct Packer {
     entries: Vec<EntrySummary>,
 }
 
-/// A finished page: where it lies (parts not yet known), its row's value, and the summaries of its entries.
-pub(crate) type Packed = (PageRef, Vec<u8>, Vec<EntrySummary>);
+/// A finished page: its reference (with `parts` still unset), its row value and the summaries of its entries.
+pub(crate) type PackedPage = (PageRef, Vec<u8>, Vec<EntrySummary>);
 
 impl Packer {
     /// Adds an entry with a higher sequence than the last one. `large_message` is the id of its message if that has a
     /// row of its own, else 0. Returns the previous page if the entry did not fit into it.
-    pub(crate) fn add(&mut self, entry: &StoredEntry, weight: Weight, large_message: u64) -> Option<Packed> {
-        let body = BodyOut {
+    pub(crate) fn add(&mut self, entry: &StoredEntry, weight: Weight, large_message: u64) -> Option<PackedPage> {
+        let body = BodyRef {
             qos: entry.qos,
             retain: entry.retain,
             identifiers: entry.identifiers.as_deref(),
@@ -108,7 +109,8 @@ impl Packer {
         if version == ARRIVAL_VERSION {
             codec::write(&(entry.arrived, &entry.history), &mut self.scratch);
         }
-        let full = self.bytes.first() != Some(&version) || self.bytes.len() + HEAD + self.scratch.len() > parts::LENGTH;
+        let full = self.bytes.first() != Some(&version)
+            || self.bytes.len() + RECORD_HEADER_BYTES + self.scratch.len() > parts::LENGTH;
         let before = if full { self.finish() } else { None };
         if self.bytes.is_empty() {
             self.bytes.push(version);
@@ -135,7 +137,7 @@ impl Packer {
     }
 
     /// Finishes the page that is being packed, if there is one.
-    pub(crate) fn finish(&mut self) -> Option<Packed> {
+    pub(crate) fn finish(&mut self) -> Option<PackedPage> {
         if self.bytes.is_empty() {
             return None;
         }
@@ -147,7 +149,7 @@ impl Packer {
             has_summary: false,
             has_large_messages: std::mem::take(&mut self.has_large_messages),
         };
-        // No longer than it is: a checkpoint holds all its pages at a time.
+        // Clone to drop the spare capacity, because a checkpoint holds all its pages in memory at once.
         let value = self.bytes.clone();
         self.bytes.clear();
         let entries = self.entries.clone();
@@ -202,7 +204,7 @@ fn next_record<'a>(first: u64, version: u8, rest: &mut &'a [u8]) -> Option<Recor
 }
 
 impl Record<'_> {
-    /// Roughly the bytes of its message, without reading it.
+    /// The approximate size of the message, without decoding it.
     pub(crate) fn size(&self) -> usize {
         usize::try_from(self.weight.bytes()).unwrap_or(usize::MAX)
     }
@@ -220,13 +222,13 @@ impl Record<'_> {
         })
     }
 
-    /// The entry; `message` is asked for the message if that has a row of its own.
+    /// Decodes the entry. Calls `message` to read a message that has its own row.
     pub(crate) fn entry(
         &self,
         key: &[u8],
         message: impl FnOnce(u64) -> Result<Arc<Message>, TablesError>,
     ) -> Result<StoredEntry, TablesError> {
-        let (body, arrived, history): (BodyIn, _, _) = match self.version {
+        let (body, arrived, history): (OwnedBody, _, _) = match self.version {
             ARRIVAL_VERSION => codec::read(key, self.body)?,
             _ => (codec::read(key, self.body)?, None, None),
         };

@@ -1,11 +1,11 @@
 //! Large retained messages that sessions of this shard are fetching. The journal has each one once, and later operations
 //! refer to it by a key.
 //!
-//! An operation cannot refer to the retained message itself: that may be in another shard, be replaced meanwhile, or be
-//! only in the tables, which applying never reads.
+//! An operation cannot refer to the retained message itself, which may be in another shard, may have been replaced, or
+//! may be only in the tables. Applying an operation never reads the tables.
 //!
-//! A pin stays while a connected session still replays a filter that matches its topic. So a node that has seen the pin
-//! during such a replay can rely on it, whatever the log has in between.
+//! A pin is kept while a connected session replays a filter that matches its topic. A node that sees the pin during
+//! such a replay can therefore rely on it, regardless of the operations that are applied before its own.
 
 use crate::freezer::Freezer;
 use crate::{Session, Shard, codec, keys, loaded};
@@ -19,7 +19,7 @@ struct Pin {
     message: Arc<Message>,
     /// The number of parts of its row, or 0 before that is written.
     parts: u16,
-    /// Not stored: it only tells the leader when to propose the removal.
+    /// When the pin was last used. Not stored, because it only tells the leader when to propose the removal.
     used_at: Wall,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Pins {
 impl Pins {
     pub(crate) fn add(&mut self, key: u64, message: Arc<Message>, now: Wall) {
         self.unwritten_bytes += message.size();
-        self.by_key.entry(key).or_insert(Pin { message: loaded::share(message, None), parts: 0, used_at: now });
+        self.by_key.entry(key).or_insert(Pin { message: loaded::intern(message, None), parts: 0, used_at: now });
     }
 
     pub(crate) fn join(&mut self, key: u64, head: &Message, pieces: &[u64], now: Wall) {
@@ -60,8 +60,8 @@ impl Pins {
     }
 
     pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
-        let message = loaded::share(Arc::new(codec::decode(base, value)?), None);
-        self.by_key.insert(keys::number(base, 3), Pin { message, parts, used_at: Wall(0) });
+        let message = loaded::intern(Arc::new(codec::decode(base, value)?), None);
+        self.by_key.insert(keys::read_u64(base, 3), Pin { message, parts, used_at: Wall(0) });
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! Deduplicates QoS 2 publications and wills, which may be published again after a crash.
 //!
-//! A QoS 2 publication touches several shards, and a crash may come when only some of them have it. It is then repeated
-//! under the same id, and the shards that have it ignore it. The id is forgotten when the publisher's own shard has
-//! recorded that the publication is complete.
+//! A QoS 2 publication affects several shards, and a crash may occur when only some of them have applied it. The
+//! publication is then repeated under the same ID, and those shards ignore it. The ID is forgotten when the publisher's
+//! own shard has recorded that the publication is complete.
 
 use crate::codec;
 use crate::codec::PublicationsV1;
@@ -12,10 +12,10 @@ use crate::shard::Shard;
 use nightjar_base::{Change, SessionId, ShardId, TablesError, parts};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A session, seen from any shard: its shard, and its number there.
+/// Identifies a publishing session across shards.
 type Publisher = (ShardId, SessionId);
 
-/// What a publication did in this shard. One message may do both.
+/// Whether a publication was queued or retained in this shard. One publication may be both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PublicationKind {
     Enqueued,
@@ -24,26 +24,26 @@ pub(crate) enum PublicationKind {
 
 /// The known publications of one session: digests by number.
 #[derive(Debug, Default)]
-struct Notes {
+struct Digests {
     enqueued: BTreeMap<u64, u64>,
     retained: BTreeMap<u64, u64>,
 }
 
-/// The publications of all sessions that were taken and are not complete.
+/// The publications that this shard has applied and that may still be repeated.
 #[derive(Debug, Default)]
 pub(crate) struct PublicationDedup {
-    notes: BTreeMap<Publisher, Notes>,
-    /// How many notes there are.
+    digests: BTreeMap<Publisher, Digests>,
+    /// The total number of recorded publications.
     count: usize,
-    /// How many were made since the last freeze.
-    fresh: usize,
-    /// Publishers that differ from their rows.
+    /// The number of publications recorded since the last freeze began.
+    recorded_since_freeze: usize,
+    /// The publishers that have changed since the last freeze began.
     dirty: BTreeSet<Publisher>,
-    /// Publishers that the freeze under way has still to write as they are, and those that have changed since it began, as
-    /// they were.
+    /// The publishers that the freeze in progress has yet to write. Before one changes, it moves to `snapshots` with a
+    /// copy of its row.
     unwritten: BTreeSet<Publisher>,
-    changed: Vec<(Publisher, Option<PublicationsV1>)>,
-    /// How many parts the publishers' rows have.
+    snapshots: Vec<(Publisher, Option<PublicationsV1>)>,
+    /// The number of parts of each publisher's row.
     rows: BTreeMap<Publisher, u16>,
 }
 
@@ -57,94 +57,94 @@ impl Shard {
     /// The sessions, with their shards, that have publications here, in order. Some may have ended, so that their
     /// publications can be forgotten.
     pub fn publishers(&self) -> impl Iterator<Item = (ShardId, SessionId)> {
-        self.publication_dedup.notes.keys().copied()
+        self.publication_dedup.digests.keys().copied()
     }
 
     /// The numbers of the known publications of this session, which may belong to another shard.
     pub fn publication_numbers(&self, session: (ShardId, SessionId)) -> impl Iterator<Item = u64> {
-        self.publication_dedup.notes.get(&session).into_iter().flat_map(Notes::numbers)
+        self.publication_dedup.digests.get(&session).into_iter().flat_map(Digests::numbers)
     }
 
-    /// Whether a publication with this id was put into queues here.
+    /// Whether this shard has queued a publication with this ID.
     #[must_use]
     pub fn has_publication(&self, id: PublicationId) -> bool {
         self.publication_dedup.has(id)
     }
 
-    /// Whether anything of this session, which may be of another shard, is remembered so.
+    /// Whether this shard remembers any publication of the session, which may belong to another shard.
     #[must_use]
     pub fn has_publisher(&self, session: (ShardId, SessionId)) -> bool {
-        self.publication_dedup.notes.contains_key(&session)
+        self.publication_dedup.digests.contains_key(&session)
     }
 }
 
 impl PublicationDedup {
     fn has(&self, id: PublicationId) -> bool {
-        self.notes.get(&id.session).is_some_and(|notes| notes.enqueued.contains_key(&id.number))
+        self.digests.get(&id.session).is_some_and(|digests| digests.enqueued.contains_key(&id.number))
     }
 
     /// Records a publication. Returns false if it was known with the same digest, and must be ignored.
-    pub(crate) fn note(&mut self, id: PublicationId, taken: PublicationKind, digest: u64) -> bool {
-        self.keep_for_freeze(id.session);
-        let notes = self.notes.entry(id.session).or_default();
-        let before = notes.of(taken).insert(id.number, digest);
+    pub(crate) fn record(&mut self, id: PublicationId, kind: PublicationKind, digest: u64) -> bool {
+        self.snapshot_before_change(id.session);
+        let digests = self.digests.entry(id.session).or_default();
+        let before = digests.for_kind(kind).insert(id.number, digest);
         if before == Some(digest) {
             return false;
         }
         self.count += usize::from(before.is_none());
-        self.fresh += 1;
+        self.recorded_since_freeze += 1;
         self.dirty.insert(id.session);
         true
     }
 
-    /// Records a publication without recipients in this shard. A known one is kept: its message went to a session that
-    /// has unsubscribed since, and may be repeated when it has subscribed again.
-    pub(crate) fn note_without_recipients(&mut self, id: PublicationId, digest: u64) {
+    /// Records a publication without recipients in this shard. An existing digest is kept: the message went to a
+    /// session that has since unsubscribed, and must not reach it twice if it subscribes again.
+    pub(crate) fn record_without_recipients(&mut self, id: PublicationId, digest: u64) {
         if !self.has(id) {
-            self.note(id, PublicationKind::Enqueued, digest);
+            self.record(id, PublicationKind::Enqueued, digest);
         }
     }
 
-    /// Forgets publications that will not be repeated: all of the publisher if `numbers` is empty.
+    /// Forgets publications that will not be repeated. Empty `numbers` means all publications of the publisher.
     pub(crate) fn forget(&mut self, publisher: Publisher, numbers: &[u64]) {
-        self.keep_for_freeze(publisher);
-        let Some(notes) = self.notes.get_mut(&publisher) else { return };
-        self.count -= notes.len();
+        self.snapshot_before_change(publisher);
+        let Some(digests) = self.digests.get_mut(&publisher) else { return };
+        self.count -= digests.len();
         for number in numbers {
-            notes.enqueued.remove(number);
-            notes.retained.remove(number);
+            digests.enqueued.remove(number);
+            digests.retained.remove(number);
         }
-        if numbers.is_empty() || notes.len() == 0 {
-            self.notes.remove(&publisher);
+        if numbers.is_empty() || digests.len() == 0 {
+            self.digests.remove(&publisher);
         } else {
-            self.count += notes.len();
+            self.count += digests.len();
         }
         self.dirty.insert(publisher);
     }
 
-    /// The bytes in memory since the last freeze, roughly.
+    /// The approximate size of the changes since the last freeze.
     pub(crate) fn overlay_bytes(&self) -> usize {
-        self.dirty.len() * 48 + self.fresh * 24
+        self.dirty.len() * 48 + self.recorded_since_freeze * 24
     }
 
-    /// A freeze begins.
+    /// Hands the changed publishers to a new freeze.
     pub(crate) fn begin_freeze(&mut self) {
-        self.fresh = 0;
+        self.recorded_since_freeze = 0;
         self.unwritten = std::mem::take(&mut self.dirty);
     }
 
-    fn keep_for_freeze(&mut self, publisher: Publisher) {
+    fn snapshot_before_change(&mut self, publisher: Publisher) {
         if self.unwritten.remove(&publisher) {
-            self.changed.push((publisher, self.notes.get(&publisher).map(Notes::row)));
+            self.snapshots.push((publisher, self.digests.get(&publisher).map(Digests::row)));
         }
     }
 
-    /// The changes to the row of one more publisher; `None` when the freeze has all.
+    /// Returns the row changes for the next unwritten publisher, or `None` if all are written.
     pub(crate) fn next_row(&mut self, shard: ShardId) -> Option<Vec<Change>> {
-        if self.changed.is_empty() {
-            self.keep_for_freeze(*self.unwritten.first()?);
+        if self.snapshots.is_empty() {
+            self.snapshot_before_change(*self.unwritten.first()?);
         }
-        let (publisher, row) = self.changed.pop()?;
+        let (publisher, row) = self.snapshots.pop()?;
         let (base, mut changes) = (keys::publications(shard, publisher), Vec::new());
         let parts = self.rows.remove(&publisher).unwrap_or(0);
         if let Some(row) = row {
@@ -164,17 +164,17 @@ impl PublicationDedup {
         value: &[u8],
     ) -> Result<(), TablesError> {
         let PublicationsV1 { enqueued, retained } = codec::decode(key, value)?;
-        let notes = Notes { enqueued: enqueued.into_iter().collect(), retained: retained.into_iter().collect() };
-        self.count += notes.len();
-        self.notes.insert(publisher, notes);
+        let digests = Digests { enqueued: enqueued.into_iter().collect(), retained: retained.into_iter().collect() };
+        self.count += digests.len();
+        self.digests.insert(publisher, digests);
         self.rows.insert(publisher, parts);
         Ok(())
     }
 }
 
-impl Notes {
-    fn of(&mut self, taken: PublicationKind) -> &mut BTreeMap<u64, u64> {
-        match taken {
+impl Digests {
+    fn for_kind(&mut self, kind: PublicationKind) -> &mut BTreeMap<u64, u64> {
+        match kind {
             PublicationKind::Enqueued => &mut self.enqueued,
             PublicationKind::Retained => &mut self.retained,
         }
@@ -190,7 +190,7 @@ impl Notes {
     }
 
     fn row(&self) -> PublicationsV1 {
-        let listed = |notes: &BTreeMap<u64, u64>| notes.iter().map(|(&number, &digest)| (number, digest)).collect();
+        let listed = |digests: &BTreeMap<u64, u64>| digests.iter().map(|(&number, &digest)| (number, digest)).collect();
         PublicationsV1 { enqueued: listed(&self.enqueued), retained: listed(&self.retained) }
     }
 }

@@ -1,4 +1,4 @@
-//! One queue: the sequence space `[head, next)`, and a few older entries.
+//! A message queue: the sequence range `[head, next)`, plus a few older entries called stragglers.
 //!
 //! ```text
 //!   stragglers    head            tail_start                 next
@@ -6,16 +6,16 @@
 //!   in flight --------------------> in_flight.end  waiting -------------------->
 //! ```
 //!
-//! A freeze takes the tail and packs it into pages in steps; meanwhile the rest of it is read as a [`FrozenTail`].
+//! A freeze takes the tail and packs it into pages in steps. Until then, reads find those entries in a [`FrozenTail`].
 //!
-//! The weight of each entry is in memory (two bytes), and whether it still exists. So no decision reads the tables or
-//! depends on when a freeze happened.
+//! Each entry's size and existence are always in memory, as a two-byte weight. No decision therefore reads the tables
+//! or depends on when a freeze happened.
 //!
-//! The first entries are *in flight*: the client has them, or its window has room for them. They are never dropped, and
-//! no limit counts them [MQTT-4.4.0-1]. All others wait.
+//! The first entries are *in flight*: they were sent, or the client's send window has room for them. They are never
+//! dropped and do not count towards the limits [MQTT-4.4.0-1]. All other entries are *waiting*.
 //!
-//! After a PUBREC an entry leaves this space for the `received` set. Its message is never sent again [MQTT-4.3.3-6], so
-//! a client that stays away between PUBREC and PUBCOMP blocks nothing.
+//! A PUBREC moves an entry's sequence to the `received` set and drops its message, which is never sent again
+//! [MQTT-4.3.3-6]. A client that goes offline between PUBREC and PUBCOMP therefore keeps no page alive.
 
 use crate::frozen_tail::FrozenTail;
 use crate::page::PageRef;
@@ -26,17 +26,17 @@ use nightjar_mqtt::QoS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::replace;
 
-/// The entries that a client has or may have been sent: those before `end`.
+/// The state of the in-flight entries, which are all entries before `end`.
 #[derive(Clone, Copy, Debug, Default)]
 struct InFlight {
-    /// How many messages its connection takes at a time; 0 without a connection, or if unknown.
+    /// The connection's send window, in messages. 0 without a connection, or if unknown.
     window: u16,
     end: u64,
     messages: u64,
     bytes: u64,
 }
 
-/// An old entry that is stored separately, because nearly all entries after it are gone.
+/// An old entry that is stored separately, because nearly all entries after it were removed.
 #[derive(Debug)]
 struct Straggler {
     weight: Weight,
@@ -48,7 +48,7 @@ struct Straggler {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Released {
     pub(crate) bytes: u64,
-    /// No freeze had taken it.
+    /// Whether the entry was still in memory, because no freeze had taken it.
     pub(crate) unfrozen: bool,
 }
 
@@ -72,20 +72,20 @@ pub(crate) struct Queue {
     /// Expiry times of the entries that expire. Some entries may have been removed.
     expiring: BTreeSet<(Wall, u64)>,
     in_flight: InFlight,
-    /// Whether it ever held messages of shared subscriptions since it was loaded.
+    /// Whether the queue has held a message of a shared subscription since it was loaded.
     pub(crate) has_shared: bool,
-    /// The sequence behind its last entry of QoS 0, which may have been removed.
+    /// The sequence after the last QoS 0 entry. That entry may have been removed.
     pub(crate) qos0_end: u64,
-    /// When something of it is said to be due next.
+    /// The message expiry deadline that is registered for this queue.
     pub(crate) deadline: Option<Wall>,
-    /// Pages that still hold something, and passed ones that the next freeze removes.
+    /// The queue's pages, including fully consumed pages that the next freeze deletes.
     pub(crate) pages: VecDeque<PageRef>,
 }
 
-/// The sequence of the first entry of all.
+/// The sequence of a new queue's first entry.
 pub(crate) const FIRST_SEQUENCE: u64 = 1;
-/// Up to this length, gaps cost too little memory to move entries.
-const DENSE: usize = 256;
+/// Up to this length, gaps use too little memory to be worth compacting.
+const MIN_COMPACTION_LEN: usize = 256;
 
 impl Queue {
     /// An empty queue.
@@ -93,7 +93,7 @@ impl Queue {
         Self::restore(FIRST_SEQUENCE, FIRST_SEQUENCE, VecDeque::new())
     }
 
-    /// A queue as its row describes it. Pages and removed entries are restored next.
+    /// Creates a queue from its row. The caller restores the pages and the removed entries next.
     pub(crate) fn restore(head: u64, next: u64, received: VecDeque<u64>) -> Self {
         Self {
             head,
@@ -123,14 +123,14 @@ impl Queue {
         self.pages.push_back(page);
     }
 
-    /// Restores the entries before the head, and what is in flight, during a load.
-    pub(crate) fn restore_flight(&mut self, stragglers: &[u64], window: u16, end: u64) {
-        let known = |&sequence| (sequence, Straggler { weight: Weight::GONE, entry: None });
+    /// Restores the stragglers and the in-flight state during a load.
+    pub(crate) fn restore_in_flight(&mut self, stragglers: &[u64], window: u16, end: u64) {
+        let known = |&sequence| (sequence, Straggler { weight: Weight::REMOVED, entry: None });
         self.stragglers = stragglers.iter().map(known).collect();
         self.in_flight = InFlight { window, end, messages: 0, bytes: 0 };
     }
 
-    /// During a load: the weight of the entry at `sequence`, which a page holds, and when it expires. Ascending order.
+    /// Restores a page entry's weight and expiry time during a load. Must be called in ascending sequence order.
     pub(crate) fn restore_entry(&mut self, sequence: u64, weight: Weight, expires: Option<Wall>) {
         if sequence >= self.next {
             return;
@@ -141,7 +141,7 @@ impl Queue {
         } else {
             let at = (sequence - self.head) as usize;
             while self.weights.len() < at {
-                self.weights.push_back(Weight::GONE);
+                self.weights.push_back(Weight::REMOVED);
             }
             self.weights.push_back(weight);
         }
@@ -155,14 +155,14 @@ impl Queue {
     }
 
     /// Removes the entries that were removed out of order, at the end of a load.
-    pub(crate) fn restore_gone(&mut self, gone: &[u64]) {
-        self.weights.resize((self.next - self.head) as usize, Weight::GONE);
-        for &sequence in gone {
-            self.take_out(sequence);
+    pub(crate) fn restore_removed(&mut self, removed: &[u64]) {
+        self.weights.resize((self.next - self.head) as usize, Weight::REMOVED);
+        for &sequence in removed {
+            self.remove_entry(sequence);
         }
     }
 
-    /// Where the part without large gaps begins.
+    /// The first sequence of the dense range. Only stragglers precede it.
     pub(crate) fn head(&self) -> u64 {
         self.head
     }
@@ -192,28 +192,30 @@ impl Queue {
         self.stragglers.keys().copied()
     }
 
-    /// Up to where entries are in flight.
+    /// The sequence before which all entries are in flight.
     pub(crate) fn in_flight_end(&self) -> u64 {
         self.in_flight.end
     }
 
-    /// The window of the connection, and up to where entries are in flight, as [`Self::restore_flight`] takes them.
-    pub(crate) fn flight(&self) -> (u16, u64) {
+    /// The send window and the end of the in-flight range, as stored for [`Self::restore_in_flight`].
+    pub(crate) fn stored_in_flight(&self) -> (u16, u64) {
         let InFlight { window, end, messages, .. } = self.in_flight;
         if window == 0 && messages == 0 && end != FIRST_SEQUENCE { (0, 0) } else { (window, end) }
     }
 
-    /// Records that nothing is in flight, if that is so: a queue of an older version does not tell.
-    pub(crate) fn record_empty_flight(&mut self) {
+    /// If nothing is in flight, records that explicitly. An end of 0 is ambiguous, because older versions stored no
+    /// in-flight state.
+    pub(crate) fn record_nothing_in_flight(&mut self) {
         if self.in_flight.messages == 0 {
             self.in_flight.end = FIRST_SEQUENCE;
         }
     }
 
-    /// The entries before `end` are in flight too.
-    pub(crate) fn extend_flight(&mut self, end: u64) {
+    /// Marks all entries before `end` as in flight.
+    pub(crate) fn extend_in_flight(&mut self, end: u64) {
         let added = self.live_from(self.in_flight.end).take_while(|(at, _)| *at < end);
-        let (messages, bytes) = added.fold((0, 0), |(messages, bytes), (_, of)| (messages + 1, bytes + of.bytes()));
+        let (messages, bytes) =
+            added.fold((0, 0), |(messages, bytes), (_, weight)| (messages + 1, bytes + weight.bytes()));
         self.in_flight.messages += messages;
         self.in_flight.bytes += bytes;
         self.in_flight.end = self.in_flight.end.max(end);
@@ -224,33 +226,33 @@ impl Queue {
         (self.len - self.in_flight.messages, self.bytes - self.in_flight.bytes)
     }
 
-    /// The oldest entry that waits.
+    /// The oldest waiting entry.
     pub(crate) fn oldest_waiting(&self) -> Option<u64> {
         self.live_from(self.in_flight.end).next().map(|(sequence, _)| sequence)
     }
 
-    /// The oldest waiting entry was removed: the search for the next one starts behind it.
-    pub(crate) fn pass(&mut self, sequence: u64) {
+    /// Starts later searches for a waiting entry after `sequence`. Called when the oldest waiting entry is removed.
+    pub(crate) fn advance_past(&mut self, sequence: u64) {
         self.in_flight.end = self.in_flight.end.max(sequence + 1);
     }
 
-    /// Whether the next entry is in flight at once.
-    pub(crate) fn has_window(&self) -> bool {
+    /// Whether a new entry would be in flight immediately.
+    pub(crate) fn has_window_room(&self) -> bool {
         self.len == self.in_flight.messages && self.free_window() > 0
     }
 
-    /// How many more messages the window takes.
+    /// The number of free slots in the send window.
     pub(crate) fn free_window(&self) -> u64 {
         u64::from(self.in_flight.window).saturating_sub(self.in_flight.messages + self.received.len() as u64)
     }
 
-    /// A connection takes up to `window` messages at a time.
+    /// Sets the send window of a connection, and fills it with waiting entries.
     pub(crate) fn open_window(&mut self, window: u16) {
         self.in_flight.window = window;
         self.fill_window();
     }
 
-    /// The connection has ended. The entries before `first_unsent` were sent; all others wait.
+    /// Closes the send window on disconnect. In-flight entries from `first_unsent` on return to the waiting state.
     pub(crate) fn close_window(&mut self, first_unsent: u64) {
         self.in_flight.window = 0;
         let end = self.in_flight.end;
@@ -270,7 +272,7 @@ impl Queue {
     }
 
     /// Clears the state that dead letters do not need: nothing is in flight, and nothing expires.
-    pub(crate) fn forget_deliveries(&mut self) {
+    pub(crate) fn clear_delivery_state(&mut self) {
         self.in_flight = InFlight::default();
         self.received.clear();
         self.expiring.clear();
@@ -302,18 +304,18 @@ impl Queue {
         self.stragglers.first_key_value().map_or(self.head, |(&first, _)| first)
     }
 
-    /// Received sequences, ascending.
+    /// The sequences between PUBREC and PUBCOMP, ascending.
     pub(crate) fn received(&self) -> impl Iterator<Item = u64> {
         self.received.iter().copied()
     }
 
-    /// Received sequences from `from` on, ascending.
+    /// The sequences between PUBREC and PUBCOMP from `from` on, ascending.
     pub(crate) fn received_from(&self, from: u64) -> impl Iterator<Item = u64> {
         let (Ok(first) | Err(first)) = self.find_received(from);
         self.received.range(first..).copied()
     }
 
-    /// Where `sequence` is among the received ones, or would be. Clients answer in order, so mostly at one end.
+    /// Searches `received` for `sequence`. Checks both ends first, because clients acknowledge in order.
     fn find_received(&self, sequence: u64) -> Result<usize, usize> {
         match (self.received.front(), self.received.back()) {
             (Some(&first), _) if first == sequence => Ok(0),
@@ -337,7 +339,7 @@ impl Queue {
         let Some(at) = sequence.checked_sub(self.head) else {
             return self.stragglers.get(&sequence).map(|straggler| straggler.weight);
         };
-        self.weights.get(usize::try_from(at).ok()?).copied().filter(|&weight| weight != Weight::GONE)
+        self.weights.get(usize::try_from(at).ok()?).copied().filter(|&weight| weight != Weight::REMOVED)
     }
 
     /// The entries from `from` on, with their weights, ascending.
@@ -346,23 +348,23 @@ impl Queue {
         let skip = from.saturating_sub(self.head).min(self.weights.len() as u64);
         let first = self.head + skip;
         let dense = (first..).zip(self.weights.range(skip as usize..).copied());
-        stragglers.chain(dense.filter(|&(_, weight)| weight != Weight::GONE))
+        stragglers.chain(dense.filter(|&(_, weight)| weight != Weight::REMOVED))
     }
 
     /// The removed sequences above `head`, which the queue's row must list.
-    pub(crate) fn gone(&self) -> Vec<u64> {
+    pub(crate) fn removed_sequences(&self) -> Vec<u64> {
         let mut missing = self.weights.len() - self.dense_len();
-        let mut gone = Vec::with_capacity(missing);
+        let mut removed = Vec::with_capacity(missing);
         for (at, &weight) in self.weights.iter().enumerate() {
             if missing == 0 {
                 break;
             }
-            if weight == Weight::GONE {
-                gone.push(self.head + at as u64);
+            if weight == Weight::REMOVED {
+                removed.push(self.head + at as u64);
                 missing -= 1;
             }
         }
-        gone
+        removed
     }
 
     /// How many entries `head..next` has.
@@ -374,7 +376,7 @@ impl Queue {
     #[inline]
     pub(crate) fn push(&mut self, entry: StoredEntry, weight: Weight) {
         debug_assert_eq!(entry.sequence, self.next, "entries are numbered in order");
-        if self.has_window() {
+        if self.has_window_room() {
             self.in_flight.end = self.next + 1;
             self.in_flight.messages += 1;
             self.in_flight.bytes += weight.bytes();
@@ -398,14 +400,14 @@ impl Queue {
 
     /// Removes the entry at `sequence`, if there is one. A waiting entry may then enter the window.
     pub(crate) fn release(&mut self, sequence: u64) -> Option<Released> {
-        let released = self.take_out(sequence)?;
+        let released = self.remove_entry(sequence)?;
         if sequence < self.in_flight.end {
             self.fill_window();
         }
         Some(released)
     }
 
-    fn take_out(&mut self, sequence: u64) -> Option<Released> {
+    fn remove_entry(&mut self, sequence: u64) -> Option<Released> {
         let (weight, unfrozen) = match self.stragglers.remove(&sequence) {
             Some(Straggler { weight, entry }) => (weight, entry.is_some()),
             None => self.release_dense(sequence)?,
@@ -418,8 +420,8 @@ impl Queue {
             self.in_flight.messages -= 1;
             self.in_flight.bytes -= bytes;
         }
-        self.advance();
-        if self.expiring.len() > DENSE && self.expiring.len() as u64 > 2 * self.len {
+        self.advance_head();
+        if self.expiring.len() > MIN_COMPACTION_LEN && self.expiring.len() as u64 > 2 * self.len {
             let expiring = std::mem::take(&mut self.expiring);
             self.expiring = expiring.into_iter().filter(|&(_, sequence)| self.is_live(sequence)).collect();
         }
@@ -428,7 +430,7 @@ impl Queue {
 
     fn release_dense(&mut self, sequence: u64) -> Option<(Weight, bool)> {
         let weight = self.weight(sequence)?;
-        self.weights[(sequence - self.head) as usize] = Weight::GONE;
+        self.weights[(sequence - self.head) as usize] = Weight::REMOVED;
         let in_tail = sequence.checked_sub(self.tail_start);
         if let Some(at) = in_tail {
             self.tail[at as usize] = None;
@@ -437,10 +439,10 @@ impl Queue {
     }
 
     /// Moves the head past removed entries, and past the few entries that keep a long gap in memory.
-    fn advance(&mut self) {
+    fn advance_head(&mut self) {
         while let Some(&weight) = self.weights.front() {
-            if weight != Weight::GONE {
-                if self.weights.len() <= DENSE || self.weights.len() <= 4 * self.dense_len() {
+            if weight != Weight::REMOVED {
+                if self.weights.len() <= MIN_COMPACTION_LEN || self.weights.len() <= 4 * self.dense_len() {
                     break;
                 }
                 let in_tail = self.head.checked_sub(self.tail_start);
@@ -457,7 +459,7 @@ impl Queue {
         shrink(&mut self.weights);
     }
 
-    /// Leaves out the next `count` sequences.
+    /// Skips the next `count` sequences.
     pub(crate) fn skip(&mut self, count: u64) {
         self.next += count;
         if self.dense_len() == 0 {
@@ -470,20 +472,20 @@ impl Queue {
             self.tail_start = self.next;
         }
         self.tail.resize((self.next - self.tail_start) as usize, None);
-        self.weights.resize((self.next - self.head) as usize, Weight::GONE);
-        self.advance();
+        self.weights.resize((self.next - self.head) as usize, Weight::REMOVED);
+        self.advance_head();
     }
 
-    /// Marks the entry at `sequence` as received, if there is one.
-    pub(crate) fn receive(&mut self, sequence: u64) -> Option<Released> {
+    /// Records a PUBREC and removes the entry at `sequence`, if there is one.
+    pub(crate) fn release_on_pubrec(&mut self, sequence: u64) -> Option<Released> {
         self.weight(sequence)?;
-        // First, so that no other entry enters the window instead.
-        self.note_received(sequence);
+        // Record the PUBREC before the release, so that no other entry takes the slot in the send window.
+        self.record_pubrec(sequence);
         self.release(sequence)
     }
 
-    /// Records a PUBREC for `sequence`, which has no entry any more. Returns false if it never had one.
-    pub(crate) fn note_received(&mut self, sequence: u64) -> bool {
+    /// Adds `sequence` to the `received` set. Returns false if the sequence was never assigned.
+    pub(crate) fn record_pubrec(&mut self, sequence: u64) -> bool {
         if sequence >= self.next() {
             return false;
         }
@@ -493,7 +495,7 @@ impl Queue {
         true
     }
 
-    /// Forgets that `sequence` was received; whether it was.
+    /// Removes `sequence` from the `received` set after a PUBCOMP. Returns whether it was in the set.
     pub(crate) fn complete(&mut self, sequence: u64) -> bool {
         let Ok(at) = self.find_received(sequence) else { return false };
         self.received.remove(at);
@@ -523,31 +525,32 @@ impl Queue {
     pub(crate) fn pages_from(&self, from: u64) -> impl Iterator<Item = &PageRef> {
         let from = from.max(self.first_live());
         let pages = self.pages.range(self.pages.partition_point(|page| page.end() <= from)..);
-        pages.filter(|page| !self.is_passed(page))
+        pages.filter(|page| !self.is_consumed(page))
     }
 
-    fn is_passed(&self, page: &PageRef) -> bool {
+    fn is_consumed(&self, page: &PageRef) -> bool {
         page.end() <= self.head && self.stragglers.range(page.first..page.end()).next().is_none()
     }
 
-    /// Pages that have nothing left.
-    fn passed_pages(&self) -> impl Iterator<Item = &PageRef> {
-        self.pages.iter().take_while(|page| page.end() <= self.head).filter(|page| self.is_passed(page))
+    /// The pages whose entries have all been removed.
+    fn consumed_pages(&self) -> impl Iterator<Item = &PageRef> {
+        self.pages.iter().take_while(|page| page.end() <= self.head).filter(|page| self.is_consumed(page))
     }
 
-    /// Takes out the pages that have nothing left.
-    pub(crate) fn take_passed_pages(&mut self) -> Vec<PageRef> {
-        let passed: Vec<PageRef> = self.passed_pages().copied().collect();
+    /// Removes and returns the fully consumed pages.
+    pub(crate) fn take_consumed_pages(&mut self) -> Vec<PageRef> {
+        let passed: Vec<PageRef> = self.consumed_pages().copied().collect();
         if !passed.is_empty() {
             let mut pages = std::mem::take(&mut self.pages);
-            pages.retain(|page| !self.is_passed(page));
+            pages.retain(|page| !self.is_consumed(page));
             self.pages = pages;
             shrink(&mut self.pages);
         }
         passed
     }
 
-    /// Gives the entries in memory before `end` to a freeze, which packs them into pages. Only stragglers move singly.
+    /// Moves the in-memory entries before `end` to a freeze, which packs them into pages. Only stragglers are moved one
+    /// by one.
     pub(crate) fn freeze_tail(&mut self, end: u64) -> FrozenTail {
         let stragglers = self.stragglers.iter_mut().filter_map(|(&at, straggler)| Some((at, straggler.entry.take()?)));
         let stragglers = stragglers.collect();
@@ -557,8 +560,8 @@ impl Queue {
         FrozenTail { stragglers, start, entries }
     }
 
-    /// Bytes of memory that the queue holds beside the messages.
-    pub(crate) fn memory(&self) -> usize {
+    /// The bytes of memory that the queue uses, excluding the messages.
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.weights.capacity() * size_of::<Weight>()
             + self.stragglers.len() * (size_of::<(u64, Straggler)>() + 8)
             + self.expiring.len() * (size_of::<(Wall, u64)>() + 8)

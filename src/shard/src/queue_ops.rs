@@ -1,8 +1,8 @@
 //! Adds and removes queue entries, by the same rules for sessions, bridges and shared subscriptions.
 //!
-//! Entries in flight are never dropped and never counted. A message for a full queue replaces the oldest waiting one,
-//! or is dropped, as the queue's policy says. If the policy is to refuse, the publisher was asked before
-//! ([`Shard::reserve`]), and the message is added beyond the limit.
+//! In-flight entries are never dropped and do not count towards the limits. When a queue is full, its policy decides
+//! whether the new message or the oldest waiting message is dropped. With the refuse policy, the limit was checked at
+//! admission ([`Shard::reserve`]), so the message is added even beyond the limit.
 
 use crate::apply::mark_dirty;
 use crate::assignments::Holder;
@@ -26,7 +26,7 @@ use std::sync::Arc;
 pub(crate) const GROUP_PREFIX: char = '\0';
 
 impl Shard {
-    /// A message for sessions and shared subscriptions, unless it was published here before.
+    /// Queues a message for sessions and shared subscriptions, unless it is a duplicate.
     pub(crate) fn publish(
         &mut self,
         message: &Arc<Message>,
@@ -40,9 +40,9 @@ impl Shard {
             self.release_reservations(reservation_token, message, targets, &[]);
         }
         if let Some((id, digest)) = publication
-            && !self.publication_dedup.note(id, PublicationKind::Enqueued, digest)
+            && !self.publication_dedup.record(id, PublicationKind::Enqueued, digest)
         {
-            // Tells the chosen members that they do not get it.
+            // Tell the chosen members that the message was not assigned to them.
             effects.extend(groups.into_iter().filter_map(|group| {
                 let (share, holder) = (group.share, group.holder?);
                 let entries = vec![(0, holder.packet_id, false)];
@@ -75,7 +75,7 @@ impl Shard {
                 return self.append_to_stream(id, entry, arrived, effects);
             }
             if self.sessions.get(&id).is_none() {
-                return effects.extend(orphaned(id, &Entry { identifiers: None, ..entry }));
+                return effects.extend(orphaned_effect(id, &Entry { identifiers: None, ..entry }));
             }
             if !self.make_room(id, weight, effects) {
                 return;
@@ -85,11 +85,11 @@ impl Shard {
         effects.push(Effect::Queued { session: id, entry });
     }
 
-    /// Puts a message into the queue of a shared subscription, which is made if there is none.
+    /// Adds a message to a shared subscription's queue, creating the queue if needed.
     fn enqueue_for_group(&mut self, message: &Arc<Message>, target: GroupTarget, effects: &mut Vec<Effect>) {
         let GroupTarget { share, qos, limits, holder, incarnation } = target;
         let queue = self.group_queue(&share, limits);
-        let Some((session, freezer)) = self.sessions.get_unwritten(&queue) else { return };
+        let Some((session, freezer)) = self.sessions.get_mut_without_write(&queue) else { return };
         freezer.write_before_change(session);
         if session.limits != limits {
             session.limits = limits;
@@ -109,7 +109,7 @@ impl Shard {
             && let Some(session) = self.sessions.get_mut(&queue)
             && let Some(assignments) = &mut session.assignments
         {
-            assignments.take(&session.queue, sequence, holder);
+            assignments.assign(&session.queue, sequence, holder);
         }
         effects.push(Effect::QueuedForGroup(Box::new(GroupEntry { queue, share, entry, holder, incarnation })));
     }
@@ -133,15 +133,15 @@ impl Shard {
         let (limits, bytes) = (session.limits, weight.bytes());
         let can_fit = limits.messages > 0 && bytes <= limits.bytes;
         let (messages, waiting_bytes) = session.waiting();
-        let is_beyond = messages > limits.messages || waiting_bytes > limits.bytes;
+        let is_over_limits = messages > limits.messages || waiting_bytes > limits.bytes;
         let drops_oldest = match limits.policy {
             // The publisher was admitted before the operation was submitted.
             Overflow::Refuse if can_fit => return true,
             Overflow::DropOldest => can_fit && !session.exceeds_lowered_limit(),
-            Overflow::ReplaceOldest => can_fit && !is_beyond,
+            Overflow::ReplaceOldest => can_fit && !is_over_limits,
             Overflow::DropNewest | Overflow::Refuse => false,
         };
-        session.ledger.is_over_limit &= is_beyond;
+        session.ledger.is_over_limit &= is_over_limits;
         mark_dirty(&mut self.dirty_sessions, session);
         session.rows.queue_dirty = true;
         loop {
@@ -156,15 +156,15 @@ impl Shard {
             };
             let oldest = session.oldest_waiting().filter(|_| drops_oldest);
             effects.push(Effect::Dropped { session: id, sequence: oldest, reason });
-            ledger::count(&mut self.ledger, session, Reason::QueueFull, 1);
+            ledger::count_undelivered(&mut self.ledger, session, Reason::QueueFull, 1);
             let Some(oldest) = oldest else {
                 session.ledger.exceptions.iter_mut().for_each(|exceptions| exceptions.never_queued += 1);
                 return false;
             };
             release(session, oldest, &mut self.totals, false);
             match &mut session.assignments {
-                Some(assignments) => assignments.pass(oldest),
-                None => session.queue.pass(oldest),
+                Some(assignments) => assignments.advance_past(oldest),
+                None => session.queue.advance_past(oldest),
             }
         }
     }
@@ -189,33 +189,33 @@ impl Shard {
         weight: Weight,
         entry_for: impl FnOnce(&Session) -> Option<StoredEntry>,
     ) -> bool {
-        let Some((session, freezer)) = self.sessions.get_unwritten(&id) else { return false };
+        let Some((session, freezer)) = self.sessions.get_mut_without_write(&id) else { return false };
         let Some(entry) = entry_for(session) else { return false };
         let expires = entry.message.expires;
-        self.added.add(&entry.message, weight);
+        self.added_bytes.add(&entry.message, weight);
         session.queue.push(entry, weight);
         self.crowded.update(session);
         self.totals.messages += 1;
         self.totals.bytes += weight.bytes();
         self.totals.unfrozen_bytes += weight.bytes();
         session.rows.queue_dirty = true;
-        if freezer.has_to_write(session) {
+        if freezer.is_write_pending(session) {
             if session.rows.appended == 0 {
-                self.dirty_sessions.note_unmarked(id);
+                self.dirty_sessions.push_unmarked(id);
             }
             session.rows.appended += 1;
         } else {
             mark_dirty(&mut self.dirty_sessions, session);
         }
         if let Some(at) = expires {
-            self.expect_expiry(id, at);
+            self.schedule_message_expiry(id, at);
         }
         true
     }
 
-    /// Messages of a queue expire at `at`, maybe before all others.
-    pub(crate) fn expect_expiry(&mut self, id: SessionId, at: Wall) {
-        let Some((session, _)) = self.sessions.get_unwritten(&id) else { return };
+    /// Moves the queue's message expiry deadline to `at`, unless it is already earlier.
+    pub(crate) fn schedule_message_expiry(&mut self, id: SessionId, at: Wall) {
+        let Some((session, _)) = self.sessions.get_mut_without_write(&id) else { return };
         let known = &mut session.queue.deadline;
         if known.is_none_or(|known| at < known) {
             if let Some(known) = known.replace(at) {
@@ -229,7 +229,7 @@ impl Shard {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for sequence in session.expired_entries(now).collect::<Vec<_>>() {
             release(session, sequence, &mut self.totals, false);
-            ledger::count(&mut self.ledger, session, Reason::Expired, 1);
+            ledger::count_undelivered(&mut self.ledger, session, Reason::Expired, 1);
             effects.push(Effect::Dropped { session: id, sequence: Some(sequence), reason: DropReason::Expired });
         }
         session.rows.queue_dirty = true;
@@ -255,9 +255,9 @@ impl Shard {
     pub(crate) fn pubrec_received(&mut self, id: SessionId, sequences: &[u64], effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for &sequence in sequences {
-            // A repeated PUBREC is answered by PUBREL again. So is one for an entry that was dropped while it was in
-            // flight: the client has the message and waits for PUBREL.
-            if release(session, sequence, &mut self.totals, true) || session.queue.note_received(sequence) {
+            // A repeated PUBREC is answered with PUBREL again. So is a PUBREC for an entry that was dropped after it
+            // was sent, because the client has the message and waits for PUBREL.
+            if release(session, sequence, &mut self.totals, true) || session.queue.record_pubrec(sequence) {
                 let holder = session
                     .assignments
                     .as_ref()
@@ -272,7 +272,7 @@ impl Shard {
     }
 
     /// Assigns waiting messages of a shared subscription to a member.
-    pub(crate) fn take(
+    pub(crate) fn assign_entries(
         &mut self,
         queue: SessionId,
         share: Arc<str>,
@@ -288,7 +288,7 @@ impl Shard {
             (
                 sequence,
                 packet_id,
-                assignments.is_some_and(|(assignments, queue)| assignments.take(queue, sequence, holder)),
+                assignments.is_some_and(|(assignments, queue)| assignments.assign(queue, sequence, holder)),
             )
         };
         let entries = wanted.iter().map(take).collect();
@@ -298,7 +298,7 @@ impl Shard {
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
-    pub(crate) fn give_back(
+    pub(crate) fn return_entries(
         &mut self,
         queue: SessionId,
         from: (u64, u64),
@@ -308,43 +308,43 @@ impl Shard {
     ) {
         let Some(session) = self.sessions.get_mut(&queue) else { return };
         let Some(assignments) = &mut session.assignments else { return };
-        let (mut returned, mut over) = (Vec::new(), Vec::new());
+        let (mut returned, mut unconfirmed_sequences) = (Vec::new(), Vec::new());
         for &sequence in sequences {
             let Some(holder) = assignments.held().get(&sequence) else { continue };
             if (holder.incarnation, holder.connection) != from {
                 continue;
             }
             if maybe_sent && holder.qos == QoS::ExactlyOnce {
-                over.push(sequence);
-            } else if assignments.give_back(&session.queue, sequence) {
+                unconfirmed_sequences.push(sequence);
+            } else if assignments.return_entry(&session.queue, sequence) {
                 returned.push(sequence);
             }
         }
-        if !over.is_empty() {
-            let unconfirmed = over.iter().filter(|sequence| session.queue.is_live(**sequence)).count();
-            ledger::count(&mut self.ledger, session, Reason::Unconfirmed, unconfirmed as u64);
-            self.remove_entries(queue, &over);
+        if !unconfirmed_sequences.is_empty() {
+            let unconfirmed = unconfirmed_sequences.iter().filter(|sequence| session.queue.is_live(**sequence)).count();
+            ledger::count_undelivered(&mut self.ledger, session, Reason::Unconfirmed, unconfirmed as u64);
+            self.remove_entries(queue, &unconfirmed_sequences);
         }
         let Some(session) = self.sessions.get_mut(&queue).filter(|_| !returned.is_empty()) else { return };
-        let share = share_of(session);
+        let share = queue_name(session);
         effects.extend(returned.into_iter().map(|sequence| Effect::Returned { share: Arc::clone(&share), sequence }));
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         if let Some(at) = self.sessions.get(&queue).and_then(|session| session.queue.next_expiry(Wall(0))) {
-            self.expect_expiry(queue, at);
+            self.schedule_message_expiry(queue, at);
         }
     }
 
-    /// All connections at `incarnation` have ended. The messages that they held wait for other members, except those of
-    /// persistent sessions, and QoS 2 messages that a client may have received in part [MQTT-4.8.2-5].
-    pub(crate) fn return_held(&mut self, incarnation: u64, effects: &mut Vec<Effect>) {
+    /// Returns the messages held by the connections of an ended incarnation to their queues. Persistent sessions keep
+    /// their messages, and QoS 2 messages are dropped because their delivery may have begun [MQTT-4.8.2-5].
+    pub(crate) fn return_entries_of_incarnation(&mut self, incarnation: u64, effects: &mut Vec<Effect>) {
         for queue in self.groups.values().copied().collect::<Vec<_>>() {
             let Some(session) = self.sessions.get(&queue) else { continue };
             let lost =
                 session.held().filter(|(_, holder)| holder.incarnation == incarnation && holder.session.is_none());
             let lost: Vec<(u64, u64)> = lost.map(|(sequence, holder)| (holder.connection, sequence)).collect();
             for (connection, sequence) in lost {
-                self.give_back(queue, (incarnation, connection), &[sequence], true, effects);
+                self.return_entries(queue, (incarnation, connection), &[sequence], true, effects);
             }
             let Some(session) = self.sessions.get_mut(&queue) else { continue };
             session.assignments.iter_mut().for_each(|assignments| assignments.detach(incarnation));
@@ -353,9 +353,9 @@ impl Shard {
         }
     }
 
-    pub(crate) fn leave(&mut self, queue: SessionId, of: (ShardId, SessionId)) {
+    pub(crate) fn leave_group(&mut self, queue: SessionId, member: (ShardId, SessionId)) {
         let Some(session) = self.sessions.get_mut(&queue) else { return };
-        if session.assignments.as_mut().is_some_and(|assignments| assignments.leave(of)) {
+        if session.assignments.as_mut().is_some_and(|assignments| assignments.mark_departed(member)) {
             self.groups_with_departed_members.insert(queue);
             session.rows.queue_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
@@ -364,7 +364,9 @@ impl Shard {
 
     /// Whether no message has arrived since `next`, and no member holds one.
     pub(crate) fn is_idle_group(&self, queue: SessionId, next: u64) -> bool {
-        let is_idle = |of: &Session| of.assignments.is_some() && of.queue.next() == next && of.held().next().is_none();
+        let is_idle = |session: &Session| {
+            session.assignments.is_some() && session.queue.next() == next && session.held().next().is_none()
+        };
         self.session(queue).is_some_and(is_idle)
     }
 
@@ -381,7 +383,7 @@ impl Shard {
 
     pub(crate) fn set_packet_ids(&mut self, id: SessionId, packet_ids: Vec<(u64, u16)>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        // One that is complete by now needs none.
+        // Skip entries that have completed in the meantime.
         let queue = &session.queue;
         let open = |sequence| sequence >= queue.next() || queue.is_live(sequence) || queue.is_received(sequence);
         let open: Vec<(u64, u16)> = packet_ids.into_iter().filter(|(sequence, _)| open(*sequence)).collect();
@@ -404,18 +406,18 @@ impl Shard {
     }
 }
 
-/// The effect for an entry that is lost with its session, if a hash strategy has chosen that session. The strategy's key
-/// follows the filter, after a zero byte.
-pub(crate) fn orphaned(session: SessionId, entry: &Entry) -> Option<Effect> {
+/// Returns [`Effect::Orphaned`] for an entry of an ended session, if a hash strategy routed it there. The `share` of
+/// such an entry ends with a zero byte and the strategy's key.
+pub(crate) fn orphaned_effect(session: SessionId, entry: &Entry) -> Option<Effect> {
     entry.share.as_ref()?.contains('\0').then(|| Effect::Orphaned { session, entry: Box::new(entry.clone()) })
 }
 
 /// `$share/group/filter` of a shared subscription's queue.
-pub(crate) fn share_of(session: &Session) -> Arc<str> {
+pub(crate) fn queue_name(session: &Session) -> Arc<str> {
     session.client_id.trim_start_matches(GROUP_PREFIX).into()
 }
 
-/// Takes one entry out of a queue, and out of the sums; whether it was there.
+/// Removes one entry from a queue and updates the totals. Returns whether the entry existed.
 pub(crate) fn release(session: &mut Session, sequence: u64, totals: &mut Totals, received: bool) -> bool {
     if !session.queue.is_live(sequence) {
         return false;
@@ -423,7 +425,7 @@ pub(crate) fn release(session: &mut Session, sequence: u64, totals: &mut Totals,
     if let Some(assignments) = &mut session.assignments {
         assignments.release(&session.queue, sequence, received);
     }
-    let released = if received { session.queue.receive(sequence) } else { session.queue.release(sequence) };
+    let released = if received { session.queue.release_on_pubrec(sequence) } else { session.queue.release(sequence) };
     let Some(Released { bytes, unfrozen }) = released else { return false };
     if !received {
         session.forget_packet_id(sequence);
@@ -438,5 +440,5 @@ pub(crate) fn release(session: &mut Session, sequence: u64, totals: &mut Totals,
 
 fn has_room(session: &Session, weight: Weight) -> bool {
     let (messages, bytes) = session.waiting();
-    session.queue.has_window() || session.limits.reached(messages, bytes, weight.bytes()).is_none()
+    session.queue.has_window_room() || session.limits.reached(messages, bytes, weight.bytes()).is_none()
 }

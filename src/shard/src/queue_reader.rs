@@ -1,4 +1,4 @@
-//! Reading a session's queue in order: received sequences, pages, tail.
+//! Reads a queue in sequence order from its pages and its tail, merging in the sequences that await PUBCOMP.
 
 use crate::effect::Entry;
 use crate::frozen_tail::FrozenTail;
@@ -13,14 +13,14 @@ use nightjar_mqtt::{Message, QoS};
 use std::iter::Peekable;
 use std::sync::Arc;
 
-/// Takes entries in order until a bound is reached.
+/// Collects entries in order until the entry or byte limit is reached.
 pub(crate) struct QueueReader<'a, T> {
     queue: &'a Queue,
     from: u64,
     position: u64,
     entries_left: usize,
     bytes_left: usize,
-    empty: &'a Arc<Message>,
+    empty_message: &'a Arc<Message>,
     out: &'a mut Vec<T>,
 }
 
@@ -30,13 +30,21 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
         from: u64,
         max_entries: usize,
         max_bytes: usize,
-        empty: &'a Arc<Message>,
+        empty_message: &'a Arc<Message>,
         out: &'a mut Vec<T>,
     ) -> Self {
-        Self { queue, from, position: from, entries_left: max_entries, bytes_left: max_bytes.max(1), empty, out }
+        Self {
+            queue,
+            from,
+            position: from,
+            entries_left: max_entries,
+            bytes_left: max_bytes.max(1),
+            empty_message,
+            out,
+        }
     }
 
-    /// The sequence from which to go on.
+    /// The sequence at which the next read continues.
     pub(crate) fn position(&self) -> u64 {
         self.position
     }
@@ -52,7 +60,8 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
         self.out.push(entry.into());
     }
 
-    /// Takes the received sequences before `sequence`; whether there is room for more.
+    /// Adds placeholder entries for the sequences before `sequence` that await PUBCOMP. Returns whether there is room
+    /// for more.
     fn take_received(&mut self, sequence: u64) -> bool {
         let queue = self.queue;
         for received in queue.received_from(self.position).take_while(|&received| received < sequence) {
@@ -61,7 +70,7 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
             }
             let entry = Entry {
                 sequence: received,
-                message: self.empty.clone(),
+                message: self.empty_message.clone(),
                 qos: QoS::ExactlyOnce,
                 retain: false,
                 identifiers: None,
@@ -89,7 +98,7 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
         self.position
     }
 
-    /// The next pages, about as many as there is room for; at least one.
+    /// Takes about as many pages as the remaining limits allow, and at least one.
     fn next_pages<'p>(&self, pages: &mut Peekable<impl Iterator<Item = &'p PageRef>>) -> Vec<&'p PageRef> {
         let (mut entries, mut bytes) = (0, 0);
         let mut fits = |page: &&PageRef| {
@@ -101,8 +110,8 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
         std::iter::from_fn(|| pages.next_if(&mut fits)).collect()
     }
 
-    /// The messages with rows of their own that a page names, as far as there is room for them; `bytes` is what the pages
-    /// before it take.
+    /// Adds the IDs of the large messages that a page references to `ids`, up to the byte limit. `bytes` is the running
+    /// total across pages.
     fn large_messages<'r>(
         &self,
         records: impl Iterator<Item = Result<Record<'r>, TablesError>>,

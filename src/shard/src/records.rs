@@ -22,10 +22,10 @@ pub struct Record {
     pub expires: Option<Wall>,
 }
 
-/// What a key must contain for a change to be applied. This is a stored format.
+/// The condition on a key's current record for a change to be applied. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expected {
-    /// Anything.
+    /// No condition.
     Any,
     /// No record.
     Absent,
@@ -113,7 +113,7 @@ impl Records {
     }
 
     pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
-        let row = keys::number(base, 3);
+        let row = keys::read_u64(base, 3);
         let (key, record): (Arc<str>, Record) = codec::decode(base, value)?;
         if self.by_key.contains_key(&key) {
             return Err(TablesError::corrupt(base, "another row has the same key"));
@@ -125,7 +125,7 @@ impl Records {
     }
 
     /// Answers queries from `old` while the shard is empty, so that operators stay logged in during a snapshot.
-    pub(crate) fn answer_from(&mut self, old: &mut Self) {
+    pub(crate) fn serve_queries_from(&mut self, old: &mut Self) {
         self.replaced = Some(old.replaced.take().unwrap_or_else(|| Box::new(std::mem::take(old))));
     }
 }

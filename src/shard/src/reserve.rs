@@ -1,8 +1,8 @@
-//! Reservations: places in queues for messages that were accepted and not applied yet.
+//! Reservations of queue space for messages that were accepted but not yet applied.
 //!
-//! A message is refused or accepted before its operation is applied. An accepted one holds its place from then on, so
-//! limits are exact however many messages arrive at once. Reservations are neither durable nor replicated: a place is
-//! released when the operation that carries this process's token is applied.
+//! A message is accepted or refused before its operation is applied. Accepting it reserves its space, so the limits are
+//! exact even if many messages arrive at once. Reservations are neither durable nor replicated. Each is released when
+//! its operation, which carries this process's token, is applied.
 
 use crate::op::{GroupTarget, QueueLimits, Target};
 use crate::session::Session;
@@ -16,55 +16,55 @@ use std::sync::Arc;
 /// The messages of a shard, including accepted ones that are not applied yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// Messages in queues, and pending delayed messages.
+    /// The number of queued messages and pending delayed messages.
     pub queued: u64,
-    /// Their bytes.
+    /// The total size of the queued and delayed messages.
     pub queued_bytes: u64,
     /// Retained messages.
     pub retained: u64,
-    /// Their bytes.
+    /// The total size of the retained messages.
     pub retained_bytes: u64,
 }
 
 /// What a limit counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quantity {
-    /// Messages.
+    /// The number of messages.
     Messages,
-    /// Their bytes.
+    /// The total size of the messages.
     Bytes,
 }
 
-/// A queue in which places are reserved.
+/// Identifies a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum QueueKey {
-    /// A session's.
+    /// A session's queue.
     Session(SessionId),
-    /// A shared subscription's: `$share/group/filter`. It may not exist yet.
+    /// The queue of a shared subscription, by `$share/group/filter`. It may not exist yet.
     Group(Arc<str>),
 }
 
-/// The kind of session that owns a queue, which decides about its limits.
+/// The kind of a queue's owner, which determines how the limits apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueOwner {
-    /// A session with a connection: messages that fit its window are in flight at once.
+    /// A connected session. Messages that fit in its send window do not count towards the limits.
     Connected,
-    /// A session without one, even if the end of the last one is not applied yet.
+    /// A disconnected session, even if its `Detach` is not applied yet.
     Absent,
     /// A shared subscription, with the limits of its queue.
     Group(QueueLimits),
 }
 
-/// The messages that are on their way to one queue.
+/// The number and total size of accepted messages that are not yet applied.
 #[derive(Clone, Copy, Debug, Default)]
 struct Reserved {
     messages: u64,
     bytes: u64,
 }
 
-/// The retained messages that are on their way to one topic: the last of them counts.
+/// The accepted retained messages for one topic that are not yet applied: their number, and the size of the last one.
 #[derive(Clone, Copy, Debug, Default)]
-struct Replacement {
+struct PendingRetained {
     pending: u64,
     bytes: u64,
 }
@@ -72,18 +72,18 @@ struct Replacement {
 /// Room that was reserved for a retained message.
 #[derive(Clone, Copy, Debug)]
 pub struct RetainedReservation {
-    replaced: Replacement,
+    replaced: PendingRetained,
     growth: (i64, i64),
 }
 
 impl RetainedReservation {
-    /// By how many the retained messages grow.
+    /// The change in the number of retained messages.
     #[must_use]
     pub fn messages_growth(&self) -> i64 {
         self.growth.0
     }
 
-    /// By how many bytes they grow.
+    /// The change in the total size of the retained messages.
     #[must_use]
     pub fn bytes_growth(&self) -> i64 {
         self.growth.1
@@ -96,34 +96,36 @@ pub(crate) struct Reservations {
     token: u64,
     queues: HashMap<QueueKey, Reserved>,
     total: Reserved,
-    topics: HashMap<Arc<str>, Replacement>,
-    /// By how much the retained messages will have grown when all is applied.
+    topics: HashMap<Arc<str>, PendingRetained>,
+    /// The change in the number of retained messages once all reservations are applied.
     retained_growth: i64,
     retained_bytes_growth: i64,
 }
 
 impl Reservations {
-    /// No reservations, under the same token. The state was replaced: the new one contains the accepted messages, or
-    /// they still arrive.
-    pub(crate) fn forget(&self) -> Self {
+    /// Returns an empty set with the same token, for when the shard's state is replaced. The accepted messages are
+    /// either in the new state or still to be applied.
+    pub(crate) fn cleared(&self) -> Self {
         Self { token: self.token, ..Self::default() }
     }
 }
 
-/// The bytes that a message with `identifiers` subscription identifiers counts in a queue.
+/// The size that counts towards a queue's limit for a message with these field lengths and `identifiers` subscription
+/// identifiers.
 #[must_use]
 pub fn bytes_in_queue(topic: usize, properties: usize, payload: usize, identifiers: usize) -> u64 {
-    /// The bytes that an entry counts besides its message's topic, properties and payload.
-    const ENTRY: usize = 64;
-    (ENTRY + topic + properties + payload + 4 * identifiers) as u64
+    /// The fixed overhead of an entry, in bytes.
+    const ENTRY_OVERHEAD: usize = 64;
+    (ENTRY_OVERHEAD + topic + properties + payload + 4 * identifiers) as u64
 }
 
-pub(crate) fn bytes_of(message: &Message, identifiers: usize) -> u64 {
+pub(crate) fn entry_bytes(message: &Message, identifiers: usize) -> u64 {
     bytes_in_queue(message.topic_bytes().len(), message.properties().len(), message.payload().len(), identifiers)
 }
 
 impl QueueLimits {
-    /// The limit that leaves no room for `bytes` more in a queue where `messages` wait with `waiting_bytes`.
+    /// The limit, if any, that a new message of `bytes` would exceed in a queue with `messages` waiting entries that
+    /// total `waiting_bytes`.
     #[must_use]
     pub fn reached(&self, messages: u64, waiting_bytes: u64, bytes: u64) -> Option<Quantity> {
         if messages >= self.messages {
@@ -139,10 +141,10 @@ impl Shard {
         self.reservations = Reservations { token, ..Reservations::default() };
     }
 
-    /// Reserves a place for a message of `bytes`.
+    /// Reserves queue space for a message of `bytes`.
     ///
     /// # Errors
-    /// When the queue is full and its policy is to refuse: the limit that it has reached.
+    /// Returns the limit that was reached, if the queue is full and its policy is to refuse.
     pub fn reserve(&mut self, queue: &QueueKey, owner: QueueOwner, bytes: u64) -> Result<(), Quantity> {
         let session = match queue {
             QueueKey::Session(id) => self.sessions.get(id),
@@ -172,7 +174,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Releases a place, since the message was not published.
+    /// Releases a reservation, for example because the message was not published.
     pub fn cancel(&mut self, queue: &QueueKey, bytes: u64) {
         let Some(reserved) = self.reservations.queues.get_mut(queue) else { return };
         reserved.messages -= 1;
@@ -184,38 +186,38 @@ impl Shard {
         self.reservations.total.bytes = self.reservations.total.bytes.saturating_sub(bytes);
     }
 
-    /// How many messages are on their way to a session.
+    /// The number of accepted messages for a session that are not yet applied.
     #[must_use]
     pub fn reserved_for(&self, session: SessionId) -> u64 {
         self.reservations.queues.get(&QueueKey::Session(session)).map_or(0, |reserved| reserved.messages)
     }
 
-    /// Whether any message is on its way to a queue.
+    /// Whether a queue has accepted messages that are not yet applied.
     #[must_use]
     pub fn is_reserved(&self, queue: &QueueKey) -> bool {
         self.reservations.queues.get(queue).is_some_and(|reserved| reserved.messages > 0)
     }
 
-    /// Notes that `message` is on its way to be its topic's retained one. By how much the retained ones grow is in the result.
+    /// Reserves space for a retained message. The result reports the growth of the retained messages.
     pub fn reserve_retained(&mut self, message: &Message) -> RetainedReservation {
         let bytes = if message.payload().is_empty() { 0 } else { message.size() as u64 };
-        let before = self.growth_of(message.topic());
+        let before = self.pending_growth(message.topic());
         let replacement = self.reservations.topics.entry(message.topic().into()).or_default();
         let replaced = *replacement;
-        *replacement = Replacement { pending: replaced.pending + 1, bytes };
-        let growth = self.note_growth(message.topic(), before);
+        *replacement = PendingRetained { pending: replaced.pending + 1, bytes };
+        let growth = self.update_retained_growth(message.topic(), before);
         RetainedReservation { replaced, growth }
     }
 
-    /// Releases the room, since the message was not published. Nothing else may have been reserved in between.
+    /// Cancels a reservation whose message was not published. It must be the most recent reservation.
     pub fn cancel_retained(&mut self, topic: &str, reservation: RetainedReservation) {
-        let before = self.growth_of(topic);
+        let before = self.pending_growth(topic);
         if reservation.replaced.pending == 0 {
             self.reservations.topics.remove(topic);
         } else if let Some(replacement) = self.reservations.topics.get_mut(topic) {
             *replacement = reservation.replaced;
         }
-        self.note_growth(topic, before);
+        self.update_retained_growth(topic, before);
     }
 
     /// The messages of this shard, including accepted ones that are not applied yet.
@@ -230,7 +232,7 @@ impl Shard {
         }
     }
 
-    /// Releases the places of messages whose operation, with `token`, is being applied.
+    /// Releases the reservations of an operation that is being applied, if `token` belongs to this process.
     pub(crate) fn release_reservations(
         &mut self,
         token: u64,
@@ -242,15 +244,15 @@ impl Shard {
             return;
         }
         for target in targets.iter().filter(|target| !crate::streams::is_stream(target.session)) {
-            self.cancel(&QueueKey::Session(target.session), bytes_of(message, target.identifiers.len()));
+            self.cancel(&QueueKey::Session(target.session), entry_bytes(message, target.identifiers.len()));
         }
         for group in groups.iter().filter(|group| group.holder.is_none()) {
-            self.cancel(&QueueKey::Group(group.share.clone()), bytes_of(message, 0));
+            self.cancel(&QueueKey::Group(group.share.clone()), entry_bytes(message, 0));
         }
     }
 
-    /// By how much a topic's retained message will have grown when all is applied.
-    pub(crate) fn growth_of(&self, topic: &str) -> (i64, i64) {
+    /// The change in retained messages and bytes once the topic's reservations are applied.
+    pub(crate) fn pending_growth(&self, topic: &str) -> (i64, i64) {
         let Some(replacement) = self.reservations.topics.get(topic) else { return (0, 0) };
         let now = self.retained.size_of(topic);
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -258,19 +260,20 @@ impl Shard {
         (messages, signed(replacement.bytes) - signed(now))
     }
 
-    /// A retained message was applied to `topic`.
-    pub(crate) fn retained_applied(&mut self, topic: &str, before: (i64, i64)) {
+    /// Releases one of the topic's reservations after a retained message was applied. `before` is the previous pending
+    /// growth.
+    pub(crate) fn release_retained_reservation(&mut self, topic: &str, before: (i64, i64)) {
         if let Some(replacement) = self.reservations.topics.get_mut(topic) {
             replacement.pending -= 1;
             if replacement.pending == 0 {
                 self.reservations.topics.remove(topic);
             }
         }
-        self.note_growth(topic, before);
+        self.update_retained_growth(topic, before);
     }
 
-    pub(crate) fn note_growth(&mut self, topic: &str, before: (i64, i64)) -> (i64, i64) {
-        let now = self.growth_of(topic);
+    pub(crate) fn update_retained_growth(&mut self, topic: &str, before: (i64, i64)) -> (i64, i64) {
+        let now = self.pending_growth(topic);
         let (messages, bytes) = (now.0 - before.0, now.1 - before.1);
         self.reservations.retained_growth += messages;
         self.reservations.retained_bytes_growth += bytes;
@@ -279,7 +282,7 @@ impl Shard {
 }
 
 impl Session {
-    /// How many messages more would be in flight at once.
+    /// The number of new messages that would be in flight immediately.
     fn free_window(&self) -> u64 {
         if self.assignments.is_some() || self.waiting().0 > 0 { 0 } else { self.queue.free_window() }
     }

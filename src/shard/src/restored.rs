@@ -1,15 +1,16 @@
-//! A copy of a shard that goes on elsewhere, some time after it was made.
+//! Prepares a shard that was restored from a backup.
 //!
-//! Nobody knows what the clients have got and sent between the copy and the end of the broker that it is of. So the state
-//! becomes one that is right whatever that was:
+//! The messages that clients sent and received after the backup are unknown. The state is adjusted to be correct in
+//! every case:
 //!
 //! - Every message in a queue may have been sent, so it carries DUP [MQTT-3.3.1-1].
-//! - New messages get packet identifiers that lie far from those in use then. A client may still wait for the end of a QoS 2
-//!   message, and would take another one with its identifier for a repetition.
-//! - The time in between does not count against sessions and wills.
-//! - Other shards were copied at other moments, and may name sessions and publications that this one does not know.
+//! - New messages get packet identifiers far from those in use at the backup. A client may still wait for the PUBREL of
+//!   a QoS 2 message, and would treat a new message with the same identifier as a duplicate.
+//! - The time since the backup does not count towards session expiry or will delays.
+//! - Other shards were copied at other moments, and may refer to sessions and publications that this one does not know.
 //!
-//! All of this is for the tables: [freeze](Shard::freeze) the shard and load it again before anything is applied.
+//! These changes are only meant to be written to the tables: [freeze](Shard::freeze) the shard and reload it before
+//! applying any operation.
 
 use crate::apply::mark_dirty;
 use crate::op::{PublicationId, STANDALONE};
@@ -17,16 +18,16 @@ use crate::session::Session;
 use crate::shard::Shard;
 use nightjar_base::{SessionId, Wall};
 
-/// How many packet identifiers are left out at least: half of all.
+/// The minimum number of sequences to skip: half of the packet identifier space.
 const SKIPPED_SEQUENCES: u64 = 32_768;
-/// A client with so many messages in its queue gets these first, with the identifiers that they had. The row of a long queue
-/// would have to list the gap.
+/// A queue of at least this length gets no gap, because its row would have to list every skipped sequence. The client
+/// first receives the queued messages, with their original identifiers.
 const LONG_QUEUE: u64 = 4_096;
-/// How many numbers of sessions are left out: more than are given out while a backup is made.
+/// The number of session IDs to skip. It exceeds the number that can be assigned during a backup.
 const SKIPPED_SESSIONS: u64 = 1 << 32;
 
 impl Shard {
-    /// Turns a copy that was made at `copied` into the state of a node that starts at `now`.
+    /// Adjusts a backup taken at `copied` for a node that starts at `now`.
     pub fn resume_copy(&mut self, copied: Wall, now: Wall) {
         self.delay_sessions(copied, now);
         for id in self.queue_ids() {
@@ -35,14 +36,15 @@ impl Shard {
                 self.drop_expired(id, now, &mut Vec::new());
             }
             let Some(session) = self.sessions.get_mut(&id) else { continue };
-            // Those that were connected are detached at the start, as after a crash.
+            // Sessions that were connected are detached at startup, as after a crash.
             session.incarnation = STANDALONE;
             session.mark_all_maybe_sent();
             match &mut session.assignments {
                 Some(assignments) => assignments.forget_incarnations(),
                 None => {
-                    // What expires and was only waiting then is not sent.
-                    session.queue.record_empty_flight();
+                    // Without this, waiting messages would count as in flight, and would be sent even after they
+                    // expire.
+                    session.queue.record_nothing_in_flight();
                     if session.queue.len() < LONG_QUEUE {
                         session.skip_sequences(SKIPPED_SEQUENCES, self.ledger.is_some());
                     }
@@ -59,8 +61,9 @@ impl Shard {
         self.applied += 1;
     }
 
-    /// Leaves out up to a quarter of all packet identifiers more, as `random` says: clients may also wait for a broker that
-    /// was restored before. The few sessions that `is_bridge` knows get their gap behind a long queue too.
+    /// Skips up to another quarter of the packet identifier space, depending on `random`, because clients may also hold
+    /// identifiers from an earlier restore. The few sessions that `is_bridge` accepts get a gap even if their queues
+    /// are long.
     pub fn widen_gaps(&mut self, random: u64, is_bridge: &dyn Fn(&str) -> bool) {
         let more = random % (SKIPPED_SEQUENCES / 2);
         let gap = |session: &Session| match session.queued() < LONG_QUEUE {
@@ -72,23 +75,23 @@ impl Shard {
         }
     }
 
-    /// The time from `since` to `now` does not count against sessions and wills. The shard stays at its index.
+    /// Postpones session expiries and wills by the time from `since` to `now`. The applied index does not change.
     pub fn delay_sessions(&mut self, since: Wall, now: Wall) {
-        let away = now.0.saturating_sub(since.0);
-        let later = |at: Option<Wall>| at.map(|at| Wall(at.0.saturating_add(away)));
+        let downtime = now.0.saturating_sub(since.0);
+        let later = |at: Option<Wall>| at.map(|at| Wall(at.0.saturating_add(downtime)));
         for id in self.queue_ids() {
             let Some(session) = self.sessions.get_mut(&id) else { continue };
             if session.expires.is_some() || session.will_due.is_some() {
                 (session.expires, session.will_due) = (later(session.expires), later(session.will_due));
                 session.rows.session_row_dirty = true;
                 mark_dirty(&mut self.dirty_sessions, session);
-                // So that there is something to freeze.
+                // Make the shard dirty, so that the next freeze runs.
                 self.frozen_applied = 0;
             }
         }
     }
 
-    /// The QoS 2 messages of this shard's sessions that a cluster has taken, and that their clients have not released.
+    /// The QoS 2 publications of this shard's sessions that a cluster has applied, and whose PUBREL has not arrived.
     pub fn open_publications(&self) -> impl Iterator<Item = PublicationId> {
         let of_session = move |session: &'_ Session| {
             let place = (self.id, session.id);
@@ -98,11 +101,12 @@ impl Shard {
         self.sessions().flat_map(of_session).filter(|id| self.has_publication(*id))
     }
 
-    /// Forgets all publications that are not open. Nothing else would, and a new message could be taken for one of them.
+    /// Forgets all publications that are not open. They would otherwise stay forever, and a new message could be
+    /// mistaken for a duplicate.
     pub fn keep_publications(&mut self, is_open: &dyn Fn(PublicationId) -> bool) {
         for session in self.publishers().collect::<Vec<_>>() {
-            let is_over = |number: &u64| !is_open(PublicationId { session, number: *number });
-            let numbers: Vec<u64> = self.publication_numbers(session).filter(is_over).collect();
+            let is_complete = |number: &u64| !is_open(PublicationId { session, number: *number });
+            let numbers: Vec<u64> = self.publication_numbers(session).filter(is_complete).collect();
             if !numbers.is_empty() {
                 self.publication_dedup.forget(session, &numbers);
                 self.applied += 1;
@@ -110,7 +114,7 @@ impl Shard {
         }
     }
 
-    /// The sessions, and the queues of shared subscriptions.
+    /// The IDs of all sessions and shared subscription queues.
     fn queue_ids(&self) -> Vec<SessionId> {
         self.sessions.values().map(|session| session.id).collect()
     }
@@ -143,14 +147,14 @@ mod tests {
     }
 
     #[test]
-    fn no_new_session_gets_a_number_that_another_shard_may_know() {
+    fn new_sessions_skip_ids_that_other_shards_may_know() {
         let mut shard = Shard::new(ShardId(0));
         shard.resume_copy(Wall(0), Wall(0));
         assert!(attach(&mut shard, "new").0 > SKIPPED_SESSIONS);
     }
 
     #[test]
-    fn a_bridge_gets_its_gap_behind_a_long_queue_too() {
+    fn a_bridge_gets_a_sequence_gap_despite_a_long_queue() {
         let mut shard = Shard::new(ShardId(0));
         let sessions = ["bridge", "client"].map(|name| attach(&mut shard, name));
         let target =
@@ -165,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn only_open_publications_stay_known() {
+    fn only_open_publications_are_kept() {
         let mut shard = Shard::new(ShardId(0));
         let session = attach(&mut shard, "p");
         let id = |number| PublicationId { session: (ShardId(0), session), number };

@@ -1,4 +1,4 @@
-//! Reading rows: the frozen changes above the tables.
+//! Reads rows, with the frozen changes layered over the tables.
 
 use nightjar_base::{ChangedRows, FrozenRows, Tables, TablesError, parts};
 
@@ -7,8 +7,8 @@ use nightjar_base::{ChangedRows, FrozenRows, Tables, TablesError, parts};
 pub(crate) struct RowReader<'a> {
     pub(crate) tables: &'a dyn Tables,
     pub(crate) frozen: &'a FrozenRows,
-    /// What a freeze has written that is under way.
-    pub(crate) fresh: Option<&'a ChangedRows>,
+    /// The rows written so far by the freeze in progress.
+    pub(crate) in_progress: Option<&'a ChangedRows>,
 }
 
 impl RowReader<'_> {
@@ -19,16 +19,16 @@ impl RowReader<'_> {
         }
     }
 
-    /// Says which rows are read next: their bases, numbers of parts and versions, as [`Tables::prepare`] has them.
+    /// Prefetches rows, each given as its base key, number of parts and version. See [`Tables::prepare`].
     pub(crate) fn prepare(&self, rows: impl Iterator<Item = (Vec<u8>, u16, u64)>) -> Result<(), TablesError> {
         let keys =
             rows.flat_map(|(base, parts, version)| (0..parts).map(move |part| (parts::key(&base, part), version)));
         self.tables.prepare(&mut keys.filter(|(key, _)| self.changed(key).is_none()))
     }
 
-    /// What a row becomes that is not yet so in the tables.
+    /// The row's change that is not yet in the tables, if any. The inner `None` is a deletion.
     fn changed(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.fresh.and_then(|fresh| fresh.get(key)).or_else(|| self.frozen.get(key))
+        self.in_progress.and_then(|in_progress| in_progress.get(key)).or_else(|| self.frozen.get(key))
     }
 
     /// The value of the row `base`, which has `parts` parts.

@@ -1,4 +1,4 @@
-//! A session's head: all of a session that stays in memory.
+//! The in-memory state of a session.
 
 use crate::assignments::{Assignments, Holder};
 use crate::dead_letters::DeadLetterInfo;
@@ -17,14 +17,14 @@ use std::sync::Arc;
 /// The progress of sending the retained messages of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetainedCursor {
-    /// Nothing was taken yet.
+    /// No topic has been examined yet.
     Start,
     /// All topics up to this one were examined.
     After(Arc<str>),
 }
 
 impl RetainedCursor {
-    /// The topic after which to go on.
+    /// The topic after which the replay continues.
     #[must_use]
     pub fn after(&self) -> Option<&str> {
         match self {
@@ -34,26 +34,26 @@ impl RetainedCursor {
     }
 }
 
-/// A subscription as the session has it.
+/// The state of one of a session's subscriptions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubscriptionState {
-    /// Its options.
+    /// The subscription's options.
     pub options: SubscriptionOptions,
     /// The pending replay of retained messages, if there is one.
     pub replay: Option<RetainedCursor>,
-    /// When the replay was asked for.
+    /// When the replay was requested.
     pub replay_requested_at: Wall,
-    /// Set if it reads a stream. Few subscriptions do, so it is boxed.
+    /// Set if the subscription reads a stream. Boxed, because few subscriptions do.
     pub(crate) stream_position: Option<Box<StreamPosition>>,
-    /// The number of its row within the session's; 0 while it has none.
+    /// The number of the subscription's row within the session, or 0 if it is not written yet.
     pub(crate) row: u32,
     /// How many parts its row has in the tables.
     pub(crate) parts: u16,
-    /// Whether it differs from its row.
+    /// Whether the subscription has unwritten changes.
     pub(crate) dirty: bool,
 }
 
-/// A persistent session's head.
+/// The in-memory state of a persistent session.
 #[derive(Debug)]
 pub struct Session {
     pub(crate) id: SessionId,
@@ -61,33 +61,34 @@ pub struct Session {
     pub(crate) user: Option<Arc<str>>,
     pub(crate) epoch: u64,
     pub(crate) attached: bool,
-    /// Of the connection; `STANDALONE` while there is none.
+    /// The incarnation of the connection, or `STANDALONE` while detached.
     pub(crate) incarnation: u64,
     pub(crate) expiry: u32,
     pub(crate) expires: Option<Wall>,
     pub(crate) will: Option<Box<Will>>,
     pub(crate) will_due: Option<Wall>,
-    /// As [`Op::Detach`](crate::internal::Op::Detach) has it.
+    /// The first sequence that was never sent, with the `FIRST_UNSENT_IS_EXACT` flag. See
+    /// [`Op::Detach`](crate::internal::Op::Detach).
     pub(crate) first_unsent: u64,
     pub(crate) limits: QueueLimits,
     pub(crate) subscriptions: SmallMap<Arc<str>, SubscriptionState>,
     pub(crate) queue: Queue,
-    /// The holders of the messages, if this is the queue of a shared subscription and no session.
+    /// The holders of the messages. Set only for the queue of a shared subscription.
     pub(crate) assignments: Option<Box<Assignments>>,
     /// `None` until the client publishes with QoS 2.
     pub(crate) inbound: Option<Box<Inbound>>,
-    /// The packet identifiers of entries that have another one than follows from their sequence.
+    /// The explicit packet identifiers by sequence, for entries whose identifier is not derived from the sequence.
     #[allow(clippy::box_collection, reason = "seldom there, and every session pays for it")]
     pub(crate) packet_ids: Option<Box<BTreeMap<u64, u16>>>,
     pub(crate) ledger: QueueLedger,
-    /// Its place in the shard's index of crowded queues, or 0.
+    /// The queue's fill level in the index of crowded queues, in tenths, or 0 if it is not indexed.
     pub(crate) crowded_tenths: u8,
-    pub(crate) knows_login: bool,
+    pub(crate) is_login_known: bool,
     /// `None` also for a login with default values, which saves memory.
     pub(crate) login: Option<Box<Login>>,
-    /// Set if this is a dead-letter queue and no session.
+    /// Set only for a dead-letter queue.
     pub(crate) dead_letters: Option<Box<DeadLetterInfo>>,
-    pub(crate) rows: Rows,
+    pub(crate) rows: RowState,
 }
 
 /// A client's QoS 2 messages between PUBLISH and PUBREL.
@@ -101,7 +102,7 @@ pub(crate) struct Inbound {
 
 /// The rows of a session in the tables, and which of them are out of date.
 #[derive(Debug, Default)]
-pub(crate) struct Rows {
+pub(crate) struct RowState {
     /// Whether the session is in the shard's `dirty_sessions`.
     pub(crate) dirty: Dirty,
     /// Whether the session row is out of date.
@@ -110,11 +111,12 @@ pub(crate) struct Rows {
     pub(crate) session_row_parts: u16,
     /// Whether the queue row is out of date.
     pub(crate) queue_dirty: bool,
-    /// Entries that came after the freeze began which has still to write the session. It leaves them out.
+    /// The number of entries appended since the freeze in progress began. The freeze excludes them when it writes this
+    /// session.
     pub(crate) appended: u32,
     /// How many parts the queue row has.
     pub(crate) queue_parts: u16,
-    /// How many parts the row with the holders of a shared subscription's messages has.
+    /// The number of parts of a shared subscription's holder row.
     pub(crate) group_parts: u16,
     /// The last row number given to a subscription.
     pub(crate) last_subscription: u32,
@@ -125,7 +127,7 @@ pub(crate) struct Rows {
 /// The subscription rows that the next freeze writes or deletes.
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionChanges {
-    /// Filters of subscriptions that differ from their rows.
+    /// The filters of the subscriptions with unwritten changes.
     pub(crate) dirty: Vec<Arc<str>>,
     /// Deleted subscription rows (number, parts).
     pub(crate) removed: Vec<(u32, u16)>,
@@ -154,10 +156,10 @@ impl Session {
             packet_ids: None,
             ledger: QueueLedger::default(),
             crowded_tenths: 0,
-            knows_login: false,
+            is_login_known: false,
             login: None,
             dead_letters: None,
-            rows: Rows { session_row_dirty: true, queue_dirty: true, ..Rows::default() },
+            rows: RowState { session_row_dirty: true, queue_dirty: true, ..RowState::default() },
         }
     }
 
@@ -185,7 +187,7 @@ impl Session {
         self.epoch
     }
 
-    /// Whether a connection has it.
+    /// Whether a connection is attached.
     #[must_use]
     pub fn attached(&self) -> bool {
         self.attached
@@ -204,7 +206,7 @@ impl Session {
         self.expiry
     }
 
-    /// When it ends unless it is attached before.
+    /// When the session expires, unless a connection attaches first.
     #[must_use]
     pub fn expires(&self) -> Option<Wall> {
         self.expires
@@ -222,14 +224,14 @@ impl Session {
         self.will_due
     }
 
-    /// The first sequence that no connection of the past was sent.
+    /// The first sequence that was not sent on any earlier connection.
     #[must_use]
     pub fn first_unsent(&self) -> u64 {
         self.first_unsent & !FIRST_UNSENT_IS_EXACT
     }
 
-    /// All entries before this sequence were certainly sent. 0 if that is unknown, as after a crash: expired entries
-    /// may have been skipped then.
+    /// The sequence before which all entries were definitely sent. 0 if that is unknown, as after a crash, when expired
+    /// entries may have been skipped.
     #[must_use]
     pub fn certainly_sent(&self) -> u64 {
         if self.first_unsent & FIRST_UNSENT_IS_EXACT == 0 { 0 } else { self.first_unsent() }
@@ -281,7 +283,7 @@ impl Session {
         self.inbound.as_ref().map_or(&[], |inbound| &inbound.packet_ids)
     }
 
-    /// Whether this packet identifier is of a QoS 2 message that was accepted already.
+    /// Whether a QoS 2 message with this packet identifier was accepted and awaits PUBREL.
     #[must_use]
     pub fn has_inbound(&self, packet_id: u16) -> bool {
         self.inbound().binary_search(&packet_id).is_ok()
@@ -293,7 +295,7 @@ impl Session {
         self.inbound.as_ref().map_or(&[], |inbound| &inbound.digests)
     }
 
-    /// Sequence and packet identifier of the entries that have another one than follows from their sequence.
+    /// The sequence and packet identifier of each entry whose identifier is not derived from its sequence.
     pub fn packet_ids(&self) -> impl Iterator<Item = (u64, u16)> {
         self.packet_ids.iter().flat_map(|ids| ids.iter()).map(|(&sequence, &packet_id)| (sequence, packet_id))
     }
@@ -308,7 +310,7 @@ impl Session {
         }
     }
 
-    /// The entries that the client has or may have been sent, ascending: those that its window had room for.
+    /// The entries that were sent or that fit in the client's send window, ascending.
     pub fn in_flight(&self) -> impl Iterator<Item = u64> {
         let end = self.queue.in_flight_end();
         self.queue.live_from(0).map(|(sequence, _)| sequence).take_while(move |&sequence| sequence < end)
@@ -319,25 +321,25 @@ impl Session {
         self.queue.live_from(from).map(|(sequence, _)| sequence)
     }
 
-    /// The sequence behind those [in flight](Self::in_flight).
+    /// The sequence before which all entries are [in flight](Self::in_flight).
     #[must_use]
     pub fn in_flight_end(&self) -> u64 {
         self.queue.in_flight_end()
     }
 
-    /// How many entries wait in its queue; received ones are not counted.
+    /// The number of queued entries, including those in flight but not those that await PUBCOMP.
     #[must_use]
     pub fn queued(&self) -> u64 {
         self.queue.len()
     }
 
-    /// Their bytes.
+    /// The total size of the queued entries.
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
         self.queue.bytes()
     }
 
-    /// How many entries wait to be sent, and their bytes: those in flight are not counted.
+    /// The number and total size of the entries that wait to be sent, excluding those in flight.
     #[must_use]
     pub fn waiting(&self) -> (u64, u64) {
         let Some(assignments) = &self.assignments else { return self.queue.waiting() };
@@ -360,8 +362,8 @@ impl Session {
         self.assignments.as_ref()?.waiting_from(&self.queue, from)
     }
 
-    /// Whether its queue may hold messages of shared subscriptions, from a hash strategy or a time when groups had no
-    /// queues.
+    /// Whether the queue may hold messages of shared subscriptions. They come from a hash strategy, or from a version
+    /// in which groups had no queues.
     #[must_use]
     pub fn may_have_shared(&self) -> bool {
         self.queue.has_shared && self.queue.len() > 0
@@ -426,36 +428,37 @@ impl Session {
         self.queue.next_expiry(Wall(0)).is_some_and(|at| at <= now)
     }
 
-    /// Bytes of memory that its queue holds beside the messages.
+    /// The bytes of memory that the queue uses, excluding the messages.
     #[must_use]
     pub fn queue_memory(&self) -> usize {
-        self.queue.memory()
+        self.queue.memory_bytes()
     }
 
-    /// Whether its time is over at `now`.
+    /// Whether the session is detached and has expired at `now`.
     #[must_use]
     pub fn is_expired(&self, now: Wall) -> bool {
         !self.attached && self.expires.is_some_and(|at| at <= now)
     }
 
-    /// Whether a will must be published before a new connection may attach: the session is not resumed, the will has no
-    /// delay, or its delay is over. A will without a delay is due whatever the clock says, since another node's clock
-    /// may have set its time. At the latest a will is due with the session's end [MQTT-3.1.3-9].
+    /// Whether a will must be published before a new connection may attach. That is the case if the session is not
+    /// resumed [MQTT-3.1.3-9], the will has no delay, or the delay has passed. A will without a delay ignores `now`,
+    /// because another node's clock may have set its due time.
     #[must_use]
     pub fn owes_will(&self, resumes: bool, now: Wall) -> bool {
-        // A session that is resumed does not end, and any other ends now.
+        // A session that is not resumed ends now, which makes its will due.
         let expiry = if resumes { NEVER } else { 0 };
         let is_due = |will: &Will| will.due_after(expiry) == 0 || self.will_due.is_some_and(|due| due <= now);
         self.will.as_deref().is_some_and(is_due)
     }
 
-    /// It is unknown which entries the connection was sent, so all of them carry DUP from now on. DUP is required for
-    /// those that were sent, and harmless for the others [MQTT-3.3.1-1].
+    /// Marks all queued entries as possibly sent, so that they carry DUP. DUP is required for the entries that were
+    /// sent, and harmless for the others [MQTT-3.3.1-1].
     pub(crate) fn mark_all_maybe_sent(&mut self) {
         self.first_unsent = self.first_unsent().max(self.queue.next());
     }
 
-    /// Records how much a connection was sent, as in [`Op::Detach`](crate::internal::Op::Detach).
+    /// Records the `first_unsent` of an [`Op::Detach`](crate::internal::Op::Detach). The position never moves
+    /// backwards.
     pub(crate) fn record_first_unsent(&mut self, first_unsent: u64) {
         if first_unsent > 0 {
             self.first_unsent = if first_unsent & !FIRST_UNSENT_IS_EXACT < self.first_unsent() {

@@ -1,4 +1,4 @@
-//! All sessions of a shard. One that a freeze has still to write is written before it changes.
+//! All sessions of a shard. A session that the freeze in progress still needs is written before it changes.
 //!
 //! The indexes are B-trees. A hash table moves all its entries when it grows. With a million sessions, that would pause every
 //! node at the same log entry, for long enough to lose the quorum.
@@ -15,7 +15,7 @@ pub(crate) struct Sessions {
     /// The sessions of clients, by the hash of the client ID. Comparing the IDs themselves would miss the CPU cache at each step.
     by_client: BTreeSet<(u64, SessionId)>,
     hasher: RandomState,
-    /// Kept apart, so that a late operation for an ended session cannot reach its dead letters.
+    /// Stored separately, so that a late operation for an ended session cannot reach its dead letters.
     pub(crate) dead_letters: BTreeMap<SessionId, Box<Session>>,
     pub(crate) logs: BTreeMap<SessionId, Box<Session>>,
     pub(crate) freezer: Freezer,
@@ -40,7 +40,7 @@ impl Sessions {
         self.by_id.get(id).map(|session| &**session)
     }
 
-    pub(crate) fn of_client(&self, client_id: &str) -> Option<&Session> {
+    pub(crate) fn get_by_client(&self, client_id: &str) -> Option<&Session> {
         let hash = self.hasher.hash_one(client_id);
         let candidates = self.by_client.range((hash, SessionId(0))..).take_while(|(other, _)| *other == hash);
         candidates.filter_map(|(_, id)| self.get(id)).find(|session| *session.client_id == *client_id)
@@ -51,15 +51,16 @@ impl Sessions {
         self.attached.iter().filter_map(|id| self.get(id))
     }
 
-    /// For a change: the session's rows are as they were when the freeze began that is under way.
+    /// Returns a session for modification, after writing its rows if the freeze in progress still needs them.
     pub(crate) fn get_mut(&mut self, id: &SessionId) -> Option<&mut Session> {
         let session = self.by_id.get_mut(id)?;
         self.freezer.write_before_change(session);
         Some(session)
     }
 
-    /// For what no row has, and for entries at the end of its queue: the session may still have to be written.
-    pub(crate) fn get_unwritten(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
+    /// Returns a session without writing it for the freeze in progress. Use this only to change state that is not
+    /// stored, or to append to the queue.
+    pub(crate) fn get_mut_without_write(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
         Some((self.by_id.get_mut(id)?, &mut self.freezer))
     }
 
@@ -70,18 +71,18 @@ impl Sessions {
         Some(log)
     }
 
-    /// A session, a dead-letter queue or a log.
+    /// Looks up a session, a dead-letter queue or a log.
     pub(crate) fn stored(&self, id: &SessionId) -> Option<&Session> {
         self.by_id.get(id).or_else(|| self.dead_letters.get(id)).or_else(|| self.logs.get(id)).map(|session| &**session)
     }
 
-    /// The same for a freeze.
-    pub(crate) fn stored_unwritten(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
+    /// Like [`Self::get_mut_without_write`], but also finds dead-letter queues and logs.
+    pub(crate) fn stored_mut_without_write(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
         let queue = self.by_id.get_mut(id).or_else(|| self.dead_letters.get_mut(id)).or_else(|| self.logs.get_mut(id));
         Some((queue?, &mut self.freezer))
     }
 
-    /// Takes a session from its connection of this `epoch`, if that still has it.
+    /// Detaches a session if it is still attached with this `epoch`.
     pub(crate) fn detach(&mut self, id: SessionId, epoch: u64) -> Option<&mut Session> {
         let session = self.by_id.get_mut(&id).filter(|session| session.attached && session.epoch == epoch)?;
         self.freezer.write_before_change(session);
@@ -106,7 +107,7 @@ impl Sessions {
         Some(session)
     }
 
-    /// In the order of their IDs.
+    /// All sessions and shared subscription queues, in ID order.
     pub(crate) fn values(&self) -> impl Iterator<Item = &Session> {
         self.by_id.values().map(|session| &**session)
     }
@@ -115,9 +116,9 @@ impl Sessions {
         self.by_id.len()
     }
 
-    /// Writes the filters of a session that would take long, before a freeze begins. Returns whether that is done.
-    pub(crate) fn write_ahead(&mut self, id: &SessionId, most: usize) -> bool {
+    /// Writes a session's long subscription list before a freeze begins. Returns whether that is complete.
+    pub(crate) fn write_ahead(&mut self, id: &SessionId, limit: usize) -> bool {
         let Some(session) = self.by_id.get_mut(id) else { return true };
-        self.freezer.write_ahead(session, most)
+        self.freezer.write_ahead(session, limit)
     }
 }

@@ -1,4 +1,4 @@
-//! The shard's state, and queries of it.
+//! The shard's state and its queries.
 
 use crate::added_bytes::AddedBytes;
 use crate::batch_dedup::BatchDedup;
@@ -9,14 +9,14 @@ use crate::delayed::DelayedStore;
 use crate::dirty::DirtyList;
 use crate::effect::{Due, Entry};
 use crate::fan_out::FanOuts;
-use crate::freeze::{DeletedRows, Freezing};
+use crate::freeze::{DeletedRows, FreezeProgress};
 use crate::ledger::ShardLedger;
 use crate::pinned::Pins;
 use crate::publication_dedup::PublicationDedup;
 use crate::queue_reader;
 use crate::records::Records;
 use crate::reserve::Reservations;
-use crate::retained::{self, Found, RetainedAge, RetainedTopic};
+use crate::retained::{self, LocatedMessage, RetainedAge, RetainedTopic};
 use crate::rows::RowReader;
 use crate::session::Session;
 use crate::sessions::Sessions;
@@ -35,23 +35,24 @@ pub(crate) struct Totals {
     pub(crate) subscriptions: u64,
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
-    /// Bytes of the entries that are in memory, or were when the freeze under way began.
+    /// The bytes of the entries that no completed freeze has written.
     pub(crate) unfrozen_bytes: u64,
 }
 
-/// A retained message that was found.
+/// A retained message that matches a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetainedMessage {
     /// The message.
     pub message: Arc<Message>,
-    /// The log index since which its topic has had a message without a break; that of the load, if it is later.
+    /// The log index since which the topic has continuously had a message. After a load, the index of the loaded
+    /// message.
     pub present_since_index: u64,
-    /// When this one was retained.
+    /// When this message was retained.
     pub at: Wall,
 }
 
-/// Bytes of retained messages that are read together.
-const RETAINED_PAGE: usize = 256 * 1024;
+/// The number of message bytes after which a page of retained messages ends.
+const RETAINED_PAGE_BYTES: usize = 256 * 1024;
 /// The approximate size of the rows that a freeze writes for a changed session.
 const DIRTY_SESSION_BYTES: usize = 256;
 
@@ -64,33 +65,33 @@ pub struct Shard {
     pub(crate) id: ShardId,
     pub(crate) applied: u64,
     pub(crate) sessions: Sessions,
-    /// The queues of shared subscriptions, by `$share/group/filter`. They are among the sessions.
+    /// The queues of shared subscriptions, by `$share/group/filter`. The queues themselves are stored in `sessions`.
     pub(crate) groups: BTreeMap<Arc<str>, SessionId>,
     /// Queues of shared subscriptions that still hold messages for sessions that have unsubscribed.
     pub(crate) groups_with_departed_members: BTreeSet<SessionId>,
     pub(crate) next_session: u64,
     pub(crate) totals: Totals,
     pub(crate) deadlines: Deadlines,
-    /// Bytes of the filters, wills and client identifiers that came since the last freeze.
+    /// The bytes of the filters, wills and client identifiers added since the last freeze.
     pub(crate) unfrozen_session_bytes: usize,
     pub(crate) retained: retained::RetainedStore,
     pub(crate) delayed: DelayedStore,
     /// Sessions with changes for the next freeze; some may have ended.
     pub(crate) dirty_sessions: DirtyList<SessionId>,
-    /// How many of them have nothing left that takes long to write.
+    /// The number of `dirty_sessions` that [`Self::prepare_freeze`] has finished.
     pub(crate) prepared_sessions: usize,
-    /// The freeze that is under way.
-    pub(crate) freezing: Option<Box<Freezing>>,
+    /// The freeze in progress.
+    pub(crate) freezing: Option<Box<FreezeProgress>>,
     pub(crate) deleted_rows: DeletedRows,
     pub(crate) batch_dedup: BatchDedup,
     pub(crate) publication_dedup: PublicationDedup,
-    /// `applied` of the last freeze.
+    /// The applied index that the last freeze captured.
     pub(crate) frozen_applied: u64,
     /// The changes of freezes that were not thawed.
     pub(crate) frozen: FrozenRows,
     /// Whether other nodes apply the same ops.
     pub(crate) replicated: bool,
-    /// How often another state has taken the place of this one.
+    /// The number of times that the state was replaced.
     pub(crate) generation: u64,
     pub(crate) reservations: Reservations,
     pub(crate) users: Users,
@@ -98,12 +99,12 @@ pub struct Shard {
     /// `None` until all nodes speak cluster protocol 5.
     pub(crate) ledger: Option<ShardLedger>,
     pub(crate) dead_letters: DeadLetterIndex,
-    pub(crate) added: AddedBytes,
+    pub(crate) added_bytes: AddedBytes,
     pub(crate) crowded: CrowdedQueues,
     pub(crate) fan_outs: FanOuts,
     pub(crate) pins: Pins,
-    /// Replaces the message of an entry with a PUBREC.
-    empty: Arc<Message>,
+    /// The placeholder message for entries that await PUBCOMP.
+    empty_message: Arc<Message>,
 }
 
 impl Shard {
@@ -137,11 +138,11 @@ impl Shard {
             records: Records::default(),
             ledger: None,
             dead_letters: DeadLetterIndex::default(),
-            added: AddedBytes::default(),
+            added_bytes: AddedBytes::default(),
             crowded: CrowdedQueues::default(),
             fan_outs: FanOuts::new(),
             pins: Pins::default(),
-            empty: Arc::new(Message::new("", &[], &[])),
+            empty_message: Arc::new(Message::new("", &[], &[])),
         }
     }
 
@@ -150,20 +151,21 @@ impl Shard {
         self.swap(&mut Self::new(self.id));
     }
 
-    /// Another number after each [`Self::clear`] and [`Self::reload`]: rows that were read before belong to another state.
+    /// A counter that changes with each [`Self::clear`] and [`Self::reload`]. Rows read under an earlier generation are
+    /// stale.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Its number.
+    /// The shard's ID.
     #[must_use]
     pub fn id(&self) -> ShardId {
         self.id
     }
 
-    /// Sets whether other nodes apply the same operations. Then there are effects for subscriptions too, since only the
-    /// node that handled a SUBSCRIBE has added its route. The state is the same either way.
+    /// Sets whether other nodes apply the same operations. If so, subscription changes produce effects, because only
+    /// the node that handled a SUBSCRIBE has added its route. The state is the same either way.
     pub fn set_replicated(&mut self, replicated: bool) {
         self.replicated = replicated;
     }
@@ -180,15 +182,15 @@ impl Shard {
         self.applied != self.frozen_applied
     }
 
-    /// The bytes in memory since the last freeze, roughly.
+    /// The approximate size of the overlay: the changes since the last freeze, which are only in memory.
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
-        self.unwritten_entry_bytes(self.added.total())
+        self.unwritten_entry_bytes(self.added_bytes.total())
             + self.pins.unwritten_bytes()
             + (self.dirty_sessions.len() * DIRTY_SESSION_BYTES).max(self.unfrozen_session_bytes)
             + self.retained.overlay_bytes()
             + self.delayed.overlay_bytes()
-            + self.deleted_rows.memory()
+            + self.deleted_rows.memory_bytes()
             + self.batch_dedup.overlay_bytes()
             + self.publication_dedup.overlay_bytes()
             + self.users.overlay_bytes()
@@ -200,13 +202,14 @@ impl Shard {
     #[doc(hidden)]
     #[must_use]
     pub fn bounded_overlay_bytes(&self) -> usize {
-        let without_broadcasts = self.added.without_broadcasts(self.sessions.len());
-        self.unwritten_entry_bytes(self.added.total()) - self.unwritten_entry_bytes(without_broadcasts)
+        let total_without_broadcasts = self.added_bytes.total_without_broadcasts(self.sessions.len());
+        self.unwritten_entry_bytes(self.added_bytes.total()) - self.unwritten_entry_bytes(total_without_broadcasts)
             + (self.dirty_sessions.len().min(self.sessions.len()) * DIRTY_SESSION_BYTES)
                 .saturating_sub(self.unfrozen_session_bytes)
     }
 
-    /// The queues count a shared payload for each recipient, and `added` counts delivered messages. Both are upper bounds.
+    /// Returns the smaller of two upper bounds: the queues count a shared payload once per recipient, and `added`
+    /// includes messages that were already delivered.
     fn unwritten_entry_bytes(&self, added: u64) -> usize {
         let in_queues = self.totals.unfrozen_bytes - self.sessions.freezer.packed_bytes();
         usize::try_from(in_queues.min(added)).unwrap_or(usize::MAX)
@@ -244,31 +247,32 @@ impl Shard {
         self.users.overlay_bytes() + self.records.overlay_bytes() > 0
     }
 
-    /// Users, groups and roles, if this is shard 0. The handle stays good when another state takes the place of this one.
+    /// The users, groups and roles, if this is shard 0. The handle remains valid when the state is replaced.
     #[must_use]
     pub fn directory(&self) -> &Directory {
         &self.users.directory
     }
 
-    /// The session of a client.
+    /// The ID of a client's session.
     #[must_use]
     pub fn session_id_by_client(&self, client_id: &str) -> Option<SessionId> {
-        self.sessions.of_client(client_id).map(Session::id)
+        self.sessions.get_by_client(client_id).map(Session::id)
     }
 
-    /// The head of a client's session.
+    /// The session with this client identifier.
     #[must_use]
     pub fn session_by_client(&self, client_id: &str) -> Option<&Session> {
-        self.sessions.of_client(client_id)
+        self.sessions.get_by_client(client_id)
     }
 
-    /// A session's head.
+    /// The session with this ID.
     #[must_use]
     pub fn session(&self, id: SessionId) -> Option<&Session> {
         self.sessions.get(&id)
     }
 
-    /// The queue of a shared subscription (`$share/group/filter`), if anything ever had to wait there.
+    /// The queue of a shared subscription (`$share/group/filter`). It exists only after a message was queued for the
+    /// group.
     #[must_use]
     pub fn group(&self, share: &str) -> Option<&Session> {
         self.session(*self.groups.get(share)?)
@@ -281,13 +285,13 @@ impl Shard {
 
     /// The queues of shared subscriptions that hold messages for `session`, which has unsubscribed.
     pub fn left_groups(&self, session: (ShardId, SessionId)) -> impl Iterator<Item = &Arc<str>> {
-        let has_some = move |queue: &Session| queue.held_by(session).any(|(_, of)| of.left);
+        let has_some = move |queue: &Session| queue.held_by(session).any(|(_, holder)| holder.left);
         let queues = self.groups.iter().filter(|_| !self.groups_with_departed_members.is_empty());
         queues
             .filter(move |(_, id)| {
                 self.groups_with_departed_members.contains(id) && self.session(**id).is_some_and(has_some)
             })
-            .map(|of| of.0)
+            .map(|group| group.0)
     }
 
     /// All sessions in the order of their ids.
@@ -313,7 +317,7 @@ impl Shard {
         self.sessions.connected()
     }
 
-    /// How many sessions a connection has.
+    /// The number of sessions that have a connection.
     #[must_use]
     pub fn attached_count(&self) -> usize {
         self.sessions.attached.len()
@@ -325,20 +329,21 @@ impl Shard {
         self.sessions.len() - self.groups.len()
     }
 
-    /// How many entries wait in all queues.
+    /// The number of entries in all session and shared subscription queues.
     #[must_use]
     pub fn queued_messages(&self) -> u64 {
         self.totals.messages
     }
 
-    /// Their bytes.
+    /// The total size of the queued entries.
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
         self.totals.bytes
     }
 
-    /// Live entries of a queue from sequence `from` on, in order, received ones included; at most `max_entries` and,
-    /// after the first, `max_bytes`. Returns the sequence from which to go on, `next_sequence` when all was given.
+    /// Reads a queue's entries in order from the sequence `from`, including those that await PUBCOMP. Reads at most
+    /// `max_entries` entries and `max_bytes` bytes, although the first entry may exceed `max_bytes`. Returns the
+    /// sequence at which to continue, which is `next_sequence` at the end of the queue.
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.
@@ -373,7 +378,7 @@ impl Shard {
     ) -> Result<u64, TablesError> {
         let Some(session) = self.sessions.stored(&queue) else { return Ok(from) };
         let mut queue_reader =
-            queue_reader::QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty, out);
+            queue_reader::QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty_message, out);
         if !queue_reader::take_pages(
             &mut queue_reader,
             self.id,
@@ -386,7 +391,7 @@ impl Shard {
         Ok(queue_reader.take_tail(self.sessions.freezer.tail(session.id)))
     }
 
-    /// The same without the tables; `None` when they would be needed (`out` is untouched then).
+    /// Like [`Self::read_queue`], but returns `None` and leaves `out` unchanged if the read would need the tables.
     pub fn read_queue_from_memory(
         &self,
         session: SessionId,
@@ -400,7 +405,7 @@ impl Shard {
             return None;
         }
         let queue_reader =
-            queue_reader::QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty, out);
+            queue_reader::QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty_message, out);
         Some(queue_reader.take_tail(self.sessions.freezer.tail(session.id)))
     }
 
@@ -411,13 +416,13 @@ impl Shard {
     pub fn retained(&self, tables: &dyn Tables, topic: &str) -> Result<Option<(Arc<Message>, u64)>, TablesError> {
         let Some(found) = self.retained.get(topic) else { return Ok(None) };
         let (index, reader) = (found.index, self.reader(tables));
-        Found::prepare(std::slice::from_ref(&found), self.id, &reader)?;
+        LocatedMessage::prepare(std::slice::from_ref(&found), self.id, &reader)?;
         Ok(Some((found.message(self.id, &self.retained, &reader)?, index)))
     }
 
-    /// Retained messages that match `filter` (without `$share`) behind the topic `after`, in the order of their topics.
+    /// Reads the retained messages that match `filter` (without `$share`) after the topic `after`, in topic order.
     /// Stops after `max_found` messages, after 256 KiB, or after examining `max_scanned` topics. Returns the last topic
-    /// examined; `None` at the end.
+    /// examined, or `None` if the scan is complete.
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.
@@ -434,10 +439,10 @@ impl Shard {
         let last = self.retained.scan(filter, after, max_scanned, max_found, &mut |found| {
             bytes += found.bytes;
             page.push(found);
-            bytes >= RETAINED_PAGE
+            bytes >= RETAINED_PAGE_BYTES
         });
         let reader = self.reader(tables);
-        Found::prepare(&page, self.id, &reader)?;
+        LocatedMessage::prepare(&page, self.id, &reader)?;
         for found in page {
             let (present_since_index, at) = (found.present_since_index, found.at);
             let message = found.message(self.id, &self.retained, &reader)?;
@@ -446,7 +451,7 @@ impl Shard {
         Ok(last)
     }
 
-    /// The topics that have a retained message, in order, also those that no wildcard matches.
+    /// All topics that have a retained message, in order, including those that begin with `$`.
     pub fn retained_topics(&self) -> impl Iterator<Item = &Arc<str>> {
         self.retained.topics()
     }
@@ -456,19 +461,19 @@ impl Shard {
         self.retained.topics_from(from)
     }
 
-    /// How old the retained message of a topic is.
+    /// The timestamps of a topic's retained message.
     #[must_use]
     pub fn retained_age(&self, topic: &str) -> Option<RetainedAge<'_>> {
         self.retained.age_of(topic)
     }
 
-    /// Whether `message` would take more memory than the retained one of its topic, beyond what values vary by.
+    /// Whether retaining `message` would add a topic or use substantially more memory than the topic's current message.
     #[must_use]
     pub fn grows_retained(&self, message: &Message) -> bool {
         self.retained.would_grow(message)
     }
 
-    /// Whether it is larger than that one at all.
+    /// Whether `message` is larger than its topic's current retained message by any amount.
     #[must_use]
     pub fn enlarges_retained(&self, message: &Message) -> bool {
         self.retained.is_larger(message)
@@ -486,14 +491,14 @@ impl Shard {
         self.retained.len()
     }
 
-    /// Their bytes.
+    /// The total size of the retained messages.
     #[must_use]
     pub fn retained_bytes(&self) -> u64 {
         self.retained.bytes()
     }
 
-    /// Removes and returns the deadlines that have passed at `now`; a session's will comes before its end. A deadline
-    /// returns after a load, or when it is set again.
+    /// Removes the deadlines that have passed at `now` and appends them to `out`. A session's will precedes its expiry.
+    /// A deadline is reported again only after a load, or if it is set again.
     pub fn due(&mut self, now: Wall, out: &mut Vec<Due>) {
         while let Some((at, deadline)) = self.deadlines.pop(now) {
             match deadline {
@@ -503,7 +508,7 @@ impl Shard {
                     out.push(Due::Expired { session: id, client_id: session.client_id.clone(), expires: at });
                 }
                 Deadline::Messages(id) => {
-                    let Some((session, _)) = self.sessions.get_unwritten(&id) else { continue };
+                    let Some((session, _)) = self.sessions.get_mut_without_write(&id) else { continue };
                     session.queue.deadline = session.queue.next_expiry(now);
                     if let Some(at) = session.queue.deadline {
                         self.deadlines.set(at, deadline);
@@ -518,7 +523,7 @@ impl Shard {
         }
     }
 
-    /// Of the deadlines behind `after` until `now`, removes and returns the wills alone, as [`Self::due`] does.
+    /// Like [`Self::due`], but only for the wills that are due in `(after, now]`.
     pub fn due_wills(&mut self, after: Wall, now: Wall, out: &mut Vec<Due>) {
         let wills = self.deadlines.take_wills(after, now);
         out.extend(wills.into_iter().filter_map(|id| self.due_will(id)));
@@ -530,13 +535,13 @@ impl Shard {
         Some(Due::Will { session: id, client_id, epoch: session.epoch, message })
     }
 
-    /// When `due` has something next.
+    /// The time of the earliest pending deadline.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Wall> {
         self.deadlines.next()
     }
 
     pub(crate) fn reader<'a>(&'a self, tables: &'a dyn Tables) -> RowReader<'a> {
-        RowReader { tables, frozen: &self.frozen, fresh: Some(&self.sessions.freezer.rows) }
+        RowReader { tables, frozen: &self.frozen, in_progress: Some(&self.sessions.freezer.rows) }
     }
 }

@@ -5,8 +5,8 @@
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
-/// The most entries in a sorted vector, where each insertion moves the others.
-const MAX_FEW: usize = 16;
+/// The maximum length of the sorted vector. It is small, because each insertion shifts the later entries.
+const MAX_VEC_LEN: usize = 16;
 
 #[derive(Debug)]
 pub(crate) enum SmallMap<K, V> {
@@ -51,7 +51,7 @@ impl<K: Ord, V> SmallMap<K, V> {
 
     pub(crate) fn get_or_insert_with(&mut self, key: K, value: impl FnOnce() -> V) -> &mut V {
         if let Self::Few(entries) = self
-            && entries.len() == MAX_FEW
+            && entries.len() == MAX_VEC_LEN
         {
             *self = Self::Many(Box::new(entries.drain(..).collect()));
         }

@@ -8,7 +8,8 @@ use std::num::NonZeroU64;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Operations from several nodes interleave, so arrival times keep increasing across backward steps up to this size.
+/// Operations from several nodes interleave, so timestamps can step backwards. Arrival times keep increasing across
+/// steps up to this size.
 const MAX_REORDERING_MICROS: u64 = 250_000;
 
 /// When a message reached the broker, in microseconds since 1970. The digits below a millisecond are a counter.
@@ -16,7 +17,8 @@ const MAX_REORDERING_MICROS: u64 = 250_000;
 pub struct ArrivalTime(pub NonZeroU64);
 
 impl ArrivalTime {
-    /// The time for a message that arrives at `now`. It follows a clock that was corrected.
+    /// The arrival time of a message at `now`. It is later than `previous`, unless the clock was set back
+    /// substantially.
     pub(crate) fn next(previous: Option<Self>, now: Wall) -> Option<Self> {
         let micros = now.0.saturating_mul(1_000);
         let is_recent =

@@ -51,7 +51,7 @@ impl SubscriptionState {
 }
 
 impl Session {
-    /// The offset from which the newest entries add up to at most `bytes`, but no more than `max_step` after the first.
+    /// The lowest offset from which the remaining entries total at most `bytes`. Skips at most `max_step` entries.
     #[doc(hidden)]
     #[must_use]
     pub fn offset_for_size(&self, bytes: u64, max_step: usize) -> u64 {
@@ -123,7 +123,8 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) {
         self.enable_ledger();
-        // A cluster batches these operations, so their times are out of order. Queues must not repeat their times for that.
+        // A cluster batches these operations, so their times can be out of order. Never move the shard's last arrival
+        // time back for them, or queues would repeat arrival times.
         let arrived = ArrivalTime::next(self.last_arrival(), now);
         if arrived > self.last_arrival() {
             self.record_arrival(now);

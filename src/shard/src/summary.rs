@@ -1,5 +1,5 @@
-//! Summaries of large pages and messages, since cluster protocol 5. They hold what a start needs, so that it reads no
-//! payloads.
+//! Summaries of large pages and messages, since cluster protocol 5. A summary holds the data needed to load a shard, so
+//! that startup reads no payloads.
 //!
 //! A summary takes the place of its page or message, under the next format version. The contents move unchanged to a row
 //! of [`Kind::Body`](crate::keys::Kind::Body). Numbers have a variable length.
@@ -10,7 +10,7 @@ use nightjar_base::{TablesError, Wall};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// A smaller row costs less to read than a second row costs to write.
+/// Smaller rows get no summary, because reading them costs less than writing a second row.
 pub(crate) const MIN_BODY_BYTES: usize = 2048;
 
 pub(crate) const PAGE_VERSION: u8 = 3;
@@ -19,7 +19,7 @@ pub(crate) const MESSAGE_VERSION: u8 = 2;
 /// One entry of a page. This is a stored format.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct EntrySummary {
-    /// Its distance from the first sequence of the page.
+    /// The entry's sequence minus the page's first sequence.
     pub(crate) offset: u32,
     pub(crate) weight: u16,
     /// The ID of its message if that has its own row, else 0.
@@ -29,7 +29,7 @@ pub(crate) struct EntrySummary {
     pub(crate) expires: Option<Wall>,
 }
 
-/// Encodes a summary: the entries of a page, or the expiry time of a message. `parts` are those of the body.
+/// Encodes a summary: the entries of a page, or the expiry time of a message. `parts` is the body's number of parts.
 pub(crate) fn encode(version: u8, parts: u16, contents: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![version];
     bincode::options().serialize_into(&mut bytes, &(parts, contents)).expect("a Vec accepts every write");

@@ -1,6 +1,7 @@
-//! Users, groups and roles. Shard 0 holds them for the whole broker, standalone or not; the others have none.
+//! Users, groups and roles. Only shard 0 stores them, both on a standalone node and in a cluster.
 //!
-//! Each has a row of its own, under its number. What a freeze has still to write never changes, so nothing is written early.
+//! Each has its own row, keyed by its ID. A freeze takes immutable copies of the changed rows, so none has to be
+//! written before a change.
 
 use crate::codec;
 use crate::freezer::Freezer;
@@ -22,7 +23,7 @@ impl Users {
         self.directory.apply(request, commands)
     }
 
-    /// Approximate memory of what the next freeze writes.
+    /// The approximate memory used by the changes since the last freeze began.
     pub(crate) fn overlay_bytes(&self) -> usize {
         self.directory.changed_rows() * 256
     }
@@ -40,12 +41,12 @@ impl Users {
             }
             None => parts::remove(&mut changes, &base, old),
         }
-        freezer.note_work(1);
+        freezer.add_work(1);
         freezer.write(changes);
     }
 
     pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
-        let id = keys::number(base, 3);
+        let id = keys::read_u64(base, 3);
         if parts > 1 {
             self.long_rows.insert(id, parts);
         }
@@ -53,7 +54,7 @@ impl Users {
         if is_whole { Ok(()) } else { Err(TablesError::corrupt(base, "another row has the same name")) }
     }
 
-    /// Exchanges the two. Those who hold the directory of one see the other's content from now on.
+    /// Swaps the contents. Existing handles to either directory see the other's contents afterwards.
     pub(crate) fn exchange(&mut self, other: &mut Self) {
         self.directory.exchange(&other.directory);
         std::mem::swap(&mut self.long_rows, &mut other.long_rows);

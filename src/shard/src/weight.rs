@@ -1,6 +1,6 @@
-//! The weight of a queue entry, in two bytes.
+//! The weight of a queue entry: its size, encoded in two bytes.
 
-use crate::reserve::bytes_of;
+use crate::reserve::entry_bytes;
 use crate::stored_entry::StoredEntry;
 use nightjar_mqtt::Message;
 
@@ -9,11 +9,11 @@ use nightjar_mqtt::Message;
 pub(crate) struct Weight(u16);
 
 impl Weight {
-    /// No entry.
-    pub(crate) const GONE: Self = Self(0);
+    /// Marks a removed entry.
+    pub(crate) const REMOVED: Self = Self(0);
 
     /// The weight of `bytes` (at least 1).
-    pub(crate) fn of(bytes: u64) -> Self {
+    pub(crate) fn from_bytes(bytes: u64) -> Self {
         let bytes = bytes.max(1);
         let mut exponent = (64 - bytes.leading_zeros()).saturating_sub(11);
         let mut mantissa = bytes.div_ceil(1 << exponent);
@@ -26,26 +26,26 @@ impl Weight {
 
     /// The weight of a message that is sent with these subscription identifiers.
     pub(crate) fn of_entry(message: &Message, identifiers: &[u32]) -> Self {
-        Self::of(bytes_of(message, identifiers.len()))
+        Self::from_bytes(entry_bytes(message, identifiers.len()))
     }
 
     pub(crate) fn of_stored(entry: &StoredEntry) -> Self {
         let identifiers = entry.identifiers.as_ref().map_or(0, |identifiers| identifiers.len());
         let detail = entry.history.as_ref().map_or(0, |history| history.detail.len());
-        Self::of(bytes_of(&entry.message, identifiers) + detail as u64)
+        Self::from_bytes(entry_bytes(&entry.message, identifiers) + detail as u64)
     }
 
-    /// In bytes.
+    /// The size in bytes.
     pub(crate) fn bytes(self) -> u64 {
         u64::from(self.0 & 0x7ff) << (self.0 >> 11)
     }
 
-    /// As written to a page.
+    /// The encoding that pages store.
     pub(crate) fn to_bits(self) -> u16 {
         self.0
     }
 
-    /// As read from a page.
+    /// The inverse of [`Self::to_bits`].
     pub(crate) fn from_bits(bits: u16) -> Self {
         Self(bits)
     }

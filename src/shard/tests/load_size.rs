@@ -1,32 +1,32 @@
-//! What a load costs in memory; alone in its process, since it reads the process's resident memory.
+//! The memory cost of loading a shard. This is a separate test binary, because it reads the process's resident memory.
 #![allow(clippy::unwrap_used, dead_code, unreachable_pub)]
 
-#[path = "rules/bench.rs"]
-mod bench;
+#[path = "rules/fixture.rs"]
+mod fixture;
 
-use bench::{Attach, Bench, enqueue_to};
+use fixture::{Attach, Fixture, enqueue_to};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_shard::Shard;
 
-/// The most memory that was resident, in KiB.
-fn peak() -> usize {
+/// The peak resident memory, in KiB.
+fn peak_resident_kib() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmHWM")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
 #[test]
-fn a_million_entries_of_broadcasts_are_loaded_with_a_few_bytes_each() {
-    let mut bench = Bench::new();
-    let attach = |number| bench.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() }).0;
+fn loading_a_million_broadcast_entries_needs_a_few_bytes_each() {
+    let mut fixture = Fixture::new();
+    let attach = |number| fixture.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() }).0;
     let sessions: Vec<SessionId> = (0..500).map(attach).collect();
     for number in 1..=2_000 {
-        bench.apply(enqueue_to(&sessions, &[7; 200]));
+        fixture.apply(enqueue_to(&sessions, &[7; 200]));
         if number % 40 == 0 {
-            bench.checkpoint();
+            fixture.checkpoint();
         }
     }
-    let before = peak();
-    assert_eq!(Shard::load(ShardId(0), &bench.tables).unwrap().queued_messages(), 1_000_000);
-    assert!(peak() - before < 8 << 10, "{} KiB", peak() - before);
+    let before = peak_resident_kib();
+    assert_eq!(Shard::load(ShardId(0), &fixture.tables).unwrap().queued_messages(), 1_000_000);
+    assert!(peak_resident_kib() - before < 8 << 10, "{} KiB", peak_resident_kib() - before);
 }

@@ -1,4 +1,4 @@
-//! What the shard holds in memory, and that a long queue comes back in order.
+//! The memory use of a long queue, and the order in which it is read back.
 #![allow(clippy::unwrap_used)]
 
 use nightjar_base::{SessionId, ShardId, Wall};
@@ -24,7 +24,7 @@ fn checkpoint(shard: &mut Shard, tables: &mut Rows) -> usize {
     changes.len()
 }
 
-fn attached() -> Shard {
+fn shard_with_session() -> Shard {
     let mut shard = Shard::new(ShardId(0));
     let op = Op::Attach {
         client_id: "client".into(),
@@ -50,7 +50,7 @@ fn enqueue(number: u64) -> Op {
 #[test]
 fn a_million_entries_leave_memory_and_come_back_in_order() {
     const COUNT: u64 = 1_000_000;
-    let (mut shard, mut tables, mut effects) = (attached(), Rows::new(), Vec::new());
+    let (mut shard, mut tables, mut effects) = (shard_with_session(), Rows::new(), Vec::new());
     for number in 1..=COUNT {
         shard.apply_op(number + 1, enqueue(number), &mut effects);
         effects.clear();
@@ -89,7 +89,7 @@ fn a_million_entries_leave_memory_and_come_back_in_order() {
 
 #[test]
 fn a_queue_that_was_consumed_between_two_freezes_costs_only_its_counters() {
-    let (mut shard, mut tables, mut effects) = (attached(), Rows::new(), Vec::new());
+    let (mut shard, mut tables, mut effects) = (shard_with_session(), Rows::new(), Vec::new());
     checkpoint(&mut shard, &mut tables);
     for number in 1..=1000 {
         shard.apply_op(number + 1, enqueue(number), &mut effects);

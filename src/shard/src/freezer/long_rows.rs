@@ -1,7 +1,8 @@
-//! Rows of very large messages. A freeze holds the message, and encodes it a part at a time, so that no step takes long.
+//! Rows of very large messages. A freeze keeps the message in memory and encodes one part per step, so that steps stay
+//! short.
 //!
-//! Nobody reads such a row before all its parts are there: whoever wants the message finds it in use, and shares it
-//! ([`LoadedMessages`](crate::loaded::LoadedMessages)).
+//! Such a row is never read while incomplete, because readers find the message in
+//! [`LoadedMessages`](crate::loaded::LoadedMessages) and share it.
 
 use crate::codec::{self, RetainedV1};
 use nightjar_base::{Change, parts};
@@ -10,14 +11,14 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What such a row holds.
+/// The contents of a long row.
 #[derive(Debug)]
-pub(super) enum Value {
+pub(super) enum LongRowValue {
     Queued(Arc<Message>),
     Retained(Vec<RetainedV1>),
 }
 
-impl Serialize for Value {
+impl Serialize for LongRowValue {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Queued(message) => message.serialize(serializer),
@@ -27,22 +28,22 @@ impl Serialize for Value {
 }
 
 #[derive(Debug)]
-struct Row {
-    value: Value,
+struct PendingRow {
+    value: LongRowValue,
     parts: u16,
     written: u16,
 }
 
-/// The rows of which parts are still to be written, by their bases.
+/// The rows with unwritten parts, by base key.
 #[derive(Debug, Default)]
-pub(super) struct LongRows(BTreeMap<Vec<u8>, Row>);
+pub(super) struct LongRows(BTreeMap<Vec<u8>, PendingRow>);
 
 impl LongRows {
     /// Adds a row. Returns how many parts it will have.
-    pub(super) fn add(&mut self, base: Vec<u8>, value: Value) -> u16 {
+    pub(super) fn add(&mut self, base: Vec<u8>, value: LongRowValue) -> u16 {
         let parts = codec::encoded_length(&value).div_ceil(parts::LENGTH);
         let parts = u16::try_from(parts).expect("a packet is at most 256 MiB on the wire");
-        self.0.insert(base, Row { value, parts, written: 0 });
+        self.0.insert(base, PendingRow { value, parts, written: 0 });
         parts
     }
 
@@ -64,16 +65,16 @@ impl LongRows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::large_messages::LONG_MESSAGE;
+    use crate::large_messages::LONG_MESSAGE_BYTES;
 
     #[test]
-    fn the_parts_are_those_of_a_row_that_is_encoded_at_once() {
-        for size in (6 * parts::LENGTH - 30..6 * parts::LENGTH).chain([LONG_MESSAGE]) {
+    fn incremental_encoding_matches_single_step_encoding() {
+        for size in (6 * parts::LENGTH - 30..6 * parts::LENGTH).chain([LONG_MESSAGE_BYTES]) {
             let payload: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
             let message = Arc::new(Message::new("topic", &[], &payload));
             let (mut rows, mut at_once) = (LongRows::default(), Vec::new());
             let parts = parts::put(&mut at_once, b"base", codec::encode(&*message), 0);
-            assert_eq!(rows.add(b"base".to_vec(), Value::Queued(message)), parts);
+            assert_eq!(rows.add(b"base".to_vec(), LongRowValue::Queued(message)), parts);
             assert!(std::iter::from_fn(|| rows.next_part()).eq(at_once), "{size} bytes");
         }
     }

@@ -1,20 +1,20 @@
-//! Matching one filter against topics in their byte order, and where to go on when one does not match.
+//! Matches a filter against topics in byte order, and computes how far a scan can skip after a mismatch.
 
-/// How a topic stands to a filter.
+/// The result of comparing a topic with a filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// It matches.
+pub(super) enum MatchResult {
+    /// The topic matches.
     Match,
-    /// It does not, and nothing is known of the topics behind it.
+    /// The topic does not match, but the next one may.
     Mismatch,
-    /// It does not, nor does any topic between it and this text.
+    /// Neither the topic nor any later topic before this string matches.
     Seek(String),
-    /// It does not, nor does any topic behind it.
+    /// Neither the topic nor any later topic matches.
     End,
 }
 
-/// The text from which topics that match `filter` can begin.
-pub(super) fn start(filter: &str) -> &str {
+/// A lower bound for the topics that match `filter`.
+pub(super) fn lower_bound(filter: &str) -> &str {
     let wildcard = filter.find(['+', '#']).unwrap_or(filter.len());
     // "a/#" matches "a" as well [MQTT-4.7.1-2].
     if filter[wildcard..].starts_with('#') { filter[..wildcard].trim_end_matches('/') } else { &filter[..wildcard] }
@@ -25,47 +25,47 @@ pub(super) fn has_wildcard(filter: &str) -> bool {
     filter.contains(['+', '#'])
 }
 
-/// How `topic` stands to `filter`, a valid one without `$share`.
-pub(super) fn judge(filter: &str, topic: &str) -> Verdict {
+/// Compares `topic` with `filter`, which must be valid and have no `$share` prefix.
+pub(super) fn match_topic(filter: &str, topic: &str) -> MatchResult {
     if topic.starts_with('$') && filter.starts_with(['+', '#']) {
         // No filter that begins with a wildcard matches a topic that begins with $ [MQTT-4.7.2-1].
-        return Verdict::Seek("%".to_owned());
+        return MatchResult::Seek("%".to_owned());
     }
-    // `stem` is the length of the leading levels that matched, with the slash behind them.
+    // `stem` is the length of the leading levels that matched, including their trailing slash.
     let mut stem = 0;
     let mut wanted = filter.split('/');
     let mut levels = topic.split('/');
     loop {
         match (wanted.next(), levels.next()) {
-            (Some("#"), _) | (None, None) => return Verdict::Match,
+            (Some("#"), _) | (None, None) => return MatchResult::Match,
             (Some("+"), Some(level)) => stem += level.len() + 1,
             (Some(want), Some(level)) if want == level => stem += level.len() + 1,
             (Some(want), Some(_)) => return seek(topic, stem, want),
             // Something between the topic and its children may match: "a!" lies between "a" and "a/".
-            (Some(_), None) => return Verdict::Mismatch,
-            (None, Some(_)) => return behind(topic, stem),
+            (Some(_), None) => return MatchResult::Mismatch,
+            (None, Some(_)) => return skip_stem(topic, stem),
         }
     }
 }
 
-/// Where to go on when the level behind `stem` is not `want`. All topics that begin with the stem lie together.
-fn seek(topic: &str, stem: usize, want: &str) -> Verdict {
+/// Computes where to continue when the level after `stem` is not `want`. All topics with the same stem are adjacent.
+fn seek(topic: &str, stem: usize, want: &str) -> MatchResult {
     let rest = &topic[stem..];
     if rest < want {
-        return Verdict::Seek(format!("{}{want}", &topic[..stem]));
+        return MatchResult::Seek(format!("{}{want}", &topic[..stem]));
     }
     match rest.strip_prefix(want) {
         // "b!" lies between "b" and "b/".
-        Some(more) if more < "/" => Verdict::Seek(format!("{}{want}/", &topic[..stem])),
-        _ => behind(topic, stem),
+        Some(more) if more < "/" => MatchResult::Seek(format!("{}{want}/", &topic[..stem])),
+        _ => skip_stem(topic, stem),
     }
 }
 
-/// Nothing that begins with the stem matches any more: '0' follows '/'.
-fn behind(topic: &str, stem: usize) -> Verdict {
+/// Skips all remaining topics that begin with the stem. '0' is the character after '/'.
+fn skip_stem(topic: &str, stem: usize) -> MatchResult {
     match stem.checked_sub(1) {
-        Some(slash) => Verdict::Seek(format!("{}0", &topic[..slash])),
-        None => Verdict::End,
+        Some(slash) => MatchResult::Seek(format!("{}0", &topic[..slash])),
+        None => MatchResult::End,
     }
 }
 
@@ -86,9 +86,10 @@ mod tests {
         !dollar && naive(&filter.split('/').collect::<Vec<_>>(), &topic.split('/').collect::<Vec<_>>())
     }
 
-    /// Every topic of up to four characters over an alphabet with all the corners of the order, against every filter.
+    /// Checks each filter against every topic of up to four characters. The alphabet has characters on both sides of
+    /// '/'.
     #[test]
-    fn judges_and_seeks_like_a_naive_matcher() {
+    fn matching_and_seeking_agree_with_a_naive_matcher() {
         let mut topics = vec![String::new()];
         let mut from = 0;
         for _ in 0..4 {
@@ -108,21 +109,21 @@ mod tests {
         ];
         for filter in filters {
             for (at, topic) in topics.iter().enumerate() {
-                let verdict = judge(filter, topic);
-                assert_eq!(verdict == Verdict::Match, matches(filter, topic), "{filter} {topic}");
-                let skipped = |other: &&String| match &verdict {
-                    Verdict::Seek(to) => *other < to,
-                    Verdict::End => true,
+                let result = match_topic(filter, topic);
+                assert_eq!(result == MatchResult::Match, matches(filter, topic), "{filter} {topic}");
+                let skipped = |other: &&String| match &result {
+                    MatchResult::Seek(to) => *other < to,
+                    MatchResult::End => true,
                     _ => false,
                 };
-                if let Verdict::Seek(to) = &verdict {
+                if let MatchResult::Seek(to) = &result {
                     assert!(to > topic, "{filter} {topic} {to}");
                 }
                 for other in topics[at..].iter().take_while(skipped) {
                     assert!(!matches(filter, other), "{filter}: {other} was lost behind {topic}");
                 }
                 if matches(filter, topic) {
-                    assert!(topic.as_str() >= start(filter), "{filter} {topic}");
+                    assert!(topic.as_str() >= lower_bound(filter), "{filter} {topic}");
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! The retained messages: all topics in memory, in order; small messages too, large ones in the tables once frozen.
+//! Retained messages. All topics and all small messages stay in memory, in topic order. Once frozen, large messages are
+//! only in the tables.
 
 mod matching;
 
@@ -9,7 +10,7 @@ use crate::freezer::Freezer;
 use crate::keys;
 use crate::loaded::LoadedMessages;
 use crate::rows::RowReader;
-use matching::Verdict;
+use matching::MatchResult;
 use nightjar_base::{Change, ShardId, TablesError, Wall, parts};
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
@@ -17,57 +18,58 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Messages of more bytes do not stay in memory.
-const RESIDENT: usize = 1024;
+/// Messages larger than this leave memory when they are frozen.
+const MAX_RESIDENT_BYTES: usize = 1024;
 
-/// The user property that carries a stamp: where and when a message was published that passes bridges.
+/// The user property that holds a stamp, which records where and when a bridged message was published.
 pub const STAMP_PROPERTY: &str = "nightjar";
-/// A longer value of that property is no stamp.
-const LONGEST_STAMP: usize = 64;
+/// The maximum length of a stamp. Longer values of the property are ignored.
+const MAX_STAMP_LEN: usize = 64;
 
-/// Topics to walk over before seeking is cheaper.
-const WALK: u32 = 8;
+/// The number of topics that a scan skips one by one before it seeks instead.
+const SEEK_AFTER_TOPICS: u32 = 8;
 
-/// Small messages are packed into rows of about this many bytes: the tables' cost is per row.
-const ROW: u32 = 8 * 1024;
+/// Small messages are packed into rows of about this many bytes, because the database's cost is mostly per row.
+const TARGET_ROW_BYTES: u32 = 8 * 1024;
 
 /// One topic's retained message.
 #[derive(Debug)]
 struct Retained {
     index: u64,
-    /// The log index since which the topic has had a message without a break; that of the load, if it is later.
+    /// The log index since which the topic has continuously had a message. A load resets it to `index`.
     present_since_index: u64,
-    /// When it was retained.
+    /// When the message was retained.
     at: Wall,
     expires: Option<Wall>,
     /// The number of its row.
     row: u64,
-    /// `None` when it is in the tables (or among the frozen changes) only: a large one, alone in its row.
+    /// `None` for a large message that is only in the tables or the frozen changes. Such a message has its own row.
     message: Option<Arc<Message>>,
     bytes: u32,
 }
 
 /// Topics that a load has found, with the expiry times of their messages.
-pub(crate) type Restored = Vec<(Arc<str>, Option<Wall>)>;
+pub(crate) type RestoredTopics = Vec<(Arc<str>, Option<Wall>)>;
 
 /// A row of the tables: one large message, or some small ones.
 #[derive(Debug, Default)]
 struct Row {
     topics: Vec<Arc<str>>,
     bytes: u32,
-    /// How many parts it has in the tables; 0 while it is not there.
+    /// The number of parts in the tables, or 0 if the row is not written yet.
     parts: u16,
     dirty: Dirty,
-    /// That of a large message which has left memory.
+    /// The stamp of the row's large message, kept after the message has left memory.
     stamp: Option<Box<str>>,
 }
 
-/// What tells the age of a retained message. It is in memory, since each retained message of a bridge is compared with it.
+/// The timestamps of a retained message. They stay in memory, because each retained message from a bridge is compared
+/// with them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetainedAge<'a> {
-    /// When it was retained.
+    /// When the message was retained.
     pub at: Wall,
-    /// When it expires, if it does.
+    /// The message's expiry time, if any.
     pub expires: Option<Wall>,
     /// The value of its [`STAMP_PROPERTY`].
     pub stamp: Option<&'a str>,
@@ -81,7 +83,7 @@ pub struct RetainedTopic {
     pub topic: Arc<str>,
     /// When the message was retained.
     pub at: Wall,
-    /// When the message expires, if it does.
+    /// The message's expiry time, if any.
     pub expires: Option<Wall>,
     /// The size of the message.
     pub bytes: usize,
@@ -91,13 +93,13 @@ pub struct RetainedTopic {
 #[must_use]
 pub fn stamp_of(message: &Message) -> Option<&str> {
     forwarded_in(message.properties()).find_map(|property| match property {
-        Forwarded::User(STAMP_PROPERTY, value) if value.len() <= LONGEST_STAMP => Some(value),
+        Forwarded::User(STAMP_PROPERTY, value) if value.len() <= MAX_STAMP_LEN => Some(value),
         _ => None,
     })
 }
 
-/// A retained message that was found: in memory, or where to read it.
-pub(crate) struct Found {
+/// The result of a lookup: the retained message if it is in memory, and otherwise the row to read.
+pub(crate) struct LocatedMessage {
     pub(crate) index: u64,
     pub(crate) present_since_index: u64,
     pub(crate) at: Wall,
@@ -115,10 +117,11 @@ pub(crate) struct RetainedStore {
     rows: BTreeMap<u64, Row>,
     last_row: u64,
     /// The row that takes the next small message, if it has room.
-    filling: u64,
+    open_row: u64,
     /// Rows that are out of date in the tables.
     dirty: DirtyList<u64>,
-    /// The mark of rows that a freeze has still to write. It does so before they change.
+    /// The dirty flag of the rows that the freeze in progress has not written yet. Such a row is written before it
+    /// changes.
     unwritten: Dirty,
     dirty_bytes: usize,
     /// Deleted rows (number, parts).
@@ -127,8 +130,8 @@ pub(crate) struct RetainedStore {
 }
 
 impl RetainedStore {
-    /// Makes `message` the retained one of its topic. Returns the topic, as it is stored here, and when the previous
-    /// message would have expired.
+    /// Stores `message` as its topic's retained message. Returns the shared topic string and the expiry time of the
+    /// previous message.
     pub(crate) fn put(
         &mut self,
         message: Arc<Message>,
@@ -145,16 +148,11 @@ impl RetainedStore {
             Some((topic, row, old_bytes, present_since_index, expires)) => {
                 self.write_before_change(row, freezer);
                 self.bytes -= u64::from(old_bytes);
-                (
-                    topic.clone(),
-                    present_since_index,
-                    expires,
-                    self.stay_or_move(&topic, row, (old_bytes, bytes), freezer),
-                )
+                (topic.clone(), present_since_index, expires, self.choose_row(&topic, row, (old_bytes, bytes), freezer))
             }
             None => {
                 let topic: Arc<str> = message.topic().into();
-                (topic.clone(), index, None, self.join(&topic, bytes, freezer))
+                (topic.clone(), index, None, self.add_to_row(&topic, bytes, freezer))
             }
         };
         let expires = message.expires;
@@ -163,28 +161,29 @@ impl RetainedStore {
         (topic, old_expires)
     }
 
-    /// The row for a topic's next message: its own, if that fits.
-    fn stay_or_move(&mut self, topic: &Arc<str>, number: u64, (old, new): (u32, u32), freezer: &mut Freezer) -> u64 {
+    /// Chooses the row for a topic's new message. Keeps the current row if the message fits there.
+    fn choose_row(&mut self, topic: &Arc<str>, number: u64, (old, new): (u32, u32), freezer: &mut Freezer) -> u64 {
         let row = self.rows.entry(number).or_default();
-        let fits = if is_large(new) { is_large(old) } else { !is_large(old) && row.bytes - old + new <= 2 * ROW };
+        let fits =
+            if is_large(new) { is_large(old) } else { !is_large(old) && row.bytes - old + new <= 2 * TARGET_ROW_BYTES };
         if fits {
             row.bytes = row.bytes - old + new;
-            self.touch(number);
+            self.mark_dirty(number);
             return number;
         }
-        self.leave(topic, number, old);
-        self.join(topic, new, freezer)
+        self.remove_from_row(topic, number, old);
+        self.add_to_row(topic, new, freezer)
     }
 
     /// Adds a topic to a row.
-    fn join(&mut self, topic: &Arc<str>, bytes: u32, freezer: &mut Freezer) -> u64 {
-        let has_room = |row: &Row| row.bytes + bytes <= ROW;
-        let number = if !is_large(bytes) && self.rows.get(&self.filling).is_some_and(has_room) {
-            self.filling
+    fn add_to_row(&mut self, topic: &Arc<str>, bytes: u32, freezer: &mut Freezer) -> u64 {
+        let has_room = |row: &Row| row.bytes + bytes <= TARGET_ROW_BYTES;
+        let number = if !is_large(bytes) && self.rows.get(&self.open_row).is_some_and(has_room) {
+            self.open_row
         } else {
             self.last_row += 1;
             if !is_large(bytes) {
-                self.filling = self.last_row;
+                self.open_row = self.last_row;
             }
             self.last_row
         };
@@ -192,12 +191,12 @@ impl RetainedStore {
         let row = self.rows.entry(number).or_default();
         row.topics.push(topic.clone());
         row.bytes += bytes;
-        self.touch(number);
+        self.mark_dirty(number);
         number
     }
 
     /// Takes a topic out of its row.
-    fn leave(&mut self, topic: &Arc<str>, number: u64, bytes: u32) {
+    fn remove_from_row(&mut self, topic: &Arc<str>, number: u64, bytes: u32) {
         let Some(row) = self.rows.get_mut(&number) else { return };
         if let Some(place) = row.topics.iter().position(|other| Arc::ptr_eq(other, topic)) {
             row.topics.swap_remove(place);
@@ -210,16 +209,16 @@ impl RetainedStore {
             self.rows.remove(&number);
             return;
         }
-        if row.bytes < ROW / 2 {
-            self.filling = number;
+        if row.bytes < TARGET_ROW_BYTES / 2 {
+            self.open_row = number;
         }
-        self.touch(number);
+        self.mark_dirty(number);
     }
 
     /// Marks a row for the next freeze.
-    fn touch(&mut self, number: u64) {
+    fn mark_dirty(&mut self, number: u64) {
         if let Some(row) = self.rows.get_mut(&number) {
-            self.dirty.note(&mut row.dirty, number);
+            self.dirty.mark(&mut row.dirty, number);
         }
     }
 
@@ -248,17 +247,17 @@ impl RetainedStore {
         u64::from(size_of_message(message)) > self.size_of(message.topic())
     }
 
-    /// The bytes that the topic's message counts; 0 if there is none.
+    /// The size of the topic's message, or 0 if there is none.
     pub(crate) fn size_of(&self, topic: &str) -> u64 {
         self.topics.get(topic).map_or(0, |retained| retained.bytes.into())
     }
 
-    /// Removes the topic's message. Returns the topic, as the index held it, and when the message would have expired.
+    /// Removes the topic's message. Returns the shared topic string and the message's expiry time.
     pub(crate) fn remove(&mut self, topic: &str, freezer: &mut Freezer) -> Option<(Arc<str>, Option<Wall>)> {
         self.write_before_change(self.topics.get(topic)?.row, freezer);
         let (topic, old) = self.topics.remove_entry(topic)?;
         self.bytes -= u64::from(old.bytes);
-        self.leave(&topic, old.row, old.bytes);
+        self.remove_from_row(&topic, old.row, old.bytes);
         Some((topic, old.expires))
     }
 
@@ -280,8 +279,8 @@ impl RetainedStore {
         self.bytes
     }
 
-    /// The bytes in memory since the last freeze, roughly: each replaced message counts, but together no more than all
-    /// messages that exist.
+    /// The approximate size of the changes since the last freeze. Replaced messages count too, up to the total size of
+    /// all retained messages.
     pub(crate) fn overlay_bytes(&self) -> usize {
         self.dirty_bytes.min(usize::try_from(self.bytes).unwrap_or(usize::MAX))
             + self.dirty.len() * 8
@@ -289,27 +288,28 @@ impl RetainedStore {
     }
 
     /// The topic's message.
-    pub(crate) fn get(&self, topic: &str) -> Option<Found> {
-        self.topics.get(topic).map(|retained| self.found(retained))
+    pub(crate) fn get(&self, topic: &str) -> Option<LocatedMessage> {
+        self.topics.get(topic).map(|retained| self.locate(retained))
     }
 
-    /// Calls `found` for each match of `filter` behind `after`, in order, until it returns true: at most `max_found`
-    /// times, examining at most `max_scanned` topics. Returns the last topic examined; `None` at the end.
+    /// Calls `found` for each match of `filter` after the topic `after`, in order. Stops when `found` returns true,
+    /// after `max_found` matches, or after examining `max_scanned` topics. Returns the last topic examined, or `None`
+    /// if the scan is complete.
     pub(crate) fn scan(
         &self,
         filter: &str,
         after: Option<&str>,
         max_scanned: usize,
         max_found: usize,
-        found: &mut dyn FnMut(Found) -> bool,
+        found: &mut dyn FnMut(LocatedMessage) -> bool,
     ) -> Option<Arc<str>> {
         if !matching::has_wildcard(filter) {
             if let Some(retained) = self.topics.get(filter).filter(|_| after.is_none_or(|after| after < filter)) {
-                found(self.found(retained));
+                found(self.locate(retained));
             }
             return None;
         }
-        let start = matching::start(filter);
+        let start = matching::lower_bound(filter);
         let from = match after {
             Some(after) if after >= start => Bound::Excluded(after),
             _ => Bound::Included(start),
@@ -322,19 +322,19 @@ impl RetainedStore {
             scanned_left -= 1;
             if let Some(to) = target.as_deref().filter(|to| &**topic < *to) {
                 walked += 1;
-                if walked == WALK {
+                if walked == SEEK_AFTER_TOPICS {
                     topics = self.topics.range::<str, _>((Bound::Included(to), Bound::Unbounded));
                     target = None;
                 }
             } else {
-                match matching::judge(filter, topic) {
-                    Verdict::Match => {
-                        let enough = found(self.found(retained));
+                match matching::match_topic(filter, topic) {
+                    MatchResult::Match => {
+                        let enough = found(self.locate(retained));
                         found_left = if enough { 0 } else { found_left - 1 };
                     }
-                    Verdict::Mismatch => {}
-                    Verdict::Seek(to) => (target, walked) = (Some(to), 0),
-                    Verdict::End => return None,
+                    MatchResult::Mismatch => {}
+                    MatchResult::Seek(to) => (target, walked) = (Some(to), 0),
+                    MatchResult::End => return None,
                 }
             }
             if scanned_left == 0 || found_left == 0 {
@@ -348,14 +348,14 @@ impl RetainedStore {
         self.topics.get(topic).is_some_and(|retained| is_large(retained.bytes))
     }
 
-    fn found(&self, retained: &Retained) -> Found {
+    fn locate(&self, retained: &Retained) -> LocatedMessage {
         let Retained { index, present_since_index, at, row, bytes, .. } = *retained;
         let message = retained.message.clone().or_else(|| self.loaded.get(row, index));
         let parts = if message.is_some() { 0 } else { self.rows.get(&row).map_or(0, |row| row.parts) };
-        Found { index, present_since_index, at, bytes: bytes as usize, message, row, parts }
+        LocatedMessage { index, present_since_index, at, bytes: bytes as usize, message, row, parts }
     }
 
-    /// A freeze begins. Returns the rows that it has to write, and adds to those that it deletes.
+    /// Begins a freeze. Returns the rows to write, and adds the removed rows to `deleted`.
     pub(crate) fn begin_freeze(&mut self, deleted: &mut DeletedRows) -> Vec<u64> {
         deleted.delete_retained(std::mem::take(&mut self.removed));
         self.dirty_bytes = 0;
@@ -381,23 +381,23 @@ impl RetainedStore {
             let Some(message) = retained.message.clone() else { continue };
             if row.topics.len() == 1 && is_large(retained.bytes) {
                 (retained.message, row.stamp) = (None, stamp_of(&message).map(Box::from));
-                self.loaded.note(number, retained.index, &message);
+                self.loaded.register(number, retained.index, &message);
             }
             packed.push(RetainedV1 { index: retained.index, at: retained.at, message });
         }
         row.parts = freezer.write_retained(number, &packed, row.parts);
     }
 
-    /// New rows for messages that are not kept in memory, so that this store knows nothing of them but that the rows' numbers
-    /// are taken.
-    pub(crate) fn pack_apart(&mut self, shard: ShardId, mut messages: &[RetainedV1]) -> Vec<Change> {
+    /// Packs messages into new rows for an import. The store only reserves the row numbers, and does not index the
+    /// messages.
+    pub(crate) fn pack_unindexed(&mut self, shard: ShardId, mut messages: &[RetainedV1]) -> Vec<Change> {
         let mut changes = Vec::new();
         while !messages.is_empty() {
             let mut bytes = 0_u32;
             let fits = |retained: &&RetainedV1| {
                 let size = size_of_message(&retained.message);
                 bytes = bytes.saturating_add(size);
-                !is_large(size) && bytes <= ROW
+                !is_large(size) && bytes <= TARGET_ROW_BYTES
             };
             let (row, rest) = messages.split_at(messages.iter().take_while(fits).count().max(1));
             self.last_row += 1;
@@ -407,14 +407,14 @@ impl RetainedStore {
         changes
     }
 
-    /// During a load: one row. Returns its topics and when they expire.
+    /// Restores one row during a load. Returns its topics and their expiry times.
     pub(crate) fn restore(
         &mut self,
         number: u64,
         parts: u16,
         key: &[u8],
         value: &[u8],
-    ) -> Result<Restored, TablesError> {
+    ) -> Result<RestoredTopics, TablesError> {
         let packed: Vec<RetainedV1> = codec::decode(key, value)?;
         let alone = packed.len() == 1;
         let mut row = Row { parts, ..Row::default() };
@@ -422,7 +422,7 @@ impl RetainedStore {
         for RetainedV1 { index, at, message } in packed {
             let topic: Arc<str> = message.topic().into();
             let (expires, bytes) = (message.expires, size_of_message(&message));
-            // Only one that is alone in its row can be read back by itself.
+            // A message may leave memory only if it is alone in its row, because reads return a row's first message.
             let stays = !alone || !is_large(bytes);
             if !stays {
                 row.stamp = stamp_of(&message).map(Box::from);
@@ -438,8 +438,8 @@ impl RetainedStore {
             restored.push((topic, expires));
         }
         // A large message stays alone in its row.
-        if row.bytes < ROW / 2 && !row.topics.first().is_some_and(|topic| self.is_large(topic)) {
-            self.filling = number;
+        if row.bytes < TARGET_ROW_BYTES / 2 && !row.topics.first().is_some_and(|topic| self.is_large(topic)) {
+            self.open_row = number;
         }
         self.rows.insert(number, row);
         self.last_row = self.last_row.max(number);
@@ -447,7 +447,7 @@ impl RetainedStore {
     }
 }
 
-/// How many messages a row has, and the bytes that they count.
+/// The number and total size of the messages in a row.
 pub(crate) fn measure_row(key: &[u8], value: &[u8]) -> Result<(u64, u64), TablesError> {
     let packed: Vec<RetainedV1> = codec::decode(key, value)?;
     let bytes = packed.iter().map(|retained| u64::from(size_of_message(&retained.message))).sum();
@@ -459,18 +459,18 @@ fn size_of_message(message: &Message) -> u32 {
 }
 
 fn is_large(bytes: u32) -> bool {
-    bytes as usize > RESIDENT
+    bytes as usize > MAX_RESIDENT_BYTES
 }
 
-impl Found {
-    /// Says that these messages are read next.
+impl LocatedMessage {
+    /// Prefetches the rows of the messages that are not in memory.
     pub(crate) fn prepare(found: &[Self], shard: ShardId, reader: &RowReader<'_>) -> Result<(), TablesError> {
         let absent = found.iter().filter(|found| found.message.is_none());
-        // A row holds another message when the topic gets one, with another index.
+        // The log index serves as the row's version, because it changes whenever the message is replaced.
         reader.prepare(absent.map(|found| (keys::retained(shard, found.row), found.parts, found.index)))
     }
 
-    /// The message, from the tables if need be.
+    /// Returns the message, reading it from the tables if necessary.
     pub(crate) fn message(
         self,
         shard: ShardId,
@@ -485,7 +485,7 @@ impl Found {
         let packed: Vec<RetainedV1> = codec::decode(&base, &value)?;
         match packed.into_iter().next() {
             Some(RetainedV1 { message, .. }) => {
-                store.loaded.note(self.row, self.index, &message);
+                store.loaded.register(self.row, self.index, &message);
                 Ok(message)
             }
             None => Err(TablesError::corrupt(&base, "it holds no message")),

@@ -1,7 +1,7 @@
-//! A replica compared with the model.
+//! Assertions that compare a replica with the model.
 
 use super::naive::Naive;
-use super::random::{Dice, FILTERS};
+use super::random::{FILTERS, Rng};
 use super::replica::Replica;
 use super::session::{NaiveEntry, NaiveSession, weight};
 use nightjar_base::{SessionId, Wall};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl Replica {
-    pub fn check_all(&self, model: &Naive, dice: &mut Dice) {
+    pub fn check_all(&self, model: &Naive, rng: &mut Rng) {
         let (groups, sessions): (Vec<_>, Vec<_>) = model.sessions.iter().partition(|(_, of)| of.group.is_some());
         assert_eq!(self.shard.session_count(), sessions.len());
         assert_eq!(self.shard.attached_count(), self.shard.sessions().filter(|session| session.attached()).count());
@@ -19,32 +19,32 @@ impl Replica {
         assert_eq!(ids, sessions.iter().map(|(id, _)| **id).collect::<Vec<_>>());
         assert_eq!(self.shard.groups().count(), groups.len());
         for (&id, session) in &model.sessions {
-            self.check_session(id, session, dice);
+            self.check_session(id, session, rng);
         }
         let queued: u64 = model.sessions.values().map(|session| session.queue.len() as u64).sum();
         assert_eq!(self.shard.queued_messages(), queued);
         let all = self.shard.sessions().chain(self.shard.groups().map(|(_, queue)| queue));
         let bytes: u64 = all.map(nightjar_shard::Session::queued_bytes).sum();
         assert_eq!(self.shard.queued_bytes(), bytes);
-        self.check_retained(model, dice);
+        self.check_retained(model, rng);
         assert_eq!(self.shard.proposer_count(), model.proposed.len());
         for (&incarnation, &last) in &model.proposed {
             assert_eq!(self.shard.proposed(incarnation), last);
         }
-        assert_eq!(self.shard.publication_count(), model.origins.len());
-        let publishers: BTreeSet<_> = model.origins.keys().map(|(id, _)| id.session).collect();
+        assert_eq!(self.shard.publication_count(), model.publications.len());
+        let publishers: BTreeSet<_> = model.publications.keys().map(|(id, _)| id.session).collect();
         assert!(self.shard.publishers().eq(publishers));
     }
 
-    pub fn check_one(&self, model: &Naive, dice: &mut Dice) {
-        let at = dice.roll(model.sessions.len() as u64 + 1) as usize;
+    pub fn check_one(&self, model: &Naive, rng: &mut Rng) {
+        let at = rng.below(model.sessions.len() as u64 + 1) as usize;
         if let Some(&id) = model.sessions.keys().nth(at) {
-            self.check_session(id, &model.sessions[&id], dice);
+            self.check_session(id, &model.sessions[&id], rng);
         }
-        self.check_retained(model, dice);
+        self.check_retained(model, rng);
     }
 
-    fn check_session(&self, id: u64, model: &NaiveSession, dice: &mut Dice) {
+    fn check_session(&self, id: u64, model: &NaiveSession, rng: &mut Rng) {
         let session = self.shard.session(SessionId(id)).unwrap();
         match &model.group {
             Some(held) => {
@@ -73,7 +73,7 @@ impl Replica {
         assert_eq!(session.expiry(), model.expiry);
         assert_eq!(session.expires(), model.expires);
         assert_eq!(session.first_unsent(), model.sent);
-        assert_eq!(session.certainly_sent(), if model.certainly { model.sent } else { 0 });
+        assert_eq!(session.certainly_sent(), if model.is_sent_exact { model.sent } else { 0 });
         assert_eq!(session.will(), model.will.as_ref());
         assert_eq!(session.will_due(), model.will_due);
         assert_eq!(session.limits(), &model.limits);
@@ -96,18 +96,18 @@ impl Replica {
             })
             .collect();
         assert_eq!(replays, model.subscriptions);
-        self.check_queue(id, model, dice);
+        self.check_queue(id, model, rng);
     }
 
-    fn check_queue(&self, id: u64, model: &NaiveSession, dice: &mut Dice) {
+    fn check_queue(&self, id: u64, model: &NaiveSession, rng: &mut Rng) {
         let session = self.shard.session(SessionId(id)).unwrap();
         let mut wanted: BTreeMap<u64, Option<&NaiveEntry>> =
             model.queue.iter().map(|(&at, one)| (at, Some(one))).collect();
         wanted.extend(model.received.iter().map(|&sequence| (sequence, None)));
         assert_eq!(session.first_unfinished(), wanted.keys().next().copied().unwrap_or(model.next).min(model.next));
-        let mut from = if dice.one_in(2) { 0 } else { dice.roll(model.next + 1) };
+        let mut from = if rng.one_in(2) { 0 } else { rng.below(model.next + 1) };
         let wanted: Vec<_> = wanted.split_off(&from).into_iter().collect();
-        let (max_entries, max_bytes) = (1 + dice.roll(30) as usize, 1 + dice.roll(40_000) as usize);
+        let (max_entries, max_bytes) = (1 + rng.below(30) as usize, 1 + rng.below(40_000) as usize);
         let mut got = Vec::new();
         while from < model.next {
             let mut out = Vec::new();
@@ -129,7 +129,7 @@ impl Replica {
         }
     }
 
-    fn check_retained(&self, model: &Naive, dice: &mut Dice) {
+    fn check_retained(&self, model: &Naive, rng: &mut Rng) {
         assert_eq!(self.shard.retained_count(), model.retained.len());
         let sizes: u64 = model.retained.values().map(|(message, _)| message.size() as u64).sum();
         assert_eq!(self.shard.retained_bytes(), sizes);
@@ -137,7 +137,7 @@ impl Replica {
             let mut got = Vec::new();
             let mut after: Option<Arc<str>> = None;
             loop {
-                let (scanned, found) = (1 + dice.roll(4) as usize, 1 + dice.roll(4) as usize);
+                let (scanned, found) = (1 + rng.below(4) as usize, 1 + rng.below(4) as usize);
                 let before = got.len();
                 let last =
                     self.shard.retained_page(&self.tables, filter, after.as_deref(), scanned, found, &mut got).unwrap();
@@ -158,7 +158,7 @@ impl Replica {
         }
     }
 
-    /// Takes what is due out of the shard, all of it.
+    /// Drains all deadlines from the shard and compares them with the model's.
     pub fn check_due(&mut self, model: &Naive) {
         let mut wanted = Vec::new();
         for (id, session) in &model.sessions {

@@ -1,4 +1,5 @@
-//! Random batches of ops, freezes at once and in parts, thaws and crashes of two replicas, compared with a naive model.
+//! Runs random batches, whole and incremental freezes, thaws and crashes on two replicas, and compares them with a
+//! naive model.
 #![allow(clippy::unwrap_used, unreachable_pub, missing_docs)]
 
 mod checks;
@@ -12,35 +13,35 @@ use nightjar_base::{SessionId, Wall};
 use nightjar_shard::internal::Op;
 use nightjar_shard::{BatchOutcome, STANDALONE};
 use proptest::prelude::*;
-use random::Dice;
+use random::Rng;
 use replica::{ID, Replica};
 
 /// Two replicas of a shard, which apply the same entries and freeze at different times, and the model.
-struct Bench {
-    dice: Dice,
+struct Fixture {
+    rng: Rng,
     replicas: [Replica; 2],
     model: Naive,
     index: u64,
     now: u64,
 }
 
-impl Bench {
+impl Fixture {
     fn new(seed: u64) -> Self {
         let replicas = [Replica::new(), Replica::new()];
-        Self { dice: Dice(seed | 1), replicas, model: Naive::default(), index: 0, now: 1_000 }
+        Self { rng: Rng(seed | 1), replicas, model: Naive::default(), index: 0, now: 1_000 }
     }
 
     fn step(&mut self) {
-        self.now += self.dice.roll(300);
-        let replica = &mut self.replicas[self.dice.roll(2) as usize];
-        match self.dice.roll(60) {
+        self.now += self.rng.below(300);
+        let replica = &mut self.replicas[self.rng.below(2) as usize];
+        match self.rng.below(60) {
             0 | 1 => replica.freeze(),
             2 | 3 => replica.write(),
-            4 if self.dice.one_in(3) => replica.crash(&self.model, &mut self.dice),
-            5 => replica.check_one(&self.model, &mut self.dice),
-            6..=12 => replica.freeze_some(1 + self.dice.roll(40) as usize),
+            4 if self.rng.one_in(3) => replica.crash(&self.model, &mut self.rng),
+            5 => replica.check_one(&self.model, &mut self.rng),
+            6..=12 => replica.freeze_some(1 + self.rng.below(40) as usize),
             _ => {
-                let batch = random::batch(&mut self.dice, &self.model, Wall(self.now));
+                let batch = random::batch(&mut self.rng, &self.model, Wall(self.now));
                 self.index += 1;
                 let outcome = self.model.apply_batch(self.index, &batch);
                 assert_eq!(self.apply(&batch), outcome);
@@ -48,7 +49,7 @@ impl Bench {
         }
     }
 
-    /// Has both replicas apply it, and say the same.
+    /// Applies the batch to both replicas, and asserts that their results are equal.
     fn apply(&mut self, batch: &Batch) -> BatchOutcome {
         let [one, other] = self.replicas.each_mut().map(|replica| replica.apply(self.index, batch));
         assert_eq!(one, other);
@@ -57,14 +58,14 @@ impl Bench {
 
     fn check_all(&mut self) {
         for replica in &self.replicas {
-            replica.check_all(&self.model, &mut self.dice);
+            replica.check_all(&self.model, &mut self.rng);
         }
     }
 
     fn finish(mut self) {
         self.check_all();
         for replica in &mut self.replicas {
-            replica.crash(&self.model, &mut self.dice);
+            replica.crash(&self.model, &mut self.rng);
         }
         self.check_all();
     }
@@ -75,86 +76,84 @@ proptest! {
 
     #[test]
     fn short_runs_match_the_model(seed in any::<u64>(), steps in 20_usize..120) {
-        let mut bench = Bench::new(seed);
+        let mut fixture = Fixture::new(seed);
         for _ in 0..steps {
-            bench.step();
+            fixture.step();
         }
-        bench.finish();
+        fixture.finish();
     }
 
-    /// What a proposer sends again and again, too early or too late, counts once: the model has no notion of it, and is
-    /// given each batch in its turn.
+    /// A batch that is resent, early or late is applied exactly once. The model receives each batch once, in order.
     #[test]
-    fn repeated_batches_count_once(seed in any::<u64>(), steps in 20_usize..120) {
-        let mut bench = Bench::new(seed);
+    fn repeated_batches_are_applied_once(seed in any::<u64>(), steps in 20_usize..120) {
+        let mut fixture = Fixture::new(seed);
         let mut proposers = [(7, 0, Vec::new()), (u64::MAX, 0, Vec::new()), (1 << 40, 0, Vec::new())];
         for _ in 0..steps {
-            bench.now += bench.dice.roll(300);
-            bench.index += 1;
-            let (incarnation, applied, made) = &mut proposers[bench.dice.roll(3) as usize];
+            fixture.now += fixture.rng.below(300);
+            fixture.index += 1;
+            let (incarnation, applied, made) = &mut proposers[fixture.rng.below(3) as usize];
             if made.len() < *applied + 3 {
-                let mut ops = random::batch(&mut bench.dice, &bench.model, Wall(bench.now)).ops;
+                let mut ops = random::batch(&mut fixture.rng, &fixture.model, Wall(fixture.now)).ops;
                 ops.retain(|op| !matches!(op, Op::DetachIncarnation { .. }));
                 made.push(ops);
             }
             let near = applied.saturating_sub(2);
-            let at = near + bench.dice.roll((made.len() - near) as u64) as usize;
+            let at = near + fixture.rng.below((made.len() - near) as u64) as usize;
             let batch = Batch { incarnation: *incarnation, sequence: at as u64 + 1, ops: made[at].clone() };
             let next = at == *applied;
             if next {
                 *applied += 1;
-                made[at].iter().for_each(|op| bench.model.apply(bench.index, op));
-                bench.model.proposed.insert(*incarnation, batch.sequence);
+                made[at].iter().for_each(|op| fixture.model.apply(fixture.index, op));
+                fixture.model.proposed.insert(*incarnation, batch.sequence);
             }
-            prop_assert_eq!(bench.apply(&batch) == BatchOutcome::Applied, next);
-            let replica = &mut bench.replicas[bench.dice.roll(2) as usize];
-            match bench.dice.roll(20) {
+            prop_assert_eq!(fixture.apply(&batch) == BatchOutcome::Applied, next);
+            let replica = &mut fixture.replicas[fixture.rng.below(2) as usize];
+            match fixture.rng.below(20) {
                 0 => replica.freeze(),
                 1 => replica.write(),
-                2 => replica.crash(&bench.model, &mut bench.dice),
-                3..=6 => replica.freeze_some(1 + bench.dice.roll(40) as usize),
+                2 => replica.crash(&fixture.model, &mut fixture.rng),
+                3..=6 => replica.freeze_some(1 + fixture.rng.below(40) as usize),
                 _ => {}
             }
         }
-        bench.finish();
+        fixture.finish();
     }
 }
 
 #[test]
 fn a_long_run_matches_the_model() {
-    let mut bench = Bench::new(0x5eed);
+    let mut fixture = Fixture::new(0x5eed);
     for _ in 0..180_000 {
-        bench.step();
+        fixture.step();
     }
-    assert_eq!(bench.model.gone.len(), 1000, "it is long enough for some to be forgotten");
-    bench.finish();
+    assert_eq!(fixture.model.fenced.len(), 1000, "it is long enough for some to be forgotten");
+    fixture.finish();
 }
 
-/// Nothing is left behind: without sessions and retained messages only the shard's own row remains, and the incarnations that
-/// are gone.
+/// After all sessions and retained messages are removed, only the meta row and the rows of fenced incarnations remain.
 #[test]
-fn empty_objects_leave_no_rows() {
-    let mut bench = Bench::new(77);
+fn removing_all_state_leaves_only_meta_and_fencing_rows() {
+    let mut fixture = Fixture::new(77);
     for _ in 0..20_000 {
-        bench.step();
+        fixture.step();
     }
-    let mut ops: Vec<Op> = bench.model.sessions.keys().map(|&id| Op::End { session: SessionId(id) }).collect();
+    let mut ops: Vec<Op> = fixture.model.sessions.keys().map(|&id| Op::End { session: SessionId(id) }).collect();
     ops.extend(
-        bench
+        fixture
             .model
             .retained
             .iter()
             .map(|(topic, &(_, index))| Op::RemoveRetained { topic: topic.as_str().into(), index }),
     );
-    let publishers = bench.model.origins.keys().map(|(id, _)| id.session);
+    let publishers = fixture.model.publications.keys().map(|(id, _)| id.session);
     ops.extend(publishers.map(|session| Op::ForgetPublications { session, numbers: vec![] }));
     ops.extend(
-        bench.model.proposed.keys().map(|&incarnation| Op::DetachIncarnation { incarnation, now: Wall(bench.now) }),
+        fixture.model.proposed.keys().map(|&incarnation| Op::DetachIncarnation { incarnation, now: Wall(fixture.now) }),
     );
-    let incarnations = bench.model.gone.len() + bench.model.proposed.len();
-    bench.index += 1;
-    let _ = bench.apply(&Batch { incarnation: STANDALONE, sequence: 0, ops });
-    for replica in &mut bench.replicas {
+    let incarnations = fixture.model.fenced.len() + fixture.model.proposed.len();
+    fixture.index += 1;
+    let _ = fixture.apply(&Batch { incarnation: STANDALONE, sequence: 0, ops });
+    for replica in &mut fixture.replicas {
         replica.freeze();
         replica.write();
         let left = replica.tables.keys().filter(|key| key.starts_with(&ID.0.to_be_bytes())).count();

@@ -1,4 +1,4 @@
-//! The shard's rules once more, with nothing but plain collections: slow, and easy to believe.
+//! A reference model of the shard. It uses only plain collections, so it is slow but easy to verify.
 
 use super::session::{NaiveEntry, NaiveSession, weight};
 use nightjar_base::{SessionId, Wall};
@@ -11,8 +11,8 @@ use nightjar_shard::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A connection that comes.
-struct Come {
+/// The parameters of an attach.
+struct Attachment {
     incarnation: u64,
     client_id: Arc<str>,
     clean_start: bool,
@@ -29,10 +29,10 @@ pub struct Naive {
     pub last_session: u64,
     /// The last sequence of each incarnation.
     pub proposed: BTreeMap<u64, u64>,
-    /// Incarnations that are gone, with the index at which they were declared so.
-    pub gone: BTreeSet<(u64, u64)>,
+    /// The fenced incarnations, each preceded by the log index at which it was fenced.
+    pub fenced: BTreeSet<(u64, u64)>,
     /// Digests, by publication and kind.
-    pub origins: BTreeMap<(PublicationId, char), u64>,
+    pub publications: BTreeMap<(PublicationId, char), u64>,
 }
 
 /// An entry of the log.
@@ -44,7 +44,7 @@ pub struct Batch {
 }
 
 impl Naive {
-    pub fn of_client(&self, client: &str) -> Option<u64> {
+    pub fn find_by_client(&self, client: &str) -> Option<u64> {
         self.sessions.iter().find(|(_, session)| &*session.client_id == client).map(|(&id, _)| id)
     }
 
@@ -52,8 +52,8 @@ impl Naive {
     fn push(&mut self, id: SessionId, entry: NaiveEntry) -> Option<u64> {
         let session = self.sessions.get_mut(&id.0)?;
         let limits = session.limits;
-        let promised = limits.policy == Overflow::Refuse;
-        let hopeless = limits.messages == 0 || weight(&entry) > limits.bytes;
+        let is_preadmitted = limits.policy == Overflow::Refuse;
+        let never_fits = limits.messages == 0 || weight(&entry) > limits.bytes;
         let waiting = session.waiting();
         let is_beyond = waiting.len() as u64 > limits.messages
             || waiting.iter().map(|at| weight(&session.queue[at])).sum::<u64>() > limits.bytes;
@@ -62,10 +62,10 @@ impl Naive {
             let waiting: Vec<u64> = session.waiting();
             let bytes: u64 = waiting.iter().map(|at| weight(&session.queue[at])).sum();
             let fits = (waiting.len() as u64) < limits.messages && bytes + weight(&entry) <= limits.bytes;
-            if fits || promised && !hopeless {
+            if fits || is_preadmitted && !never_fits {
                 break;
             }
-            if !(replaces || limits.policy == Overflow::DropOldest) || hopeless || waiting.is_empty() {
+            if !(replaces || limits.policy == Overflow::DropOldest) || never_fits || waiting.is_empty() {
                 return None;
             }
             session.queue.remove(&waiting[0]);
@@ -84,7 +84,7 @@ impl Naive {
 
     fn enqueue_for_group(&mut self, message: &Arc<Message>, target: GroupTarget) {
         let client_id: Arc<str> = format!("\0{}", target.share).into();
-        let id = self.of_client(&client_id).unwrap_or_else(|| {
+        let id = self.find_by_client(&client_id).unwrap_or_else(|| {
             self.last_session += 1;
             let group = NaiveSession { group: Some(BTreeMap::new()), ..NaiveSession::new(client_id, target.limits) };
             self.sessions.insert(self.last_session, group);
@@ -103,9 +103,9 @@ impl Naive {
         group.next += 1;
     }
 
-    fn attach(&mut self, come: Come, now: Wall) {
-        let Come { incarnation, client_id, clean_start, expiry, epoch, will, limits } = come;
-        if let Some(id) = self.of_client(&client_id) {
+    fn attach(&mut self, attachment: Attachment, now: Wall) {
+        let Attachment { incarnation, client_id, clean_start, expiry, epoch, will, limits } = attachment;
+        if let Some(id) = self.find_by_client(&client_id) {
             let old = self.sessions.get_mut(&id).unwrap();
             if incarnation != STANDALONE && old.attached && old.incarnation != incarnation {
                 return;
@@ -118,7 +118,7 @@ impl Naive {
             }
             if resumes {
                 if old.attached && old.incarnation != incarnation {
-                    (old.sent, old.certainly) = (old.sent.max(old.next), false);
+                    (old.sent, old.is_sent_exact) = (old.sent.max(old.next), false);
                 }
                 (old.incarnation, old.epoch, old.expiry, old.will, old.limits) =
                     (incarnation, epoch, expiry, will, limits);
@@ -133,21 +133,21 @@ impl Naive {
         self.sessions.insert(self.last_session, session);
     }
 
-    fn detach(&mut self, id: u64, epoch: u64, sent: u64, now: Wall, last_words: impl FnOnce(&mut NaiveSession)) {
+    fn detach(&mut self, id: u64, epoch: u64, sent: u64, now: Wall, apply_disconnect: impl FnOnce(&mut NaiveSession)) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         if !session.attached || session.epoch != epoch {
             return;
         }
         (session.attached, session.incarnation) = (false, STANDALONE);
         if sent != 0 {
-            let (end, certainly) = (sent % FIRST_UNSENT_IS_EXACT, sent >= FIRST_UNSENT_IS_EXACT);
-            session.certainly = certainly && end >= session.sent;
+            let (end, is_sent_exact) = (sent % FIRST_UNSENT_IS_EXACT, sent >= FIRST_UNSENT_IS_EXACT);
+            session.is_sent_exact = is_sent_exact && end >= session.sent;
             session.sent = session.sent.max(end);
         }
         session.window = 0;
         let sent = session.sent;
         session.in_flight.retain(|at| *at < sent);
-        last_words(session);
+        apply_disconnect(session);
         if session.expiry == 0 && session.will.is_none() {
             self.sessions.remove(&id);
             return;
@@ -162,7 +162,7 @@ impl Naive {
 
     pub fn apply_batch(&mut self, index: u64, batch: &Batch) -> BatchOutcome {
         let Batch { incarnation, sequence, ref ops } = *batch;
-        if self.gone.iter().any(|&(_, gone)| gone == incarnation) {
+        if self.fenced.iter().any(|&(_, fenced)| fenced == incarnation) {
             return BatchOutcome::Gone;
         }
         if incarnation != STANDALONE {
@@ -181,18 +181,19 @@ impl Naive {
 
     pub fn apply(&mut self, index: u64, op: &Op) {
         self.apply_op(index, op);
-        self.sessions.values_mut().for_each(NaiveSession::tidy);
+        self.sessions.values_mut().for_each(NaiveSession::prune_packet_ids);
     }
 
     fn apply_op(&mut self, index: u64, op: &Op) {
         match op.clone() {
             Op::Attach { client_id, user: _, clean_start, expiry, epoch, will, limits, now } => {
-                let come = Come { incarnation: STANDALONE, client_id, clean_start, expiry, epoch, will, limits };
-                self.attach(come, now);
+                let attachment =
+                    Attachment { incarnation: STANDALONE, client_id, clean_start, expiry, epoch, will, limits };
+                self.attach(attachment, now);
             }
             Op::AttachFrom { incarnation, client_id, user: _, clean_start, expiry, epoch, will, limits, now } => {
                 let will = will.map(|will| *will);
-                self.attach(Come { incarnation, client_id, clean_start, expiry, epoch, will, limits }, now);
+                self.attach(Attachment { incarnation, client_id, clean_start, expiry, epoch, will, limits }, now);
             }
             Op::Detach { session, epoch, expiry, discard_will, first_unsent, now } => {
                 self.detach(session.0, epoch, first_unsent, now, |session| {
@@ -223,19 +224,19 @@ impl Naive {
                     let left = held.values_mut().filter(|of| lost(of) && of.session.is_some());
                     left.for_each(|of| of.connection = 0);
                 }
-                if incarnation != STANDALONE && !self.gone.iter().any(|&(_, gone)| gone == incarnation) {
+                if incarnation != STANDALONE && !self.fenced.iter().any(|&(_, fenced)| fenced == incarnation) {
                     self.proposed.remove(&incarnation);
-                    self.gone.insert((index, incarnation));
-                    if self.gone.len() > 1000 {
-                        self.gone.pop_first();
+                    self.fenced.insert((index, incarnation));
+                    if self.fenced.len() > 1000 {
+                        self.fenced.pop_first();
                     }
                 }
             }
             Op::EnqueueOnce { id, digest, targets, variants, .. } if targets.is_empty() && variants.is_empty() => {
-                self.origins.entry((id, 'q')).or_insert(digest);
+                self.publications.entry((id, 'q')).or_insert(digest);
             }
             Op::EnqueueOnce { id, digest, message, targets, variants, now } => {
-                if self.origins.insert((id, 'q'), digest) != Some(digest) {
+                if self.publications.insert((id, 'q'), digest) != Some(digest) {
                     self.apply(index, &Op::Enqueue { message, targets, now });
                     for (message, targets) in variants {
                         self.apply(index, &Op::Enqueue { message, targets, now });
@@ -243,12 +244,12 @@ impl Naive {
                 }
             }
             Op::RetainOnce { id, digest, message, now } => {
-                if self.origins.insert((id, 'r'), digest) != Some(digest) {
+                if self.publications.insert((id, 'r'), digest) != Some(digest) {
                     self.apply(index, &Op::Retain { message, now });
                 }
             }
             Op::ForgetPublications { session, numbers } => self
-                .origins
+                .publications
                 .retain(|(id, _), _| id.session != session || !numbers.is_empty() && !numbers.contains(&id.number)),
             Op::End { session } => {
                 self.sessions.remove(&session.0);
@@ -280,7 +281,7 @@ impl Naive {
             Op::Enqueue { message, targets, .. } => self.enqueue(&message, targets),
             Op::Publish { message, targets, details, .. } => {
                 if let Some((id, digest)) = details.publication
-                    && self.origins.insert((id, 'q'), digest) == Some(digest)
+                    && self.publications.insert((id, 'q'), digest) == Some(digest)
                 {
                     return;
                 }
@@ -311,8 +312,8 @@ impl Naive {
             Op::Return { queue, holder, sequences, maybe_sent } => {
                 let Some(session) = self.sessions.get_mut(&queue.0) else { return };
                 let Some(held) = &mut session.group else { return };
-                let is_his = |of: &Holder| (of.incarnation, of.connection) == holder;
-                for at in sequences.iter().filter(|at| held.get(at).is_some_and(is_his)).collect::<Vec<_>>() {
+                let is_holder = |of: &Holder| (of.incarnation, of.connection) == holder;
+                for at in sequences.iter().filter(|at| held.get(at).is_some_and(is_holder)).collect::<Vec<_>>() {
                     if maybe_sent && held.get(at).is_some_and(|of| of.qos == QoS::ExactlyOnce) {
                         held.remove(at);
                         session.queue.remove(at);
@@ -335,9 +336,9 @@ impl Naive {
                 }
             }
             Op::SetWindow { client_id, epoch, window } => {
-                let Some(id) = self.of_client(&client_id) else { return };
-                let is_meant = |session: &&mut NaiveSession| session.epoch == epoch && session.group.is_none();
-                let Some(session) = self.sessions.get_mut(&id).filter(is_meant) else { return };
+                let Some(id) = self.find_by_client(&client_id) else { return };
+                let is_target = |session: &&mut NaiveSession| session.epoch == epoch && session.group.is_none();
+                let Some(session) = self.sessions.get_mut(&id).filter(is_target) else { return };
                 session.window = window.into();
                 session.fill_window();
                 if !session.attached {
@@ -351,7 +352,7 @@ impl Naive {
                     session.limits = limits;
                 }
             }
-            // They have tests of their own.
+            // These operations have their own tests.
             Op::ChangeUsers { .. } | Op::Delay { .. } | Op::RemoveDelayed { .. } => {}
             Op::EnableLedger
             | Op::SetOwnExpiry { .. }

@@ -1,4 +1,4 @@
-//! Random ops that meet the state often enough to matter.
+//! Generates random operations, biased towards sessions and entries that exist.
 
 use super::naive::{Batch, Naive};
 use nightjar_base::{SessionId, ShardId, Wall};
@@ -10,19 +10,19 @@ use nightjar_shard::{
 };
 use std::sync::Arc;
 
-/// A small generator of numbers: the same seed, the same run.
-pub struct Dice(pub u64);
+/// A small deterministic random number generator.
+pub struct Rng(pub u64);
 
-impl Dice {
-    pub fn roll(&mut self, sides: u64) -> u64 {
+impl Rng {
+    pub fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        (self.0 >> 11) % sides
+        (self.0 >> 11) % bound
     }
 
-    pub fn one_in(&mut self, sides: u64) -> bool {
-        self.roll(sides) == 0
+    pub fn one_in(&mut self, bound: u64) -> bool {
+        self.below(bound) == 0
     }
 }
 
@@ -30,249 +30,250 @@ const CLIENTS: u64 = 6;
 const TOPICS: [&str; 9] = ["a", "a/b", "a/b/c", "a!", "$SYS/x", "b/1/t", "b/2/t", "b/2/u", "/"];
 pub const FILTERS: [&str; 9] = ["#", "a/#", "+/b", "a/b", "$SYS/#", "b/+/t", "+", "/+", "b/2/+"];
 
-fn message(dice: &mut Dice) -> Message {
-    let topic = TOPICS[dice.roll(TOPICS.len() as u64) as usize];
-    // Mostly small; some beyond what is stored inline with several receivers; a few beyond a row's part, or
-    // beyond what is encoded at once.
-    let length = match dice.roll(40) {
-        0 => 13_000 + dice.roll(80_000),
+fn message(rng: &mut Rng) -> Message {
+    let topic = TOPICS[rng.below(TOPICS.len() as u64) as usize];
+    // Most payloads are small. Some are too large to store inline for several recipients, and a few exceed one row part
+    // or are encoded in steps.
+    let length = match rng.below(40) {
+        0 => 13_000 + rng.below(80_000),
         1..=4 => 1_200,
         5 => 0,
-        _ => dice.roll(100),
+        _ => rng.below(100),
     };
     let mut payload = vec![0; length as usize];
-    payload.iter_mut().take(16).for_each(|byte| *byte = dice.roll(256) as u8);
-    let mut message = Message::new(topic, &[9; 3][..dice.roll(4) as usize], &payload);
-    if dice.one_in(5) {
-        message.expires = Some(Wall(dice.roll(1_000_000)));
+    payload.iter_mut().take(16).for_each(|byte| *byte = rng.below(256) as u8);
+    let mut message = Message::new(topic, &[9; 3][..rng.below(4) as usize], &payload);
+    if rng.one_in(5) {
+        message.expires = Some(Wall(rng.below(1_000_000)));
     }
     message
 }
 
-fn qos(dice: &mut Dice) -> QoS {
-    QoS::from_bits(dice.roll(3) as u8).unwrap()
+fn qos(rng: &mut Rng) -> QoS {
+    QoS::from_bits(rng.below(3) as u8).unwrap()
 }
 
-fn identifiers(dice: &mut Dice) -> Vec<u32> {
-    (0..dice.roll(5).saturating_sub(2)).map(|_| dice.roll(1000) as u32 + 1).collect()
+fn identifiers(rng: &mut Rng) -> Vec<u32> {
+    (0..rng.below(5).saturating_sub(2)).map(|_| rng.below(1000) as u32 + 1).collect()
 }
 
-fn session(dice: &mut Dice, state: &Naive) -> SessionId {
-    let at = dice.roll(state.sessions.len() as u64 + 1) as usize;
-    SessionId(state.sessions.keys().nth(at).copied().unwrap_or_else(|| dice.roll(50)))
+fn session(rng: &mut Rng, state: &Naive) -> SessionId {
+    let at = rng.below(state.sessions.len() as u64 + 1) as usize;
+    SessionId(state.sessions.keys().nth(at).copied().unwrap_or_else(|| rng.below(50)))
 }
 
-fn sequences(dice: &mut Dice, state: &Naive, session: SessionId) -> Vec<u64> {
+fn sequences(rng: &mut Rng, state: &Naive, session: SessionId) -> Vec<u64> {
     let Some(found) = state.sessions.get(&session.0) else { return vec![1] };
     let open: Vec<u64> = found.queue.keys().chain(&found.received).copied().collect();
-    let count = if dice.one_in(4) { dice.roll(20) } else { dice.roll(3) };
-    let near = |dice: &mut Dice| {
-        let reach = if dice.one_in(10) { open.len() } else { 8.min(open.len()) };
-        dice.roll(reach as u64) as usize
+    let count = if rng.one_in(4) { rng.below(20) } else { rng.below(3) };
+    let near = |rng: &mut Rng| {
+        let reach = if rng.one_in(10) { open.len() } else { 8.min(open.len()) };
+        rng.below(reach as u64) as usize
     };
-    (0..count).map(|_| if open.is_empty() { dice.roll(found.next + 2) } else { open[near(dice)] }).collect()
+    (0..count).map(|_| if open.is_empty() { rng.below(found.next + 2) } else { open[near(rng)] }).collect()
 }
 
-fn limits(dice: &mut Dice) -> QueueLimits {
+fn limits(rng: &mut Rng) -> QueueLimits {
     let policies = [Overflow::DropOldest, Overflow::DropNewest, Overflow::Refuse, Overflow::ReplaceOldest];
-    let policy = policies[dice.roll(4) as usize];
-    match dice.roll(4) {
-        0 => QueueLimits { messages: dice.roll(12), bytes: u64::MAX, policy },
-        // The model knows weights exactly only where they are: bounds on bytes are small, so large messages never fit.
-        1 => QueueLimits { messages: u64::MAX, bytes: dice.roll(1_200), policy },
+    let policy = policies[rng.below(4) as usize];
+    match rng.below(4) {
+        0 => QueueLimits { messages: rng.below(12), bytes: u64::MAX, policy },
+        // The model's weights are exact only for small messages, so byte limits are too low for any large message.
+        1 => QueueLimits { messages: u64::MAX, bytes: rng.below(1_200), policy },
         _ => QueueLimits::UNLIMITED,
     }
 }
 
-/// Mostly of a process that lives: each that dies makes room for another.
-fn incarnation(dice: &mut Dice, state: &Naive) -> u64 {
-    if dice.one_in(10) {
+/// Picks an incarnation, usually a live one. Each fencing introduces new incarnations.
+fn incarnation(rng: &mut Rng, state: &Naive) -> u64 {
+    if rng.one_in(10) {
         return STANDALONE;
     }
-    let born = state.gone.last().map_or(0, |&(index, _)| index).saturating_sub(if dice.one_in(10) { 1 } else { 0 });
-    // Spread, so that their order is not that of their births.
-    (born * 3 + dice.roll(3) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    let generation =
+        state.fenced.last().map_or(0, |&(index, _)| index).saturating_sub(if rng.one_in(10) { 1 } else { 0 });
+    // Scramble the number, so that numeric order differs from creation order.
+    (generation * 3 + rng.below(3) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-fn holder(dice: &mut Dice, state: &Naive) -> Holder {
+fn holder(rng: &mut Rng, state: &Naive) -> Holder {
     Holder {
-        incarnation: incarnation(dice, state),
-        connection: dice.roll(4),
-        session: dice.one_in(2).then(|| (ShardId(dice.roll(2) as u16), SessionId(dice.roll(4)))),
-        packet_id: dice.roll(9) as u16,
-        qos: qos(dice),
+        incarnation: incarnation(rng, state),
+        connection: rng.below(4),
+        session: rng.one_in(2).then(|| (ShardId(rng.below(2) as u16), SessionId(rng.below(4)))),
+        packet_id: rng.below(9) as u16,
+        qos: qos(rng),
         left: false,
     }
 }
 
-/// Of shared subscriptions and of windows.
-fn newer_op(dice: &mut Dice, state: &Naive, session: SessionId, now: Wall) -> Op {
+/// A random operation on shared subscriptions, send windows, limits, packet identifiers or message expiry.
+fn queue_op(rng: &mut Rng, state: &Naive, session: SessionId, now: Wall) -> Op {
     let groups: Vec<u64> = state.sessions.iter().filter(|(_, of)| of.group.is_some()).map(|(id, _)| *id).collect();
-    let queue = groups.get(dice.roll(3) as usize).copied().map_or(session, SessionId);
-    match dice.roll(16) {
+    let queue = groups.get(rng.below(3) as usize).copied().map_or(session, SessionId);
+    match rng.below(16) {
         0..=3 => {
-            let group = |dice: &mut Dice| GroupTarget {
-                share: ["$share/g/a", "$share/h/a/#"][dice.roll(2) as usize].into(),
-                qos: qos(dice),
-                limits: limits(dice),
-                holder: dice.one_in(2).then(|| holder(dice, state)),
+            let group = |rng: &mut Rng| GroupTarget {
+                share: ["$share/g/a", "$share/h/a/#"][rng.below(2) as usize].into(),
+                qos: qos(rng),
+                limits: limits(rng),
+                holder: rng.one_in(2).then(|| holder(rng, state)),
                 incarnation: 0,
             };
-            let target = Target { session, qos: qos(dice), retain: false, identifiers: identifiers(dice), share: None };
+            let target = Target { session, qos: qos(rng), retain: false, identifiers: identifiers(rng), share: None };
             let details = PublishDetails {
-                publication: dice.one_in(3).then(|| (id(dice), dice.roll(3))),
-                variants: (0..dice.roll(2)).map(|_| (Arc::new(message(dice)), vec![target.clone()])).collect(),
-                groups: (0..dice.roll(4)).map(|_| group(dice)).collect(),
-                reservation_token: dice.roll(2),
+                publication: rng.one_in(3).then(|| (id(rng), rng.below(3))),
+                variants: (0..rng.below(2)).map(|_| (Arc::new(message(rng)), vec![target.clone()])).collect(),
+                groups: (0..rng.below(4)).map(|_| group(rng)).collect(),
+                reservation_token: rng.below(2),
             };
-            let targets = if dice.one_in(2) { vec![target] } else { Vec::new() };
-            Op::Publish { message: Arc::new(message(dice)), targets, details: Box::new(details), now }
+            let targets = if rng.one_in(2) { vec![target] } else { Vec::new() };
+            Op::Publish { message: Arc::new(message(rng)), targets, details: Box::new(details), now }
         }
         4 | 5 => {
-            let entries = sequences(dice, state, queue).into_iter().map(|at| (at, dice.roll(9) as u16, qos(dice)));
+            let entries = sequences(rng, state, queue).into_iter().map(|at| (at, rng.below(9) as u16, qos(rng)));
             let entries = entries.collect();
-            Op::Take { queue, share: "$share/g/a".into(), holder: Box::new(holder(dice, state)), entries }
+            Op::Take { queue, share: "$share/g/a".into(), holder: Box::new(holder(rng, state)), entries }
         }
         6 => {
             let held = state.sessions.get(&queue.0).and_then(|of| of.group.as_ref()?.values().next());
             let holder = held.map_or((1, 1), |of| (of.incarnation, of.connection));
-            Op::Return { queue, holder, sequences: sequences(dice, state, queue), maybe_sent: dice.one_in(2) }
+            Op::Return { queue, holder, sequences: sequences(rng, state, queue), maybe_sent: rng.one_in(2) }
         }
-        7 => Op::RemoveEntries { session: queue, sequences: sequences(dice, state, queue) },
-        8 => Op::PubrecReceived { session: queue, sequences: sequences(dice, state, queue) },
+        7 => Op::RemoveEntries { session: queue, sequences: sequences(rng, state, queue) },
+        8 => Op::PubrecReceived { session: queue, sequences: sequences(rng, state, queue) },
         9 => {
             let of = state.sessions.get(&session.0);
             let (client_id, epoch) = of.map_or(("client0".into(), 1), |of| (of.client_id.clone(), of.epoch));
-            Op::SetWindow { client_id, epoch, window: dice.roll(12) as u16 }
+            Op::SetWindow { client_id, epoch, window: rng.below(12) as u16 }
         }
-        10 => Op::SetLimits { sessions: vec![session, queue], limits: limits(dice) },
-        11 => Op::Leave { queue, session: (ShardId(dice.roll(2) as u16), SessionId(dice.roll(4))) },
+        10 => Op::SetLimits { sessions: vec![session, queue], limits: limits(rng) },
+        11 => Op::Leave { queue, session: (ShardId(rng.below(2) as u16), SessionId(rng.below(4))) },
         12 => {
             let next = state.sessions.get(&queue.0).map_or(1, |of| of.next);
-            Op::EndGroup { queue, next: next - u64::from(dice.one_in(4)) }
+            Op::EndGroup { queue, next: next - u64::from(rng.one_in(4)) }
         }
-        13 => Op::InboundAccepted { session, packet_id: dice.roll(20) as u16, digest: dice.roll(3) },
+        13 => Op::InboundAccepted { session, packet_id: rng.below(20) as u16, digest: rng.below(3) },
         14 => {
             let next = state.sessions.get(&session.0).map_or(1, |of| of.next);
-            let mut sequences = sequences(dice, state, session);
-            sequences.push(next + dice.roll(3));
+            let mut sequences = sequences(rng, state, session);
+            sequences.push(next + rng.below(3));
             Op::SetPacketIds {
                 session,
-                packet_ids: sequences.into_iter().map(|at| (at, dice.roll(9) as u16)).collect(),
+                packet_ids: sequences.into_iter().map(|at| (at, rng.below(9) as u16)).collect(),
             }
         }
         _ => Op::DropExpired { session: queue, now },
     }
 }
 
-fn id(dice: &mut Dice) -> PublicationId {
-    PublicationId { session: (ShardId(dice.roll(2) as u16), SessionId(dice.roll(3))), number: dice.roll(4) }
+fn id(rng: &mut Rng) -> PublicationId {
+    PublicationId { session: (ShardId(rng.below(2) as u16), SessionId(rng.below(3))), number: rng.below(4) }
 }
 
-/// Some ops at the time `now`, mostly those that are next for their incarnation.
-pub fn batch(dice: &mut Dice, state: &Naive, now: Wall) -> Batch {
-    let incarnation = incarnation(dice, state);
+/// A random batch at the time `now`, usually with the next sequence of its incarnation.
+pub fn batch(rng: &mut Rng, state: &Naive, now: Wall) -> Batch {
+    let incarnation = incarnation(rng, state);
     let expected = state.proposed.get(&incarnation).copied().unwrap_or(0) + 1;
-    let sequence = if dice.one_in(4) { (expected + dice.roll(4)).saturating_sub(dice.roll(4)) } else { expected };
-    let ops = (0..dice.roll(4)).map(|_| op(dice, state, now)).collect();
+    let sequence = if rng.one_in(4) { (expected + rng.below(4)).saturating_sub(rng.below(4)) } else { expected };
+    let ops = (0..rng.below(4)).map(|_| op(rng, state, now)).collect();
     Batch { incarnation, sequence, ops }
 }
 
 /// An op at the time `now`.
-pub fn op(dice: &mut Dice, state: &Naive, now: Wall) -> Op {
-    let session = session(dice, state);
+pub fn op(rng: &mut Rng, state: &Naive, now: Wall) -> Op {
+    let session = session(rng, state);
     let epoch = state.sessions.get(&session.0).map_or(7, |session| session.epoch);
-    match dice.roll(44) {
+    match rng.below(44) {
         0 => Op::AttachFrom {
-            incarnation: incarnation(dice, state),
-            client_id: format!("client{}", dice.roll(CLIENTS)).into(),
-            user: dice.one_in(2).then(|| "user".into()),
-            clean_start: dice.one_in(8),
-            expiry: [0, 5, 100, NEVER, NEVER, NEVER][dice.roll(6) as usize],
-            epoch: dice.roll(1000),
-            will: dice
+            incarnation: incarnation(rng, state),
+            client_id: format!("client{}", rng.below(CLIENTS)).into(),
+            user: rng.one_in(2).then(|| "user".into()),
+            clean_start: rng.one_in(8),
+            expiry: [0, 5, 100, NEVER, NEVER, NEVER][rng.below(6) as usize],
+            epoch: rng.below(1000),
+            will: rng
                 .one_in(2)
-                .then(|| Box::new(Will { message: Arc::new(message(dice)), delay: dice.roll(4) as u32 * 4 })),
-            limits: limits(dice),
+                .then(|| Box::new(Will { message: Arc::new(message(rng)), delay: rng.below(4) as u32 * 4 })),
+            limits: limits(rng),
             now,
         },
         1 => Op::Attach {
-            client_id: format!("client{}", dice.roll(CLIENTS)).into(),
-            user: dice.one_in(2).then(|| "user".into()),
-            clean_start: dice.one_in(8),
-            expiry: [0, 5, 100, NEVER, NEVER, NEVER][dice.roll(6) as usize],
-            epoch: dice.roll(1000),
-            will: dice.one_in(2).then(|| Will { message: Arc::new(message(dice)), delay: dice.roll(4) as u32 * 4 }),
-            limits: limits(dice),
+            client_id: format!("client{}", rng.below(CLIENTS)).into(),
+            user: rng.one_in(2).then(|| "user".into()),
+            clean_start: rng.one_in(8),
+            expiry: [0, 5, 100, NEVER, NEVER, NEVER][rng.below(6) as usize],
+            epoch: rng.below(1000),
+            will: rng.one_in(2).then(|| Will { message: Arc::new(message(rng)), delay: rng.below(4) as u32 * 4 }),
+            limits: limits(rng),
             now,
         },
         2 => Op::Detach {
             session,
-            epoch: epoch + u64::from(dice.one_in(5)),
-            expiry: dice.one_in(4).then(|| dice.roll(20) as u32),
-            discard_will: dice.one_in(3),
-            first_unsent: dice.roll(50) | if dice.one_in(2) { FIRST_UNSENT_IS_EXACT } else { 0 },
+            epoch: epoch + u64::from(rng.one_in(5)),
+            expiry: rng.one_in(4).then(|| rng.below(20) as u32),
+            discard_will: rng.one_in(3),
+            first_unsent: rng.below(50) | if rng.one_in(2) { FIRST_UNSENT_IS_EXACT } else { 0 },
             now,
         },
-        3 if dice.one_in(3) => Op::DetachIncarnation { incarnation: incarnation(dice, state), now },
-        3 if dice.one_in(8) => Op::End { session },
+        3 if rng.one_in(3) => Op::DetachIncarnation { incarnation: incarnation(rng, state), now },
+        3 if rng.one_in(8) => Op::End { session },
         3 => Op::Expire { session, now },
         4 => Op::WillDone { session, epoch },
         5 => {
             let mut new = || Subscription {
-                filter: FILTERS[dice.roll(FILTERS.len() as u64) as usize].into(),
-                options: SubscriptionOptions { qos: qos(dice), ..SubscriptionOptions::default() },
-                replay: dice.one_in(2),
+                filter: FILTERS[rng.below(FILTERS.len() as u64) as usize].into(),
+                options: SubscriptionOptions { qos: qos(rng), ..SubscriptionOptions::default() },
+                replay: rng.one_in(2),
             };
             Op::Subscribe { session, subscriptions: vec![new(), new()], now }
         }
-        6 => Op::Unsubscribe { session, filters: vec![FILTERS[dice.roll(FILTERS.len() as u64) as usize].into()] },
+        6 => Op::Unsubscribe { session, filters: vec![FILTERS[rng.below(FILTERS.len() as u64) as usize].into()] },
         7..=16 => {
-            let count = if dice.one_in(3) { 1 + dice.roll(4) } else { 1 };
-            let target = |dice: &mut Dice| Target {
-                session: self::session(dice, state),
-                qos: qos(dice),
-                retain: dice.one_in(4),
-                identifiers: identifiers(dice),
-                share: dice.one_in(5).then(|| "$share/g/a".into()),
+            let count = if rng.one_in(3) { 1 + rng.below(4) } else { 1 };
+            let target = |rng: &mut Rng| Target {
+                session: self::session(rng, state),
+                qos: qos(rng),
+                retain: rng.one_in(4),
+                identifiers: identifiers(rng),
+                share: rng.one_in(5).then(|| "$share/g/a".into()),
             };
-            let targets = (0..count).map(|_| target(dice)).collect();
-            Op::Enqueue { message: Arc::new(message(dice)), targets, now }
+            let targets = (0..count).map(|_| target(rng)).collect();
+            Op::Enqueue { message: Arc::new(message(rng)), targets, now }
         }
-        17..=21 => Op::RemoveEntries { session, sequences: sequences(dice, state, session) },
-        22 | 23 => Op::PubrecReceived { session, sequences: sequences(dice, state, session) },
-        24 => Op::InboundReceived { session, packet_id: dice.roll(20) as u16 },
-        25 => Op::InboundReleased { session, packet_id: dice.roll(20) as u16 },
-        26 | 27 => Op::Retain { message: Arc::new(message(dice)), now },
+        17..=21 => Op::RemoveEntries { session, sequences: sequences(rng, state, session) },
+        22 | 23 => Op::PubrecReceived { session, sequences: sequences(rng, state, session) },
+        24 => Op::InboundReceived { session, packet_id: rng.below(20) as u16 },
+        25 => Op::InboundReleased { session, packet_id: rng.below(20) as u16 },
+        26 | 27 => Op::Retain { message: Arc::new(message(rng)), now },
         28 => {
-            let topic = TOPICS[dice.roll(TOPICS.len() as u64) as usize];
+            let topic = TOPICS[rng.below(TOPICS.len() as u64) as usize];
             let index = state.retained.get(topic).map_or(1, |&(_, index)| index);
-            Op::RemoveRetained { topic: topic.into(), index: index + u64::from(dice.one_in(3)) }
+            Op::RemoveRetained { topic: topic.into(), index: index + u64::from(rng.one_in(3)) }
         }
         29 | 30 => {
-            let target = Target { session, qos: qos(dice), retain: false, identifiers: identifiers(dice), share: None };
-            let variants = (0..dice.roll(3).saturating_sub(1)).map(|_| (Arc::new(message(dice)), vec![target.clone()]));
+            let target = Target { session, qos: qos(rng), retain: false, identifiers: identifiers(rng), share: None };
+            let variants = (0..rng.below(3).saturating_sub(1)).map(|_| (Arc::new(message(rng)), vec![target.clone()]));
             let variants = variants.collect();
-            let (id, digest, message) = (id(dice), dice.roll(3), Arc::new(message(dice)));
-            let targets = if dice.one_in(3) { Vec::new() } else { vec![target] };
+            let (id, digest, message) = (id(rng), rng.below(3), Arc::new(message(rng)));
+            let targets = if rng.one_in(3) { Vec::new() } else { vec![target] };
             Op::EnqueueOnce { id, digest, message, targets, variants, now }
         }
-        31 => Op::RetainOnce { id: id(dice), digest: dice.roll(3), message: Arc::new(message(dice)), now },
+        31 => Op::RetainOnce { id: id(rng), digest: rng.below(3), message: Arc::new(message(rng)), now },
         32 => {
-            let numbers = if dice.one_in(3) { vec![] } else { vec![dice.roll(4), dice.roll(4)] };
-            Op::ForgetPublications { session: id(dice).session, numbers }
+            let numbers = if rng.one_in(3) { vec![] } else { vec![rng.below(4), rng.below(4)] };
+            Op::ForgetPublications { session: id(rng).session, numbers }
         }
-        33..=42 => newer_op(dice, state, session, now),
+        33..=42 => queue_op(rng, state, session, now),
         _ => {
             let known = state.sessions.get(&session.0).and_then(|session| session.subscriptions.keys().next());
             let filter = known.cloned().unwrap_or_else(|| "a/#".into());
-            let entry = |dice: &mut Dice| RetainedDelivery {
-                message: Arc::new(message(dice)),
-                qos: qos(dice),
-                identifiers: identifiers(dice),
+            let entry = |rng: &mut Rng| RetainedDelivery {
+                message: Arc::new(message(rng)),
+                qos: qos(rng),
+                identifiers: identifiers(rng),
             };
-            let entries = (0..dice.roll(4)).map(|_| entry(dice)).collect();
-            Op::QueueRetained { session, filter, entries, after: dice.one_in(2).then(|| "a/b".into()) }
+            let entries = (0..rng.below(4)).map(|_| entry(rng)).collect();
+            Op::QueueRetained { session, filter, entries, after: rng.one_in(2).then(|| "a/b".into()) }
         }
     }
 }

@@ -1,7 +1,7 @@
-//! One node's copy of a shard: it freezes, writes and crashes when it likes.
+//! One node's copy of a shard, which freezes, writes and crashes independently of the other replica.
 
 use super::naive::{Batch, Naive};
-use super::random::Dice;
+use super::random::Rng;
 use nightjar_base::ShardId;
 use nightjar_shard::internal::Effect;
 use nightjar_shard::{BatchOutcome, Change, Shard};
@@ -18,17 +18,17 @@ pub struct Replica {
     pub tables: Rows,
     /// Changes that are durable (in a checkpoint record) but not in the tables yet.
     unwritten: Arc<Vec<Change>>,
-    /// Whether they are those of several freezes: one may remove what one before it put.
+    /// Whether `unwritten` combines several freezes. It may then delete a row that never reached the tables.
     union: bool,
     journal: Vec<(u64, Batch)>,
-    /// The index that the freeze under way stands for.
+    /// The applied index that the freeze in progress captures.
     freezing: Option<u64>,
 }
 
 impl Replica {
     pub fn new() -> Self {
         let mut tables = Rows::new();
-        // Rows of the shards beside it, which must never be seen.
+        // Rows of the neighbouring shards, which this shard must never read.
         tables.insert(vec![0, 2, 1, 0, 0], vec![99]);
         tables.insert(vec![0, 4], vec![99]);
         let unwritten = Arc::default();
@@ -47,22 +47,22 @@ impl Replica {
         self.freeze_some(usize::MAX);
     }
 
-    /// Does a part of a freeze; batches may be applied before the next part.
+    /// Runs one step of a freeze. Batches may be applied between steps.
     pub fn freeze_some(&mut self, work: usize) {
         if self.freezing.is_none() {
             while !self.shard.prepare_freeze(work) {}
             self.shard.begin_freeze();
         }
-        let stands_for = *self.freezing.get_or_insert(self.shard.applied());
+        let frozen_index = *self.freezing.get_or_insert(self.shard.applied());
         if let Some(rows) = self.shard.continue_freeze(&self.tables, work).unwrap() {
             self.union = !self.unwritten.is_empty();
             self.unwritten = Arc::new(rows.to_changes());
-            self.journal.retain(|&(index, _)| index > stands_for);
+            self.journal.retain(|&(index, _)| index > frozen_index);
             self.freezing = None;
         }
     }
 
-    /// The rest of a checkpoint.
+    /// Completes a checkpoint by writing the frozen changes to the tables.
     pub fn write(&mut self) {
         for change in self.unwritten.iter() {
             assert!(change.key.starts_with(&ID.0.to_be_bytes()));
@@ -81,13 +81,13 @@ impl Replica {
         self.shard.thaw();
     }
 
-    /// The process dies; a checkpoint record that was synced is finished at recovery.
-    pub fn crash(&mut self, model: &Naive, dice: &mut Dice) {
+    /// Simulates a crash. Recovery completes a checkpoint whose record was synced.
+    pub fn crash(&mut self, model: &Naive, rng: &mut Rng) {
         self.write();
         self.reload();
-        self.check_all(model, dice);
+        self.check_all(model, rng);
         self.check_due(model);
-        // What was handed out is due again after a load.
+        // Reload to restore the deadlines that `check_due` drained.
         self.reload();
     }
 

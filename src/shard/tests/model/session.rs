@@ -26,16 +26,16 @@ pub struct NaiveSession {
     pub will: Option<Will>,
     pub will_due: Option<Wall>,
     pub sent: u64,
-    pub certainly: bool,
+    pub is_sent_exact: bool,
     pub limits: QueueLimits,
     /// Filter to replay state.
     pub subscriptions: BTreeMap<Arc<str>, Option<Option<Arc<str>>>>,
     pub next: u64,
     pub queue: BTreeMap<u64, NaiveEntry>,
-    /// How many messages its connection takes at a time, and those that it has or may have been sent.
+    /// The connection's send window, in messages.
     pub window: usize,
     pub in_flight: BTreeSet<u64>,
-    /// Who has what, if it is the queue of a shared subscription.
+    /// The holders by sequence. Set only for the queue of a shared subscription.
     pub group: Option<BTreeMap<u64, Holder>>,
     pub received: BTreeSet<u64>,
     /// Digests, by packet identifier.
@@ -43,7 +43,7 @@ pub struct NaiveSession {
     pub packet_ids: BTreeMap<u64, u16>,
 }
 
-/// Below 2048 a weight is exact, so the model's limits on bytes hold for small messages.
+/// The exact size of an entry. The shard's weights are exact below 2048 bytes, so the two agree for small messages.
 pub fn weight(entry: &NaiveEntry) -> u64 {
     let message = &entry.message;
     (64 + message.topic().len() + message.properties().len() + message.payload().len() + 4 * entry.identifiers.len())
@@ -62,7 +62,7 @@ impl NaiveSession {
             will: None,
             will_due: None,
             sent: 0,
-            certainly: false,
+            is_sent_exact: false,
             limits,
             subscriptions: BTreeMap::new(),
             next: 1,
@@ -82,7 +82,7 @@ impl NaiveSession {
     }
 
     /// Forgets the packet identifiers of entries that are complete.
-    pub fn tidy(&mut self) {
+    pub fn prune_packet_ids(&mut self) {
         let Self { queue, received, next, .. } = self;
         self.packet_ids.retain(|at, _| at >= next || queue.contains_key(at) || received.contains(at));
     }

@@ -1,20 +1,20 @@
 //! Dead letters, arrival times and counts.
 
-use crate::bench::{Attach, Bench, enqueue_to, subscribe, write};
+use crate::fixture::{Attach, Fixture, enqueue_to, subscribe, write};
 use nightjar_base::{SessionId, ShardId, Wall, fnv1a};
 use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{QueueKey, Session, Shard};
 
-fn with_ledger() -> (Bench, SessionId) {
-    let mut bench = Bench::new();
-    bench.apply(Op::EnableLedger);
-    let (session, _) = bench.attach(Attach::default());
-    (bench, session)
+fn with_ledger() -> (Fixture, SessionId) {
+    let mut fixture = Fixture::new();
+    fixture.apply(Op::EnableLedger);
+    let (session, _) = fixture.attach(Attach::default());
+    (fixture, session)
 }
 
-fn read(bench: &Bench, queue: SessionId) -> Vec<StoredEntry> {
+fn read(fixture: &Fixture, queue: SessionId) -> Vec<StoredEntry> {
     let mut entries = Vec::new();
-    bench.shard.read_stored(&bench.tables, queue, 0, usize::MAX, usize::MAX, &mut entries).unwrap();
+    fixture.shard.read_stored(&fixture.tables, queue, 0, usize::MAX, usize::MAX, &mut entries).unwrap();
     entries
 }
 
@@ -30,38 +30,39 @@ fn retire(session: SessionId) -> Op {
     Op::Retire { session, epoch: None, reason: Reason::SessionDeleted, now: Wall(1) }
 }
 
-fn describe(bench: &Bench) -> impl PartialEq + std::fmt::Debug + use<> {
-    let queues = bench.shard.sessions().chain(bench.shard.dead_letter_queues(SessionId(0)));
-    let queues: Vec<_> =
-        queues.map(|queue| (queue.id(), queue.dead_letter_info(), queue.account(), read(bench, queue.id()))).collect();
-    (queues, bench.shard.dead_letter_totals(), bench.shard.undelivered(), bench.shard.queued_bytes())
+fn describe(fixture: &Fixture) -> impl PartialEq + std::fmt::Debug + use<> {
+    let queues = fixture.shard.sessions().chain(fixture.shard.dead_letter_queues(SessionId(0)));
+    let queues: Vec<_> = queues
+        .map(|queue| (queue.id(), queue.dead_letter_info(), queue.account(), read(fixture, queue.id())))
+        .collect();
+    (queues, fixture.shard.dead_letter_totals(), fixture.shard.undelivered(), fixture.shard.queued_bytes())
 }
 
 #[test]
 fn a_whole_queue_becomes_dead_letters_without_a_copy() {
-    let (mut bench, session) = with_ledger();
+    let (mut fixture, session) = with_ledger();
     for _ in 0..1_000 {
-        bench.enqueue(session, &[0; 500]);
+        fixture.enqueue(session, &[0; 500]);
     }
-    bench.checkpoint();
-    bench.apply(retire(session));
-    bench.enqueue(session, b"late");
-    assert_eq!(bench.checkpoint(), 3, "the meta row, the session row and the queue row");
-    bench.reload();
+    fixture.checkpoint();
+    fixture.apply(retire(session));
+    fixture.enqueue(session, b"late");
+    assert_eq!(fixture.checkpoint(), 3, "the meta row, the session row and the queue row");
+    fixture.reload();
     assert_eq!(
-        (read(&bench, session).len(), bench.shard.queued_messages(), bench.shard.session_count()),
+        (read(&fixture, session).len(), fixture.shard.queued_messages(), fixture.shard.session_count()),
         (1_000, 0, 0)
     );
 }
 
 #[test]
 fn arrival_times_are_distinct_and_follow_a_corrected_clock() {
-    let (mut bench, session) = with_ledger();
+    let (mut fixture, session) = with_ledger();
     for time in [9_000, 9_000, 8_999, 9_001, 1_000] {
-        bench.apply(enqueue_at(session, b"", time));
-        bench.reload();
+        fixture.apply(enqueue_at(session, b"", time));
+        fixture.reload();
     }
-    let times: Vec<u64> = read(&bench, session).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
+    let times: Vec<u64> = read(&fixture, session).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
     assert_eq!(times, [9_000_000, 9_000_001, 9_000_002, 9_001_000, 1_000_000]);
 }
 
@@ -91,10 +92,10 @@ fn the_state_does_not_depend_on_when_checkpoints_run() {
                 6 => subscribe(session, "t", false),
                 _ => enqueue_at(session, &vec![1; random as usize % 6_000], step),
             };
-            for bench in [&mut plain, &mut frozen] {
-                bench.apply(op.clone());
+            for fixture in [&mut plain, &mut frozen] {
+                fixture.apply(op.clone());
                 if matches!(op, Op::Retire { .. }) {
-                    session = bench.attach(Attach::default()).0;
+                    session = fixture.attach(Attach::default()).0;
                 }
             }
             let expected = at_freeze.get_or_insert_with(|| {

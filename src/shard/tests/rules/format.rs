@@ -1,12 +1,12 @@
-//! The bytes of the ops and rows of a node alone: a folder that was written once is read, and written, for ever.
+//! The stored formats of operations and rows, which must never change.
 
-use crate::bench::{Attach, Bench, Rows, enqueue_to, retain, subscribe, will};
+use crate::fixture::{Attach, Fixture, Rows, enqueue_to, retain, subscribe, will};
 use bincode::Options;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_shard::internal::Op;
 use nightjar_shard::{NEVER, Overflow, QueueLimits, Shard};
 
-/// Ops that leave a row of every kind behind but one (a message that several queues share, which is large).
+/// Operations that create each kind of row in format version 1, except the row of a large shared message.
 fn ops() -> Vec<Op> {
     let attach = |client: &str, epoch, expiry| Op::Attach {
         client_id: client.into(),
@@ -41,7 +41,7 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
-/// The rows that [`ops`] leave behind, `key value` each.
+/// The rows that [`ops`] creates, each as `key value` in hex.
 fn rows() -> Vec<String> {
     let (mut shard, mut effects) = (Shard::new(ShardId(2)), Vec::new());
     for (index, op) in (1..).zip(ops()) {
@@ -55,7 +55,7 @@ const ROWS: &str = include_str!("v1-rows.txt");
 const OPS: &str = include_str!("v1-ops.txt");
 
 #[test]
-fn ops_are_what_they_were() {
+fn op_encoding_is_stable() {
     let options = || bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes();
     let bytes: Vec<String> = ops().iter().map(|op| hex(&options().serialize(op).unwrap())).collect();
     assert_eq!(bytes, OPS.lines().collect::<Vec<_>>());
@@ -65,12 +65,12 @@ fn ops_are_what_they_were() {
 }
 
 #[test]
-fn rows_are_what_they_were() {
+fn row_encoding_is_stable() {
     assert_eq!(rows(), ROWS.lines().collect::<Vec<_>>());
 }
 
 #[test]
-fn rows_of_an_older_program_are_read() {
+fn rows_of_an_older_release_are_readable() {
     let rows = ROWS.lines().map(|row| row.split_once(' ').unwrap());
     let tables: Rows = rows.map(|(key, value)| (unhex(key), unhex(value))).collect();
     let shard = Shard::load(ShardId(2), &tables).unwrap();
@@ -85,10 +85,10 @@ fn rows_of_an_older_program_are_read() {
 
 /// Operations and rows that a cluster uses since version 3 of its protocol.
 #[test]
-fn newer_ops_and_rows_are_what_they_were() {
+fn protocol_3_op_and_row_encoding_is_stable() {
     let options = || bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes();
-    let (mut bench, session) = (Bench::new(), SessionId(1));
-    bench.attach(Attach::default());
+    let (mut fixture, session) = (Fixture::new(), SessionId(1));
+    fixture.attach(Attach::default());
     let ops = [
         Op::InboundAccepted { session, packet_id: 9, digest: 5 },
         Op::SetPacketIds { session, packet_ids: vec![(1, 7)] },
@@ -99,16 +99,16 @@ fn newer_ops_and_rows_are_what_they_were() {
     ];
     for (op, bytes) in ops.into_iter().zip(bytes) {
         assert_eq!(hex(&options().serialize(&op).unwrap()), bytes);
-        bench.apply(op);
+        fixture.apply(op);
     }
-    bench.checkpoint();
-    let row = bench.tables.iter().find(|(key, _)| key[2] == 2).map(|(_, value)| hex(value)).unwrap();
+    fixture.checkpoint();
+    let row = fixture.tables.iter().find(|(key, _)| key[2] == 2).map(|(_, value)| hex(value)).unwrap();
     let queue = "0100000000000000 0100000000000000 0000000000000000 0000000000000000 0100000000000000 0900";
     let flight = "0000000000000000 0000 0000000000000000";
     let identifiers = "0100000000000000 0500000000000000 0100000000000000 0100000000000000 0700";
     assert_eq!(row, format!("03{queue}{flight}{identifiers}").replace(' ', ""));
-    bench.reload();
-    let loaded = bench.shard.session(session).unwrap();
+    fixture.reload();
+    let loaded = fixture.shard.session(session).unwrap();
     assert_eq!((loaded.inbound(), loaded.inbound_digests()), (&[9][..], &[5][..]));
     assert_eq!(loaded.packet_ids().collect::<Vec<_>>(), [(1, 7)]);
 }

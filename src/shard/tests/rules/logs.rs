@@ -1,6 +1,6 @@
 //! Logs: queues that are read without consuming.
 
-use crate::bench::{Bench, write};
+use crate::fixture::{Fixture, write};
 use nightjar_base::{ShardId, Wall, fnv1a};
 use nightjar_mqtt::Message;
 use nightjar_shard::Shard;
@@ -14,35 +14,38 @@ fn append(log: &str, count: usize, bytes: usize, now: u64) -> Op {
     Op::AppendToLog { log: log.into(), messages, max_messages: 20, now: Wall(now) }
 }
 
-fn read(bench: &Bench, name: &str) -> Vec<StoredEntry> {
+fn read(fixture: &Fixture, name: &str) -> Vec<StoredEntry> {
     let mut entries = Vec::new();
-    if let Some(log) = bench.shard.log(name) {
-        bench.shard.read_stored(&bench.tables, log.id(), 0, usize::MAX, usize::MAX, &mut entries).unwrap();
+    if let Some(log) = fixture.shard.log(name) {
+        fixture.shard.read_stored(&fixture.tables, log.id(), 0, usize::MAX, usize::MAX, &mut entries).unwrap();
     }
     entries
 }
 
 #[test]
-fn a_log_keeps_its_newest_entries_and_is_no_session() {
-    let mut bench = Bench::new();
-    bench.apply(Op::EnableLedger);
+fn a_log_keeps_its_newest_entries_and_does_not_count_as_a_session() {
+    let mut fixture = Fixture::new();
+    fixture.apply(Op::EnableLedger);
     let mut rows = Vec::new();
     for round in 0..100 {
-        bench.apply(append("a", 10, 500, round));
-        bench.reload();
-        rows.push(bench.tables.len());
+        fixture.apply(append("a", 10, 500, round));
+        fixture.reload();
+        rows.push(fixture.tables.len());
     }
-    let sequences: Vec<u64> = read(&bench, "a").iter().map(|entry| entry.sequence).collect();
+    let sequences: Vec<u64> = read(&fixture, "a").iter().map(|entry| entry.sequence).collect();
     assert_eq!((sequences.len(), sequences[19] - sequences[0]), (20, 19));
     assert!(sequences[0] >= 980 && rows[99] <= rows[9], "{sequences:?} {rows:?}");
-    assert_eq!((bench.shard.session_count(), bench.shard.queued_messages(), bench.shard.queued_bytes()), (0, 0, 0));
+    assert_eq!(
+        (fixture.shard.session_count(), fixture.shard.queued_messages(), fixture.shard.queued_bytes()),
+        (0, 0, 0)
+    );
 }
 
 #[test]
 fn logs_do_not_depend_on_when_checkpoints_run() {
-    let describe = |bench: &Bench| NAMES.map(|name| read(bench, name));
+    let describe = |fixture: &Fixture| NAMES.map(|name| read(fixture, name));
     for seed in 0..20_u64 {
-        let (mut plain, mut frozen, mut at_freeze) = (Bench::new(), Bench::new(), None);
+        let (mut plain, mut frozen, mut at_freeze) = (Fixture::new(), Fixture::new(), None);
         plain.apply(Op::EnableLedger);
         frozen.apply(Op::EnableLedger);
         for step in 0..100 {

@@ -2,10 +2,10 @@
 #![allow(clippy::unwrap_used, unreachable_pub, missing_docs)]
 
 mod batches;
-mod bench;
 mod copies;
 mod dead_letters;
 mod delayed;
+mod fixture;
 mod format;
 mod incarnations;
 mod logs;

@@ -1,6 +1,6 @@
 //! The key-value table for administrative data.
 
-use crate::bench::Bench;
+use crate::fixture::Fixture;
 use nightjar_base::Wall;
 use nightjar_shard::internal::{Expected, Op, Record, RecordChange};
 
@@ -9,31 +9,32 @@ fn change(key: &str, expected: Expected, value: Option<&str>, expires: Option<u6
     RecordChange { key: key.into(), expected, record }
 }
 
-fn apply(bench: &mut Bench, changes: Vec<RecordChange>, now: u64) -> Vec<String> {
-    bench.apply(Op::ChangeRecords { changes, now: Wall(now) });
-    let list = |bench: &Bench| bench.shard.records("").map(|(key, record)| format!("{key}={}", record.value)).collect();
-    let before: Vec<String> = list(bench);
-    bench.reload();
-    assert_eq!(before, list(bench));
+fn apply(fixture: &mut Fixture, changes: Vec<RecordChange>, now: u64) -> Vec<String> {
+    fixture.apply(Op::ChangeRecords { changes, now: Wall(now) });
+    let list =
+        |fixture: &Fixture| fixture.shard.records("").map(|(key, record)| format!("{key}={}", record.value)).collect();
+    let before: Vec<String> = list(fixture);
+    fixture.reload();
+    assert_eq!(before, list(fixture));
     before
 }
 
 #[test]
 fn all_changes_of_an_operation_are_applied_or_none() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let create = |key| change(key, Expected::Absent, Some("1"), None);
-    assert_eq!(apply(&mut bench, vec![create("a")], 0), ["a=1"]);
-    assert_eq!(apply(&mut bench, vec![create("b"), create("a")], 0), ["a=1"]);
+    assert_eq!(apply(&mut fixture, vec![create("a")], 0), ["a=1"]);
+    assert_eq!(apply(&mut fixture, vec![create("b"), create("a")], 0), ["a=1"]);
     let replace = |old: &str| change("a", Expected::Value(old.into()), Some("2"), None);
-    assert_eq!(apply(&mut bench, vec![replace("0")], 0), ["a=1"]);
-    assert_eq!(apply(&mut bench, vec![replace("1"), create("b")], 0), ["a=2", "b=1"]);
+    assert_eq!(apply(&mut fixture, vec![replace("0")], 0), ["a=1"]);
+    assert_eq!(apply(&mut fixture, vec![replace("1"), create("b")], 0), ["a=2", "b=1"]);
 }
 
 #[test]
 fn a_reused_row_keeps_nothing_of_its_previous_record() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let large = "x".repeat(300_000);
-    apply(&mut bench, vec![change("large", Expected::Any, Some(&large), Some(10))], 0);
-    assert_eq!(apply(&mut bench, vec![change("small", Expected::Any, Some("1"), None)], 10), ["small=1"]);
-    assert!(apply(&mut bench, vec![change("small", Expected::Any, None, None)], 10).is_empty());
+    apply(&mut fixture, vec![change("large", Expected::Any, Some(&large), Some(10))], 0);
+    assert_eq!(apply(&mut fixture, vec![change("small", Expected::Any, Some("1"), None)], 10), ["small=1"]);
+    assert!(apply(&mut fixture, vec![change("small", Expected::Any, None, None)], 10).is_empty());
 }

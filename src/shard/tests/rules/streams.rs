@@ -1,14 +1,14 @@
 //! Streams, and the positions of their readers.
 
-use crate::bench::{Attach, Bench, enqueue_to, subscribe};
+use crate::fixture::{Attach, Fixture, enqueue_to, subscribe};
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_shard::internal::{Expected, Op, Record, RecordChange, StoredEntry, StreamPosition, stream_id};
 use std::sync::Arc;
 
-fn read(bench: &Bench, queue: SessionId) -> Vec<StoredEntry> {
+fn read(fixture: &Fixture, queue: SessionId) -> Vec<StoredEntry> {
     let mut entries = Vec::new();
-    bench.shard.read_stored(&bench.tables, queue, 0, usize::MAX, usize::MAX, &mut entries).unwrap();
+    fixture.shard.read_stored(&fixture.tables, queue, 0, usize::MAX, usize::MAX, &mut entries).unwrap();
     entries
 }
 
@@ -19,57 +19,57 @@ fn the_id_of_a_stream_never_changes() {
 
 #[test]
 fn a_stream_shares_the_arrival_time_of_queues_and_never_reuses_an_offset() {
-    let (mut bench, stream) = (Bench::new(), stream_id("s"));
-    let (session, _) = bench.attach(Attach::default());
+    let (mut fixture, stream) = (Fixture::new(), stream_id("s"));
+    let (session, _) = fixture.attach(Attach::default());
     let mut op = enqueue_to(&[session, stream], b"first");
     if let Op::Enqueue { now, .. } = &mut op {
         *now = Wall(5);
     }
-    bench.apply(op.clone());
-    bench.reload();
-    assert!(read(&bench, stream)[0].arrived.is_some() && read(&bench, stream) == read(&bench, session));
-    assert_eq!((bench.shard.session_count(), bench.shard.queued_messages()), (1, 1));
-    bench.apply(Op::TrimLog { log: stream, before: u64::MAX });
-    bench.reload();
-    bench.apply(op);
-    assert_eq!(bench.shard.stream_offsets(stream), 2..3);
+    fixture.apply(op.clone());
+    fixture.reload();
+    assert!(read(&fixture, stream)[0].arrived.is_some() && read(&fixture, stream) == read(&fixture, session));
+    assert_eq!((fixture.shard.session_count(), fixture.shard.queued_messages()), (1, 1));
+    fixture.apply(Op::TrimLog { log: stream, before: u64::MAX });
+    fixture.reload();
+    fixture.apply(op);
+    assert_eq!(fixture.shard.stream_offsets(stream), 2..3);
 }
 
 #[test]
-fn a_late_qos0_message_keeps_its_time_and_does_not_set_back_the_shard() {
-    let (mut bench, stream) = (Bench::new(), stream_id("s"));
+fn a_late_qos0_message_keeps_its_time_without_rewinding_the_arrival_clock() {
+    let (mut fixture, stream) = (Fixture::new(), stream_id("s"));
     let mut message = Message::new("t", &[], b"");
     message.expires = Some(Wall(1));
     for now in [9_000, 8_000, 9_000] {
-        bench.apply(Op::RecordUnacknowledged {
+        fixture.apply(Op::RecordUnacknowledged {
             stream,
             message: Arc::new(message.clone()),
             retain: false,
             now: Wall(now),
         });
     }
-    bench.reload();
-    let times: Vec<u64> = read(&bench, stream).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
+    fixture.reload();
+    let times: Vec<u64> = read(&fixture, stream).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
     assert_eq!(times, [9_000_000, 8_000_000, 9_000_001]);
-    assert!(bench.due(u64::MAX).is_empty());
+    assert!(fixture.due(u64::MAX).is_empty());
 }
 
 #[test]
 fn a_page_is_queued_once_however_often_it_is_submitted() {
-    let (mut bench, stream) = (Bench::new(), stream_id("s"));
-    let (session, _) = bench.attach(Attach::default());
-    bench.apply(enqueue_to(&[stream], b"x"));
-    let (page, [first, second]) = (read(&bench, stream), [1, 2].map(StreamPosition::Offset));
+    let (mut fixture, stream) = (Fixture::new(), stream_id("s"));
+    let (session, _) = fixture.attach(Attach::default());
+    fixture.apply(enqueue_to(&[stream], b"x"));
+    let (page, [first, second]) = (read(&fixture, stream), [1, 2].map(StreamPosition::Offset));
     let step = |from, to, entries| Op::QueueFromStream { session, filter: "$stream/s".into(), from, to, entries };
     let record = Some(Record { value: "1".into(), expires: None });
     let change = Box::new(RecordChange { key: "replay".into(), expected: Expected::Absent, record });
     for _ in 0..2 {
-        bench.apply(subscribe(session, "$stream/s", false));
-        bench.apply(step(None, first, Vec::new()));
-        bench.apply(step(Some(first), second, page.clone()));
-        bench.apply(Op::RequeueIf { change: change.clone(), session, entries: page.clone(), now: Wall(0) });
-        bench.reload();
+        fixture.apply(subscribe(session, "$stream/s", false));
+        fixture.apply(step(None, first, Vec::new()));
+        fixture.apply(step(Some(first), second, page.clone()));
+        fixture.apply(Op::RequeueIf { change: change.clone(), session, entries: page.clone(), now: Wall(0) });
+        fixture.reload();
     }
-    let subscription = bench.shard.session(session).unwrap().subscription("$stream/s").unwrap();
-    assert_eq!((subscription.stream_position(), read(&bench, session).len()), (Some(second), 2));
+    let subscription = fixture.shard.session(session).unwrap().subscription("$stream/s").unwrap();
+    assert_eq!((subscription.stream_position(), read(&fixture, session).len()), (Some(second), 2));
 }

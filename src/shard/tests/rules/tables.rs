@@ -1,6 +1,6 @@
-//! What is written to the tables, and what happens when they fail.
+//! The rows that a shard writes, and its behaviour when the tables fail.
 
-use crate::bench::{Attach, Bench, Rows, enqueue_to, retain, subscribe};
+use crate::fixture::{Attach, Fixture, Rows, enqueue_to, retain, subscribe};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_shard::internal::Op;
@@ -10,126 +10,127 @@ use std::sync::Arc;
 
 #[test]
 fn a_large_message_of_several_sessions_is_stored_once_and_removed_with_the_last() {
-    let mut bench = Bench::new();
-    let sessions: Vec<_> = ["a", "b", "c"].map(|client| bench.attach(Attach { client, ..Attach::default() }).0).into();
-    bench.checkpoint();
-    let before: usize = bench.tables.values().map(Vec::len).sum();
-    bench.apply(enqueue_to(&sessions, &[5; 100_000]));
-    bench.checkpoint();
-    let estimate = bench.shard.table_bytes();
-    bench.reload();
-    assert_eq!(bench.shard.table_bytes(), estimate);
-    let bytes: usize = bench.tables.values().map(Vec::len).sum();
+    let mut fixture = Fixture::new();
+    let sessions: Vec<_> =
+        ["a", "b", "c"].map(|client| fixture.attach(Attach { client, ..Attach::default() }).0).into();
+    fixture.checkpoint();
+    let before: usize = fixture.tables.values().map(Vec::len).sum();
+    fixture.apply(enqueue_to(&sessions, &[5; 100_000]));
+    fixture.checkpoint();
+    let estimate = fixture.shard.table_bytes();
+    fixture.reload();
+    assert_eq!(fixture.shard.table_bytes(), estimate);
+    let bytes: usize = fixture.tables.values().map(Vec::len).sum();
     assert!(bytes - before < 102_000);
-    assert!(bench.tables.values().all(|value| value.len() <= 16 << 10));
+    assert!(fixture.tables.values().all(|value| value.len() <= 16 << 10));
     for &session in &sessions {
-        assert!((100_000..105_000).contains(&bench.shard.table_bytes()));
-        assert_eq!(bench.entries(session, 0)[0].message.payload(), [5; 100_000]);
-        bench.apply(Op::RemoveEntries { session, sequences: vec![1] });
-        bench.checkpoint();
+        assert!((100_000..105_000).contains(&fixture.shard.table_bytes()));
+        assert_eq!(fixture.entries(session, 0)[0].message.payload(), [5; 100_000]);
+        fixture.apply(Op::RemoveEntries { session, sequences: vec![1] });
+        fixture.checkpoint();
     }
-    let after: usize = bench.tables.values().map(Vec::len).sum();
+    let after: usize = fixture.tables.values().map(Vec::len).sum();
     assert!(after <= before, "{after} {before}");
-    assert!(bench.shard.table_bytes() < 5_000);
+    assert!(fixture.shard.table_bytes() < 5_000);
 }
 
 #[test]
 fn a_large_message_outlives_its_pages_in_another_queue() {
-    let mut bench = Bench::new();
-    let [long, short] = ["long", "short"].map(|client| bench.attach(Attach { client, ..Attach::default() }).0);
-    bench.apply(enqueue_to(&[long, short], &[5; 10_000]));
-    (0..1_000).for_each(|_| drop(bench.enqueue(long, b"small")));
-    bench.checkpoint();
-    bench.apply(Op::RemoveEntries { session: long, sequences: (1..=600).collect() });
-    bench.reload();
-    assert_eq!(bench.entries(short, 0)[0].message.payload(), [5; 10_000]);
-    bench.apply(Op::RemoveEntries { session: short, sequences: vec![1] });
-    bench.reload();
-    assert!(bench.tables.values().map(Vec::len).sum::<usize>() < 100_000, "its row goes with the last queue");
+    let mut fixture = Fixture::new();
+    let [long, short] = ["long", "short"].map(|client| fixture.attach(Attach { client, ..Attach::default() }).0);
+    fixture.apply(enqueue_to(&[long, short], &[5; 10_000]));
+    (0..1_000).for_each(|_| drop(fixture.enqueue(long, b"small")));
+    fixture.checkpoint();
+    fixture.apply(Op::RemoveEntries { session: long, sequences: (1..=600).collect() });
+    fixture.reload();
+    assert_eq!(fixture.entries(short, 0)[0].message.payload(), [5; 10_000]);
+    fixture.apply(Op::RemoveEntries { session: short, sequences: vec![1] });
+    fixture.reload();
+    assert!(fixture.tables.values().map(Vec::len).sum::<usize>() < 100_000, "its row goes with the last queue");
 }
 
 #[test]
-fn frozen_changes_are_read_above_the_tables() {
-    let mut bench = Bench::new();
-    let (session, _) = bench.attach(Attach::default());
-    bench.enqueue(session, &[1; 20_000]);
-    bench.apply(retain("big", &[2; 20_000], None));
-    bench.shard.freeze(&bench.tables).unwrap();
-    assert!(bench.tables.is_empty());
-    assert_eq!(bench.entries(session, 0)[0].message.payload(), [1; 20_000]);
+fn reads_see_frozen_changes_before_they_reach_the_tables() {
+    let mut fixture = Fixture::new();
+    let (session, _) = fixture.attach(Attach::default());
+    fixture.enqueue(session, &[1; 20_000]);
+    fixture.apply(retain("big", &[2; 20_000], None));
+    fixture.shard.freeze(&fixture.tables).unwrap();
+    assert!(fixture.tables.is_empty());
+    assert_eq!(fixture.entries(session, 0)[0].message.payload(), [1; 20_000]);
     let mut out = Vec::new();
-    assert_eq!(bench.shard.read_queue_from_memory(session, 0, 10, 1 << 20, &mut out), None);
-    assert_eq!(bench.shard.retained(&bench.tables, "big").unwrap().unwrap().0.payload(), [2; 20_000]);
-    // A freeze before the thaw gives the union, so that nothing of the first is lost.
-    bench.enqueue(session, b"small");
-    bench.reload();
-    assert_eq!(bench.sequences(session), [1, 2]);
+    assert_eq!(fixture.shard.read_queue_from_memory(session, 0, 10, 1 << 20, &mut out), None);
+    assert_eq!(fixture.shard.retained(&fixture.tables, "big").unwrap().unwrap().0.payload(), [2; 20_000]);
+    // A second freeze before the thaw returns the changes of both, so none are lost.
+    fixture.enqueue(session, b"small");
+    fixture.reload();
+    assert_eq!(fixture.sequences(session), [1, 2]);
 }
 
 #[test]
-fn a_freeze_goes_on_in_small_steps() {
+fn a_freeze_runs_in_small_steps() {
     const SESSIONS: usize = 3000;
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     for number in 0..SESSIONS {
-        let (session, _) = bench.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() });
-        bench.enqueue(session, b"before");
+        let (session, _) = fixture.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() });
+        fixture.enqueue(session, b"before");
     }
-    let (long, _) = bench.attach(Attach { client: "long", ..Attach::default() });
-    (0..SESSIONS).for_each(|_| drop(bench.enqueue(long, b"before")));
-    bench.shard.begin_freeze();
-    let stands_for = bench.shard.applied();
+    let (long, _) = fixture.attach(Attach { client: "long", ..Attach::default() });
+    (0..SESSIONS).for_each(|_| drop(fixture.enqueue(long, b"before")));
+    fixture.shard.begin_freeze();
+    let frozen_index = fixture.shard.applied();
     let mut steps = 0;
     let rows = loop {
-        if let Some(rows) = bench.shard.continue_freeze(&bench.tables, 100).unwrap() {
+        if let Some(rows) = fixture.shard.continue_freeze(&fixture.tables, 100).unwrap() {
             break rows;
         }
         steps += 1;
-        // What is applied meanwhile belongs to the next freeze.
-        bench.enqueue(SessionId(1 + steps * 7 % SESSIONS as u64), b"after");
+        // Operations applied during a freeze belong to the next freeze.
+        fixture.enqueue(SessionId(1 + steps * 7 % SESSIONS as u64), b"after");
     };
     assert!(steps > SESSIONS as u64 / 50, "{steps}");
     let tables: Rows = rows.to_changes().into_iter().map(|row| (row.key, row.value.unwrap())).collect();
     let frozen = Shard::load(ShardId(0), &tables).unwrap();
-    assert_eq!((frozen.applied(), frozen.queued_messages()), (stands_for, 2 * SESSIONS as u64));
-    assert_eq!(bench.shard.queued_messages(), 2 * SESSIONS as u64 + steps);
+    assert_eq!((frozen.applied(), frozen.queued_messages()), (frozen_index, 2 * SESSIONS as u64));
+    assert_eq!(fixture.shard.queued_messages(), 2 * SESSIONS as u64 + steps);
 }
 
 #[test]
-fn an_idle_shard_freezes_to_nothing() {
-    let mut bench = Bench::new();
-    bench.attach(Attach::default());
-    assert!(bench.shard.is_dirty());
-    bench.checkpoint();
-    assert!(!bench.shard.is_dirty());
-    assert_eq!(bench.checkpoint(), 0);
+fn freezing_an_idle_shard_writes_no_rows() {
+    let mut fixture = Fixture::new();
+    fixture.attach(Attach::default());
+    assert!(fixture.shard.is_dirty());
+    fixture.checkpoint();
+    assert!(!fixture.shard.is_dirty());
+    assert_eq!(fixture.checkpoint(), 0);
 }
 
 #[test]
-fn damage_is_named_by_its_row() {
-    let mut bench = Bench::new();
-    let (session, _) = bench.attach(Attach::default());
-    bench.enqueue(session, &[1; 30_000]);
-    bench.apply(subscribe(session, "a", false));
-    bench.apply(retain("r", b"r", None));
+fn a_load_reports_truncated_rows_and_newer_formats() {
+    let mut fixture = Fixture::new();
+    let (session, _) = fixture.attach(Attach::default());
+    fixture.enqueue(session, &[1; 30_000]);
+    fixture.apply(subscribe(session, "a", false));
+    fixture.apply(retain("r", b"r", None));
     // The rows of a cluster: a session with an incarnation, a proposer, a publication.
-    bench.attach(Attach { incarnation: 9, client: "far", ..Attach::default() });
-    bench.index += 1;
+    fixture.attach(Attach { incarnation: 9, client: "far", ..Attach::default() });
+    fixture.index += 1;
     let id = PublicationId { session: (ShardId(1), session), number: 1 };
     let ops = [Op::RetainOnce { id, digest: 1, message: Arc::new(Message::new("r", &[], b"r")), now: Wall(0) }];
-    assert_eq!(bench.shard.apply_ops(bench.index, 9, 1, ops, &mut Vec::new()), BatchOutcome::Applied);
-    bench.checkpoint();
-    let kinds: BTreeSet<u8> = bench.tables.keys().map(|key| key[2]).collect();
+    assert_eq!(fixture.shard.apply_ops(fixture.index, 9, 1, ops, &mut Vec::new()), BatchOutcome::Applied);
+    fixture.checkpoint();
+    let kinds: BTreeSet<u8> = fixture.tables.keys().map(|key| key[2]).collect();
     assert_eq!(kinds.into_iter().collect::<Vec<_>>(), [0, 1, 2, 3, 4, 6, 7, 8]);
-    for key in bench.tables.keys() {
-        let mut tables = bench.tables.clone();
+    for key in fixture.tables.keys() {
+        let mut tables = fixture.tables.clone();
         let value = tables.get_mut(key).unwrap();
         value.pop();
         let error = Shard::load(ShardId(0), &tables).err();
         assert!(matches!(error, Some(TablesError::Corrupt { .. })), "{key:?}: {error:?}");
     }
     for (row, format, known) in [(0, 4, 3), (1, 5, 4), (2, 5, 4)] {
-        let key = bench.tables.keys().nth(row).unwrap().clone();
-        let mut tables = bench.tables.clone();
+        let key = fixture.tables.keys().nth(row).unwrap().clone();
+        let mut tables = fixture.tables.clone();
         tables.insert(key, vec![format]);
         let error = Shard::load(ShardId(0), &tables).unwrap_err();
         let says = format!("has format {format}, but this version supports formats up to {known}");
@@ -138,9 +139,9 @@ fn damage_is_named_by_its_row() {
 }
 
 /// Tables that cannot be read.
-struct Broken;
+struct UnreadableTables;
 
-impl Tables for Broken {
+impl Tables for UnreadableTables {
     fn get(&self, _: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
         Err(TablesError::Unavailable("broken".into()))
     }
@@ -151,30 +152,30 @@ impl Tables for Broken {
 }
 
 #[test]
-fn a_freeze_that_cannot_read_goes_on_when_it_can() {
-    let mut bench = Bench::new();
-    let sessions: Vec<_> = ["a", "b"].map(|client| bench.attach(Attach { client, ..Attach::default() }).0).into();
-    bench.apply(enqueue_to(&sessions, &[5; 5_000]));
-    bench.checkpoint();
+fn a_freeze_resumes_after_a_read_error() {
+    let mut fixture = Fixture::new();
+    let sessions: Vec<_> = ["a", "b"].map(|client| fixture.attach(Attach { client, ..Attach::default() }).0).into();
+    fixture.apply(enqueue_to(&sessions, &[5; 5_000]));
+    fixture.checkpoint();
     for &session in &sessions {
-        bench.apply(Op::RemoveEntries { session, sequences: vec![1] });
-        bench.enqueue(session, b"young");
+        fixture.apply(Op::RemoveEntries { session, sequences: vec![1] });
+        fixture.enqueue(session, b"young");
     }
-    assert!(bench.shard.freeze(&Broken).is_err());
-    assert!(bench.shard.is_dirty());
-    assert_eq!(bench.sequences(sessions[0]), [2]);
-    bench.enqueue(sessions[1], b"younger");
-    bench.reload();
-    assert_eq!(bench.sequences(sessions[1]), [2], "what comes during a freeze belongs to the next");
-    let _ = bench.apply(Op::End { session: sessions[0] });
-    let _ = bench.apply(Op::End { session: sessions[1] });
-    bench.checkpoint();
-    assert_eq!(bench.tables.len(), 1);
+    assert!(fixture.shard.freeze(&UnreadableTables).is_err());
+    assert!(fixture.shard.is_dirty());
+    assert_eq!(fixture.sequences(sessions[0]), [2]);
+    fixture.enqueue(sessions[1], b"younger");
+    fixture.reload();
+    assert_eq!(fixture.sequences(sessions[1]), [2], "an entry appended during a freeze belongs to the next");
+    let _ = fixture.apply(Op::End { session: sessions[0] });
+    let _ = fixture.apply(Op::End { session: sessions[1] });
+    fixture.checkpoint();
+    assert_eq!(fixture.tables.len(), 1);
 }
 
 #[test]
-fn ops_for_what_is_not_there_do_nothing() {
-    let mut bench = Bench::new();
+fn ops_for_missing_sessions_and_topics_are_ignored() {
+    let mut fixture = Fixture::new();
     let session = SessionId(99);
     for op in [
         Op::End { session },
@@ -189,8 +190,8 @@ fn ops_for_what_is_not_there_do_nothing() {
         Op::RemoveRetained { topic: "a".into(), index: 1 },
         Op::Expire { session, now: Wall(u64::MAX) },
     ] {
-        assert!(bench.apply(op).is_empty());
+        assert!(fixture.apply(op).is_empty());
     }
-    assert!(bench.detach(session, 1, 0).is_empty());
-    assert_eq!((bench.checkpoint(), bench.shard.applied()), (1, 12));
+    assert!(fixture.detach(session, 1, 0).is_empty());
+    assert_eq!((fixture.checkpoint(), fixture.shard.applied()), (1, 12));
 }

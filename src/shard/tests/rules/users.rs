@@ -1,6 +1,6 @@
-//! Users, groups and roles in the tables, and the bytes in which they are there and in the log.
+//! Storage of users, groups and roles, including their formats in the tables and the log.
 
-use crate::bench::{Bench, Rows};
+use crate::fixture::{Fixture, Rows};
 use bincode::Options;
 use nightjar_base::{ShardId, Wall};
 use nightjar_dynsec::{
@@ -11,7 +11,7 @@ use nightjar_shard::internal::{Effect, Op};
 use nightjar_shard::{NEVER, QueueLimits, Shard};
 use std::sync::Arc;
 
-/// One command of each kind, in an order in which each does something.
+/// One command of each kind, ordered so that each has an effect.
 fn commands() -> Vec<Command> {
     let list = |name: &str, priority| Some(List { members: vec![(name.into(), priority)], is_malformed: false });
     let acl = Acl { kind: AclKind::PublishClientSend, topic: "a/#".into(), priority: 5, allow: true };
@@ -84,39 +84,39 @@ fn unhex(text: &str) -> Vec<u8> {
 const OPS: &str = include_str!("v3-user-ops.txt");
 const ROWS: &str = include_str!("v3-user-rows.txt");
 
-/// What a log or a folder holds that was written once is read, and written, for ever.
+/// The stored formats must never change, because existing logs and data directories use them.
 #[test]
-fn commands_and_rows_are_what_they_were() {
+fn user_command_and_row_encoding_is_stable() {
     let options = || bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes();
     let ops = commands().into_iter().map(|command| Op::ChangeUsers { request: 7, commands: vec![command] });
-    let (mut bench, mut bytes) = (Bench::new(), Vec::new());
+    let (mut fixture, mut bytes) = (Fixture::new(), Vec::new());
     for op in ops {
         bytes.push(hex(&options().serialize(&op).unwrap()));
         assert_eq!(options().deserialize::<Op>(&unhex(&bytes[bytes.len() - 1])).unwrap(), op);
-        bench.apply(op);
+        fixture.apply(op);
     }
     assert_eq!(bytes, OPS.lines().collect::<Vec<_>>());
-    bench.checkpoint();
-    let rows = bench.tables.iter().filter(|(key, _)| key[2] == 10);
+    fixture.checkpoint();
+    let rows = fixture.tables.iter().filter(|(key, _)| key[2] == 10);
     let rows: Vec<String> = rows.map(|(key, value)| format!("{} {}", hex(key), hex(value))).collect();
     assert_eq!(rows, ROWS.lines().collect::<Vec<_>>());
 }
 
 #[test]
 fn a_checkpoint_holds_users_groups_and_roles() {
-    let mut bench = Bench::new();
-    let effects = bench.apply(Op::ChangeUsers { request: 7, commands: commands() });
+    let mut fixture = Fixture::new();
+    let effects = fixture.apply(Op::ChangeUsers { request: 7, commands: commands() });
     let [Effect::UsersChanged(applied)] = &effects[..] else { panic!("{effects:?}") };
     let refused: Vec<usize> =
         (0..).zip(&applied.outcomes).filter(|(_, done)| done.is_err()).map(|(at, _)| at).collect();
-    assert_eq!((applied.request, refused), (7, vec![7]), "only the ACL that is none");
+    assert_eq!((applied.request, refused), (7, vec![7]), "only the invalid ACL");
     let content = |shard: &Shard| {
         let state = shard.directory().read();
         let (users, groups): (Vec<_>, Vec<_>) = (state.users().cloned().collect(), state.groups().cloned().collect());
         assert!(state.is_being_removed("x") && !state.is_being_removed("w"));
         (state.settings().clone(), users, groups, state.roles().cloned().collect::<Vec<_>>())
     };
-    let before = content(&bench.shard);
+    let before = content(&fixture.shard);
     // A role that is longer than a part of a row.
     let long = |number| Acl {
         kind: AclKind::PublishClientSend,
@@ -127,27 +127,27 @@ fn a_checkpoint_holds_users_groups_and_roles() {
     let acls = |count| RoleDetails { acls: Some((0..count).map(long).collect()), ..RoleDetails::default() };
     let modify =
         |count| Op::ChangeUsers { request: 8, commands: vec![Command::ModifyRole("r".into(), Box::new(acls(count)))] };
-    bench.checkpoint();
-    bench.reload();
-    assert_eq!(content(&bench.shard), before);
+    fixture.checkpoint();
+    fixture.reload();
+    assert_eq!(content(&fixture.shard), before);
     for count in [20, 1, 30, 0] {
-        bench.apply(modify(count));
-        bench.checkpoint();
-        bench.reload();
-        assert_eq!(bench.shard.directory().read().roles().find(|role| &*role.name == "r").unwrap().acls.len(), count);
+        fixture.apply(modify(count));
+        fixture.checkpoint();
+        fixture.reload();
+        assert_eq!(fixture.shard.directory().read().roles().find(|role| &*role.name == "r").unwrap().acls.len(), count);
     }
-    bench.apply(Op::ChangeUsers { request: 9, commands: vec![Command::Clear] });
-    bench.checkpoint();
-    let removed: Vec<_> = bench.shard.directory().read().removed().cloned().collect();
+    fixture.apply(Op::ChangeUsers { request: 9, commands: vec![Command::Clear] });
+    fixture.checkpoint();
+    let removed: Vec<_> = fixture.shard.directory().read().removed().cloned().collect();
     assert_eq!(removed.iter().map(|(name, _)| &**name).collect::<Vec<_>>(), ["admin", "u", "x"]);
-    bench.apply(Op::ChangeUsers { request: 10, commands: vec![Command::ForgetRemoved(removed)] });
-    bench.checkpoint();
-    assert_eq!(bench.tables.keys().filter(|key| key[2] == 10).count(), 1, "the settings");
+    fixture.apply(Op::ChangeUsers { request: 10, commands: vec![Command::ForgetRemoved(removed)] });
+    fixture.checkpoint();
+    assert_eq!(fixture.tables.keys().filter(|key| key[2] == 10).count(), 1, "the settings");
 }
 
-/// Another user may make and leave a session after a node has looked, and before its attachment is applied.
+/// Another user may create a session after a node has checked its owner, but before the node's attach is applied.
 #[test]
-fn the_log_compares_the_owner_of_a_session() {
+fn attach_own_rejects_another_users_session() {
     let attach = |user: Option<&str>, clean_start, epoch| Op::AttachOwn {
         incarnation: 7,
         client_id: "c".into(),
@@ -159,37 +159,37 @@ fn the_log_compares_the_owner_of_a_session() {
         limits: QueueLimits::UNLIMITED,
         now: Wall(1),
     };
-    let mut bench = Bench::new();
-    // One that was left without a name belongs to nobody.
+    let mut fixture = Fixture::new();
+    // A session without a user name has no owner.
     for (epoch, user) in [(1, None), (2, Some("ann")), (3, Some("ann"))] {
-        let effects = bench.apply(attach(user, false, epoch));
+        let effects = fixture.apply(attach(user, false, epoch));
         let [Effect::Attached { session, present, .. }] = effects[..] else { panic!("{effects:?}") };
         assert_eq!(present, epoch > 1);
-        bench.detach(session, epoch, 2);
+        fixture.detach(session, epoch, 2);
     }
     for (user, clean_start) in [(Some("bob"), false), (Some("bob"), true), (None, false), (None, true)] {
-        assert_eq!(bench.apply(attach(user, clean_start, 4)), [Effect::NotAttached { incarnation: 7, epoch: 4 }]);
-        assert_eq!(bench.shard.session_by_client("c").unwrap().user().map(|user| &**user), Some("ann"));
+        assert_eq!(fixture.apply(attach(user, clean_start, 4)), [Effect::NotAttached { incarnation: 7, epoch: 4 }]);
+        assert_eq!(fixture.shard.session_by_client("c").unwrap().user().map(|user| &**user), Some("ann"));
     }
 }
 
-/// While a snapshot is put in place, the shard is empty for a moment.
+/// The shard is briefly empty while a snapshot is installed.
 #[test]
-fn users_stay_until_others_are_there() {
-    let mut bench = Bench::new();
-    bench.apply(Op::ChangeUsers { request: 7, commands: commands() });
-    let handle = bench.shard.directory().clone();
-    bench.shard.swap(&mut Shard::load(ShardId(0), &Rows::new()).unwrap());
-    assert_eq!(bench.shard.applied(), 0);
+fn users_are_kept_until_a_snapshot_replaces_them() {
+    let mut fixture = Fixture::new();
+    fixture.apply(Op::ChangeUsers { request: 7, commands: commands() });
+    let handle = fixture.shard.directory().clone();
+    fixture.shard.swap(&mut Shard::load(ShardId(0), &Rows::new()).unwrap());
+    assert_eq!(fixture.shard.applied(), 0);
     let may_publish = || {
         let rights = handle.read().rights(Some("u"), "c", Wall(0));
         rights.unwrap().decide(Act::Send, "a/b").allows() == Some(true)
     };
     assert!(may_publish());
-    let mut other = Bench::new();
+    let mut other = Fixture::new();
     other.apply(Op::ChangeUsers { request: 7, commands: vec![Command::Switch(true)] });
     other.apply(Op::ChangeUsers { request: 7, commands: commands() });
     other.apply(Op::ChangeUsers { request: 7, commands: vec![Command::DeleteUser("u".into())] });
-    bench.shard.swap(&mut other.shard);
+    fixture.shard.swap(&mut other.shard);
     assert!(!may_publish());
 }

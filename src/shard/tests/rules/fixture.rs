@@ -1,4 +1,4 @@
-//! A shard with its tables, and short words for its ops.
+//! A test fixture with a shard and its tables, and helpers that build operations.
 
 use nightjar_base::{Change, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
@@ -10,13 +10,13 @@ use std::sync::Arc;
 pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A shard, its tables, and a running index.
-pub struct Bench {
+pub struct Fixture {
     pub shard: Shard,
     pub tables: Rows,
     pub index: u64,
 }
 
-/// Does to `tables` what a checkpoint does.
+/// Applies `changes` to `tables`, as a checkpoint does.
 pub fn write(tables: &mut Rows, changes: &[Change]) {
     for change in changes {
         match &change.value {
@@ -26,7 +26,7 @@ pub fn write(tables: &mut Rows, changes: &[Change]) {
     }
 }
 
-impl Bench {
+impl Fixture {
     pub fn new() -> Self {
         Self { shard: Shard::new(ShardId(0)), tables: Rows::new(), index: 0 }
     }
@@ -52,7 +52,7 @@ impl Bench {
 
     /// Attaches and returns the session and whether it was present.
     pub fn attach(&mut self, attach: Attach) -> (SessionId, bool) {
-        let effects = self.attached(attach);
+        let effects = self.attach_effects(attach);
         match effects.last() {
             Some(Effect::Attached { session, present, .. }) => (*session, *present),
             other => panic!("{other:?}"),
@@ -60,7 +60,7 @@ impl Bench {
     }
 
     /// Attaches and returns the effects.
-    pub fn attached(&mut self, attach: Attach) -> Vec<Effect> {
+    pub fn attach_effects(&mut self, attach: Attach) -> Vec<Effect> {
         let Attach { incarnation, client, clean_start, expiry, epoch, will, limits, now } = attach;
         let (client_id, user, now) = (client.into(), None, Wall(now));
         self.apply(if incarnation == STANDALONE {
