@@ -1,5 +1,7 @@
 //! Deadlines, ordered by time.
 
+use crate::effect::Due;
+use crate::shard::Shard;
 use nightjar_base::{SessionId, Wall};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,5 +51,51 @@ impl Deadlines {
         let wills: Vec<_> = late.filter_map(will).collect();
         wills.iter().for_each(|&(at, id)| self.clear(at, Deadline::Will(id)));
         wills.into_iter().map(|(_, id)| id).collect()
+    }
+}
+
+impl Shard {
+    /// Removes the deadlines that have passed at `now` and appends them to `out`. A session's will precedes its expiry.
+    /// A deadline is reported again only after a load, or if it is set again.
+    pub fn due(&mut self, now: Wall, out: &mut Vec<Due>) {
+        while let Some((at, deadline)) = self.deadlines.pop(now) {
+            match deadline {
+                Deadline::Will(id) => out.extend(self.due_will(id)),
+                Deadline::Expiry(id) => {
+                    let Some(session) = self.sessions.get(&id) else { continue };
+                    out.push(Due::Expired { session: id, client_id: session.client_id.clone(), expires: at });
+                }
+                Deadline::Messages(id) => {
+                    let Some((session, _)) = self.sessions.get_mut_without_write(&id) else { continue };
+                    session.queue.deadline = session.queue.next_expiry(now);
+                    if let Some(at) = session.queue.deadline {
+                        self.deadlines.set(at, deadline);
+                    }
+                    out.push(Due::Messages { session: id });
+                }
+                Deadline::Retained(topic) => {
+                    let Some(index) = self.retained.index_of(&topic) else { continue };
+                    out.push(Due::Retained { topic, index });
+                }
+            }
+        }
+    }
+
+    /// Like [`Self::due`], but only for the wills that are due in `(after, now]`.
+    pub fn due_wills(&mut self, after: Wall, now: Wall, out: &mut Vec<Due>) {
+        let wills = self.deadlines.take_wills(after, now);
+        out.extend(wills.into_iter().filter_map(|id| self.due_will(id)));
+    }
+
+    fn due_will(&self, id: SessionId) -> Option<Due> {
+        let session = self.sessions.get(&id)?;
+        let (client_id, message) = (session.client_id.clone(), session.will.as_ref()?.message.clone());
+        Some(Due::Will { session: id, client_id, epoch: session.epoch, message })
+    }
+
+    /// The time of the earliest pending deadline.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Wall> {
+        self.deadlines.next()
     }
 }

@@ -20,9 +20,11 @@ mod delayed;
 mod dirty;
 mod effect;
 mod fan_out;
+mod footprint;
 mod freeze;
 mod freezer;
 mod frozen_tail;
+mod group_ops;
 mod imported;
 mod keys;
 mod large_messages;
@@ -66,9 +68,9 @@ pub use op::{
     STANDALONE, Subscription, Target, Will,
 };
 pub use reserve::{Quantity, QueueKey, QueueOwner, RetainedReservation, Stored, bytes_in_queue};
-pub use retained::{RetainedAge, RetainedTopic, STAMP_PROPERTY, stamp_of};
+pub use retained::{RetainedAge, RetainedMessage, RetainedTopic, STAMP_PROPERTY, stamp_of};
 pub use session::{RetainedCursor, Session, SubscriptionState};
-pub use shard::{RetainedMessage, Shard};
+pub use shard::Shard;
 
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]

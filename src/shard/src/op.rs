@@ -3,18 +3,24 @@
 //! The journal stores operations and every replica applies them. New variants must therefore be appended, and the
 //! fields and meaning of a variant must never change.
 
+mod fields;
+mod weight;
+
+pub use fields::{
+    GroupTarget, PublicationId, PublishDetails, QueueLimits, RetainedDelivery, Subscription, Target, Will,
+};
+
 use crate::assignments::Holder;
 use crate::delayed::{DelayedId, DelayedMessage};
-use crate::large_messages::{MAX_COPIED_BYTES, MAX_INLINE_BYTES};
 use crate::ledger::{BridgeOptions, Reason};
 use crate::login::{Login, Publisher};
 use crate::records::RecordChange;
 use crate::reserve::QueueKey;
 use crate::stored_entry::StoredEntry;
 use crate::streams::StreamPosition;
-use nightjar_base::{Overflow, SessionId, ShardId, Wall};
+use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_dynsec::Command;
-use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
+use nightjar_mqtt::{Message, QoS};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -600,183 +606,4 @@ pub enum Op {
         /// The time of the operation.
         now: Wall,
     },
-}
-
-/// The rarely used fields of [`Op::Publish`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PublishDetails {
-    /// The id of the publication and the digest of its message, if it may be repeated: see [`Op::EnqueueOnce`].
-    pub publication: Option<(PublicationId, u64)>,
-    /// Copies of the message with other expiry times, each with its recipients.
-    pub variants: Vec<(Arc<Message>, Vec<Target>)>,
-    /// The shared subscriptions that receive the message.
-    pub groups: Vec<GroupTarget>,
-    /// The token under which queue space was reserved for the message, or 0 if none was. See
-    /// [`Shard::reserve`](crate::Shard::reserve).
-    pub reservation_token: u64,
-}
-
-/// A shared subscription that gets a message.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupTarget {
-    /// `$share/group/filter`.
-    pub share: Arc<str>,
-    /// The QoS at which the message was published.
-    pub qos: QoS,
-    /// The current limits of the group's queue.
-    pub limits: QueueLimits,
-    /// The member to assign the message to, if one has room in its send window.
-    pub holder: Option<Holder>,
-    /// Without a holder: the process whose members should take the message, or 0 for any process.
-    pub incarnation: u64,
-}
-
-impl Op {
-    /// The approximate memory use of the operation, in bytes.
-    #[must_use]
-    pub fn weight(&self) -> usize {
-        const BASE_BYTES: usize = size_of::<Op>() + 16;
-        match self {
-            Self::Enqueue { message, targets, .. } => BASE_BYTES + enqueue_weight(message, targets),
-            Self::EnqueueOnce { message, targets, variants, .. } => {
-                let variants = variants.iter().map(|(message, targets)| enqueue_weight(message, targets));
-                BASE_BYTES + enqueue_weight(message, targets) + variants.sum::<usize>()
-            }
-            Self::Publish { message, targets, details, .. } => {
-                let variants = details.variants.iter().map(|(message, targets)| enqueue_weight(message, targets));
-                BASE_BYTES
-                    + enqueue_weight(message, targets)
-                    + variants.sum::<usize>()
-                    + (details.groups.len() + 1) * 128
-            }
-            Self::SetDelayedAside { delayed, .. } | Self::Delay { delayed, .. } | Self::DelayFor { delayed, .. } => {
-                BASE_BYTES + delayed.message.size() + 64
-            }
-            Self::SetAside { entries, .. }
-            | Self::Requeue { entries, .. }
-            | Self::QueueFromStream { entries, .. }
-            | Self::RequeueIf { entries, .. } => {
-                BASE_BYTES + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
-            }
-            Self::Discard { sequences, .. } | Self::RemoveDeadLetters { sequences, .. } => {
-                BASE_BYTES + sequences.len() * 8
-            }
-            Self::ChangeRecords { changes, .. } => {
-                let values = changes.iter().filter_map(|change| change.record.as_ref());
-                BASE_BYTES + changes.len() * 128 + values.map(|record| record.value.len()).sum::<usize>()
-            }
-            Self::KeepUnmatched { messages, .. } | Self::AppendToLog { messages, .. } => {
-                BASE_BYTES + messages.iter().map(|message| message.size()).sum::<usize>()
-            }
-            Self::RemoveDelayed { ids } => BASE_BYTES + ids.len() * 16,
-            Self::Take { entries, .. } => BASE_BYTES + entries.len() * 16,
-            Self::SetPacketIds { packet_ids, .. } => BASE_BYTES + packet_ids.len() * 16,
-            Self::SetLimits { sessions, .. } => BASE_BYTES + sessions.len() * 8,
-            Self::Retain { message, .. }
-            | Self::RetainOnce { message, .. }
-            | Self::Pin { message, .. }
-            | Self::RecordUnacknowledged { message, .. } => BASE_BYTES + message.size(),
-            Self::QueueRetained { entries, .. } => {
-                BASE_BYTES + entries.iter().map(|entry| entry.message.size() + 64).sum::<usize>()
-            }
-            Self::ForgetPublications { numbers, .. } => BASE_BYTES + numbers.len() * 8,
-            Self::Subscribe { subscriptions, .. } => {
-                BASE_BYTES + subscriptions.iter().map(|subscription| subscription.filter.len() + 128).sum::<usize>()
-            }
-            Self::ChangeUsers { commands, .. } => BASE_BYTES + commands.iter().map(Command::weight).sum::<usize>(),
-            Self::Attach { client_id, will, .. } => {
-                BASE_BYTES + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
-            }
-            Self::AttachFrom { client_id, will, .. } | Self::AttachOwn { client_id, will, .. } => {
-                BASE_BYTES + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
-            }
-            _ => BASE_BYTES,
-        }
-    }
-}
-
-fn enqueue_weight(message: &Message, targets: &[Target]) -> usize {
-    // A checkpoint copies a small message into each queue.
-    let written = if message.size() <= MAX_INLINE_BYTES { message.size() * targets.len() } else { 0 };
-    message.size().max(written.min(MAX_COPIED_BYTES)) + targets.len() * 64
-}
-
-/// Identifies a publication that may be repeated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct PublicationId {
-    /// The publishing session, which may be in another shard.
-    pub session: (ShardId, SessionId),
-    /// The number of the publication within the session: the packet identifier, or a number for a will.
-    pub number: u64,
-}
-
-/// A will: the message that is published when a connection ends without a normal DISCONNECT.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Will {
-    /// The message, including its QoS and retain flag.
-    pub message: Arc<Message>,
-    /// Will delay interval in seconds.
-    pub delay: u32,
-}
-
-impl Will {
-    /// The seconds from disconnect until the will is due: its delay or the session's `expiry`, whichever is shorter
-    /// [MQTT-3.1.2-8], [MQTT-3.1.3-9].
-    #[must_use]
-    pub fn due_after(&self, expiry: u32) -> u32 {
-        self.delay.min(expiry)
-    }
-}
-
-/// A subscription as the client requested it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subscription {
-    /// The filter as sent, `$share/…/` included.
-    pub filter: Arc<str>,
-    /// The subscription's options.
-    pub options: SubscriptionOptions,
-    /// Whether to send retained messages: starts (or restarts) the replay.
-    pub replay: bool,
-}
-
-/// One session that gets a message.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
-    /// The session.
-    pub session: SessionId,
-    /// The quality of service of this delivery.
-    pub qos: QoS,
-    /// The retain flag of this delivery.
-    pub retain: bool,
-    /// The subscription identifiers to send along.
-    pub identifiers: Vec<u32>,
-    /// `$share/group/filter`, if the message was routed through a shared subscription.
-    pub share: Option<Arc<str>>,
-}
-
-/// One retained message for a session that subscribed; its retain flag is set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RetainedDelivery {
-    /// The message.
-    pub message: Arc<Message>,
-    /// The quality of service of this delivery.
-    pub qos: QoS,
-    /// The subscription identifiers to send along.
-    pub identifiers: Vec<u32>,
-}
-
-/// The bounds of one session's queue; `u64::MAX` is unlimited.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueueLimits {
-    /// The maximum number of waiting entries.
-    pub messages: u64,
-    /// The maximum total size of the waiting entries, in bytes.
-    pub bytes: u64,
-    /// The policy for a full queue.
-    pub policy: Overflow,
-}
-
-impl QueueLimits {
-    /// No bounds.
-    pub const UNLIMITED: Self = Self { messages: u64::MAX, bytes: u64::MAX, policy: Overflow::DropNewest };
 }

@@ -5,7 +5,6 @@
 //! admission ([`Shard::reserve`]), so the message is added even beyond the limit.
 
 use crate::apply::mark_dirty;
-use crate::assignments::Holder;
 use crate::deadlines::Deadline;
 use crate::effect::{DropReason, Effect, Entry, GroupEntry, TakeResult};
 use crate::ledger::{self, Reason};
@@ -17,8 +16,8 @@ use crate::shard::{Shard, Totals};
 use crate::stored_entry::{ArrivalTime, StoredEntry};
 use crate::streams::is_stream;
 use crate::weight::Weight;
-use nightjar_base::{Overflow, SessionId, ShardId, Wall};
-use nightjar_mqtt::{Message, QoS};
+use nightjar_base::{Overflow, SessionId, Wall};
+use nightjar_mqtt::Message;
 use std::sync::Arc;
 
 /// The first character of the client identifier in the row of a shared subscription's queue. No client's identifier
@@ -269,105 +268,6 @@ impl Shard {
         }
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
-    }
-
-    /// Assigns waiting messages of a shared subscription to a member.
-    pub(crate) fn assign_entries(
-        &mut self,
-        queue: SessionId,
-        share: Arc<str>,
-        holder: Holder,
-        wanted: &[(u64, u16, QoS)],
-        effects: &mut Vec<Effect>,
-    ) {
-        let mut session = self.sessions.get_mut(&queue);
-        let take = |&(sequence, packet_id, qos): &(u64, u16, QoS)| {
-            let assignments =
-                session.as_mut().and_then(|session| Some((session.assignments.as_mut()?, &session.queue)));
-            let holder = Holder { packet_id, qos, ..holder };
-            (
-                sequence,
-                packet_id,
-                assignments.is_some_and(|(assignments, queue)| assignments.assign(queue, sequence, holder)),
-            )
-        };
-        let entries = wanted.iter().map(take).collect();
-        effects.push(Effect::Taken(Box::new(TakeResult { queue, share, holder, entries })));
-        let Some(session) = session else { return };
-        session.rows.queue_dirty = true;
-        mark_dirty(&mut self.dirty_sessions, session);
-    }
-
-    pub(crate) fn return_entries(
-        &mut self,
-        queue: SessionId,
-        from: (u64, u64),
-        sequences: &[u64],
-        maybe_sent: bool,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(session) = self.sessions.get_mut(&queue) else { return };
-        let Some(assignments) = &mut session.assignments else { return };
-        let (mut returned, mut unconfirmed_sequences) = (Vec::new(), Vec::new());
-        for &sequence in sequences {
-            let Some(holder) = assignments.held().get(&sequence) else { continue };
-            if (holder.incarnation, holder.connection) != from {
-                continue;
-            }
-            if maybe_sent && holder.qos == QoS::ExactlyOnce {
-                unconfirmed_sequences.push(sequence);
-            } else if assignments.return_entry(&session.queue, sequence) {
-                returned.push(sequence);
-            }
-        }
-        if !unconfirmed_sequences.is_empty() {
-            let unconfirmed = unconfirmed_sequences.iter().filter(|sequence| session.queue.is_live(**sequence)).count();
-            ledger::count_undelivered(&mut self.ledger, session, Reason::Unconfirmed, unconfirmed as u64);
-            self.remove_entries(queue, &unconfirmed_sequences);
-        }
-        let Some(session) = self.sessions.get_mut(&queue).filter(|_| !returned.is_empty()) else { return };
-        let share = queue_name(session);
-        effects.extend(returned.into_iter().map(|sequence| Effect::Returned { share: Arc::clone(&share), sequence }));
-        session.rows.queue_dirty = true;
-        mark_dirty(&mut self.dirty_sessions, session);
-        if let Some(at) = self.sessions.get(&queue).and_then(|session| session.queue.next_expiry(Wall(0))) {
-            self.schedule_message_expiry(queue, at);
-        }
-    }
-
-    /// Returns the messages held by the connections of an ended incarnation to their queues. Persistent sessions keep
-    /// their messages, and QoS 2 messages are dropped because their delivery may have begun [MQTT-4.8.2-5].
-    pub(crate) fn return_entries_of_incarnation(&mut self, incarnation: u64, effects: &mut Vec<Effect>) {
-        for queue in self.groups.values().copied().collect::<Vec<_>>() {
-            let Some(session) = self.sessions.get(&queue) else { continue };
-            let lost =
-                session.held().filter(|(_, holder)| holder.incarnation == incarnation && holder.session.is_none());
-            let lost: Vec<(u64, u64)> = lost.map(|(sequence, holder)| (holder.connection, sequence)).collect();
-            for (connection, sequence) in lost {
-                self.return_entries(queue, (incarnation, connection), &[sequence], true, effects);
-            }
-            let Some(session) = self.sessions.get_mut(&queue) else { continue };
-            session.assignments.iter_mut().for_each(|assignments| assignments.detach(incarnation));
-            session.rows.queue_dirty = true;
-            mark_dirty(&mut self.dirty_sessions, session);
-        }
-    }
-
-    pub(crate) fn leave_group(&mut self, queue: SessionId, member: (ShardId, SessionId)) {
-        let Some(session) = self.sessions.get_mut(&queue) else { return };
-        if session.assignments.as_mut().is_some_and(|assignments| assignments.mark_departed(member)) {
-            self.groups_with_departed_members.insert(queue);
-            session.rows.queue_dirty = true;
-            mark_dirty(&mut self.dirty_sessions, session);
-        }
-    }
-
-    /// Whether no message has arrived since `next`, and no member holds one.
-    pub(crate) fn is_idle_group(&self, queue: SessionId, next: u64) -> bool {
-        let is_idle = |session: &Session| {
-            session.assignments.is_some() && session.queue.next() == next && session.held().next().is_none()
-        };
-        self.session(queue).is_some_and(is_idle)
     }
 
     pub(crate) fn set_window(&mut self, client_id: &str, epoch: u64, window: u16) {

@@ -7,8 +7,9 @@ use crate::page::{self, PageRef, Record};
 use crate::queue::Queue;
 use crate::rows::RowReader;
 use crate::session::Session;
+use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
-use nightjar_base::{ShardId, TablesError, parts};
+use nightjar_base::{SessionId, ShardId, Tables, TablesError, parts};
 use nightjar_mqtt::{Message, QoS};
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -178,4 +179,72 @@ pub(crate) fn take_pages(
         }
     }
     Ok(true)
+}
+
+impl Shard {
+    /// Reads a queue's entries in order from the sequence `from`, including those that await PUBCOMP. Reads at most
+    /// `max_entries` entries and `max_bytes` bytes, although the first entry may exceed `max_bytes`. Returns the
+    /// sequence at which to continue, which is `next_sequence` at the end of the queue.
+    ///
+    /// # Errors
+    /// When the tables cannot be read or are damaged.
+    pub fn read_queue(
+        &self,
+        tables: &dyn Tables,
+        session: SessionId,
+        from: u64,
+        max_entries: usize,
+        max_bytes: usize,
+        out: &mut Vec<Entry>,
+    ) -> Result<u64, TablesError> {
+        if self.session(session).is_none() {
+            return Ok(from);
+        }
+        self.read_stored(tables, session, from, max_entries, max_bytes, out)
+    }
+
+    /// Like [`Self::read_queue`], but also for dead-letter queues and logs, and optionally with arrival times.
+    ///
+    /// # Errors
+    /// When the tables cannot be read or are damaged.
+    #[doc(hidden)]
+    pub fn read_stored(
+        &self,
+        tables: &dyn Tables,
+        queue: SessionId,
+        from: u64,
+        max_entries: usize,
+        max_bytes: usize,
+        out: &mut Vec<impl From<StoredEntry>>,
+    ) -> Result<u64, TablesError> {
+        let Some(session) = self.sessions.stored(&queue) else { return Ok(from) };
+        let mut queue_reader = QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty_message, out);
+        if !take_pages(
+            &mut queue_reader,
+            self.id,
+            session,
+            &self.sessions.freezer.large_messages,
+            &self.reader(tables),
+        )? {
+            return Ok(queue_reader.position());
+        }
+        Ok(queue_reader.take_tail(self.sessions.freezer.tail(session.id)))
+    }
+
+    /// Like [`Self::read_queue`], but returns `None` and leaves `out` unchanged if the read would need the tables.
+    pub fn read_queue_from_memory(
+        &self,
+        session: SessionId,
+        from: u64,
+        max_entries: usize,
+        max_bytes: usize,
+        out: &mut Vec<Entry>,
+    ) -> Option<u64> {
+        let Some(session) = self.sessions.get(&session) else { return Some(from) };
+        if session.queue.pages_from(from).next().is_some() {
+            return None;
+        }
+        let queue_reader = QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty_message, out);
+        Some(queue_reader.take_tail(self.sessions.freezer.tail(session.id)))
+    }
 }

@@ -2,6 +2,9 @@
 //! only in the tables.
 
 mod matching;
+mod queries;
+
+pub use queries::RetainedMessage;
 
 use crate::codec::{self, RetainedV1};
 use crate::dirty::{Dirty, DirtyList};

@@ -1,0 +1,74 @@
+//! Estimates of a shard's unwritten changes and of its disk use.
+
+use crate::dead_letters::DeadLetterTotals;
+use crate::shard::{Shard, Totals};
+
+/// The approximate size of the rows that a freeze writes for a changed session.
+const DIRTY_SESSION_BYTES: usize = 256;
+
+impl Shard {
+    /// The approximate size of the overlay: the changes since the last freeze, which are only in memory.
+    #[must_use]
+    pub fn overlay_bytes(&self) -> usize {
+        self.unwritten_entry_bytes(self.added_bytes.total())
+            + self.pins.unwritten_bytes()
+            + (self.dirty_sessions.len() * DIRTY_SESSION_BYTES).max(self.unfrozen_session_bytes)
+            + self.retained.overlay_bytes()
+            + self.delayed.overlay_bytes()
+            + self.deleted_rows.memory_bytes()
+            + self.batch_dedup.overlay_bytes()
+            + self.publication_dedup.overlay_bytes()
+            + self.users.overlay_bytes()
+            + self.records.overlay_bytes()
+    }
+
+    /// The part of [`Self::overlay_bytes`] that cannot grow beyond a constant for each session. A broadcast changes every
+    /// session, and blocking publishers would not make that smaller.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bounded_overlay_bytes(&self) -> usize {
+        let total_without_broadcasts = self.added_bytes.total_without_broadcasts(self.sessions.len());
+        self.unwritten_entry_bytes(self.added_bytes.total()) - self.unwritten_entry_bytes(total_without_broadcasts)
+            + (self.dirty_sessions.len().min(self.sessions.len()) * DIRTY_SESSION_BYTES)
+                .saturating_sub(self.unfrozen_session_bytes)
+    }
+
+    /// Returns the smaller of two upper bounds: the queues count a shared payload once per recipient, and `added`
+    /// includes messages that were already delivered.
+    fn unwritten_entry_bytes(&self, added: u64) -> usize {
+        let in_queues = self.totals.unfrozen_bytes - self.sessions.freezer.packed_bytes();
+        usize::try_from(in_queues.min(added)).unwrap_or(usize::MAX)
+    }
+
+    /// An estimate of the disk space that this shard's rows need.
+    #[must_use]
+    pub fn table_bytes(&self) -> u64 {
+        /// A small row, with its share of the database's index pages.
+        const ROW_BYTES: u64 = 320;
+        const MESSAGE_HEADER_BYTES: u64 = 16;
+        let Totals { subscriptions, messages, bytes, unfrozen_bytes } = self.totals;
+        let (users, groups, roles) = self.directory().read().counts();
+        let dead: DeadLetterTotals = self.dead_letter_totals().into_iter().sum();
+        let logs = || self.sessions.logs.values();
+        let messages = messages + dead.messages + logs().map(|log| log.queued()).sum::<u64>();
+        let bytes = bytes + dead.bytes + logs().map(|log| log.queued_bytes()).sum::<u64>();
+        let sessions = self.sessions.len() as u64 + dead.queues;
+        // A session has two rows, and at least one more if it has messages.
+        let rows = 2 * sessions
+            + sessions.min(messages)
+            + subscriptions
+            + (users + groups + roles + self.delayed_count()) as u64;
+        bytes.saturating_sub(unfrozen_bytes + self.sessions.freezer.large_messages.saved_bytes())
+            + self.retained_bytes()
+            + self.delayed.bytes()
+            + self.pinned().map(|(_, message)| message.size() as u64).sum::<u64>()
+            + MESSAGE_HEADER_BYTES * (messages + self.retained_count() as u64)
+            + ROW_BYTES * rows
+    }
+
+    /// Whether users, groups or roles, or the records with dashboard accounts, have changed since the last freeze.
+    #[must_use]
+    pub fn has_user_changes(&self) -> bool {
+        self.users.overlay_bytes() + self.records.overlay_bytes() > 0
+    }
+}

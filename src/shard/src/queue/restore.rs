@@ -1,0 +1,46 @@
+//! Rebuilds a queue from its row and its pages during a load.
+
+use super::{InFlight, Queue, Straggler};
+use crate::weight::Weight;
+use nightjar_base::Wall;
+
+impl Queue {
+    /// Restores the stragglers and the in-flight state during a load.
+    pub(crate) fn restore_in_flight(&mut self, stragglers: &[u64], window: u16, end: u64) {
+        let known = |&sequence| (sequence, Straggler { weight: Weight::REMOVED, entry: None });
+        self.stragglers = stragglers.iter().map(known).collect();
+        self.in_flight = InFlight { window, end, messages: 0, bytes: 0 };
+    }
+
+    /// Restores a page entry's weight and expiry time during a load. Must be called in ascending sequence order.
+    pub(crate) fn restore_entry(&mut self, sequence: u64, weight: Weight, expires: Option<Wall>) {
+        if sequence >= self.next {
+            return;
+        }
+        if sequence < self.head {
+            let Some(straggler) = self.stragglers.get_mut(&sequence) else { return };
+            straggler.weight = weight;
+        } else {
+            let at = (sequence - self.head) as usize;
+            while self.weights.len() < at {
+                self.weights.push_back(Weight::REMOVED);
+            }
+            self.weights.push_back(weight);
+        }
+        self.len += 1;
+        self.bytes += weight.bytes();
+        if sequence < self.in_flight.end {
+            self.in_flight.messages += 1;
+            self.in_flight.bytes += weight.bytes();
+        }
+        self.expiring.extend(expires.map(|at| (at, sequence)));
+    }
+
+    /// Removes the entries that were removed out of order, at the end of a load.
+    pub(crate) fn restore_removed(&mut self, removed: &[u64]) {
+        self.weights.resize((self.next - self.head) as usize, Weight::REMOVED);
+        for &sequence in removed {
+            self.remove_entry(sequence);
+        }
+    }
+}
