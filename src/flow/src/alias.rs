@@ -1,11 +1,11 @@
-//! Topic aliases towards the client (v5 section 3.3.2.3.4).
+//! Topic aliases for messages that the broker sends (v5 section 3.3.2.3.4).
 
 use std::collections::HashMap;
 
-/// The aliases in use on one connection, from us to the client. They end with the connection.
+/// The outbound topic aliases of one connection.
 ///
-/// The first topics that are sent get them; an alias is never given to another topic, so that what is already
-/// encoded stays right.
+/// Aliases go to the first topics that are sent. An alias is never reassigned, so packets that are already encoded
+/// remain valid.
 #[derive(Debug, Default)]
 pub struct Aliases {
     maximum: u16,
@@ -13,7 +13,8 @@ pub struct Aliases {
 }
 
 impl Aliases {
-    /// Aliases of which the client allows `maximum`; 0 means none [MQTT-3.1.2-26], [MQTT-3.1.2-27].
+    /// Creates an empty table for a client that allows `maximum` aliases. 0 disables aliases [MQTT-3.1.2-26],
+    /// [MQTT-3.1.2-27].
     #[must_use]
     pub fn new(maximum: u16) -> Self {
         Self { maximum, known: HashMap::new() }
@@ -25,7 +26,8 @@ impl Aliases {
         self.known.contains_key(topic)
     }
 
-    /// The alias for `topic`, and whether the client knows it already (so that the topic may be left out).
+    /// Returns the alias for `topic`, assigning one if possible, and whether the client already knows it. If so, the
+    /// topic may be omitted.
     #[must_use]
     pub fn get(&mut self, topic: &[u8]) -> Option<(u16, bool)> {
         if self.maximum == 0 {

@@ -1,11 +1,11 @@
-//! What the client sends us: which QoS 2 identifiers are taken, how much is under way, what its aliases stand for.
+//! The state of the packets that a client sends: QoS 2 packet identifiers, the receive quota and topic aliases.
 //!
 //! ```text
-//!  QoS 2, one identifier:   free --PUBLISH--> taken --PUBREL--> free
-//!                                   (again: PUBREC only)   (again: PUBCOMP, v5 "not found")
+//!   QoS 2, one identifier:   free --PUBLISH--> in use --PUBREL--> free
+//!   repeated PUBLISH: PUBREC only;   repeated PUBREL: PUBCOMP (v5: "not found")
 //! ```
-//! A client that has lost its state begins with identifier 1 again. So a known identifier with another message is a new
-//! message, as in mosquitto.
+//! A client that has lost its state restarts at identifier 1. A different message under a known identifier is therefore
+//! treated as new, as in mosquitto.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -15,8 +15,8 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct Inbound {
     receive_maximum: u32,
-    /// Most clients never send at QoS 2.
-    taken: Option<Box<Taken>>,
+    /// Allocated on first use, because most clients never publish at QoS 2.
+    unreleased: Option<Box<Unreleased>>,
     alias_maximum: u16,
     #[allow(clippy::box_collection, reason = "seldom there")]
     aliases: Option<Box<Vec<Option<Arc<str>>>>>,
@@ -24,14 +24,15 @@ pub struct Inbound {
 
 /// The QoS 2 messages between PUBLISH and PUBREL.
 #[derive(Debug, Default)]
-struct Taken {
+struct Unreleased {
     by_id: HashMap<u16, Exchange, BuildHasherDefault<IdHasher>>,
-    /// How many of them this connection has brought: the quota begins anew with each (v5 section 4.9).
-    counted: usize,
+    /// The number of these messages that arrived on this connection. The quota restarts with each connection (v5
+    /// section 4.9).
+    quota_used: usize,
 }
 
-/// Hashes a packet identifier by one multiplication. It needs no secret: of 65,535 a client can choose at most 256 that meet
-/// in a table that has room for them.
+/// Hashes a packet identifier with one multiplication. No random seed is needed: of the 65,535 identifiers, at most 256
+/// can collide in a table that is large enough to hold them.
 #[derive(Debug, Default)]
 struct IdHasher(u16);
 
@@ -51,26 +52,26 @@ impl Hasher for IdHasher {
 
 #[derive(Clone, Copy, Debug)]
 struct Exchange {
-    /// See [`digest`]; 0 if it is unknown.
+    /// The message's [`digest`], or 0 if it is unknown.
     digest: u64,
-    counts: bool,
+    counts_for_quota: bool,
 }
 
-/// A digest of a message, which tells it from others with the same packet identifier; never 0. It is stored, so it stays
-/// as it is.
+/// Hashes a message, to distinguish it from others with the same packet identifier. The result is never 0. Digests are
+/// stored, so the algorithm must not change.
 #[must_use]
 pub fn digest(parts: &[&[u8]]) -> u64 {
-    const FIRST: u64 = 0x9e37_79b9_7f4a_7c15;
-    const SECOND: u64 = 0xd6e8_feb8_6659_fd93;
+    const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
+    const MULTIPLIER: u64 = 0xd6e8_feb8_6659_fd93;
     let mix = |one: u64, other: u64| {
         let product = u128::from(one) * u128::from(other);
         (product as u64) ^ (product >> 64) as u64
     };
-    let add = |state: u64, chunk: u128| mix(chunk as u64 ^ FIRST, (chunk >> 64) as u64 ^ state);
-    let mut state = FIRST;
+    let add = |state: u64, chunk: u128| mix(chunk as u64 ^ SEED, (chunk >> 64) as u64 ^ state);
+    let mut state = SEED;
     for part in parts {
-        // With its length, so that nothing moves from one part to the next.
-        state = mix(state ^ part.len() as u64, SECOND);
+        // Mix in the length, so that moving bytes between parts changes the digest.
+        state = mix(state ^ part.len() as u64, MULTIPLIER);
         let (chunks, rest) = part.as_chunks::<16>();
         state = chunks.iter().fold(state, |state, chunk| add(state, u128::from_le_bytes(*chunk)));
         if !rest.is_empty() {
@@ -80,76 +81,76 @@ pub fn digest(parts: &[&[u8]]) -> u64 {
     state.max(1)
 }
 
-/// What a QoS 2 PUBLISH is.
+/// Whether a QoS 2 PUBLISH is new or a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// New: to be published, then PUBREC.
+    /// A new message. Publish it, then send PUBREC.
     New,
-    /// A repeat of one that was accepted: PUBREC again, and nothing else [MQTT-4.3.3-10].
+    /// A duplicate of an accepted message. Only send PUBREC again [MQTT-4.3.3-10].
     Repeat,
 }
 
-/// A breach of the protocol by the client.
+/// A protocol violation by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// More under way than the Receive Maximum that we announced [MQTT-3.3.4-7].
+    /// The client has more messages in flight than the broker's Receive Maximum [MQTT-3.3.4-7].
     ReceiveMaximum,
-    /// A topic alias of 0 or above the maximum that we announced [MQTT-3.3.2-8], [MQTT-3.3.2-9].
+    /// The topic alias is 0 or exceeds the broker's Topic Alias Maximum [MQTT-3.3.2-8], [MQTT-3.3.2-9].
     AliasInvalid,
-    /// An empty topic with an alias that was never set, or with none (section 3.3.2.3.4).
+    /// The topic is empty, and the alias is missing or was never set (section 3.3.2.3.4).
     AliasUnknown,
 }
 
 impl Inbound {
-    /// The state of a new connection: `taken` are the QoS 2 identifiers that its session still holds, with the digests of
-    /// their messages, 0 if unknown.
+    /// Creates the state of a new connection. `unreleased` lists the session's QoS 2 identifiers that await PUBREL,
+    /// each with its message's digest, or 0 if that is unknown.
     ///
-    /// `receive_maximum` is how many QoS 1 and 2 messages may be under way (65,535 where none was announced).
+    /// `receive_maximum` limits the QoS 1 and 2 messages in flight. Pass 65,535 if no limit was announced.
     #[must_use]
-    pub fn new(receive_maximum: u32, alias_maximum: u16, taken: impl IntoIterator<Item = (u16, u64)>) -> Self {
-        let exchange = |(packet_id, digest)| (packet_id, Exchange { digest, counts: false });
-        let by_id: HashMap<u16, Exchange, _> = taken.into_iter().map(exchange).collect();
-        let taken = (!by_id.is_empty()).then(|| Box::new(Taken { by_id, counted: 0 }));
-        Self { receive_maximum, taken, alias_maximum, aliases: None }
+    pub fn new(receive_maximum: u32, alias_maximum: u16, unreleased: impl IntoIterator<Item = (u16, u64)>) -> Self {
+        let exchange = |(packet_id, digest)| (packet_id, Exchange { digest, counts_for_quota: false });
+        let by_id: HashMap<u16, Exchange, _> = unreleased.into_iter().map(exchange).collect();
+        let unreleased = (!by_id.is_empty()).then(|| Box::new(Unreleased { by_id, quota_used: 0 }));
+        Self { receive_maximum, unreleased, alias_maximum, aliases: None }
     }
 
-    /// A QoS 2 PUBLISH with `packet_id` and a message of this digest has come. DUP says nothing: what counts is whether
-    /// the message is known.
+    /// Handles a QoS 2 PUBLISH. Duplicates are detected by packet identifier and digest, not by the DUP flag.
     pub fn exactly_once(&mut self, packet_id: u16, digest: u64) -> Arrival {
-        let taken = self.taken.get_or_insert_default();
-        let before = taken.by_id.insert(packet_id, Exchange { digest, counts: true });
-        taken.counted += usize::from(!before.is_some_and(|of| of.counts));
+        let unreleased = self.unreleased.get_or_insert_default();
+        let before = unreleased.by_id.insert(packet_id, Exchange { digest, counts_for_quota: true });
+        unreleased.quota_used += usize::from(!before.is_some_and(|exchange| exchange.counts_for_quota));
         match before {
-            Some(of) if of.digest == digest || of.digest == 0 => Arrival::Repeat,
+            Some(exchange) if exchange.digest == digest || exchange.digest == 0 => Arrival::Repeat,
             _ => Arrival::New,
         }
     }
 
-    /// A PUBREL has come: whether its identifier was taken. It is free from now on.
+    /// Handles a PUBREL by freeing its identifier. Returns whether the identifier was in use.
     pub fn release(&mut self, packet_id: u16) -> bool {
-        let Some(taken) = &mut self.taken else { return false };
-        let released = taken.by_id.remove(&packet_id);
-        taken.counted -= usize::from(released.is_some_and(|of| of.counts));
+        let Some(unreleased) = &mut self.unreleased else { return false };
+        let released = unreleased.by_id.remove(&packet_id);
+        unreleased.quota_used -= usize::from(released.is_some_and(|exchange| exchange.counts_for_quota));
         released.is_some()
     }
 
     /// Whether `packet_id` belongs to a QoS 2 message that is not released yet.
     #[must_use]
     pub fn holds(&self, packet_id: u16) -> bool {
-        self.taken.as_ref().is_some_and(|taken| taken.by_id.contains_key(&packet_id))
+        self.unreleased.as_ref().is_some_and(|unreleased| unreleased.by_id.contains_key(&packet_id))
     }
 
-    /// QoS 2 messages of this connection that are not released.
+    /// The number of QoS 2 messages that arrived on this connection and await PUBREL.
     #[must_use]
     pub fn held(&self) -> usize {
-        self.taken.as_ref().map_or(0, |taken| taken.counted)
+        self.unreleased.as_ref().map_or(0, |unreleased| unreleased.quota_used)
     }
 
-    /// Checks the receive quota when `at_least_once` QoS 1 messages, this one included if it is one, await their PUBACK.
+    /// Checks the receive quota. `at_least_once` is the number of QoS 1 messages that await PUBACK, including the
+    /// current one.
     ///
     /// # Errors
-    /// [`Violation::ReceiveMaximum`] when more is under way than was announced and tolerated: one eighth on top,
-    /// since real clients overrun it by a little, unless `strict`.
+    /// [`Violation::ReceiveMaximum`] if too many messages are in flight. Unless `strict`, an extra eighth is tolerated,
+    /// because real clients slightly exceed the limit.
     pub fn check_quota(&self, at_least_once: usize, strict: bool) -> Result<(), Violation> {
         let slack = if strict { 0 } else { self.receive_maximum / 8 };
         let allowed = usize::try_from(self.receive_maximum + slack).unwrap_or(usize::MAX);
@@ -165,7 +166,7 @@ impl Inbound {
         Ok(())
     }
 
-    /// The topic that `alias` stands for.
+    /// The topic that `alias` is mapped to.
     ///
     /// # Errors
     /// [`Violation::AliasInvalid`] for 0 and above the maximum, [`Violation::AliasUnknown`] for one never set.
@@ -191,9 +192,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeat_is_known_until_it_is_released() {
+    fn a_duplicate_is_detected_until_pubrel() {
         let mut inbound = Inbound::new(10, 0, [(7, 0), (8, 5)]);
-        assert_eq!(inbound.exactly_once(7, 1), Arrival::Repeat, "of an older program, which knew no digests");
+        assert_eq!(inbound.exactly_once(7, 1), Arrival::Repeat, "stored by an older release, without a digest");
         assert_eq!(inbound.exactly_once(8, 5), Arrival::Repeat);
         assert_eq!(inbound.exactly_once(1, 1), Arrival::New);
         assert_eq!(inbound.exactly_once(1, 1), Arrival::Repeat);
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_are_what_they_were_and_differ() {
+    fn digests_are_stable_and_distinct() {
         let parts: [&[u8]; 3] = [b"topic", b"", b"a payload of some length"];
         assert_eq!(digest(&parts), 0x523c_b01c_3e78_a0f7);
         let others: [[&[u8]; 3]; 4] = [
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn f32_the_quota_counts_both_qualities_of_this_connection() {
+    fn f32_the_quota_counts_qos_1_and_2_of_this_connection() {
         let mut inbound = Inbound::new(1, 0, [(8, 1), (9, 1)]);
         inbound.exactly_once(1, 1);
         assert_eq!(inbound.check_quota(0, false), Ok(()));

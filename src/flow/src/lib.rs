@@ -1,9 +1,9 @@
 //! The protocol state of one connection, as pure state machines: no socket, no clock, no disk.
 //!
-//! - [`Inbound`]: what the client sends us: QoS 2 identifiers, receive quota, topic aliases.
-//! - [`Outbound`]: what we send the client: window, packet identifiers, the order of re-sending.
-//! - [`Aliases`]: the topic aliases that we use towards the client.
-//! - [`Liveness`]: who waits for whom, and whether a client takes too long.
+//! - [`Inbound`]: QoS 2 identifiers, the receive quota and topic aliases of the messages that the client sends.
+//! - [`Outbound`]: the send window, packet identifiers and resend order of the messages that the broker sends.
+//! - [`Aliases`]: the topic aliases of the messages that the broker sends.
+//! - [`Liveness`]: the keep alive, and timeouts for stalled reads and writes.
 
 mod alias;
 mod inbound;

@@ -1,33 +1,33 @@
-//! Whether a client keeps its time. It counts only while the broker waits for the client:
+//! Client timeouts. Time counts only while the broker is waiting for the client:
 //!
-//! | the broker waits for | the client has |
+//! | The broker waits for | Limit |
 //! | --- | --- |
-//! | the next packet | one and a half keep alives since the last one [MQTT-3.1.2-22] |
-//! | the rest of a packet | [`TransferLimits::packet_millis`] at a time, in each of which bytes come |
-//! | the client to read | [`TransferLimits::write_millis`] at a time, in each of which it takes bytes |
+//! | the next packet | 1.5 times the keep alive since the last packet [MQTT-3.1.2-22] |
+//! | the rest of a packet | bytes must arrive in each period of [`TransferLimits::packet_millis`] |
+//! | the client to read | bytes must be read in each period of [`TransferLimits::write_millis`] |
 //!
-//! Who sends a packet or reads one is not silent, however long that takes at its pace [section 3.1.2.10]. But a byte a second
-//! is no transfer: there is a least rate.
+//! A client that is sending or reading a packet is not idle, however long the transfer takes [section 3.1.2.10]. The
+//! transfer must sustain a minimum rate, however.
 
 use nightjar_base::Tick;
 
-/// What bounds a transfer.
+/// The limits on slow transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransferLimits {
-    /// For how long the rest of a packet may make no progress.
+    /// How long a partly received packet may make no progress.
     pub packet_millis: u64,
-    /// For how long a client may take nothing of what waits for it.
+    /// How long a client may go without reading pending output.
     pub write_millis: u64,
-    /// Bytes a second that count as progress.
+    /// The minimum rate that counts as progress, in bytes per second.
     pub min_rate: u64,
 }
 
-/// What a client is too late with.
+/// The timeout that a client has exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Overdue {
-    /// No packet came for one and a half keep alives.
+    /// No packet arrived within 1.5 times the keep alive.
     KeepAlive,
-    /// The rest of a packet did not come.
+    /// The rest of a partly received packet did not arrive.
     Packet,
     /// The client did not read.
     Write,
@@ -37,12 +37,13 @@ pub enum Overdue {
 #[derive(Clone, Copy, Debug)]
 struct Transfer {
     since: Tick,
-    /// How many bytes had moved by then.
+    /// The connection's byte counter at `since`.
     bytes: u32,
 }
 
 impl Transfer {
-    /// Whether too little has moved in the last `millis`. If not, the next such time begins.
+    /// Whether too few bytes were transferred in the current period of `millis`. Starts a new period if that one has
+    /// ended.
     fn has_stalled(&mut self, bytes: u32, now: Tick, millis: u64, min_rate: u64) -> bool {
         let elapsed = now.since(self.since);
         if elapsed < millis {
@@ -55,13 +56,13 @@ impl Transfer {
     }
 }
 
-/// Who waits for whom on one connection, and since when.
+/// The timeout state of one connection.
 #[derive(Clone, Debug)]
 pub struct Liveness {
-    /// In seconds; 0 for none.
+    /// The keep alive in seconds, or 0 if it is disabled.
     keep_alive: u16,
     last_packet: Tick,
-    /// An idle connection has none.
+    /// `None` while the connection is idle.
     transfers: Option<Box<Transfers>>,
 }
 
@@ -78,20 +79,21 @@ impl Liveness {
         Self { keep_alive: seconds, last_packet: now, transfers: None }
     }
 
-    /// A whole packet has come, and nothing of another one.
+    /// Records that a complete packet has arrived, with no partial packet after it.
     #[inline]
     pub fn packet(&mut self, now: Tick) {
         self.last_packet = now;
         if self.transfers.is_some() {
-            self.set(None, self.outgoing());
+            self.set_transfers(None, self.outgoing());
         }
     }
 
-    /// Of a packet only a part has come; `received` is as for [`Self::overdue`]. Returns whether the wait for the rest begins now.
+    /// Records that part of a packet has arrived. `received` is the counter of [`Self::overdue`]. Returns true if this
+    /// starts the wait for the rest.
     pub fn partial_packet(&mut self, received: u32, now: Tick) -> bool {
         let begins = !self.has_partial_packet();
         if begins {
-            self.set(Some(Transfer { since: now, bytes: received }), self.outgoing());
+            self.set_transfers(Some(Transfer { since: now, bytes: received }), self.outgoing());
         }
         begins
     }
@@ -102,13 +104,14 @@ impl Liveness {
         self.incoming().is_some()
     }
 
-    /// Something waits until the client reads (`written` is as for [`Self::overdue`]), or nothing does any more.
+    /// Records whether output is blocked until the client reads. If so, `written` is the counter of [`Self::overdue`];
+    /// otherwise it is `None`.
     pub fn waits_for_reader(&mut self, written: Option<u32>, now: Tick) {
         let outgoing = written.map(|bytes| self.outgoing().unwrap_or(Transfer { since: now, bytes }));
-        self.set(self.incoming(), outgoing);
+        self.set_transfers(self.incoming(), outgoing);
     }
 
-    /// The broker did not run until `until`: what went before counts against nobody.
+    /// Excludes the time before `until` from all timeouts, because the broker was not running.
     pub fn excuse(&mut self, until: Tick) {
         self.excuse_sender(until);
         if let Some(outgoing) = self.transfers.as_deref_mut().and_then(|transfers| transfers.outgoing.as_mut()) {
@@ -116,7 +119,7 @@ impl Liveness {
         }
     }
 
-    /// The broker did not read until `until`: nothing could come before.
+    /// Excludes the time before `until` from the receive timeouts, because the broker was not reading.
     pub fn excuse_sender(&mut self, until: Tick) {
         self.last_packet = self.last_packet.max(until);
         if let Some(incoming) = self.transfers.as_deref_mut().and_then(|transfers| transfers.incoming.as_mut()) {
@@ -124,25 +127,25 @@ impl Liveness {
         }
     }
 
-    /// When the client may be late if nothing comes before.
+    /// The earliest time at which a timeout can expire.
     #[must_use]
     pub fn deadline(&self, limits: &TransferLimits) -> Option<Tick> {
         let incoming = self.incoming().map(|transfer| transfer.since.plus_millis(limits.packet_millis));
         let outgoing = self.outgoing().map(|transfer| transfer.since.plus_millis(limits.write_millis));
-        [self.silent_from(), incoming, outgoing].into_iter().flatten().min()
+        [self.keep_alive_deadline(), incoming, outgoing].into_iter().flatten().min()
     }
 
-    /// What the client is late with at `now`. `received` and `written` count the bytes of the
-    /// connection, from 0 again after the largest number.
+    /// The timeout that has expired at `now`, if any. `received` and `written` are the connection's wrapping byte
+    /// counters.
     pub fn overdue(&mut self, received: u32, written: u32, now: Tick, limits: &TransferLimits) -> Option<Overdue> {
-        if self.silent_from().is_some_and(|deadline| deadline <= now) {
+        if self.keep_alive_deadline().is_some_and(|deadline| deadline <= now) {
             return Some(Overdue::KeepAlive);
         }
         let Transfers { incoming, outgoing } = self.transfers.as_deref_mut()?;
         let stalled = |transfer: &mut Option<Transfer>, bytes, millis| {
             transfer.as_mut().is_some_and(|transfer| transfer.has_stalled(bytes, now, millis, limits.min_rate))
         };
-        // The headers of WebSocket frames are counted only until a frame is whole, so the count may fall a little.
+        // A WebSocket frame's header is counted only until the frame is complete, so the counter may decrease slightly.
         let before = incoming.map_or(0, |transfer| transfer.bytes);
         let received = if received.wrapping_sub(before) > u32::MAX / 2 { before } else { received };
         if stalled(incoming, received, limits.packet_millis) {
@@ -151,8 +154,8 @@ impl Liveness {
         stalled(outgoing, written, limits.write_millis).then_some(Overdue::Write)
     }
 
-    /// When a client that sends nothing has broken its keep alive. Within a packet it cannot.
-    fn silent_from(&self) -> Option<Tick> {
+    /// When the keep alive expires. `None` if it is disabled, or while a packet is partly received.
+    fn keep_alive_deadline(&self) -> Option<Tick> {
         let counts = self.keep_alive > 0 && !self.has_partial_packet();
         counts.then(|| self.last_packet.plus_millis(u64::from(self.keep_alive) * 1_500))
     }
@@ -165,7 +168,7 @@ impl Liveness {
         self.transfers.as_ref().and_then(|transfers| transfers.outgoing)
     }
 
-    fn set(&mut self, incoming: Option<Transfer>, outgoing: Option<Transfer>) {
+    fn set_transfers(&mut self, incoming: Option<Transfer>, outgoing: Option<Transfer>) {
         if incoming.is_none() && outgoing.is_none() {
             self.transfers = None;
         } else {
@@ -193,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_upload_is_not_silence_and_a_byte_a_second_is_no_upload() {
+    fn a_partial_packet_times_out_only_below_the_minimum_rate() {
         for (rate, verdict) in [(2_000, None), (1, Some(Overdue::Packet)), (0, Some(Overdue::Packet))] {
             let mut client = Liveness::new(2, Tick(0));
             assert!(client.partial_packet(0, Tick(0)) && !client.partial_packet(5, Tick(1)));
@@ -204,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_reader_is_judged_by_what_it_takes() {
+    fn a_reader_times_out_only_below_the_minimum_rate() {
         let mut client = Liveness::new(0, Tick(0));
         client.waits_for_reader(Some(0), Tick(0));
         assert_eq!(client.overdue(0, 10_000, Tick(10_000), &LIMITS), None);
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn time_in_which_the_broker_did_not_run_counts_against_nobody() {
+    fn broker_pauses_do_not_count_towards_timeouts() {
         let mut client = Liveness::new(2, Tick(0));
         client.partial_packet(0, Tick(100));
         client.waits_for_reader(Some(0), Tick(100));
@@ -228,35 +231,36 @@ mod tests {
         assert_eq!(client.overdue(0, 0, Tick(62_000), &LIMITS), None, "it excuses nothing that came later");
     }
 
-    /// What a client does, or the broker.
+    /// An action of the client or the broker.
     #[derive(Clone, Copy, Debug)]
     enum Step {
         Packet,
-        Part,
+        PartialPacket,
         Read,
         BrokerPauses,
     }
 
     fn steps() -> impl Strategy<Value = Vec<(Step, u64)>> {
-        let step = prop_oneof![Just(Step::Packet), Just(Step::Part), Just(Step::Read), Just(Step::BrokerPauses)];
+        let step =
+            prop_oneof![Just(Step::Packet), Just(Step::PartialPacket), Just(Step::Read), Just(Step::BrokerPauses)];
         proptest::collection::vec((step, 1..900_u64), 1..60)
     }
 
     proptest! {
-        /// Each client sends or reads something at least every 900 ms, a second's worth of the least rate. Then it stops.
+        /// The client sends or reads faster than the minimum rate, at least every 900 ms, and then stops.
         #[test]
-        fn only_a_client_that_stops_is_late(steps in steps()) {
+        fn only_a_client_that_stops_times_out(steps in steps()) {
             let limits = TransferLimits { packet_millis: 1_000, write_millis: 1_000, min_rate: 500 };
             let (mut client, mut now, mut received, mut written) = (Liveness::new(1, Tick(0)), Tick(0), 0, 0);
             for (step, gap) in steps {
                 now = now.plus_millis(gap);
-                // Whoever has begun a packet goes on with it, and whoever is sent something goes on reading.
+                // Any partial packet and any pending output keep making progress.
                 received += 1_000;
                 written += 1_000;
                 client.waits_for_reader(matches!(step, Step::Read).then_some(written), now);
                 match step {
                     Step::Packet | Step::Read => client.packet(now),
-                    Step::Part => drop(client.partial_packet(received, now)),
+                    Step::PartialPacket => drop(client.partial_packet(received, now)),
                     Step::BrokerPauses => {
                         now = now.plus_millis(10_000);
                         client.excuse(now);

@@ -1,46 +1,48 @@
-//! What we send the client at QoS 1 and 2: the window, the packet identifiers, the state of each message under way.
+//! The state of the QoS 1 and 2 messages that the broker sends: the send window, packet identifiers and
+//! acknowledgements.
 //!
 //! ```text
 //!  QoS 1:   Sent --PUBACK--> Done
 //!  QoS 2:   Sent --PUBREC--> Received --(durable)--> Released --PUBCOMP--> Done
 //! ```
-//! A message in `Received` waits until the mark is durable; only then may PUBREL be sent, since after it the client
-//! forgets the identifier and would take a repeated PUBLISH for a new message. Each message holds its place in the
+//! A message stays in `Received` until its PUBREC is durable, and only then may PUBREL be sent. After PUBREL the client
+//! forgets the identifier, and would treat a resent PUBLISH as a new message. Each message occupies a slot in the send
 //! window until it is `Done` [MQTT-4.9.0-2].
 
-mod apart;
-mod left;
+mod explicit_ids;
+mod resumed;
 mod shared;
 
 pub use shared::SharedMessage;
 
 use crate::packet_id::{packet_id, sequence_of};
-use apart::{Apart, Owner, Place};
+use explicit_ids::{ExplicitPacketIds, IdUse, Owner};
 use nightjar_mqtt::QoS;
 use std::collections::VecDeque;
 
-/// Packet identifiers that may be in use: there are 65,535, and some must be free to choose from.
+/// The maximum number of packet identifiers in use. It is below 65,535, so that a free one can always be found.
 const MAX_SPAN: usize = 65_000;
-/// Up to this length, gaps between messages under way cost too little memory to move them.
-const DENSE: usize = 256;
+/// Up to this length, gaps in `slots` use too little memory to be worth compacting.
+const MIN_COMPACTION_LEN: usize = 256;
 
 /// The sending half of one connection's protocol state.
 ///
-/// Messages under way are in `slots`, by sequence. One that takes long is moved apart, so that it keeps nothing but its
-/// own place and packet identifier.
+/// In-flight messages are stored in `slots`, by sequence. A message that stays unacknowledged for long moves to
+/// `explicit_ids`, so that it does not keep the slots after it in memory.
 #[derive(Debug)]
 pub struct Outbound {
     window: usize,
     /// The sequence of the first slot.
     base: u64,
     slots: VecDeque<Slot>,
-    /// Messages under way in `slots`.
-    dense: usize,
+    /// The number of in-flight messages in `slots`.
+    in_flight_slots: usize,
     sent_before: u64,
-    /// Messages before this sequence were in flight on an earlier connection, each under an identifier of its own.
-    left_before: u64,
-    /// Most clients have nothing there.
-    apart: Option<Box<Apart>>,
+    /// Messages before this sequence were in flight on an earlier connection under their sequence-derived identifiers,
+    /// so the client may acknowledge them before they are resent.
+    resumed_before: u64,
+    /// Allocated on first use, because most clients never need it.
+    explicit_ids: Option<Box<ExplicitPacketIds>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,54 +53,54 @@ enum Slot {
     Done,
 }
 
-/// What to do with a message that could be sent now.
+/// The result of offering a message for sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Offer {
     /// Send PUBLISH with this identifier and DUP flag.
     Publish {
         /// The packet identifier.
         packet_id: u16,
-        /// Whether it may have been sent before [MQTT-3.3.1-1].
+        /// Whether the message may have been sent before [MQTT-3.3.1-1].
         dup: bool,
     },
-    /// It was offered already on this connection, or acknowledged before that.
+    /// The message was already offered on this connection, or was acknowledged before it was offered.
     Known,
-    /// Its packet identifier is in use, so it needs another one: see [`Outbound::rename`].
+    /// The message's packet identifier is in use. Assign another one with [`Outbound::rename`].
     Taken,
-    /// Not now: the window is full, or an earlier message has not been offered yet.
+    /// The send window is full, or no packet identifier is free.
     Later,
 }
 
-/// What an acknowledgement of the client means.
+/// The result of handling a client's acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acked {
     /// The message with this sequence is complete.
     Complete(u64),
-    /// The client has the message with this sequence (PUBREC): make that durable, then call [`Outbound::released`].
+    /// PUBREC arrived for the message with this sequence. Make that durable, then call [`Outbound::released`].
     Received(u64),
     /// The message of a shared subscription is complete.
     CompleteShared(SharedMessage),
-    /// The client has the message of a shared subscription (PUBREC): make that durable, then call
+    /// PUBREC arrived for a message of a shared subscription. Make that durable, then call
     /// [`Outbound::released_shared`].
     ReceivedShared(SharedMessage),
-    /// A PUBREC came again: the client wants the PUBREL that it was sent.
+    /// A duplicate PUBREC arrived after PUBREL was sent. Send PUBREL again.
     Again(u64),
-    /// PUBREL follows later: when the mark of an earlier PUBREC is durable, or when the message was sent again.
+    /// PUBREL must wait until an earlier PUBREC is durable, or until the message has been resent.
     Awaited,
-    /// No message with that identifier is under way.
+    /// No message with that identifier is in flight.
     Unknown,
-    /// The message under way with that identifier is of another QoS, or not that far: what came belongs to none of its
-    /// exchange [MQTT-4.3.2-3], [MQTT-4.3.3-3], and waiting for what does would hold its place for ever.
+    /// The acknowledgement does not match the QoS or the state of the message with that identifier [MQTT-4.3.2-3],
+    /// [MQTT-4.3.3-3]. Waiting for the right one could occupy the message's slot forever.
     Misplaced,
 }
 
 impl Outbound {
-    /// A connection on which the next message to send has sequence `next`, at most `window` are under way at a time,
-    /// and messages before `sent_before` may have been sent on an earlier connection.
+    /// Creates the state of a new connection. `next` is the sequence of the first message to send, and `window` limits
+    /// the messages in flight. Messages before `sent_before` may have been sent on an earlier connection.
     #[must_use]
     pub fn new(window: u16, next: u64, sent_before: u64) -> Self {
         let (window, slots) = (usize::from(window.max(1)), VecDeque::new());
-        Self { window, base: next, slots, dense: 0, sent_before, left_before: 0, apart: None }
+        Self { window, base: next, slots, in_flight_slots: 0, sent_before, resumed_before: 0, explicit_ids: None }
     }
 
     /// The sequence of the next message to send.
@@ -116,33 +118,34 @@ impl Outbound {
     /// Whether the window has room for another message.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.under_way() < self.window && self.has_identifiers()
+        self.under_way() < self.window && self.has_free_identifiers()
     }
 
     /// Whether enough packet identifiers are free.
-    fn has_identifiers(&self) -> bool {
-        self.dense + self.apart.as_ref().map_or(0, |apart| apart.len()) < MAX_SPAN
+    fn has_free_identifiers(&self) -> bool {
+        self.in_flight_slots + self.explicit_ids.as_ref().map_or(0, |explicit_ids| explicit_ids.len()) < MAX_SPAN
     }
 
-    /// Whether there is no room until the client acknowledges something.
+    /// Whether the window is full and only an acknowledgement can free a slot, because none is merely reserved.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        !self.has_room() && self.apart.as_ref().is_none_or(|apart| !apart.has_reserved())
+        !self.has_room() && self.explicit_ids.as_ref().is_none_or(|explicit_ids| !explicit_ids.has_reserved())
     }
 
-    /// How many more messages the window takes now.
+    /// The number of free slots in the send window.
     #[must_use]
     pub fn room(&self) -> usize {
         self.window.saturating_sub(self.under_way())
     }
 
-    /// Messages that take a place in the window.
+    /// The number of occupied slots in the send window.
     #[must_use]
     pub fn under_way(&self) -> usize {
-        self.dense + self.apart.as_ref().map_or(0, |apart| apart.counted())
+        self.in_flight_slots + self.explicit_ids.as_ref().map_or(0, |explicit_ids| explicit_ids.used_slots())
     }
 
-    /// Takes the next sequence, for a message of a transient session. Call only if [`Self::has_room`].
+    /// Assigns the next sequence and packet identifier to a message of a transient session. Call only if
+    /// [`Self::has_room`].
     pub fn assign(&mut self, qos: QoS) -> (u64, u16) {
         while self.is_next_taken() {
             self.skip_to(self.next() + 1);
@@ -152,52 +155,57 @@ impl Outbound {
         (sequence, packet_id(sequence))
     }
 
-    /// The queue's message with `sequence` could be sent. Sequences that the queue no longer has are skipped.
+    /// Offers the queued message with `sequence` for sending. Earlier sequences that were never offered are skipped.
     pub fn offer(&mut self, sequence: u64, qos: QoS) -> Offer {
-        if sequence < self.next() || self.is_apart(sequence) || self.is_acknowledged(sequence) {
+        if sequence < self.next() || self.is_in_flight_explicitly(sequence) || self.is_acknowledged(sequence) {
             return Offer::Known;
         }
         if !self.has_room() {
             return Offer::Later;
         }
-        // The queue has nothing before it, whether or not it can be sent now.
+        // The queue has no earlier message, so skip ahead even if this one cannot be sent yet.
         self.skip_to(sequence);
-        let own = packet_id(sequence);
+        let derived_id = packet_id(sequence);
         let packet_id = self.packet_id_of(sequence);
-        if packet_id == own && self.needs_other_identifier(sequence) && !self.is_kept(sequence) {
+        if packet_id == derived_id && self.needs_other_identifier(sequence) && !self.is_kept(sequence) {
             return Offer::Taken;
         }
         self.drop_kept(sequence);
-        if packet_id == own {
+        if packet_id == derived_id {
             self.push(Slot::Sent(qos));
         } else {
             self.skip_to(sequence + 1);
-            self.put(packet_id, Place::Sent { owner: Owner::Queue(sequence), slot: Slot::Sent(qos), counts: true });
+            self.insert_explicit_id(
+                packet_id,
+                IdUse::Sent { owner: Owner::Queue(sequence), slot: Slot::Sent(qos), uses_slot: true },
+            );
         }
         Offer::Publish { packet_id, dup: sequence < self.sent_before }
     }
 
-    /// An earlier connection got PUBREC for the message with `sequence`. PUBREL is sent again, with this packet
-    /// identifier, whatever else is under way: the window is for PUBLISH [MQTT-3.3.4-9].
+    /// Resumes a message whose PUBREC arrived on an earlier connection, and returns the packet identifier for resending
+    /// PUBREL. This needs no slot, because the send window only limits PUBLISH [MQTT-3.3.4-9].
     pub fn release_again(&mut self, sequence: u64) -> u16 {
         let packet_id = self.packet_id_of(sequence);
         self.drop_kept(sequence);
-        self.put(packet_id, Place::Sent { owner: Owner::Queue(sequence), slot: Slot::Released, counts: false });
-        self.apart.get_or_insert_default().received_before += 1;
+        self.insert_explicit_id(
+            packet_id,
+            IdUse::Sent { owner: Owner::Queue(sequence), slot: Slot::Released, uses_slot: false },
+        );
+        self.explicit_ids.get_or_insert_default().resumed_pubrecs += 1;
         packet_id
     }
 
-    /// The queue's messages before `after` that were not sent are not sent at all (expired, too large, QoS 0): their
-    /// places are passed over.
+    /// Skips the unsent sequences before `after`, for example of expired, oversized or QoS 0 messages.
     pub fn skip_to(&mut self, after: u64) {
         let gap = after.saturating_sub(self.next());
         if gap == 0 {
             return;
         }
         self.drop_kept_before(after);
-        if gap > DENSE as u64 {
+        if gap > MIN_COMPACTION_LEN as u64 {
             while !self.slots.is_empty() {
-                self.move_first_apart();
+                self.pop_first_slot();
             }
             self.base = after;
             return;
@@ -206,18 +214,18 @@ impl Outbound {
         self.trim();
     }
 
-    /// PUBACK has come.
+    /// Handles a PUBACK.
     #[inline]
     pub fn puback(&mut self, packet_id: u16) -> Acked {
-        match self.puback_sent(packet_id) {
-            Acked::Unknown if self.adopt(packet_id, QoS::AtLeastOnce) => self.puback_apart(packet_id),
+        match self.puback_in_flight(packet_id) {
+            Acked::Unknown if self.adopt_resumed(packet_id, QoS::AtLeastOnce) => self.puback_explicit(packet_id),
             acked => acked,
         }
     }
 
-    fn puback_sent(&mut self, packet_id: u16) -> Acked {
-        if self.is_elsewhere(packet_id) {
-            return self.puback_apart(packet_id);
+    fn puback_in_flight(&mut self, packet_id: u16) -> Acked {
+        if self.is_explicit(packet_id) {
+            return self.puback_explicit(packet_id);
         }
         self.complete(packet_id, |slot| match slot {
             Slot::Sent(QoS::AtLeastOnce) => Ok(()),
@@ -226,19 +234,19 @@ impl Outbound {
         })
     }
 
-    /// PUBREC with a reason below 0x80 has come.
+    /// Handles a PUBREC with a reason code below 0x80.
     pub fn pubrec(&mut self, packet_id: u16) -> Acked {
-        match self.pubrec_sent(packet_id) {
-            Acked::Unknown if self.adopt(packet_id, QoS::ExactlyOnce) => self.pubrec_apart(packet_id),
-            // After PUBREL the client would take it for a new message [MQTT-4.3.3-6].
+        match self.pubrec_in_flight(packet_id) {
+            Acked::Unknown if self.adopt_resumed(packet_id, QoS::ExactlyOnce) => self.pubrec_explicit(packet_id),
+            // Delay PUBREL, or the client would treat the resent PUBLISH as a new message [MQTT-4.3.3-6].
             Acked::Unknown if self.may_be_sent_again(packet_id) => Acked::Awaited,
             acked => acked,
         }
     }
 
-    fn pubrec_sent(&mut self, packet_id: u16) -> Acked {
-        if self.is_elsewhere(packet_id) {
-            return self.pubrec_apart(packet_id);
+    fn pubrec_in_flight(&mut self, packet_id: u16) -> Acked {
+        if self.is_explicit(packet_id) {
+            return self.pubrec_explicit(packet_id);
         }
         let Some((sequence, slot)) = self.find(packet_id) else { return Acked::Unknown };
         match *slot {
@@ -253,17 +261,19 @@ impl Outbound {
         }
     }
 
-    /// PUBREC with a reason of 0x80 or above has come: the client refused the message, which completes it.
+    /// Handles a PUBREC with a reason code of 0x80 or above. The client has refused the message, which completes it.
     pub fn pubrec_refused(&mut self, packet_id: u16) -> Acked {
-        match self.pubrec_refused_sent(packet_id) {
-            Acked::Unknown if self.adopt(packet_id, QoS::ExactlyOnce) => self.pubrec_refused_apart(packet_id),
+        match self.pubrec_refused_in_flight(packet_id) {
+            Acked::Unknown if self.adopt_resumed(packet_id, QoS::ExactlyOnce) => {
+                self.pubrec_refused_explicit(packet_id)
+            }
             acked => acked,
         }
     }
 
-    fn pubrec_refused_sent(&mut self, packet_id: u16) -> Acked {
-        if self.is_elsewhere(packet_id) {
-            return self.pubrec_refused_apart(packet_id);
+    fn pubrec_refused_in_flight(&mut self, packet_id: u16) -> Acked {
+        if self.is_explicit(packet_id) {
+            return self.pubrec_refused_explicit(packet_id);
         }
         self.complete(packet_id, |slot| match slot {
             Slot::Sent(QoS::ExactlyOnce) => Ok(()),
@@ -272,10 +282,10 @@ impl Outbound {
         })
     }
 
-    /// The mark that the client has the message with `sequence` is durable: its packet identifier, for PUBREL.
+    /// Records that the PUBREC for `sequence` is durable. Returns the packet identifier if PUBREL should be sent.
     pub fn released(&mut self, sequence: u64) -> Option<u16> {
         let packet_id = self.packet_id_of(sequence);
-        let slot = match self.slot_apart(sequence) {
+        let slot = match self.explicit_slot(sequence) {
             Some(slot) => slot,
             None => self.slot(sequence)?,
         };
@@ -286,10 +296,10 @@ impl Outbound {
         Some(packet_id)
     }
 
-    /// PUBCOMP has come.
+    /// Handles a PUBCOMP.
     pub fn pubcomp(&mut self, packet_id: u16) -> Acked {
-        if self.is_elsewhere(packet_id) {
-            return self.pubcomp_apart(packet_id);
+        if self.is_explicit(packet_id) {
+            return self.pubcomp_explicit(packet_id);
         }
         self.complete(packet_id, |slot| match slot {
             Slot::Released => Ok(()),
@@ -304,7 +314,7 @@ impl Outbound {
             return other;
         }
         *slot = Slot::Done;
-        self.dense -= 1;
+        self.in_flight_slots -= 1;
         self.trim();
         Acked::Complete(sequence)
     }
@@ -321,29 +331,32 @@ impl Outbound {
     #[inline]
     fn push(&mut self, slot: Slot) {
         self.slots.push_back(slot);
-        self.dense += 1;
+        self.in_flight_slots += 1;
         self.trim();
     }
 
-    /// Moves the beginning past messages that are done, and past the few that are not although nearly all behind them
-    /// are. No two messages in `slots` have the same packet identifier, since it never spans so many.
+    /// Advances `base` past completed messages. In-flight messages at the front move to `explicit_ids` if `slots` is
+    /// sparse or reaches `MAX_SPAN`, so no two slots have the same packet identifier.
     fn trim(&mut self) {
         while let Some(first) = self.slots.front() {
-            let is_sparse = self.slots.len() > DENSE && self.slots.len() > 4 * self.dense;
+            let is_sparse = self.slots.len() > MIN_COMPACTION_LEN && self.slots.len() > 4 * self.in_flight_slots;
             if *first != Slot::Done && !is_sparse && self.slots.len() < MAX_SPAN {
                 break;
             }
-            self.move_first_apart();
+            self.pop_first_slot();
         }
     }
 
-    fn move_first_apart(&mut self) {
+    fn pop_first_slot(&mut self) {
         let Some(slot) = self.slots.pop_front() else { return };
         let sequence = self.base;
         self.base += 1;
         if slot != Slot::Done {
-            self.dense -= 1;
-            self.put(packet_id(sequence), Place::Sent { owner: Owner::Queue(sequence), slot, counts: true });
+            self.in_flight_slots -= 1;
+            self.insert_explicit_id(
+                packet_id(sequence),
+                IdUse::Sent { owner: Owner::Queue(sequence), slot, uses_slot: true },
+            );
         }
     }
 }

@@ -1,16 +1,17 @@
-//! Packet identifiers that need no table and no disk.
+//! Derives packet identifiers from queue sequences, so that they need not be stored.
 
-/// The packet identifier of the message with `sequence` in its session's queue: 1 to 65,535, in turn. A queue's first
-/// sequence is 1, and so is its first identifier, which is what clients and their tests are used to.
+/// The packet identifier for a sequence of a session's queue. Identifiers cycle from 1 to 65,535. Sequence 1 maps to
+/// identifier 1, which clients and their tests expect.
 ///
-/// Since a sequence never changes, a message that is sent again, after a resume or a crash, carries its original
-/// identifier [MQTT-4.4.0-1]. Two messages in flight differ as long as fewer than 65,535 sequences lie between them.
+/// A sequence never changes, so a message that is resent after a reconnect or a crash has its original identifier
+/// [MQTT-4.4.0-1]. Two messages have different identifiers if their sequences differ by less than 65,535.
 #[must_use]
 pub fn packet_id(sequence: u64) -> u16 {
     u16::try_from((sequence % 65_535 + 65_534) % 65_535 + 1).expect("a remainder of 65,535 plus one fits 16 bits")
 }
 
-/// The sequence at or after `base` whose packet identifier is `id`; `None` for 0, which is no identifier.
+/// The first sequence at or after `base` whose packet identifier is `id`. `None` for 0, which is not a valid
+/// identifier.
 #[must_use]
 pub fn sequence_of(id: u16, base: u64) -> Option<u64> {
     if id == 0 {
@@ -20,12 +21,12 @@ pub fn sequence_of(id: u16, base: u64) -> Option<u64> {
     base.checked_add(offset)
 }
 
-/// A set of packet identifiers, a bit for each.
+/// A bit set of packet identifiers.
 #[derive(Default)]
-pub(crate) struct PacketIds(Vec<u64>);
+pub(crate) struct PacketIdSet(Vec<u64>);
 
-impl PacketIds {
-    /// Returns whether it is new.
+impl PacketIdSet {
+    /// Adds an identifier, and returns whether it is new.
     pub(crate) fn insert(&mut self, id: u16) -> bool {
         let (word, bit) = (usize::from(id / 64), 1 << (id % 64));
         if self.0.len() <= word {
@@ -43,8 +44,8 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_set_takes_each_identifier_once() {
-        let mut set = PacketIds::default();
+    fn the_set_inserts_each_identifier_once() {
+        let mut set = PacketIdSet::default();
         assert!((1..=u16::MAX).all(|id| set.insert(id) && !set.insert(id)));
         assert!(!(1..=u16::MAX).any(|id| set.insert(id)));
     }
@@ -60,7 +61,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_sequence_is_found_again(base in 0..u64::MAX / 2, ahead in 0..65_535u64) {
+        fn sequence_of_inverts_packet_id(base in 0..u64::MAX / 2, ahead in 0..65_535u64) {
             let sequence = base + ahead;
             prop_assert_eq!(sequence_of(packet_id(sequence), base), Some(sequence));
         }

@@ -1,4 +1,4 @@
-//! Prints what the publish path of the codec costs, in nanoseconds per packet.
+//! Measures the codec's publish path, in nanoseconds per packet.
 //!
 //! `cargo run --release -p nightjar-mqtt --example codec_cost`
 #![allow(clippy::unwrap_used)]

@@ -1,5 +1,5 @@
-//! Control characters and Unicode noncharacters. A receiver may treat a string with one of these "disallowed code points"
-//! as a malformed packet (v5 sections 1.5.4 and 5.4.9), and several client libraries do.
+//! Control characters and Unicode noncharacters. A receiver may treat a string with one of these "disallowed code
+//! points" as a malformed packet (v5 sections 1.5.4 and 5.4.9), and several client libraries do.
 
 use crate::DecodeError;
 use crate::property::{Forwarded, forwarded_in, id};
@@ -7,11 +7,11 @@ use crate::wire::Cursor;
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// What replaces a disallowed code point.
+/// The replacement for a disallowed code point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Replacement {
-    /// Its percent-encoded UTF-8 bytes, unless the string would become too long for a packet.
+    /// The code point's percent-encoded UTF-8 bytes. Falls back to underscores if the string would become too long.
     Percent,
     /// An underscore, which never makes a packet larger.
     Underscore,
@@ -33,7 +33,7 @@ pub fn in_text(text: &[u8]) -> bool {
 #[inline]
 fn is_printable_ascii(text: &[u8]) -> bool {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
-    // The subtraction sets the top bit of a byte below 0x20, and the addition that of 0x7f.
+    // The subtraction sets the top bit of any byte below 0x20, and the addition sets the top bit of 0x7f.
     let marks = |bytes: &[u8; 8]| {
         let word = u64::from_ne_bytes(*bytes);
         word | word.wrapping_sub(0x20 * ONES) | word.wrapping_add(ONES)
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn each_text_property_is_searched_behind_all_others() {
+    fn each_text_property_is_checked_after_any_other_property() {
         use Forwarded::{ContentType, CorrelationData, PayloadFormat, ResponseTopic, User};
         let mut clean = Vec::new();
         for property in

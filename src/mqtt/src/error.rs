@@ -1,34 +1,34 @@
-//! Why bytes are not a packet.
+//! Decoding errors.
 
 use crate::ReasonCode;
 use thiserror::Error;
 
-/// The kind of fault, as far as the receiver must tell them apart.
+/// The categories of decoding errors that a receiver handles differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The bytes cannot be parsed (v5 "Malformed Packet").
     Malformed,
-    /// They can be parsed, but are not allowed (v5 "Protocol Error").
+    /// The packet can be parsed, but violates the protocol (v5 "Protocol Error").
     Protocol,
-    /// The packet is larger than the receiver takes.
+    /// The packet exceeds the receiver's maximum packet size.
     TooLarge,
-    /// A CONNECT of a protocol version that is not spoken here: 3.x is answered with return code 1, v5 with 0x84.
+    /// A CONNECT has an unsupported protocol version. The reply is return code 1 in 3.x, and 0x84 in v5.
     UnsupportedVersion,
     /// A topic name or topic filter that the rules of section 4.7 forbid.
     Topic,
 }
 
-/// Bytes that are not a valid packet: what is wrong, the clause that says so, and what a v5 peer is told.
+/// An invalid packet, with the specification clause that it violates and the reason code for a v5 peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("{what} [{clause}]")]
 pub struct DecodeError {
-    /// The kind of fault.
+    /// The category of the error.
     pub kind: ErrorKind,
     /// The reason code for CONNACK or DISCONNECT in v5.
     pub reason: ReasonCode,
-    /// The fault in words.
+    /// A human-readable description.
     pub what: &'static str,
-    /// The normative statement or section that forbids it.
+    /// The normative statement or section that the packet violates.
     pub clause: &'static str,
 }
 

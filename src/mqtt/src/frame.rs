@@ -1,11 +1,11 @@
-//! Where a packet begins and ends: the fixed header (v5 section 2.1).
+//! Packet framing, based on the fixed header (v5 section 2.1).
 
 use crate::{DecodeError, Version, wire};
 
 /// The size of the largest packet that the format allows, its fixed header included.
 pub const MAX_PACKET_SIZE: usize = wire::MAX_VARINT as usize + 5;
 
-/// The type of a control packet; its number is the one on the wire.
+/// The type of a control packet. The discriminant is the value on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum PacketType {
@@ -100,10 +100,10 @@ impl PacketType {
 
     /// Whether the fixed header may have these flags [MQTT-2.1.3-1] (3.1.1: [MQTT-2.2.2-2]).
     ///
-    /// 3.1 had DUP and QoS in every header: a repeated PUBREL, SUBSCRIBE or UNSUBSCRIBE carries DUP there, and those of
-    /// CONNECT are unused, whatever they are.
+    /// In 3.1, every header has DUP and QoS bits. A resent PUBREL, SUBSCRIBE or UNSUBSCRIBE has DUP set, and the flags
+    /// of CONNECT are ignored.
     #[inline]
-    fn takes_flags(self, flags: u8, version: Version) -> bool {
+    fn allows_flags(self, flags: u8, version: Version) -> bool {
         match self {
             Self::Publish => flags & 6 != 6,
             Self::Connect => flags == 0 || version == Version::V31,
@@ -115,24 +115,24 @@ impl PacketType {
     }
 }
 
-/// One whole packet in the buffer, its body not yet looked at.
+/// A complete packet in a buffer, with its body not yet decoded.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame<'a> {
     /// The packet's type.
     pub kind: PacketType,
-    /// The low four bits of the first byte; checked.
+    /// The validated low four bits of the first byte.
     pub flags: u8,
-    /// What follows the fixed header.
+    /// The bytes after the fixed header.
     pub body: &'a [u8],
-    /// The size of the whole packet: as many bytes are to be taken off the buffer.
+    /// The size of the whole packet, which is the number of bytes to consume from the buffer.
     pub size: usize,
 }
 
-/// Cuts the first packet off `buffer`; `Ok(None)` if it is not complete yet.
+/// Returns the first packet in `buffer`, or `Ok(None)` if it is incomplete.
 ///
-/// Whatever the fixed header alone shows to be wrong is refused at once, before the body has arrived: a reserved type,
-/// AUTH before v5, wrong flags, a remaining length of more than four bytes, and a packet larger than `max_size`, which
-/// counts the fixed header. Before CONNECT has named the version, 3.1 is the one that refuses nothing too early.
+/// Errors in the fixed header are reported before the body arrives: a reserved type, AUTH before v5, invalid flags, a
+/// remaining length of more than four bytes, or a total size above `max_size`. Until CONNECT has set the version, pass
+/// 3.1, which is the most lenient.
 #[inline]
 pub fn peek<'a>(buffer: &'a [u8], max_size: usize, version: Version) -> Result<Option<Frame<'a>>, DecodeError> {
     let Some(&first) = buffer.first() else { return Ok(None) };
@@ -140,8 +140,8 @@ pub fn peek<'a>(buffer: &'a [u8], max_size: usize, version: Version) -> Result<O
         return Err(DecodeError::malformed("reserved packet type 0", "v5 2.1.2"));
     };
     let flags = first & 0xf;
-    if !kind.takes_flags(flags, version) {
-        return Err(wrong_flags(kind));
+    if !kind.allows_flags(flags, version) {
+        return Err(invalid_flags_error(kind));
     }
     if kind == PacketType::Auth && version != Version::V5 {
         return Err(DecodeError::malformed("reserved packet type 15", "3.1.1 2.2.1"));
@@ -157,7 +157,7 @@ pub fn peek<'a>(buffer: &'a [u8], max_size: usize, version: Version) -> Result<O
 /// The size of the whole packet at the start of `buffer`, if its fixed header is complete and well-formed.
 #[must_use]
 pub fn needed(buffer: &[u8]) -> Option<usize> {
-    // Leniently: whether a length in more bytes than needed is an error depends on the version, and `peek` decides.
+    // Accept a non-minimal length encoding here. `peek` rejects it if the version forbids it.
     let (length, header) = remaining_length(buffer, Version::V311).ok()??;
     Some(header + length)
 }
@@ -180,7 +180,7 @@ fn remaining_length(buffer: &[u8], version: Version) -> Result<Option<(usize, us
 }
 
 #[cold]
-pub(crate) fn wrong_flags(kind: PacketType) -> DecodeError {
+pub(crate) fn invalid_flags_error(kind: PacketType) -> DecodeError {
     match kind {
         PacketType::Publish => DecodeError::malformed("PUBLISH with QoS 3", "MQTT-3.3.1-4"),
         _ => DecodeError::malformed("wrong flags in the fixed header", "MQTT-2.1.3-1"),

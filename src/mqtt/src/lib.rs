@@ -1,8 +1,8 @@
-//! MQTT 3.1, 3.1.1 and 5.0 as values: one packet model, and the version as a parameter of the codec.
+//! A codec for MQTT 3.1, 3.1.1 and 5.0. All versions share one packet model, and the version is a parameter.
 //!
-//! Bytes come in as a buffer that the caller owns and go out into a `Vec` that the caller reuses. [`frame::peek`] cuts a
-//! packet off the buffer, [`decode`] makes a [`Packet`] of it, [`encode`] is the way back. The publish path has forms
-//! of its own that allocate nothing: [`decode_publish`], [`encode_publish`], [`encode_ack`].
+//! The caller owns the input buffer and the output `Vec`. [`frame::peek`] finds the next packet in a buffer, [`decode`]
+//! parses it into a [`Packet`], and [`encode`] serializes one. The publish path has allocation-free functions:
+//! [`decode_publish`], [`encode_publish`] and [`encode_ack`].
 
 pub mod disallowed;
 mod error;

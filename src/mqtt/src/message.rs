@@ -1,4 +1,4 @@
-//! An application message as the broker keeps it: once, shared by all who receive it.
+//! The broker's representation of an application message, which all recipients share.
 
 use crate::{PublishParts, QoS};
 use nightjar_base::Wall;
@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 pub struct Message {
     topic_length: u16,
     properties_length: u32,
-    /// The quality of service at which it was published.
+    /// The QoS at which the message was published.
     pub qos: QoS,
-    /// Whether it was published with the retain flag.
+    /// Whether the message was published with the retain flag.
     pub retain: bool,
-    /// When it expires, if it does (v5 Message Expiry Interval, made absolute on arrival).
+    /// The expiry time, if any: the v5 Message Expiry Interval, converted to an absolute time on arrival.
     pub expires: Option<Wall>,
     #[serde(with = "serde_bytes")]
     body: Box<[u8]>,
 }
 
-/// A message as it was written, before its lengths are checked against its body.
+/// A deserialized message whose lengths are not yet validated against its body.
 #[derive(Deserialize)]
 struct Stored {
     topic_length: u16,
@@ -32,14 +32,14 @@ struct Stored {
     body: Box<[u8]>,
 }
 
-/// The beginning of a message as it is written: enough to know when it expires.
+/// The leading fields of a serialized [`Message`], for reading its expiry time without its body.
 #[derive(Clone, Copy, Debug, Deserialize)]
 pub struct MessageStart {
     _topic_length: u16,
     _properties_length: u32,
     _qos: QoS,
     _retain: bool,
-    /// When the message expires, if it does.
+    /// The message's expiry time, if any.
     pub expires: Option<Wall>,
 }
 
@@ -58,8 +58,8 @@ impl TryFrom<Stored> for Message {
 }
 
 impl Message {
-    /// A message of `topic`, `payload`, and `properties`: the encoded v5 properties that are forwarded unchanged
-    /// (payload format, content type, response topic, correlation data, user properties), without a length.
+    /// Creates a message. `properties` are the encoded v5 properties to forward (payload format, content type, response
+    /// topic, correlation data and user properties), without a length prefix.
     ///
     /// `topic` must be a valid topic name of at most 65,535 bytes; the codec has checked that.
     #[must_use]
@@ -92,14 +92,14 @@ impl Message {
         std::str::from_utf8(&self.body[..usize::from(self.topic_length)]).unwrap_or_default()
     }
 
-    /// The topic name's bytes, without the check that `topic` makes.
+    /// The topic name's bytes. Unlike `topic`, this skips UTF-8 validation.
     #[must_use]
     #[inline]
     pub fn topic_bytes(&self) -> &[u8] {
         &self.body[..usize::from(self.topic_length)]
     }
 
-    /// What the encoder needs of it: the expiry interval as what is left at `now` [MQTT-3.3.2-6].
+    /// The input for encoding a PUBLISH, with the expiry interval that remains at `now` [MQTT-3.3.2-6].
     #[must_use]
     #[inline]
     pub fn parts(&self, now: Wall) -> PublishParts<'_> {
@@ -124,7 +124,7 @@ impl Message {
         &self.body[usize::from(self.topic_length) + self.properties_length as usize..]
     }
 
-    /// The properties, and the payload right behind them.
+    /// The properties followed by the payload, as one slice.
     #[must_use]
     pub fn properties_and_payload(&self) -> &[u8] {
         &self.body[usize::from(self.topic_length)..]
@@ -136,7 +136,7 @@ impl Message {
         self.body.len() + std::mem::size_of::<Self>() + 16
     }
 
-    /// Whether the message is of no use any more at `now`.
+    /// Whether the message has expired at `now`.
     #[must_use]
     pub fn is_expired(&self, now: Wall) -> bool {
         self.expires.is_some_and(|at| at <= now)

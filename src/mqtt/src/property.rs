@@ -1,5 +1,5 @@
-//! v5 properties: their identifiers, the walk over a block that checks what all properties have in common, and the
-//! block that travels with a message from publisher to subscriber. Each packet's typed properties stand beside it.
+//! MQTT 5 properties: their identifiers, the validation common to all property blocks, and the properties that are
+//! forwarded from publisher to subscriber. Each packet's typed properties are defined in its own module.
 
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, topic};
@@ -45,13 +45,13 @@ pub(crate) mod id {
 /// A set of property identifiers, as bits.
 pub(crate) type IdSet = u64;
 
-/// User properties, the one kind that may always repeat.
+/// The properties that may repeat in any packet: only user properties.
 pub(crate) const USER_REPEATS: IdSet = 1 << id::USER;
 
-/// What a PUBLISH from a server may repeat [MQTT-3.3.4-3].
+/// The properties that may repeat in a PUBLISH from a server [MQTT-3.3.4-3].
 pub(crate) const USER_AND_IDENTIFIERS_REPEAT: IdSet = USER_REPEATS | 1 << id::SUBSCRIPTION_IDENTIFIER;
 
-const KNOWN: IdSet = 1 << id::PAYLOAD_FORMAT
+const KNOWN_IDS: IdSet = 1 << id::PAYLOAD_FORMAT
     | 1 << id::MESSAGE_EXPIRY
     | 1 << id::CONTENT_TYPE
     | 1 << id::RESPONSE_TOPIC
@@ -79,10 +79,10 @@ const KNOWN: IdSet = 1 << id::PAYLOAD_FORMAT
     | 1 << id::IDENTIFIERS_AVAILABLE
     | 1 << id::SHARED_AVAILABLE;
 
-/// Goes through a property block. `each` gets every identifier with the cursor at its value, which it must read;
-/// unknown identifiers, and second occurrences of what is not in `repeatable`, do not get there (v5 section 2.2.2).
+/// Calls `each` with each property's identifier and a cursor at its value, which `each` must consume. Fails on an
+/// unknown identifier, or on a duplicate that is not in `repeatable` (v5 section 2.2.2).
 #[inline]
-pub(crate) fn walk<'a>(
+pub(crate) fn for_each_property<'a>(
     block: &'a [u8],
     repeatable: IdSet,
     mut each: impl FnMut(u8, &mut Cursor<'a>) -> Result<(), DecodeError>,
@@ -91,7 +91,7 @@ pub(crate) fn walk<'a>(
     let mut seen: IdSet = 0;
     while !cursor.is_empty() {
         let id = cursor.u8()?;
-        let bit = 1u64.checked_shl(u32::from(id)).unwrap_or(0) & KNOWN;
+        let bit = 1u64.checked_shl(u32::from(id)).unwrap_or(0) & KNOWN_IDS;
         if bit == 0 {
             return Err(DecodeError::malformed("unknown property", "v5 2.2.2.2"));
         }
@@ -104,14 +104,14 @@ pub(crate) fn walk<'a>(
     Ok(())
 }
 
-/// The property is known, but not allowed in this packet (v5 table 2-4), which makes the packet malformed.
+/// The error for a known property that is not allowed in this packet (v5 table 2-4).
 #[cold]
-pub(crate) fn misplaced() -> DecodeError {
+pub(crate) fn not_allowed_error() -> DecodeError {
     DecodeError::malformed("property not allowed in this packet", "v5 2.2.2.2")
 }
 
-/// The value of a property that may not be 0.
-pub(crate) fn not_zero<T: Default + PartialEq>(
+/// Returns `value`, or a protocol error if it is 0.
+pub(crate) fn require_nonzero<T: Default + PartialEq>(
     value: T,
     what: &'static str,
     clause: &'static str,
@@ -121,8 +121,8 @@ pub(crate) fn not_zero<T: Default + PartialEq>(
 
 /// A subscription identifier: 1 to 268,435,455 (v5 section 3.8.2.1.2).
 #[inline]
-pub(crate) fn subscription_identifier(cursor: &mut Cursor<'_>) -> Result<u32, DecodeError> {
-    not_zero(cursor.varint()?, "subscription identifier 0", "v5 3.8.2.1.2")
+pub(crate) fn read_subscription_identifier(cursor: &mut Cursor<'_>) -> Result<u32, DecodeError> {
+    require_nonzero(cursor.varint()?, "subscription identifier 0", "v5 3.8.2.1.2")
 }
 
 /// Appends a user property, encoded, to forwarded properties.
@@ -133,32 +133,33 @@ pub fn append_user(name: &str, value: &str, properties: &mut Vec<u8>) {
     wire::put_string(properties, value);
 }
 
-/// A name and its value.
-pub(crate) fn user(cursor: &mut Cursor<'_>, into: &mut UserProperties) -> Result<(), DecodeError> {
+/// Reads a user property and appends it to `into`.
+pub(crate) fn read_user(cursor: &mut Cursor<'_>, into: &mut UserProperties) -> Result<(), DecodeError> {
     let name = cursor.string()?.to_owned();
     into.push((name, cursor.string()?.to_owned()));
     Ok(())
 }
 
-/// The value of a forwarded property (v5 section 3.3.2.3), checked; `Ok(None)` if `id` is none of them.
-pub(crate) fn forwarded<'a>(id: u8, cursor: &mut Cursor<'a>) -> Result<Option<Forwarded<'a>>, DecodeError> {
+/// Reads and validates a forwarded property (v5 section 3.3.2.3). Returns `Ok(None)` if `id` is not a forwarded
+/// property.
+pub(crate) fn read_forwarded<'a>(id: u8, cursor: &mut Cursor<'a>) -> Result<Option<Forwarded<'a>>, DecodeError> {
     Ok(Some(match id {
-        id::PAYLOAD_FORMAT => Forwarded::PayloadFormat(payload_format(cursor)?),
+        id::PAYLOAD_FORMAT => Forwarded::PayloadFormat(read_payload_format(cursor)?),
         id::CONTENT_TYPE => Forwarded::ContentType(cursor.string()?),
-        id::RESPONSE_TOPIC => Forwarded::ResponseTopic(response_topic(cursor)?),
+        id::RESPONSE_TOPIC => Forwarded::ResponseTopic(read_response_topic(cursor)?),
         id::CORRELATION_DATA => Forwarded::CorrelationData(cursor.binary()?),
         id::USER => Forwarded::User(cursor.string()?, cursor.string()?),
         _ => return Ok(None),
     }))
 }
 
-/// Whether the payload is said to be UTF-8 text.
-pub(crate) fn payload_format(cursor: &mut Cursor<'_>) -> Result<bool, DecodeError> {
+/// Reads the payload format indicator, which is true for UTF-8 text.
+pub(crate) fn read_payload_format(cursor: &mut Cursor<'_>) -> Result<bool, DecodeError> {
     cursor.flag("payload format indicator is neither 0 nor 1", "v5 3.3.2.3.2")
 }
 
-/// A response topic is a topic name [MQTT-3.3.2-13], [MQTT-3.3.2-14].
-pub(crate) fn response_topic<'a>(cursor: &mut Cursor<'a>) -> Result<&'a str, DecodeError> {
+/// Reads a response topic, which must not contain wildcards [MQTT-3.3.2-13], [MQTT-3.3.2-14].
+pub(crate) fn read_response_topic<'a>(cursor: &mut Cursor<'a>) -> Result<&'a str, DecodeError> {
     let name = cursor.string()?;
     if topic::has_wildcard(name) {
         return Err(DecodeError::protocol("wildcard in a response topic", "MQTT-3.3.2-14"));
@@ -171,13 +172,13 @@ pub(crate) fn response_topic<'a>(cursor: &mut Cursor<'a>) -> Result<&'a str, Dec
 pub enum Forwarded<'a> {
     /// Whether the payload is UTF-8 text.
     PayloadFormat(bool),
-    /// What the payload is.
+    /// The content type of the payload.
     ContentType(&'a str),
-    /// Where an answer is expected.
+    /// The topic for a response.
     ResponseTopic(&'a str),
-    /// What the answer must repeat.
+    /// The data that a response must echo.
     CorrelationData(&'a [u8]),
-    /// A name and its value.
+    /// A user property's name and value.
     User(&'a str, &'a str),
 }
 
@@ -189,18 +190,18 @@ impl Forwarded<'_> {
             Self::ContentType(text) => put_string(out, id::CONTENT_TYPE, Some(text)),
             Self::ResponseTopic(name) => put_string(out, id::RESPONSE_TOPIC, Some(name)),
             Self::CorrelationData(data) => put_binary(out, id::CORRELATION_DATA, Some(data)),
-            Self::User(name, value) => put_pair(out, name, value),
+            Self::User(name, value) => put_user_property(out, name, value),
         }
     }
 }
 
-/// The properties in a block of forwarded ones, as [`Message::properties`](crate::Message::properties) holds it. Ends
-/// at the first byte that is none.
+/// Iterates over a block of forwarded properties, such as [`Message::properties`](crate::Message::properties). Stops at
+/// the first invalid or non-forwarded property.
 pub fn forwarded_in(block: &[u8]) -> impl Iterator<Item = Forwarded<'_>> {
     let mut cursor = Cursor::new(block);
     std::iter::from_fn(move || {
         let id = cursor.u8().ok()?;
-        forwarded(id, &mut cursor).ok()?
+        read_forwarded(id, &mut cursor).ok()?
     })
 }
 
@@ -249,15 +250,15 @@ pub(crate) fn put_binary(out: &mut Vec<u8>, id: u8, value: Option<&[u8]>) {
     }
 }
 
-fn put_pair(out: &mut Vec<u8>, name: &str, value: &str) {
+fn put_user_property(out: &mut Vec<u8>, name: &str, value: &str) {
     out.push(id::USER);
     wire::put_string(out, name);
     wire::put_string(out, value);
 }
 
-pub(crate) fn put_user(out: &mut Vec<u8>, properties: &[(String, String)]) {
+pub(crate) fn put_user_properties(out: &mut Vec<u8>, properties: &[(String, String)]) {
     for (name, value) in properties {
-        put_pair(out, name, value);
+        put_user_property(out, name, value);
     }
 }
 
@@ -286,7 +287,8 @@ mod tests {
     #[test]
     fn unknown_properties_are_malformed() {
         for id in [0x00, 0x04, 0x2B, 0x3F, 0x40, 0x7F, 0x80, 0xFF] {
-            let error = walk(&[id, 0, 0, 0, 0], USER_REPEATS, |_, _| panic!("{id} is no property")).unwrap_err();
+            let error =
+                for_each_property(&[id, 0, 0, 0, 0], USER_REPEATS, |_, _| panic!("{id} is no property")).unwrap_err();
             assert_eq!(error.reason, ReasonCode::MalformedPacket);
         }
     }

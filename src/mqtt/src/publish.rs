@@ -1,30 +1,30 @@
-//! PUBLISH without allocation: borrowed from the read buffer on the way in, written in a few copies on the way out.
+//! Allocation-free PUBLISH. Decoding borrows from the read buffer, and encoding appends with a few copies.
 
 use crate::property::{self, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, Frame, QoS, Version};
 
-/// A PUBLISH whose parts still lie in the read buffer.
+/// A PUBLISH that borrows from the read buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublishRef<'a> {
-    /// Whether the sender may have sent it before. Says nothing about whether it arrived (v5 section 3.3.1.1).
+    /// Whether the sender may have sent the packet before. The earlier copy may not have arrived (v5 section 3.3.1.1).
     pub dup: bool,
     /// The quality of service.
     pub qos: QoS,
-    /// Whether it is to become the topic's retained message.
+    /// Whether the message should become the topic's retained message.
     pub retain: bool,
-    /// The topic name, *not yet validated* ([`topic::validate_name`](crate::topic::validate_name)), so that who knows
-    /// the bytes already need not look at them again. Empty only with a topic alias.
+    /// The topic name, *not yet validated* ([`topic::validate_name`](crate::topic::validate_name)), so that a caller
+    /// that has cached the topic can skip validation. Empty only with a topic alias.
     pub topic: &'a [u8],
     /// The packet identifier; 0 at QoS 0.
     pub packet_id: u16,
-    /// The v5 properties; empty before.
+    /// The v5 properties. Empty in earlier versions.
     pub properties: PublishProperties<'a>,
     /// The payload.
     pub payload: &'a [u8],
 }
 
-/// The properties of a PUBLISH, all checked.
+/// The validated properties of a PUBLISH.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishProperties<'a> {
     /// The whole block as it was sent, without its length.
@@ -35,30 +35,30 @@ pub struct PublishProperties<'a> {
     pub topic_alias: Option<u16>,
     /// Whether the sender says that the payload is UTF-8 text.
     pub payload_is_utf8: bool,
-    /// Where an answer is expected; without wildcards.
+    /// The topic for a response, without wildcards.
     pub response_topic: Option<&'a str>,
     /// How many user properties there are.
     pub user_properties: usize,
     /// How many subscription identifiers there are; only a server sends them.
     pub identifiers: usize,
-    /// The forwarded properties, if they lie together.
-    run: &'a [u8],
-    scattered: bool,
+    /// The forwarded properties, if they are contiguous in `raw`.
+    contiguous_forwarded: &'a [u8],
+    is_scattered: bool,
 }
 
 impl<'a> PublishProperties<'a> {
-    /// The properties that are passed on to subscribers unaltered (v5 section 3.3.2.3), without a length. They are
-    /// gathered in `scratch` only if others lie between them; what `scratch` held before is lost then.
+    /// The properties to forward to subscribers (v5 section 3.3.2.3), without a length prefix. If they are not
+    /// contiguous, they are copied to `scratch`, replacing its contents.
     #[inline]
     pub fn forwarded<'b>(&self, scratch: &'b mut Vec<u8>) -> &'b [u8]
     where
         'a: 'b,
     {
-        if !self.scattered {
-            return self.run;
+        if !self.is_scattered {
+            return self.contiguous_forwarded;
         }
         scratch.clear();
-        for_each_part(self.raw, |part, forward| {
+        for_each_raw_property(self.raw, |part, forward| {
             if forward {
                 scratch.extend_from_slice(part);
             }
@@ -66,10 +66,10 @@ impl<'a> PublishProperties<'a> {
         scratch
     }
 
-    /// As [`Self::forwarded`], with another response topic in the place of the one that is there.
+    /// Like [`Self::forwarded`], but replaces the response topic if there is one.
     pub fn forwarded_answering_to<'b>(&self, response_topic: &str, scratch: &'b mut Vec<u8>) -> &'b [u8] {
         scratch.clear();
-        for_each_part(self.raw, |part, forward| {
+        for_each_raw_property(self.raw, |part, forward| {
             if part.first() == Some(&id::RESPONSE_TOPIC) {
                 property::put_string(scratch, id::RESPONSE_TOPIC, Some(response_topic));
             } else if forward {
@@ -84,20 +84,20 @@ impl<'a> PublishProperties<'a> {
     pub fn user(&self, name: &str) -> Option<&'a str> {
         let mut value = None;
         if self.user_properties > 0 {
-            for_each_part(self.raw, |part, _| {
+            for_each_raw_property(self.raw, |part, _| {
                 if value.is_none() {
-                    value = user_of(part).filter(|(found, _)| *found == name).map(|(_, value)| value);
+                    value = parse_user_property(part).filter(|(found, _)| *found == name).map(|(_, value)| value);
                 }
             });
         }
         value
     }
 
-    /// As [`Self::forwarded`], with this user property in the place of those with its name.
+    /// Like [`Self::forwarded`], but adds this user property and removes any others with its name.
     pub fn forwarded_with<'b>(&self, name: &str, value: &str, scratch: &'b mut Vec<u8>) -> &'b [u8] {
         scratch.clear();
-        for_each_part(self.raw, |part, forward| {
-            if forward && user_of(part).is_none_or(|(found, _)| found != name) {
+        for_each_raw_property(self.raw, |part, forward| {
+            if forward && parse_user_property(part).is_none_or(|(found, _)| found != name) {
                 scratch.extend_from_slice(part);
             }
         });
@@ -114,7 +114,7 @@ impl<'a> PublishProperties<'a> {
                     id::SUBSCRIPTION_IDENTIFIER => return cursor.varint().ok(),
                     id::MESSAGE_EXPIRY => drop(cursor.u32()),
                     id::TOPIC_ALIAS => drop(cursor.u16()),
-                    _ => drop(property::forwarded(id, &mut cursor)),
+                    _ => drop(property::read_forwarded(id, &mut cursor)),
                 }
             }
             None
@@ -122,24 +122,25 @@ impl<'a> PublishProperties<'a> {
     }
 }
 
-/// Appends `properties` (checked, without a length) to `into` without the user properties called `name`.
+/// Appends `properties` to `into`, omitting the user properties called `name`. `properties` must be validated and have
+/// no length prefix.
 pub fn without_user(properties: &[u8], name: &str, into: &mut Vec<u8>) {
-    for_each_part(properties, |part, _| {
-        if user_of(part).is_none_or(|(found, _)| found != name) {
+    for_each_raw_property(properties, |part, _| {
+        if parse_user_property(part).is_none_or(|(found, _)| found != name) {
             into.extend_from_slice(part);
         }
     });
 }
 
-/// The user property that a checked part is, if it is one.
-fn user_of(part: &[u8]) -> Option<(&str, &str)> {
+/// The name and value of a validated, encoded property, if it is a user property.
+fn parse_user_property(part: &[u8]) -> Option<(&str, &str)> {
     let (id::USER, rest) = part.split_first().map(|(id, rest)| (*id, rest))? else { return None };
     let mut cursor = Cursor::new(rest);
     Some((cursor.string().ok()?, cursor.string().ok()?))
 }
 
-/// Cuts a checked block into its properties; `each` is told of each whether it is forwarded.
-fn for_each_part<'a>(block: &'a [u8], mut each: impl FnMut(&'a [u8], bool)) {
+/// Calls `each` with the bytes of each property in a validated block, and with whether the property is forwarded.
+fn for_each_raw_property<'a>(block: &'a [u8], mut each: impl FnMut(&'a [u8], bool)) {
     let mut cursor = Cursor::new(block);
     let mut start = 0;
     while let Ok(id) = cursor.u8() {
@@ -148,7 +149,7 @@ fn for_each_part<'a>(block: &'a [u8], mut each: impl FnMut(&'a [u8], bool)) {
             id::SUBSCRIPTION_IDENTIFIER => drop(cursor.varint()),
             id::MESSAGE_EXPIRY => drop(cursor.u32()),
             id::TOPIC_ALIAS => drop(cursor.u16()),
-            _ => drop(property::forwarded(id, &mut cursor)),
+            _ => drop(property::read_forwarded(id, &mut cursor)),
         }
         let end = block.len() - cursor.remaining();
         each(&block[start..end], forward);
@@ -166,14 +167,14 @@ pub fn decode_publish<'a>(frame: &Frame<'a>, version: Version) -> Result<Publish
     Ok(publish)
 }
 
-/// Decodes a PUBLISH from a server, which tells by subscription identifiers what it was matched by.
+/// Decodes a PUBLISH from a server, which may contain subscription identifiers.
 #[inline]
 pub fn decode_publish_from_server<'a>(frame: &Frame<'a>, version: Version) -> Result<PublishRef<'a>, DecodeError> {
     let Some(qos) = QoS::from_bits(frame.flags >> 1) else {
         return Err(DecodeError::malformed("PUBLISH with QoS 3", "MQTT-3.3.1-4"));
     };
     let dup = frame.flags & 8 != 0;
-    // 3.1 does not forbid it.
+    // 3.1 allows DUP at QoS 0.
     if dup && qos == QoS::AtMostOnce && version != Version::V31 {
         return Err(DecodeError::malformed("DUP at QoS 0", "MQTT-3.3.1-2"));
     }
@@ -198,46 +199,46 @@ fn decode_properties(raw: &[u8]) -> Result<PublishProperties<'_>, DecodeError> {
 
 fn walk_properties(raw: &[u8]) -> Result<PublishProperties<'_>, DecodeError> {
     let mut found = PublishProperties { raw, ..PublishProperties::default() };
-    // The one run of forwarded properties, as offsets, and whether a second one was met.
-    let (mut run_start, mut run_end, mut scattered) = (0, 0, false);
-    property::walk(raw, property::USER_AND_IDENTIFIERS_REPEAT, |id, cursor| {
+    // Track the offsets of the forwarded properties, and whether other properties lie between them.
+    let (mut run_start, mut run_end, mut is_scattered) = (0, 0, false);
+    property::for_each_property(raw, property::USER_AND_IDENTIFIERS_REPEAT, |id, cursor| {
         let start = raw.len() - cursor.remaining() - 1;
-        if found.note(id, cursor)? {
+        if found.read_property(id, cursor)? {
             if run_end == 0 {
                 run_start = start;
             } else if run_end != start {
-                scattered = true;
+                is_scattered = true;
             }
             run_end = raw.len() - cursor.remaining();
         }
         Ok(())
     })?;
-    found.run = &raw[run_start..run_end];
-    found.scattered = scattered;
+    found.contiguous_forwarded = &raw[run_start..run_end];
+    found.is_scattered = is_scattered;
     Ok(found)
 }
 
 impl<'a> PublishProperties<'a> {
-    /// Checks one property and keeps what routing needs of it; says whether it is forwarded.
+    /// Validates one property and stores the values that routing needs. Returns whether the property is forwarded.
     #[inline]
-    fn note(&mut self, id: u8, cursor: &mut Cursor<'a>) -> Result<bool, DecodeError> {
+    fn read_property(&mut self, id: u8, cursor: &mut Cursor<'a>) -> Result<bool, DecodeError> {
         match id {
-            id::PAYLOAD_FORMAT => self.payload_is_utf8 = property::payload_format(cursor)?,
+            id::PAYLOAD_FORMAT => self.payload_is_utf8 = property::read_payload_format(cursor)?,
             id::CONTENT_TYPE => drop(cursor.text_bytes()?),
-            id::RESPONSE_TOPIC => self.response_topic = Some(property::response_topic(cursor)?),
+            id::RESPONSE_TOPIC => self.response_topic = Some(property::read_response_topic(cursor)?),
             id::CORRELATION_DATA => drop(cursor.binary()?),
             id::USER => {
                 cursor.text_bytes()?;
                 cursor.text_bytes()?;
                 self.user_properties += 1;
             }
-            _ => return self.note_own(id, cursor).map(|()| false),
+            _ => return self.read_hop_property(id, cursor).map(|()| false),
         }
         Ok(true)
     }
 
-    /// A property that belongs to this one transmission.
-    fn note_own(&mut self, id: u8, cursor: &mut Cursor<'a>) -> Result<(), DecodeError> {
+    /// Reads a property that applies only to this hop and is not forwarded.
+    fn read_hop_property(&mut self, id: u8, cursor: &mut Cursor<'a>) -> Result<(), DecodeError> {
         match id {
             id::MESSAGE_EXPIRY => self.message_expiry = Some(cursor.u32()?),
             id::TOPIC_ALIAS => match cursor.u16()? {
@@ -245,16 +246,16 @@ impl<'a> PublishProperties<'a> {
                 alias => self.topic_alias = Some(alias),
             },
             id::SUBSCRIPTION_IDENTIFIER => {
-                property::subscription_identifier(cursor)?;
+                property::read_subscription_identifier(cursor)?;
                 self.identifiers += 1;
             }
-            _ => return Err(property::misplaced()),
+            _ => return Err(property::not_allowed_error()),
         }
         Ok(())
     }
 }
 
-/// What all receivers of a message have in common.
+/// The fields of a PUBLISH that are the same for all recipients.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PublishParts<'a> {
     /// The topic name.
@@ -267,28 +268,29 @@ pub struct PublishParts<'a> {
     pub expiry: Option<u32>,
 }
 
-/// What is one receiver's own.
+/// The fields of a PUBLISH that are specific to one recipient.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Delivery<'a> {
     /// The quality of service.
     pub qos: QoS,
     /// The retain flag.
     pub retain: bool,
-    /// Whether it is sent again.
+    /// Whether the message is being resent.
     pub dup: bool,
     /// The packet identifier; left out at QoS 0.
     pub packet_id: u16,
-    /// The subscription identifiers of what matched; left out before v5.
+    /// The identifiers of the matching subscriptions. Omitted before v5.
     pub identifiers: &'a [u32],
-    /// The topic alias, and whether the receiver knows it, so that the topic is left out; ignored before v5.
+    /// The topic alias, and whether the recipient already knows it, in which case the topic is omitted. Ignored before
+    /// v5.
     pub alias: Option<(u16, bool)>,
 }
 
-/// The lengths that a PUBLISH is made of.
+/// The lengths of the parts of an encoded PUBLISH.
 struct Layout<'a> {
     topic: &'a [u8],
     topic_length: u16,
-    /// The property block without its length; `None` before v5.
+    /// The size of the property block without its length prefix. `None` before v5.
     block: Option<usize>,
     remaining: usize,
 }
@@ -297,7 +299,7 @@ impl<'a> Layout<'a> {
     #[inline]
     fn new(version: Version, parts: &PublishParts<'a>, delivery: &Delivery<'_>) -> Self {
         let known = version == Version::V5 && matches!(delivery.alias, Some((_, true)));
-        let (topic, topic_length) = wire::fitting(if known { &[] } else { parts.topic });
+        let (topic, topic_length) = wire::truncate_field(if known { &[] } else { parts.topic });
         let mut remaining = 2 + topic.len() + parts.payload.len();
         if delivery.qos != QoS::AtMostOnce {
             remaining += 2;
@@ -321,34 +323,35 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// The size of the whole packet, its fixed header included: what Maximum Packet Size speaks of [MQTT-3.1.2-24].
+/// The size of the whole packet including its fixed header, which Maximum Packet Size limits [MQTT-3.1.2-24].
 #[must_use]
 pub fn publish_size(version: Version, parts: &PublishParts<'_>, delivery: &Delivery<'_>) -> usize {
     Layout::new(version, parts, delivery).size()
 }
 
-/// What `put_short` may write beyond the end before it cuts it off.
-const SLACK: usize = 8;
+/// The spare capacity for the extra bytes that `put_short` writes before it truncates.
+const SPARE_CAPACITY: usize = 8;
 
 /// Appends the packet to `out`.
 ///
 /// A packet of more than [`MAX_PACKET_SIZE`](crate::MAX_PACKET_SIZE) cannot be framed: compare [`publish_size`] first.
 pub fn encode_publish(version: Version, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
     let layout = Layout::new(version, parts, delivery);
-    out.reserve(layout.size() + SLACK);
+    out.reserve(layout.size() + SPARE_CAPACITY);
     put_head(&layout, parts, delivery, out);
     out.extend_from_slice(parts.payload);
 }
 
-/// Appends the packet without its payload, which must follow: for payloads that several receivers share.
+/// Appends the packet without its payload, which the caller must send next. This lets recipients share one payload
+/// buffer.
 pub fn encode_publish_head(version: Version, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
     let layout = Layout::new(version, parts, delivery);
-    out.reserve(layout.size() - parts.payload.len() + SLACK);
+    out.reserve(layout.size() - parts.payload.len() + SPARE_CAPACITY);
     put_head(&layout, parts, delivery, out);
 }
 
-/// Appends what is the receiver's own of the packet. The forwarded properties (for v5) and the payload must follow: for
-/// messages that several receivers share, whichever of the two is large.
+/// Appends the recipient-specific start of the packet. The caller must send the forwarded properties (in v5) and the
+/// payload next. This lets recipients share both, since either may be large.
 pub fn encode_publish_own(version: Version, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
     let layout = Layout::new(version, parts, delivery);
     put_head(&layout, &PublishParts { properties: &[], ..*parts }, delivery, out);
@@ -383,7 +386,7 @@ fn put_head(layout: &Layout<'_>, parts: &PublishParts<'_>, delivery: &Delivery<'
     }
 }
 
-/// The first `used` bytes of `bytes`. A copy of fixed size is a move or two, one of variable size a call.
+/// Appends the first `used` bytes of `bytes`. Copying the whole array and truncating avoids a call to `memcpy`.
 #[inline]
 fn put_short<const N: usize>(out: &mut Vec<u8>, bytes: &[u8; N], used: usize) {
     let end = out.len() + used;

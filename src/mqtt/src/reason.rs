@@ -1,9 +1,9 @@
-//! Reason codes: v5's, and how the few return codes of 3.1 and 3.1.1 read as them.
+//! MQTT 5 reason codes, and their mapping to the return codes of 3.1 and 3.1.1.
 
 use crate::{PacketType, QoS};
 use std::fmt;
 
-/// A reason code (v5 section 2.4). One model for all versions: what 3.1 and 3.1.1 cannot say is mapped when encoded.
+/// A reason code (v5 section 2.4). For 3.1 and 3.1.1, encoding maps it to the closest return code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ReasonCode {
@@ -23,7 +23,7 @@ pub enum ReasonCode {
     ContinueAuthentication = 0x18,
     /// Re-authenticate.
     ReAuthenticate = 0x19,
-    /// Unspecified error; in 3.1.1 the one failure code of SUBACK.
+    /// Unspecified error. In 3.1.1, this is the only failure code of SUBACK.
     UnspecifiedError = 0x80,
     /// Malformed packet.
     MalformedPacket = 0x81,
@@ -102,7 +102,7 @@ impl ReasonCode {
         self as u8
     }
 
-    /// The reason that `code` stands for in v5.
+    /// Parses a v5 reason code.
     #[must_use]
     pub fn from_u8(code: u8) -> Option<Self> {
         Some(match code {
@@ -153,7 +153,7 @@ impl ReasonCode {
         })
     }
 
-    /// The reason in words.
+    /// A human-readable name.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -203,7 +203,7 @@ impl ReasonCode {
         }
     }
 
-    /// Whether it says that something failed.
+    /// Whether the code indicates a failure.
     #[must_use]
     pub fn is_error(self) -> bool {
         self.as_u8() >= 0x80
@@ -245,7 +245,7 @@ impl ReasonCode {
         }
     }
 
-    /// The CONNACK return code of 3.1 and 3.1.1 that comes nearest (3.1.1 table 3.1).
+    /// The closest CONNACK return code of 3.1 and 3.1.1 (3.1.1 table 3.1).
     #[must_use]
     pub fn to_connack_v3(self) -> u8 {
         match self {
@@ -258,7 +258,7 @@ impl ReasonCode {
         }
     }
 
-    /// The reason that a CONNACK return code of 3.1 or 3.1.1 stands for.
+    /// Converts a CONNACK return code of 3.1 or 3.1.1.
     #[must_use]
     pub fn from_connack_v3(code: u8) -> Option<Self> {
         Some(match code {
@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_is_its_own_inverse_and_has_words() {
+    fn every_code_round_trips_and_has_a_description() {
         let known: Vec<ReasonCode> = (0..=255).filter_map(ReasonCode::from_u8).collect();
         assert_eq!(known.len(), 43);
         for code in known {
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn return_codes_of_3_1_1_survive_the_way_there_and_back() {
+    fn return_codes_of_3_1_1_round_trip() {
         for code in 0..=5 {
             assert_eq!(ReasonCode::from_connack_v3(code).map(ReasonCode::to_connack_v3), Some(code));
         }

@@ -5,20 +5,20 @@ use crate::{DecodeError, wire};
 /// The longest topic name or filter in bytes [MQTT-4.7.3-3].
 pub const MAX_LENGTH: usize = 65_535;
 
-const SHARE: &str = "$share/";
+const SHARE_PREFIX: &str = "$share/";
 
-/// A topic filter as a client sent it, taken apart.
+/// A topic filter, split into its share name and the filter proper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Filter<'a> {
     /// The share name, if it is a shared subscription.
     pub share: Option<&'a str>,
-    /// What topics are matched with.
+    /// The filter that topics are matched against, without any `$share` prefix.
     pub filter: &'a str,
 }
 
-/// The topic name in `bytes`: UTF-8 without U+0000, not empty [MQTT-4.7.3-1], no wildcards [MQTT-3.3.2-2].
+/// Validates a topic name: UTF-8 without U+0000, not empty [MQTT-4.7.3-1], and without wildcards [MQTT-3.3.2-2].
 pub fn validate_name(bytes: &[u8]) -> Result<&str, DecodeError> {
-    let name = wire::text(bytes)?;
+    let name = wire::validate_text(bytes)?;
     if name.is_empty() {
         return Err(DecodeError::topic_name("empty topic name", "MQTT-4.7.3-1"));
     }
@@ -31,16 +31,16 @@ pub fn validate_name(bytes: &[u8]) -> Result<&str, DecodeError> {
     Ok(name)
 }
 
-/// `filter`, unless it is empty: that no client can mean, so the packet is malformed, where any other mistake in a
-/// filter has its reason code in the answer.
-pub(crate) fn not_empty(filter: &str) -> Result<&str, DecodeError> {
+/// Rejects an empty filter, which makes the whole packet malformed. Any other invalid filter only gets a reason code in
+/// the reply.
+pub(crate) fn require_nonempty(filter: &str) -> Result<&str, DecodeError> {
     if filter.is_empty() {
         return Err(DecodeError::malformed("empty topic filter", "MQTT-4.7.3-1"));
     }
     Ok(filter)
 }
 
-/// Whether `filter` is a well-formed topic filter. The rules of `$share` are [`parse_filter`]'s.
+/// Validates a topic filter. The rules for `$share` are checked by [`parse_filter`].
 pub fn validate_filter(filter: &str) -> Result<(), DecodeError> {
     if filter.is_empty() {
         return Err(DecodeError::topic_filter("empty topic filter", "MQTT-4.7.3-1"));
@@ -69,10 +69,10 @@ pub fn validate_filter(filter: &str) -> Result<(), DecodeError> {
     Ok(())
 }
 
-/// Takes `text` apart into share name and filter, both well-formed. In text that begins with `$share/` a share name
-/// [MQTT-4.8.2-1], free of wildcards, and after it a filter [MQTT-4.8.2-2] are due; it is never a plain filter.
+/// Splits `text` into share name and filter, and validates both. The prefix `$share/` must be followed by a share name
+/// without wildcards [MQTT-4.8.2-1] and a filter [MQTT-4.8.2-2]. Such text is never treated as a plain filter.
 pub fn parse_filter(text: &str) -> Result<Filter<'_>, DecodeError> {
-    let Some(shared) = text.strip_prefix(SHARE) else {
+    let Some(shared) = text.strip_prefix(SHARE_PREFIX) else {
         validate_filter(text)?;
         return Ok(Filter { share: None, filter: text });
     };
@@ -98,7 +98,7 @@ pub fn parse_filter(text: &str) -> Result<Filter<'_>, DecodeError> {
 /// Whether `text` asks for a shared subscription, well-formed or not.
 #[must_use]
 pub fn is_shared(text: &str) -> bool {
-    text.starts_with(SHARE)
+    text.starts_with(SHARE_PREFIX)
 }
 
 /// Whether a `+` or `#` is anywhere in `text`.
@@ -118,7 +118,7 @@ pub fn matches(filter: &str, topic: &str) -> bool {
         return false;
     }
     let (filter, topic) = (filter.as_bytes(), topic.as_bytes());
-    // Both stand at the start of a level.
+    // At the start of each iteration, both offsets are at the beginning of a level.
     let (mut at, mut name) = (0, 0);
     loop {
         match filter.get(at) {
@@ -145,13 +145,13 @@ pub fn matches(filter: &str, topic: &str) -> bool {
     }
 }
 
-/// The levels of a topic name or filter; empty ones are levels too.
+/// The levels of a topic name or filter, including empty levels.
 #[inline]
 pub fn levels(topic: &str) -> std::str::Split<'_, char> {
     topic.split('/')
 }
 
-/// How many [`levels`] there are, without cutting them out.
+/// The number of [`levels`], computed without splitting.
 #[must_use]
 #[inline]
 pub fn depth(topic: &str) -> usize {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deepest_topic_costs_no_stack() {
+    fn the_deepest_topic_does_not_overflow_the_stack() {
         let topic = "/".repeat(MAX_LENGTH);
         assert!(matches("#", &topic));
         assert!(matches(&format!("{}#", "+/".repeat(MAX_LENGTH / 2)), &topic));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_no_wildcards_and_filters_whole_levels_of_them() {
+    fn wildcards_are_valid_only_as_whole_levels_of_filters() {
         for name in ["a", "/", " ", "$x", "a//b", "\u{1F99C}"] {
             assert_eq!(validate_name(name.as_bytes()).unwrap(), name);
         }
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn every_short_filter_is_judged_by_its_levels() {
+    fn validation_of_every_short_filter_matches_a_per_level_check() {
         let mut filters = vec![String::new()];
         for _ in 0..6 {
             filters = filters.iter().flat_map(|start| "é/+#".chars().map(move |end| format!("{start}{end}"))).collect();

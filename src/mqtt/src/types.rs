@@ -1,4 +1,4 @@
-//! The small words of the protocol: versions and qualities of service.
+//! Basic protocol types: versions, QoS and subscription options.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ pub enum QoS {
 }
 
 impl QoS {
-    /// The quality of service that the two low bits of `bits` name; `None` for 3.
+    /// Parses the two low bits of `bits`. Returns `None` for 3.
     #[must_use]
     pub fn from_bits(bits: u8) -> Option<Self> {
         match bits & 3 {
@@ -40,9 +40,9 @@ impl QoS {
     }
 }
 
-/// What a subscriber asks for with one topic filter (v5 section 3.8.3.1).
+/// The options of one subscription (v5 section 3.8.3.1).
 ///
-/// In 3.1 and 3.1.1 only the quality of service exists; the rest is as `Default` gives it.
+/// 3.1 and 3.1.1 have only the QoS, so the other fields keep their defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionOptions {
     /// The highest quality of service at which messages are sent.

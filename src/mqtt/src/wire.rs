@@ -1,18 +1,18 @@
-//! The primitive types of the wire: a cursor that cannot pass the end, and their way back (v5 section 1.5).
+//! Reads and writes the primitive data types of the wire format (v5 section 1.5).
 
 use crate::DecodeError;
 
 /// The largest value of a variable byte integer [MQTT-1.5.5-1].
 pub(crate) const MAX_VARINT: u32 = 268_435_455;
 
-/// What is left to read of a packet, or of a part of it.
+/// A bounds-checked reader over a packet or a part of one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cursor<'a> {
     rest: &'a [u8],
 }
 
 #[cold]
-fn truncated() -> DecodeError {
+fn truncated_error() -> DecodeError {
     DecodeError::malformed("packet ends within a field", "MQTT-4.13.1-1")
 }
 
@@ -29,21 +29,21 @@ impl<'a> Cursor<'a> {
         self.rest.len()
     }
 
-    /// All that is left.
+    /// Consumes all remaining bytes.
     pub(crate) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
 
     #[inline]
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or_else(truncated)?;
+        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or_else(truncated_error)?;
         self.rest = rest;
         Ok(*head)
     }
 
     #[inline]
     pub(crate) fn bytes(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
-        let (head, rest) = self.rest.split_at_checked(length).ok_or_else(truncated)?;
+        let (head, rest) = self.rest.split_at_checked(length).ok_or_else(truncated_error)?;
         self.rest = rest;
         Ok(head)
     }
@@ -63,7 +63,7 @@ impl<'a> Cursor<'a> {
         self.array().map(u32::from_be_bytes)
     }
 
-    /// A byte that may only be 0 or 1.
+    /// Reads a byte that must be 0 or 1.
     pub(crate) fn flag(&mut self, what: &'static str, clause: &'static str) -> Result<bool, DecodeError> {
         match self.u8()? {
             0 => Ok(false),
@@ -72,7 +72,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// A variable byte integer in its shortest form [MQTT-1.5.5-1].
+    /// Reads a variable byte integer, which must be in its shortest form [MQTT-1.5.5-1].
     #[inline]
     pub(crate) fn varint(&mut self) -> Result<u32, DecodeError> {
         let mut value = 0;
@@ -89,36 +89,36 @@ impl<'a> Cursor<'a> {
         Err(DecodeError::malformed("variable byte integer too long", "MQTT-1.5.5-1"))
     }
 
-    /// Two bytes of length and as many bytes of data.
+    /// Reads binary data with a two-byte length prefix.
     #[inline]
     pub(crate) fn binary(&mut self) -> Result<&'a [u8], DecodeError> {
         let length = self.u16()?;
         self.bytes(usize::from(length))
     }
 
-    /// A UTF-8 encoded string.
+    /// Reads a UTF-8 encoded string.
     pub(crate) fn string(&mut self) -> Result<&'a str, DecodeError> {
-        text(self.binary()?)
+        validate_text(self.binary()?)
     }
 
-    /// A UTF-8 encoded string, checked, but left as bytes: half the work of `string`.
+    /// Validates a UTF-8 encoded string and returns its bytes. This takes about half the time of `string`.
     #[inline]
     pub(crate) fn text_bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let bytes = self.binary()?;
-        if !is_plain(bytes) {
-            text(bytes)?;
+        if !is_ascii_without_nul(bytes) {
+            validate_text(bytes)?;
         }
         Ok(bytes)
     }
 
-    /// A property block, without its length (v5 section 2.2.2).
+    /// Reads a property block, and returns it without its length prefix (v5 section 2.2.2).
     #[inline]
     pub(crate) fn properties(&mut self) -> Result<&'a [u8], DecodeError> {
         let length = self.varint()?;
         self.bytes(length as usize)
     }
 
-    /// A packet identifier, which is never 0.
+    /// Reads a packet identifier, which must not be 0.
     #[inline]
     pub(crate) fn packet_id(&mut self, clause: &'static str) -> Result<u16, DecodeError> {
         match self.u16()? {
@@ -127,7 +127,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Nothing may follow.
+    /// Fails if any bytes remain.
     pub(crate) fn finish(self) -> Result<(), DecodeError> {
         if self.rest.is_empty() {
             Ok(())
@@ -137,25 +137,25 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Well-formed UTF-8 without U+0000. Surrogates are ill-formed; noncharacters are allowed.
+/// Validates UTF-8 without U+0000. Surrogates are rejected, and noncharacters are allowed.
 #[inline]
-pub(crate) fn text(bytes: &[u8]) -> Result<&str, DecodeError> {
+pub(crate) fn validate_text(bytes: &[u8]) -> Result<&str, DecodeError> {
     let text = std::str::from_utf8(bytes).map_err(|_| DecodeError::malformed("ill-formed UTF-8", "MQTT-1.5.4-1"))?;
-    if !is_plain(bytes) && bytes.contains(&0) {
+    if !is_ascii_without_nul(bytes) && bytes.contains(&0) {
         return Err(DecodeError::malformed("U+0000 in a string", "MQTT-1.5.4-2"));
     }
     Ok(text)
 }
 
-/// A word with 1 in each byte, and one with the high bit of each.
+/// Masks with the lowest bit, and with the highest bit, of each byte set.
 const ONES: u64 = 0x0101_0101_0101_0101;
-const HIGH: u64 = 0x8080_8080_8080_8080;
+const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
 
-/// Whether `bytes` are ASCII without U+0000, as most strings of the wire are; eight at a time.
+/// Whether `bytes` are ASCII without U+0000, as most strings are. Checks eight bytes at a time.
 #[inline]
-fn is_plain(bytes: &[u8]) -> bool {
-    // In a word without high bits the subtraction sets one exactly if a byte is 0.
-    let plain = |word: u64| (word | word.wrapping_sub(ONES)) & HIGH == 0;
+fn is_ascii_without_nul(bytes: &[u8]) -> bool {
+    // In a word without high bits, the subtraction sets a high bit if and only if some byte is 0.
+    let plain = |word: u64| (word | word.wrapping_sub(ONES)) & HIGH_BITS == 0;
     let Some(last) = bytes.last_chunk() else { return bytes.iter().all(|&byte| byte.wrapping_sub(1) < 0x7f) };
     // The last word overlaps the others, and covers the bytes that do not fill a word.
     plain(u64::from_ne_bytes(*last)) && bytes.as_chunks().0.iter().all(|word| plain(u64::from_ne_bytes(*word)))
@@ -167,15 +167,15 @@ pub(crate) fn has_wildcard(bytes: &[u8]) -> bool {
     const BIT: u8 = b'+' ^ b'#';
     let (words, tail) = bytes.as_chunks::<8>();
     let found = |word: u64| {
-        // A byte is 0 where a wildcard was; the classical test for a zero byte follows.
+        // Turn each wildcard into a zero byte, then apply the standard test for a zero byte.
         let word = (word | (ONES * u64::from(BIT))) ^ (ONES * u64::from(b'+' | BIT));
-        word.wrapping_sub(ONES) & !word & HIGH != 0
+        word.wrapping_sub(ONES) & !word & HIGH_BITS != 0
     };
     words.iter().any(|word| found(u64::from_ne_bytes(*word))) || tail.iter().any(|&byte| byte | BIT == b'+' | BIT)
 }
 
-/// `value` as a variable byte integer: the bytes, and how many of them count. Larger values than the format has
-/// saturate, so that a stream never loses its framing by an oversized integer.
+/// Encodes `value` as a variable byte integer, and returns the buffer and the number of bytes used. A value beyond the
+/// format's maximum saturates, so the encoding never exceeds four bytes.
 #[inline]
 pub(crate) fn varint(value: usize) -> ([u8; 4], usize) {
     let mut left = value.min(MAX_VARINT as usize);
@@ -212,28 +212,29 @@ pub(crate) fn put_u16(out: &mut Vec<u8>, value: u16) {
     out.extend_from_slice(&value.to_be_bytes());
 }
 
-/// What fits into a length-prefixed field: at most 65,535 bytes.
+/// Truncates `bytes` to the 65,535 bytes that fit in a length-prefixed field, and returns them with their length.
 #[inline]
-pub(crate) fn fitting(bytes: &[u8]) -> (&[u8], u16) {
+pub(crate) fn truncate_field(bytes: &[u8]) -> (&[u8], u16) {
     match u16::try_from(bytes.len()) {
         Ok(length) => (bytes, length),
         Err(_) => (&bytes[..usize::from(u16::MAX)], u16::MAX),
     }
 }
 
-/// Binary data; what exceeds 65,535 bytes is cut off.
+/// Appends binary data, truncated to 65,535 bytes.
 pub(crate) fn put_binary(out: &mut Vec<u8>, bytes: &[u8]) {
-    let (bytes, length) = fitting(bytes);
+    let (bytes, length) = truncate_field(bytes);
     put_u16(out, length);
     out.extend_from_slice(bytes);
 }
 
-/// A string; what exceeds 65,535 bytes is cut off between two characters.
+/// Appends a string, truncated to 65,535 bytes at a character boundary.
 pub(crate) fn put_string(out: &mut Vec<u8>, text: &str) {
     put_binary(out, &text.as_bytes()[..text.floor_char_boundary(usize::from(u16::MAX))]);
 }
 
-/// What `body` writes, preceded by its length: the one shape of packets and of property blocks.
+/// Appends the output of `body`, prefixed with its length as a variable byte integer. Used for packets and property
+/// blocks.
 pub(crate) fn put_with_length(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     body(out);
@@ -276,29 +277,29 @@ mod tests {
 
     #[test]
     fn strings_are_utf8_without_surrogates_and_null() {
-        assert!(text(&[0xed, 0xa0, 0x80]).is_err());
-        assert!(text(b"a\0b").is_err());
-        assert!(text(&[0xc0, 0xaf]).is_err());
+        assert!(validate_text(&[0xed, 0xa0, 0x80]).is_err());
+        assert!(validate_text(b"a\0b").is_err());
+        assert!(validate_text(&[0xc0, 0xaf]).is_err());
         // U+FFFF and U+FEFF are characters like any other [MQTT-1.5.4-3].
-        assert_eq!(text("\u{feff}\u{ffff}".as_bytes()).unwrap(), "\u{feff}\u{ffff}");
+        assert_eq!(validate_text("\u{feff}\u{ffff}".as_bytes()).unwrap(), "\u{feff}\u{ffff}");
     }
 
     #[test]
-    fn plain_is_ascii_without_null_wherever_the_byte_stands() {
+    fn the_ascii_check_handles_every_byte_at_every_position() {
         for length in 0..20 {
-            assert!(is_plain(&vec![b'a'; length]));
+            assert!(is_ascii_without_nul(&vec![b'a'; length]));
             for at in 0..length {
                 for byte in 0..=255u8 {
                     let mut bytes = vec![0x7f; length];
                     bytes[at] = byte;
-                    assert_eq!(is_plain(&bytes), (1..0x80).contains(&byte), "{length} {at} {byte}");
+                    assert_eq!(is_ascii_without_nul(&bytes), (1..0x80).contains(&byte), "{length} {at} {byte}");
                 }
             }
         }
     }
 
     #[test]
-    fn a_wildcard_is_seen_wherever_it_stands() {
+    fn a_wildcard_is_found_at_every_position() {
         for length in 1..20 {
             for at in 0..length {
                 for byte in 0..=255u8 {

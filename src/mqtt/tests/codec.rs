@@ -1,4 +1,4 @@
-//! The codec's properties: nothing panics, what is encoded decodes to itself, and a part of a packet is none.
+//! Property tests: the codec never panics, packets round-trip, and a truncated packet is incomplete.
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub)]
 
 use crate::strategies;
@@ -15,7 +15,7 @@ fn read(bytes: &[u8], version: Version) -> Result<Option<Packet>, DecodeError> {
     frame::peek(bytes, MAX_PACKET_SIZE, version)?.map(|frame| decode(&frame, version)).transpose()
 }
 
-fn written(packet: &Packet, version: Version) -> Vec<u8> {
+fn encoded(packet: &Packet, version: Version) -> Vec<u8> {
     let mut out = Vec::new();
     encode(packet, version, &mut out);
     out
@@ -25,8 +25,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_encoded_decodes_to_itself((version, packet) in packet()) {
-        let bytes = written(&packet, version);
+    fn packets_round_trip((version, packet) in packet()) {
+        let bytes = encoded(&packet, version);
         prop_assert_eq!(frame::needed(&bytes), Some(bytes.len()));
         let decoded = read(&bytes, version);
         prop_assert_eq!(decoded, Ok(Some(packet)));
@@ -34,7 +34,7 @@ proptest! {
 
     #[test]
     fn a_prefix_of_a_packet_is_only_incomplete((version, packet) in packet()) {
-        let bytes = written(&packet, version);
+        let bytes = encoded(&packet, version);
         let step = (bytes.len() / 200).max(1);
         for end in (0..bytes.len()).step_by(step) {
             prop_assert_eq!(read(&bytes[..end], version), Ok(None));
@@ -42,8 +42,8 @@ proptest! {
     }
 
     #[test]
-    fn what_follows_a_packet_is_left_alone((version, packet) in packet(), more in any::<[u8; 3]>()) {
-        let mut bytes = written(&packet, version);
+    fn bytes_after_a_packet_are_not_consumed((version, packet) in packet(), more in any::<[u8; 3]>()) {
+        let mut bytes = encoded(&packet, version);
         let size = bytes.len();
         bytes.extend(more);
         let frame = frame::peek(&bytes, size, version).unwrap().unwrap();
@@ -53,7 +53,7 @@ proptest! {
 
     #[test]
     fn a_packet_larger_than_the_maximum_is_refused_by_its_header((version, packet) in packet()) {
-        let bytes = written(&packet, version);
+        let bytes = encoded(&packet, version);
         let header = bytes.iter().skip(1).take_while(|&&byte| byte & 0x80 != 0).count() + 2;
         let error = frame::peek(&bytes[..header], bytes.len() - 1, version).unwrap_err();
         prop_assert_eq!(error.kind, ErrorKind::TooLarge);
@@ -61,8 +61,8 @@ proptest! {
     }
 
     #[test]
-    fn a_body_that_is_cut_short_never_panics_and_never_gains((version, packet) in packet()) {
-        let bytes = written(&packet, version);
+    fn a_truncated_body_never_panics_or_decodes_to_the_original((version, packet) in packet()) {
+        let bytes = encoded(&packet, version);
         let whole = frame::peek(&bytes, MAX_PACKET_SIZE, version).unwrap().unwrap();
         let step = (whole.body.len() / 200).max(1);
         for end in (0..whole.body.len()).step_by(step) {
@@ -75,18 +75,18 @@ proptest! {
 
     #[test]
     fn a_changed_byte_never_panics((version, packet) in packet(), at in any::<prop::sample::Index>(), to in any::<u8>()) {
-        let mut bytes = written(&packet, version);
+        let mut bytes = encoded(&packet, version);
         let at = at.index(bytes.len());
         bytes[at] = to;
         if let Ok(Some(decoded)) = read(&bytes, version) {
-            // What was accepted is a packet like any other, so it survives the way out and in.
+            // Any accepted packet must round-trip.
             let own = if let Packet::Connect(connect) = &decoded { connect.version } else { version };
-            prop_assert_eq!(read(&written(&decoded, own), own), Ok(Some(decoded)));
+            prop_assert_eq!(read(&encoded(&decoded, own), own), Ok(Some(decoded)));
         }
     }
 
     #[test]
-    fn any_bytes_are_refused_or_survive_the_way_out_and_in(
+    fn arbitrary_bytes_are_rejected_or_round_trip(
         version in version(),
         first in any::<u8>(),
         body in prop::collection::vec(any::<u8>(), 0..127),
@@ -98,14 +98,14 @@ proptest! {
         }
         if let Ok(Some(decoded)) = read(&bytes, version) {
             let own = if let Packet::Connect(connect) = &decoded { connect.version } else { version };
-            prop_assert_eq!(read(&written(&decoded, own), own), Ok(Some(decoded)));
+            prop_assert_eq!(read(&encoded(&decoded, own), own), Ok(Some(decoded)));
         }
         let _ = (read(&body, version), frame::needed(&body));
     }
 
     #[test]
-    fn the_borrowed_publish_is_the_owned_one((version, publish) in version().prop_flat_map(|v| (Just(v), publish(v)))) {
-        let bytes = written(&Packet::Publish(publish.clone()), version);
+    fn borrowed_and_owned_publish_agree((version, publish) in version().prop_flat_map(|v| (Just(v), publish(v)))) {
+        let bytes = encoded(&Packet::Publish(publish.clone()), version);
         let frame = frame::peek(&bytes, MAX_PACKET_SIZE, version).unwrap().unwrap();
         let found = decode_publish_from_server(&frame, version).unwrap();
         prop_assert_eq!(found.topic, publish.topic.as_bytes());
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn sizes_are_those_of_the_written_packet(
+    fn publish_size_and_partial_encoders_match_the_full_encoding(
         version in version(),
         topic in topic_name(),
         properties in forwarded(),
@@ -169,7 +169,7 @@ proptest! {
         head.extend(&payload);
         prop_assert_eq!(&head, &whole);
 
-        // The receiver's own properties come first then, which changes nothing but their order.
+        // `encode_publish_own` writes the recipient's properties first, which only changes the order of the properties.
         let mut own = Vec::new();
         encode_publish_own(version, &parts, &delivery, &mut own);
         let forwarded = if version == Version::V5 { &properties[..] } else { &[] };
@@ -188,7 +188,7 @@ fn forwarded_user() -> impl Strategy<Value = Vec<u8>> {
 }
 
 #[test]
-fn short_acks_are_what_the_packet_encoder_writes() {
+fn encode_ack_matches_the_general_encoder() {
     use nightjar_mqtt::Ack;
     for packet in [Packet::PubAck, Packet::PubRec, Packet::PubRel, Packet::PubComp] {
         for version in [Version::V31, Version::V311, Version::V5] {
@@ -196,7 +196,7 @@ fn short_acks_are_what_the_packet_encoder_writes() {
                 let packet = packet(Ack::new(0x1234, reason));
                 let mut short = Vec::new();
                 encode_ack(packet.kind(), version, 0x1234, reason, &mut short);
-                assert_eq!(short, written(&packet, version));
+                assert_eq!(short, encoded(&packet, version));
             }
         }
     }

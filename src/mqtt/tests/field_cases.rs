@@ -1,4 +1,5 @@
-//! Bytes that broke other brokers, as far as the codec alone decides about them. The names begin with the case's id.
+//! Packets that caused bugs in other brokers, limited to the cases that the codec decides. Each test name begins with
+//! the case's ID.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use nightjar_mqtt::{
@@ -14,14 +15,14 @@ fn bytes(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
 }
 
-/// The packet in `hex`, which must be whole.
+/// Decodes the complete packet in `hex`.
 fn read(hex: &str, version: Version) -> Result<Packet, DecodeError> {
     let bytes = bytes(hex);
     let frame = frame::peek(&bytes, MAX_PACKET_SIZE, version)?.unwrap();
     decode(&frame, version)
 }
 
-fn refused(hex: &str, version: Version) -> ReasonCode {
+fn rejection_reason(hex: &str, version: Version) -> ReasonCode {
     read(hex, version).unwrap_err().reason
 }
 
@@ -35,8 +36,8 @@ fn connect(hex: &str) -> Connect {
 #[test]
 fn f01_connect_with_flags_in_the_fixed_header_is_refused() {
     for version in ALL {
-        assert_eq!(refused("1f0f00044d5154540402000a0003636964", version), ReasonCode::MalformedPacket);
-        assert_eq!(refused("1f1000044d5154540502000a000003636964", version), ReasonCode::MalformedPacket);
+        assert_eq!(rejection_reason("1f0f00044d5154540402000a0003636964", version), ReasonCode::MalformedPacket);
+        assert_eq!(rejection_reason("1f1000044d5154540502000a000003636964", version), ReasonCode::MalformedPacket);
     }
 }
 
@@ -48,15 +49,16 @@ fn f02_a_server_packet_with_flags_is_refused_by_its_first_byte() {
     assert_eq!((connect.properties.receive_maximum, &connect.client_id[..]), (20, ""));
     let error = frame::peek(&stream[first.size..], MAX_PACKET_SIZE, Version::V5).unwrap_err();
     assert_eq!(error.reason, ReasonCode::MalformedPacket);
-    // Whole server packets are the broker's to refuse, by their type; without a property length they are malformed.
-    assert_eq!(refused("20020000", Version::V5), ReasonCode::MalformedPacket);
+    // The broker, not the codec, rejects well-formed server packets by type. A CONNACK without a property length is
+    // malformed.
+    assert_eq!(rejection_reason("20020000", Version::V5), ReasonCode::MalformedPacket);
     assert!(matches!(read("9003000100", Version::V5), Ok(Packet::SubAck(_))));
     assert!(matches!(read("b003000100", Version::V5), Ok(Packet::UnsubAck(_))));
     assert!(matches!(read("d000", Version::V5), Ok(Packet::PingResp)));
 }
 
 #[test]
-fn f03_packets_that_may_not_come_first_are_known_by_their_type() {
+fn f03_packets_that_must_not_precede_connect_still_decode() {
     assert!(matches!(read("c000", Version::V311), Ok(Packet::PingReq)));
     assert!(matches!(read("e000", Version::V311), Ok(Packet::Disconnect(_))));
     assert!(matches!(read("30050003612f62", Version::V311), Ok(Packet::Publish(_))));
@@ -66,7 +68,7 @@ fn f03_packets_that_may_not_come_first_are_known_by_their_type() {
 #[test]
 fn f04_a_property_occurs_once() {
     assert_eq!(
-        refused("101900044d5154540502003c0a2700000834270000040000027431", Version::V5),
+        rejection_reason("101900044d5154540502003c0a2700000834270000040000027431", Version::V5),
         ReasonCode::ProtocolError
     );
     // Session Expiry Interval, Receive Maximum, Topic Alias Maximum, each twice.
@@ -74,10 +76,10 @@ fn f04_a_property_occurs_once() {
         [("19", "0a1100000001 1100000001"), ("15", "06210001 210001"), ("15", "06220001 220001")]
     {
         let hex = format!("10{length}00044d5154540502003c{}00027431", properties);
-        assert_eq!(refused(&hex, Version::V5), ReasonCode::ProtocolError, "{hex}");
+        assert_eq!(rejection_reason(&hex, Version::V5), ReasonCode::ProtocolError, "{hex}");
     }
     // Message Expiry Interval twice in a PUBLISH.
-    assert_eq!(refused("300f0001740a0200000001020000000178", Version::V5), ReasonCode::ProtocolError);
+    assert_eq!(rejection_reason("300f0001740a0200000001020000000178", Version::V5), ReasonCode::ProtocolError);
     // User Property is the exception.
     let Packet::Publish(publish) = read("30130001740e26000161000162260001610001 6278", Version::V5).unwrap() else {
         panic!()
@@ -95,22 +97,22 @@ fn f05_reserved_subscription_options_are_refused() {
         ("03", ReasonCode::ProtocolError),
         ("30", ReasonCode::ProtocolError),
     ] {
-        assert_eq!(refused(&subscribe(options), Version::V5), reason, "{options}");
+        assert_eq!(rejection_reason(&subscribe(options), Version::V5), reason, "{options}");
     }
     assert!(read(&subscribe("2e"), Version::V5).is_ok());
-    assert_eq!(refused("820800010003612f6204", Version::V311), ReasonCode::MalformedPacket);
-    assert_eq!(refused("820800010003612f6203", Version::V311), ReasonCode::MalformedPacket);
-    assert_eq!(refused("820800010003612f6203", Version::V31), ReasonCode::MalformedPacket);
+    assert_eq!(rejection_reason("820800010003612f6204", Version::V311), ReasonCode::MalformedPacket);
+    assert_eq!(rejection_reason("820800010003612f6203", Version::V311), ReasonCode::MalformedPacket);
+    assert_eq!(rejection_reason("820800010003612f6203", Version::V31), ReasonCode::MalformedPacket);
 }
 
 #[test]
 fn f06_a_response_topic_has_no_wildcard() {
-    assert_eq!(refused("300c0003612f6206080003612f23", Version::V5), ReasonCode::ProtocolError);
-    assert_eq!(refused("300c0003612f6206080003612f2b", Version::V5), ReasonCode::ProtocolError);
+    assert_eq!(rejection_reason("300c0003612f6206080003612f23", Version::V5), ReasonCode::ProtocolError);
+    assert_eq!(rejection_reason("300c0003612f6206080003612f2b", Version::V5), ReasonCode::ProtocolError);
     assert!(read("300c0003612f6206080003612f62", Version::V5).is_ok());
-    // In a will as well.
+    // The rule also applies to a will.
     assert_eq!(
-        refused("101c00044d5154540506003c0000027431060800 03612f23000174000178", Version::V5),
+        rejection_reason("101c00044d5154540506003c0000027431060800 03612f23000174000178", Version::V5),
         ReasonCode::ProtocolError
     );
 }
@@ -139,8 +141,9 @@ fn f15_an_empty_client_identifier_is_left_to_the_broker() {
 #[test]
 fn f27_no_local_on_a_shared_subscription_is_refused() {
     let hex = "8210000100000a2473686172652f672f7404";
-    assert_eq!(refused(hex, Version::V5), ReasonCode::ProtocolError);
-    // A faulty $share filter arrives as it was sent, for a reason code of its own; it is no plain filter.
+    assert_eq!(rejection_reason(hex, Version::V5), ReasonCode::ProtocolError);
+    // An invalid $share filter is decoded unchanged, so that it gets its own reason code. It is not treated as a plain
+    // filter.
     let Packet::Subscribe(subscribe) = read("820e00010000082473686172652f6700", Version::V5).unwrap() else { panic!() };
     let filter = &subscribe.filters[0].0;
     assert_eq!(topic::parse_filter(filter).unwrap_err().reason, ReasonCode::TopicFilterInvalid);
@@ -150,11 +153,11 @@ fn f27_no_local_on_a_shared_subscription_is_refused() {
 fn f29_null_in_a_topic_or_filter_is_malformed() {
     for version in V3 {
         for hex in ["82080001000361006200", "a20700010003610062", "30050003610062"] {
-            assert_eq!(refused(hex, version), ReasonCode::MalformedPacket, "{hex}");
+            assert_eq!(rejection_reason(hex, version), ReasonCode::MalformedPacket, "{hex}");
         }
     }
     for hex in ["8209000100000361006200", "a2080001000003610062", "3006000361006200"] {
-        assert_eq!(refused(hex, Version::V5), ReasonCode::MalformedPacket, "{hex}");
+        assert_eq!(rejection_reason(hex, Version::V5), ReasonCode::MalformedPacket, "{hex}");
     }
     // The borrowed form leaves the topic to `validate_name`.
     let raw = bytes("30050003610062");
@@ -179,7 +182,7 @@ fn f34_the_packet_size_counts_the_fixed_header() {
     assert_eq!(size(91, QoS::AtMostOnce, &[], &[]), 97);
     assert_eq!(size(91, QoS::AtLeastOnce, &[0x26, 0, 0, 0, 0], &[]), 104);
     assert_eq!(size(91, QoS::AtLeastOnce, &[], &[127, 128]), 104);
-    // And on the way in: 99 bytes pass a maximum of 99.
+    // When decoding, a packet of 99 bytes passes a maximum of 99.
     let mut packet = vec![0x30, 97, 0, 1, b'a'];
     packet.resize(99, 0);
     assert!(frame::peek(&packet, 99, Version::V5).unwrap().is_some());
@@ -187,7 +190,7 @@ fn f34_the_packet_size_counts_the_fixed_header() {
 }
 
 #[test]
-fn f36_an_alias_may_stand_for_the_topic() {
+fn f36_an_alias_may_replace_the_topic() {
     let raw = bytes("300700000323000378");
     let frame = frame::peek(&raw, MAX_PACKET_SIZE, Version::V5).unwrap().unwrap();
     let publish = decode_publish(&frame, Version::V5).unwrap();
@@ -196,7 +199,7 @@ fn f36_an_alias_may_stand_for_the_topic() {
     let Packet::Publish(control) = read("30080001740323000378", Version::V5).unwrap() else { panic!() };
     assert_eq!((&control.topic[..], control.topic_alias), ("t", Some(3)));
     // Neither topic nor alias.
-    assert_eq!(refused("300400000078", Version::V5), ReasonCode::ProtocolError);
+    assert_eq!(rejection_reason("300400000078", Version::V5), ReasonCode::ProtocolError);
     for version in V3 {
         assert!(read("3003000078", version).is_err());
     }
@@ -204,5 +207,5 @@ fn f36_an_alias_may_stand_for_the_topic() {
 
 #[test]
 fn f37_alias_0_is_invalid() {
-    assert_eq!(refused("30080001740323000078", Version::V5), ReasonCode::TopicAliasInvalid);
+    assert_eq!(rejection_reason("30080001740323000078", Version::V5), ReasonCode::TopicAliasInvalid);
 }

@@ -1,4 +1,4 @@
-//! What the specifications forbid and allow on the wire, rule by rule.
+//! One test for each rule that the specifications set for the wire format.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use nightjar_mqtt::{
@@ -16,12 +16,12 @@ fn reason(bytes: &[u8], version: Version) -> ReasonCode {
     read(bytes, version).unwrap_err().reason
 }
 
-/// A packet of `first` and `body`.
+/// Builds a packet from its first byte and its body.
 fn packet(first: u8, body: &[u8]) -> Vec<u8> {
     [&[first, u8::try_from(body.len()).unwrap()], body].concat()
 }
 
-/// A CONNECT with this name, level, flags, and what follows the keep alive.
+/// Builds a CONNECT. `rest` contains the bytes after the keep alive.
 fn connect(name: &[u8], level: u8, flags: u8, rest: &[u8]) -> Vec<u8> {
     let length = [0, u8::try_from(name.len()).unwrap()];
     packet(0x10, &[&length, name, &[level, flags, 0, 60], rest].concat())
@@ -48,14 +48,18 @@ fn flags_of_the_fixed_header_are_fixed() {
     for version in ALL {
         for kind in 1..=15u8 {
             for flags in 0..16u8 {
-                let due = match kind {
+                let is_valid = match kind {
                     3 => flags & 6 != 6,
                     6 | 8 | 10 => flags == 2 || (version == Version::V31 && flags == 0xa),
                     1 => flags == 0 || version == Version::V31,
                     15 => flags == 0 && version == Version::V5,
                     _ => flags == 0,
                 };
-                assert_eq!(frame::peek(&[kind << 4 | flags], 99, version).is_ok(), due, "{version:?} {kind} {flags}");
+                assert_eq!(
+                    frame::peek(&[kind << 4 | flags], 99, version).is_ok(),
+                    is_valid,
+                    "{version:?} {kind} {flags}"
+                );
             }
         }
     }
@@ -71,7 +75,7 @@ fn the_remaining_length_has_four_bytes_at_most() {
     }
     assert_eq!(frame::needed(&[0x30, 0xff, 0xff, 0xff, 0x7f]), Some(MAX_PACKET_SIZE));
     assert_eq!(frame::needed(&[0x30, 0xff, 0xff, 0xff, 0xff]), None);
-    // [MQTT-1.5.5-1] is of v5.
+    // [MQTT-1.5.5-1] applies only to v5.
     assert!(frame::peek(&[0xc0, 0x80, 0x00], 99, Version::V5).is_err());
     assert!(frame::peek(&[0xc0, 0x80, 0x00], 99, Version::V311).unwrap().is_some());
 }
@@ -103,14 +107,14 @@ fn protocol_name_and_level_choose_the_version() {
     for name in [&b"mqtt"[..], b"", b"HTTP"] {
         assert_eq!(read_connect(&connect(name, 4, 2, id)).unwrap_err().kind, ErrorKind::Malformed);
     }
-    // A CONNECT that fails further on can still be answered in its version.
+    // A CONNECT with an error after the protocol level can still be answered in its version.
     let bytes = connect(b"MQTT", 5, 0x03, b"\0\0\0");
     let frame = frame::peek(&bytes, MAX_PACKET_SIZE, Version::V311).unwrap().unwrap();
     assert_eq!(connect_version(&frame), Some(Version::V5));
 }
 
 #[test]
-fn connect_flags_fit_together() {
+fn inconsistent_connect_flags_are_rejected() {
     let id = b"\0\x01c";
     // Reserved bit, will QoS 3, will QoS and will retain without a will, password without a user name.
     let will = b"\0\x01c\0\x01t\0\x01x";
@@ -147,7 +151,7 @@ fn a_will_topic_is_a_topic_name() {
 }
 
 #[test]
-fn connect_properties_have_their_ranges() {
+fn invalid_connect_properties_are_rejected() {
     let with = |block: &[u8]| {
         let length = [u8::try_from(block.len()).unwrap()];
         read_connect(&connect(b"MQTT", 5, 2, &[&length, block, b"\0\x01c"].concat()))
@@ -166,9 +170,9 @@ fn connect_properties_have_their_ranges() {
         &[0x21, 0],
         &[0x80, 0x01],
         &[0x26, 0, 1, 0xff, 0, 0],
-        &[0x24, 1],          // maximum QoS is the server's
-        &[0x02, 0, 0, 0, 1], // message expiry belongs into the will
-        &[0x18, 0, 0, 0, 1], // so does the will delay
+        &[0x24, 1],          // only a server sends maximum QoS
+        &[0x02, 0, 0, 0, 1], // message expiry is a will property
+        &[0x18, 0, 0, 0, 1], // so is the will delay
     ] {
         assert_eq!(with(block).unwrap_err().reason, ReasonCode::MalformedPacket, "{block:?}");
     }
@@ -197,7 +201,7 @@ fn subscribe_and_unsubscribe_name_a_filter() {
 }
 
 #[test]
-fn a_subscription_identifier_is_not_0_and_never_a_publishers() {
+fn a_subscription_identifier_is_nonzero_and_not_allowed_in_a_client_publish() {
     assert_eq!(reason(&packet(0x82, b"\0\x01\x02\x0b\0\0\x01t\0"), Version::V5), ReasonCode::ProtocolError);
     assert_eq!(reason(&packet(0x82, b"\0\x01\x04\x0b\x01\x0b\x02\0\x01t\0"), Version::V5), ReasonCode::ProtocolError);
     let publish = packet(0x30, b"\0\x01t\x02\x0b\x05x");
@@ -207,14 +211,14 @@ fn a_subscription_identifier_is_not_0_and_never_a_publishers() {
 }
 
 #[test]
-fn dup_needs_an_acknowledged_publish() {
+fn dup_at_qos_0_is_rejected_except_in_3_1() {
     let publish = packet(0x38, b"\0\x01t");
     assert_eq!(reason(&publish, Version::V311), ReasonCode::MalformedPacket);
     assert!(read(&publish, Version::V31).is_ok());
 }
 
 #[test]
-fn nothing_follows_the_end_of_a_packet() {
+fn trailing_bytes_in_a_packet_are_malformed() {
     for version in ALL {
         for bytes in [&[0xc0, 1, 0][..], &[0xd0, 1, 0]] {
             assert_eq!(reason(bytes, version), ReasonCode::MalformedPacket);
@@ -228,7 +232,7 @@ fn nothing_follows_the_end_of_a_packet() {
 }
 
 #[test]
-fn short_forms_of_v5_leave_out_what_is_a_success() {
+fn v5_packets_may_omit_the_reason_code_and_properties() {
     for (bytes, code) in [
         (&[0x40, 2, 0, 1][..], ReasonCode::Success),
         (&[0x40, 3, 0, 1, 0x10], ReasonCode::NoMatchingSubscribers),
@@ -242,7 +246,7 @@ fn short_forms_of_v5_leave_out_what_is_a_success() {
 }
 
 #[test]
-fn reason_codes_belong_to_their_packet() {
+fn reason_codes_of_other_packet_types_are_malformed() {
     for bytes in [&[0x40, 3, 0, 1, 0x92][..], &[0x62, 3, 0, 1, 0x10], &[0xe0, 1, 0x01], &[0xe0, 1, 0x7f]] {
         assert_eq!(reason(bytes, Version::V5), ReasonCode::MalformedPacket);
     }

@@ -1,4 +1,4 @@
-//! Matching and validation against the plainest way to write them down.
+//! Compares topic matching and validation with naive implementations.
 #![allow(missing_docs)]
 
 use nightjar_mqtt::topic::{matches, parse_filter, validate_filter, validate_name};
@@ -18,7 +18,7 @@ fn split(text: &str) -> Vec<&str> {
     text.split('/').collect()
 }
 
-/// Section 4.7.1 by characters: what stands before and after each wildcard.
+/// Validates a filter by the characters before and after each wildcard (section 4.7.1).
 fn is_filter_naively(text: &str) -> bool {
     let characters: Vec<char> = text.chars().collect();
     let at = |index: usize| characters.get(index).copied();
@@ -37,7 +37,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 20_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn matching_is_what_the_recursion_says(
+    fn matching_agrees_with_the_naive_matcher(
         filter in "(\\$s|a|b|\\+|)(/(a|b|\\+|)){0,4}(/#|)|#",
         topic in "(\\$s|a|b|)(/(a|b|)){0,5}",
     ) {
@@ -46,12 +46,12 @@ proptest! {
     }
 
     #[test]
-    fn filters_are_valid_when_their_characters_are(text in "[a/+#\\x00é$]{0,6}") {
+    fn filter_validation_agrees_with_the_naive_check(text in "[a/+#\\x00é$]{0,6}") {
         prop_assert_eq!(validate_filter(&text).is_ok(), is_filter_naively(&text));
     }
 
     #[test]
-    fn names_are_valid_when_their_bytes_are(bytes in prop::collection::vec(
+    fn name_validation_agrees_with_the_naive_check(bytes in prop::collection::vec(
         prop_oneof![Just(b'a'), Just(b'/'), Just(b'+'), Just(b'#'), Just(0), Just(0xc3), Just(0xa9), any::<u8>()],
         0..6,
     )) {
@@ -60,7 +60,7 @@ proptest! {
     }
 
     #[test]
-    fn a_shared_filter_is_its_name_and_a_filter(share in "[a+/#]{0,3}", filter in "[a/+#]{0,4}") {
+    fn a_shared_filter_splits_into_share_name_and_filter(share in "[a+/#]{0,3}", filter in "[a/+#]{0,4}") {
         let text = format!("$share/{share}/{filter}");
         let parsed = parse_filter(&text);
         let whole = format!("{share}/{filter}");

@@ -1,4 +1,4 @@
-//! What the router costs: nanoseconds an operation and bytes a filter.
+//! Measures the router's nanoseconds per operation and bytes per filter.
 //!
 //! `cargo run --release -p nightjar-router --example routing_cost`
 
@@ -12,24 +12,24 @@ use std::sync::Arc;
 use std::time::Instant;
 
 const COUNT: usize = 100_000;
-const NOBODY: u64 = u64::MAX;
+const NO_PUBLISHER: u64 = u64::MAX;
 
-/// Resident memory of this process, or 0 where the system does not tell. What one part freed, the next takes first: of
-/// the first part alone is this the whole truth.
-fn resident() -> usize {
+/// The resident memory of this process, or 0 if the platform does not report it. Only the first measurement is
+/// accurate, because later ones reuse freed memory.
+fn resident_bytes() -> usize {
     let pages = std::fs::read_to_string("/proc/self/statm").ok();
     pages.and_then(|text| text.split(' ').nth(1)?.parse::<usize>().ok()).unwrap_or(0) * 4096
 }
 
-/// 0 to `COUNT` in an order that no cache expects.
+/// The numbers `0..COUNT` in an order that defeats CPU caches.
 fn shuffled() -> impl Iterator<Item = usize> {
     (0..COUNT).map(|n| n * 61_819 % COUNT)
 }
 
 fn nanoseconds(name: &str, times: usize, run: impl FnOnce()) {
-    let begun = Instant::now();
+    let start = Instant::now();
     run();
-    println!("  {name:<12} {:>8.0} ns", begun.elapsed().as_secs_f64() * 1e9 / times as f64);
+    println!("  {name:<12} {:>8.0} ns", start.elapsed().as_secs_f64() * 1e9 / times as f64);
 }
 
 /// One subscriber for each of `COUNT` filters, each matched by its topic.
@@ -37,31 +37,31 @@ fn filters(name: &str, filter: impl Fn(usize) -> String, topic: impl Fn(usize) -
     println!("{name}");
     let filters: Vec<String> = (0..COUNT).map(filter).collect();
     let topics: Vec<String> = (0..COUNT).map(topic).collect();
-    let strangers: Vec<String> = topics.iter().map(|topic| format!("other/other/{topic}")).collect();
+    let unmatched_topics: Vec<String> = topics.iter().map(|topic| format!("other/other/{topic}")).collect();
     let handle = Arc::new(0_u64);
     let mut router = Router::new();
-    let before = resident();
+    let before = resident_bytes();
     nanoseconds("subscribe", COUNT, || {
         for n in shuffled() {
             router.subscribe(&filters[n], None, n as u64, &handle, SubscriptionOptions::default());
         }
     });
     let bytes = |bytes: usize| bytes / COUNT;
-    let (resident, told) = (resident().saturating_sub(before), router.memory());
-    println!("  {:<12} {:>8} bytes resident, {} by its own account", "memory", bytes(resident), bytes(told));
+    let (resident_bytes, reported) = (resident_bytes().saturating_sub(before), router.memory());
+    println!("  {:<12} {:>8} bytes resident, {} by its own account", "memory", bytes(resident_bytes), bytes(reported));
     nanoseconds("plan", COUNT, || {
         for n in shuffled() {
-            assert_eq!(black_box(router.plan(&topics[n], NOBODY)).receivers.len(), 1);
+            assert_eq!(black_box(router.plan(&topics[n], NO_PUBLISHER)).receivers.len(), 1);
         }
     });
     nanoseconds("plan, one", COUNT, || {
         for _ in 0..COUNT {
-            black_box(router.plan(&topics[1], NOBODY));
+            black_box(router.plan(&topics[1], NO_PUBLISHER));
         }
     });
     nanoseconds("no match", COUNT, || {
         for n in shuffled() {
-            assert!(!router.has_match(black_box(&strangers[n])));
+            assert!(!router.has_match(black_box(&unmatched_topics[n])));
         }
     });
     nanoseconds("unsubscribe", COUNT, || {
@@ -82,8 +82,8 @@ fn subscribers(name: &str, share: Option<&str>) {
         }
     });
     println!("  {:<12} {:>8} bytes by its own account", "memory", router.memory() / COUNT);
-    nanoseconds("first plan", COUNT, || drop(black_box(router.plan("a/b", NOBODY))));
-    nanoseconds("next plan", COUNT, || drop(black_box(router.plan("a/b", NOBODY))));
+    nanoseconds("first plan", COUNT, || drop(black_box(router.plan("a/b", NO_PUBLISHER))));
+    nanoseconds("next plan", COUNT, || drop(black_box(router.plan("a/b", NO_PUBLISHER))));
     nanoseconds("unsubscribe", COUNT, || {
         for n in shuffled() {
             assert!(router.unsubscribe("a/b", share, n as u64));

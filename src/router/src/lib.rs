@@ -1,7 +1,7 @@
-//! Who receives a message: topic filters to subscribers.
+//! Routes topics to the subscribers whose filters match.
 //!
-//! [`Router`] keeps every subscription in the trie of `nightjar-trie` and draws up a [`Recipients`] for a topic: each
-//! subscriber once, each matching group of a shared subscription once.
+//! [`Router`] keeps all subscriptions in a trie from `nightjar-trie`. For each topic it computes a *plan*, a
+//! [`Recipients`] that lists each matching subscriber and each matching shared subscription once.
 
 mod recipients;
 mod router;

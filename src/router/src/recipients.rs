@@ -1,11 +1,11 @@
-//! What comes out of the router: who receives a message, and how.
+//! The result of routing: a message's recipients and their delivery options.
 
 use crate::subscribers::{Subscribers, Subscription};
 use nightjar_mqtt::QoS;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 
-/// All who receive what one publisher publishes on one topic. Valid until any subscription changes.
+/// The recipients of one publisher's messages on one topic. Valid until any subscription changes.
 #[derive(Clone, Debug)]
 pub struct Recipients<H> {
     /// The subscribers, each once, ordered by id.
@@ -14,7 +14,7 @@ pub struct Recipients<H> {
     pub groups: Vec<SharedRecipients<H>>,
 }
 
-/// One subscriber and what its matching subscriptions together ask for.
+/// One subscriber, with the merged options of its matching subscriptions.
 #[derive(Clone, Debug)]
 pub struct Recipient<H> {
     /// The subscriber.
@@ -23,35 +23,35 @@ pub struct Recipient<H> {
     pub handle: H,
     /// The highest quality of service of its matching subscriptions [MQTT-3.3.4-2].
     pub qos: QoS,
-    /// Whether any of them wants the retain flag as it was published.
+    /// Whether any matching subscription has Retain As Published.
     pub retain_as_published: bool,
-    /// The identifiers of all of them [MQTT-3.3.4-4].
+    /// The identifiers of all matching subscriptions [MQTT-3.3.4-4].
     pub identifiers: Identifiers,
 }
 
-/// One shared subscription that matches. Two filters under one share name are two of these.
+/// A matching shared subscription. Different filters under one share name are separate shared subscriptions.
 #[derive(Clone, Debug)]
 pub struct SharedRecipients<H> {
     /// The whole filter, `$share/name/filter`.
     pub share: Arc<str>,
     /// The members, ordered by id; never empty.
     pub members: Arc<[Recipient<H>]>,
-    /// Whose turn it is: counts messages, for as long as the group has members.
+    /// The round-robin counter. It persists while the group has members.
     pub next_member: Arc<AtomicUsize>,
-    /// See [`Self::count_once`].
+    /// The cached result of [`Self::count_once`].
     pub(crate) counted: Arc<OnceLock<usize>>,
 }
 
 impl<H: Clone> SharedRecipients<H> {
-    /// The group with only some of its members. There may be none.
+    /// A copy of the group with only the members that satisfy `stays`. The copy may be empty.
     #[must_use]
     pub fn only(&self, stays: impl Fn(&Recipient<H>) -> bool) -> Self {
         let members = self.members.iter().filter(|member| stays(member)).cloned().collect();
         Self { members, counted: Arc::default(), ..self.clone() }
     }
 
-    /// How many members are of a kind. All plans share the answer until the members change, so it must always be the
-    /// same kind, and one that a member keeps.
+    /// Counts the members that satisfy `is_of_kind`. All plans share the cached count until the members change, so
+    /// callers must always pass the same predicate, and its result for a member must never change.
     pub fn count_once(&self, is_of_kind: impl Fn(&H) -> bool) -> usize {
         *self.counted.get_or_init(|| self.members.iter().filter(|member| is_of_kind(&member.handle)).count())
     }
@@ -59,10 +59,10 @@ impl<H: Clone> SharedRecipients<H> {
 
 /// Subscription identifiers, ascending, each once. Allocates only for more than one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Identifiers(Inner);
+pub struct Identifiers(IdentifierList);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-enum Inner {
+enum IdentifierList {
     #[default]
     None,
     One(u32),
@@ -74,16 +74,16 @@ impl Identifiers {
     #[must_use]
     pub fn as_slice(&self) -> &[u32] {
         match &self.0 {
-            Inner::None => &[],
-            Inner::One(one) => std::slice::from_ref(one),
-            Inner::Many(many) => many,
+            IdentifierList::None => &[],
+            IdentifierList::One(one) => std::slice::from_ref(one),
+            IdentifierList::Many(many) => many,
         }
     }
 
-    /// Whether no matching subscription has one.
+    /// Whether no matching subscription has an identifier.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        matches!(self.0, Inner::None)
+        matches!(self.0, IdentifierList::None)
     }
 
     fn insert(&mut self, identifier: u32) {
@@ -92,19 +92,19 @@ impl Identifiers {
         }
         let Err(at) = self.as_slice().binary_search(&identifier) else { return };
         self.0 = match std::mem::take(&mut self.0) {
-            Inner::None => Inner::One(identifier),
-            Inner::One(one) => Inner::Many([one.min(identifier), one.max(identifier)].into()),
-            Inner::Many(many) => {
+            IdentifierList::None => IdentifierList::One(identifier),
+            IdentifierList::One(one) => IdentifierList::Many([one.min(identifier), one.max(identifier)].into()),
+            IdentifierList::Many(many) => {
                 let mut many = many.into_vec();
                 many.insert(at, identifier);
-                Inner::Many(many.into_boxed_slice())
+                IdentifierList::Many(many.into_boxed_slice())
             }
         };
     }
 }
 
 impl<H> Recipients<H> {
-    /// Whether nobody receives the message.
+    /// Whether the message has no recipients.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.receivers.is_empty() && self.groups.is_empty()
@@ -112,24 +112,24 @@ impl<H> Recipients<H> {
 }
 
 impl<H: Clone> Recipients<H> {
-    /// The plan for a message of `publisher` that all of `matched` subscribed to.
-    pub(crate) fn draw(matched: &[&Subscribers<H>], publisher: u64) -> Self {
+    /// Builds the plan for a message from `publisher`, given the subscribers of each matching filter.
+    pub(crate) fn build(matched: &[&Subscribers<H>], publisher: u64) -> Self {
         // [MQTT-3.8.3-3]: nothing is sent back to the publisher by a subscription with No Local.
         let wanted = |member: &Subscription<H>| !(member.no_local && member.id == publisher);
         let groups = matched.iter().flat_map(|subscribers| subscribers.groups()).collect();
-        let most = matched.iter().map(|subscribers| subscribers.plain_len()).sum();
+        let capacity = matched.iter().map(|subscribers| subscribers.plain_len()).sum();
         if let [subscribers] = matched {
-            let mut receivers = Vec::with_capacity(most);
-            subscribers.each(|member| {
+            let mut receivers = Vec::with_capacity(capacity);
+            subscribers.for_each(|member| {
                 if wanted(member) {
-                    receivers.push(Recipient::of(member));
+                    receivers.push(Recipient::from_subscription(member));
                 }
             });
             return Self { receivers, groups };
         }
-        let mut members = Vec::with_capacity(most);
+        let mut members = Vec::with_capacity(capacity);
         for subscribers in matched {
-            subscribers.each(|member| {
+            subscribers.for_each(|member| {
                 if wanted(member) {
                     members.push(member);
                 }
@@ -143,7 +143,7 @@ impl<H: Clone> Recipients<H> {
 }
 
 impl<H: Clone> Recipient<H> {
-    pub(crate) fn of(member: &Subscription<H>) -> Self {
+    pub(crate) fn from_subscription(member: &Subscription<H>) -> Self {
         Self {
             id: member.id,
             handle: member.handle.clone(),
@@ -151,14 +151,14 @@ impl<H: Clone> Recipient<H> {
             retain_as_published: member.retain_as_published,
             identifiers: match member.identifier {
                 0 => Identifiers::default(),
-                identifier => Identifiers(Inner::One(identifier)),
+                identifier => Identifiers(IdentifierList::One(identifier)),
             },
         }
     }
 
-    /// The one copy for a subscriber with several matching subscriptions (at least one).
+    /// Merges one subscriber's matching subscriptions into a single recipient. `members` must not be empty.
     fn merged(members: &[&Subscription<H>]) -> Self {
-        let mut receiver = Self::of(members[0]);
+        let mut receiver = Self::from_subscription(members[0]);
         for member in &members[1..] {
             receiver.qos = receiver.qos.max(member.qos);
             receiver.retain_as_published |= member.retain_as_published;

@@ -1,4 +1,4 @@
-//! The router: the trie, the subscribers in its slots, and the counts.
+//! The router: a trie of filters whose slots hold the subscribers.
 
 use crate::recipients::{Recipients, SharedRecipients};
 use crate::subscribers::{Subscribers, Subscription};
@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 /// All subscriptions, by topic filter.
 ///
 /// `H` is the broker's handle of a subscriber; it is cloned into plans, so it should be cheap to clone (an `Arc`).
-/// Who a subscriber is, its id says. Filters and topics must be valid; the codec has checked them.
+/// Subscribers are identified by their IDs. Filters and topics must already be validated.
 pub struct Router<H> {
     trie: Trie,
     slots: Slab<Subscribers<H>>,
@@ -25,7 +25,7 @@ impl<H: Clone> Default for Router<H> {
 }
 
 impl<H: Clone> Router<H> {
-    /// No subscriptions.
+    /// Creates an empty router.
     #[must_use]
     pub fn new() -> Self {
         Self { trie: Trie::new(), slots: Slab::new(), subscriptions: 0, shared: 0 }
@@ -70,17 +70,17 @@ impl<H: Clone> Router<H> {
         self.subscriptions -= usize::from(removed);
         self.shared -= usize::from(removed && share.is_some());
         if self.slots[slot].is_empty() {
-            self.discard(place, slot);
+            self.remove_filter(place, slot);
         }
         removed
     }
 
-    fn discard(&mut self, place: Place, slot: u32) {
+    fn remove_filter(&mut self, place: Place, slot: u32) {
         self.slots.remove(slot);
         self.trie.prune(place);
         let (live, occupied) = self.trie.fill();
         let (live, occupied) = (live + self.slots.live(), occupied + self.slots.occupied());
-        // The work is what is left, a quarter of what was removed since the last time: constant for each removal.
+        // Compaction visits the live entries, which are fewer than the removed ones, so its amortized cost is constant.
         let sparse = occupied > 64 && live < occupied / 4;
         if sparse || self.subscriptions == 0 {
             let slots = self.slots.compact();
@@ -88,10 +88,10 @@ impl<H: Clone> Router<H> {
         }
     }
 
-    /// All who receive a message that `publisher` (a subscriber's id, or any number that is none) published on `topic`.
+    /// The recipients of a message on `topic`. `publisher` is the sender's subscriber ID, or any unused ID.
     ///
-    /// A subscriber with several matching subscriptions is in the plan once; see [`Recipient`](crate::Recipient) for what
-    /// it gets. Its own messages do not count where it said No Local.
+    /// A subscriber with several matching subscriptions appears once, with merged options: see
+    /// [`Recipient`](crate::Recipient). The publisher's own No Local subscriptions are skipped.
     #[must_use]
     pub fn plan(&self, topic: &str, publisher: u64) -> Recipients<H> {
         let mut matched: SmallVec<[&Subscribers<H>; 8]> = SmallVec::new();
@@ -99,7 +99,7 @@ impl<H: Clone> Router<H> {
             matched.push(&self.slots[slot]);
             ControlFlow::Continue(())
         });
-        Recipients::draw(&matched, publisher)
+        Recipients::build(&matched, publisher)
     }
 
     /// The members of the shared subscription `$share/share/filter`.
@@ -132,7 +132,7 @@ impl<H: Clone> Router<H> {
         self.shared
     }
 
-    /// The number of different topic filters, those of shared subscriptions without their share name.
+    /// The number of distinct topic filters, ignoring share names.
     #[must_use]
     pub fn filters(&self) -> usize {
         self.slots.live()
@@ -144,7 +144,7 @@ impl<H: Clone> Router<H> {
         self.trie.nodes()
     }
 
-    /// About how many bytes all this takes, without what the handles point to. Visits every filter.
+    /// The approximate memory use in bytes, excluding the targets of the handles. Visits every filter.
     #[must_use]
     pub fn memory(&self) -> usize {
         let outside: usize = self.slots.iter().map(Subscribers::memory).sum();

@@ -1,4 +1,4 @@
-//! Who subscribed with one filter: mostly one, sometimes very many, sometimes groups.
+//! The subscribers of one filter. Most filters have one, but some have very many, or shared subscriptions.
 
 use crate::recipients::{Recipient, SharedRecipients};
 use nightjar_mqtt::{QoS, SubscriptionOptions};
@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 
-/// One subscriber's subscription with one filter, as small as a plan allows.
+/// One subscription, with only the fields that a plan needs.
 pub(crate) struct Subscription<H> {
     pub(crate) id: u64,
     pub(crate) handle: H,
-    /// 0, which is no valid subscription identifier, if the client gave none.
+    /// The subscription identifier, or 0 if the client gave none.
     pub(crate) identifier: u32,
     pub(crate) qos: QoS,
     pub(crate) no_local: bool,
@@ -32,13 +32,13 @@ impl<H> Subscription<H> {
 
 /// Subscriptions by subscriber, each once, ordered by id.
 pub(crate) enum Members<H> {
-    /// Up to `FEW`, sorted: no more memory than they need.
+    /// Up to `MAX_VEC_LEN` subscriptions in a sorted vector, which uses the least memory.
     Few(Vec<Subscription<H>>),
-    /// Any number, so that the ten thousandth costs no more to add than the hundredth.
+    /// Any number of subscriptions in a tree, which keeps insertion fast.
     Many(BTreeMap<u64, Subscription<H>>),
 }
 
-const FEW: usize = 32;
+const MAX_VEC_LEN: usize = 32;
 
 impl<H> Members<H> {
     const fn new() -> Self {
@@ -62,7 +62,7 @@ impl<H> Members<H> {
                 }
                 Err(at) => {
                     few.insert(at, subscription);
-                    if few.len() > FEW {
+                    if few.len() > MAX_VEC_LEN {
                         let few = std::mem::take(few);
                         *self = Self::Many(few.into_iter().map(|member| (member.id, member)).collect());
                     }
@@ -78,8 +78,9 @@ impl<H> Members<H> {
             Self::Few(few) => few.binary_search_by_key(&id, |member| member.id).map(|at| few.remove(at)).is_ok(),
             Self::Many(many) => {
                 let removed = many.remove(&id).is_some();
-                // Half, so that one who comes and goes does not convert them each time.
-                if many.len() <= FEW / 2 {
+                // Convert back only at half the limit, so that a subscriber that repeatedly joins and leaves causes no
+                // conversions.
+                if many.len() <= MAX_VEC_LEN / 2 {
                     *self = Self::Few(std::mem::take(many).into_values().collect());
                 }
                 removed
@@ -87,7 +88,7 @@ impl<H> Members<H> {
         }
     }
 
-    fn each<'a>(&'a self, visit: impl FnMut(&'a Subscription<H>)) {
+    fn for_each<'a>(&'a self, visit: impl FnMut(&'a Subscription<H>)) {
         match self {
             Self::Few(few) => few.iter().for_each(visit),
             Self::Many(many) => many.values().for_each(visit),
@@ -100,38 +101,38 @@ struct Group<H> {
     /// The whole filter, `$share/…/…`.
     share: Arc<str>,
     members: Members<H>,
-    /// What plans hold of the members. Made by the first plan after a change: a thousand who subscribe one after the
-    /// other cost one copy, not a thousand.
-    receivers: OnceLock<SharedRecipients<H>>,
+    /// The cached member list that plans share. The first plan after a change rebuilds it, so a burst of subscriptions
+    /// costs one copy.
+    cached_plan: OnceLock<SharedRecipients<H>>,
     next_member: Arc<AtomicUsize>,
 }
 
 impl<H: Clone> Group<H> {
     fn plan(&self) -> SharedRecipients<H> {
-        let draw = || {
+        let build = || {
             let mut members = Vec::with_capacity(self.members.len());
-            self.members.each(|member| members.push(Recipient::of(member)));
+            self.members.for_each(|member| members.push(Recipient::from_subscription(member)));
             let (share, next_member) = (Arc::clone(&self.share), Arc::clone(&self.next_member));
             SharedRecipients { share, members: members.into(), next_member, counted: Arc::default() }
         };
-        self.receivers.get_or_init(draw).clone()
+        self.cached_plan.get_or_init(build).clone()
     }
 }
 
-/// Everyone who subscribed with one filter.
+/// All subscribers of one filter.
 #[derive(Default)]
 pub(crate) enum Subscribers<H> {
-    /// No filter's: an empty slot.
+    /// An unused slot.
     #[default]
     None,
-    /// The common case, without an allocation of its own.
+    /// A single plain subscriber. This is the common case, and needs no allocation.
     One(Subscription<H>),
-    /// More than one, or groups.
-    Full(Box<Full<H>>),
+    /// Several subscribers, or any shared subscriptions.
+    Multiple(Box<Multiple<H>>),
 }
 
 /// Plain subscribers and groups by share name.
-pub(crate) struct Full<H> {
+pub(crate) struct Multiple<H> {
     plain: Members<H>,
     groups: BTreeMap<Box<str>, Group<H>>,
 }
@@ -146,31 +147,31 @@ impl<H: Clone> Subscribers<H> {
         match self {
             Self::None => 0,
             Self::One(_) => 1,
-            Self::Full(full) => full.plain.len(),
+            Self::Multiple(multiple) => multiple.plain.len(),
         }
     }
 
-    fn full(&mut self) -> &mut Full<H> {
-        if !matches!(self, Self::Full(_)) {
+    fn multiple(&mut self) -> &mut Multiple<H> {
+        if !matches!(self, Self::Multiple(_)) {
             let mut plain = Members::new();
             if let Self::One(subscription) = std::mem::take(self) {
                 plain.insert(subscription);
             }
-            *self = Self::Full(Box::new(Full { plain, groups: BTreeMap::new() }));
+            *self = Self::Multiple(Box::new(Multiple { plain, groups: BTreeMap::new() }));
         }
         match self {
-            Self::Full(full) => full,
-            Self::None | Self::One(_) => unreachable!("made full above"),
+            Self::Multiple(multiple) => multiple,
+            Self::None | Self::One(_) => unreachable!("converted to Multiple above"),
         }
     }
 
-    /// Goes back to the small forms when they suffice.
-    fn settle(&mut self) {
-        let Self::Full(full) = self else { return };
-        if !full.groups.is_empty() || full.plain.len() > 1 {
+    /// Converts back to `None` or `One` if possible.
+    fn shrink(&mut self) {
+        let Self::Multiple(multiple) = self else { return };
+        if !multiple.groups.is_empty() || multiple.plain.len() > 1 {
             return;
         }
-        let last = match &mut full.plain {
+        let last = match &mut multiple.plain {
             Members::Few(few) => few.pop(),
             Members::Many(many) => many.pop_first().map(|(_, member)| member),
         };
@@ -188,15 +189,15 @@ impl<H: Clone> Subscribers<H> {
                 *one = subscription;
                 false
             }
-            _ => self.full().plain.insert(subscription),
+            _ => self.multiple().plain.insert(subscription),
         }
     }
 
     /// Adds or replaces a subscription that is shared under `share`; returns whether it is new.
     pub(crate) fn insert_shared(&mut self, share: &str, filter: &str, subscription: Subscription<H>) -> bool {
-        let groups = &mut self.full().groups;
+        let groups = &mut self.multiple().groups;
         if let Some(group) = groups.get_mut(share) {
-            group.receivers.take();
+            group.cached_plan.take();
             return group.members.insert(subscription);
         }
         let mut members = Members::new();
@@ -204,7 +205,7 @@ impl<H: Clone> Subscribers<H> {
         let group = Group {
             share: format!("$share/{share}/{filter}").into(),
             members,
-            receivers: OnceLock::new(),
+            cached_plan: OnceLock::new(),
             next_member: Arc::new(AtomicUsize::new(0)),
         };
         groups.insert(share.into(), group);
@@ -220,38 +221,38 @@ impl<H: Clone> Subscribers<H> {
                 true
             }
             Self::One(_) => false,
-            Self::Full(full) => full.plain.remove(id),
+            Self::Multiple(multiple) => multiple.plain.remove(id),
         };
-        self.settle();
+        self.shrink();
         removed
     }
 
     /// Removes a shared subscription; returns whether it was there.
     pub(crate) fn remove_shared(&mut self, share: &str, id: u64) -> bool {
-        let Self::Full(full) = self else { return false };
-        let Some(group) = full.groups.get_mut(share) else { return false };
+        let Self::Multiple(multiple) = self else { return false };
+        let Some(group) = multiple.groups.get_mut(share) else { return false };
         let removed = group.members.remove(id);
-        group.receivers.take();
+        group.cached_plan.take();
         if group.members.len() == 0 {
-            full.groups.remove(share);
+            multiple.groups.remove(share);
         }
-        self.settle();
+        self.shrink();
         removed
     }
 
     /// Visits the plain subscriptions in the order of their subscribers' ids.
-    pub(crate) fn each<'a>(&'a self, mut visit: impl FnMut(&'a Subscription<H>)) {
+    pub(crate) fn for_each<'a>(&'a self, mut visit: impl FnMut(&'a Subscription<H>)) {
         match self {
             Self::None => {}
             Self::One(one) => visit(one),
-            Self::Full(full) => full.plain.each(visit),
+            Self::Multiple(multiple) => multiple.plain.for_each(visit),
         }
     }
 
     /// The group of this share name.
     pub(crate) fn group(&self, share: &str) -> Option<SharedRecipients<H>> {
         match self {
-            Self::Full(full) => full.groups.get(share).map(Group::plan),
+            Self::Multiple(multiple) => multiple.groups.get(share).map(Group::plan),
             Self::None | Self::One(_) => None,
         }
     }
@@ -259,26 +260,26 @@ impl<H: Clone> Subscribers<H> {
     /// The groups, by share name.
     pub(crate) fn groups(&self) -> impl Iterator<Item = SharedRecipients<H>> {
         let groups = match self {
-            Self::Full(full) => Some(full.groups.values().map(Group::plan)),
+            Self::Multiple(multiple) => Some(multiple.groups.values().map(Group::plan)),
             Self::None | Self::One(_) => None,
         };
         groups.into_iter().flatten()
     }
 
-    /// Bytes outside of this value.
+    /// The heap memory in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let Self::Full(full) = self else { return 0 };
+        let Self::Multiple(multiple) = self else { return 0 };
         let subscription = size_of::<Subscription<H>>();
         let members = |members: &Members<H>| match members {
             Members::Few(few) => few.capacity() * subscription,
-            // Leaves of eleven, two thirds full.
+            // Assume that the B-tree's leaves are two thirds full.
             Members::Many(many) => many.len() * (subscription + 8) * 3 / 2,
         };
         let group = |group: &Group<H>| {
-            let shared = group.receivers.get().map_or(0, |receivers| size_of_val::<[_]>(&receivers.members));
+            let shared = group.cached_plan.get().map_or(0, |receivers| size_of_val::<[_]>(&receivers.members));
             // The share name is also the key.
             members(&group.members) + shared + 2 * group.share.len() + size_of::<Group<H>>() + 64
         };
-        size_of::<Full<H>>() + members(&full.plain) + full.groups.values().map(group).sum::<usize>()
+        size_of::<Multiple<H>>() + members(&multiple.plain) + multiple.groups.values().map(group).sum::<usize>()
     }
 }

@@ -1,17 +1,17 @@
-//! What strangers may do to the trie: very deep, very wide, and nothing left behind.
+//! The router's time and memory under extreme input: very deep filters, very many filters, and removal of all of them.
 
 use nightjar_mqtt::SubscriptionOptions;
 use nightjar_platform::clock::thread_processor_time;
 use nightjar_router::Router;
 use std::time::Duration;
 
-const NOBODY: u64 = u64::MAX;
+const NO_PUBLISHER: u64 = u64::MAX;
 
 fn subscribe(router: &mut Router<()>, filter: &str, id: u64) {
     router.subscribe(filter, None, id, &(), SubscriptionOptions::default());
 }
 
-/// The most levels that a topic of 65,535 bytes can have, and more wildcards than a walk should feel.
+/// Uses the maximum depth of a 65,535-byte topic, including a filter with a wildcard at every level.
 #[test]
 fn topics_and_filters_of_32_768_levels_are_walked_in_linear_time() {
     let before = thread_processor_time();
@@ -23,10 +23,10 @@ fn topics_and_filters_of_32_768_levels_are_walked_in_linear_time() {
     for (id, filter) in (0..).zip([&deep, &pluses, &prefix, &slashes]) {
         subscribe(&mut router, filter, id);
     }
-    assert_eq!(router.plan(&deep, NOBODY).receivers.len(), 3);
-    assert_eq!(router.plan(&slashes, NOBODY).receivers.len(), 1);
-    assert_eq!(router.plan(&deep[..65_533], NOBODY).receivers.len(), 1, "the prefix, by its parent level");
-    assert_eq!(router.plan(&format!("{}b", &deep[..65_534]), NOBODY).receivers.len(), 2, "all but the exact one");
+    assert_eq!(router.plan(&deep, NO_PUBLISHER).receivers.len(), 3);
+    assert_eq!(router.plan(&slashes, NO_PUBLISHER).receivers.len(), 1);
+    assert_eq!(router.plan(&deep[..65_533], NO_PUBLISHER).receivers.len(), 1, "the prefix, by its parent level");
+    assert_eq!(router.plan(&format!("{}b", &deep[..65_534]), NO_PUBLISHER).receivers.len(), 2, "all but the exact one");
     for (id, filter) in (0..).zip([&deep, &pluses, &prefix, &slashes]) {
         assert!(router.unsubscribe(filter, None, id));
     }
@@ -35,7 +35,7 @@ fn topics_and_filters_of_32_768_levels_are_walked_in_linear_time() {
     assert!(used < Duration::from_secs(5), "{used:?}");
 }
 
-/// All 2^12 filters of `a` and `+`: the active nodes are as many as the prefixes, and each is visited once.
+/// With all 2^12 filters of `a` and `+`, every node matches the topic, and each is visited once.
 #[test]
 fn a_full_set_of_wildcards_is_visited_once() {
     let mut router = Router::new();
@@ -45,12 +45,12 @@ fn a_full_set_of_wildcards_is_visited_once() {
     }
     assert_eq!(router.nodes(), (1 << 13) - 1);
     let topic = ["a"; 12].join("/");
-    assert_eq!(router.plan(&topic, NOBODY).receivers.len(), 1 << 12);
-    assert_eq!(router.plan(&format!("{topic}/b"), NOBODY).receivers.len(), 0);
+    assert_eq!(router.plan(&topic, NO_PUBLISHER).receivers.len(), 1 << 12);
+    assert_eq!(router.plan(&format!("{topic}/b"), NO_PUBLISHER).receivers.len(), 0);
 }
 
 #[test]
-fn nothing_stays_when_everyone_has_gone() {
+fn memory_is_released_when_all_subscriptions_are_removed() {
     let mut router = Router::new();
     let baseline = router.memory();
     let filters: Vec<String> = (0..20_000)
@@ -96,7 +96,7 @@ fn a_filter_with_100_000_subscribers_is_cheap_to_join_and_to_leave() {
             router.subscribe("a", share, id * 7919 % 100_003, &(), SubscriptionOptions::default());
         }
     }
-    let plan = router.plan("a", NOBODY);
+    let plan = router.plan("a", NO_PUBLISHER);
     assert_eq!((plan.receivers.len(), plan.groups[0].members.len()), (100_000, 100_000));
     for share in [None, Some("g")] {
         for id in 0..100_000_u64 {

@@ -1,4 +1,4 @@
-//! The router against a list of subscriptions that is searched from end to end.
+//! Compares the router with a linear search of a list of subscriptions.
 
 #![allow(clippy::unwrap_used)]
 
@@ -8,10 +8,10 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 
 type Key = (String, Option<String>, u64);
-type Wanted = (u64, u64, QoS, bool, Vec<u32>);
+type RecipientFields = (u64, u64, QoS, bool, Vec<u32>);
 
 #[derive(Default)]
-struct List(BTreeMap<Key, (u64, SubscriptionOptions)>);
+struct Model(BTreeMap<Key, (u64, SubscriptionOptions)>);
 
 fn matches(filter: &str, topic: &str) -> bool {
     fn levels(filter: &[&str], topic: &[&str]) -> bool {
@@ -25,25 +25,25 @@ fn matches(filter: &str, topic: &str) -> bool {
     !hidden && levels(&filter.split('/').collect::<Vec<_>>(), &topic.split('/').collect::<Vec<_>>())
 }
 
-impl List {
-    fn receivers(&self, topic: &str, publisher: u64) -> Vec<Wanted> {
-        let mut receivers: BTreeMap<u64, Wanted> = BTreeMap::new();
+impl Model {
+    fn receivers(&self, topic: &str, publisher: u64) -> Vec<RecipientFields> {
+        let mut receivers: BTreeMap<u64, RecipientFields> = BTreeMap::new();
         for ((filter, share, id), (handle, options)) in &self.0 {
             if share.is_some() || !matches(filter, topic) || options.no_local && *id == publisher {
                 continue;
             }
-            let wanted = receivers.entry(*id).or_insert((*id, *handle, QoS::AtMostOnce, false, Vec::new()));
-            wanted.2 = wanted.2.max(options.qos);
-            wanted.3 |= options.retain_as_published;
-            wanted.4.extend(options.identifier);
-            wanted.4.sort_unstable();
-            wanted.4.dedup();
+            let fields = receivers.entry(*id).or_insert((*id, *handle, QoS::AtMostOnce, false, Vec::new()));
+            fields.2 = fields.2.max(options.qos);
+            fields.3 |= options.retain_as_published;
+            fields.4.extend(options.identifier);
+            fields.4.sort_unstable();
+            fields.4.dedup();
         }
         receivers.into_values().collect()
     }
 
-    fn groups(&self, topic: &str) -> Vec<(String, Vec<Wanted>)> {
-        let mut groups: BTreeMap<String, Vec<Wanted>> = BTreeMap::new();
+    fn groups(&self, topic: &str) -> Vec<(String, Vec<RecipientFields>)> {
+        let mut groups: BTreeMap<String, Vec<RecipientFields>> = BTreeMap::new();
         for ((filter, share, id), (handle, options)) in &self.0 {
             if let Some(share) = share
                 && matches(filter, topic)
@@ -57,21 +57,21 @@ impl List {
     }
 }
 
-fn wanted(receivers: &[nightjar_router::Recipient<u64>]) -> Vec<Wanted> {
+fn fields(receivers: &[nightjar_router::Recipient<u64>]) -> Vec<RecipientFields> {
     receivers
         .iter()
         .map(|r| (r.id, r.handle, r.qos, r.retain_as_published, r.identifiers.as_slice().to_vec()))
         .collect()
 }
 
-/// Both, and every step checked on both.
+/// The router and the model. Each step is applied to both and compared.
 #[derive(Default)]
-struct Pair {
+struct RouterAndModel {
     router: Router<u64>,
-    list: List,
+    list: Model,
 }
 
-impl Pair {
+impl RouterAndModel {
     /// Handles derive from the id alone, as the broker's do.
     fn subscribe(&mut self, filter: &str, share: Option<&str>, id: u64, options: SubscriptionOptions) {
         let new = self.router.subscribe(filter, share, id, &(id * 10), options);
@@ -87,8 +87,8 @@ impl Pair {
 
     fn plan(&self, topic: &str, publisher: u64) {
         let plan = self.router.plan(topic, publisher);
-        assert_eq!(wanted(&plan.receivers), self.list.receivers(topic, publisher), "plan {topic} of {publisher}");
-        let mut groups: Vec<_> = plan.groups.iter().map(|g| (g.share.to_string(), wanted(&g.members))).collect();
+        assert_eq!(fields(&plan.receivers), self.list.receivers(topic, publisher), "plan {topic} of {publisher}");
+        let mut groups: Vec<_> = plan.groups.iter().map(|g| (g.share.to_string(), fields(&g.members))).collect();
         groups.sort();
         let expected = self.list.groups(topic);
         assert_eq!(groups, expected, "groups of {topic}");
@@ -96,7 +96,7 @@ impl Pair {
         assert_eq!(self.router.has_match(topic), any, "{topic}");
     }
 
-    fn counts(&self) {
+    fn check_counts(&self) {
         let shared = self.list.0.keys().filter(|(_, share, _)| share.is_some()).count();
         assert_eq!((self.router.len(), self.router.shared_len()), (self.list.0.len(), shared));
         let mut filters: Vec<&str> = self.list.0.keys().map(|(filter, ..)| filter.as_str()).collect();
@@ -114,10 +114,10 @@ impl Pair {
     }
 }
 
-/// Deterministic numbers (xorshift64*).
-struct Numbers(u64);
+/// A deterministic random number generator (xorshift64*).
+struct Rng(u64);
 
-impl Numbers {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -159,30 +159,30 @@ impl Numbers {
     }
 }
 
-/// `steps` steps in phases that fill, keep and empty the router, with `ids` subscribers.
+/// Runs `steps` random steps with `ids` subscribers, in phases that grow and shrink the router.
 fn run(seed: u64, steps: u64, texts: &[&str], ids: u64) {
-    let mut numbers = Numbers(seed);
-    let mut pair = Pair::default();
+    let mut rng = Rng(seed);
+    let mut pair = RouterAndModel::default();
     let wild: Vec<&str> = texts.iter().copied().chain(["+", "+"]).collect();
     let mut grow = 5;
     for step in 0..steps {
         if step % 512 == 0 {
-            grow = 1 + numbers.below(8);
-            pair.counts();
+            grow = 1 + rng.below(8);
+            pair.check_counts();
         }
-        let share = numbers.below(4);
+        let share = rng.below(4);
         let share = ["g", "h"].get(usize::try_from(share).unwrap()).copied();
-        let id = numbers.below(ids);
-        match numbers.below(16) {
-            0..4 => pair.plan(&numbers.topic(texts), id),
+        let id = rng.below(ids);
+        match rng.below(16) {
+            0..4 => pair.plan(&rng.topic(texts), id),
             dice if dice < 4 + grow && pair.list.0.len() < 200 => {
-                let filter = numbers.filter(&wild);
-                let options = numbers.options();
+                let filter = rng.filter(&wild);
+                let options = rng.options();
                 pair.subscribe(&filter, share, id, options);
             }
-            4 => pair.unsubscribe(&numbers.filter(&wild), share, id),
+            4 => pair.unsubscribe(&rng.filter(&wild), share, id),
             _ => {
-                let Some(nth) = numbers.below(1 + pair.list.0.len() as u64).checked_sub(1) else { continue };
+                let Some(nth) = rng.below(1 + pair.list.0.len() as u64).checked_sub(1) else { continue };
                 let (filter, share, id) = pair.list.0.keys().nth(usize::try_from(nth).unwrap()).unwrap().clone();
                 pair.unsubscribe(&filter, share.as_deref(), id);
             }
@@ -191,7 +191,7 @@ fn run(seed: u64, steps: u64, texts: &[&str], ids: u64) {
     for (filter, share, id) in pair.list.0.keys().cloned().collect::<Vec<_>>() {
         pair.unsubscribe(&filter, share.as_deref(), id);
     }
-    pair.counts();
+    pair.check_counts();
     assert_eq!(pair.router.nodes(), 1);
 }
 
@@ -226,19 +226,19 @@ fn path(wild: bool) -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn any_subscriptions_give_the_plan_that_the_list_gives(
+    fn plans_match_the_model_for_arbitrary_subscriptions(
         steps in prop::collection::vec((path(true), prop::option::of("[gh]"), 0..4_u64, 1..u64::MAX), 1..40),
         topics in prop::collection::vec(path(false), 1..20),
     ) {
-        let mut pair = Pair::default();
+        let mut pair = RouterAndModel::default();
         for (n, (filter, share, id, seed)) in steps.iter().enumerate() {
-            pair.subscribe(filter, share.as_deref(), *id, Numbers(*seed).options());
+            pair.subscribe(filter, share.as_deref(), *id, Rng(*seed).options());
             if n % 3 == 2 {
                 let (filter, share, id, _) = &steps[n / 2];
                 pair.unsubscribe(filter, share.as_deref(), *id);
             }
         }
-        pair.counts();
+        pair.check_counts();
         for topic in &topics {
             pair.plan(topic, 1);
         }

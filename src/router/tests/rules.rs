@@ -5,7 +5,7 @@ use nightjar_router::{Recipients, Router};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-const NOBODY: u64 = u64::MAX;
+const NO_PUBLISHER: u64 = u64::MAX;
 
 fn router(filters: &[&str]) -> Router<u64> {
     let mut router = Router::new();
@@ -21,7 +21,7 @@ fn ids<H>(plan: &Recipients<H>) -> Vec<u64> {
 
 fn matches(filter: &str, topic: &str) -> bool {
     let router = router(&[filter]);
-    let matched = ids(&router.plan(topic, NOBODY)) == [1];
+    let matched = ids(&router.plan(topic, NO_PUBLISHER)) == [1];
     assert_eq!(matched, router.has_match(topic), "{filter} {topic}");
     matched
 }
@@ -91,7 +91,7 @@ fn overlapping_filters_give_one_copy_with_the_highest_qos_and_all_identifiers() 
     router.subscribe("a/b", None, 7, &(), options(QoS::AtMostOnce, Some(20)));
     router.subscribe("#", None, 7, &(), options(QoS::AtMostOnce, Some(30)));
     router.subscribe("a/b", None, 3, &(), options(QoS::AtMostOnce, None));
-    let plan = router.plan("a/b", NOBODY);
+    let plan = router.plan("a/b", NO_PUBLISHER);
     assert_eq!(ids(&plan), [3, 7]);
     assert_eq!(plan.receivers[1].qos, QoS::ExactlyOnce);
     assert_eq!(plan.receivers[1].identifiers.as_slice(), [10, 20, 30]);
@@ -105,7 +105,7 @@ fn retain_as_published_holds_if_any_subscription_has_it() {
     router.subscribe("a", None, 1, &(), published);
     router.subscribe("+", None, 1, &(), SubscriptionOptions::default());
     router.subscribe("+", None, 2, &(), SubscriptionOptions::default());
-    let plan = router.plan("a", NOBODY);
+    let plan = router.plan("a", NO_PUBLISHER);
     assert_eq!(plan.receivers.iter().map(|receiver| receiver.retain_as_published).collect::<Vec<_>>(), [true, false]);
 }
 
@@ -117,7 +117,7 @@ fn no_local_leaves_out_the_publisher_but_only_that_subscription() {
     router.subscribe("a", None, 1, &(), no_local);
     router.subscribe("a", None, 2, &(), no_local);
     assert_eq!(ids(&router.plan("a", 1)), [2]);
-    assert_eq!(ids(&router.plan("a", NOBODY)), [1, 2]);
+    assert_eq!(ids(&router.plan("a", NO_PUBLISHER)), [1, 2]);
     router.subscribe("+", None, 1, &(), options(QoS::AtMostOnce, Some(2)));
     let plan = router.plan("a", 1);
     assert_eq!(ids(&plan), [1, 2]);
@@ -130,7 +130,7 @@ fn subscribing_again_replaces_options_and_handle() {
     let mut router = Router::new();
     assert!(router.subscribe("a", None, 1, &"old", options(QoS::AtMostOnce, Some(1))));
     assert!(!router.subscribe("a", None, 1, &"new", options(QoS::AtLeastOnce, None)));
-    let plan = router.plan("a", NOBODY);
+    let plan = router.plan("a", NO_PUBLISHER);
     assert_eq!(plan.receivers.len(), 1);
     assert_eq!((plan.receivers[0].handle, plan.receivers[0].qos), ("new", QoS::AtLeastOnce));
     assert!(plan.receivers[0].identifiers.is_empty());
@@ -138,7 +138,7 @@ fn subscribing_again_replaces_options_and_handle() {
 }
 
 #[test]
-fn a_subscription_is_removed_once_and_alone() {
+fn unsubscribe_removes_only_the_named_subscription() {
     let mut router = router(&["a/b", "a/b", "a/+", "a/#"]);
     assert!(!router.unsubscribe("a/b", None, 3));
     assert!(!router.unsubscribe("a", None, 1));
@@ -146,11 +146,11 @@ fn a_subscription_is_removed_once_and_alone() {
     assert!(!router.unsubscribe("a/b", Some("g"), 1));
     assert!(router.unsubscribe("a/b", None, 1));
     assert!(!router.unsubscribe("a/b", None, 1));
-    assert_eq!(ids(&router.plan("a/b", NOBODY)), [2, 3, 4]);
+    assert_eq!(ids(&router.plan("a/b", NO_PUBLISHER)), [2, 3, 4]);
     assert_eq!(router.len(), 3);
 }
 
-/// [MQTT-4.8.2-1]: share name and filter together are the group.
+/// [MQTT-4.8.2-1]: a group is identified by its share name and filter together.
 #[test]
 fn each_filter_of_a_share_name_is_its_own_group() {
     let mut router = Router::new();
@@ -165,28 +165,28 @@ fn each_filter_of_a_share_name_is_its_own_group() {
         .map(|group| (&*group.share, group.members.iter().map(|member| member.id).collect()))
         .collect();
     assert_eq!(groups, [("$share/g/+", vec![1]), ("$share/g/a", vec![1, 2]), ("$share/h/a", vec![3])]);
-    assert_eq!(ids(&plan), [1], "a plain subscription beside a shared one stands for itself");
+    assert_eq!(ids(&plan), [1], "a plain subscription is independent of a shared one");
     assert_eq!((router.len(), router.shared_len()), (5, 4));
-    assert!(router.plan("$a", NOBODY).groups.is_empty());
+    assert!(router.plan("$a", NO_PUBLISHER).groups.is_empty());
 }
 
 #[test]
-fn plans_share_a_groups_members_and_its_turn() {
+fn plans_share_a_groups_members_and_round_robin_counter() {
     let mut router = Router::new();
     for id in 0..100 {
         router.subscribe("a", Some("g"), id, &id, options(QoS::AtLeastOnce, Some(5)));
     }
-    let (one, two) = (router.plan("a", NOBODY), router.plan("a", NOBODY));
+    let (one, two) = (router.plan("a", NO_PUBLISHER), router.plan("a", NO_PUBLISHER));
     assert!(Arc::ptr_eq(&one.groups[0].members, &two.groups[0].members));
     one.groups[0].next_member.fetch_add(3, Ordering::Relaxed);
     assert!(!router.subscribe("a", Some("g"), 5, &5, options(QoS::ExactlyOnce, None)));
     assert!(router.unsubscribe("a", Some("g"), 0));
     assert!(!router.unsubscribe("a", Some("g"), 0));
-    let three = router.plan("a", NOBODY);
+    let three = router.plan("a", NO_PUBLISHER);
     assert_eq!(
         three.groups[0].next_member.load(Ordering::Relaxed),
         3,
-        "a change of members does not begin the rotation anew"
+        "a membership change does not reset the rotation"
     );
     assert_eq!((one.groups[0].members.len(), three.groups[0].members.len()), (100, 99));
     assert_eq!(three.groups[0].members[4].qos, QoS::ExactlyOnce);
@@ -196,7 +196,7 @@ fn plans_share_a_groups_members_and_its_turn() {
     }
     assert!(!router.has_match("a"));
     assert!(router.is_empty());
-    assert!(router.plan("a", NOBODY).is_empty());
+    assert!(router.plan("a", NO_PUBLISHER).is_empty());
 }
 
 #[test]
@@ -212,18 +212,18 @@ fn receivers_are_ordered_by_id_however_many_there_are() {
         }
     }
     expected.sort_unstable();
-    assert_eq!(ids(&router.plan("a/b", NOBODY)), expected);
+    assert_eq!(ids(&router.plan("a/b", NO_PUBLISHER)), expected);
 }
 
 #[test]
 fn members_are_counted_once_until_they_change() {
     let mut router = Router::new();
     let join = |router: &mut Router<u64>, id| router.subscribe("t", Some("g"), id, &id, SubscriptionOptions::default());
-    let group = |router: &Router<u64>| router.plan("t", NOBODY).groups.remove(0);
+    let group = |router: &Router<u64>| router.plan("t", NO_PUBLISHER).groups.remove(0);
     let is_odd = |id: &u64| id % 2 == 1;
     (1..=4).for_each(|id| assert!(join(&mut router, id)));
     assert_eq!(group(&router).count_once(is_odd), 2);
-    assert_eq!(group(&router).count_once(|_| panic!("they are counted")), 2);
+    assert_eq!(group(&router).count_once(|_| panic!("the count is cached")), 2);
     assert_eq!(group(&router).only(|member| member.id > 1).count_once(is_odd), 1);
     join(&mut router, 5);
     assert_eq!(group(&router).count_once(is_odd), 3);

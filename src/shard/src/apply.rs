@@ -89,7 +89,8 @@ impl Shard {
             Op::JoinPins { key, head, pieces, now } => self.pins.join(key, &head, &pieces, now),
             Op::Unpin { keys, now } => self.unpin(&keys, now),
             Op::QueuePinned { session, filter, key, qos, identifiers, now } => {
-                // The pin can be missing only after its replay has ended, and `queue_retained` ignores such a replay too.
+                // The pin can be missing only after its replay has ended, and `queue_retained` ignores such a replay
+                // too.
                 if let Some(message) = self.pins.get(key, now) {
                     self.added_bytes.expect_reference(&message);
                     let after = Some(message.topic().into());

@@ -1,7 +1,7 @@
 //! An index of the queues that approach their limits, so that alerts need not scan every session.
 //!
-//! A queue enters or moves up when it grows or its limits change. It moves down only when the index is read, which keeps
-//! deliveries free of this work.
+//! A queue enters or moves up when it grows or its limits change. It moves down only when the index is read, which
+//! keeps deliveries free of this work.
 
 use crate::queue_ops::queue_name;
 use crate::{Session, Shard};
@@ -43,8 +43,8 @@ impl CrowdedQueues {
 }
 
 impl Shard {
-    /// Visits up to `limit` of the fullest queues, with their client IDs or shared subscriptions. It leaves out queues that
-    /// are less than half full, counting their messages in flight.
+    /// Visits up to `limit` of the fullest queues, with their client IDs or shared subscriptions. It leaves out queues
+    /// that are less than half full, counting their messages in flight.
     #[doc(hidden)]
     pub fn for_each_crowded_queue(&mut self, limit: usize, mut visit: impl FnMut(&Arc<str>, &Session)) {
         let fullest: Vec<_> = self.crowded.0.iter().rev().take(limit).map(|(_, id)| *id).collect();

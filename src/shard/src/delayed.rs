@@ -262,8 +262,8 @@ impl Shard {
         self.delayed.index.contains_key(&id)
     }
 
-    /// Whether a [publisher of delayed messages](DelayedId::publisher) may publish one of them again, because one is still
-    /// pending or because they were due after `since`. False for the number of a session.
+    /// Whether a [publisher of delayed messages](DelayedId::publisher) may publish one of them again, because one is
+    /// still pending or because they were due after `since`. False for the number of a session.
     #[must_use]
     pub fn may_repeat_delayed(&self, publisher: SessionId, since: Wall) -> bool {
         let Some(second) = publisher.0.checked_sub(PUBLISHER_BIT) else { return false };

@@ -22,8 +22,8 @@ impl Shard {
             + self.records.overlay_bytes()
     }
 
-    /// The part of [`Self::overlay_bytes`] that cannot grow beyond a constant for each session. A broadcast changes every
-    /// session, and blocking publishers would not make that smaller.
+    /// The part of [`Self::overlay_bytes`] that cannot grow beyond a constant for each session. A broadcast changes
+    /// every session, and blocking publishers would not make that smaller.
     #[doc(hidden)]
     #[must_use]
     pub fn bounded_overlay_bytes(&self) -> usize {

@@ -1,6 +1,7 @@
 //! Durable counts of the messages that queues did not deliver.
 //!
-//! Only the exceptions are counted. The other figures follow from a queue's sequence numbers, so a delivery costs nothing.
+//! Only the exceptions are counted. The other figures follow from a queue's sequence numbers, so a delivery costs
+//! nothing.
 
 use crate::apply::mark_dirty;
 use crate::op::QueueLimits;
@@ -65,7 +66,8 @@ reasons! {
     Erased = "erased",
     /// A QoS 0 message was not queued for a bridge that was disconnected.
     Qos0Offline = "qos0_offline",
-    /// A member of a shared subscription disconnected without confirming a QoS 2 message, which no other member may get.
+    /// A member of a shared subscription disconnected without confirming a QoS 2 message, which no other member may
+    /// get.
     Unconfirmed = "unconfirmed",
     /// By its arrival time, the message was also queued under the new name of its bridge.
     Duplicate = "duplicate",

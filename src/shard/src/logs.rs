@@ -1,7 +1,7 @@
 //! Logs: named queues that are read without consuming, and trimmed from the front. Requires cluster protocol 5.
 //!
-//! A log is stored like the queue of a session, so snapshots, backups and compaction need nothing else. It does not count
-//! towards the sessions or the queued messages.
+//! A log is stored like the queue of a session, so snapshots, backups and compaction need nothing else. It does not
+//! count towards the sessions or the queued messages.
 
 use crate::apply::mark_dirty;
 use crate::effect::Entry;

@@ -382,8 +382,9 @@ pub enum Op {
         /// The messages.
         ids: Vec<DelayedId>,
     },
-    /// From here on, the shard records arrival times, counts undelivered messages, keeps the queues of expired sessions,
-    /// and never trims a backlog to a lowered limit. Requires cluster protocol 5, and must precede the operations below.
+    /// From here on, the shard records arrival times, counts undelivered messages, keeps the queues of expired
+    /// sessions, and never trims a backlog to a lowered limit. Requires cluster protocol 5, and must precede the
+    /// operations below.
     EnableLedger,
     /// Records that the client has chosen the expiry interval of its session.
     SetOwnExpiry {

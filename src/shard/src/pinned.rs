@@ -1,5 +1,5 @@
-//! Large retained messages that sessions of this shard are fetching. The journal has each one once, and later operations
-//! refer to it by a key.
+//! Large retained messages that sessions of this shard are fetching. The journal has each one once, and later
+//! operations refer to it by a key.
 //!
 //! An operation cannot refer to the retained message itself, which may be in another shard, may have been replaced, or
 //! may be only in the tables. Applying an operation never reads the tables.

@@ -6,7 +6,8 @@
 //!   in flight --------------------> in_flight.end  waiting -------------------->
 //! ```
 //!
-//! A freeze takes the tail and packs it into pages in steps. Until then, reads find those entries in a [`FrozenTail`](crate::frozen_tail::FrozenTail).
+//! A freeze takes the tail and packs it into pages in steps. Until then, reads find those entries in a
+//! [`FrozenTail`](crate::frozen_tail::FrozenTail).
 //!
 //! Each entry's size and existence are always in memory, as a two-byte weight. No decision therefore reads the tables
 //! or depends on when a freeze happened.
@@ -224,7 +225,8 @@ impl Queue {
         }
         self.expiring.extend(entry.message.expires.map(|at| (at, entry.sequence)));
         if self.tail.capacity() == 0 {
-            // After a broadcast, every offline session has a short tail. The default capacity would double their memory.
+            // After a broadcast, every offline session has a short tail. The default capacity would double their
+            // memory.
             self.tail.reserve_exact(2);
         }
         self.tail.push_back(Some(entry));

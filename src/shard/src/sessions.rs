@@ -1,7 +1,7 @@
 //! All sessions of a shard. A session that the freeze in progress still needs is written before it changes.
 //!
-//! The indexes are B-trees. A hash table moves all its entries when it grows. With a million sessions, that would pause every
-//! node at the same log entry, for long enough to lose the quorum.
+//! The indexes are B-trees. A hash table moves all its entries when it grows. With a million sessions, that would pause
+//! every node at the same log entry, for long enough to lose the quorum.
 
 use crate::freezer::Freezer;
 use crate::session::Session;
@@ -12,7 +12,8 @@ use std::hash::{BuildHasher as _, RandomState};
 #[derive(Debug)]
 pub(crate) struct Sessions {
     by_id: BTreeMap<SessionId, Box<Session>>,
-    /// The sessions of clients, by the hash of the client ID. Comparing the IDs themselves would miss the CPU cache at each step.
+    /// The sessions of clients, by the hash of the client ID. Comparing the IDs themselves would miss the CPU cache at
+    /// each step.
     by_client: BTreeSet<(u64, SessionId)>,
     hasher: RandomState,
     /// Stored separately, so that a late operation for an ended session cannot reach its dead letters.

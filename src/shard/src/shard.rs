@@ -35,10 +35,11 @@ pub(crate) struct Totals {
     pub(crate) unfrozen_bytes: u64,
 }
 
-/// A deterministic state machine: sessions with their queues, retained messages, and in shard 0 all users, groups and roles.
+/// A deterministic state machine: sessions with their queues, retained messages, and in shard 0 all users, groups and
+/// roles.
 ///
-/// [`apply`](Self::apply) takes operations in the order of the log and returns their effects. The same operations give the same
-/// state on every node.
+/// [`apply`](Self::apply) takes operations in the order of the log and returns their effects. The same operations give
+/// the same state on every node.
 #[derive(Debug)]
 pub struct Shard {
     pub(crate) id: ShardId,

@@ -1,7 +1,7 @@
 //! Streams: [logs](crate::logs) of published messages, and the positions of their readers. Requires cluster protocol 5.
 //!
-//! The ID of a stream follows from its name, and its first message creates it. A node can therefore record from its first
-//! PUBLISH on, without waiting for any definition. A log is never deleted, so an offset is never used twice.
+//! The ID of a stream follows from its name, and its first message creates it. A node can therefore record from its
+//! first PUBLISH on, without waiting for any definition. A log is never deleted, so an offset is never used twice.
 
 use crate::apply::mark_dirty;
 use crate::effect::{Effect, Entry};

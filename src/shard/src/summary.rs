@@ -1,8 +1,8 @@
 //! Summaries of large pages and messages, since cluster protocol 5. A summary holds the data needed to load a shard, so
 //! that startup reads no payloads.
 //!
-//! A summary takes the place of its page or message, under the next format version. The contents move unchanged to a row
-//! of [`Kind::Body`](crate::keys::Kind::Body). Numbers have a variable length.
+//! A summary takes the place of its page or message, under the next format version. The contents move unchanged to a
+//! row of [`Kind::Body`](crate::keys::Kind::Body). Numbers have a variable length.
 
 use crate::codec;
 use bincode::Options as _;

@@ -1,35 +1,41 @@
-//! The texts between the slashes, each kept once and known by a number.
+//! Interns topic levels: each distinct text is stored once and identified by a number.
 
 use crate::slab::Slab;
-use crate::table::Table;
+use crate::table::PartitionedTable;
 use hashbrown::DefaultHashBuilder;
 use std::hash::BuildHasher;
 
 #[derive(Default)]
 struct Level {
     text: Box<str>,
-    /// Edges of the trie that carry this level.
-    uses: u32,
-    /// Kept so that a growing table need not read all texts again.
+    /// The number of trie edges with this level.
+    references: u32,
+    /// Cached, so that growing the table does not rehash the texts.
     hash: u32,
 }
 
-/// Texts of topic levels to numbers and back, with a count of uses.
+/// A reference-counted, two-way mapping between level texts and numbers.
 pub(crate) struct Levels {
     entries: Slab<Level>,
-    table: Table,
+    table: PartitionedTable,
     hasher: DefaultHashBuilder,
     text_bytes: usize,
 }
 
-/// Spreads a kept hash over both ends, since the table takes its tag from the top and its place from the bottom.
-fn wide(hash: u32) -> u64 {
+/// Repeats a 32-bit hash in both halves, because the table takes its tag from the top bits and its bucket from the
+/// bottom bits.
+fn widen_hash(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
 impl Levels {
     pub(crate) fn new() -> Self {
-        Self { entries: Slab::new(), table: Table::default(), hasher: DefaultHashBuilder::default(), text_bytes: 0 }
+        Self {
+            entries: Slab::new(),
+            table: PartitionedTable::default(),
+            hasher: DefaultHashBuilder::default(),
+            text_bytes: 0,
+        }
     }
 
     #[inline]
@@ -45,10 +51,10 @@ impl Levels {
             let level = &self.entries[number];
             level.hash == hash && *level.text == *text
         };
-        self.table.find(wide(hash), same)
+        self.table.find(widen_hash(hash), same)
     }
 
-    /// The text of a number.
+    /// The text of the level `number`.
     pub(crate) fn text(&self, number: u32) -> &str {
         &self.entries[number].text
     }
@@ -59,32 +65,32 @@ impl Levels {
         self.find_hashed(self.hash(text), text)
     }
 
-    /// The number of `text`, which is new if no filter contained it. It stays only once it is [`used`](Self::used).
+    /// Returns the number of `text`, adding it if necessary. The caller must call [`Self::acquire`] on a new level.
     pub(crate) fn intern(&mut self, text: &str) -> u32 {
         let hash = self.hash(text);
         if let Some(number) = self.find_hashed(hash, text) {
             return number;
         }
         self.text_bytes += text.len();
-        let number = self.entries.insert(Level { text: text.into(), uses: 0, hash });
+        let number = self.entries.insert(Level { text: text.into(), references: 0, hash });
         let entries = &self.entries;
-        self.table.insert(number, |&other| wide(entries[other].hash));
+        self.table.insert(number, |&other| widen_hash(entries[other].hash));
         number
     }
 
-    /// One more edge carries `number`.
-    pub(crate) fn used(&mut self, number: u32) {
-        self.entries[number].uses += 1;
+    /// Adds a reference to the level `number`.
+    pub(crate) fn acquire(&mut self, number: u32) {
+        self.entries[number].references += 1;
     }
 
-    /// One edge less carries `number`; after the last one its text is forgotten.
+    /// Drops a reference to the level `number`, and removes the level after the last one.
     pub(crate) fn release(&mut self, number: u32) {
         let level = &mut self.entries[number];
-        level.uses -= 1;
-        if level.uses > 0 {
+        level.references -= 1;
+        if level.references > 0 {
             return;
         }
-        let hash = wide(level.hash);
+        let hash = widen_hash(level.hash);
         self.table.remove(hash, number);
         self.text_bytes -= self.entries.remove(number).text.len();
     }
@@ -102,13 +108,13 @@ impl Levels {
         self.entries.memory() + self.table.allocation_size() + self.text_bytes + 16 * self.entries.live()
     }
 
-    /// Gives memory back. Returns the new number of each old one.
+    /// Frees unused memory and renumbers the levels. Returns the new numbers, indexed by the old ones.
     pub(crate) fn compact(&mut self) -> Vec<u32> {
         let moved = self.entries.compact();
         let entries = &self.entries;
-        self.table = Table::default();
+        self.table = PartitionedTable::default();
         for &number in moved.iter().filter(|&&number| number != crate::slab::NONE) {
-            self.table.insert(number, |&other| wide(entries[other].hash));
+            self.table.insert(number, |&other| widen_hash(entries[other].hash));
         }
         moved
     }

@@ -1,20 +1,20 @@
-//! Which topic filters match a topic: filters to numbered slots. What is in a slot is its owner's.
+//! A trie that finds the topic filters that match a topic. Each filter maps to a slot number, whose meaning is up to
+//! the caller.
 //!
 //! ```text
 //!   "dev/+/temp", "dev/#"        levels: each text once, as a number
 //!
 //!   root ── dev ── + ── temp     nodes: 24 bytes in a slab; "+" is a field of its parent
 //!            │           │
-//!          multi       exact     slots: numbers of the owner; "#" is a slot of its parent, not a node
+//!          multi       exact     slots: chosen by the caller; "#" is a slot of its parent, not a node
 //! ```
 //!
-//! All edges live in one hash table, keyed by (parent, level). A topic's level is hashed once, whatever the number of
-//! nodes that are active at its depth, and a node is visited at most once: matching costs what the topic's levels and
-//! the matching prefixes cost, not what all filters cost. Nothing recurses, so neither a topic nor a filter of
-//! 32,768 levels can overflow the stack.
+//! All edges are in one hash table, keyed by (parent, level). Each level of a topic is hashed once, and each node is
+//! visited at most once. The cost of matching therefore depends on the topic's depth and the matching prefixes, not on
+//! the total number of filters. No function recurses, so even 32,768 levels cannot overflow the stack.
 //!
-//! Hashing is seeded at random because levels come from strangers. What is found does not depend on the order of a hash
-//! table.
+//! Hashing is randomly seeded, because levels come from untrusted clients. Results do not depend on the order of any
+//! hash table.
 
 mod levels;
 mod slab;

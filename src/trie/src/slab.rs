@@ -3,17 +3,17 @@
 use std::mem::size_of;
 use std::ops::{Index, IndexMut};
 
-/// No entry.
+/// The number that represents a missing entry.
 pub const NONE: u32 = u32::MAX;
 
-/// Entries of one kind, numbered; the numbers of removed entries are given out again.
+/// Numbered entries of one type. The numbers of removed entries are reused.
 pub struct Slab<T> {
     entries: Vec<T>,
     free: Vec<u32>,
 }
 
 impl<T: Default> Slab<T> {
-    /// No entries.
+    /// Creates an empty slab.
     #[must_use]
     pub const fn new() -> Self {
         Self { entries: Vec::new(), free: Vec::new() }
@@ -22,7 +22,7 @@ impl<T: Default> Slab<T> {
     /// Adds an entry; returns its number.
     ///
     /// # Panics
-    /// With 2^32 entries.
+    /// If the slab already has 2^32 entries.
     pub fn insert(&mut self, value: T) -> u32 {
         if let Some(number) = self.free.pop() {
             self[number] = value;
@@ -37,41 +37,41 @@ impl<T: Default> Slab<T> {
         number
     }
 
-    /// Takes out an entry that is in use.
+    /// Removes and returns an entry, which must be in use.
     pub fn remove(&mut self, number: u32) -> T {
         self.free.push(number);
         std::mem::take(&mut self[number])
     }
 
-    /// Entries in use.
+    /// The number of entries in use.
     #[must_use]
     pub fn live(&self) -> usize {
         self.entries.len() - self.free.len()
     }
 
-    /// Entries in use or waiting to be used again.
+    /// The number of allocated entries, whether in use or free.
     #[must_use]
     pub fn occupied(&self) -> usize {
         self.entries.len()
     }
 
-    /// The bytes of the table.
+    /// The slab's own heap memory, in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.entries.capacity() * size_of::<T>() + self.free.capacity() * size_of::<u32>()
     }
 
-    /// The entries in the order of their numbers, those that were removed as their default.
+    /// Iterates over all entries in order. Removed entries appear as default values.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.entries.iter()
     }
 
-    /// The same, to change.
+    /// Like [`Self::iter`], but yields mutable references.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.entries.iter_mut()
     }
 
-    /// Closes the gaps that removed entries left, in order. Returns the new number of each old one.
+    /// Closes the gaps left by removed entries, preserving the order. Returns the new numbers, indexed by the old ones.
     pub fn compact(&mut self) -> Vec<u32> {
         let mut moved = vec![0; self.entries.len()];
         for &number in &self.free {

@@ -1,15 +1,16 @@
-//! A hash table of numbers that grows in parts. A single table would stop routing while it moves millions of entries.
+//! A hash table of numbers, split into parts that grow independently. Resizing a single table with millions of entries
+//! would stall routing.
 
 use hashbrown::HashTable;
 
-/// A table is one part up to this length.
+/// The length at which the table is split into parts.
 const SPLIT_AT: usize = 1 << 13;
 const PARTS: usize = 64;
 /// hashbrown takes its tag from the top seven bits of a hash, and its bucket from the lowest bits.
 const PART_SHIFT: u32 = 64 - 7 - PARTS.ilog2();
 
 #[derive(Default)]
-pub(crate) struct Table {
+pub(crate) struct PartitionedTable {
     /// Empty after the split.
     small: HashTable<u32>,
     parts: Option<Box<[HashTable<u32>; PARTS]>>,
@@ -20,7 +21,7 @@ fn part_of(hash: u64) -> usize {
     (hash >> PART_SHIFT) as usize % PARTS
 }
 
-impl Table {
+impl PartitionedTable {
     #[inline]
     pub(crate) fn find(&self, hash: u64, is_wanted: impl FnMut(&u32) -> bool) -> Option<u32> {
         self.parts.as_ref().map_or(&self.small, |parts| &parts[part_of(hash)]).find(hash, is_wanted).copied()
@@ -64,7 +65,7 @@ mod tests {
             calls.set(calls.get() + 1);
             BuildHasherDefault::<DefaultHasher>::new().hash_one(number)
         };
-        let mut table = Table::default();
+        let mut table = PartitionedTable::default();
         for number in 0..120_000 {
             table.insert(number, hash_of);
             assert!(calls.take() < 4 * SPLIT_AT, "at {number}");

@@ -1,8 +1,8 @@
-//! The trie of topic filters: which slots a filter owns and which slots a topic matches.
+//! The trie of topic filters, which maps filters to slots and finds the slots that match a topic.
 
 use crate::levels::Levels;
 use crate::slab::{NONE, Slab};
-use crate::table::Table;
+use crate::table::PartitionedTable;
 use hashbrown::DefaultHashBuilder;
 use smallvec::{SmallVec, smallvec};
 use std::hash::BuildHasher;
@@ -10,19 +10,19 @@ use std::ops::ControlFlow;
 
 const ROOT: u32 = 0;
 
-/// In [`Node::level`]: the single-level wildcard, which is its parent's `plus` and no edge of the table.
+/// The [`Node::level`] of a `+` node. Its parent links to it through `plus`, not through the edge table.
 const PLUS: u32 = u32::MAX - 1;
 
-/// One prefix of the filters in the trie. Links and slots are numbers; `NONE` where there is none.
+/// One prefix of the filters in the trie. Links and slots are numbers, or `NONE` if absent.
 struct Node {
     parent: u32,
     level: u32,
     plus: u32,
-    /// How many edges of the table start here.
+    /// The number of children in the edge table, which excludes `plus`.
     children: u32,
     /// The slot of the filter that ends here.
     exact: u32,
-    /// The slot of the filter that goes on with `/#`.
+    /// The slot of the filter that is this prefix followed by `/#`.
     multi: u32,
 }
 
@@ -32,7 +32,7 @@ impl Default for Node {
     }
 }
 
-/// Where a filter's slot is: at a node, and which of its two.
+/// The position of a filter in the trie: a node, and whether the filter ends with `#`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     node: u32,
@@ -40,7 +40,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// Where the place is after [`Trie::compact`], which returned `nodes`.
+    /// Translates the position after [`Trie::compact`], which returned `nodes`.
     #[must_use]
     pub fn moved(self, nodes: &[u32]) -> Self {
         Self { node: nodes[self.node as usize], ..self }
@@ -53,12 +53,12 @@ impl Default for Trie {
     }
 }
 
-/// Filters to slots.
+/// Maps topic filters to slot numbers.
 pub struct Trie {
     nodes: Slab<Node>,
     levels: Levels,
-    /// Nodes by (parent, level), both read from the node itself.
-    edges: Table,
+    /// Indexes nodes by (parent, level). The table stores only node numbers, and reads the key from the node.
+    edges: PartitionedTable,
     hasher: DefaultHashBuilder,
 }
 
@@ -67,18 +67,18 @@ fn edge_hash(hasher: &DefaultHashBuilder, parent: u32, level: u32) -> u64 {
     hasher.hash_one(u64::from(parent) << 32 | u64::from(level))
 }
 
-/// The levels of `filter` that are nodes, and whether `#` follows them.
-fn path(filter: &str) -> (impl Iterator<Item = &str>, bool) {
+/// Splits `filter` into the levels that become nodes, and whether it ends with `#`.
+fn parse_filter(filter: &str) -> (impl Iterator<Item = &str>, bool) {
     let (levels, multi) = match filter.strip_suffix('#') {
         Some("") => (None, true),
         Some(rest) => rest.strip_suffix('/').map_or((Some(filter), false), |levels| (Some(levels), true)),
         None => (Some(filter), false),
     };
-    (split(levels), multi)
+    (split_levels(levels), multi)
 }
 
-/// The levels of `rest`. They are too short for the search of `str::split`, which takes several times as long.
-fn split(mut rest: Option<&str>) -> impl Iterator<Item = &str> {
+/// Splits `rest` into levels. For such short strings, this is several times faster than `str::split_levels`.
+fn split_levels(mut rest: Option<&str>) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let text = rest.take()?;
         let end = text.bytes().position(|byte| byte == b'/').unwrap_or(text.len());
@@ -88,12 +88,12 @@ fn split(mut rest: Option<&str>) -> impl Iterator<Item = &str> {
 }
 
 impl Trie {
-    /// No filters.
+    /// Creates an empty trie.
     #[must_use]
     pub fn new() -> Self {
         let mut nodes = Slab::new();
         nodes.insert(Node::default());
-        Self { nodes, levels: Levels::new(), edges: Table::default(), hasher: DefaultHashBuilder::default() }
+        Self { nodes, levels: Levels::new(), edges: PartitionedTable::default(), hasher: DefaultHashBuilder::default() }
     }
 
     #[inline]
@@ -102,10 +102,10 @@ impl Trie {
         self.edges.find(edge_hash(&self.hasher, parent, level), same)
     }
 
-    /// Where `filter` is, if the trie has its path.
+    /// The position of `filter`, if its nodes exist.
     #[must_use]
     pub fn find(&self, filter: &str) -> Option<Place> {
-        let (levels, multi) = path(filter);
+        let (levels, multi) = parse_filter(filter);
         let mut node = ROOT;
         for text in levels {
             node = match text {
@@ -116,17 +116,18 @@ impl Trie {
         Some(Place { node, multi })
     }
 
-    /// Where `filter` is; its path is made if it is not there. A place without a slot must be given one or pruned.
+    /// Returns the position of `filter`, creating its nodes if necessary. If the position has no slot, the caller must
+    /// set one or prune it.
     pub fn make(&mut self, filter: &str) -> Place {
-        let (levels, multi) = path(filter);
+        let (levels, multi) = parse_filter(filter);
         let mut node = ROOT;
         for text in levels {
-            node = if text == "+" { self.make_plus(node) } else { self.make_child(node, text) };
+            node = if text == "+" { self.get_or_create_plus(node) } else { self.get_or_create_child(node, text) };
         }
         Place { node, multi }
     }
 
-    fn make_plus(&mut self, parent: u32) -> u32 {
+    fn get_or_create_plus(&mut self, parent: u32) -> u32 {
         if self.nodes[parent].plus == NONE {
             let number = self.nodes.insert(Node { parent, level: PLUS, ..Node::default() });
             self.nodes[parent].plus = number;
@@ -134,12 +135,12 @@ impl Trie {
         self.nodes[parent].plus
     }
 
-    fn make_child(&mut self, parent: u32, text: &str) -> u32 {
+    fn get_or_create_child(&mut self, parent: u32, text: &str) -> u32 {
         let level = self.levels.intern(text);
         if let Some(child) = self.child(parent, level) {
             return child;
         }
-        self.levels.used(level);
+        self.levels.acquire(level);
         self.nodes[parent].children += 1;
         let number = self.nodes.insert(Node { parent, level, ..Node::default() });
         self.add_edge(number);
@@ -159,13 +160,13 @@ impl Trie {
         Some(if place.multi { node.multi } else { node.exact }).filter(|&slot| slot != NONE)
     }
 
-    /// Gives `place` its slot.
+    /// Sets the slot at `place`.
     pub fn set_slot(&mut self, place: Place, slot: u32) {
         let node = &mut self.nodes[place.node];
         *(if place.multi { &mut node.multi } else { &mut node.exact }) = slot;
     }
 
-    /// Takes the slot from `place`, and every node that then leads nowhere.
+    /// Clears the slot at `place`, and removes the nodes that no filter uses any more.
     pub fn prune(&mut self, place: Place) {
         self.set_slot(place, NONE);
         let mut number = place.node;
@@ -190,14 +191,14 @@ impl Trie {
 
     /// Calls `visit` with the slot of every filter that matches `topic`, shorter filters first, until it breaks.
     ///
-    /// The active nodes are those whose prefix matches the topic so far. At most two follow from each, and no node is
-    /// active twice, so there are never more than the filters in the trie have prefixes of this length.
+    /// The active nodes are the nodes whose prefix matches the topic so far. Each leads to at most two more, and none
+    /// is active twice, so their number never exceeds the number of distinct filter prefixes of that length.
     pub fn walk(&self, topic: &str, mut visit: impl FnMut(u32) -> ControlFlow<()>) -> ControlFlow<()> {
         let mut active: SmallVec<[u32; 16]> = smallvec![ROOT];
         let mut next: SmallVec<[u32; 16]> = SmallVec::new();
         // [MQTT-4.7.2-1]: no filter that begins with a wildcard matches a topic that begins with `$`.
         let mut wildcards = !topic.starts_with('$');
-        for text in split(Some(topic)) {
+        for text in split_levels(Some(topic)) {
             let mut level = None;
             for &number in &active {
                 let node = &self.nodes[number];
@@ -256,24 +257,24 @@ impl Trie {
         self.nodes.live()
     }
 
-    /// Entries in use, and entries that memory is held for.
+    /// The number of nodes and levels in use, and the number allocated.
     #[must_use]
     pub fn fill(&self) -> (usize, usize) {
         (self.nodes.live() + self.levels.live(), self.nodes.occupied() + self.levels.occupied())
     }
 
-    /// About how many bytes it takes.
+    /// The approximate memory use in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.nodes.memory() + self.levels.memory() + self.edges.allocation_size()
     }
 
-    /// Gives memory back; `slots` has the new number of each old slot, or nothing if they keep theirs.
-    /// Returns what [`Place::moved`] needs: every place that was kept is another now.
+    /// Frees unused memory and renumbers the nodes. `slots` maps old slot numbers to new ones, or is empty to keep
+    /// them. All existing positions become invalid, and must be translated by passing the result to [`Place::moved`].
     pub fn compact(&mut self, slots: &[u32]) -> Vec<u32> {
         let levels = self.levels.compact();
         let nodes = self.nodes.compact();
-        // `NONE` and `PLUS` are beyond every table.
+        // `NONE` and `PLUS` are out of range for every mapping, so they stay unchanged.
         let renumber = |number: &mut u32, moved: &[u32]| {
             if let Some(&new) = moved.get(*number as usize) {
                 *number = new;
@@ -289,7 +290,7 @@ impl Trie {
         let live = u32::try_from(self.nodes.live()).expect("nodes are numbered by u32");
         let edges = (ROOT + 1..live).filter(|&number| self.nodes[number].level != PLUS);
         let edges: Vec<u32> = edges.collect();
-        self.edges = Table::default();
+        self.edges = PartitionedTable::default();
         for number in edges {
             self.add_edge(number);
         }

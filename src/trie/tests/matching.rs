@@ -1,4 +1,4 @@
-//! The trie against the plain comparison of a filter with a topic.
+//! Compares the trie with matching each filter directly against the topic.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use nightjar_mqtt::topic;
@@ -20,7 +20,7 @@ fn name() -> impl Strategy<Value = String> {
     text(&["a", "b", "", "c", "$x"]).prop_filter("a topic", |text| !text.is_empty())
 }
 
-fn found(trie: &Trie, topic: &str) -> Vec<u32> {
+fn matching_slots(trie: &Trie, topic: &str) -> Vec<u32> {
     let mut slots = Vec::new();
     let _ = trie.walk(topic, |slot| {
         slots.push(slot);
@@ -32,7 +32,7 @@ fn found(trie: &Trie, topic: &str) -> Vec<u32> {
 
 proptest! {
     #[test]
-    fn what_matches_is_found(steps in prop::collection::vec((filter(), any::<bool>()), 1..60), topics in prop::collection::vec(name(), 8)) {
+    fn the_trie_finds_exactly_the_matching_filters(steps in prop::collection::vec((filter(), any::<bool>()), 1..60), topics in prop::collection::vec(name(), 8)) {
         let mut trie = Trie::new();
         let mut places: BTreeMap<u32, (String, Place)> = BTreeMap::new();
         for (number, (filter, compact)) in (0..).zip(steps) {
@@ -63,7 +63,7 @@ proptest! {
                 .filter(|(_, (filter, _))| topic::matches(filter, topic))
                 .map(|(&slot, _)| slot)
                 .collect();
-            prop_assert_eq!(found(&trie, topic), wanted, "{}", topic);
+            prop_assert_eq!(matching_slots(&trie, topic), wanted, "{}", topic);
         }
     }
 }

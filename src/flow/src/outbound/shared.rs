@@ -1,85 +1,88 @@
-//! Messages of shared subscriptions on their way to this client.
+//! In-flight messages of shared subscriptions.
 //!
-//! They wait in their group's queue, which counts its own sequences, so their packet identifiers do not follow from the
-//! session's.
+//! They are stored in their group's queue, which has its own sequences, so they need explicit packet identifiers.
 
-use super::apart::{Owner, Place};
+use super::explicit_ids::{IdUse, Owner};
 use super::{Outbound, Slot};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
 
-/// Where a message of a shared subscription waits.
+/// The position of a message in a shared subscription's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharedMessage {
     /// The queue of the shared subscription.
     pub queue: (ShardId, SessionId),
-    /// The message's sequence there.
+    /// The message's sequence in that queue.
     pub sequence: u64,
 }
 
 impl Outbound {
-    /// Keeps a place in the window for a message of the shared subscription with the number `group`; returns its packet
-    /// identifier. Call only if [`Self::has_room`].
+    /// Reserves a slot in the send window for a message of the shared subscription numbered `group`, and returns its
+    /// packet identifier. Call only if [`Self::has_room`].
     pub fn reserve_shared(&mut self, group: u64) -> u16 {
-        let packet_id = self.free_identifier();
-        self.put(packet_id, Place::Reserved(group));
+        let packet_id = self.allocate_identifier();
+        self.insert_explicit_id(packet_id, IdUse::Reserved(group));
         packet_id
     }
 
-    /// Gives up all places that are reserved for `group`.
+    /// Releases all slots that are reserved for `group`.
     pub fn cancel_reserved(&mut self, group: u64) {
-        let places = self.apart.iter().filter(|apart| apart.has_reserved()).flat_map(|apart| apart.places());
+        let uses = self
+            .explicit_ids
+            .iter()
+            .filter(|explicit_ids| explicit_ids.has_reserved())
+            .flat_map(|explicit_ids| explicit_ids.uses());
         let reserved: Vec<u16> =
-            places.filter(|(_, place)| *place == Place::Reserved(group)).map(|(id, _)| id).collect();
-        reserved.into_iter().for_each(|packet_id| self.remove(packet_id));
+            uses.filter(|(_, id_use)| *id_use == IdUse::Reserved(group)).map(|(id, _)| id).collect();
+        reserved.into_iter().for_each(|packet_id| self.remove_explicit_id(packet_id));
     }
 
-    /// Goes on with the exchange of a message that an earlier connection was sent, and may have `received`. The client may
-    /// acknowledge it from now on. Its place in the window it gets when it is sent again.
+    /// Resumes a message that was sent on an earlier connection. `received` means that its PUBREC has arrived. The
+    /// client may acknowledge the message immediately, but it uses a slot only once it is resent.
     pub fn keep_shared(&mut self, packet_id: u16, message: SharedMessage, qos: QoS, received: bool) {
         let slot = if received { Slot::Released } else { Slot::Sent(qos) };
-        self.put(packet_id, Place::Sent { owner: Owner::Shared(message), slot, counts: false });
-        self.note_foreign(packet_id);
-        // The client may acknowledge it twice, which must not complete the next one.
-        self.search_behind(packet_id);
+        self.insert_explicit_id(packet_id, IdUse::Sent { owner: Owner::Shared(message), slot, uses_slot: false });
+        self.record_id_collision(packet_id);
+        // Avoid reusing the identifier soon, because a duplicate acknowledgement would complete the wrong message.
+        self.start_search_after(packet_id);
     }
 
-    /// Whether an earlier connection was sent the message, and it is neither acknowledged nor sent again.
+    /// Whether the message was sent on an earlier connection, and has been neither acknowledged nor resent.
     #[must_use]
     pub fn is_left(&self, packet_id: u16, message: SharedMessage) -> bool {
-        self.left_with(packet_id) == Some(message)
+        self.unresent_shared_message(packet_id) == Some(message)
     }
 
-    fn left_with(&self, packet_id: u16) -> Option<SharedMessage> {
-        match self.place(packet_id)? {
-            Place::Sent { owner: Owner::Shared(message), slot: Slot::Sent(_), counts: false } => Some(message),
+    fn unresent_shared_message(&self, packet_id: u16) -> Option<SharedMessage> {
+        match self.id_use(packet_id)? {
+            IdUse::Sent { owner: Owner::Shared(message), slot: Slot::Sent(_), uses_slot: false } => Some(message),
             _ => None,
         }
     }
 
     fn is_reserved(&self, packet_id: u16) -> bool {
-        matches!(self.place(packet_id), Some(Place::Reserved(_)))
+        matches!(self.id_use(packet_id), Some(IdUse::Reserved(_)))
     }
 
-    /// The message is sent now, or its PUBREL if it was `received`, which takes no place in the window. False if its
-    /// place was given up, or the client has acknowledged it.
+    /// Records that the message is being sent. If `received`, only its PUBREL is sent, which uses no slot. Returns
+    /// false if the reservation was cancelled or the client has already acknowledged the message.
     pub fn send_shared(&mut self, packet_id: u16, message: SharedMessage, qos: QoS, received: bool) -> bool {
         if !self.is_reserved(packet_id) && !self.is_left(packet_id, message) {
             return false;
         }
         let slot = if received { Slot::Released } else { Slot::Sent(qos) };
-        self.put(packet_id, Place::Sent { owner: Owner::Shared(message), slot, counts: !received });
+        self.insert_explicit_id(packet_id, IdUse::Sent { owner: Owner::Shared(message), slot, uses_slot: !received });
         true
     }
 
-    /// Gives up the place of a message that does not come. What was sent on this connection stays.
+    /// Releases the identifier of a message that will not be sent. Does nothing if this connection has already sent it.
     pub fn cancel_shared(&mut self, packet_id: u16) {
-        if self.is_reserved(packet_id) || self.left_with(packet_id).is_some() {
-            self.remove(packet_id);
+        if self.is_reserved(packet_id) || self.unresent_shared_message(packet_id).is_some() {
+            self.remove_explicit_id(packet_id);
         }
     }
 
-    /// The mark that the client has the message is durable; whether PUBREL is to be sent.
+    /// Records that the message's PUBREC is durable. Returns whether PUBREL should be sent.
     pub fn released_shared(&mut self, packet_id: u16) -> bool {
         match self.slot_of_shared(packet_id) {
             Some(slot) if *slot == Slot::Received => {
@@ -92,9 +95,9 @@ impl Outbound {
 
     /// The messages that were sent, on this connection or before, and are not complete.
     pub fn shared(&self) -> impl Iterator<Item = SharedMessage> {
-        let places = self.apart.iter().flat_map(|apart| apart.places());
-        places.filter_map(|(_, place)| match place {
-            Place::Sent { owner: Owner::Shared(message), .. } => Some(message),
+        let uses = self.explicit_ids.iter().flat_map(|explicit_ids| explicit_ids.uses());
+        uses.filter_map(|(_, id_use)| match id_use {
+            IdUse::Sent { owner: Owner::Shared(message), .. } => Some(message),
             _ => None,
         })
     }

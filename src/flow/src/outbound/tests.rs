@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 fn f09_an_identifier_of_the_other_direction_changes_nothing() {
     let mut out = Outbound::new(1, 1, 0);
     assert_eq!(out.offer(1, QoS::AtLeastOnce), Offer::Publish { packet_id: 1, dup: false });
-    // The client's own QoS 2 exchange with the same number ends in PUBREL, which is no business of this half; nor does
-    // an acknowledgement of another QoS touch the message.
+    // An inbound QoS 2 exchange with the same identifier does not affect the outbound state. Neither does an
+    // acknowledgement for another QoS.
     assert_eq!(out.pubrec(1), Acked::Misplaced);
     assert_eq!(out.pubrec_refused(1), Acked::Misplaced);
     assert_eq!(out.pubcomp(1), Acked::Misplaced);
@@ -18,7 +18,7 @@ fn f09_an_identifier_of_the_other_direction_changes_nothing() {
 }
 
 #[test]
-fn f33_f35_the_window_is_the_connections_own() {
+fn f33_f35_resent_messages_respect_the_new_connections_window() {
     let mut out = Outbound::new(3, 1, 10);
     let offers: Vec<Offer> = (1..5).map(|sequence| out.offer(sequence, QoS::ExactlyOnce)).collect();
     assert_eq!(
@@ -39,7 +39,7 @@ fn f33_f35_the_window_is_the_connections_own() {
 }
 
 #[test]
-fn a_release_is_sent_only_after_the_mark_is_durable() {
+fn pubrel_is_sent_only_after_pubrec_is_durable() {
     let mut out = Outbound::new(5, 8, 0);
     out.offer(8, QoS::ExactlyOnce);
     assert_eq!(out.puback(8), Acked::Misplaced);
@@ -53,7 +53,7 @@ fn a_release_is_sent_only_after_the_mark_is_durable() {
 }
 
 #[test]
-fn gaps_and_skips_move_the_queue_on() {
+fn gaps_and_skips_advance_the_next_sequence() {
     let mut out = Outbound::new(2, 1, 0);
     assert_eq!(out.offer(6, QoS::AtLeastOnce), Offer::Publish { packet_id: 6, dup: false });
     assert_eq!(out.offer(6, QoS::AtLeastOnce), Offer::Known);
@@ -66,7 +66,7 @@ fn gaps_and_skips_move_the_queue_on() {
 }
 
 #[test]
-fn what_an_old_connection_left_at_pubrel_takes_no_place() {
+fn a_resent_pubrel_uses_no_window_slot() {
     let mut out = Outbound::new(1, 3, 9);
     assert_eq!(out.release_again(5), 5);
     assert_eq!(out.offer(3, QoS::AtLeastOnce), Offer::Publish { packet_id: 3, dup: true });
@@ -77,7 +77,7 @@ fn what_an_old_connection_left_at_pubrel_takes_no_place() {
 }
 
 #[test]
-fn what_an_old_connection_was_sent_can_be_acknowledged_before_it_is_sent_again() {
+fn a_resumed_message_can_be_acknowledged_before_it_is_resent() {
     let mut out = Outbound::new(1, 1, 5);
     out.keep_sent(1..=5);
     assert_eq!(out.offer(1, QoS::ExactlyOnce), Offer::Publish { packet_id: 1, dup: true });
@@ -87,11 +87,11 @@ fn what_an_old_connection_was_sent_can_be_acknowledged_before_it_is_sent_again()
     assert_eq!((out.under_way(), out.pubrec_refused(1)), (1, Acked::Complete(1)));
     assert_eq!([2, 3].map(|sequence| out.offer(sequence, QoS::ExactlyOnce)), [Offer::Known; 2]);
     assert_eq!(out.offer(4, QoS::AtLeastOnce), Offer::Publish { packet_id: 4, dup: true });
-    assert!(!out.is_acknowledged(2) && !out.is_acknowledged(3), "nothing is kept of them");
+    assert!(!out.is_acknowledged(2) && !out.is_acknowledged(3), "their state is dropped");
 }
 
 #[test]
-fn what_may_have_been_sent_before_a_crash_is_released_only_when_it_was_sent_again() {
+fn after_a_crash_pubrel_waits_until_the_message_is_resent() {
     let mut out = Outbound::new(5, 1, 9);
     out.keep_sent(1..=2);
     assert_eq!((out.pubrec(4), out.puback(5)), (Acked::Awaited, Acked::Unknown));
@@ -100,7 +100,7 @@ fn what_may_have_been_sent_before_a_crash_is_released_only_when_it_was_sent_agai
 }
 
 #[test]
-fn a_second_acknowledgement_of_a_job_completes_no_message_of_the_session() {
+fn a_duplicate_ack_of_a_shared_message_completes_no_session_message() {
     let (mut out, job) = (Outbound::new(5, 1, 9), SharedMessage { queue: GROUP, sequence: 7 });
     out.keep_sent(1..=5);
     out.keep_shared(3, job, QoS::AtLeastOnce, false);
@@ -109,7 +109,7 @@ fn a_second_acknowledgement_of_a_job_completes_no_message_of_the_session() {
 }
 
 #[test]
-fn reserved_places_are_given_up_by_group() {
+fn reserved_slots_are_cancelled_by_group() {
     let (mut out, job) = (Outbound::new(2, 1, 0), SharedMessage { queue: GROUP, sequence: 7 });
     let (one, other) = (out.reserve_shared(1), out.reserve_shared(2));
     assert!(!out.has_room() && !out.is_full());
@@ -121,7 +121,7 @@ fn reserved_places_are_given_up_by_group() {
 }
 
 #[test]
-fn a_message_that_takes_long_keeps_its_place_and_identifier_and_nothing_else() {
+fn a_slow_message_holds_only_its_slot_and_identifier() {
     let mut out = Outbound::new(10, 1, 0);
     assert_eq!(out.offer(1, QoS::AtLeastOnce), Offer::Publish { packet_id: 1, dup: false });
     for sequence in 2..200_000 {
@@ -140,14 +140,14 @@ fn a_message_that_takes_long_keeps_its_place_and_identifier_and_nothing_else() {
         };
         assert_ne!(packet_id, 1);
         assert_eq!(out.puback(packet_id), Acked::Complete(sequence));
-        assert!(out.slots.len() <= DENSE + 1);
+        assert!(out.slots.len() <= MIN_COMPACTION_LEN + 1);
     }
     assert_eq!(out.puback(1), Acked::Complete(1));
     assert_eq!(out.under_way(), 0);
 }
 
 #[test]
-fn a_transient_session_passes_over_identifiers_in_use() {
+fn a_transient_session_skips_identifiers_in_use() {
     let mut out = Outbound::new(3, 1, 0);
     let held = out.reserve_shared(1);
     assert_eq!(out.assign(QoS::AtLeastOnce), (1, 1));
@@ -161,7 +161,7 @@ fn a_transient_session_passes_over_identifiers_in_use() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// The next message of the queue, behind so many that it has lost.
+    /// Offers the next queued message, after skipping `gap` sequences.
     Offer {
         gap: u64,
         qos2: bool,
@@ -169,12 +169,12 @@ enum Step {
     Shared {
         qos2: bool,
     },
-    /// An acknowledgement: of the newest messages mostly, so that some take long.
+    /// Acknowledges a message, usually a recent one, so that some stay in flight for long.
     Ack {
-        which: usize,
+        age: usize,
         refuses: bool,
     },
-    /// Another connection, with another window.
+    /// Reconnects with a new send window.
     Resume {
         window: u16,
     },
@@ -186,29 +186,29 @@ fn step() -> impl Strategy<Value = Step> {
         8 => (gap, any::<bool>()).prop_map(|(gap, qos2)| Step::Offer { gap, qos2 }),
         2 => any::<bool>().prop_map(|qos2| Step::Shared { qos2 }),
         9 => (prop_oneof![9 => 0..4usize, 1 => 0..64usize], any::<bool>())
-            .prop_map(|(which, refuses)| Step::Ack { which, refuses }),
+            .prop_map(|(age, refuses)| Step::Ack { age, refuses }),
         1 => (1..20u16).prop_map(|window| Step::Resume { window }),
     ]
 }
 
-/// A message that the client has, or had when its last connection ended.
+/// A message that is in flight on this connection or an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Exchange {
-    /// In the queue of the session, or of a group.
+    /// The sequence in the session's or the group's queue.
     sequence: u64,
     shared: bool,
     state: Slot,
-    /// Sent on this connection, so that it takes a place.
-    counts: bool,
-    /// Waits to be sent again.
-    left: bool,
+    /// Whether this connection sent the message, so that it uses a slot.
+    uses_slot: bool,
+    /// Whether the message still has to be resent.
+    needs_resend: bool,
 }
 
-/// The client and the store, as plain collections: which packet identifier stands for what.
+/// A model of the client and the store, which tracks the message for each packet identifier.
 #[derive(Default)]
-struct World {
+struct Model {
     by_id: BTreeMap<u16, Exchange>,
-    /// In the order in which they were sent.
+    /// The packet identifiers in sending order.
     order: Vec<u16>,
     renamed: BTreeMap<u64, u16>,
     next: u64,
@@ -218,21 +218,26 @@ struct World {
 
 const GROUP: (ShardId, SessionId) = (ShardId(1), SessionId(1));
 
-impl World {
-    fn counted(&self) -> usize {
-        self.by_id.values().filter(|of| of.counts).count()
+impl Model {
+    fn used_slots(&self) -> usize {
+        self.by_id.values().filter(|message_state| message_state.uses_slot).count()
     }
 
     fn sent(&mut self, packet_id: u16, sequence: u64, shared: bool, qos: QoS) {
-        let exchange = Exchange { sequence, shared, state: Slot::Sent(qos), counts: true, left: false };
+        let exchange = Exchange { sequence, shared, state: Slot::Sent(qos), uses_slot: true, needs_resend: false };
         let before = self.by_id.insert(packet_id, exchange);
-        assert!(before.is_none_or(|of| of.left && of.sequence == sequence && of.shared == shared), "{before:?}");
-        assert!(self.counted() <= self.window, "beyond the window");
+        assert!(
+            before.is_none_or(|message_state| message_state.needs_resend
+                && message_state.sequence == sequence
+                && message_state.shared == shared),
+            "{before:?}"
+        );
+        assert!(self.used_slots() <= self.window, "beyond the window");
         self.order.retain(|id| *id != packet_id);
         self.order.push(packet_id);
     }
 
-    /// What the broker does with a message of the session's queue. Returns whether there was room.
+    /// Offers a queued message as the broker does. Returns whether it was sent.
     fn offer(&mut self, out: &mut Outbound, sequence: u64, qos: QoS) -> bool {
         let offer = match out.offer(sequence, qos) {
             Offer::Taken => {
@@ -241,53 +246,58 @@ impl World {
             }
             offer => offer,
         };
-        assert_eq!(offer == Offer::Later, self.counted() >= self.window, "one that takes long stops nothing else");
+        assert_eq!(offer == Offer::Later, self.used_slots() >= self.window, "a slow message blocks no other");
         let Offer::Publish { packet_id, .. } = offer else { return false };
         assert_eq!(packet_id, self.renamed.get(&sequence).copied().unwrap_or(super::packet_id(sequence)));
         self.sent(packet_id, sequence, false, qos);
         true
     }
 
-    /// Another connection goes on with the session.
+    /// Resumes the session on a new connection.
     fn resume(&mut self, window: u16) -> Outbound {
         self.window = window.into();
-        let own = |shared: bool| self.by_id.values().filter(move |of| of.shared == shared);
-        let head = own(false).map(|of| of.sequence).min().unwrap_or(self.next);
+        let own = |shared: bool| self.by_id.values().filter(move |message_state| message_state.shared == shared);
+        let head = own(false).map(|message_state| message_state.sequence).min().unwrap_or(self.next);
         let mut out = Outbound::new(window, head, self.next);
         self.renamed.iter().for_each(|(&sequence, &packet_id)| out.keep(sequence, packet_id));
-        // The store takes for sent what the window had room for.
-        let mut sent: Vec<u64> = own(false).map(|of| of.sequence).chain(self.next..self.next + 40).collect();
+        // The store treats all messages that fit in the window as sent.
+        let mut sent: Vec<u64> =
+            own(false).map(|message_state| message_state.sequence).chain(self.next..self.next + 40).collect();
         sent.sort_unstable();
         out.keep_sent(sent.into_iter());
-        for (&packet_id, of) in &mut self.by_id {
-            of.left = of.state != Slot::Released;
-            of.counts = false;
-            let message = SharedMessage { queue: GROUP, sequence: of.sequence };
-            match (of.shared, of.state) {
+        for (&packet_id, message_state) in &mut self.by_id {
+            message_state.needs_resend = message_state.state != Slot::Released;
+            message_state.uses_slot = false;
+            let message = SharedMessage { queue: GROUP, sequence: message_state.sequence };
+            match (message_state.shared, message_state.state) {
                 (true, Slot::Sent(qos)) => out.keep_shared(packet_id, message, qos, false),
                 (true, _) => out.keep_shared(packet_id, message, QoS::ExactlyOnce, true),
                 (false, Slot::Sent(_)) => {}
-                (false, _) => assert_eq!(out.release_again(of.sequence), packet_id),
+                (false, _) => assert_eq!(out.release_again(message_state.sequence), packet_id),
             }
         }
         out
     }
 
-    /// Sends again what waits for that, as far as there is room. Returns whether all of it was sent.
-    fn send_left(&mut self, out: &mut Outbound) -> bool {
-        let mut left: Vec<(u16, Exchange)> =
-            self.by_id.iter().filter(|(_, of)| of.left).map(|(id, of)| (*id, *of)).collect();
-        left.sort_by_key(|(_, of)| (of.shared, of.sequence));
-        for (packet_id, of) in left {
-            let Slot::Sent(qos) = of.state else { panic!("only these are left") };
-            if !of.shared {
-                if !self.offer(out, of.sequence, qos) {
+    /// Resends pending messages while the window has room. Returns whether all were sent.
+    fn resend_pending(&mut self, out: &mut Outbound) -> bool {
+        let mut needs_resend: Vec<(u16, Exchange)> = self
+            .by_id
+            .iter()
+            .filter(|(_, message_state)| message_state.needs_resend)
+            .map(|(id, message_state)| (*id, *message_state))
+            .collect();
+        needs_resend.sort_by_key(|(_, message_state)| (message_state.shared, message_state.sequence));
+        for (packet_id, message_state) in needs_resend {
+            let Slot::Sent(qos) = message_state.state else { panic!("only unacknowledged messages are resent") };
+            if !message_state.shared {
+                if !self.offer(out, message_state.sequence, qos) {
                     return false;
                 }
             } else if out.has_room() {
-                let message = SharedMessage { queue: GROUP, sequence: of.sequence };
+                let message = SharedMessage { queue: GROUP, sequence: message_state.sequence };
                 assert!(out.send_shared(packet_id, message, qos, false));
-                self.sent(packet_id, of.sequence, true, qos);
+                self.sent(packet_id, message_state.sequence, true, qos);
             } else {
                 return false;
             }
@@ -295,34 +305,43 @@ impl World {
         true
     }
 
-    fn ack(&mut self, out: &mut Outbound, which: usize, refuses: bool) {
-        let Some(&packet_id) = self.order.iter().rev().nth(which) else { return };
-        let Some(of) = self.by_id.get_mut(&packet_id) else { return };
-        // Behind an identifier that another message has, it is not known who was sent what.
-        if of.left && !of.shared && !out.is_kept(of.sequence) && of.sequence >= out.left_before {
+    fn ack(&mut self, out: &mut Outbound, age: usize, refuses: bool) {
+        let Some(&packet_id) = self.order.iter().rev().nth(age) else { return };
+        let Some(message_state) = self.by_id.get_mut(&packet_id) else { return };
+        // After an identifier collision, the broker cannot tell which message an early acknowledgement is for.
+        if message_state.needs_resend
+            && !message_state.shared
+            && !out.is_kept(message_state.sequence)
+            && message_state.sequence >= out.resumed_before
+        {
             return assert_eq!(out.puback(packet_id), Acked::Unknown);
         }
-        let is_early = std::mem::take(&mut of.left) && !of.shared;
-        let shared = SharedMessage { queue: GROUP, sequence: of.sequence };
-        let received = if of.shared { Acked::ReceivedShared(shared) } else { Acked::Received(of.sequence) };
-        let complete = if of.shared { Acked::CompleteShared(shared) } else { Acked::Complete(of.sequence) };
-        match of.state {
+        let is_early = std::mem::take(&mut message_state.needs_resend) && !message_state.shared;
+        let shared = SharedMessage { queue: GROUP, sequence: message_state.sequence };
+        let received =
+            if message_state.shared { Acked::ReceivedShared(shared) } else { Acked::Received(message_state.sequence) };
+        let complete =
+            if message_state.shared { Acked::CompleteShared(shared) } else { Acked::Complete(message_state.sequence) };
+        match message_state.state {
             Slot::Sent(QoS::ExactlyOnce) if refuses => assert_eq!(out.pubrec_refused(packet_id), complete),
             Slot::Sent(QoS::ExactlyOnce) => {
                 assert_eq!(out.pubrec(packet_id), received);
                 assert_eq!(out.puback(packet_id), Acked::Misplaced);
                 assert_eq!(out.pubrec(packet_id), Acked::Awaited);
-                let released =
-                    if of.shared { out.released_shared(packet_id) } else { out.released(of.sequence).is_some() };
+                let released = if message_state.shared {
+                    out.released_shared(packet_id)
+                } else {
+                    out.released(message_state.sequence).is_some()
+                };
                 assert!(released);
-                of.state = Slot::Released;
+                message_state.state = Slot::Released;
                 return;
             }
             Slot::Released => assert_eq!(out.pubcomp(packet_id), complete),
             _ => assert_eq!(out.puback(packet_id), complete),
         }
-        if !of.shared {
-            let sequence = of.sequence;
+        if !message_state.shared {
+            let sequence = message_state.sequence;
             assert!(!is_early || out.offer(sequence, QoS::AtLeastOnce) == Offer::Known);
             self.renamed.remove(&sequence);
         }
@@ -334,44 +353,44 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// Whatever takes long, and however often the client comes back with another window: no two messages have one packet
-    /// identifier, each keeps its own until it is complete, and there is room exactly as long as the window says.
+    /// Despite slow acknowledgements and reconnects, packet identifiers are unique, each message keeps its identifier
+    /// until it completes, and the window is enforced exactly.
     #[test]
-    fn each_message_keeps_one_identifier_and_one_place(start in 1..200_000u64, steps in prop::collection::vec(step(), 1..300)) {
-        let mut world = World { next: start, window: 10, ..World::default() };
+    fn each_message_keeps_one_identifier_and_one_slot(start in 1..200_000u64, steps in prop::collection::vec(step(), 1..300)) {
+        let mut model = Model { next: start, window: 10, ..Model::default() };
         let mut out = Outbound::new(10, start, 0);
         for step in steps {
             match step {
                 Step::Offer { gap, qos2 } => {
                     let qos = if qos2 { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
-                    if world.send_left(&mut out) && world.offer(&mut out, world.next + gap, qos) {
-                        world.next += gap + 1;
-                        prop_assert_eq!(out.next(), world.next);
+                    if model.resend_pending(&mut out) && model.offer(&mut out, model.next + gap, qos) {
+                        model.next += gap + 1;
+                        prop_assert_eq!(out.next(), model.next);
                     }
                 }
                 Step::Shared { qos2 } if out.has_room() => {
                     let qos = if qos2 { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
                     let packet_id = out.reserve_shared(1);
-                    world.next_shared += 1;
-                    let message = SharedMessage { queue: GROUP, sequence: world.next_shared };
+                    model.next_shared += 1;
+                    let message = SharedMessage { queue: GROUP, sequence: model.next_shared };
                     prop_assert!(out.send_shared(packet_id, message, qos, false));
-                    world.sent(packet_id, world.next_shared, true, qos);
+                    model.sent(packet_id, model.next_shared, true, qos);
                 }
                 Step::Shared { .. } => {}
-                Step::Ack { which, refuses } => world.ack(&mut out, which, refuses),
-                Step::Resume { window } => out = world.resume(window),
+                Step::Ack { age, refuses } => model.ack(&mut out, age, refuses),
+                Step::Resume { window } => out = model.resume(window),
             }
-            prop_assert_eq!(out.under_way(), world.counted());
-            prop_assert_eq!(out.has_room(), world.counted() < world.window);
+            prop_assert_eq!(out.under_way(), model.used_slots());
+            prop_assert_eq!(out.has_room(), model.used_slots() < model.window);
             let shared: BTreeSet<u64> = out.shared().map(|message| message.sequence).collect();
-            let held = world.by_id.values().filter(|of| of.shared).map(|of| of.sequence);
+            let held = model.by_id.values().filter(|message_state| message_state.shared).map(|message_state| message_state.sequence);
             prop_assert_eq!(shared, held.collect());
         }
     }
 }
 
 #[test]
-fn an_identifier_that_was_freed_a_moment_ago_is_not_used_before_that_is_durable() {
+fn a_freed_identifier_is_not_reused_before_its_release_is_durable() {
     let mut out = Outbound::new(5, 1, 0);
     let (job, packet_id) = (SharedMessage { queue: (ShardId(0), SessionId(9)), sequence: 1 }, out.reserve_shared(0));
     assert!(out.send_shared(packet_id, job, QoS::AtLeastOnce, false));
@@ -384,7 +403,7 @@ fn an_identifier_that_was_freed_a_moment_ago_is_not_used_before_that_is_durable(
 }
 
 #[test]
-fn a_message_that_is_received_before_it_comes_again_is_in_flight_beside_the_window() {
+fn a_pubrec_before_the_resend_counts_outside_the_window() {
     let mut out = Outbound::new(1, 1, 4);
     out.keep_sent(2..4);
     out.release_again(1);

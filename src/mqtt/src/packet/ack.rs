@@ -1,11 +1,11 @@
-//! PUBACK, PUBREC, PUBREL, PUBCOMP: four packets of one shape (v5 sections 3.4 to 3.7).
+//! PUBACK, PUBREC, PUBREL and PUBCOMP, which share one layout (v5 sections 3.4 to 3.7).
 
 use super::reason_code;
 use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, PacketType, ReasonCode, Version};
 
-/// A packet that moves the exchange of one message on.
+/// A PUBACK, PUBREC, PUBREL or PUBCOMP packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ack {
     /// The packet identifier of the PUBLISH.
@@ -19,7 +19,7 @@ pub struct Ack {
 /// The properties of PUBACK, PUBREC, PUBREL, PUBCOMP, SUBACK and UNSUBACK.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AckProperties {
-    /// The outcome in words, for people.
+    /// A human-readable description of the outcome.
     pub reason_string: Option<String>,
     /// User properties.
     pub user_properties: UserProperties,
@@ -28,13 +28,13 @@ pub struct AckProperties {
 impl AckProperties {
     pub(super) fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::walk(block, property::USER_REPEATS, |id, cursor| match id {
+        property::for_each_property(block, property::USER_REPEATS, |id, cursor| match id {
             id::REASON_STRING => {
                 found.reason_string = Some(cursor.string()?.to_owned());
                 Ok(())
             }
-            id::USER => property::user(cursor, &mut found.user_properties),
-            _ => Err(property::misplaced()),
+            id::USER => property::read_user(cursor, &mut found.user_properties),
+            _ => Err(property::not_allowed_error()),
         })?;
         Ok(found)
     }
@@ -42,7 +42,7 @@ impl AckProperties {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         wire::put_with_length(out, |out| {
             property::put_string(out, id::REASON_STRING, self.reason_string.as_deref());
-            property::put_user(out, &self.user_properties);
+            property::put_user_properties(out, &self.user_properties);
         });
     }
 
@@ -60,7 +60,7 @@ impl Ack {
 
     pub(super) fn decode(kind: PacketType, mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
         let mut ack = Self::new(body.packet_id("MQTT-2.2.1-5")?, ReasonCode::Success);
-        // In v5 reason code and property length may each be left out with all that follows (section 3.4.2.1).
+        // In v5, the packet may end before the reason code or before the property length (section 3.4.2.1).
         if version == Version::V5 && !body.is_empty() {
             ack.reason = reason_code(kind, &mut body)?;
             if !body.is_empty() {
@@ -86,8 +86,7 @@ impl Ack {
     }
 }
 
-/// Appends a PUBACK, PUBREC, PUBREL or PUBCOMP without properties: in v5 in its short form if it is a success; before
-/// v5 there is no reason.
+/// Appends a PUBACK, PUBREC, PUBREL or PUBCOMP without properties. The reason code is omitted on success and before v5.
 #[inline]
 pub fn encode_ack(kind: PacketType, version: Version, packet_id: u16, reason: ReasonCode, out: &mut Vec<u8>) {
     let first = kind.first_byte();

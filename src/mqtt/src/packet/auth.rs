@@ -19,9 +19,9 @@ pub struct Auth {
 pub struct AuthProperties {
     /// The method's name.
     pub authentication_method: Option<String>,
-    /// What the method exchanges.
+    /// The authentication data, whose format depends on the method.
     pub authentication_data: Option<Vec<u8>>,
-    /// The reason in words, for people.
+    /// A human-readable description of the reason.
     pub reason_string: Option<String>,
     /// User properties.
     pub user_properties: UserProperties,
@@ -30,17 +30,17 @@ pub struct AuthProperties {
 impl AuthProperties {
     fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::walk(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
             match id {
                 id::AUTH_METHOD => found.authentication_method = Some(cursor.string()?.to_owned()),
                 id::AUTH_DATA => found.authentication_data = Some(cursor.binary()?.to_vec()),
                 id::REASON_STRING => found.reason_string = Some(cursor.string()?.to_owned()),
-                id::USER => property::user(cursor, &mut found.user_properties)?,
-                _ => return Err(property::misplaced()),
+                id::USER => property::read_user(cursor, &mut found.user_properties)?,
+                _ => return Err(property::not_allowed_error()),
             }
             Ok(())
         })?;
-        check_method(found.authentication_method.as_deref(), found.authentication_data.as_deref())?;
+        check_auth_method(found.authentication_method.as_deref(), found.authentication_data.as_deref())?;
         Ok(found)
     }
 
@@ -49,13 +49,13 @@ impl AuthProperties {
             property::put_string(out, id::AUTH_METHOD, self.authentication_method.as_deref());
             property::put_binary(out, id::AUTH_DATA, self.authentication_data.as_deref());
             property::put_string(out, id::REASON_STRING, self.reason_string.as_deref());
-            property::put_user(out, &self.user_properties);
+            property::put_user_properties(out, &self.user_properties);
         });
     }
 }
 
-/// Data without a method belongs to nothing (v5 section 3.1.2.11.10).
-pub(super) fn check_method(method: Option<&str>, data: Option<&[u8]>) -> Result<(), DecodeError> {
+/// Rejects authentication data without an authentication method (v5 section 3.1.2.11.10).
+pub(super) fn check_auth_method(method: Option<&str>, data: Option<&[u8]>) -> Result<(), DecodeError> {
     if method.is_none() && data.is_some() {
         return Err(DecodeError::protocol("authentication data without a method", "v5 3.1.2.11.10"));
     }
@@ -65,7 +65,7 @@ pub(super) fn check_method(method: Option<&str>, data: Option<&[u8]>) -> Result<
 impl Auth {
     pub(super) fn decode(mut body: Cursor<'_>) -> Result<Self, DecodeError> {
         let mut auth = Self { reason: ReasonCode::Success, properties: AuthProperties::default() };
-        // Both may be left out, but only together (section 3.15.2.1).
+        // The reason code and the properties may be omitted, but only together (section 3.15.2.1).
         if !body.is_empty() {
             auth.reason = reason_code(PacketType::Auth, &mut body)?;
             auth.properties = AuthProperties::decode(body.properties()?)?;

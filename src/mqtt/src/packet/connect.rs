@@ -1,46 +1,46 @@
 //! CONNECT (v5 section 3.1).
 
-use super::auth::check_method;
+use super::auth::check_auth_method;
 use super::connack::{maximum_packet_size, receive_maximum};
-use crate::frame::wrong_flags;
+use crate::frame::invalid_flags_error;
 use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, Frame, QoS, Version, topic};
 
-/// A client introduces itself.
+/// A CONNECT packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connect {
-    /// The protocol version that is spoken from here on.
+    /// The protocol version of the connection.
     pub version: Version,
     /// Whether the client is a bridge: the high bit of the protocol level, which mosquitto and others set so that the
     /// server forwards the retain flag and does not send the bridge's own messages back. Not in v5.
     pub bridge: bool,
     /// Clean Start; Clean Session before v5.
     pub clean_start: bool,
-    /// Seconds; 0 turns it off.
+    /// The keep alive in seconds, or 0 to disable it.
     pub keep_alive: u16,
     /// The client identifier; may be empty.
     pub client_id: String,
-    /// What is published when the connection ends without DISCONNECT.
+    /// The message to publish if the connection ends without DISCONNECT.
     pub will: Option<Will>,
     /// The user name.
     pub username: Option<String>,
-    /// The password; without a user name only in v5 and 3.1.
+    /// The password. Only v5 and 3.1 allow one without a user name.
     pub password: Option<Vec<u8>>,
     /// The v5 properties.
     pub properties: ConnectProperties,
 }
 
-/// The message that is published for a client that is gone.
+/// The will: a message that the server publishes when the client disconnects unexpectedly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Will {
     /// A valid topic name.
     pub topic: String,
     /// The payload.
     pub payload: Vec<u8>,
-    /// The quality of service at which it is published.
+    /// The QoS at which the will is published.
     pub qos: QoS,
-    /// The retain flag with which it is published.
+    /// The retain flag with which the will is published.
     pub retain: bool,
     /// Seconds between the end of the connection and the publication (v5).
     pub delay: u32,
@@ -50,14 +50,14 @@ pub struct Will {
     pub properties: Vec<u8>,
 }
 
-/// The properties of CONNECT; what the client left out has the value that the specification gives it.
+/// The properties of CONNECT. Omitted properties have the specification's default values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectProperties {
-    /// Seconds that the session outlives the connection; 0 none, `u32::MAX` for ever.
+    /// The seconds for which the session outlives the connection. `u32::MAX` means forever.
     pub session_expiry: u32,
-    /// How many QoS 1 and 2 publications the client takes at a time; not 0.
+    /// The maximum number of QoS 1 and 2 messages in flight to the client. Never 0.
     pub receive_maximum: u16,
-    /// The largest packet that the client takes; not 0.
+    /// The largest packet that the client accepts. Never 0.
     pub maximum_packet_size: Option<u32>,
     /// How many topic aliases the server may use.
     pub topic_alias_maximum: u16,
@@ -69,7 +69,7 @@ pub struct ConnectProperties {
     pub user_properties: UserProperties,
     /// The authentication method's name.
     pub authentication_method: Option<String>,
-    /// What the method exchanges.
+    /// The authentication data, whose format depends on the method.
     pub authentication_data: Option<Vec<u8>>,
 }
 
@@ -89,18 +89,18 @@ impl Default for ConnectProperties {
     }
 }
 
-/// The version that a CONNECT speaks, if it can be made out: in which to answer when [`decode_connect`] failed.
+/// The protocol version of a CONNECT, if it is recognizable. Use it for the reply when [`decode_connect`] fails.
 #[must_use]
 pub fn connect_version(frame: &Frame<'_>) -> Option<Version> {
-    protocol(&mut Cursor::new(frame.body)).ok().map(|(version, _)| version)
+    read_protocol(&mut Cursor::new(frame.body)).ok().map(|(version, _)| version)
 }
 
-/// Decodes a CONNECT, which says itself what version it is of.
+/// Decodes a CONNECT, which contains its own protocol version.
 pub fn decode_connect(frame: &Frame<'_>) -> Result<Connect, DecodeError> {
     let mut body = Cursor::new(frame.body);
-    let (version, bridge) = protocol(&mut body)?;
+    let (version, bridge) = read_protocol(&mut body)?;
     if frame.flags != 0 && version != Version::V31 {
-        return Err(wrong_flags(frame.kind));
+        return Err(invalid_flags_error(frame.kind));
     }
     let flags = Flags::decode(body.u8()?, version)?;
     let keep_alive = body.u16()?;
@@ -111,7 +111,8 @@ pub fn decode_connect(frame: &Frame<'_>) -> Result<Connect, DecodeError> {
     };
     let client_id = body.string()?.to_owned();
     let will = if flags.will { Some(Will::decode(&mut body, version, flags)?) } else { None };
-    // In 3.1 "the remaining length takes precedence" over both flags: what is announced may be missing at the end.
+    // In 3.1 "the remaining length takes precedence" over both flags, so a flagged user name or password may be
+    // missing.
     let missing = |body: &Cursor<'_>| version == Version::V31 && body.is_empty();
     let username = if flags.username && !missing(&body) { Some(body.string()?.to_owned()) } else { None };
     let password = if flags.password && !missing(&body) { Some(body.binary()?.to_vec()) } else { None };
@@ -129,8 +130,8 @@ pub fn decode_connect(frame: &Frame<'_>) -> Result<Connect, DecodeError> {
     })
 }
 
-/// Protocol name and level [MQTT-3.1.2-1], [MQTT-3.1.2-2].
-fn protocol(body: &mut Cursor<'_>) -> Result<(Version, bool), DecodeError> {
+/// Reads the protocol name and level, and returns the version and the bridge flag [MQTT-3.1.2-1], [MQTT-3.1.2-2].
+fn read_protocol(body: &mut Cursor<'_>) -> Result<(Version, bool), DecodeError> {
     const BRIDGE: u8 = 0x80;
     let name = body.binary()?;
     if name != b"MQTT" && name != b"MQIsdp" {
@@ -171,7 +172,7 @@ impl Flags {
             password: bits & 0x40 != 0,
             username: bits & 0x80 != 0,
         };
-        // 3.1 says nothing of the flags of a will that is not there.
+        // 3.1 does not restrict the will flags when there is no will.
         if !flags.will && version != Version::V31 {
             if will_qos != QoS::AtMostOnce {
                 return Err(DecodeError::malformed("will QoS without a will", "MQTT-3.1.2-11"));
@@ -198,15 +199,16 @@ impl Will {
         Ok(will)
     }
 
-    /// Will delay and message expiry are the server's; the rest goes with the message (v5 section 3.1.3.2).
+    /// Extracts the will delay and the message expiry. The other properties are forwarded with the message (v5 section
+    /// 3.1.3.2).
     fn decode_properties(&mut self, block: &[u8]) -> Result<(), DecodeError> {
-        property::walk(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
             match id {
                 id::WILL_DELAY => self.delay = cursor.u32()?,
                 id::MESSAGE_EXPIRY => self.message_expiry = Some(cursor.u32()?),
-                _ => match property::forwarded(id, cursor)? {
+                _ => match property::read_forwarded(id, cursor)? {
                     Some(property) => property.encode(&mut self.properties),
-                    None => return Err(property::misplaced()),
+                    None => return Err(property::not_allowed_error()),
                 },
             }
             Ok(())
@@ -229,7 +231,7 @@ impl Will {
 impl ConnectProperties {
     fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::walk(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
             match id {
                 id::SESSION_EXPIRY => found.session_expiry = cursor.u32()?,
                 id::RECEIVE_MAXIMUM => found.receive_maximum = receive_maximum(cursor)?,
@@ -243,14 +245,14 @@ impl ConnectProperties {
                     found.request_problem_information =
                         cursor.flag("request problem information is neither 0 nor 1", "v5 3.1.2.11.7")?;
                 }
-                id::USER => property::user(cursor, &mut found.user_properties)?,
+                id::USER => property::read_user(cursor, &mut found.user_properties)?,
                 id::AUTH_METHOD => found.authentication_method = Some(cursor.string()?.to_owned()),
                 id::AUTH_DATA => found.authentication_data = Some(cursor.binary()?.to_vec()),
-                _ => return Err(property::misplaced()),
+                _ => return Err(property::not_allowed_error()),
             }
             Ok(())
         })?;
-        check_method(found.authentication_method.as_deref(), found.authentication_data.as_deref())?;
+        check_auth_method(found.authentication_method.as_deref(), found.authentication_data.as_deref())?;
         Ok(found)
     }
 
@@ -267,7 +269,7 @@ impl ConnectProperties {
             property::put_flag(out, id::REQUEST_RESPONSE_INFORMATION, response);
             let problem = (!self.request_problem_information).then_some(false);
             property::put_flag(out, id::REQUEST_PROBLEM_INFORMATION, problem);
-            property::put_user(out, &self.user_properties);
+            property::put_user_properties(out, &self.user_properties);
             property::put_string(out, id::AUTH_METHOD, self.authentication_method.as_deref());
             property::put_binary(out, id::AUTH_DATA, self.authentication_data.as_deref());
         });

@@ -8,7 +8,7 @@ use crate::{DecodeError, PacketType, ReasonCode, Version};
 /// The last packet of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disconnect {
-    /// Why; always the normal end before v5.
+    /// The reason code. Before v5, it is always a normal disconnection.
     pub reason: ReasonCode,
     /// The v5 properties.
     pub properties: DisconnectProperties,
@@ -17,9 +17,9 @@ pub struct Disconnect {
 /// The properties of DISCONNECT.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DisconnectProperties {
-    /// The seconds that the session has now; `None` leaves them as CONNECT set them. Only a client sends it.
+    /// The new session expiry interval in seconds. `None` keeps the value from CONNECT. Only a client sends it.
     pub session_expiry: Option<u32>,
-    /// The reason in words, for people.
+    /// A human-readable description of the reason.
     pub reason_string: Option<String>,
     /// Another server to use.
     pub server_reference: Option<String>,
@@ -30,13 +30,13 @@ pub struct DisconnectProperties {
 impl DisconnectProperties {
     fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::walk(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
             match id {
                 id::SESSION_EXPIRY => found.session_expiry = Some(cursor.u32()?),
                 id::REASON_STRING => found.reason_string = Some(cursor.string()?.to_owned()),
                 id::SERVER_REFERENCE => found.server_reference = Some(cursor.string()?.to_owned()),
-                id::USER => property::user(cursor, &mut found.user_properties)?,
-                _ => return Err(property::misplaced()),
+                id::USER => property::read_user(cursor, &mut found.user_properties)?,
+                _ => return Err(property::not_allowed_error()),
             }
             Ok(())
         })?;
@@ -48,7 +48,7 @@ impl DisconnectProperties {
             property::put_u32(out, id::SESSION_EXPIRY, self.session_expiry);
             property::put_string(out, id::REASON_STRING, self.reason_string.as_deref());
             property::put_string(out, id::SERVER_REFERENCE, self.server_reference.as_deref());
-            property::put_user(out, &self.user_properties);
+            property::put_user_properties(out, &self.user_properties);
         });
     }
 }
@@ -62,7 +62,7 @@ impl Disconnect {
 
     pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
         let mut disconnect = Self::new(ReasonCode::Success);
-        // In v5 reason code and property length may each be left out with all that follows (section 3.14.2.2.1).
+        // In v5, the packet may end before the reason code or before the property length (section 3.14.2.2.1).
         if version == Version::V5 && !body.is_empty() {
             disconnect.reason = reason_code(PacketType::Disconnect, &mut body)?;
             if !body.is_empty() {

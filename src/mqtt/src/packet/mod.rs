@@ -1,5 +1,5 @@
-//! The packet model: one struct per packet, for all versions. What a version does not have is left out when encoded
-//! and has its default value when decoded.
+//! The packet model: one struct per packet type, for all versions. Fields that a version lacks are omitted when
+//! encoding, and get their default values when decoding.
 
 mod ack;
 mod auth;
@@ -31,7 +31,7 @@ pub enum Packet {
     Connect(Box<Connect>),
     /// CONNACK.
     ConnAck(Box<ConnAck>),
-    /// PUBLISH, owned; the fast way is [`decode_publish`](crate::decode_publish).
+    /// PUBLISH with owned fields. [`decode_publish`](crate::decode_publish) avoids the copies.
     Publish(Publish),
     /// PUBACK.
     PubAck(Ack),
@@ -83,9 +83,9 @@ impl Packet {
     }
 }
 
-/// Decodes the packet in `frame`, whichever side sent it: which packets a peer may send is for its partner to judge.
+/// Decodes the packet in `frame`. The caller must check that the peer is allowed to send this packet type.
 ///
-/// A CONNECT names its own version; for it `version` is not looked at.
+/// `version` is ignored for CONNECT, which contains its own.
 pub fn decode(frame: &Frame<'_>, version: Version) -> Result<Packet, DecodeError> {
     let body = Cursor::new(frame.body);
     Ok(match frame.kind {
@@ -107,7 +107,7 @@ pub fn decode(frame: &Frame<'_>, version: Version) -> Result<Packet, DecodeError
     })
 }
 
-/// Appends `packet` to `out` as `version` writes it. A CONNECT is written in its own version.
+/// Appends `packet` to `out`, encoded for `version`. A CONNECT is encoded for its own version.
 pub fn encode(packet: &Packet, version: Version, out: &mut Vec<u8>) {
     match packet {
         Packet::Publish(publish) => return publish.encode(version, out),
@@ -129,7 +129,7 @@ pub fn encode(packet: &Packet, version: Version, out: &mut Vec<u8>) {
     });
 }
 
-/// A v5 reason code that a packet of type `kind` may carry.
+/// Reads a v5 reason code, and checks that a packet of type `kind` may carry it.
 fn reason_code(kind: PacketType, cursor: &mut Cursor<'_>) -> Result<ReasonCode, DecodeError> {
     ReasonCode::from_u8(cursor.u8()?)
         .filter(|code| code.is_allowed_in(kind))

@@ -1,13 +1,13 @@
-//! PUBLISH with its parts owned, for where speed is of no concern (v5 section 3.3).
+//! PUBLISH with owned fields, for code that is not performance-critical (v5 section 3.3).
 
 use crate::{
     DecodeError, Delivery, Frame, PublishParts, QoS, Version, decode_publish_from_server, encode_publish, topic,
 };
 
-/// A message on its way.
+/// A PUBLISH packet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publish {
-    /// Whether it may have been sent before.
+    /// Whether the packet may have been sent before.
     pub dup: bool,
     /// The quality of service.
     pub qos: QoS,
@@ -20,11 +20,11 @@ pub struct Publish {
     /// The forwarded v5 properties, encoded, without a length
     /// ([`property::forwarded_in`](crate::property::forwarded_in) reads them).
     pub properties: Vec<u8>,
-    /// Seconds until it expires (v5).
+    /// The seconds until the message expires (v5).
     pub message_expiry: Option<u32>,
     /// The topic alias (v5).
     pub topic_alias: Option<u16>,
-    /// The subscription identifiers of what matched (v5); only a server sends them.
+    /// The identifiers of the matching subscriptions (v5). Only a server sends them.
     pub identifiers: Vec<u32>,
     /// The payload.
     pub payload: Vec<u8>,

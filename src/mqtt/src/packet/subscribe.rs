@@ -4,18 +4,18 @@ use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, QoS, RetainHandling, SubscriptionOptions, Version, topic};
 
-/// A client asks for messages.
+/// A SUBSCRIBE packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subscribe {
     /// The packet identifier.
     pub packet_id: u16,
     /// The v5 properties.
     pub properties: SubscribeProperties,
-    /// At least one filter as it was sent, with its options. Only the string's form has been checked: a filter that
-    /// [`topic::parse_filter`] refuses is answered in its place of the SUBACK.
+    /// One or more filters as they were sent, with their options. Only the string encoding is validated, because a
+    /// filter that [`topic::parse_filter`] rejects gets its own reason code in the SUBACK.
     ///
-    /// When decoded, each option holds the packet's subscription identifier; when encoded, the one in `properties` is
-    /// written.
+    /// Decoding copies the packet's subscription identifier into each filter's options. Encoding uses only the one in
+    /// `properties`.
     pub filters: Vec<(String, SubscriptionOptions)>,
 }
 
@@ -31,11 +31,11 @@ pub struct SubscribeProperties {
 impl SubscribeProperties {
     fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::walk(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
             match id {
-                id::SUBSCRIPTION_IDENTIFIER => found.identifier = Some(property::subscription_identifier(cursor)?),
-                id::USER => property::user(cursor, &mut found.user_properties)?,
-                _ => return Err(property::misplaced()),
+                id::SUBSCRIPTION_IDENTIFIER => found.identifier = Some(property::read_subscription_identifier(cursor)?),
+                id::USER => property::read_user(cursor, &mut found.user_properties)?,
+                _ => return Err(property::not_allowed_error()),
             }
             Ok(())
         })?;
@@ -45,7 +45,7 @@ impl SubscribeProperties {
     fn encode(&self, out: &mut Vec<u8>) {
         wire::put_with_length(out, |out| {
             property::put_varint(out, id::SUBSCRIPTION_IDENTIFIER, self.identifier);
-            property::put_user(out, &self.user_properties);
+            property::put_user_properties(out, &self.user_properties);
         });
     }
 }
@@ -60,7 +60,7 @@ impl Subscribe {
         };
         let mut filters = Vec::new();
         while !body.is_empty() {
-            let filter = topic::not_empty(body.string()?)?;
+            let filter = topic::require_nonempty(body.string()?)?;
             let mut options = decode_options(body.u8()?, version)?;
             options.identifier = properties.identifier;
             if options.no_local && topic::is_shared(filter) {
@@ -86,10 +86,11 @@ impl Subscribe {
     }
 }
 
-/// Subscription options: in v5 `00 retain-handling(2) retain-as-published no-local qos(2)`, before only the QoS.
+/// Decodes subscription options. The v5 bits are `00 retain-handling(2) retain-as-published no-local qos(2)`. Earlier
+/// versions have only the QoS.
 fn decode_options(bits: u8, version: Version) -> Result<SubscriptionOptions, DecodeError> {
     let reserved = match version {
-        // 3.1 calls the upper bits unused and does not ask for zeroes.
+        // In 3.1 the upper bits are unused, and need not be zero.
         Version::V31 => 0,
         Version::V311 => 0xfc,
         Version::V5 => 0xc0,

@@ -4,14 +4,14 @@ use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, Version, topic};
 
-/// A client wants no more messages.
+/// An UNSUBSCRIBE packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsubscribe {
     /// The packet identifier.
     pub packet_id: u16,
-    /// User properties, the only kind here (v5).
+    /// User properties, the only properties of this packet (v5).
     pub user_properties: UserProperties,
-    /// At least one filter as it was sent; only the string's form has been checked.
+    /// One or more filters as they were sent. Only the string encoding is validated.
     pub filters: Vec<String>,
 }
 
@@ -20,14 +20,14 @@ impl Unsubscribe {
         let packet_id = body.packet_id("MQTT-2.2.1-3")?;
         let mut user_properties = UserProperties::new();
         if version == Version::V5 {
-            property::walk(body.properties()?, property::USER_REPEATS, |id, cursor| match id {
-                id::USER => property::user(cursor, &mut user_properties),
-                _ => Err(property::misplaced()),
+            property::for_each_property(body.properties()?, property::USER_REPEATS, |id, cursor| match id {
+                id::USER => property::read_user(cursor, &mut user_properties),
+                _ => Err(property::not_allowed_error()),
             })?;
         }
         let mut filters = Vec::new();
         while !body.is_empty() {
-            filters.push(topic::not_empty(body.string()?)?.to_owned());
+            filters.push(topic::require_nonempty(body.string()?)?.to_owned());
         }
         if filters.is_empty() {
             return Err(DecodeError::protocol("UNSUBSCRIBE without a filter", "MQTT-3.10.3-2"));
@@ -38,7 +38,7 @@ impl Unsubscribe {
     pub(super) fn encode(&self, version: Version, out: &mut Vec<u8>) {
         wire::put_u16(out, self.packet_id);
         if version == Version::V5 {
-            wire::put_with_length(out, |out| property::put_user(out, &self.user_properties));
+            wire::put_with_length(out, |out| property::put_user_properties(out, &self.user_properties));
         }
         for filter in &self.filters {
             wire::put_string(out, filter);

@@ -1,4 +1,4 @@
-//! Strategies for every packet of every version, in the form in which decoding gives it back.
+//! Strategies for every packet of every version, in the canonical form that decoding returns.
 
 use nightjar_mqtt::property::{
     AckProperties, AuthProperties, ConnAckProperties, ConnectProperties, DisconnectProperties, Forwarded,
@@ -17,7 +17,7 @@ pub fn version() -> impl Strategy<Value = Version> {
     prop_oneof![Just(Version::V31), Just(Version::V311), Just(Version::V5)]
 }
 
-/// A string of the wire: any characters but U+0000, now and then long enough for a two-byte length.
+/// A valid MQTT string. Some are long enough to make the enclosing length take two bytes.
 pub fn text() -> impl Strategy<Value = String> {
     prop_oneof![8 => "[^\\x00]{0,12}", 1 => "[a-z]{120,140}"]
 }
@@ -56,7 +56,7 @@ fn reason(kind: PacketType) -> impl Strategy<Value = ReasonCode> {
     prop::sample::select(allowed)
 }
 
-/// `value` in v5, its default before: what decoding gives for what the version does not have.
+/// Generates `value` in v5, and the default `before` in earlier versions.
 fn only_v5<T: Clone + std::fmt::Debug + 'static>(
     version: Version,
     value: impl Strategy<Value = T> + 'static,
@@ -102,7 +102,7 @@ fn will(version: Version) -> impl Strategy<Value = Will> {
         })
 }
 
-/// A method, and data only beside it.
+/// An optional authentication method, with data only if the method is present.
 fn authentication() -> impl Strategy<Value = (Option<String>, Option<Vec<u8>>)> {
     option::of((text(), option::of(binary()))).prop_map(|both| match both {
         Some((method, data)) => (Some(method), data),
@@ -253,7 +253,7 @@ fn options() -> impl Strategy<Value = SubscriptionOptions> {
     })
 }
 
-/// Any text but the empty one, which makes the packet malformed.
+/// Any non-empty text. An empty filter would make the packet malformed.
 fn filter() -> impl Strategy<Value = String> {
     text().prop_filter("not empty", |text| !text.is_empty())
 }
@@ -324,7 +324,7 @@ fn auth() -> impl Strategy<Value = Auth> {
     )
 }
 
-/// A version, and any packet as decoding gives it back in that version.
+/// A version, and any packet in that version's canonical form.
 pub fn packet() -> impl Strategy<Value = (Version, Packet)> {
     version().prop_flat_map(|version| (Just(version), packet_of(version)))
 }
