@@ -3,12 +3,12 @@
 use bincode::Options;
 use nightjar_shard::internal::Op;
 
-/// The id of a batch. The batches of one process for one shard are numbered from 1.
+/// The ID of a batch. The batches of one process for one shard are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// The incarnation that proposed it.
+    /// The incarnation that proposed the batch.
     pub incarnation: u64,
-    /// Its number.
+    /// The batch's sequence number.
     pub sequence: u64,
 }
 
@@ -21,13 +21,13 @@ fn options() -> impl Options {
 /// # Panics
 /// Never: operations hold only values that can be encoded.
 pub fn encode_ops(ops: &[Op], out: &mut Vec<u8>) {
-    options().serialize_into(out, ops).expect("ops hold only what bincode can write, and memory does not refuse");
+    options().serialize_into(out, ops).expect("ops are always serializable, and writing to a Vec cannot fail");
 }
 
 /// Decodes the result of [`encode_ops`].
 ///
 /// # Errors
-/// When the bytes are no operations.
+/// When the bytes are not a valid encoding of operations.
 pub fn decode_ops(bytes: &[u8]) -> Result<Vec<Op>, bincode::Error> {
     options().with_limit(bytes.len() as u64).deserialize(bytes)
 }
@@ -35,7 +35,7 @@ pub fn decode_ops(bytes: &[u8]) -> Result<Vec<Op>, bincode::Error> {
 /// The version of the encoding of a batch within an entry.
 const BATCH_FORMAT: u8 = 1;
 
-/// Appends an encoded batch to `out`: version, length of the operations, incarnation, number, operations.
+/// Appends an encoded batch to `out`: format version, length of the operations, incarnation, sequence, operations.
 ///
 /// # Panics
 /// Never: a batch is far smaller than 4 GiB.
@@ -51,7 +51,7 @@ pub fn encode_batch(batch: Batch, ops: &[Op], out: &mut Vec<u8>) {
     out[at..at + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// The id of the first batch in an entry, without decoding its operations.
+/// The ID of the first batch in an entry, without decoding its operations.
 #[must_use]
 pub fn first_batch(entry: &[u8]) -> Option<Batch> {
     let ids = entry.strip_prefix(&[BATCH_FORMAT])?.get(4..20)?;
@@ -60,8 +60,8 @@ pub fn first_batch(entry: &[u8]) -> Option<Batch> {
     Some(Batch { incarnation: u64::from_le_bytes(*incarnation), sequence })
 }
 
-/// The operations of an entry that this process has encoded.
-pub(crate) fn own_ops(entry: &[u8]) -> impl Iterator<Item = Op> {
+/// Decodes the operations of an entry that this process encoded, and that is therefore valid.
+pub(crate) fn decode_own_ops(entry: &[u8]) -> impl Iterator<Item = Op> {
     decode_batches(entry).unwrap_or_default().into_iter().flat_map(|(_, ops)| ops)
 }
 
@@ -70,25 +70,25 @@ pub(crate) fn own_ops(entry: &[u8]) -> impl Iterator<Item = Op> {
 /// # Errors
 /// When the bytes are not whole batches with valid operations.
 pub fn decode_batches(mut bytes: &[u8]) -> Result<Vec<(Batch, Vec<Op>)>, bincode::Error> {
-    let shape = |what: &str| Err(bincode::ErrorKind::Custom(what.to_owned()).into());
+    let malformed = |what: &str| Err(bincode::ErrorKind::Custom(what.to_owned()).into());
     let mut batches = Vec::new();
     while let Some((&format, rest)) = bytes.split_first() {
         if format != BATCH_FORMAT {
-            return shape("a batch has an unknown format");
+            return malformed("a batch has an unknown format");
         }
         let header = rest.split_first_chunk().and_then(|(length, rest)| {
             let (incarnation, rest) = rest.split_first_chunk()?;
             let (sequence, rest) = rest.split_first_chunk()?;
-            let (ops, behind) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+            let (ops, remaining) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
             Some((
                 Batch { incarnation: u64::from_le_bytes(*incarnation), sequence: u64::from_le_bytes(*sequence) },
                 ops,
-                behind,
+                remaining,
             ))
         });
-        let Some((batch, ops, behind)) = header else { return shape("a batch is truncated") };
+        let Some((batch, ops, remaining)) = header else { return malformed("a batch is truncated") };
         batches.push((batch, decode_ops(ops)?));
-        bytes = behind;
+        bytes = remaining;
     }
     Ok(batches)
 }

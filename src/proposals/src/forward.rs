@@ -1,10 +1,11 @@
-//! Live messages for clients of other nodes. Each message arrives in order and once, while both processes live.
+//! Forwards live messages to the clients of other nodes. Each message arrives once and in order, as long as both
+//! processes run.
 //!
 //! ```text
-//! push ─► ForwardQueue (one for each process) ─ numbered batch ─► ForwardDedup: seen before? ─► broker
-//!               └── sent again until it is answered ──┘
+//! push ─► ForwardQueue (one per process) ─ numbered batch ─► ForwardDedup: drop duplicates ─► broker
+//!               └── resent until acknowledged ──┘
 //! ```
-//! One batch is in flight to each process; later messages wait for the next one. No I/O here.
+//! One batch is in flight to each process, and later messages wait for the next batch. This module does no I/O.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use nightjar_base::{IncarnationId, SessionId, ShardId, Wall, fnv1a};
@@ -13,12 +14,11 @@ use nightjar_shard::PublicationId;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-/// The size at which a batch takes no more messages.
-const BATCH_BYTES: usize = 256 * 1024;
-/// The bytes that may wait for one process. Beyond that, QoS 0 messages are dropped and publishers are not read.
+/// The maximum size of a batch, unless a single message is larger.
+const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// The soft limit on queued bytes per process. Above it, QoS 0 messages are dropped and publishers are paused.
 const MAX_WAITING_BYTES: usize = 32 * 1024 * 1024;
-/// The bytes that may wait for one process in any case. Beyond that, every message is dropped: the process is not
-/// taking any.
+/// The hard limit on queued bytes per process. Above it, the receiver is considered stuck and every message is dropped.
 const HARD_MAX_WAITING_BYTES: usize = 4 * MAX_WAITING_BYTES;
 
 /// A message for clients that are connected to another node.
@@ -26,24 +26,24 @@ const HARD_MAX_WAITING_BYTES: usize = 4 * MAX_WAITING_BYTES;
 pub struct Forwarded {
     /// The message as it was published, with its quality of service and retain flag.
     pub message: Arc<Message>,
-    /// Whether all matching subscribers of that node get it, apart from shared subscriptions.
+    /// Whether to deliver the message to the receiving node's non-shared subscriptions.
     pub plain: bool,
-    /// The shared subscriptions (`$share/…`) of which one member on that node gets it.
+    /// The shared subscriptions (`$share/…`) for which the receiving node delivers the message to one member.
     pub groups: Vec<Arc<str>>,
-    /// The number of nodes that have passed it on because they had no member left.
+    /// The number of nodes that have forwarded the message onward because they had no member left.
     pub hops: u8,
-    /// The publication that the message belongs to, if its client may publish it again.
+    /// The publication that the message belongs to, if its client may retransmit it.
     pub publication: Option<Publication>,
 }
 
-/// A QoS 2 publication of a persistent session. The client publishes it again if it does not know whether it succeeded.
+/// A QoS 2 publication of a persistent session. The client retransmits it if the outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Publication {
     /// The session, and the number of the publication within it.
     pub id: PublicationId,
     /// The digest of the message.
     pub digest: u64,
-    /// Whether the client has published it again.
+    /// Whether this is a retransmission by the client.
     pub again: bool,
 }
 
@@ -61,22 +61,22 @@ fn digest(message: &Message) -> u64 {
     fnv1a(parts.into_iter().flatten())
 }
 
-/// The messages for one process of another node.
+/// The outgoing messages for one process of another node.
 #[derive(Debug, Default)]
 pub struct ForwardQueue {
     waiting: VecDeque<Bytes>,
-    /// The processes of whose end the other one is told before it gets more messages.
-    ended: Vec<IncarnationId>,
+    /// Ended incarnations that must be announced to the receiver before any further messages.
+    ended_incarnations: Vec<IncarnationId>,
     queued_bytes: usize,
-    /// The batch that was sent and not answered.
+    /// The batch that was sent and is not acknowledged yet.
     in_flight: Option<Bytes>,
     last_number: u64,
-    /// The number of messages that were ever put into batches.
+    /// The total number of messages packed into batches.
     packed: u64,
 }
 
 impl ForwardQueue {
-    /// Appends a message. False if the queue is full and the message was dropped.
+    /// Appends a message. Returns false if the queue is full and the message was dropped.
     pub fn push(&mut self, forwarded: &Forwarded) -> bool {
         let is_droppable = forwarded.message.qos == QoS::AtMostOnce;
         if self.queued_bytes >= if is_droppable { MAX_WAITING_BYTES } else { HARD_MAX_WAITING_BYTES } {
@@ -88,45 +88,45 @@ impl ForwardQueue {
         true
     }
 
-    /// Has the other process take nothing more of `incarnation`, which is over, before it gets the next messages. These may be of
-    /// clients that were there, and the other process may not know yet.
+    /// Tells the receiver, before any further messages, to reject batches from the ended `incarnation`. The next
+    /// messages may come from that incarnation's former clients, and the receiver may not know of its end yet.
     pub fn announce_end(&mut self, incarnation: IncarnationId) {
-        self.ended.push(incarnation);
+        self.ended_incarnations.push(incarnation);
     }
 
-    /// Whether so much waits that publishers are not to be read.
+    /// Whether the queue is so long that publishers must be paused.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         self.queued_bytes >= MAX_WAITING_BYTES
     }
 
-    /// The bytes that wait, in flight or not.
+    /// The size of the queued messages and the batch in flight.
     pub fn waiting_bytes(&self) -> usize {
         self.queued_bytes + self.in_flight.as_ref().map_or(0, Bytes::len)
     }
 
-    /// The number of messages that were ever appended.
+    /// The total number of messages appended.
     #[must_use]
     pub fn pushed(&self) -> u64 {
         self.packed + self.waiting.len() as u64
     }
 
-    /// The number of messages that were ever sent, those of the batch in flight included.
+    /// The total number of messages sent, including the batch in flight.
     #[must_use]
     pub fn sent(&self) -> u64 {
         self.packed
     }
 
-    /// The batch to send from `from` to `to`: again the one in flight, or a new one.
+    /// The batch to send from `from` to `to`: the batch in flight if there is one, or else a new batch.
     pub fn next_batch(&mut self, from: IncarnationId, to: IncarnationId) -> Option<Bytes> {
         if self.in_flight.is_none() {
-            self.in_flight = self.ended.pop().map(|ended| header(ended, to, LAST_NUMBER).freeze());
+            self.in_flight = self.ended_incarnations.pop().map(|ended| header(ended, to, END_BATCH_NUMBER).freeze());
         }
         if self.in_flight.is_none() && !self.waiting.is_empty() {
             self.last_number += 1;
             let mut out = header(from, to, self.last_number);
             while let Some(next) = self.waiting.front() {
-                if out.len() > HEADER_LEN && out.len() + next.len() > BATCH_BYTES {
+                if out.len() > HEADER_LEN && out.len() + next.len() > MAX_BATCH_BYTES {
                     break;
                 }
                 out.extend_from_slice(next);
@@ -139,21 +139,22 @@ impl ForwardQueue {
         self.in_flight.clone()
     }
 
-    /// Removes the batch in flight, which the other process has received. Whether more messages wait.
+    /// Removes the batch in flight after the receiver has acknowledged it. Returns whether more messages are queued.
     pub fn acknowledge(&mut self) -> bool {
         self.in_flight = None;
         !self.waiting.is_empty()
     }
 
-    /// Drops all messages, which count as [sent](Self::sent). The other process may have those of the batch in flight.
+    /// Drops all messages, which then count as [sent](Self::sent). The receiver may already have the batch in flight.
     pub fn clear(&mut self) {
         *self = Self { last_number: self.last_number, packed: self.pushed(), ..Self::default() };
     }
 }
 
 const HEADER_LEN: usize = 24;
-/// The number of the empty batch that others send in the name of a process that is over. All of its own count as received then.
-const LAST_NUMBER: u64 = u64::MAX;
+/// The number of the empty batch that other nodes send on behalf of an ended process. The receiver then treats all
+/// batches of that process as duplicates.
+const END_BATCH_NUMBER: u64 = u64::MAX;
 
 fn header(from: IncarnationId, to: IncarnationId, number: u64) -> BytesMut {
     let mut out = BytesMut::new();
@@ -161,22 +162,22 @@ fn header(from: IncarnationId, to: IncarnationId, number: u64) -> BytesMut {
     out
 }
 
-/// The number of the last batch from each process, for each incarnation of this one.
+/// Drops duplicate batches by tracking the last batch number for each pair of sending and receiving incarnations.
 #[derive(Debug, Default)]
 pub struct ForwardDedup(HashMap<(IncarnationId, IncarnationId), u64>);
 
 impl ForwardDedup {
-    /// The process that has sent a batch. Nothing of one that was fenced may be accepted: its clients have published again
-    /// elsewhere, and newer messages after that.
+    /// The incarnation that sent a batch. Batches from a fenced incarnation must be rejected, because its clients have
+    /// retransmitted elsewhere and have published newer messages since.
     #[must_use]
     pub fn sender(mut payload: &[u8]) -> Option<IncarnationId> {
         payload.try_get_u64_le().ok().map(IncarnationId)
     }
 
-    /// Whether a batch only [says that its sender is over](ForwardQueue::announce_end).
+    /// Whether a batch only [announces the end of its sender](ForwardQueue::announce_end).
     #[must_use]
     pub fn is_end(payload: &[u8]) -> bool {
-        payload.len() == HEADER_LEN && payload.ends_with(&LAST_NUMBER.to_le_bytes())
+        payload.len() == HEADER_LEN && payload.ends_with(&END_BATCH_NUMBER.to_le_bytes())
     }
 
     /// The messages of a batch for the process `own`. Empty if the batch was received before; `None` if it is for
@@ -207,24 +208,24 @@ impl ForwardDedup {
     }
 }
 
-const PLAIN: u8 = 4;
-const RETAIN: u8 = 8;
-const EXPIRES: u8 = 16;
-const ORIGIN: u8 = 32;
-const REPEATED: u8 = 64;
+const FLAG_PLAIN: u8 = 4;
+const FLAG_RETAIN: u8 = 8;
+const FLAG_EXPIRES: u8 = 16;
+const FLAG_PUBLICATION: u8 = 32;
+const FLAG_RETRANSMITTED: u8 = 64;
 
 fn encode(forwarded: &Forwarded) -> Bytes {
     let Forwarded { message, plain, groups, hops, publication } = forwarded;
-    let flag = |is: bool, bit| if is { bit } else { 0 };
+    let flag = |is_set: bool, bit| if is_set { bit } else { 0 };
     let mut out = BytesMut::with_capacity(64 + message.size());
     let again = publication.is_some_and(|publication| publication.again);
     out.put_u8(
         message.qos as u8
-            | flag(*plain, PLAIN)
-            | flag(message.retain, RETAIN)
-            | flag(message.expires.is_some(), EXPIRES)
-            | flag(publication.is_some(), ORIGIN)
-            | flag(again, REPEATED),
+            | flag(*plain, FLAG_PLAIN)
+            | flag(message.retain, FLAG_RETAIN)
+            | flag(message.expires.is_some(), FLAG_EXPIRES)
+            | flag(publication.is_some(), FLAG_PUBLICATION)
+            | flag(again, FLAG_RETRANSMITTED),
     );
     out.put_u8(*hops);
     for part in [message.topic_bytes(), message.properties(), message.payload()] {
@@ -239,9 +240,9 @@ fn encode(forwarded: &Forwarded) -> Bytes {
         out.put_u64_le(id.number);
         out.put_u64_le(*digest);
     }
-    // A message can name 255 shared subscriptions. Other nodes serve the rest.
+    // The format allows 255 shared subscriptions per message. Other nodes serve the rest.
     let groups = &groups[..groups.len().min(255)];
-    out.put_u8(u8::try_from(groups.len()).expect("it was cut to fit"));
+    out.put_u8(u8::try_from(groups.len()).expect("the list was truncated to 255"));
     groups.iter().for_each(|group| put_bytes(&mut out, group.as_bytes()));
     out.freeze()
 }
@@ -253,17 +254,18 @@ fn put_bytes(out: &mut BytesMut, part: &[u8]) {
 
 fn decode(input: &mut Bytes) -> Option<Forwarded> {
     let (flags, hops) = (input.try_get_u8().ok()?, input.try_get_u8().ok()?);
-    let is = |bit| flags & bit != 0;
+    let is_set = |bit| flags & bit != 0;
     let (topic, properties, payload) = (get_bytes(input)?, get_bytes(input)?, get_bytes(input)?);
     let mut message = Message::new(std::str::from_utf8(&topic).ok()?, &properties, &payload);
     message.qos = QoS::from_bits(flags & 3)?;
-    message.retain = is(RETAIN);
-    message.expires = if is(EXPIRES) { Some(Wall(input.try_get_u64_le().ok()?)) } else { None };
-    let publication = if is(ORIGIN) { Some(get_publication(input, is(REPEATED)).ok()?) } else { None };
+    message.retain = is_set(FLAG_RETAIN);
+    message.expires = if is_set(FLAG_EXPIRES) { Some(Wall(input.try_get_u64_le().ok()?)) } else { None };
+    let publication =
+        if is_set(FLAG_PUBLICATION) { Some(get_publication(input, is_set(FLAG_RETRANSMITTED)).ok()?) } else { None };
     let count = input.try_get_u8().ok()?;
     let group = |_| Some(Arc::from(std::str::from_utf8(&get_bytes(input)?).ok()?));
     let groups = (0..count).map(group).collect::<Option<_>>()?;
-    Some(Forwarded { message: Arc::new(message), plain: is(PLAIN), groups, hops, publication })
+    Some(Forwarded { message: Arc::new(message), plain: is_set(FLAG_PLAIN), groups, hops, publication })
 }
 
 fn get_publication(input: &mut Bytes, again: bool) -> Result<Publication, TryGetError> {
@@ -300,12 +302,12 @@ mod tests {
         assert!(all.iter().all(|one| queue.push(one)));
         let mut received = Vec::new();
         while let Some(batch) = queue.next_batch(A, B) {
-            assert!(batch.len() <= BATCH_BYTES);
+            assert!(batch.len() <= MAX_BATCH_BYTES);
             assert_eq!(ForwardDedup::sender(&batch), Some(A));
             received.extend(dedup.accept(B, batch.clone()).unwrap());
             assert_eq!(dedup.accept(B, batch.clone()), Some(Vec::new()));
             assert_eq!(dedup.accept(A, batch.clone()), None, "it is for another process");
-            assert_eq!(queue.next_batch(A, B), Some(batch), "until it is answered");
+            assert_eq!(queue.next_batch(A, B), Some(batch), "resent until acknowledged");
             queue.acknowledge();
             assert_eq!((queue.sent(), queue.pushed()), (received.len() as u64, 9));
         }
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_incarnation_has_batch_numbers_of_its_own() {
+    fn each_incarnation_has_separate_batch_numbers() {
         const C: IncarnationId = IncarnationId(3);
         let (one, mut dedup) = (message(1, 10), ForwardDedup::default());
         for own in [B, C] {
@@ -332,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_batch_does_not_come_behind_a_later_one() {
+    fn a_dropped_batch_is_ignored_after_a_later_one() {
         let (mut queue, mut dedup) = (ForwardQueue::default(), ForwardDedup::default());
         queue.push(&message(1, 10));
         let dropped = queue.next_batch(A, B).unwrap();
@@ -346,17 +348,17 @@ mod tests {
 
     #[test]
     fn the_end_of_a_process_is_announced_before_the_next_messages() {
-        const OVER: IncarnationId = IncarnationId(3);
+        const ENDED: IncarnationId = IncarnationId(3);
         let (mut late, mut queue, mut dedup) =
             (ForwardQueue::default(), ForwardQueue::default(), ForwardDedup::default());
         late.push(&message(1, 10));
         queue.push(&message(2, 10));
-        queue.announce_end(OVER);
+        queue.announce_end(ENDED);
         for expected in [vec![], vec![message(2, 10)]] {
             let batch = queue.next_batch(A, B).unwrap();
             assert_eq!(ForwardDedup::is_end(&batch), expected.is_empty());
             assert_eq!(dedup.accept(B, batch), Some(expected));
-            assert_eq!(dedup.accept(B, late.next_batch(OVER, B).unwrap()), Some(Vec::new()));
+            assert_eq!(dedup.accept(B, late.next_batch(ENDED, B).unwrap()), Some(Vec::new()));
             queue.acknowledge();
         }
         assert_eq!((queue.sent(), queue.next_batch(A, B)), (1, None));
@@ -376,12 +378,12 @@ mod tests {
     fn the_queue_is_bounded() {
         let mut queue = ForwardQueue::default();
         let large = message(1, 1 << 20);
-        let mut least = large.clone();
-        Arc::make_mut(&mut least.message).qos = QoS::AtMostOnce;
+        let mut qos0 = large.clone();
+        Arc::make_mut(&mut qos0.message).qos = QoS::AtMostOnce;
         while !queue.is_behind() {
-            assert!(queue.push(&least));
+            assert!(queue.push(&qos0));
         }
-        assert!(!queue.push(&least));
+        assert!(!queue.push(&qos0));
         while queue.push(&large) {}
         assert!(queue.queued_bytes <= HARD_MAX_WAITING_BYTES + (2 << 20));
     }

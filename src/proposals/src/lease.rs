@@ -1,22 +1,22 @@
-//! Leases: the permission of a node to acknowledge.
+//! Leases, which permit a node to send acknowledgements.
 //!
 //! ```text
 //! holder                                   grantor (leads the control group)
-//! renews at time s ───────────────────────► has proved its leadership `age` ago: a majority has answered since
-//! valid until s + LEASE - age ◄──── age ─── notes that the lease may be valid until now - age + LEASE + MARGIN
+//! renews at time s ───────────────────────► a majority confirmed its leadership `age` ago
+//! valid until s + LEASE - age ◄──── age ─── assumes that the lease is valid until now - age + LEASE + MARGIN
 //! ```
-//! A node without a lease acknowledges no QoS 1 or 2 PUBLISH and no SUBSCRIBE, because it may not know all routes. A lease is
-//! short, so that others soon know that a dead node acknowledges nothing any more. A node that has lost its lease for a moment
-//! only holds its acknowledgements back.
+//! A node without a lease acknowledges no QoS 1 or 2 PUBLISH and no SUBSCRIBE, because it may not know all routes.
+//! Leases are short, so that the other nodes soon know that a dead node has stopped acknowledging. A node that briefly
+//! loses its lease only delays its acknowledgements.
 //!
-//! A lease is for those who follow: with each renewal a node says what it has applied, and it gets none while it lacks what was
-//! committed a second ago, or while it and a node with more clients miss each other. So nobody waits for it, and its clients
-//! are served elsewhere.
+//! Each renewal reports the node's applied indexes. The grantor denies the lease if the node lacks entries that were
+//! committed a second ago, or if it is partitioned from a node with more clients. The other nodes then stop waiting for
+//! it, and its clients reconnect elsewhere.
 //!
-//! A lease counts as expired only after `LEASE + MARGIN`, so clock drift within the margin is harmless. A new grantor does
-//! not know its predecessor's leases. None of them was granted after a majority last answered the predecessor.
+//! A lease counts as expired only after `LEASE + MARGIN`, so clock drift within the margin is harmless. A new grantor
+//! does not know its predecessor's leases, but none of them starts after a majority last confirmed the predecessor.
 //!
-//! Pure: callers pass the time of their own clock. Only durations are compared between nodes.
+//! This module reads no clock: callers pass their local time. Only durations are compared between nodes.
 
 use crate::commit_history::CommitHistory;
 use crate::renewal::{Denial, Renewal};
@@ -26,44 +26,47 @@ use std::collections::BTreeMap;
 
 /// The duration of a lease, in milliseconds.
 pub const LEASE_MS: u64 = 300;
-/// The difference between two nodes' clocks over [`LEASE_MS`] that is harmless, in milliseconds.
+/// The tolerated drift between two nodes' clocks over [`LEASE_MS`], in milliseconds.
 pub const LEASE_MARGIN_MS: u64 = 50;
 /// The interval between renewals, in milliseconds. Three in a row may be lost.
 pub const RENEWAL_INTERVAL_MS: u64 = 75;
-/// The time after which a lease has ended that a node of protocol version 1 holds, margin included, in milliseconds.
-const VERSION_1_LEASE_END_MS: u64 = 1_750;
+/// The lease duration of cluster protocol version 1, including the margin.
+const VERSION_1_LEASE_EXPIRY_MS: u64 = 1_750;
 
-/// The time after which a lease has certainly ended whose holder speaks this version of the protocol, in milliseconds.
-fn end_after_ms(version: u16) -> u64 {
-    if version < 2 { VERSION_1_LEASE_END_MS } else { LEASE_MS + LEASE_MARGIN_MS }
+/// The time after which a lease has certainly expired, given the holder's protocol version.
+fn expiry_ms(version: u16) -> u64 {
+    if version < 2 { VERSION_1_LEASE_EXPIRY_MS } else { LEASE_MS + LEASE_MARGIN_MS }
 }
 
-/// Identifies grants between which the grantor never considered the lease ended: its term, and the time of the first grant.
+/// Identifies an unbroken run of grants, during which the grantor never considered the lease expired. It consists of
+/// the grantor's term and the time of the first grant.
 ///
-/// Other nodes have waited for the holder throughout. So it need not catch up after a renewal that only arrived late.
+/// Other nodes wait for the holder throughout a streak, so a renewal that merely arrives late needs no catch-up.
 pub type Streak = (u64, u64);
 
 /// The lease of this node.
 #[derive(Debug, Default)]
 pub struct Lease {
     until: Option<Tick>,
-    /// The number of times that it was acquired after it had expired.
+    /// The number of times that the lease was acquired after a lapse.
     generation: u64,
-    /// The generation in which this node has applied everything that was committed before.
+    /// The latest generation for which this node has applied everything committed before that generation began.
     caught_up: Option<u64>,
     /// The end of the last lease in which this node was allowed to acknowledge.
     held_until: Option<Tick>,
-    is_given_up: bool,
+    is_relinquished: bool,
     streak: Option<Streak>,
 }
 
 impl Lease {
-    /// Records a renewal that was requested at `asked`, when the grantor had last proved its leadership `age`
-    /// milliseconds before. Returns the generation if nothing may be acknowledged in it yet. This node then has to
-    /// apply all that is committed by now, and call [`caught_up`](Self::caught_up). Older grantors send no `streak`.
+    /// Records a grant for the renewal requested at `asked`. `age` is the time in milliseconds since a majority last
+    /// confirmed the grantor's leadership. Older grantors send no `streak`.
+    ///
+    /// Returns the generation if this node must catch up before acknowledging. The caller must then apply everything
+    /// committed so far, and call [`caught_up`](Self::caught_up).
     pub fn granted_in(&mut self, streak: Option<Streak>, asked: Tick, age: u64, now: Tick) -> Option<u64> {
         let until = asked.plus_millis(LEASE_MS.saturating_sub(age));
-        if until <= now || self.is_given_up {
+        if until <= now || self.is_relinquished {
             return None;
         }
         let continues = std::mem::replace(&mut self.streak, streak).is_some_and(|before| Some(before) == streak);
@@ -71,11 +74,11 @@ impl Lease {
             self.generation += 1;
         }
         self.until = self.until.max(Some(until));
-        self.note_held();
+        self.update_held_until();
         self.to_catch_up(now)
     }
 
-    /// The generation in which nothing may be acknowledged yet, if there is one.
+    /// The current generation, if the lease is running but this node has not caught up yet.
     #[must_use]
     pub fn to_catch_up(&self, now: Tick) -> Option<u64> {
         (self.is_running(now) && self.caught_up != Some(self.generation)).then_some(self.generation)
@@ -85,27 +88,27 @@ impl Lease {
     pub fn caught_up(&mut self, generation: u64) {
         if self.generation == generation {
             self.caught_up = Some(generation);
-            self.note_held();
+            self.update_held_until();
         }
     }
 
-    fn note_held(&mut self) {
+    fn update_held_until(&mut self) {
         if self.caught_up == Some(self.generation) {
             self.held_until = self.until;
         }
     }
 
-    /// Ends the lease, because this node has fallen behind and others wait for it.
+    /// Ends the lease, because this node has fallen behind and is delaying other nodes.
     pub fn lapse(&mut self) {
         (self.until, self.streak) = (None, None);
     }
 
-    /// Ends the lease for good, because this process ends.
+    /// Ends the lease permanently, because this process is shutting down.
     pub fn give_up(&mut self) {
-        (self.until, self.is_given_up) = (None, true);
+        (self.until, self.is_relinquished) = (None, true);
     }
 
-    /// Whether a lease was granted that has not ended.
+    /// Whether a granted lease has not expired yet.
     #[must_use]
     pub fn is_running(&self, now: Tick) -> bool {
         self.until.is_some_and(|until| now < until)
@@ -123,60 +126,61 @@ impl Lease {
         self.held_until
     }
 
-    /// Whether this node may acknowledge, or might do so less than `patience_ms` ago.
+    /// Whether this node may acknowledge now, or was allowed to within the last `patience_ms`.
     #[must_use]
     pub fn was_held(&self, patience_ms: u64, now: Tick) -> bool {
         self.held_until.is_some_and(|until| now < until.plus_millis(patience_ms))
     }
 }
 
-/// How long a node counts after it last followed, in milliseconds. Afterwards no other node is excluded in its favour.
-const SERVES_FOR_MS: u64 = 6_000;
+/// How long a node counts as serving after its last caught-up renewal. Afterwards, no other node is excluded in its
+/// favour.
+const SERVING_TIMEOUT_MS: u64 = 6_000;
 
 /// The leases that the leader of the control group has granted.
 #[derive(Debug)]
 pub struct LeaseGrantor {
-    /// No earlier grantor has proved its leadership after this time.
-    since: Tick,
-    /// The time at which the leadership was proved by which each node has its last lease.
+    /// No earlier grantor had its leadership confirmed after this time.
+    predecessor_confirmed_at: Tick,
+    /// For each node, the leadership confirmation time on which its latest lease is based.
     granted: BTreeMap<NodeId, Tick>,
-    /// The last incarnation of each node that [`revoke`](Self::revoke) was called for since its last lease was granted, and the
-    /// time of the first call.
-    first_seen: BTreeMap<NodeId, (IncarnationId, Tick)>,
+    /// For each node, the latest incarnation passed to [`revoke`](Self::revoke) since the node's last grant, and the
+    /// time of the first such call.
+    first_suspected: BTreeMap<NodeId, (IncarnationId, Tick)>,
     /// The incarnation of each node that gets no more leases.
     revoked: BTreeMap<NodeId, IncarnationId>,
     /// The time of the first grant in the current [`Streak`] of each node.
     streak_starts: BTreeMap<NodeId, Tick>,
     commit_history: CommitHistory,
-    /// The number of clients of each node that has asked for a lease while it followed, and when it last did.
+    /// The client count of each node at its last caught-up renewal, and the time of that renewal.
     clients: BTreeMap<NodeId, u32>,
-    followed_at: BTreeMap<NodeId, Tick>,
-    /// The processes that have clients and were refused their last request.
+    caught_up_at: BTreeMap<NodeId, Tick>,
+    /// The incarnations that have clients and whose last renewal was denied.
     stranded: BTreeMap<NodeId, IncarnationId>,
 }
 
 impl LeaseGrantor {
-    /// The grantor of a new leadership. A majority has answered no earlier leader after `since`.
+    /// Creates the grantor for a new term. No earlier leader was confirmed by a majority after `since`.
     #[must_use]
     pub fn new(since: Tick) -> Self {
         Self {
-            since,
+            predecessor_confirmed_at: since,
             granted: BTreeMap::new(),
-            first_seen: BTreeMap::new(),
+            first_suspected: BTreeMap::new(),
             revoked: BTreeMap::new(),
             streak_starts: BTreeMap::new(),
             commit_history: CommitHistory::default(),
             clients: BTreeMap::new(),
-            followed_at: BTreeMap::new(),
+            caught_up_at: BTreeMap::new(),
             stranded: BTreeMap::new(),
         }
     }
 
-    /// Grants a lease to `node` as [`grant`](Self::grant) does, if it follows and is not set aside. `grantor` is the node of this
-    /// grantor.
+    /// Grants a lease to `node` like [`grant`](Self::grant), if the node is caught up and is not excluded by a
+    /// partition. `grantor` is the local node.
     ///
     /// # Errors
-    /// When it gets none.
+    /// The reason why the lease is denied.
     pub fn renew(
         &mut self,
         (node, renewal): (NodeId, &Renewal),
@@ -185,13 +189,14 @@ impl LeaseGrantor {
         now: Tick,
     ) -> Result<(), Denial> {
         self.commit_history.record(&renewal.applied, renewal.commit_ms, now);
-        let follows = self.commit_history.is_followed_by(&renewal.applied, now);
-        if follows {
+        let is_caught_up = self.commit_history.is_caught_up(&renewal.applied, now);
+        if is_caught_up {
             self.clients.insert(node, renewal.clients);
-            self.followed_at.insert(node, now);
+            self.caught_up_at.insert(node, now);
         }
-        self.clients.retain(|node, _| self.followed_at.get(node).is_some_and(|at| now.since(*at) < SERVES_FOR_MS));
-        let renewed = if !follows {
+        self.clients
+            .retain(|node, _| self.caught_up_at.get(node).is_some_and(|at| now.since(*at) < SERVING_TIMEOUT_MS));
+        let renewed = if !is_caught_up {
             Err(Denial::Behind)
         } else if separation.set_aside(grantor, &self.clients, now).contains(&node) {
             Err(Denial::SetAside)
@@ -215,32 +220,37 @@ impl LeaseGrantor {
         self.streak_starts.get(&node).copied()
     }
 
-    /// Whether this incarnation was refused a lease and has clients all the same. If that lasts, it is better declared dead:
-    /// then nobody keeps messages for it, and its clients find their sessions elsewhere at once.
+    /// Whether this incarnation was denied a lease although it has clients. If that persists, it should be declared
+    /// dead, so that no node buffers messages for it and its clients can resume their sessions elsewhere at once.
     #[must_use]
     pub fn is_stranded(&self, node: NodeId, incarnation: IncarnationId) -> bool {
         self.stranded.get(&node) == Some(&incarnation)
     }
 
-    /// Grants a lease to `incarnation` of `node`, unless it was revoked. The leadership was last proved at `proved`, which
-    /// must not be before the request by more than the holder is told.
+    /// Grants a lease to `incarnation` of `node`, unless it was revoked. `proved` is when the leadership was last
+    /// confirmed. It must not precede the request by more than the `age` reported to the holder.
     #[must_use]
     pub fn grant(&mut self, node: NodeId, incarnation: IncarnationId, proved: Tick) -> bool {
         if self.is_revoked(node, incarnation) {
             return false;
         }
-        self.first_seen.remove(&node);
+        self.first_suspected.remove(&node);
         let last = self.granted.entry(node).or_insert(proved);
         *last = proved.max(*last);
         true
     }
 
-    /// Whether the last lease of `node`, which speaks this version of the protocol, has certainly ended, even if an earlier
-    /// grantor has granted it.
+    /// Whether the last lease of `node` has certainly expired, including any lease from an earlier grantor. `version`
+    /// is the node's protocol version.
     #[must_use]
     pub fn has_ended(&self, node: NodeId, version: u16, now: Tick) -> bool {
-        let last = self.granted.get(&node).copied().unwrap_or(self.since).max(self.since);
-        now.since(last) >= end_after_ms(version)
+        let last = self
+            .granted
+            .get(&node)
+            .copied()
+            .unwrap_or(self.predecessor_confirmed_at)
+            .max(self.predecessor_confirmed_at);
+        now.since(last) >= expiry_ms(version)
     }
 
     /// Revokes the leases of an incarnation that was silent for `silence_ms` milliseconds and whose last lease has
@@ -256,18 +266,20 @@ impl LeaseGrantor {
         silence_ms: u64,
         now: Tick,
     ) -> bool {
-        let first_seen = self.first_seen.entry(node).or_insert((incarnation, now));
-        if first_seen.0 != incarnation {
-            *first_seen = (incarnation, now);
+        let first_suspected = self.first_suspected.entry(node).or_insert((incarnation, now));
+        if first_suspected.0 != incarnation {
+            *first_suspected = (incarnation, now);
         }
-        let silent = now.since(self.granted.get(&node).copied().unwrap_or(self.since).max(first_seen.1));
+        let silent =
+            now.since(self.granted.get(&node).copied().unwrap_or(self.predecessor_confirmed_at).max(first_suspected.1));
         if silent >= silence_ms && self.has_ended(node, version, now) {
             self.revoked.insert(node, incarnation);
         }
         self.is_revoked(node, incarnation)
     }
 
-    /// Whether this incarnation gets no more leases. It has to be marked as down then, or its node would never serve again.
+    /// Whether this incarnation gets no more leases. It must then be marked as down, or its node would never serve
+    /// again.
     #[must_use]
     pub fn is_revoked(&self, node: NodeId, incarnation: IncarnationId) -> bool {
         self.revoked.get(&node) == Some(&incarnation)
@@ -316,7 +328,7 @@ mod tests {
         lease.caught_up(1);
         assert!(lease.is_held(Tick(200)) && lease.is_held(Tick(100 + LEASE_MS - 1)));
         assert!(!lease.is_held(Tick(100 + LEASE_MS)));
-        // An answer that comes too late grants nothing.
+        // A reply that arrives too late grants nothing.
         assert_eq!(lease.granted_in(None, Tick(200), 0, Tick(200 + LEASE_MS)), None);
         assert_eq!(lease.granted_in(None, Tick(250), 100, Tick(200 + LEASE_MS)), None);
         assert_eq!(lease.granted_in(None, Tick(200 + LEASE_MS), LEASE_MS + 1, Tick(200 + LEASE_MS)), None);
@@ -330,14 +342,14 @@ mod tests {
         assert_eq!(lease.granted_in(None, Tick(1), 0, Tick(2)), Some(1), "as long as it has not caught up");
         lease.caught_up(1);
         assert_eq!(lease.granted_in(None, Tick(200), 0, Tick(201)), None);
-        // An older answer does not shorten the lease.
+        // An older reply does not shorten the lease.
         assert_eq!(lease.granted_in(None, Tick(250), 151, Tick(252)), None);
         assert!(lease.is_held(Tick(200 + LEASE_MS - 1)));
         let late = Tick(200 + LEASE_MS + 5);
         assert_eq!(lease.granted_in(None, late, 0, late), Some(2));
         assert!(!lease.is_held(late));
         lease.caught_up(1);
-        assert!(!lease.is_held(late), "what was caught up with before the gap says nothing");
+        assert!(!lease.is_held(late), "a catch-up from before the gap does not count");
         assert!(lease.was_held(6, late) && !lease.was_held(5, late));
         assert_eq!(lease.to_catch_up(late), Some(2));
         lease.caught_up(2);
@@ -346,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_was_given_up_is_over() {
+    fn a_relinquished_lease_cannot_be_renewed() {
         let mut lease = Lease::default();
         lease.granted_in(None, Tick(0), 0, Tick(1));
         lease.caught_up(1);
@@ -357,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn older_programs_hold_longer_leases() {
+    fn protocol_version_1_has_longer_leases() {
         let lease_grantor = LeaseGrantor::new(Tick(0));
         let end = |version| (0..).find(|now| lease_grantor.has_ended(NODE, version, Tick(*now)));
         assert_eq!(
@@ -388,7 +400,7 @@ mod tests {
         assert!(!lease_grantor.revoke(NODE, old, VERSION, SILENCE_MS, Tick(500 + SILENCE_MS - 1)));
         assert!(
             !lease_grantor.revoke(NODE, old, VERSION, 3, Tick(500 + LEASE_MS)),
-            "it may have its lease, however patient one is"
+            "the lease may be valid even after the silence limit"
         );
         assert!(lease_grantor.revoke(NODE, old, VERSION, SILENCE_MS, Tick(500 + SILENCE_MS)));
         // The node is back while the others learn that it is down.
@@ -402,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_stays_set_aside_for_a_node_that_asks_no_more() {
+    fn an_exclusion_ends_when_the_preferred_node_stops_renewing() {
         const OTHER: NodeId = NodeId(8);
         let (mut lease_grantor, mut separation) = (LeaseGrantor::new(Tick(0)), Separation::default());
         let mut renew = |node, clients, now| {
@@ -411,13 +423,15 @@ mod tests {
             lease_grantor.renew((node, &renewal), (NodeId(9), &mut separation), Tick(now), Tick(now))
         };
         assert!((0..=2_000).step_by(100).all(|now| renew(OTHER, 9, now).is_ok()));
-        assert!((2_000..2_000 + SERVES_FOR_MS).step_by(100).all(|now| renew(NODE, 1, now) == Err(Denial::SetAside)));
-        assert_eq!(renew(NODE, 1, 2_000 + SERVES_FOR_MS), Ok(()));
-        assert_eq!(renew(OTHER, 0, 2_100 + SERVES_FOR_MS), Err(Denial::SetAside));
+        assert!(
+            (2_000..2_000 + SERVING_TIMEOUT_MS).step_by(100).all(|now| renew(NODE, 1, now) == Err(Denial::SetAside))
+        );
+        assert_eq!(renew(NODE, 1, 2_000 + SERVING_TIMEOUT_MS), Ok(()));
+        assert_eq!(renew(OTHER, 0, 2_100 + SERVING_TIMEOUT_MS), Err(Denial::SetAside));
     }
 
     #[test]
-    fn only_a_node_that_follows_and_is_reached_gets_a_lease() {
+    fn only_a_caught_up_and_reachable_node_gets_a_lease() {
         const OTHER: NodeId = NodeId(8);
         let (mut lease_grantor, mut separation) = (LeaseGrantor::new(Tick(0)), Separation::default());
         let mut renew = |node, applied, pairs: &[(NodeId, NodeId)], now| {
@@ -430,27 +444,27 @@ mod tests {
             assert_eq!([renew(NODE, 5, &[], now), renew(OTHER, 4, &[], now)], [(Ok(()), false); 2]);
         }
         assert_eq!(renew(OTHER, 4, &[], 1_000), (Err(Denial::Behind), false), "its last lease has not ended");
-        assert_eq!(renew(OTHER, 4, &[], 1_300), (Err(Denial::Behind), true), "nobody waits for it any more");
+        assert_eq!(renew(OTHER, 4, &[], 1_300), (Err(Denial::Behind), true), "its last lease has ended");
         assert_eq!(renew(OTHER, 5, &[], 1_400), (Ok(()), false));
-        let apart = [(NODE, OTHER)];
+        let partitioned = [(NODE, OTHER)];
         for now in (1_500..2_500).step_by(100) {
-            assert_eq!([renew(NODE, 5, &apart, now), renew(OTHER, 5, &apart, now)], [(Ok(()), false); 2]);
+            assert_eq!([renew(NODE, 5, &partitioned, now), renew(OTHER, 5, &partitioned, now)], [(Ok(()), false); 2]);
         }
-        assert_eq!(renew(NODE, 5, &apart, 2_500), (Err(Denial::SetAside), false));
-        assert_eq!(renew(OTHER, 5, &apart, 2_500), (Ok(()), false));
+        assert_eq!(renew(NODE, 5, &partitioned, 2_500), (Err(Denial::SetAside), false));
+        assert_eq!(renew(OTHER, 5, &partitioned, 2_500), (Ok(()), false));
         let is_stranded = |node, incarnation| lease_grantor.is_stranded(node, IncarnationId(incarnation));
         assert!(is_stranded(NODE, 1) && !is_stranded(OTHER, 1));
-        assert!(!is_stranded(NODE, 2), "the next process asks for none while it catches up");
+        assert!(!is_stranded(NODE, 2), "the next process requests no lease while it catches up");
     }
 
-    /// For all delays: no grantor says that a lease has ended while its holder considers it valid.
+    /// For any network delays, no grantor considers a lease expired while its holder considers it valid.
     #[test]
     fn no_grantor_ends_a_lease_that_is_still_valid() {
         for asked in (0..600).step_by(19) {
-            for way_there in (0..400).step_by(41) {
-                for (way_back, age) in (0..400).step_by(43).zip((0..100).step_by(9).cycle()) {
-                    let (asked, granted) = (Tick(1_000 + asked), Tick(1_000 + asked + way_there));
-                    let answered = Tick(granted.0 + way_back);
+            for request_delay in (0..400).step_by(41) {
+                for (reply_delay, age) in (0..400).step_by(43).zip((0..100).step_by(9).cycle()) {
+                    let (asked, granted) = (Tick(1_000 + asked), Tick(1_000 + asked + request_delay));
+                    let answered = Tick(granted.0 + reply_delay);
                     let (mut lease, mut lease_grantor) = (Lease::default(), LeaseGrantor::new(Tick(0)));
                     assert!(lease_grantor.grant(NODE, IncarnationId(1), Tick(granted.0 - age)));
                     if let Some(generation) = lease.granted_in(None, asked, age, answered) {

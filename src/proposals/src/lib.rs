@@ -1,14 +1,14 @@
 //! The replication protocol of a node, without I/O and clocks.
 //!
-//! | module | what it does |
+//! | module | purpose |
 //! | --- | --- |
 //! | `proposals` | sends submitted operations to the shard leaders in batches, until they are applied on this node |
-//! | `batch` | how a batch is written into an entry of a shard's log |
+//! | `batch` | the encoding of batches in a shard's log entries |
 //! | `forward` | sends live messages to subscribers of other nodes, in order and once |
-//! | `lease` | which nodes may acknowledge |
-//! | `renewal` | what a node says to renew its lease, and why it may get none |
-//! | `commit_history` | who follows: only such a node gets a lease |
-//! | `separation` | who of two nodes that miss each other does without one |
+//! | `lease` | decides which nodes may acknowledge |
+//! | `renewal` | lease requests, and the reasons for denying them |
+//! | `commit_history` | decides whether a node is caught up enough to get a lease |
+//! | `separation` | decides which of two partitioned nodes loses its lease |
 //! | `local_routes` | publishes the filters of this node's transient subscribers |
 
 mod batch;

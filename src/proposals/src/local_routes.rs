@@ -8,9 +8,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::iter::repeat_n;
 use std::sync::Arc;
 
-/// The filters in one operation, far below its largest size.
+/// The maximum number of filters in one operation, which keeps it far below the size limit for operations.
 const MAX_FILTERS_PER_OP: usize = 4_096;
-/// The bytes of filters in one operation.
+/// The maximum total size of the filters in one operation.
 const MAX_BYTES_PER_OP: usize = 1 << 20;
 
 /// The filters of this node's transient subscribers, with the number of subscribers.
@@ -26,7 +26,7 @@ pub struct LocalRoutes {
 }
 
 impl LocalRoutes {
-    /// Adds a subscriber of `filter`. Whether the published routes must change.
+    /// Adds a subscriber of `filter`. Returns whether the published routes must change.
     pub fn added(&mut self, filter: &str) -> bool {
         let before = self.weight(filter);
         let known = self.filters.get_key_value(filter).map(|(filter, _)| Arc::clone(filter));
@@ -35,7 +35,7 @@ impl LocalRoutes {
         self.record_change(filter, before)
     }
 
-    /// Removes a subscriber of `filter`. Whether the published routes must change.
+    /// Removes a subscriber of `filter`. Returns whether the published routes must change.
     pub fn removed(&mut self, filter: &str) -> bool {
         let before = self.weight(filter);
         let Some((filter, count)) = self.filters.remove_entry(filter) else { return false };
@@ -45,14 +45,14 @@ impl LocalRoutes {
         self.record_change(filter, before)
     }
 
-    /// Records that the weight of a filter may have changed from `before`. Whether it has.
+    /// Marks a filter as changed if its weight differs from `before`. Returns whether it differs.
     fn record_change(&mut self, filter: Arc<str>, before: usize) -> bool {
-        let is_news = self.weight(&filter) != before;
-        if is_news {
+        let has_changed = self.weight(&filter) != before;
+        if has_changed {
             self.changed.insert(filter);
             self.version += 1;
         }
-        is_news
+        has_changed
     }
 
     /// The number of times that a filter is published. Shared subscriptions count once more whenever their members
@@ -65,7 +65,6 @@ impl LocalRoutes {
         }
     }
 
-    /// The published weight.
     fn published_weight(&self, filter: &str) -> usize {
         self.published.get(filter).copied().unwrap_or_default()
     }
@@ -83,16 +82,16 @@ impl LocalRoutes {
         self.version
     }
 
-    /// The next operation to commit, and the version that is complete with it, if any. Call [`Self::committed`]
-    /// afterwards.
+    /// The next operation to commit and, if it is the last one needed, the version that it completes. Call
+    /// [`Self::committed`] afterwards.
     #[must_use]
     pub fn next_op(&self, incarnation: IncarnationId) -> Option<(ControlOp, Option<u64>)> {
         let (mut added, mut removed, mut bytes, mut is_complete) = (Vec::new(), Vec::new(), 0, true);
         for filter in &self.changed {
             match self.weight(filter) {
-                times if times == self.published_weight(filter) => continue,
+                weight if weight == self.published_weight(filter) => continue,
                 0 => removed.push(Arc::clone(filter)),
-                times => added.extend(repeat_n(Arc::clone(filter), times)),
+                weight => added.extend(repeat_n(Arc::clone(filter), weight)),
             }
             bytes += filter.len();
             if added.len() + removed.len() >= MAX_FILTERS_PER_OP || bytes >= MAX_BYTES_PER_OP {
@@ -100,8 +99,8 @@ impl LocalRoutes {
                 break;
             }
         }
-        let is_any = !added.is_empty() || !removed.is_empty();
-        is_any.then(|| (ControlOp::Routes { incarnation, added, removed }, is_complete.then_some(self.version)))
+        let has_changes = !added.is_empty() || !removed.is_empty();
+        has_changes.then(|| (ControlOp::Routes { incarnation, added, removed }, is_complete.then_some(self.version)))
     }
 
     /// Records that an operation of [`Self::next_op`] is committed.
@@ -125,7 +124,7 @@ mod tests {
     const INCARNATION: IncarnationId = IncarnationId(7);
 
     fn op(added: &[&str], removed: &[&str], version: u64) -> Option<(ControlOp, Option<u64>)> {
-        let all = |of: &[&str]| of.iter().map(|filter| Arc::from(*filter)).collect();
+        let all = |filters: &[&str]| filters.iter().map(|filter| Arc::from(*filter)).collect();
         Some((ControlOp::Routes { incarnation: INCARNATION, added: all(added), removed: all(removed) }, Some(version)))
     }
 

@@ -4,8 +4,8 @@
 //! submitted ─► sorted by shard ─► batch (incarnation, sequence) ─► leader ─► committed ─► applied here ─► completed, in order
 //!                                   └── sent again, in order, to a new leader or after a timeout ──┘
 //! ```
-//! A shard applies the batches of an incarnation once and in order, so sending them again is always safe. No I/O and no
-//! clock here: the owner sends what [`ProposalQueue::next_batches`] returns, and reports the outcome.
+//! A shard applies an incarnation's batches once and in order, so resending is always safe. This module does no I/O and
+//! reads no clock: the owner sends the result of [`ProposalQueue::next_batches`] and reports the outcome.
 
 use crate::batch::Batch;
 use crate::shard_proposals::ShardProposals;
@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 #[derive(Debug)]
 pub struct ProposalQueue {
     shards: Vec<ShardProposals>,
-    /// The number of batches that each submission from `first_open` on waits for.
+    /// For each submission from `first_open` onwards, the number of batches that it still waits for.
     open_submissions: VecDeque<u32>,
     first_open: u64,
 }
@@ -36,7 +36,7 @@ impl ProposalQueue {
         Self { shards, open_submissions: VecDeque::new(), first_open: 1 }
     }
 
-    /// Sets the time for a sync in milliseconds, if the disks are so slow that a batch should not wait for the previous one.
+    /// Sets the sync latency in milliseconds if the disks are slow enough to require pipelining, or `None` otherwise.
     pub fn set_slow_sync_ms(&mut self, sync_ms: Option<u64>) {
         self.shards.iter_mut().for_each(|shard_proposals| shard_proposals.slow_sync_ms = sync_ms);
     }
@@ -49,14 +49,14 @@ impl ProposalQueue {
             self.open_submissions.push_back(0);
             for (shard, op) in ops.drain(..count) {
                 if self.shards[usize::from(shard.0)].add(submission, op, now) {
-                    *self.open_submissions.back_mut().expect("it was pushed above") += 1;
+                    *self.open_submissions.back_mut().expect("the submission was pushed above") += 1;
                 }
             }
         }
     }
 
-    /// Packs waiting operations into batches, as far as there is room, and returns the batches of `shard` that are to
-    /// be sent now, in order.
+    /// Packs pending operations into batches, within the in-flight limits. Returns the batches of `shard` to send now,
+    /// in order.
     pub fn next_batches(&mut self, shard: ShardId, now: Tick) -> Vec<Bytes> {
         let shard_proposals = &mut self.shards[usize::from(shard.0)];
         while shard_proposals.may_pack(now) {
@@ -66,30 +66,30 @@ impl ProposalQueue {
             shard_proposals.progress_at = now;
         }
         let unsent =
-            shard_proposals.in_flight.iter().skip(shard_proposals.sent).map(|waiting| waiting.entry.clone()).collect();
+            shard_proposals.in_flight.iter().skip(shard_proposals.sent).map(|batch| batch.entry.clone()).collect();
         shard_proposals.sent = shard_proposals.in_flight.len();
         unsent
     }
 
-    /// Has all batches in flight of `shard` sent again, because the leader that had them may be another one now.
+    /// Schedules all in-flight batches of `shard` for resending, because the leader may have changed.
     pub fn resend_all(&mut self, shard: ShardId) {
         self.shards[usize::from(shard.0)].resend(0);
     }
 
-    /// Has the batches in flight of all shards sent again that have made no progress for too long.
+    /// Schedules the in-flight batches of every [overdue](Self::overdue) shard for resending.
     pub fn resend_overdue(&mut self, now: Tick) {
         for shard_proposals in self.shards.iter_mut().filter(|shard_proposals| shard_proposals.is_overdue(now)) {
             shard_proposals.resend(shard_proposals.times_overdue + 1);
         }
     }
 
-    /// The number of times that all batches in flight were sent again.
+    /// The number of times that the in-flight batches of `shard` were resent.
     #[must_use]
     pub fn round(&self, shard: ShardId) -> u64 {
         self.shards[usize::from(shard.0)].round
     }
 
-    /// Records that a batch sent in `round` was refused. Only the first refusal of a round has all batches sent again.
+    /// Records that a batch sent in `round` was rejected. Only the first rejection in a round triggers a resend.
     pub fn refused(&mut self, shard: ShardId, round: u64) {
         if self.round(shard) == round {
             self.resend_all(shard);
@@ -105,9 +105,12 @@ impl ProposalQueue {
             .map(|(number, _)| shard_id(number))
     }
 
-    /// The shards that submissions wait for, each with the time since which its next batch is due.
+    /// The shards that submissions are waiting for, each with the time at which the wait began.
     pub fn waiting(&self) -> impl Iterator<Item = (ShardId, Tick)> {
-        self.shards.iter().enumerate().filter_map(|(number, of)| Some((shard_id(number), of.waiting_since()?)))
+        self.shards
+            .iter()
+            .enumerate()
+            .filter_map(|(number, proposals)| Some((shard_id(number), proposals.waiting_since()?)))
     }
 
     /// The bytes of the batches in flight of `shard`.
@@ -151,10 +154,10 @@ impl ProposalQueue {
 
     fn complete(&mut self, shard: ShardId, sequence: u64, now: Tick) {
         let shard_proposals = &mut self.shards[usize::from(shard.0)];
-        while let Some(waiting) = shard_proposals.in_flight.pop_front_if(|waiting| waiting.sequence <= sequence) {
+        while let Some(batch) = shard_proposals.in_flight.pop_front_if(|batch| batch.sequence <= sequence) {
             shard_proposals.sent = shard_proposals.sent.saturating_sub(1);
-            shard_proposals.completed(&waiting, now);
-            for submission in waiting.submissions {
+            shard_proposals.completed(&batch, now);
+            for submission in batch.submissions {
                 if let Some(pending) =
                     submission.checked_sub(self.first_open).and_then(|at| self.open_submissions.get_mut(at as usize))
                 {
@@ -177,7 +180,7 @@ impl ProposalQueue {
         self.shards.iter().filter_map(ShardProposals::due).min()
     }
 
-    /// The same without what was due until `last`: it waits for a leader.
+    /// Like [`Self::due`], but ignores batches that were due by `last`, because those are waiting for a leader.
     pub fn due_after(&self, last: Tick) -> Option<Tick> {
         self.shards.iter().filter_map(ShardProposals::due).filter(|due| *due > last).min()
     }
@@ -203,18 +206,19 @@ fn shard_id(number: usize) -> ShardId {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::batch::own_ops;
+    use crate::batch::decode_own_ops;
     use crate::shard_proposals::{
-        ACK_GROUP_DELAY_MS, BATCH_BYTES, BATCH_OPS, FEW_OPS, FULL_BATCH_BYTES, FULL_BATCH_OPS, MANY_ACKS_DELAY_MS,
-        MAX_BATCH_DELAY_MS, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, PIPELINE_DELAY_MS, RESEND_AFTER_MS, no_op,
+        ACK_GROUP_DELAY_MS, FEW_OPS, FULL_BATCH_BYTES, FULL_BATCH_OPS, MANY_ACKS_DELAY_MS, MAX_BATCH_BYTES,
+        MAX_BATCH_DELAY_MS, MAX_BATCH_OPS, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, PIPELINE_DELAY_MS, RESEND_AFTER_MS,
+        no_op,
     };
     use nightjar_base::SessionId;
 
-    /// Enough operations to be sent without waiting for the batch before.
+    /// Enough operations to fill a batch, which then does not wait for the previous batch.
     const MANY: [u16; FULL_BATCH_OPS] = [0; FULL_BATCH_OPS];
 
     fn ops_of(entry: &Bytes) -> Vec<Op> {
-        own_ops(entry).collect()
+        decode_own_ops(entry).collect()
     }
 
     fn op(session: u64) -> Op {
@@ -254,7 +258,7 @@ mod tests {
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 3);
         queue.refused(shard, round);
         queue.refused(shard, round);
-        assert!(queue.next_batches(shard, Tick(0)).is_empty(), "they are under way");
+        assert!(queue.next_batches(shard, Tick(0)).is_empty(), "the batches were already resent");
         queue.refused(shard, queue.round(shard));
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 3);
     }
@@ -293,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_batch_waits_for_the_one_before() {
+    fn a_small_batch_waits_for_the_previous_batch() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
         submit(&mut queue, &[&[0]]);
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1);
@@ -305,7 +309,7 @@ mod tests {
         queue.submit_ops(&[1], &mut [(shard, retain(FULL_BATCH_BYTES))].into(), Tick(0));
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "many bytes");
         assert_eq!(apply(&mut queue, 0, 3), 4);
-        assert_eq!(queue.shards[0].gathered_bytes, 0);
+        assert_eq!(queue.shards[0].pending_bytes, 0);
     }
 
     #[test]
@@ -317,7 +321,7 @@ mod tests {
             sent_at.extend(queue.next_batches(shard, now).iter().map(|_| now.0));
         }
         assert_eq!(sent_at, [0, 2 * PIPELINE_DELAY_MS, 6 * PIPELINE_DELAY_MS, 14 * PIPELINE_DELAY_MS]);
-        // What took long gets as much time again before it is sent twice.
+        // After a slow commit, the resend timeout grows in proportion.
         queue.applied(shard, Batch { incarnation: 7, sequence: 1 }, BatchOutcome::Applied, Tick(2_000));
         assert_eq!(queue.overdue(Tick(9_999)).count(), 0);
         assert_eq!(queue.overdue(Tick(10_000)).count(), 1);
@@ -334,12 +338,12 @@ mod tests {
         let batches = queue.next_batches(shard, Tick(6));
         assert_eq!(ops_of(&batches[0]), [acknowledge(1), op(1)], "in its order");
         queue.submit_ops(&[1], &mut [(shard, acknowledge(2))].into(), Tick(7));
-        assert_eq!(queue.due(), None, "what is under way is waited for in any case");
+        assert_eq!(queue.due(), None, "acks always wait for the batch in flight");
         assert_eq!(apply(&mut queue, 0, 1), 3);
         assert!(queue.next_batches(shard, Tick(6 + MAX_BATCH_DELAY_MS)).is_empty());
         assert_eq!(queue.next_batches(shard, Tick(7 + MAX_BATCH_DELAY_MS)).len(), 1);
         assert_eq!(apply(&mut queue, 0, 2), 3);
-        // Queues would seem to hold too much.
+        // Many acknowledgements are sent sooner, or the queues would appear fuller than they are.
         for sequence in 0..=FEW_OPS as u64 {
             queue.submit_ops(&[1], &mut [(shard, acknowledge(sequence))].into(), Tick(9));
         }
@@ -351,27 +355,27 @@ mod tests {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
         let few: &[u16] = &[0; FEW_OPS];
         submit(&mut queue, &[few, few]);
-        assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "nobody was");
+        assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "there is no previous batch");
         submit(&mut queue, &[few, &[0]]);
         assert_eq!(apply(&mut queue, 0, 1), 2);
         assert_eq!((queue.ready(Tick(1)).count(), queue.due()), (0, Some(Tick(ACK_GROUP_DELAY_MS))));
         submit(&mut queue, &[few]);
-        assert_eq!(queue.ready(Tick(1)).count(), 0, "half of them");
+        assert_eq!(queue.ready(Tick(1)).count(), 0, "only half of the clients are back");
         submit(&mut queue, &[few]);
         assert_eq!(queue.next_batches(shard, Tick(1)).len(), 1);
         submit(&mut queue, &[few, &[0]]);
         assert_eq!(apply(&mut queue, 0, 2), 6);
         assert_eq!(queue.ready(Tick(ACK_GROUP_DELAY_MS - 1)).count(), 0);
-        assert_eq!(queue.next_batches(shard, Tick(ACK_GROUP_DELAY_MS)).len(), 1, "they do not come");
+        assert_eq!(queue.next_batches(shard, Tick(ACK_GROUP_DELAY_MS)).len(), 1, "the delay has expired");
         assert_eq!(apply(&mut queue, 0, 3), 8);
         submit(&mut queue, &[few]);
-        assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "a few go at once");
+        assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "a few ops are sent at once");
     }
 
     #[test]
     fn a_submission_waits_for_all_its_batches() {
         let mut queue = ProposalQueue::new(7, 1);
-        submit(&mut queue, &[&[0; BATCH_OPS + 1]]);
+        submit(&mut queue, &[&[0; MAX_BATCH_OPS + 1]]);
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
         assert_eq!(apply(&mut queue, 0, 1), 0);
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
@@ -381,7 +385,7 @@ mod tests {
     #[test]
     fn large_ops_get_batches_of_their_own() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
-        let large = [(shard, retain(BATCH_BYTES)), (shard, retain(BATCH_BYTES))];
+        let large = [(shard, retain(MAX_BATCH_BYTES)), (shard, retain(MAX_BATCH_BYTES))];
         let small = (0..FULL_BATCH_OPS as u64).map(|session| (shard, op(session)));
         queue.submit_ops(&[2 + FULL_BATCH_OPS], &mut large.into_iter().chain(small).collect(), Tick(0));
         let batches = queue.next_batches(shard, Tick(0));
@@ -433,7 +437,7 @@ mod tests {
         queue.applied(shard, Batch { incarnation: 7, sequence: 3 }, BatchOutcome::Gap { expected: 2 }, Tick(5));
         assert_eq!(queue.next_batches(shard, Tick(5)), first[1..]);
         assert_eq!(apply(&mut queue, 0, 2), 2);
-        // Outcomes that come twice or for another incarnation are ignored.
+        // Duplicate outcomes and those for another incarnation are ignored.
         queue.applied(shard, Batch { incarnation: 7, sequence: 2 }, BatchOutcome::Repeated, Tick(6));
         queue.applied(shard, Batch { incarnation: 8, sequence: 3 }, BatchOutcome::Applied, Tick(6));
         assert_eq!(queue.completed().0, 2);
@@ -441,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn received_is_dropped_after_fencing() {
+    fn pubrec_received_is_dropped_after_fencing() {
         let mut queue = ProposalQueue::new(7, 1);
         let received = Op::PubrecReceived { session: SessionId(9), sequences: vec![78] };
         let acknowledged = Op::RemoveEntries { session: SessionId(9), sequences: vec![77] };
@@ -470,9 +474,9 @@ mod tests {
         queue.restart_as(8, Wall(5));
         assert_eq!((queue.incarnation(ShardId(0)), queue.incarnation(ShardId(1))), (8, 8));
         let batches = queue.next_batches(ShardId(0), Tick(1));
-        assert_eq!(batches.len(), 1, "all together now");
+        assert_eq!(batches.len(), 1, "all ops share one batch");
         let ops = ops_of(&batches[0]);
-        assert_eq!((ops.len(), &ops[0]), (1 + 2 * 5, &fence_op()), "nothing of the old incarnation comes behind this");
+        assert_eq!((ops.len(), &ops[0]), (1 + 2 * 5, &fence_op()), "the fence comes first");
         assert!(ops[1..].chunks(2).all(|ops| ops[0] == no_op() && ops[1] == done()));
         // Outcomes of the former incarnation are ignored.
         queue.applied(ShardId(0), Batch { incarnation: 7, sequence: 3 }, BatchOutcome::Gone, Tick(1));

@@ -1,23 +1,23 @@
-//! What a node says when it renews its lease, and why it may get none.
+//! The request with which a node renews its lease, and the reasons for denying it.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_base::IncarnationId;
 
-/// A request for a lease. Programs of protocol version 2 and below send only the incarnation, and read nothing more.
+/// A lease request. Nodes with protocol version 2 or lower send and read only the incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renewal {
-    /// The process that wants the lease.
+    /// The incarnation that requests the lease.
     pub incarnation: IncarnationId,
-    /// The number of its clients.
+    /// The node's number of clients.
     pub clients: u32,
-    /// The time in milliseconds that commits take in the groups that it leads.
+    /// The commit latency in milliseconds of the groups that the node leads.
     pub commit_ms: u32,
-    /// The last entry of each group that it has applied, in their order. Empty if its program does not say.
+    /// The node's applied index for each group. Empty if the node runs an older version.
     pub applied: Vec<u64>,
 }
 
 impl Renewal {
-    /// The request as it is sent.
+    /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(16 + 8 * self.applied.len());
@@ -28,7 +28,7 @@ impl Renewal {
         out.freeze()
     }
 
-    /// Decodes a request; `None` if it names no incarnation. What a newer program adds is ignored.
+    /// Decodes a request, or returns `None` if it lacks an incarnation. Data added by newer versions is ignored.
     #[must_use]
     pub fn decode(mut bytes: Bytes) -> Option<Self> {
         let incarnation = IncarnationId(bytes.try_get_u64_le().ok()?);
@@ -38,16 +38,17 @@ impl Renewal {
     }
 }
 
-/// Why a node gets no lease.
+/// The reason why a lease is denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denial {
-    /// Its process was declared dead, or the cluster does not know it yet.
+    /// The node's process was declared dead, or is not registered with the cluster yet.
     #[error("this node's process was marked down, or is not registered with the cluster yet")]
     Fenced,
-    /// It has not applied what was committed a while ago.
+    /// The node lags too far behind in applying committed entries.
     #[error("this node is more than a second behind in applying committed changes")]
     Behind,
-    /// It and another node miss each other, and the other one has more clients.
+    /// The node is partitioned from another node, which was chosen to keep serving. See
+    /// [`Separation`](crate::Separation).
     #[error("this node and another node cannot reach each other, so only the other node serves clients")]
     SetAside,
 }
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_of_older_programs_name_only_the_incarnation() {
+    fn requests_of_older_versions_contain_only_the_incarnation() {
         let renewal = Renewal { incarnation: IncarnationId(7), clients: 3, commit_ms: 4, applied: vec![9, u64::MAX] };
         assert_eq!(Renewal::decode(renewal.encode()), Some(renewal.clone()));
         let old = Bytes::copy_from_slice(&7_u64.to_le_bytes());

@@ -1,65 +1,70 @@
-//! Nodes that miss each other. Two that do not reach each other cannot exchange messages, though both reach a majority. So one
-//! of them does without a lease: the one that misses more nodes, else the one with fewer clients, which connect elsewhere.
+//! Resolves partial network partitions. Two nodes that cannot reach each other cannot exchange messages, even if both
+//! reach a majority, so one of them loses its lease. That is the node with more unreachable peers or, on a tie, the
+//! node with fewer clients. Its clients reconnect elsewhere.
 //!
 //! ```text
 //! A ──╳── B      A has 20 clients, B has 5: B gets no lease
 //!  └─ W ──┘
 //! ```
-//! Pure: callers pass the time.
+//! This module reads no clock: callers pass the time.
 
 use nightjar_base::{NodeId, Tick};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The time for which two nodes may report that they miss each other, in milliseconds. They begin to when they have heard nothing
-/// for more than a second.
-const MISSED_AFTER_MS: u64 = 1_000;
-/// The time without a report after which it is not known how long they have missed each other, in milliseconds. This process
-/// did not run then.
+/// How long a pair may be reported as unreachable before one node is excluded. The reports themselves start after more
+/// than a second of silence.
+const PARTITION_GRACE_MS: u64 = 1_000;
+/// A gap of this length between reports means that this process was paused, so the partition timers restart.
 const REPORT_GAP_MS: u64 = 900;
 
-/// The pairs of nodes that miss each other, and who of them does without a lease.
+/// Tracks the pairs of nodes that cannot reach each other, and the nodes that lose their lease as a result.
 #[derive(Debug, Default)]
 pub struct Separation {
-    since: BTreeMap<(NodeId, NodeId), Tick>,
+    unreachable_since: BTreeMap<(NodeId, NodeId), Tick>,
     last_report: Tick,
-    set_aside: BTreeSet<NodeId>,
+    excluded: BTreeSet<NodeId>,
 }
 
 impl Separation {
-    /// Records all pairs of nodes of which one does not reach the other at present. Call it several times a second.
+    /// Records all pairs in which one node currently cannot reach the other. Call this several times per second.
     pub fn record(&mut self, pairs: &BTreeSet<(NodeId, NodeId)>, now: Tick) {
         if now.since(self.last_report) >= REPORT_GAP_MS {
-            self.since.clear();
+            self.unreachable_since.clear();
         }
         self.last_report = now;
-        self.since.retain(|pair, _| pairs.contains(pair));
+        self.unreachable_since.retain(|pair, _| pairs.contains(pair));
         for pair in pairs {
-            self.since.entry(*pair).or_insert(now);
+            self.unreachable_since.entry(*pair).or_insert(now);
         }
     }
 
-    /// The nodes that do without a lease. `clients` has the number of clients of each node that has asked `grantor` for one:
-    /// nobody else has to be kept from it. The grantor keeps its lease against one node, which can hardly renew its own. If it
-    /// misses more, the fault is likely its own, and it must not take all others down.
+    /// The nodes that must be denied a lease. `clients` holds the client count of each node that has requested a lease
+    /// from `grantor`; other nodes are ignored.
+    ///
+    /// The grantor wins against a single peer, which could hardly renew its lease anyway. If the grantor cannot reach
+    /// several peers, the fault is probably its own, so it excludes itself instead of all of them.
     pub fn set_aside(&mut self, grantor: NodeId, clients: &BTreeMap<NodeId, u32>, now: Tick) -> &BTreeSet<NodeId> {
-        let asks = |node: &NodeId| clients.contains_key(node);
-        let is_long = |since: Tick| now.since(since) >= MISSED_AFTER_MS;
-        let pairs = self.since.iter().filter(|((one, other), since)| is_long(**since) && asks(one) && asks(other));
+        let wants_lease = |node: &NodeId| clients.contains_key(node);
+        let is_persistent = |since: Tick| now.since(since) >= PARTITION_GRACE_MS;
+        let pairs = self
+            .unreachable_since
+            .iter()
+            .filter(|((one, other), since)| is_persistent(**since) && wants_lease(one) && wants_lease(other));
         let mut pairs: Vec<(NodeId, NodeId)> = pairs.map(|(pair, _)| *pair).collect();
-        let before = std::mem::take(&mut self.set_aside);
+        let previously_excluded = std::mem::take(&mut self.excluded);
         while !pairs.is_empty() {
             let count = |node: NodeId| pairs.iter().filter(|(one, other)| *one == node || *other == node).count();
             let nodes = pairs.iter().flat_map(|(one, other)| [*one, *other]);
-            // Whoever was set aside stays so, or its clients would have to move back.
+            // Prefer a node that is already excluded, so that clients do not have to move back.
             let next = nodes.min_by_key(|node| {
-                (Reverse(count(*node)), *node == grantor, !before.contains(node), clients.get(node), *node)
+                (Reverse(count(*node)), *node == grantor, !previously_excluded.contains(node), clients.get(node), *node)
             });
             let Some(next) = next else { break };
             pairs.retain(|(one, other)| *one != next && *other != next);
-            self.set_aside.insert(next);
+            self.excluded.insert(next);
         }
-        &self.set_aside
+        &self.excluded
     }
 }
 
@@ -82,8 +87,8 @@ mod tests {
             Self { separation: Separation::default(), now: Tick(0) }
         }
 
-        /// Has these pairs miss each other for a time.
-        fn miss(&mut self, pairs: &[(NodeId, NodeId)], for_ms: u64) {
+        /// Reports these pairs as unreachable for `for_ms`.
+        fn partition(&mut self, pairs: &[(NodeId, NodeId)], for_ms: u64) {
             let end = self.now.plus_millis(for_ms);
             while self.now < end {
                 self.separation.record(&pairs.iter().copied().collect(), self.now);
@@ -99,46 +104,46 @@ mod tests {
     }
 
     #[test]
-    fn of_two_that_miss_each_other_the_one_with_fewer_clients_is_set_aside() {
+    fn the_partitioned_node_with_fewer_clients_is_excluded() {
         let mut cluster = Cluster::new();
-        cluster.miss(&[(A, B)], MISSED_AFTER_MS - 1);
+        cluster.partition(&[(A, B)], PARTITION_GRACE_MS - 1);
         assert_eq!(cluster.set_aside(C, &[(A, 20), (B, 5), (C, 0)]), []);
-        cluster.miss(&[(A, B)], 1);
+        cluster.partition(&[(A, B)], 1);
         assert_eq!(cluster.set_aside(C, &[(A, 20), (C, 0)]), [], "B has not asked for a lease");
         assert_eq!(cluster.set_aside(C, &[(A, 20), (B, 5), (C, 0)]), [B]);
         assert_eq!(cluster.set_aside(C, &[(A, 1), (B, 5), (C, 0)]), [B], "the clients do not move back and forth");
-        cluster.miss(&[], 100);
+        cluster.partition(&[], 100);
         assert_eq!(cluster.set_aside(C, &[(A, 1), (B, 5), (C, 0)]), []);
-        cluster.miss(&[(A, B)], MISSED_AFTER_MS);
+        cluster.partition(&[(A, B)], PARTITION_GRACE_MS);
         assert_eq!(cluster.set_aside(C, &[(A, 1), (B, 5), (C, 0)]), [A]);
-        assert_eq!(cluster.set_aside(A, &[(A, 1), (B, 5)]), [B], "nobody but the grantor could renew a lease");
+        assert_eq!(cluster.set_aside(A, &[(A, 1), (B, 5)]), [B], "only the grantor could renew a lease");
     }
 
     #[test]
-    fn whoever_misses_most_is_set_aside_first() {
+    fn the_node_with_most_unreachable_peers_is_excluded_first() {
         let mut cluster = Cluster::new();
         let clients = [(A, 0), (B, 1), (C, 99), (D, 1)];
-        cluster.miss(&[(A, C), (B, C), (C, D)], MISSED_AFTER_MS);
+        cluster.partition(&[(A, C), (B, C), (C, D)], PARTITION_GRACE_MS);
         assert_eq!(cluster.set_aside(A, &clients), [C]);
         let mut cluster = Cluster::new();
-        cluster.miss(&[(A, B), (C, D)], MISSED_AFTER_MS);
+        cluster.partition(&[(A, B), (C, D)], PARTITION_GRACE_MS);
         assert_eq!(cluster.set_aside(NodeId(5), &clients), [A, D], "one of each pair");
     }
 
     #[test]
-    fn a_grantor_that_misses_several_nodes_sets_itself_aside() {
+    fn a_grantor_with_several_unreachable_peers_excludes_itself() {
         let mut cluster = Cluster::new();
-        cluster.miss(&[(A, B), (A, C), (A, D)], MISSED_AFTER_MS);
+        cluster.partition(&[(A, B), (A, C), (A, D)], PARTITION_GRACE_MS);
         assert_eq!(cluster.set_aside(A, &[(A, 99), (B, 1), (C, 1), (D, 1)]), [A]);
         assert_eq!(cluster.set_aside(A, &[(A, 1), (B, 99)]), [B], "the other two are dead");
     }
 
     #[test]
-    fn a_pause_of_this_process_counts_for_nothing() {
+    fn a_process_pause_restarts_the_partition_timers() {
         let mut cluster = Cluster::new();
-        cluster.miss(&[(A, B)], 800);
+        cluster.partition(&[(A, B)], 800);
         cluster.now = cluster.now.plus_millis(9_000);
-        cluster.miss(&[(A, B)], 500);
+        cluster.partition(&[(A, B)], 500);
         assert_eq!(cluster.set_aside(C, &[(A, 20), (B, 5)]), []);
     }
 }

@@ -1,42 +1,41 @@
-//! The batches of one shard: when to send one, and what goes into it.
+//! Batching for one shard: decides when a batch is sent and which operations it contains.
 
-use crate::batch::{Batch, encode_batch, own_ops};
+use crate::batch::{Batch, decode_own_ops, encode_batch};
 use bytes::Bytes;
 use nightjar_base::{SessionId, Tick, Wall};
 use nightjar_shard::internal::Op;
 use std::collections::VecDeque;
 
-/// The largest batch: operations, and their bytes.
-pub(crate) const BATCH_OPS: usize = 1024;
-pub(crate) const BATCH_BYTES: usize = 256 * 1024;
-/// The batches in flight of a shard. Each but the first must be full, or come after a pause.
+/// The maximum number of operations and bytes in a batch.
+pub(crate) const MAX_BATCH_OPS: usize = 1024;
+pub(crate) const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// The maximum number of in-flight batches per shard. Each batch after the first must be full or follow a delay.
 pub(crate) const MAX_IN_FLIGHT: usize = 4;
-/// The time after which a small batch no longer waits for the one before, in milliseconds; twice as long for each in flight.
-/// Commits on fast disks take much less, so their batches stay large.
+/// The base delay after which a small batch stops waiting for the previous one. It doubles with each batch in flight.
+/// Commits on fast disks take much less time, so their batches stay large.
 pub(crate) const PIPELINE_DELAY_MS: u64 = 100;
-/// The bytes in flight above which no further batch is sent. The queues between nodes hold few large messages, and an
-/// overflow has all batches in flight sent again.
+/// The in-flight bytes above which no further batch is sent. The queues between nodes hold only a few large messages,
+/// and an overflow causes all in-flight batches to be resent.
 pub(crate) const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
-/// The size from which a batch is full, and does not wait for the one before. Smaller ones wait, because a batch costs
-/// all nodes much the same whatever it holds.
+/// The size at which a batch is full and does not wait for the previous one. Smaller batches wait, because the cost of
+/// a batch hardly depends on its size.
 pub(crate) const FULL_BATCH_OPS: usize = 128;
 pub(crate) const FULL_BATCH_BYTES: usize = 32 * 1024;
-/// The longest delay of a few operations that no client waits for, and of more, in milliseconds. Until then, the queues hold
-/// what was acknowledged.
+/// The maximum delay for operations that no client waits for: the first for up to [`FEW_OPS`] operations, the second
+/// for more. Until then, acknowledged messages remain in their queues.
 pub(crate) const MAX_BATCH_DELAY_MS: u64 = 1_000;
 pub(crate) const MANY_ACKS_DELAY_MS: u64 = 20;
-/// After a batch is applied, its clients usually send more at once. If more than this many operations wait, they wait a
-/// little longer for the rest, so that there is one batch instead of two alternating ones.
+/// After a batch is applied, its clients usually send more at once. If more than this many operations are pending, they
+/// wait briefly for the rest, so that the clients share one batch instead of alternating between two.
 pub(crate) const FEW_OPS: usize = 8;
 pub(crate) const ACK_GROUP_DELAY_MS: u64 = 2;
-/// The shortest and the longest time without progress after which batches are sent again, in milliseconds. In between, it is so many
-/// times what the last batch took.
+/// The bounds of the resend timeout. Within them, the timeout is [`RESEND_FACTOR`] times the latency of the last batch.
 pub(crate) const RESEND_AFTER_MS: u64 = 1_000;
 const MAX_RESEND_AFTER_MS: u64 = 10_000;
 const RESEND_FACTOR: u64 = 4;
-/// The bytes that a link is taken to carry in a millisecond: at first, and each time that the batches were overdue.
+/// The assumed link bandwidth: initially, and after each consecutive timeout.
 const BYTES_PER_MS: [u64; 3] = [1_024, 128, 16];
-/// The most time that their size adds, in milliseconds.
+/// The maximum time that the size of the in-flight batches adds to the resend timeout.
 const MAX_TRANSFER_MS: u64 = 30_000;
 
 /// A batch that is not applied yet.
@@ -53,53 +52,54 @@ pub(crate) struct InFlightBatch {
 /// The batches of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct ShardProposals {
-    /// The incarnation that proposes them. It changes when this process is fenced.
+    /// The proposing incarnation, which changes when this process is fenced.
     pub(crate) incarnation: u64,
-    pub(crate) gathered: Vec<Op>,
-    pub(crate) gathered_bytes: usize,
-    /// The time when the first waiting operation was added.
-    gathered_since: Tick,
-    /// The number of operations that were ever added, and of those that are in batches.
+    pub(crate) pending_ops: Vec<Op>,
+    pub(crate) pending_bytes: usize,
+    /// When the oldest pending operation was added.
+    pending_since: Tick,
+    /// The total number of operations added, and the number packed into batches.
     added_ops: u64,
     packed_ops: u64,
-    /// The submissions that wait for operations which are in no batch yet, each with the number of its last operation.
+    /// The submissions with operations that are not packed yet, each with the number of its last operation.
     submissions: VecDeque<(u64, u64)>,
     last_sequence: u64,
     pub(crate) in_flight: VecDeque<InFlightBatch>,
-    /// The number of batches in flight that were sent since all had to be sent again.
+    /// The number of in-flight batches that were sent in the current round.
     pub(crate) sent: usize,
-    /// The number of times that all had to be sent again.
+    /// The number of times that all in-flight batches were resent.
     pub(crate) round: u64,
-    /// The number of times that they were overdue, since one was applied or they went to another leader.
+    /// The number of timeouts since a batch was last applied or the leader changed.
     pub(crate) times_overdue: usize,
     /// The time when the oldest batch was sent, or when one was last applied.
     pub(crate) progress_at: Tick,
-    /// The time that the last batch took until it was applied, in milliseconds.
-    taken_ms: u64,
+    /// The time from packing to applying the last batch.
+    last_latency_ms: u64,
     /// The number of operations to expect if all clients of the last batch send more.
     pub(crate) expected_ops: usize,
-    /// The time for a sync in milliseconds, if the disks are slow.
+    /// The sync latency, if the disks are slow.
     pub(crate) slow_sync_ms: Option<u64>,
 }
 
-/// Whether a client waits for the operation. No client waits for the acknowledgements of subscribers. They are sent
-/// with the next operations, since a batch of their own would cost all nodes as much as a message. The same holds for
-/// QoS 0 messages in streams, until so many are `gathered_bytes` that their publishers need backpressure.
-fn is_awaited(op: &Op, gathered_bytes: usize) -> bool {
+/// Whether a client waits for the operation. No client waits for subscribers' acknowledgements, so they are sent with
+/// later operations: a separate batch would cost all nodes as much as a message. The same holds for QoS 0 messages in
+/// streams, until `pending_bytes` is large enough to require backpressure.
+fn is_awaited(op: &Op, pending_bytes: usize) -> bool {
     match op {
         Op::RemoveEntries { .. } => false,
-        Op::RecordUnacknowledged { .. } => gathered_bytes >= FULL_BATCH_BYTES,
+        Op::RecordUnacknowledged { .. } => pending_bytes >= FULL_BATCH_BYTES,
         _ => true,
     }
 }
 
-/// Whether the operation is the broker's own work, which no client repeats, and which may be applied twice. No message is, not even
-/// a will: a process may come back when the shards have forgotten that another node published it.
+/// Whether the operation originates in the broker, so that no client repeats it, and is safe to apply twice. This
+/// excludes all messages, even wills: a process may return after the shards have forgotten that another node published
+/// the will.
 fn is_broker_op(op: &Op) -> bool {
     match op {
         Op::Detach { .. } | Op::WillDone { .. } | Op::DetachIncarnation { .. } => true,
-        // `Received` is not among them: the client may have completed the exchange at another node, which would then
-        // wait for PUBREL. Without it, the message is sent again under its packet identifier, which the client knows.
+        // `PubrecReceived` is excluded: the client may have completed the exchange at another node, which would then
+        // wait for PUBREL. Without it, the message is resent under a packet identifier that the client knows.
         Op::Expire { .. } | Op::RemoveRetained { .. } | Op::RemoveEntries { .. } => true,
         Op::ForgetPublications { numbers, .. } => numbers.is_empty(),
         _ => false,
@@ -116,14 +116,15 @@ impl ShardProposals {
         Self { incarnation, ..Self::default() }
     }
 
-    /// Adds an operation of a submission. Whether it is the first one that the submission waits for in this shard.
+    /// Adds an operation of a submission. Returns whether it is the first one that the submission waits for in this
+    /// shard.
     pub(crate) fn add(&mut self, submission: u64, op: Op, now: Tick) -> bool {
-        if self.gathered.is_empty() {
-            self.gathered_since = now;
+        if self.pending_ops.is_empty() {
+            self.pending_since = now;
         }
-        let is_awaited = is_awaited(&op, self.gathered_bytes);
-        self.gathered_bytes += op.weight();
-        self.gathered.push(op);
+        let is_awaited = is_awaited(&op, self.pending_bytes);
+        self.pending_bytes += op.weight();
+        self.pending_ops.push(op);
         self.added_ops += 1;
         match self.submissions.back_mut() {
             _ if !is_awaited => false,
@@ -138,7 +139,7 @@ impl ShardProposals {
         }
     }
 
-    /// Has all batches in flight sent again.
+    /// Schedules all in-flight batches for resending.
     pub(crate) fn resend(&mut self, times_overdue: usize) {
         (self.sent, self.times_overdue) = (0, times_overdue);
         self.round += 1;
@@ -152,20 +153,20 @@ impl ShardProposals {
         self.incarnation = incarnation;
         let (mut ops, mut submissions) = (vec![fence_op], VecDeque::new());
         for batch in self.in_flight.drain(..) {
-            ops.extend(own_ops(&batch.entry));
+            ops.extend(decode_own_ops(&batch.entry));
             let end = ops.len() as u64;
             submissions.extend(batch.submissions.into_iter().map(|submission| (submission, end)));
         }
         let (packed, before) = (self.packed_ops, ops.len() as u64);
         submissions.extend(self.submissions.drain(..).map(|(submission, end)| (submission, end - packed + before)));
-        ops.append(&mut self.gathered);
+        ops.append(&mut self.pending_ops);
         ops.iter_mut().filter(|op| !is_broker_op(op)).for_each(|op| *op = no_op());
         (self.added_ops, self.packed_ops, self.last_sequence, self.sent) = (ops.len() as u64, 0, 0, 0);
-        self.gathered_bytes = ops.iter().map(Op::weight).sum();
-        (self.gathered, self.submissions) = (ops, submissions);
+        self.pending_bytes = ops.iter().map(Op::weight).sum();
+        (self.pending_ops, self.submissions) = (ops, submissions);
     }
 
-    /// The time at which the waiting operations are due.
+    /// When the pending operations should be packed into a batch.
     pub(crate) fn due(&self) -> Option<Tick> {
         if let Some(newest) = self.in_flight.back() {
             let has_room = self.in_flight.len() < MAX_IN_FLIGHT && self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES;
@@ -174,45 +175,46 @@ impl ShardProposals {
             let delay_ms = spread_ms.min(PIPELINE_DELAY_MS << self.in_flight.len());
             return (has_room && !self.submissions.is_empty()).then(|| newest.packed_at.plus_millis(delay_ms));
         }
-        let due = match self.gathered.len() {
+        let due = match self.pending_ops.len() {
             count if self.submissions.is_empty() => {
                 let delay = if count > FEW_OPS { MANY_ACKS_DELAY_MS } else { MAX_BATCH_DELAY_MS };
-                self.gathered_since.plus_millis(delay)
+                self.pending_since.plus_millis(delay)
             }
             count if count > FEW_OPS && count < self.expected_ops => self.progress_at.plus_millis(ACK_GROUP_DELAY_MS),
-            _ => self.gathered_since,
+            _ => self.pending_since,
         };
-        (!self.gathered.is_empty()).then_some(due)
+        (!self.pending_ops.is_empty()).then_some(due)
     }
 
-    /// Whether there are operations for a batch, and room for it.
+    /// Whether a new batch is due and fits within the in-flight limits.
     pub(crate) fn may_pack(&self, now: Tick) -> bool {
-        let is_worth_it = || self.gathered.len() >= FULL_BATCH_OPS || self.gathered_bytes >= FULL_BATCH_BYTES;
+        let is_full = || self.pending_ops.len() >= FULL_BATCH_OPS || self.pending_bytes >= FULL_BATCH_BYTES;
         match self.in_flight.len() {
-            0 => is_worth_it() || self.due().is_some_and(|due| now >= due),
-            1..MAX_IN_FLIGHT if is_worth_it() => self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES,
+            0 => is_full() || self.due().is_some_and(|due| now >= due),
+            1..MAX_IN_FLIGHT if is_full() => self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES,
             _ => self.due().is_some_and(|due| now >= due),
         }
     }
 
     /// Records that the oldest batch, which is no longer in flight, was applied.
     pub(crate) fn completed(&mut self, batch: &InFlightBatch, now: Tick) {
-        (self.taken_ms, self.times_overdue) = (now.since(batch.packed_at), 0);
-        (self.progress_at, self.expected_ops) = (now, self.gathered.len() + batch.op_count);
+        (self.last_latency_ms, self.times_overdue) = (now.since(batch.packed_at), 0);
+        (self.progress_at, self.expected_ops) = (now, self.pending_ops.len() + batch.op_count);
     }
 
-    /// Whether the batches in flight have made no progress for too long. Their size adds time, and more each time: on a slow link
-    /// copies would pile up in front of all that follows.
+    /// Whether the in-flight batches have made no progress for too long. The timeout grows with their size and with
+    /// each retry, because on a slow link duplicates would delay all later traffic.
     pub(crate) fn is_overdue(&self, now: Tick) -> bool {
-        let timeout = (RESEND_FACTOR * self.taken_ms).clamp(RESEND_AFTER_MS, MAX_RESEND_AFTER_MS);
+        let timeout = (RESEND_FACTOR * self.last_latency_ms).clamp(RESEND_AFTER_MS, MAX_RESEND_AFTER_MS);
         let transfer_ms = self.in_flight_bytes() as u64 / BYTES_PER_MS[self.times_overdue.min(BYTES_PER_MS.len() - 1)];
         self.sent > 0 && now.since(self.progress_at) >= timeout + transfer_ms.min(MAX_TRANSFER_MS)
     }
 
-    /// Since when the oldest operations wait, if a client waits for them or for later ones.
+    /// When the oldest operations began to wait, or `None` if no client waits for any operation.
     pub(crate) fn waiting_since(&self) -> Option<Tick> {
-        let is_awaited = !self.submissions.is_empty() || self.in_flight.iter().any(|of| !of.submissions.is_empty());
-        let unpacked_since = self.gathered_since.max(self.progress_at);
+        let is_awaited =
+            !self.submissions.is_empty() || self.in_flight.iter().any(|batch| !batch.submissions.is_empty());
+        let unpacked_since = self.pending_since.max(self.progress_at);
         is_awaited.then(|| self.in_flight.front().map_or(unpacked_since, |oldest| oldest.packed_at))
     }
 
@@ -221,15 +223,15 @@ impl ShardProposals {
         self.in_flight.iter().map(|batch| batch.entry.len()).sum()
     }
 
-    /// The number of operations in the next batch: as many as fit, or a single larger one. Adds up the real sizes,
-    /// because a few large operations would disappear in an average.
+    /// The number of operations in the next batch: as many as fit, but at least one. This sums the actual sizes,
+    /// because an average would hide a few large operations.
     fn next_batch_len(&self) -> usize {
         let mut bytes = 0;
         let fits = |op: &&Op| {
             bytes += op.weight();
-            bytes <= BATCH_BYTES
+            bytes <= MAX_BATCH_BYTES
         };
-        self.gathered.iter().take(BATCH_OPS).take_while(fits).count().max(1)
+        self.pending_ops.iter().take(MAX_BATCH_OPS).take_while(fits).count().max(1)
     }
 
     /// Packs the next batch.
@@ -238,8 +240,8 @@ impl ShardProposals {
         let batch = Batch { incarnation: self.incarnation, sequence: self.last_sequence };
         let mut entry = Vec::new();
         let count = self.next_batch_len();
-        encode_batch(batch, &self.gathered[..count], &mut entry);
-        self.gathered_bytes -= self.gathered.drain(..count).map(|op| op.weight()).sum::<usize>();
+        encode_batch(batch, &self.pending_ops[..count], &mut entry);
+        self.pending_bytes -= self.pending_ops.drain(..count).map(|op| op.weight()).sum::<usize>();
         self.packed_ops += count as u64;
         // A submission whose operations are in several batches waits for the last one, since the operations of a shard
         // keep their order.
