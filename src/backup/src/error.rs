@@ -1,39 +1,39 @@
-//! Why a backup is not made, or not restored.
+//! Errors of backups and restores.
 
 use nightjar_store::StoreError;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why a backup was not made, or not restored. Nothing has changed then.
+/// An error from creating or restoring a backup. No data has been changed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The system refuses a file.
+    /// An I/O operation on a file failed.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The file is something else.
+    /// The file is not a backup.
     #[error("{} is not a Nightjar backup", .0.display())]
     NoBackup(PathBuf),
-    /// The file is not what was written.
+    /// The file is corrupt or truncated.
     #[error("{} is damaged or cut off at offset {offset}: {what}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Where the part begins that is not whole.
+        /// The offset of the damaged part.
         offset: u64,
-        /// What is wrong with it.
+        /// A description of the damage.
         what: String,
     },
-    /// The broker could not write all of it.
+    /// The broker aborted the backup before it was complete.
     #[error("{} is incomplete because the broker aborted the backup: {why}", path.display())]
     Unfinished {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The reason that the broker recorded.
         why: String,
     },
     /// A newer version has written the file.
@@ -44,18 +44,18 @@ pub enum BackupError {
     Newer {
         /// The file.
         path: PathBuf,
-        /// The version that has written it, and reads it.
+        /// The version that wrote the file, and can read it.
         version: String,
-        /// What is unknown here.
+        /// The feature that this version does not support.
         what: String,
     },
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The state of the running broker cannot be copied.
     #[error("the backup failed: {0}")]
     Copy(io::Error),
-    /// Another backup is under way.
+    /// Another backup is running.
     #[error("a backup is already running: try again when it has finished")]
     Busy,
     /// The node does not know whether it has the cluster's newest state.

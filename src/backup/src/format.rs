@@ -1,11 +1,11 @@
-//! The file of a backup: a line of text, then parts, each with a checksum.
+//! The backup file format: a magic line, followed by parts that each have a checksum.
 //!
 //! ```text
 //! "NIGHTJAR BACKUP\n" | part | part | …
 //! part: kind u8 | length u32 | content | crc32 u32      little-endian
 //! ```
-//! The checksum covers the number of the part too, so none can be missing or in another place. The first part is JSON in any
-//! format, and names the version that wrote the file. `docs/backup-format.md` is the description for others.
+//! The checksum also covers the part's position, which detects missing or reordered parts. In every format version, the
+//! first part is JSON and names the release that wrote the file. `docs/backup-format.md` specifies the format.
 
 use crate::{BackupError, Source};
 use nightjar_base::Wall;
@@ -18,59 +18,59 @@ use std::fs::File;
 use std::io::{self, BufReader, Read as _, Write};
 use std::path::PathBuf;
 
-/// The format of this version. A new kind of part raises it, and so does a change that an older reader would misunderstand.
+/// The current format version. Raise it for a new kind of part, or any change that an older reader would misinterpret.
 const FORMAT: u32 = 1;
 pub(crate) const MAGIC: &[u8; 16] = b"NIGHTJAR BACKUP\n";
-/// A longer part is damage, not a reason to take the memory.
+/// A longer part is treated as damage, so that a corrupt length cannot exhaust memory.
 const MAX_PART_BYTES: u32 = 256 << 20;
 const READ_BYTES: usize = 256 << 10;
 
-/// What a part holds.
+/// The kind of a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub(crate) enum PartKind {
     /// [`Begin`], in JSON.
     Begin = 1,
-    /// The number of a shard, and rows of it.
+    /// A shard number, followed by rows of that shard.
     Rows = 2,
-    /// [`ShardEnd`], in JSON, behind the rows of a shard.
+    /// [`ShardEnd`], in JSON. Follows the rows of a shard.
     Shard = 3,
-    /// The name of a file in the data folder, a zero byte, and its content.
+    /// The name of a file in the data directory, a zero byte, and its content.
     File = 4,
     /// [`End`], in JSON: the last part.
     End = 5,
-    /// In place of all that is missing: why the broker could not go on.
+    /// The reason why the broker aborted the backup. Replaces all remaining parts.
     Failed = 6,
 }
 
-impl Kind {
+impl PartKind {
     fn from_u8(kind: u8) -> Option<Self> {
         [Self::Begin, Self::Rows, Self::Shard, Self::File, Self::End, Self::Failed]
             .into_iter()
-            .find(|of| *of as u8 == kind)
+            .find(|candidate| *candidate as u8 == kind)
     }
 }
 
-/// The first part. Fields are only added.
+/// The first part. For compatibility, fields may be added but never changed or removed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Begin {
     pub(crate) format: u32,
-    /// The version of the program.
+    /// The Nightjar version that wrote the file.
     pub(crate) version: String,
-    /// When everything that was acknowledged before is in the file, in milliseconds since 1970.
+    /// The start time in milliseconds since the Unix epoch. The file contains everything acknowledged before then.
     #[serde(default)]
     pub(crate) created: u64,
-    /// The id of the broker or cluster, in hexadecimal.
+    /// The ID of the broker or cluster, in hexadecimal.
     #[serde(default)]
     pub(crate) broker: String,
     #[serde(default)]
     pub(crate) shards: u16,
 }
 
-/// What is in a shard, or in all.
+/// The serde definition of [`ShardTotals`], for one shard or for all shards.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "ShardTotals")]
-struct Held {
+struct ShardTotalsDef {
     sessions: u64,
     queued: u64,
     queued_bytes: u64,
@@ -80,37 +80,37 @@ struct Held {
     users: u64,
 }
 
-/// The end of a shard.
+/// The part that ends a shard.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct ShardEnd {
     pub(crate) shard: u16,
-    /// When its state was that of the file, in milliseconds since 1970.
+    /// When the shard had the state stored in the file, in milliseconds since the Unix epoch.
     pub(crate) copied: u64,
-    #[serde(with = "Held")]
+    #[serde(with = "ShardTotalsDef")]
     pub(crate) held: ShardTotals,
 }
 
 /// The last part.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct End {
-    #[serde(with = "Held")]
+    #[serde(with = "ShardTotalsDef")]
     pub(crate) held: ShardTotals,
 }
 
-/// What a backup holds.
+/// A summary of a backup's contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// When it was made.
+    /// When the backup was started.
     pub created: Wall,
-    /// The version that has written it.
+    /// The Nightjar version that wrote the backup.
     pub version: String,
-    /// Into how many shards its state is divided.
+    /// The number of shards.
     pub shards: u16,
-    /// What is in them.
+    /// The totals of all shards.
     pub totals: ShardTotals,
-    /// The files with settings that were changed while the broker ran.
+    /// The names of the included files, which hold settings changed at run time.
     pub files: Vec<String>,
-    /// Its size.
+    /// The size of the backup file.
     pub bytes: u64,
 }
 
@@ -149,15 +149,15 @@ impl<W: Write> Writer<W> {
         out.write_all(MAGIC)?;
         let mut writer = Self { out, parts: 0, bytes: MAGIC.len() as u64 };
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        writer.json(Kind::Begin, &Begin { format: FORMAT, version, created: created.0, broker, shards })?;
+        writer.json(PartKind::Begin, &Begin { format: FORMAT, version, created: created.0, broker, shards })?;
         Ok(writer)
     }
 
-    pub(crate) fn json(&mut self, kind: Kind, content: &impl Serialize) -> io::Result<()> {
+    pub(crate) fn json(&mut self, kind: PartKind, content: &impl Serialize) -> io::Result<()> {
         self.part(kind, &[&serde_json::to_vec(content)?])
     }
 
-    pub(crate) fn part(&mut self, kind: Kind, content: &[&[u8]]) -> io::Result<()> {
+    pub(crate) fn part(&mut self, kind: PartKind, content: &[&[u8]]) -> io::Result<()> {
         let length = content.iter().map(|bytes| bytes.len()).sum::<usize>();
         let length = u32::try_from(length).ok().filter(|length| *length <= MAX_PART_BYTES);
         let length = length.ok_or_else(|| io::Error::other("a part is longer than 256 MiB"))?;
@@ -171,14 +171,14 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Writes what is buffered. Returns the size of the file.
+    /// Flushes the output and returns the size of the file.
     pub(crate) fn finish(mut self) -> io::Result<u64> {
         self.out.flush()?;
         Ok(self.bytes)
     }
 }
 
-/// Reads a backup, and believes nothing that its checksum does not confirm.
+/// Reads a backup, verifying each part's checksum before its content is used.
 pub(crate) struct Reader {
     path: PathBuf,
     input: BufReader<File>,
@@ -195,12 +195,12 @@ impl Reader {
         let (file, path) = (source.open(), source.name());
         let failed = |error| BackupError::io(path, error);
         let file = file.map_err(failed)?;
-        let found = file.metadata().map_err(failed)?;
-        if !found.is_file() {
+        let metadata = file.metadata().map_err(failed)?;
+        if !metadata.is_file() {
             let why = "a backup is read twice, so it must be a regular file: save it to a file first";
             return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, why)));
         }
-        let length = found.len();
+        let length = metadata.len();
         let begin = Begin { format: 0, version: String::new(), created: 0, broker: String::new(), shards: 0 };
         let mut reader = Self {
             path: path.to_owned(),
@@ -216,7 +216,7 @@ impl Reader {
             return Err(BackupError::NoBackup(path.to_owned()));
         }
         reader.offset = MAGIC.len() as u64;
-        if reader.next()? != Kind::Begin {
+        if reader.next()? != PartKind::Begin {
             return Err(reader.damaged(MAGIC.len() as u64, "the header is missing"));
         }
         reader.begin = reader.json()?;
@@ -227,19 +227,19 @@ impl Reader {
     }
 
     /// Reads the next part.
-    pub(crate) fn next(&mut self) -> Result<Kind, BackupError> {
+    pub(crate) fn next(&mut self) -> Result<PartKind, BackupError> {
         let at = self.offset;
         let mut head = [0; 5];
-        let left = self.length.saturating_sub(at);
-        if left < head.len() as u64 {
+        let remaining = self.length.saturating_sub(at);
+        if remaining < head.len() as u64 {
             return Err(self.damaged(at, "the file ends before its last part"));
         }
         self.input.read_exact(&mut head).map_err(|source| BackupError::io(&self.path, source))?;
         let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);
         let size = u64::from(length) + 9;
-        if size > left {
+        if size > remaining {
             return Err(
-                self.damaged(at, &format!("the part at that offset needs {size} bytes, but only {left} remain"))
+                self.damaged(at, &format!("the part at that offset needs {size} bytes, but only {remaining} remain"))
             );
         }
         if length > MAX_PART_BYTES {
@@ -254,12 +254,12 @@ impl Reader {
         }
         self.parts += 1;
         self.offset += size;
-        match Kind::from_u8(head[0]) {
-            Some(Kind::Failed) => {
+        match PartKind::from_u8(head[0]) {
+            Some(PartKind::Failed) => {
                 let why = String::from_utf8_lossy(&self.content).into_owned();
                 Err(BackupError::Unfinished { path: self.path.clone(), why })
             }
-            Some(Kind::End) if self.offset != self.length => {
+            Some(PartKind::End) if self.offset != self.length => {
                 Err(self.damaged(self.offset, "unexpected data follows the last part"))
             }
             Some(kind) => Ok(kind),
@@ -267,27 +267,27 @@ impl Reader {
         }
     }
 
-    /// The content of the last part, read as JSON.
+    /// Parses the current part as JSON.
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, BackupError> {
         let parsed = serde_json::from_slice(&self.content);
         parsed.map_err(|error| self.damaged(self.offset - self.content.len() as u64 - 9, &error.to_string()))
     }
 
-    /// The shard of the last part, and its rows.
+    /// The shard number and rows of the current part.
     pub(crate) fn rows(&self) -> Result<(u16, &[u8]), BackupError> {
         let rows = self.content.split_first_chunk().map(|(shard, rows)| (u16::from_le_bytes(*shard), rows));
         let rows = rows.filter(|(shard, _)| *shard < self.begin.shards);
         rows.ok_or_else(|| self.damaged(self.offset, "the preceding rows belong to no shard"))
     }
 
-    /// Name and content of the file in the last part.
+    /// The file name and content of the current part.
     pub(crate) fn file(&self) -> Result<(&str, &[u8]), BackupError> {
         let name = self.content.iter().position(|byte| *byte == 0).map(|end| self.content.split_at(end));
         let name = name.and_then(|(name, content)| Some((std::str::from_utf8(name).ok()?, &content[1..])));
         name.ok_or_else(|| self.damaged(self.offset, "the preceding file has no name"))
     }
 
-    /// How much of the file was read.
+    /// The number of bytes read so far.
     pub(crate) fn position(&self) -> u64 {
         self.offset
     }
@@ -311,12 +311,12 @@ mod tests {
     use super::*;
     use crate::inspect;
 
-    /// A file with these parts behind the first one, which has this format.
-    fn write(path: &std::path::Path, format: u32, parts: &[(Kind, &[u8])]) {
+    /// Writes a backup with a header of the given format, followed by `parts`.
+    fn write(path: &std::path::Path, format: u32, parts: &[(PartKind, &[u8])]) {
         let mut writer = Writer { out: File::create(path).unwrap(), parts: 0, bytes: 0 };
         writer.out.write_all(MAGIC).unwrap();
         let begin = Begin { format, version: "7.8.9".to_owned(), created: 5, broker: "ab".to_owned(), shards: 0 };
-        writer.json(Kind::Begin, &begin).unwrap();
+        writer.json(PartKind::Begin, &begin).unwrap();
         parts.iter().for_each(|(kind, content)| writer.part(*kind, &[content]).unwrap());
         writer.finish().unwrap();
     }
@@ -327,15 +327,15 @@ mod tests {
         let path = folder.path().join("backup");
         let end = serde_json::to_vec(&End { held: ShardTotals::default() }).unwrap();
         let read = || inspect(&path, &mut |_, _| {});
-        write(&path, FORMAT, &[(Kind::File, b"bridges.toml\0x"), (Kind::End, &end)]);
+        write(&path, FORMAT, &[(PartKind::File, b"bridges.toml\0x"), (PartKind::End, &end)]);
         assert_eq!(read().unwrap().files, ["bridges.toml"]);
         for (format, named) in [(FORMAT + 1, &b"bridges.toml\0x"[..]), (FORMAT, b"users\0x")] {
-            write(&path, format, &[(Kind::File, named), (Kind::End, &end)]);
+            write(&path, format, &[(PartKind::File, named), (PartKind::End, &end)]);
             let error = read().unwrap_err();
             assert!(matches!(&error, BackupError::Newer { version, .. } if version == "7.8.9"), "{error}");
             assert!(error.to_string().contains("use 7.8.9 or later"), "{error}");
         }
-        write(&path, FORMAT, &[(Kind::Failed, b"the disk is full")]);
+        write(&path, FORMAT, &[(PartKind::Failed, b"the disk is full")]);
         assert!(matches!(read(), Err(BackupError::Unfinished { why, .. }) if why == "the disk is full"));
         write(&path, FORMAT, &[]);
         assert!(matches!(read(), Err(BackupError::Damaged { .. })));

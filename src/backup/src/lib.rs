@@ -1,16 +1,16 @@
-//! Copies of a broker's state.
+//! Backup, restore, export and import of a broker's state.
 //!
 //! ```text
-//! running broker ─► one file ─► an empty data folder      (backup, restore: everything, exactly)
-//! data folder ─► lines of JSON ─► a data folder, or any MQTT server      (export, import: parts, to read and edit)
+//! backup, restore (an exact copy):    running broker ─► one file ─► an empty data directory
+//! export, import (editable subsets):  data directory ─► JSON Lines ─► a data directory, or any MQTT server
 //! ```
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! | --- | --- |
-//! | `format` | the file of a backup, described in `docs/backup-format.md` |
-//! | `service`, `schedule` | makes backups of the running broker, when asked and by itself |
-//! | `new_file` | a file that appears when it is whole |
-//! | `restore` | checks such a file, and puts it into a data folder |
+//! | `format` | the backup file format, specified in `docs/backup-format.md` |
+//! | `service`, `schedule` | on-demand and scheduled backups of the running broker |
+//! | `new_file` | atomic creation of a file |
+//! | `restore` | verifies a backup and restores it into a data directory |
 //! | `source` | the file that a restore or an import reads |
 //! | `lines` | exports and imports |
 

@@ -1,18 +1,18 @@
-//! A file that appears under its name when it is whole and on the disk, and that only its owner can read.
+//! Atomic file creation. The file gets its name only when it is complete and durable, and only its owner can read it.
 
 use nightjar_platform::{atomic_file, entropy};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// So many bytes are written to the disk at a time. Left to the system they would all come at the end, and the journal of a
-/// broker on the same disk would wait for them.
+/// The file is synced after every this many bytes. Otherwise all writeback would happen at the end, and would stall the
+/// journal of a broker on the same disk.
 const SYNC_BYTES: u64 = 8 << 20;
-/// What the name of a file ends with until it is whole.
+/// The suffix of the temporary file name.
 const PART_SUFFIX: &str = ".part";
 
-/// A file that is being written. If it is dropped before [`Self::finish`], nothing is left of it. What a killed
-/// process leaves is not locked any more, and goes when the file is written next.
+/// A file that is being written under a temporary name. Dropping it before [`Self::finish`] deletes it. A temporary
+/// file left by a killed process is unlocked, and is deleted the next time the same path is written.
 #[derive(Debug)]
 pub struct NewFile {
     path: PathBuf,
@@ -22,12 +22,12 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// Begins to write the file at `path`. One that is there stays until this one takes its place.
+    /// Starts writing the file at `path`. An existing file stays in place until [`Self::finish`] replaces it.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When an I/O operation fails.
     pub fn create(path: &Path) -> io::Result<Self> {
-        // A link stays one, and what it leads to is replaced.
+        // Keep a symbolic link, and replace its target.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         remove_abandoned(folder, &|name| path.file_name() == Some(name.as_ref()));
@@ -35,33 +35,33 @@ impl NewFile {
         part.push(format!(".{:08x}{PART_SUFFIX}", entropy::u64() >> 32));
         let part = PathBuf::from(part);
         let file = atomic_file::create_private(&part)?;
-        // On a file system without locks nobody else gets one either.
+        // If the file system does not support locks, cleanup cannot lock the file either, and leaves it alone.
         let _ = file.try_lock();
         Ok(Self { path, part, file, unsynced: 0 })
     }
 
-    /// Where it is written until it is whole.
+    /// The path of the temporary file.
     #[must_use]
     pub fn part(&self) -> &Path {
         &self.part
     }
 
-    /// Puts the whole file in place. It is on the disk when this returns.
+    /// Syncs the file and renames it to its final path.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When an I/O operation fails.
     pub fn finish(self) -> io::Result<()> {
         atomic_file::put_in_place(&self.file, &self.part, &self.path)
     }
 }
 
-/// Removes the unfinished files in `folder` that nobody writes any more, if `is_meant` knows the name that they were to get.
-pub(crate) fn remove_abandoned(folder: &Path, is_meant: &dyn Fn(&str) -> bool) {
+/// Removes unlocked temporary files in `folder` whose final name satisfies `matches_name`.
+pub(crate) fn remove_abandoned(folder: &Path, matches_name: &dyn Fn(&str) -> bool) {
     let is_part = |name: &str| {
         let parts = name.strip_suffix(PART_SUFFIX).and_then(|name| name.rsplit_once('.'));
-        parts.is_some_and(|(name, tag)| tag.len() == 8 && u32::from_str_radix(tag, 16).is_ok() && is_meant(name))
+        parts.is_some_and(|(name, tag)| tag.len() == 8 && u32::from_str_radix(tag, 16).is_ok() && matches_name(name))
     };
-    // Whatever is wrong with the folder is told when the next file is written.
+    // Ignore errors. A problem with the directory is reported when the next file is written.
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let is_unlocked = || File::options().write(true).open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
         if entry.file_name().to_str().is_some_and(is_part) && is_unlocked() {
@@ -88,7 +88,7 @@ impl Write for NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        // After `finish` it has another name.
+        // After `finish`, the file has been renamed and this does nothing.
         let _ = fs::remove_file(&self.part);
     }
 }
@@ -100,14 +100,14 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn a_file_appears_when_it_is_whole() {
+    fn a_file_appears_only_when_it_is_complete() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new");
         let names = || fs::read_dir(folder.path()).unwrap().count();
         fs::write(&path, "old").unwrap();
         fs::write(folder.path().join("new.0badf00d.part"), "of a process that was killed").unwrap();
         let mut file = NewFile::create(&path).unwrap();
-        // One that is being written stays.
+        // A temporary file that is still being written is not removed.
         drop(NewFile::create(&path).unwrap());
         file.write_all(b"half").unwrap();
         assert_eq!((fs::read(&path).unwrap(), names()), (b"old".to_vec(), 2));

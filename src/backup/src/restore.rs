@@ -1,6 +1,6 @@
-//! Puts a backup into an empty data folder: first the whole file is checked, then it is written.
+//! Verifies a backup, and restores it into an empty data directory.
 
-use crate::format::{End, Kind, Reader, ShardEnd, Summary};
+use crate::format::{End, PartKind, Reader, ShardEnd, Summary};
 use crate::{BackupError, Source};
 use nightjar_base::{ShardId, Wall};
 use nightjar_broker::{BRIDGE_PREFIX, LASTING};
@@ -10,53 +10,53 @@ use nightjar_store::{Restoration, RestoredShard, ShardTotals, StoreError};
 use std::collections::HashSet;
 use std::path::Path;
 
-/// Is told how many bytes of the file are done, and how many there are.
+/// A callback that receives the numbers of processed and total bytes.
 pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
-/// What was restored.
+/// A summary of a restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// What is in the folder.
+    /// The totals of the restored data.
     pub totals: ShardTotals,
-    /// The subscriptions of the sessions.
+    /// The number of subscriptions of all sessions.
     pub subscriptions: u64,
 }
 
-/// The files in a data folder that a backup may hold.
+/// The files in a data directory that a backup may hold.
 const KNOWN_FILES: &[&str] = &["bridges.toml"];
 
-/// What a part of a backup holds.
+/// The decoded content of a backup part.
 enum Part<'a> {
     Rows(ShardId, &'a [u8]),
     Shard(ShardEnd),
     File(&'a str, &'a [u8]),
 }
 
-/// Calls `take` with every part, up to the end of the file, and returns that.
+/// Calls `visit` with every part, and returns the final [`End`] part.
 fn read_parts(
     reader: &mut Reader,
     progress: Progress<'_>,
-    take: &mut dyn FnMut(Part<'_>, &Reader) -> Result<(), BackupError>,
+    visit: &mut dyn FnMut(Part<'_>, &Reader) -> Result<(), BackupError>,
 ) -> Result<End, BackupError> {
     let mut shards = 0;
     loop {
         let part = match reader.next()? {
-            Kind::Rows => reader.rows().map(|(shard, rows)| Part::Rows(ShardId(shard), rows))?,
-            Kind::Shard => match reader.json::<ShardEnd>()? {
+            PartKind::Rows => reader.rows().map(|(shard, rows)| Part::Rows(ShardId(shard), rows))?,
+            PartKind::Shard => match reader.json::<ShardEnd>()? {
                 end if end.shard == shards && shards < reader.begin.shards => {
                     shards += 1;
                     Part::Shard(end)
                 }
                 _ => return Err(reader.damaged(reader.position(), "the preceding part ends a different shard")),
             },
-            Kind::File => match reader.file()? {
+            PartKind::File => match reader.file()? {
                 (name, content) if KNOWN_FILES.contains(&name) => Part::File(name, content),
                 (name, _) => return Err(reader.newer(format!("the part {name:?}"))),
             },
-            Kind::End if shards == reader.begin.shards => return reader.json(),
+            PartKind::End if shards == reader.begin.shards => return reader.json(),
             _ => return Err(reader.damaged(reader.position(), "the preceding part is out of order")),
         };
-        take(part, reader)?;
+        visit(part, reader)?;
         progress(reader.position(), reader.length());
     }
 }
@@ -84,8 +84,8 @@ pub fn inspect_from(source: &mut Source, progress: Progress<'_>) -> Result<Summa
     })
 }
 
-/// Restores a backup into the empty directory `folder`, for a node that starts at `now` or later. Without `now`, no time
-/// is taken to have passed since the backup.
+/// Restores a backup into the empty directory `folder`, for a node that starts at `now` or later. Without `now`, the
+/// restore assumes that no time has passed since the backup.
 ///
 /// # Errors
 /// When the directory is in use or not empty, or the backup cannot be read. The directory is then unchanged.
@@ -96,9 +96,9 @@ pub fn restore_from(
     progress: Progress<'_>,
 ) -> Result<Restored, BackupError> {
     let mut reader = Reader::open(source)?;
-    let before = u64::from_str_radix(&reader.begin.broker, 16).unwrap_or_default();
-    // The remotes of its bridges know it by this part, and keep their sessions.
-    let node = before & LASTING | entropy::u64() & !LASTING;
+    let previous_id = u64::from_str_radix(&reader.begin.broker, 16).unwrap_or_default();
+    // Keep the bits of the ID by which bridge remotes recognize this broker, so that its sessions there survive.
+    let node = previous_id & LASTING | entropy::u64() & !LASTING;
     let mut restoration = Restoration::begin(folder, node, reader.begin.shards)?;
     let mut restored = Restored::default();
     read_parts(&mut reader, progress, &mut |part, reader| {

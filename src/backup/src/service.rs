@@ -1,7 +1,7 @@
 //! Backups of the running broker, one at a time.
 
 use crate::BackupError;
-use crate::format::{End, Kind, ShardEnd, Summary, Writer};
+use crate::format::{End, PartKind, ShardEnd, Summary, Writer};
 use crate::new_file::NewFile;
 use nightjar_base::{ShardId, Wall};
 use nightjar_broker::inspect::Time;
@@ -16,12 +16,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Bytes that are written at a time.
+/// The size of the write buffer.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// A file of the data folder that is a part of the state: its name and its content.
+/// The name and content of a file in the data directory that is part of the broker's state.
 pub type KeptFile = (&'static str, Vec<u8>);
-/// Reads these files.
+/// Reads the files to include in a backup.
 type FileSource = Box<dyn Fn() -> io::Result<Vec<KeptFile>> + Send + Sync>;
 
 /// The status of the backups.
@@ -42,7 +42,7 @@ pub struct BackupStatus {
     pub error: Option<String>,
 }
 
-/// Makes backups of the running broker.
+/// Creates backups of the running broker.
 pub struct Backups {
     store: Store,
     pub(crate) handle: Handle,
@@ -53,7 +53,7 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// `files` reads what the broker keeps beside its store.
+    /// Creates the service. `files` reads the state that the broker keeps outside its store.
     #[must_use]
     pub fn new(
         store: Store,
@@ -65,16 +65,16 @@ impl Backups {
         Arc::new(Self { store, handle, cluster, clock, files, status: Mutex::default() })
     }
 
-    /// How it is with them.
+    /// The current backup status.
     #[must_use]
     pub fn status(&self) -> BackupStatus {
         self.status.lock().clone()
     }
 
-    /// Begins a backup. It will have everything that any node has acknowledged before this returns.
+    /// Starts a backup. It will contain everything that any node acknowledged before this call.
     ///
     /// # Errors
-    /// When another one is being made, or this node of a cluster may lack something.
+    /// When another backup is running, or this cluster node cannot confirm that its data is current.
     pub async fn begin(self: &Arc<Self>) -> Result<Backup, BackupError> {
         if std::mem::replace(&mut self.status.lock().running, true) {
             return Err(BackupError::Busy);
@@ -91,7 +91,7 @@ impl Backups {
     }
 }
 
-/// A backup that is being made. The next one can begin when it is dropped.
+/// A backup in progress. No other backup can start until it is dropped.
 pub struct Backup {
     backups: Arc<Backups>,
     created: Wall,
@@ -104,7 +104,7 @@ impl Drop for Backup {
 }
 
 impl Backup {
-    /// About how long it will be.
+    /// An estimate of the backup's size.
     #[must_use]
     pub fn expected_bytes(&self) -> u64 {
         let store = &self.backups.store;
@@ -115,28 +115,29 @@ impl Backup {
         shards.sum()
     }
 
-    /// Writes it. Blocks, for as long as `out` takes, on a thread of its own: it gets a low priority.
+    /// Writes the backup to `out`. Call this on a dedicated thread, because it blocks and lowers the thread's priority.
     ///
     /// # Errors
-    /// When the state cannot be copied, or `out` does not take it. What was written says so, if it can.
+    /// When the state cannot be copied, or a write to `out` fails. The error is also recorded in the output, if
+    /// possible.
     pub fn write(&self, out: impl Write) -> Result<Summary, BackupError> {
         let summary = self.copy(out).map_err(BackupError::Copy)?;
-        self.note_success();
+        self.record_success();
         Ok(summary)
     }
 
-    /// Writes it to a file in `folder`, which appears when it is whole and on the disk. On the disk of the data folder it
-    /// leaves `floor` bytes free.
+    /// Atomically writes the backup to a file in `folder`. If that is on the data directory's disk, at least `floor`
+    /// bytes are left free.
     pub(crate) fn write_file(&self, folder: &Path, name: &str, floor: u64) -> io::Result<Summary> {
         let store = &self.backups.store;
-        let device = |path: &Path| path.metadata().map(|found| found.dev());
-        let is_beside_data = Some(device(folder)?) == device(store.folder()).ok();
-        let floor = if is_beside_data { floor } else { 0 };
-        let mut out = AboveFloor { file: NewFile::create(&folder.join(name))?, store, floor };
-        out.check_room(self.expected_bytes())?;
+        let device = |path: &Path| path.metadata().map(|metadata| metadata.dev());
+        let is_on_data_disk = Some(device(folder)?) == device(store.folder()).ok();
+        let floor = if is_on_data_disk { floor } else { 0 };
+        let mut out = SpaceLimitedFile { file: NewFile::create(&folder.join(name))?, store, floor };
+        out.check_free_space(self.expected_bytes())?;
         let summary = self.copy(&mut out)?;
         out.file.finish()?;
-        self.note_success();
+        self.record_success();
         Ok(summary)
     }
 
@@ -151,8 +152,8 @@ impl Backup {
                 Ok(Summary { created: self.created, version, shards: store.shard_count(), totals, files, bytes })
             }
             Err(error) => {
-                // If it is `out` that has failed, nobody reads this.
-                let _ = writer.part(Kind::Failed, &[error.to_string().as_bytes()]).and_then(|()| writer.finish());
+                // Best effort: this write fails too if `out` caused the error.
+                let _ = writer.part(PartKind::Failed, &[error.to_string().as_bytes()]).and_then(|()| writer.finish());
                 Err(error)
             }
         }
@@ -163,33 +164,34 @@ impl Backup {
         let (mut totals, mut names) = (ShardTotals::default(), Vec::new());
         for number in 0..store.shard_count() {
             let shard = number.to_le_bytes();
-            let held = store.copy_shard(ShardId(number), &mut |rows| writer.part(Kind::Rows, &[&shard, rows]))?;
+            let held = store.copy_shard(ShardId(number), &mut |rows| writer.part(PartKind::Rows, &[&shard, rows]))?;
             let copied = clock.now().0;
-            writer.json(Kind::Shard, &ShardEnd { shard: number, copied, held })?;
+            writer.json(PartKind::Shard, &ShardEnd { shard: number, copied, held })?;
             totals = totals.plus(held);
         }
         for (name, content) in files()? {
-            writer.part(Kind::File, &[name.as_bytes(), &[0], &content])?;
+            writer.part(PartKind::File, &[name.as_bytes(), &[0], &content])?;
             names.push(name.to_owned());
         }
-        writer.json(Kind::End, &End { held: totals })?;
+        writer.json(PartKind::End, &End { held: totals })?;
         Ok((totals, names))
     }
 
-    fn note_success(&self) {
+    fn record_success(&self) {
         self.backups.status.lock().last_at = Some(Time(self.created));
     }
 }
 
-/// A file that leaves the store so much of its disk; 0 if it is on another one.
-struct AboveFloor<'a> {
+/// A file whose writes fail if they would leave less than `floor` bytes free on the store's disk. `floor` is 0 if the
+/// file is on another disk.
+struct SpaceLimitedFile<'a> {
     file: NewFile,
     store: &'a Store,
     floor: u64,
 }
 
-impl AboveFloor<'_> {
-    fn check_room(&self, bytes: u64) -> io::Result<()> {
+impl SpaceLimitedFile<'_> {
+    fn check_free_space(&self, bytes: u64) -> io::Result<()> {
         if self.floor == 0 || self.store.free_space().is_none_or(|free| free >= self.floor.saturating_add(bytes)) {
             return Ok(());
         }
@@ -199,9 +201,9 @@ impl AboveFloor<'_> {
     }
 }
 
-impl Write for AboveFloor<'_> {
+impl Write for SpaceLimitedFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.check_room(bytes.len() as u64)?;
+        self.check_free_space(bytes.len() as u64)?;
         self.file.write(bytes)
     }
 

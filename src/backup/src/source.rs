@@ -28,7 +28,7 @@ impl Source {
         Self { name: name.into(), file: Some(file) }
     }
 
-    /// The name for messages.
+    /// The name to use in error messages.
     #[must_use]
     pub fn name(&self) -> &Path {
         &self.name

@@ -1,11 +1,11 @@
-//! Writes what a data folder holds as lines.
+//! Exports the contents of a data directory as JSON Lines.
 
 use crate::lines::Selector;
 use crate::lines::line::{
     DamageLine, DeliveryState, End, FORMAT, GroupLine, Head, Line, MessageLine, SessionLine, SubscriptionLine,
     Unreleased,
 };
-use crate::lines::moment::Moment;
+use crate::lines::timestamp::Timestamp;
 use crate::{Counts, Selection};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_broker::BRIDGE_PREFIX;
@@ -17,29 +17,29 @@ use nightjar_store::{Contents, Damage};
 use std::collections::HashMap;
 use std::io::{self, Write};
 
-/// Queued messages that are read at a time, and their bytes.
-const PAGE: usize = 500;
+/// The maximum number and size of the queued messages read at a time.
+const PAGE_MESSAGES: usize = 500;
 const PAGE_BYTES: usize = 1 << 20;
 
-/// What an export has, and has not.
+/// A summary of what an export contains and omits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exported {
-    /// Its lines.
+    /// The number of lines of each kind.
     pub counts: Counts,
-    /// Whether there are users, groups or roles, which no export has.
+    /// Whether the directory has users, groups or roles, which are never exported.
     pub lacks_users: bool,
-    /// Whether it has the queue of a bridge, whose settings no export has.
+    /// Whether the export has a bridge's queue. Bridge settings are never exported.
     pub lacks_bridges: bool,
-    /// What was asked for and is not there.
+    /// A description of the first selected filter or client that matched nothing.
     pub unmatched: Option<String>,
 }
 
-/// Writes the selected parts of `contents` to `out`, one line each: first retained messages, then each session with its
-/// subscriptions and its queue, then the queues of shared subscriptions and delayed messages. `progress` is told how many messages are done, and how
-/// many there are.
+/// Writes the selected parts of `contents` to `out`, one item per line: first retained messages, then each session with
+/// its subscriptions and queue, then the queues of shared subscriptions, delayed messages and dead letters. `progress`
+/// receives the numbers of finished and total messages.
 ///
 /// # Errors
-/// When `out` does not take more. What cannot be read is a line of its own.
+/// When a write to `out` fails. Unreadable data is not an error, and is reported in `damage` lines.
 pub fn export(
     contents: &Contents,
     selection: &Selection,
@@ -50,22 +50,22 @@ pub fn export(
     let messages = |shard: &Shard| {
         (shard.retained_count() + shard.delayed_count()) as u64 + shard.queued_messages() + shard.dead_letter_count()
     };
-    let all = contents.shards().iter().map(messages).sum();
-    let progress = &mut |done| progress(done, all);
+    let total = contents.shards().iter().map(messages).sum();
+    let progress = &mut |done| progress(done, total);
     let (selector, exported) = (Selector::new(selection), Exported::default());
     let mut exporter = Exporter { contents, selector, out, progress, exported };
     let has_new_fields = |session: &&Session| {
         mount_point(session).is_some() || (session.client_id().starts_with(BRIDGE_PREFIX) && session.queued() > 0)
     };
-    let needs_newest = |shard: &Shard| {
+    let needs_newest_format = |shard: &Shard| {
         shard.has_ledger()
             && (shard.dead_letter_count() > 0
                 || shard.delayed_users().next().is_some()
                 || shard.sessions_where(has_new_fields).next().is_some())
     };
-    let format = if contents.shards().iter().any(needs_newest) { FORMAT } else { 1 };
+    let format = if contents.shards().iter().any(needs_newest_format) { FORMAT } else { 1 };
     let version = env!("CARGO_PKG_VERSION").to_owned();
-    exporter.write(&Line::Export(Head { format, version, exported_at: Moment(now) }))?;
+    exporter.write(&Line::Export(Head { format, version, exported_at: Timestamp(now) }))?;
     contents.damage().iter().try_for_each(|damage| exporter.write_damage(damage))?;
     contents.shards().iter().try_for_each(|shard| exporter.write_retained(shard))?;
     for shard in contents.shards() {
@@ -120,13 +120,13 @@ impl Exporter<'_> {
         self.write(&Line::Damage(DamageLine { file: file.display().to_string(), offset: *offset, what: what.clone() }))
     }
 
-    fn write_unreadable(&mut self, of: &str, error: &TablesError) -> io::Result<()> {
-        self.write(&Line::Damage(DamageLine { file: of.to_owned(), offset: 0, what: error.to_string() }))
+    fn write_unreadable(&mut self, subject: &str, error: &TablesError) -> io::Result<()> {
+        self.write(&Line::Damage(DamageLine { file: subject.to_owned(), offset: 0, what: error.to_string() }))
     }
 
     fn write_retained(&mut self, shard: &Shard) -> io::Result<()> {
         for topic in shard.retained_topics() {
-            if !self.selector.takes_topic(topic) {
+            if !self.selector.selects_topic(topic) {
                 continue;
             }
             let mut found = Vec::new();
@@ -135,7 +135,7 @@ impl Exporter<'_> {
             }
             for RetainedMessage { message, at, .. } in found {
                 let line = MessageLine::new(&message, message.qos);
-                self.write(&Line::Retained(MessageLine { retained_at: Some(Moment(at)), ..line }))?;
+                self.write(&Line::Retained(MessageLine { retained_at: Some(Timestamp(at)), ..line }))?;
             }
         }
         Ok(())
@@ -147,7 +147,7 @@ impl Exporter<'_> {
             let read = read.or_else(|error| self.write_unreadable("a delayed message", &error).map(|()| Vec::new()))?;
             for (_, DelayedMessage { message, due, client_id, publisher, .. }) in read {
                 let user = publisher.and_then(|publisher| publisher.user).as_deref().map(str::to_owned);
-                let (client_id, publish_at) = (client_id.as_deref().map(str::to_owned), Some(Moment(due)));
+                let (client_id, publish_at) = (client_id.as_deref().map(str::to_owned), Some(Timestamp(due)));
                 let line = MessageLine::new(&message, message.qos);
                 self.write(&Line::Delayed(MessageLine {
                     client_id,
@@ -162,7 +162,7 @@ impl Exporter<'_> {
     }
 
     fn write_dead_letters(&mut self, shard: &Shard, queue: &Session) -> io::Result<()> {
-        if !self.selector.takes_client(queue.client_id()) {
+        if !self.selector.selects_client(queue.client_id()) {
             return Ok(());
         }
         self.write_queue(shard, queue, &|entry| {
@@ -179,7 +179,7 @@ impl Exporter<'_> {
 
     fn write_session(&mut self, shard: &Shard, session: &Session) -> io::Result<()> {
         let client_id = session.client_id();
-        if !outlives_connection(session) || !self.selector.takes_client(client_id) {
+        if !outlives_connection(session) || !self.selector.selects_client(client_id) {
             return Ok(());
         }
         let unreleased = session.inbound().iter().zip(session.inbound_digests());
@@ -187,7 +187,8 @@ impl Exporter<'_> {
             packet_id,
             digest: (digest != 0).then(|| format!("{digest:016x}")),
         });
-        // What a connection was sent is known when it has ended.
+        // The sent position is recorded only when a connection ends, so an attached session may have been sent
+        // anything.
         let first_unsent = if session.attached() { session.next_sequence() } else { session.first_unsent() };
         let next = session.entries_from(first_unsent).next().unwrap_or(session.next_sequence());
         self.write(&Line::Session(SessionLine {
@@ -197,16 +198,17 @@ impl Exporter<'_> {
             expiry_seconds: Some(session.expiry()).filter(|expiry| *expiry != NEVER),
             next_packet_id: Some(packet_id(next)).filter(|id| *id != 1),
             unreleased: unreleased.collect(),
-            will: session.will().map(|will| Box::new(MessageLine::of_will(will))),
+            will: session.will().map(|will| Box::new(MessageLine::from_will(will))),
         }))?;
-        // A bridge makes its subscriptions from its rules. Without it they would fill a queue that nobody empties.
+        // A bridge derives its subscriptions from its rules. Without the bridge, they would fill a queue that has no
+        // consumer.
         let is_bridge = client_id.starts_with(BRIDGE_PREFIX);
         self.exported.lacks_bridges |= is_bridge;
         for (filter, subscribed) in session.subscriptions().filter(|_| !is_bridge) {
             let line = SubscriptionLine::new(client_id, filter, subscribed.options, subscribed.replay.is_some());
             self.write(&Line::Subscription(line))?;
         }
-        let renamed: HashMap<u64, u16> = session.packet_ids().collect();
+        let explicit_packet_ids: HashMap<u64, u16> = session.packet_ids().collect();
         let in_flight_end = session.in_flight_end().min(first_unsent).max(session.certainly_sent());
         self.write_queue(shard, session, &|entry| {
             let state = match entry.sequence {
@@ -214,7 +216,8 @@ impl Exporter<'_> {
                 sequence if sequence < in_flight_end => Some(DeliveryState::Sent),
                 sequence => (sequence < first_unsent).then_some(DeliveryState::MaybeSent),
             };
-            let packet_id = state.map(|_| renamed.get(&entry.sequence).copied().unwrap_or(packet_id(entry.sequence)));
+            let packet_id =
+                state.map(|_| explicit_packet_ids.get(&entry.sequence).copied().unwrap_or(packet_id(entry.sequence)));
             Some(MessageLine {
                 client_id: Some(client_id.to_string()),
                 state,
@@ -225,16 +228,16 @@ impl Exporter<'_> {
         })
     }
 
-    /// Writes the queue of a shared subscription: all of it, or what the selected sessions hold.
+    /// Writes the queue of a shared subscription: all of it, or only the messages in flight to the selected sessions.
     fn write_group(&mut self, shard: &Shard, share: &str, queue: &Session) -> io::Result<()> {
-        let (contents, takes_all) = (self.contents, self.selector.takes_all());
-        let client_of = |place: (ShardId, SessionId)| {
-            let session = contents.shards().get(usize::from(place.0.0))?.session(place.1)?;
-            outlives_connection(session).then(|| (place, session.client_id()))
+        let (contents, selects_all) = (self.contents, self.selector.selects_all());
+        let client_of = |session_key: (ShardId, SessionId)| {
+            let session = contents.shards().get(usize::from(session_key.0.0))?.session(session_key.1)?;
+            outlives_connection(session).then(|| (session_key, session.client_id()))
         };
         let members = queue.holders().filter_map(client_of);
-        let members: HashMap<_, _> = members.filter(|(_, client_id)| self.selector.takes_client(client_id)).collect();
-        if takes_all {
+        let members: HashMap<_, _> = members.filter(|(_, client_id)| self.selector.selects_client(client_id)).collect();
+        if selects_all {
             self.write(&Line::Group(GroupLine { share: share.to_owned() }))?;
         } else if members.is_empty() {
             return Ok(());
@@ -248,15 +251,15 @@ impl Exporter<'_> {
                 let (client_id, packet_id) = (Some(client_id.to_string()), Some(holder.packet_id));
                 return Some(MessageLine { client_id, share, state, packet_id, ..queued_line(entry, holder.qos) });
             }
-            // What a member without a session may have of QoS 2 is for no other one [MQTT-4.8.2-5].
-            let is_over = |holder: &&Holder| holder.session.is_none() && holder.qos == QoS::ExactlyOnce;
-            let waits = takes_all && !entry.pubrec_received && !holder.is_some_and(is_over);
+            // A QoS 2 message in flight to a member without a session must not go to another member [MQTT-4.8.2-5].
+            let is_undeliverable = |holder: &&Holder| holder.session.is_none() && holder.qos == QoS::ExactlyOnce;
+            let is_pending = selects_all && !entry.pubrec_received && !holder.is_some_and(is_undeliverable);
             let state = (holder.is_some() || entry.sequence < queue.first_unsent()).then_some(DeliveryState::MaybeSent);
-            waits.then(|| MessageLine { share, state, ..queued_line(entry, entry.qos) })
+            is_pending.then(|| MessageLine { share, state, ..queued_line(entry, entry.qos) })
         })
     }
 
-    /// Writes the lines that `line_of` makes of the entries in a queue.
+    /// Writes the line that `line_of` returns for each entry of a queue.
     fn write_queue(
         &mut self,
         shard: &Shard,
@@ -268,7 +271,7 @@ impl Exporter<'_> {
         while from < end {
             let mut entries = Vec::new();
             let tables = self.contents.tables();
-            let read = shard.read_stored(tables, session.id(), from, PAGE, PAGE_BYTES, &mut entries);
+            let read = shard.read_stored(tables, session.id(), from, PAGE_MESSAGES, PAGE_BYTES, &mut entries);
             let read = read.or_else(|_| {
                 entries.clear();
                 shard.read_stored(tables, session.id(), from, 1, 1, &mut entries)
@@ -279,14 +282,15 @@ impl Exporter<'_> {
                 Ok::<_, io::Error>(unreadable + 1)
             })?;
             entries.iter().filter_map(line_of).try_for_each(|line| self.write(&kind(line)))?;
-            // A queue always goes on behind what was read.
+            // Always advance, so that the loop terminates.
             from = next.max(from + 1);
         }
         Ok(())
     }
 }
 
-/// Whether anything of a session is left when its connection has ended. In a cluster every connection has one.
+/// Whether any state of the session remains after its connection ends. In a cluster, even transient connections have a
+/// stored session.
 fn outlives_connection(session: &Session) -> bool {
     session.expiry() != 0 || session.will().is_some()
 }

@@ -1,6 +1,7 @@
-//! Puts lines into the data folder of a stopped broker: all of them, or none.
+//! Atomically imports an export into the data directory of a stopped broker.
 //!
-//! They are applied to a copy of the folder's state, which takes its place in the end. Messages leave memory as they come.
+//! The lines are applied to a copy of the directory's state, which finally replaces the original. Messages are written
+//! to disk as they are read, to bound memory.
 
 use crate::lines::Selector;
 use crate::lines::line::{DeliveryState, Line, MessageLine, SessionLine, SubscriptionLine, qos};
@@ -21,16 +22,16 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
-/// So much is in memory before it is written, and so much a line counts beside its message.
+/// The amount of data buffered before a write to disk, and the overhead counted for each line.
 const SAVE_BYTES: usize = 4 << 20;
-const LINE_BYTES: usize = 256;
+const LINE_OVERHEAD_BYTES: usize = 256;
 
-/// What was imported.
+/// A summary of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Imported {
-    /// The lines that were taken.
+    /// The number of imported lines of each kind.
     pub counts: Counts,
-    /// How many shards the folder has.
+    /// The directory's number of shards.
     pub shards: u16,
 }
 
@@ -51,19 +52,19 @@ pub fn import(
     let mut topics = Vec::new();
     let limits = Limits::for_clients(&Config { mqtt: mqtt.clone(), ..Config::default() }, None);
     let counts = check(source, selection, Some(&limits), &mut |topic| topics.push(fnv1a(topic.as_bytes())))?;
-    let repeated_topics = repeated(topics);
+    let repeated_topics = duplicates(topics);
     let all = counts.retained + counts.sessions + counts.subscriptions + counts.queued;
     let mut state = Restoration::begin_with_present(folder, shards)?;
     let retained = vec![Vec::new(); state.shards().len()];
     let shards = u16::try_from(retained.len()).unwrap_or(u16::MAX);
-    // Until a broker gives them its own.
+    // These limits apply until a broker sets its own.
     let limits = limits.queue();
     let mut importer =
         Importer { state, now, limits, queues: HashMap::new(), repeated_topics, retained, unsaved_bytes: 0 };
     let (mut lines, mut selector, mut done) = (Lines::open(source)?, Selector::new(selection), 0);
     while let Some(line) = lines.next()? {
         if is_selected(&line, &mut selector) {
-            importer.take(&line).map_err(|what| lines.wrong(what))?;
+            importer.import_line(&line).map_err(|what| lines.error(what))?;
             if importer.unsaved_bytes >= SAVE_BYTES {
                 importer.save()?;
             }
@@ -75,32 +76,32 @@ pub fn import(
     Ok(Imported { counts, shards })
 }
 
-fn repeated(mut hashes: Vec<u64>) -> HashSet<u64> {
+fn duplicates(mut hashes: Vec<u64>) -> HashSet<u64> {
     hashes.sort_unstable();
     hashes.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect()
 }
 
-/// A session, or the queue of a shared subscription.
-type Place = (ShardId, SessionId);
+/// Identifies a session, or the queue of a shared subscription.
+type QueueId = (ShardId, SessionId);
 
-/// A queue that lines were about. It has no limits until the end: an import drops nothing.
+/// A queue that the import modifies. Its limits are lifted until the end, so that the import drops no messages.
 #[derive(Clone, Copy)]
-struct Filling {
-    /// Those that it gets then.
+struct ImportedQueue {
+    /// The limits to apply when the import finishes.
     limits: QueueLimits,
-    /// For the first message that was never sent.
+    /// The packet identifier for the first unsent message.
     next_packet_id: Option<u16>,
-    /// The sequences behind the last one that is in flight, and behind the last one that may have been sent.
+    /// The sequence after the last in-flight message, and the sequence after the last message that may have been sent.
     in_flight_end: u64,
     first_unsent: u64,
 }
 
-impl Filling {
+impl ImportedQueue {
     fn new(limits: QueueLimits) -> Self {
         Self { limits, next_packet_id: None, in_flight_end: 0, first_unsent: 0 }
     }
 
-    fn note(&mut self, sequence: u64, state: Option<DeliveryState>) {
+    fn record_delivery_state(&mut self, sequence: u64, state: Option<DeliveryState>) {
         if state.is_some() {
             self.first_unsent = sequence + 1;
         }
@@ -113,19 +114,20 @@ impl Filling {
 struct Importer {
     state: Restoration,
     now: Wall,
-    /// Of new queues.
+    /// The limits for new queues.
     limits: QueueLimits,
-    queues: HashMap<Place, Filling>,
+    queues: HashMap<QueueId, ImportedQueue>,
     /// The hashes of topics that may have several lines.
     repeated_topics: HashSet<u64>,
-    /// By shard: retained messages on new topics that have no other line. No shard needs to know them.
+    /// By shard: retained messages for new topics that occur only once. They are written as rows, bypassing the shard's
+    /// memory.
     retained: Vec<Vec<(Arc<Message>, Wall)>>,
     unsaved_bytes: usize,
 }
 
 impl Importer {
-    fn take(&mut self, line: &Line) -> Result<(), String> {
-        self.unsaved_bytes += LINE_BYTES;
+    fn import_line(&mut self, line: &Line) -> Result<(), String> {
+        self.unsaved_bytes += LINE_OVERHEAD_BYTES;
         match line {
             Line::Retained(line) => self.retain(line),
             Line::Session(line) => self.replace_session(line),
@@ -145,7 +147,7 @@ impl Importer {
         &mut self.state.shards()[usize::from(shard.0)]
     }
 
-    /// The message of a line. Nothing but the identifier is left of one that was received.
+    /// The message of a line. It is empty in the `Received` state, which needs only the packet identifier.
     fn message(&mut self, line: &MessageLine) -> Result<Message, String> {
         let is_received = line.state == Some(DeliveryState::Received);
         let message = if is_received { Message::new("", &[], &[]) } else { line.message()? };
@@ -219,39 +221,40 @@ impl Importer {
         let (client_id, now) = (line.client_id.as_str(), self.now);
         let shard = self.state.shard_of(client_id);
         if let Some(old) = shard.session_id_by_client(client_id).map(|old| (shard.id(), old)) {
-            self.check_untouched(old, client_id)?;
+            self.check_not_imported(old, client_id)?;
             self.state.shards().iter_mut().for_each(|shard| remove_held(shard, old));
         }
         let shard = self.state.shard_of(client_id);
         let (user, expiry) = (line.user.as_deref().map(Arc::from), line.expiry_seconds.unwrap_or(NEVER));
         let (epoch, limits, client) = (now.0 << 16, QueueLimits::UNLIMITED, client_id.into());
         apply(shard, Op::Attach { client_id: client, user, clean_start: true, expiry, epoch, will, limits, now });
-        let session = shard.session_id_by_client(client_id).expect("the attachment has made it");
+        let session = shard.session_id_by_client(client_id).expect("`Attach` has created the session");
         if let Some(mount_point) = line.mount_point.as_deref() {
             let login = Login { mount_point: Some(mount_point.into()), ..Login::default() };
             apply(shard, Op::EnableLedger);
             apply(shard, Op::SetLogin { client_id: client_id.into(), epoch, login });
         }
-        for of in &line.unreleased {
-            let digest = of.digest.as_ref().and_then(|digest| u64::from_str_radix(digest, 16).ok()).unwrap_or_default();
-            apply(shard, Op::InboundAccepted { session, packet_id: of.packet_id, digest });
+        for unreleased in &line.unreleased {
+            let digest =
+                unreleased.digest.as_ref().and_then(|digest| u64::from_str_radix(digest, 16).ok()).unwrap_or_default();
+            apply(shard, Op::InboundAccepted { session, packet_id: unreleased.packet_id, digest });
         }
         apply(shard, Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now });
-        let filling = Filling { next_packet_id: line.next_packet_id, ..Filling::new(self.limits) };
-        self.queues.insert((shard.id(), session), filling);
+        let imported = ImportedQueue { next_packet_id: line.next_packet_id, ..ImportedQueue::new(self.limits) };
+        self.queues.insert((shard.id(), session), imported);
         Ok(())
     }
 
     fn replace_group(&mut self, share: &str) -> Result<(), String> {
         let shard = self.state.shard_of(share);
         let Some(old) = shard.group(share).map(|old| (shard.id(), old.id())) else { return Ok(()) };
-        self.check_untouched(old, share)?;
+        self.check_not_imported(old, share)?;
         apply(self.shard(old.0), Op::End { session: old.1 });
         Ok(())
     }
 
-    fn check_untouched(&self, place: Place, name: &str) -> Result<(), String> {
-        if self.queues.contains_key(&place) {
+    fn check_not_imported(&self, queue_id: QueueId, name: &str) -> Result<(), String> {
+        if self.queues.contains_key(&queue_id) {
             return Err(format!(
                 "this line would remove the data that earlier lines added to {name:?}: move it before those lines"
             ));
@@ -259,17 +262,17 @@ impl Importer {
         Ok(())
     }
 
-    /// The session of a client, which was imported before or is in the folder.
-    fn session(&mut self, client_id: &str) -> Result<Place, String> {
+    /// Looks up a client's session, imported or existing, and lifts its limits for the rest of the import.
+    fn session(&mut self, client_id: &str) -> Result<QueueId, String> {
         let shard = self.state.shard_of(client_id);
         let missing = || format!("{client_id:?} has no session: expected a line of type \"session\" before this one");
         let session = shard.session_by_client(client_id).ok_or_else(missing)?;
-        let (place, limits) = ((shard.id(), session.id()), *session.limits());
-        self.queues.entry(place).or_insert_with(|| {
-            apply(shard, Op::SetLimits { sessions: vec![place.1], limits: QueueLimits::UNLIMITED });
-            Filling::new(limits)
+        let (queue_id, limits) = ((shard.id(), session.id()), *session.limits());
+        self.queues.entry(queue_id).or_insert_with(|| {
+            apply(shard, Op::SetLimits { sessions: vec![queue_id.1], limits: QueueLimits::UNLIMITED });
+            ImportedQueue::new(limits)
         });
-        Ok(place)
+        Ok(queue_id)
     }
 
     fn subscribe(&mut self, line: &SubscriptionLine) -> Result<(), String> {
@@ -284,13 +287,13 @@ impl Importer {
     }
 
     fn enqueue(&mut self, line: &MessageLine) -> Result<(), String> {
-        let place = self.session(line.client_id.as_deref().unwrap_or_default())?;
-        let (entry, session) = (self.entry(line)?, place.1);
-        let filling = self.queues.get_mut(&place).expect("`session` has noted it");
-        let shard = &mut self.state.shards()[usize::from(place.0.0)];
-        let packet_id = if line.state.is_some() { line.packet_id } else { filling.next_packet_id.take() };
+        let queue_id = self.session(line.client_id.as_deref().unwrap_or_default())?;
+        let (entry, session) = (self.entry(line)?, queue_id.1);
+        let imported = self.queues.get_mut(&queue_id).expect("`session` has registered the queue");
+        let shard = &mut self.state.shards()[usize::from(queue_id.0.0)];
+        let packet_id = if line.state.is_some() { line.packet_id } else { imported.next_packet_id.take() };
         let sequence = skip_to(shard, session, packet_id);
-        filling.note(sequence, line.state);
+        imported.record_delivery_state(sequence, line.state);
         apply(shard, Op::EnableLedger);
         apply(shard, Op::Requeue { source: None, target: QueueKey::Session(session), entries: vec![entry] });
         if line.state == Some(DeliveryState::Received) {
@@ -304,7 +307,8 @@ impl Importer {
         let mut holder = None;
         if let Some(client_id) = &line.client_id {
             let member = self.session(client_id)?;
-            let left = self.shard(member.0).session(member.1).is_some_and(|of| of.subscription(share).is_none());
+            let left =
+                self.shard(member.0).session(member.1).is_some_and(|session| session.subscription(share).is_none());
             let (session, packet_id) = (Some(member), line.packet_id.unwrap_or_default());
             holder = Some(Holder { incarnation: STANDALONE, connection: 0, session, packet_id, qos, left });
         }
@@ -313,10 +317,10 @@ impl Importer {
         let group = GroupTarget { share: share.into(), qos, limits: QueueLimits::UNLIMITED, holder, incarnation: 0 };
         let details = Box::new(PublishDetails { groups: vec![group], ..PublishDetails::default() });
         apply(shard, Op::Publish { message, targets: Vec::new(), details, now: self.now });
-        let queue = shard.group(share).expect("the message has made it");
+        let queue = shard.group(share).expect("`Publish` has created the queue");
         let (session, sequence) = (queue.id(), queue.next_sequence() - 1);
-        let filling = self.queues.entry((shard.id(), session)).or_insert(Filling::new(limits));
-        filling.note(sequence, line.state.filter(|_| holder.is_none()));
+        let imported = self.queues.entry((shard.id(), session)).or_insert(ImportedQueue::new(limits));
+        imported.record_delivery_state(sequence, line.state.filter(|_| holder.is_none()));
         if line.state == Some(DeliveryState::Received) {
             apply(shard, Op::PubrecReceived { session, sequences: vec![sequence] });
         }
@@ -333,11 +337,11 @@ impl Importer {
     }
 
     fn finish(mut self) -> Result<(), StoreError> {
-        for ((shard, session), filling) in std::mem::take(&mut self.queues) {
+        for ((shard, session), imported) in std::mem::take(&mut self.queues) {
             let shard = self.shard(shard);
-            skip_to(shard, session, filling.next_packet_id);
-            shard.record_sent(session, filling.in_flight_end, filling.first_unsent);
-            apply(shard, Op::SetLimits { sessions: vec![session], limits: filling.limits });
+            skip_to(shard, session, imported.next_packet_id);
+            shard.record_sent(session, imported.in_flight_end, imported.first_unsent);
+            apply(shard, Op::SetLimits { sessions: vec![session], limits: imported.limits });
         }
         self.save()?;
         self.state.finish()
@@ -348,7 +352,7 @@ fn apply(shard: &mut Shard, op: Op) {
     shard.apply_op(shard.applied() + 1, op, &mut Vec::new());
 }
 
-/// Lets a queue go on at the next sequence that has this packet identifier, if there is one. Returns the sequence.
+/// Advances a queue to the next sequence that maps to `packet_id`, if one is given. Returns the queue's next sequence.
 fn skip_to(shard: &mut Shard, session: SessionId, packet_id: Option<u16>) -> u64 {
     let next = shard.session(session).map_or(0, Session::next_sequence);
     let sequence = packet_id.and_then(|packet_id| sequence_of(packet_id, next)).unwrap_or(next);
@@ -356,8 +360,8 @@ fn skip_to(shard: &mut Shard, session: SessionId, packet_id: Option<u16>) -> u64
     sequence
 }
 
-/// Removes the messages of shared subscriptions that a session holds: they go with it, as its queue does.
-fn remove_held(shard: &mut Shard, holder: Place) {
+/// Removes the shared-subscription messages in flight to a session, which are discarded together with its own queue.
+fn remove_held(shard: &mut Shard, holder: QueueId) {
     let held = |queue: &Session| (queue.id(), queue.held_by(holder).map(|(sequence, _)| sequence).collect());
     let queues: Vec<(SessionId, Vec<u64>)> = shard.groups().map(|(_, queue)| held(queue)).collect();
     for (session, sequences) in queues.into_iter().filter(|(_, sequences)| !sequences.is_empty()) {

@@ -1,6 +1,6 @@
-//! The lines, and how messages and times are written in them.
+//! The line types of an export, and their conversion to and from messages and subscriptions.
 
-use crate::lines::moment::Moment;
+use crate::lines::timestamp::Timestamp;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Wall;
@@ -11,14 +11,15 @@ use nightjar_shard::internal::{ArrivalTime, History};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The newest format. Exports without dead letters or messages for bridges have format 1, which older releases can read.
+/// The newest format. Exports without dead letters or messages for bridges have format 1, which older releases can
+/// read.
 pub(crate) const FORMAT: u32 = 2;
-/// The longest string of MQTT.
+/// The maximum length of an MQTT string.
 const MAX_TEXT_BYTES: usize = 65_535;
 /// The highest subscription identifier.
 const MAX_IDENTIFIER: u32 = 268_435_455;
 
-/// One line. Fields are only added.
+/// One line of an export. For compatibility, fields may be added but never changed or removed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(crate) enum Line {
@@ -28,7 +29,7 @@ pub(crate) enum Line {
     Retained(MessageLine),
     /// A session. Its subscriptions and messages follow.
     Session(SessionLine),
-    /// One of its subscriptions.
+    /// A subscription of a session.
     Subscription(SubscriptionLine),
     /// The queue of a shared subscription. Its messages follow.
     Group(GroupLine),
@@ -38,7 +39,7 @@ pub(crate) enum Line {
     Delayed(MessageLine),
     /// A dead letter. Its `client_id` is the original destination.
     DeadLetter(MessageLine),
-    /// Something that could not be read.
+    /// A report of data that could not be read.
     Damage(DamageLine),
     /// The last line.
     End(End),
@@ -49,7 +50,7 @@ pub(crate) struct Head {
     pub(crate) format: u32,
     /// The version of Nightjar.
     pub(crate) version: String,
-    pub(crate) exported_at: Moment,
+    pub(crate) exported_at: Timestamp,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -60,7 +61,7 @@ pub(crate) struct DamageLine {
     pub(crate) what: String,
 }
 
-/// How many there are; for people.
+/// The totals in the last line, which are only informational.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct End {
@@ -76,19 +77,19 @@ pub(crate) struct SessionLine {
     pub(crate) client_id: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) user: Option<String>,
-    /// The mount point under which its subscriptions were made.
+    /// The mount point under which the session's subscriptions were created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) mount_point: Option<String>,
-    /// How long it is kept without a connection; `null` is for ever.
+    /// The session expiry interval. `null` means that the session never expires.
     #[serde(default)]
     pub(crate) expiry_seconds: Option<u32>,
-    /// The packet identifier of the first message that was never sent, or is still to come.
+    /// The packet identifier of the first unsent message, or of the next message if all were sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) next_packet_id: Option<u16>,
-    /// QoS 2 messages of the client that it has not released yet.
+    /// The client's QoS 2 messages that await PUBREL.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) unreleased: Vec<Unreleased>,
-    /// The will that has still to be published.
+    /// The will, if it is not published yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) will: Option<Box<MessageLine>>,
 }
@@ -97,7 +98,7 @@ pub(crate) struct SessionLine {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Unreleased {
     pub(crate) packet_id: u16,
-    /// A digest of the message, in hexadecimal, by which a repetition is known.
+    /// The message's digest in hexadecimal, used to recognize a retransmission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) digest: Option<String>,
 }
@@ -117,7 +118,7 @@ pub(crate) struct SubscriptionLine {
     pub(crate) retain_handling: u8,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) identifier: Option<u32>,
-    /// Retained messages are still to be sent.
+    /// Whether retained messages have yet to be sent for this subscription.
     #[serde(default, skip_serializing_if = "is_false")]
     pub(crate) retained_pending: bool,
 }
@@ -129,17 +130,18 @@ pub(crate) struct GroupLine {
     pub(crate) share: String,
 }
 
-/// A message, retained, queued, or a will.
+/// A retained, queued or delayed message, a dead letter, or a will.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct MessageLine {
-    /// Whose queue it is in; with `share`, the member that holds it. The publisher of a delayed message.
+    /// The owner of the queue. With `share`, the member that the message is in flight to. For a delayed message, the
+    /// publisher.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) client_id: Option<String>,
-    /// `$share/group/filter`, if it is in the queue of a shared subscription.
+    /// `$share/group/filter`, if the message is in the queue of a shared subscription.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) share: Option<String>,
-    /// The number of a session that could not be read.
+    /// The ID and shard of the message's session, if that session could not be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lost_session: Option<String>,
     pub(crate) topic: String,
@@ -151,14 +153,14 @@ pub(crate) struct MessageLine {
     #[serde(skip_serializing_if = "is_false")]
     pub(crate) retain: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) retained_at: Option<Moment>,
-    /// The arrival time of a dead letter or a message for a bridge, in microseconds since 1970.
+    pub(crate) retained_at: Option<Timestamp>,
+    /// The arrival time of a dead letter or a message for a bridge, in microseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) arrived_us: Option<ArrivalTime>,
     /// Where a dead letter was first queued, and the last error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<Box<History>>,
-    /// Why it is a dead letter.
+    /// The reason why the message became a dead letter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) reason: Option<String>,
     /// The owner of a dead letter's destination, or the publisher of a delayed message.
@@ -166,9 +168,9 @@ pub(crate) struct MessageLine {
     pub(crate) user: Option<String>,
     /// When a delayed message is due.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) publish_at: Option<Moment>,
+    pub(crate) publish_at: Option<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) expires_at: Option<Moment>,
+    pub(crate) expires_at: Option<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) payload_is_utf8: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -183,7 +185,7 @@ pub(crate) struct MessageLine {
     pub(crate) user_properties: Vec<(String, String)>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) subscription_identifiers: Vec<u32>,
-    /// How far it is; absent while it waits.
+    /// The delivery state. Absent if the message has not been sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) state: Option<DeliveryState>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -191,20 +193,20 @@ pub(crate) struct MessageLine {
     /// The delay of a will.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) delay_seconds: Option<u32>,
-    /// For how long a will counts, from its publication on.
+    /// The message expiry interval of a will, counted from its publication.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) expiry_seconds: Option<u32>,
 }
 
-/// How far the delivery of a queued message is.
+/// The delivery state of a queued message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DeliveryState {
-    /// It was waiting, as far as is known, but may have been sent since: it carries DUP, and expires.
+    /// The message was last recorded as unsent, but may have been sent since. It is delivered with DUP, and can expire.
     MaybeSent,
-    /// It is in flight, so it is sent again even if it has expired.
+    /// The message is in flight, so it is resent even if it has expired.
     Sent,
-    /// The client has it, and waits for the end of the exchange (QoS 2). The message itself is gone.
+    /// The client has sent PUBREC and awaits PUBREL (QoS 2). The message itself has been discarded.
     Received,
 }
 
@@ -218,7 +220,7 @@ fn is_zero(number: &u8) -> bool {
     *number == 0
 }
 
-/// Bytes as text if they are plain text, else as base64.
+/// Returns `(text, base64)`: the first if the bytes are plain text, and the second otherwise.
 fn to_text(bytes: &[u8]) -> (Option<String>, Option<String>) {
     let is_plain = |text: &&str| !text.chars().any(|c| c.is_control() && !matches!(c, '\n' | '\r' | '\t'));
     match std::str::from_utf8(bytes).ok().filter(is_plain) {
@@ -227,7 +229,7 @@ fn to_text(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// The inverse of [`to_text`]; `None` if there is neither.
+/// The inverse of [`to_text`]. Returns `None` if neither field is set.
 fn to_bytes(key: &str, text: Option<&String>, base64: Option<&String>) -> Result<Option<Vec<u8>>, String> {
     match (text, base64) {
         (Some(_), Some(_)) => Err(format!("expected one of {key} and {key}_base64, found both")),
@@ -239,7 +241,7 @@ fn to_bytes(key: &str, text: Option<&String>, base64: Option<&String>) -> Result
     }
 }
 
-/// Checks what the codec checks of a string in a packet.
+/// Applies the MQTT codec's rules for strings.
 pub(crate) fn check_text(field: &str, text: &str) -> Result<(), String> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(format!("{field}: expected at most {MAX_TEXT_BYTES} bytes, found {}", text.len()));
@@ -266,7 +268,7 @@ impl MessageLine {
             payload,
             payload_base64,
             qos: qos as u8,
-            expires_at: message.expires.map(Moment),
+            expires_at: message.expires.map(Timestamp),
             ..Self::default()
         };
         for property in forwarded_in(message.properties()) {
@@ -283,7 +285,7 @@ impl MessageLine {
         line
     }
 
-    /// The message, or what is wrong with the line.
+    /// Converts the line to a message, or describes why it is invalid.
     pub(crate) fn message(&self) -> Result<Message, String> {
         topic::validate_name(self.topic.as_bytes()).map_err(|error| format!("topic {:?}: {error}", self.topic))?;
         let payload = to_bytes("payload", self.payload.as_ref(), self.payload_base64.as_ref())?;
@@ -319,8 +321,8 @@ impl MessageLine {
         Ok(message)
     }
 
-    /// Until a will is published, its expiry is an interval that counts from 0.
-    pub(crate) fn of_will(will: &Will) -> Self {
+    /// Converts a will to a line. Until a will is published, its expiry is stored as an interval from time 0.
+    pub(crate) fn from_will(will: &Will) -> Self {
         let seconds = |at: Wall| u32::try_from(Wall::default().seconds_until(at)).unwrap_or(u32::MAX);
         Self {
             retain: will.message.retain,
@@ -331,7 +333,7 @@ impl MessageLine {
         }
     }
 
-    /// The inverse of [`Self::of_will`].
+    /// The inverse of [`Self::from_will`].
     pub(crate) fn will(&self) -> Result<Will, String> {
         if self.expires_at.is_some() {
             return Err("will: expected expiry_seconds (counted from publication), found expires_at".to_owned());
@@ -381,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_comes_back_as_it_was() {
+    fn a_message_survives_a_round_trip() {
         let mut properties = Vec::new();
         for property in [
             Forwarded::PayloadFormat(true),
@@ -406,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_field_is_a_mistake() {
+    fn a_misspelt_field_is_rejected() {
         for text in [
             r#"{"type":"retained","topic":"a","paylod":"x"}"#,
             r#"{"type":"subscription","client_id":"a","filter":"b","qs":1}"#,

@@ -1,24 +1,24 @@
-//! Exports: a line of JSON for each thing, to read, to edit and to move.
+//! Exports and imports in JSON Lines, with one item per line, so that the data can be read, edited and moved.
 //!
-//! `docs/backup-format.md` has the fields. Text is text, and what is not text is base64.
+//! `docs/backup-format.md` specifies the fields. Binary data is encoded as base64.
 
 pub(crate) mod export;
 pub(crate) mod import;
 pub(crate) mod line;
 mod long_line;
-pub(crate) mod moment;
 pub(crate) mod publish;
 pub(crate) mod read;
+pub(crate) mod timestamp;
 
 use crate::LineError;
 use nightjar_mqtt::topic;
 use nightjar_store::StoreError;
 use std::io;
 
-/// The parts of a state that are exported or imported. Without any it is all of it.
+/// The parts of the state to export or import. An empty selection selects everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
-    /// Retained messages whose topics one of these filters matches.
+    /// Selects the retained messages whose topics match one of these filters.
     pub retained: Vec<String>,
     /// The sessions of these clients.
     pub clients: Vec<String>,
@@ -28,10 +28,11 @@ impl Selection {
     /// Checks the filters.
     ///
     /// # Errors
-    /// With the first that is none.
+    /// A description of the first invalid filter.
     pub fn validate(&self) -> Result<(), String> {
-        let wrong = |filter: &String| topic::validate_filter(filter).err().map(|error| format!("{filter:?}: {error}"));
-        self.retained.iter().find_map(wrong).map_or(Ok(()), Err)
+        let describe_error =
+            |filter: &String| topic::validate_filter(filter).err().map(|error| format!("{filter:?}: {error}"));
+        self.retained.iter().find_map(describe_error).map_or(Ok(()), Err)
     }
 
     pub(crate) fn is_all(&self) -> bool {
@@ -39,7 +40,7 @@ impl Selection {
     }
 }
 
-/// Takes what a selection asks for, and knows what it has asked for in vain.
+/// Matches items against a [`Selection`], and tracks the filters and clients that have not matched anything.
 pub(crate) struct Selector<'a> {
     selection: &'a Selection,
     unmatched_filters: Vec<&'a str>,
@@ -52,21 +53,21 @@ impl<'a> Selector<'a> {
         Self { selection, unmatched_filters: all(&selection.retained), unmatched_clients: all(&selection.clients) }
     }
 
-    pub(crate) fn takes_all(&self) -> bool {
+    pub(crate) fn selects_all(&self) -> bool {
         self.selection.is_all()
     }
 
-    pub(crate) fn takes_topic(&mut self, name: &str) -> bool {
+    pub(crate) fn selects_topic(&mut self, name: &str) -> bool {
         self.unmatched_filters.retain(|filter| !topic::matches(filter, name));
-        self.takes_all() || self.selection.retained.iter().any(|filter| topic::matches(filter, name))
+        self.selects_all() || self.selection.retained.iter().any(|filter| topic::matches(filter, name))
     }
 
-    pub(crate) fn takes_client(&mut self, client_id: &str) -> bool {
+    pub(crate) fn selects_client(&mut self, client_id: &str) -> bool {
         self.unmatched_clients.retain(|client| *client != client_id);
-        self.takes_all() || self.selection.clients.iter().any(|client| client == client_id)
+        self.selects_all() || self.selection.clients.iter().any(|client| client == client_id)
     }
 
-    /// The first thing that was asked for and did not come.
+    /// An error message for the first selected client or filter that matched nothing.
     pub(crate) fn unmatched(&self) -> Option<String> {
         let client = self.unmatched_clients.first().map(|client| format!("no session exists for client {client:?}"));
         client
@@ -74,7 +75,7 @@ impl<'a> Selector<'a> {
     }
 }
 
-/// How many things were exported or imported.
+/// The number of exported or imported items of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Retained messages.
@@ -85,28 +86,28 @@ pub struct Counts {
     pub subscriptions: u64,
     /// Queued and delayed messages.
     pub queued: u64,
-    /// Places that could not be read.
+    /// Parts of the data directory that could not be read.
     pub damaged: u64,
 }
 
-/// Why an import has failed.
+/// An error from an import.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// The file has a mistake. Nothing was imported.
+    /// The file is invalid. Nothing was imported.
     #[error(transparent)]
     Line(#[from] LineError),
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The server cannot be reached, or refuses something.
+    /// The server is unreachable or has rejected a request.
     #[error("{server}: {what}")]
     Server {
-        /// Its address.
+        /// The server's address.
         server: String,
-        /// What it said, or what failed.
+        /// The server's response, or a description of the failure.
         what: String,
     },
-    /// The system refuses.
+    /// An I/O operation failed.
     #[error(transparent)]
     Io(#[from] io::Error),
 }

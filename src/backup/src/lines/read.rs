@@ -1,4 +1,4 @@
-//! Reads exports. A file is checked to its end before anything of it is used.
+//! Reads exports. The whole file is validated before any line is used.
 
 use crate::Source;
 use crate::format::MAGIC;
@@ -16,25 +16,26 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
 
-/// What some editors put in front of UTF-8.
+/// Some editors write this mark at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// A mistake in an export, and where it is.
+/// An error in an export, with its location.
 #[derive(Debug, thiserror::Error)]
 #[error("{}{}: {what}", path.display(), line.map(|line| format!(":{line}")).unwrap_or_default())]
 pub struct LineError {
     /// The file.
     pub path: PathBuf,
-    /// The line, counted from 1, if it is that of one.
+    /// The line number, starting at 1, if the error concerns a single line.
     pub line: Option<u64>,
     /// What was found, and what was expected.
     pub what: String,
 }
 
-/// Checks every line of an export, and counts what `selection` takes of it. `retained` is told these topics.
+/// Validates every line of an export, and counts the selected items. Calls `retained` with the topic of each selected
+/// retained message.
 ///
 /// # Errors
-/// With the first invalid line. Its text lists the errors of later lines.
+/// The first invalid line. The error text also lists the errors of later lines.
 pub(crate) fn check(
     source: &mut Source,
     selection: &Selection,
@@ -44,7 +45,7 @@ pub(crate) fn check(
     let (mut lines, mut selector) = (Lines::open(source)?, Selector::new(selection));
     let path = source.name();
     let (mut counts, mut is_open, mut is_empty) = (Counts::default(), false, true);
-    let cut_off = |found: &str| format!("expected the line of type \"end\", found {found}: the export is truncated");
+    let truncated = |found: &str| format!("expected the line of type \"end\", found {found}: the export is truncated");
     let mut errors = Vec::new();
     while errors.len() < access::MAX_COUNTED_ERRORS
         && let Some(text) = lines.next_text()?
@@ -54,10 +55,10 @@ pub(crate) fn check(
             let limits = limits.filter(|_| is_selected(&line, &mut selector));
             limits.map_or(Ok(()), |limits| check_limits(&line, limits)).map(|()| line)
         });
-        let Ok(line) = checked.map_err(|what| errors.push(lines.wrong(what))) else { continue };
+        let Ok(line) = checked.map_err(|what| errors.push(lines.error(what))) else { continue };
         is_empty = false;
         match &line {
-            Line::Export(_) if is_open => errors.push(lines.wrong(cut_off("another export"))),
+            Line::Export(_) if is_open => errors.push(lines.error(truncated("another export"))),
             Line::Export(_) => is_open = true,
             Line::End(_) => is_open = false,
             Line::Damage(_) => counts.damaged += 1,
@@ -80,24 +81,24 @@ pub(crate) fn check(
         return Err(LineError { path: path.to_owned(), line: first.line, what: shown.join("\n") });
     }
     if is_open {
-        return Err(lines.wrong(cut_off("the end of the file")));
+        return Err(lines.error(truncated("the end of the file")));
     }
-    let lacks = is_empty.then(|| "expected lines of JSON, found an empty file".to_owned());
-    match lacks.or_else(|| selector.unmatched()) {
+    let empty_error = is_empty.then(|| "expected lines of JSON, found an empty file".to_owned());
+    match empty_error.or_else(|| selector.unmatched()) {
         Some(what) => Err(LineError { path: path.to_owned(), line: None, what }),
         None => Ok(counts),
     }
 }
 
-/// Whether a line has something that is asked for.
+/// Whether the selection includes a line.
 pub(crate) fn is_selected(line: &Line, selector: &mut Selector<'_>) -> bool {
     match line {
-        Line::Retained(message) => selector.takes_topic(&message.topic),
-        Line::Session(session) => selector.takes_client(&session.client_id),
-        Line::Subscription(subscription) => selector.takes_client(&subscription.client_id),
+        Line::Retained(message) => selector.selects_topic(&message.topic),
+        Line::Session(session) => selector.selects_client(&session.client_id),
+        Line::Subscription(subscription) => selector.selects_client(&subscription.client_id),
         Line::Queued(MessageLine { client_id: Some(client_id), .. })
-        | Line::DeadLetter(MessageLine { client_id: Some(client_id), .. }) => selector.takes_client(client_id),
-        Line::Queued(_) | Line::Group(_) | Line::Delayed(_) | Line::DeadLetter(_) => selector.takes_all(),
+        | Line::DeadLetter(MessageLine { client_id: Some(client_id), .. }) => selector.selects_client(client_id),
+        Line::Queued(_) | Line::Group(_) | Line::Delayed(_) | Line::DeadLetter(_) => selector.selects_all(),
         Line::Export(_) | Line::Damage(_) | Line::End(_) => false,
     }
 }
@@ -169,9 +170,9 @@ fn check_session(session: &SessionLine) -> Result<(), String> {
     if session.next_packet_id == Some(0) {
         return Err("next_packet_id: expected 1 to 65535".to_owned());
     }
-    for of in &session.unreleased {
+    for unreleased in &session.unreleased {
         let is_digest = |digest: &String| u64::from_str_radix(digest, 16).is_ok();
-        if of.packet_id == 0 || !of.digest.as_ref().is_none_or(is_digest) {
+        if unreleased.packet_id == 0 || !unreleased.digest.as_ref().is_none_or(is_digest) {
             return Err("unreleased: expected a packet_id, and a digest of 16 hexadecimal digits".to_owned());
         }
     }
@@ -201,13 +202,13 @@ fn check_queued(message: &MessageLine) -> Result<(), String> {
     } else if is_in_flight && share.is_some() && message.qos == 0 {
         "qos: expected 1 or 2 for a message in flight to a member of a shared subscription"
     } else {
-        // Of one that is received, nothing but the identifier is needed.
+        // A message in the `Received` state needs only its packet identifier.
         return if is_received { Ok(()) } else { message.message().map(drop) };
     };
     Err(what.to_owned())
 }
 
-/// The lines of a file.
+/// Reads and parses the lines of an export.
 pub(crate) struct Lines {
     path: PathBuf,
     input: BufReader<File>,
@@ -220,7 +221,7 @@ impl Lines {
         let (file, path) = (source.open(), source.name());
         let failed = |what: &dyn ToString| LineError { path: path.to_owned(), line: None, what: what.to_string() };
         let file = file.map_err(|error| failed(&error))?;
-        if !file.metadata().is_ok_and(|of| of.is_file()) {
+        if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
             return Err(failed(&"expected a regular file, because the input is read twice"));
         }
         let mut input = BufReader::new(file);
@@ -238,13 +239,13 @@ impl Lines {
 
     /// The next line that is not empty.
     pub(crate) fn next(&mut self) -> Result<Option<Line>, LineError> {
-        self.next_text()?.map(parse).transpose().map_err(|what| self.wrong(what))
+        self.next_text()?.map(parse).transpose().map_err(|what| self.error(what))
     }
 
     fn next_text(&mut self) -> Result<Option<&[u8]>, LineError> {
         loop {
             self.number += 1;
-            read_line(&mut self.input, &mut self.text).map_err(|error| self.wrong(error.to_string()))?;
+            read_line(&mut self.input, &mut self.text).map_err(|error| self.error(error.to_string()))?;
             if self.text.is_empty() {
                 return Ok(None);
             }
@@ -254,12 +255,12 @@ impl Lines {
         }
     }
 
-    /// The number of the last line.
+    /// The number of the line read last.
     pub(crate) fn number(&self) -> u64 {
         self.number
     }
 
-    pub(crate) fn wrong(&self, what: String) -> LineError {
+    pub(crate) fn error(&self, what: String) -> LineError {
         LineError { path: self.path.clone(), line: Some(self.number), what: access::shorten(what) }
     }
 }
@@ -282,24 +283,26 @@ fn parse(bytes: &[u8]) -> Result<Line, String> {
             Category::Eof => {
                 "incomplete JSON object: expected one complete object per line, as written by `jq -c`".to_owned()
             }
-            Category::Data => wrong_field(text, what).map_or_else(|| what.to_owned(), |name| format!("{name}: {what}")),
+            Category::Data => {
+                find_invalid_field(text, what).map_or_else(|| what.to_owned(), |name| format!("{name}: {what}"))
+            }
             Category::Syntax if text.contains("}\r") => "expected lines that end in LF or CRLF, found CR".to_owned(),
             Category::Syntax | Category::Io => format!("column {}: {what}", error.column()),
         }
     })
 }
 
-/// The field that has this mistake by itself. serde does not say which it is.
-fn wrong_field(text: &str, what: &str) -> Option<String> {
+/// Finds the field that causes the error `what` on its own, because serde does not name it.
+fn find_invalid_field(text: &str, what: &str) -> Option<String> {
     // The search makes several copies of the line.
     if text.len() as u64 > SHORT_LINE_BYTES {
         return None;
     }
     let mut fields: Map<String, Value> = serde_json::from_str(text).ok()?;
     let kind = fields.remove("type")?;
-    let has_it = |line: Value| serde_json::from_value::<Line>(line).is_err_and(|error| error.to_string() == what);
-    if has_it(json!({ "type": kind })) {
+    let causes_error = |line: Value| serde_json::from_value::<Line>(line).is_err_and(|error| error.to_string() == what);
+    if causes_error(json!({ "type": kind })) {
         return None;
     }
-    fields.into_iter().find(|(name, value)| has_it(json!({ "type": kind, name: value }))).map(|(name, _)| name)
+    fields.into_iter().find(|(name, value)| causes_error(json!({ "type": kind, name: value }))).map(|(name, _)| name)
 }

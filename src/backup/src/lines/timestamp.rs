@@ -5,22 +5,22 @@ use nightjar_broker::inspect::Time;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A time in a line.
+/// A timestamp in an export line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Moment(pub(crate) Wall);
+pub(crate) struct Timestamp(pub(crate) Wall);
 
-impl Serialize for Moment {
+impl Serialize for Timestamp {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         Time(self.0).serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Moment {
+impl<'de> Deserialize<'de> for Timestamp {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let wrong =
+        let describe_error =
             || format!("expected a time such as 2026-12-23T07:00:00Z or 2026-12-23T08:00:00+01:00, found {text:?}");
-        parse(&text).map(Self).ok_or_else(|| D::Error::custom(wrong()))
+        parse(&text).map(Self).ok_or_else(|| D::Error::custom(describe_error()))
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_programs_write_them() {
+    fn rfc_3339_variants_are_parsed() {
         let seven = 7 * 3_600_000;
         for (text, millis) in [
             ("1970-01-01T07:00:00Z", Some(seven)),
