@@ -1,0 +1,172 @@
+//! Applies committed log entries to the groups' state machines.
+
+use crate::core::Core;
+use crate::group_log::{EntryId, LogEntry};
+use crate::internal::EffectHandler;
+use crate::state_machine::StateMachine;
+use crate::stats::Counters;
+use bytes::Bytes;
+use nightjar_base::{Position, ShardId};
+use nightjar_proposals::Batch;
+use nightjar_proposals::internal::decode_batches;
+use nightjar_shard::BatchOutcome;
+use nightjar_shard::internal::{Effect, Op};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Applies committed entries. The thread that runs the Raft groups owns the only instance.
+pub struct Applier {
+    core: Arc<Core>,
+    pub(super) handler: Box<dyn EffectHandler>,
+    effects: Vec<Effect>,
+    partial: BTreeMap<ShardId, PartialEntry>,
+    /// The number of effects since [`Self::should_yield`] last returned true.
+    work: usize,
+}
+
+/// The number of effects between two yields, which takes a few milliseconds.
+const EFFECTS_PER_TURN: usize = 2048;
+
+/// The remaining work of a partially applied log entry.
+#[derive(Default)]
+struct PartialEntry {
+    /// The rest of the current batch.
+    ops: std::vec::IntoIter<Op>,
+    batches: std::vec::IntoIter<(Batch, Vec<Op>)>,
+    outcomes: Vec<(Batch, BatchOutcome)>,
+}
+
+impl Applier {
+    pub(crate) fn new(core: Arc<Core>, handler: Box<dyn EffectHandler>) -> Self {
+        Self { core, handler, effects: Vec::new(), partial: BTreeMap::new(), work: 0 }
+    }
+
+    /// Applies an entry of a shard's group, then calls `each` with the outcome of each batch. No lock is held during
+    /// these calls, because learning that this process is fenced ends its work in every shard.
+    ///
+    /// # Errors
+    /// When the entry was not encoded by [`encode_batch`](nightjar_proposals::internal::encode_batch). Nothing is
+    /// applied in that case.
+    pub fn apply_batches(
+        &mut self,
+        shard: ShardId,
+        entry: &LogEntry,
+        mut each: impl FnMut(Batch, BatchOutcome),
+    ) -> io::Result<()> {
+        loop {
+            self.apply_slice(shard, entry, &mut each)?;
+            if !self.is_within_entry(shard) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Like [`Self::apply_batches`], but stops within a large fan-out. While [`Self::is_within_entry`] holds, the
+    /// caller must call it again with the same entry.
+    ///
+    /// # Errors
+    /// As for [`Self::apply_batches`].
+    #[doc(hidden)]
+    pub fn apply_slice(
+        &mut self,
+        shard: ShardId,
+        entry: &LogEntry,
+        mut each: impl FnMut(Batch, BatchOutcome),
+    ) -> io::Result<()> {
+        let invalid = |error: bincode::Error| io::Error::new(io::ErrorKind::InvalidData, error);
+        let mut rest = match self.partial.remove(&shard) {
+            Some(rest) => rest,
+            None => PartialEntry {
+                batches: decode_batches(&entry.payload).map_err(invalid)?.into_iter(),
+                ..PartialEntry::default()
+            },
+        };
+        if self.advance(shard, entry.point, &mut rest) {
+            rest.outcomes.into_iter().for_each(|(batch, outcome)| each(batch, outcome));
+            Counters::add(&self.core.counters.batches, 1);
+        } else {
+            self.partial.insert(shard, rest);
+        }
+        self.work += self.effects.len();
+        self.handler.effects(shard, &mut self.effects);
+        self.effects.clear();
+        Ok(())
+    }
+
+    /// Applies the next slice of an entry. Returns whether the entry is complete.
+    fn advance(&mut self, shard: ShardId, point: EntryId, rest: &mut PartialEntry) -> bool {
+        let at = usize::from(shard.0);
+        let mut state = self.core.shards[at].lock();
+        // An entry without batches counts as applied too.
+        state.note_index(point.index);
+        state.continue_op(&mut self.effects);
+        while !state.is_within_op() {
+            if let Some(op) = rest.ops.next() {
+                state.begin_op(point.index, op, &mut self.effects);
+            } else if let Some((batch, ops)) = rest.batches.next() {
+                Counters::add(&self.core.counters.ops, ops.len() as u64);
+                // Without operations, this only records the batch.
+                let outcome = state.apply_ops(point.index, batch.incarnation, batch.sequence, [], &mut self.effects);
+                rest.outcomes.push((batch, outcome));
+                if outcome == BatchOutcome::Applied {
+                    rest.ops = ops.into_iter();
+                }
+            } else {
+                self.core.applied_states[at].lock().point = point;
+                self.core.update_state_totals(at, &*state);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Whether [`Self::apply_slice`] has applied only part of the group's current entry.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_within_entry(&self, group: ShardId) -> bool {
+        self.partial.contains_key(&group)
+    }
+
+    /// Whether enough work was done that the caller should yield to other tasks on its thread.
+    #[doc(hidden)]
+    pub fn should_yield(&mut self) -> bool {
+        let is_due = self.work >= EFFECTS_PER_TURN;
+        self.work %= EFFECTS_PER_TURN;
+        is_due
+    }
+
+    /// Marks an entry as applied without changing the state. `members`, if given, replaces the group's membership.
+    pub fn skip_entry(&mut self, group: ShardId, point: EntryId, members: Option<Bytes>) {
+        self.core.with_state(usize::from(group.0), |state, applied_state| {
+            state.note_index(point.index);
+            applied_state.point = point;
+            if let Some(members) = members {
+                applied_state.members = members;
+            }
+        });
+    }
+
+    /// Calls `work` to apply the entry at `point` to the state of the control group. Both change under one lock, so a
+    /// checkpoint sees either both or neither.
+    pub fn apply_control<C: StateMachine>(&mut self, control: &Mutex<C>, point: EntryId, work: impl FnOnce(&mut C)) {
+        let at = self.core.shards.len();
+        let mut state = control.lock();
+        work(&mut state);
+        self.core.applied_states[at].lock().point = point;
+        self.core.update_state_totals(at, &*state);
+    }
+
+    /// Reports everything applied to `group` so far as visible. Called once after several entries.
+    pub fn publish_applied(&mut self, group: ShardId) {
+        let at = usize::from(group.0);
+        let index = self.core.applied_states[at].lock().point.index;
+        self.core.visible_indexes[at].store(index, Ordering::Release);
+        self.handler.applied(Position(self.core.applied.load(Ordering::Acquire)));
+        if self.core.needs_checkpoint() {
+            self.core.request_checkpoint();
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Receives a snapshot from the leader, and installs it in place of a group's state.
+
+use super::Applier;
+use super::raft_log::on_purge_durable;
+use crate::core::{Core, DurableCallback, LogJob, LogWrite};
+use crate::group_log::EntryId;
+use crate::snapshot;
+use crate::snapshot::SnapshotFile;
+use crate::state_machine::StateMachine;
+use crate::table_engine::{AppliedState, MemoryEngine};
+use nightjar_base::{ShardId, Tables};
+use nightjar_platform::thread;
+use parking_lot::Mutex;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// A snapshot that is being received.
+pub struct SnapshotWriter {
+    pub(super) core: Arc<Core>,
+    pub(super) group: ShardId,
+    pub(super) file: SnapshotFile,
+    pub(super) point: EntryId,
+}
+
+impl SnapshotWriter {
+    /// Writes the next chunk.
+    ///
+    /// # Errors
+    /// When the chunk cannot be written.
+    pub fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.file.write(chunk)
+    }
+
+    /// Replaces the group's state with the complete snapshot, and purges the log up to it. This call blocks, but locks
+    /// the applier only briefly. Nothing may be applied to the group until it returns.
+    ///
+    /// # Errors
+    /// When the snapshot is damaged or the store cannot be written, which is also reported as fatal.
+    pub fn install(self, applier: &Mutex<Applier>) -> io::Result<AppliedState> {
+        let Self { core, group, file: incoming, point } = self;
+        let at = usize::from(group.0);
+        let is_shard = at < core.shards.len();
+        let install = incoming.finish(&*core.files, point)?;
+        write_install(&core, group, install.clone())?;
+        while !core.begin_writing(at) {
+            thread::sleep(CHECKPOINT_POLL_INTERVAL);
+        }
+        core.checkpoint_feeds[at].begin_replacing();
+        if is_shard {
+            applier.lock().handler.replacing(group);
+            // Install an empty state, so that no reader uses the old state with the new tables. The control group is
+            // exempt: it does not read the tables, and its routes are needed until the new ones are loaded.
+            replace_state(&core, at, &MemoryEngine::default(), |_, _| {})?;
+        }
+        let finished = snapshot::install_rows(&*core.files, &*core.engine, group, &install).map_err(io::Error::other);
+        let applied_state = finished.and_then(|()| load_state(&core, group)).inspect_err(|error| {
+            // The journal contains the installation, so the next start completes it or reports the error.
+            core.fail(&format!("cannot install a snapshot of group {group}: {error}"));
+        })?;
+        core.end_writing(at);
+        // The next snapshot would overwrite the file anyway.
+        let _ = core.files.remove(install.file());
+        if is_shard {
+            applier.lock().handler.replaced(group);
+        }
+        Ok(applied_state)
+    }
+}
+
+/// How often a checkpoint polls for the end of a partial entry, and a snapshot installation for the end of a
+/// checkpoint.
+pub(crate) const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+fn write_install(core: &Arc<Core>, group: ShardId, install: snapshot::SnapshotInstall) -> io::Result<()> {
+    let replicated = core.replicated.get().expect("snapshots are received only for a store that is replicated");
+    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+    let on_durable = on_purge_durable(core, group, install.point());
+    let done: DurableCallback = Box::new(move || {
+        on_durable();
+        let _ = sender.send(());
+    });
+    {
+        let mut log = replicated.logs[usize::from(group.0)].lock();
+        // Entries after the snapshot stay: the cluster has already truncated those that conflict, and may have appended
+        // more.
+        log.purge(install.point());
+        core.push_job(LogJob { group, write: LogWrite::Install(install), done: Some(done) });
+    }
+    thread::recv(&receiver).map_err(|_| io::Error::other("the store has stopped"))
+}
+
+/// Replaces a group's state with the one stored in `tables`, and calls `then` before unlocking it. The new state is
+/// loaded first, so that the lock is held only for the swap.
+fn replace_state(
+    core: &Core,
+    at: usize,
+    tables: &dyn Tables,
+    then: impl FnOnce(&dyn StateMachine, &mut AppliedState),
+) -> io::Result<()> {
+    let load = core.with_state(at, |state, _| state.loader());
+    let mut loaded = load.map(|load| load(tables)).transpose().map_err(io::Error::other)?;
+    core.with_state(at, |state, applied_state| {
+        match &mut loaded {
+            Some(loaded) => state.swap(loaded),
+            None => state.reload(tables).map_err(io::Error::other)?,
+        }
+        then(state, applied_state);
+        Ok(())
+    })
+}
+
+/// Loads a group's state from the tables and makes it current.
+fn load_state(core: &Core, group: ShardId) -> io::Result<AppliedState> {
+    let (at, engine) = (usize::from(group.0), &*core.engine);
+    let applied_state = AppliedState::read(engine, group).map_err(io::Error::other)?;
+    replace_state(core, at, engine, |state, current| {
+        *current = applied_state.clone();
+        core.update_state_totals(at, state);
+    })?;
+    core.checkpoint_feeds[at].replaced(&applied_state);
+    core.checkpointed[at].store(applied_state.point.index, Ordering::Release);
+    Ok(applied_state)
+}
