@@ -12,27 +12,29 @@
 //! - The cache respects its size limit only if pages are accessed often.
 
 mod compaction;
+mod errors;
 mod failed_reads;
+mod files;
 
 pub(crate) use compaction::is_database_directory;
+pub(crate) use errors::OpenError;
 pub use failed_reads::install_recovery_guard;
+pub(crate) use files::wait_until_closed;
 
 use super::files::{drop_cached_pages, is_full, sync_directory};
-use crate::table_engine::{CompactionStep, EngineError, TableEngine, file_error};
+use crate::table_engine::{CompactionStep, EngineError, TableEngine};
 use compaction::PartialCopy;
-use failed_reads::{FailedRead, parse_os_error, stop_at_failed_read};
+use errors::{catch_errors, catch_panic, closed_error, fatal_write_error, tables_error};
+use failed_reads::{FailedRead, stop_at_failed_read};
+use files::{allocate, remove_leftovers, restrict_permissions};
 use nightjar_platform::{disk, entropy};
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::{Mutex, RwLock};
-use rustix::fs::{FlockOperation, flock};
-use std::fs::{DirBuilder, Permissions};
-use std::io::ErrorKind;
+use std::fs::DirBuilder;
 use std::ops::ControlFlow;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
 
 /// The length of sled's segments. sled never syncs the separate files that it creates for pages above a quarter of a
 /// segment, and a page has more than 16 rows, with topics of up to 64 KiB.
@@ -60,8 +62,6 @@ const BYTES_PER_ACCESS: usize = 1024;
 const MAX_ACCESSES: usize = 64;
 /// An empty file in sled's directory that records that a read has found damage.
 const SUSPECT_MARKER: &str = "verify-at-startup";
-const CLOSE_TRIES: u32 = 500;
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// sled's default tree in its own directory.
 pub(crate) struct SledEngine {
@@ -128,10 +128,6 @@ fn is_sync_due(log_end: i64, synced: i64) -> bool {
 
 fn sync(file: &std::fs::File) -> Result<(), EngineError> {
     file.sync_data().map_err(|error| fatal_write_error(&error))
-}
-
-fn fatal_write_error(error: &std::io::Error) -> EngineError {
-    EngineError::Lost(format!("the database could not be written: {error}"))
 }
 
 impl SledEngine {
@@ -218,73 +214,6 @@ impl SledEngine {
     }
 }
 
-/// An error from opening sled.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum OpenError {
-    /// The disk is too full for the writes that sled makes while opening. The data is intact.
-    #[error("{0}")]
-    Full(std::io::Error),
-    /// Any other error.
-    #[error(transparent)]
-    Tables(#[from] TablesError),
-}
-
-impl From<std::io::Error> for OpenError {
-    fn from(error: std::io::Error) -> Self {
-        if is_full(&error) { Self::Full(error) } else { Self::Tables(file_error(&error)) }
-    }
-}
-
-impl From<OpenError> for TablesError {
-    fn from(error: OpenError) -> Self {
-        match error {
-            OpenError::Full(error) => file_error(&error),
-            OpenError::Tables(error) => error,
-        }
-    }
-}
-
-/// Waits until sled's threads have released the files in `directory`. They may write for a moment after sled was
-/// closed, or has failed to open.
-pub(crate) fn wait_until_closed(directory: &Path) -> std::io::Result<()> {
-    let Ok(file) = std::fs::File::open(directory.join("db")) else { return Ok(()) };
-    for _ in 0..CLOSE_TRIES {
-        if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
-            return Ok(());
-        }
-        std::thread::sleep(CLOSE_POLL_INTERVAL);
-    }
-    Err(std::io::Error::other("timed out waiting for the database to close"))
-}
-
-fn closed_error() -> sled::Error {
-    sled::Error::Io(std::io::Error::new(ErrorKind::NotConnected, "the database was closed after an error"))
-}
-
-fn tables_error(error: sled::Error) -> TablesError {
-    match error {
-        sled::Error::Io(error) => file_error(&error),
-        error => TablesError::Damaged(error.to_string()),
-    }
-}
-
-/// Runs `work` and turns panics into errors: sled panics on some kinds of damage and on a full disk.
-fn catch_errors<T>(work: impl FnOnce() -> Result<T, sled::Error>) -> Result<T, TablesError> {
-    catch_panic(work)?.map_err(tables_error)
-}
-
-fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, TablesError> {
-    match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(result) => Ok(result),
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown");
-            Err(parse_os_error(text)
-                .map_or_else(|| TablesError::Damaged(format!("sled panicked: {text}")), |error| file_error(&error)))
-        }
-    }
-}
-
 fn open(folder: &Path, cache_bytes: u64) -> Result<OpenDatabase, OpenError> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     restrict_permissions(folder)?;
@@ -310,57 +239,6 @@ fn open(folder: &Path, cache_bytes: u64) -> Result<OpenDatabase, OpenError> {
         sync_directory(parent)?;
     }
     Ok(OpenDatabase { synced: database.log_end().into(), database, file })
-}
-
-/// Restricts sled's files to their owner, like all other files of the store, so that copies are private too. The files
-/// contain messages, and sled creates them with the default permissions.
-fn restrict_permissions(folder: &Path) -> std::io::Result<()> {
-    let set = |path: &Path, mode: u32| {
-        let permissions = std::fs::metadata(path)?.permissions();
-        if permissions.mode() & 0o077 == 0 {
-            return Ok(());
-        }
-        match std::fs::set_permissions(path, Permissions::from_mode(mode)) {
-            // The directory may belong to another user who lets us write, as in some containers.
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
-            other => other,
-        }
-    };
-    set(folder, 0o700)?;
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        set(&entry.path(), if entry.file_type()?.is_dir() { 0o700 } else { 0o600 })?;
-    }
-    Ok(())
-}
-
-/// Preallocates the rest of the last segment and whole segments for `bytes` more, but at most `room` bytes in total.
-/// sled fills its last segment with zeros when it opens, so this lets it start on a full disk. Rounding up covers
-/// sled's write overhead.
-fn allocate(file: &std::fs::File, bytes: u64, room: u64) -> std::io::Result<()> {
-    let segment = SEGMENT_BYTES as u64;
-    let length = file.metadata()?.len();
-    let end = length.next_multiple_of(segment) + bytes.next_multiple_of(segment);
-    match disk::preallocate(file, length, (end - length).min(room).max(1)) {
-        // Ignore other errors, because some file systems do not support preallocation.
-        Err(error) if is_full(&error) => Err(error),
-        _ => Ok(()),
-    }
-}
-
-/// sled refuses to open if a crash has left an unfinished snapshot, since that one sorts last and its checksum is
-/// wrong.
-fn remove_leftovers(folder: &Path) -> std::io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if name.starts_with("snap.") && name.ends_with(".generating") {
-            tracing::info!(%name, "removing an unfinished database snapshot");
-            std::fs::remove_file(entry.path())?;
-        }
-    }
-    sync_directory(folder)
 }
 
 impl Tables for SledEngine {
