@@ -22,6 +22,7 @@
 //! | `recovery` | replays the journal at startup |
 //! | `backup`, `restore` | online backup, and restore into a new directory |
 //! | `contents`, `export` | offline reads of a possibly damaged directory, as state or as raw rows |
+//! | `quarantine` | moves damaged data aside |
 //! | `group_log`, `log_writer`, `replicated` | the same journal and state for Raft groups |
 //! | `snapshot`, `snapshot_copy` | Raft snapshots for followers that are too far behind |
 //! | `status`, `stats`, `latency`, `files` | congestion, health and statistics, and the file system interface |
@@ -44,6 +45,7 @@ mod latency;
 mod log_writer;
 mod open;
 mod quantity;
+mod quarantine;
 mod record;
 mod recovery;
 mod replicated;
@@ -79,11 +81,12 @@ pub use config::{Durability, Fatal, StoreConfig};
 pub use contents::{Contents, Damage, Stray};
 pub use effect_handler::DiscardEffects;
 pub use error::StoreError;
-pub use export::{CLUSTER_NOTE, export, find_aside, set_aside, set_aside_within};
+pub use export::export;
 pub use latency::{BUCKET_BOUNDS_MICROS, Latency};
 pub use nightjar_proposals::Batch;
 pub use open::{InitialGroupState, RecoveredStore, Replication};
 pub use quantity::quantity;
+pub use quarantine::{CLUSTER_NOTE, find_aside, set_aside, set_aside_within};
 pub use restore::{Restoration, RestoredShard};
 pub use stats::{Health, Stats};
 pub use submit::{DEFERRAL, Waiter};

@@ -12,9 +12,9 @@ pub(crate) use swap::finish_restoring;
 
 use crate::backup::ShardTotals;
 use crate::config::StoreConfig;
-use crate::export::{CLUSTER_NOTE, finish_quarantine};
 use crate::files::{DirectoryLock, DiskFiles, Files, create_directory, sync_directory};
 use crate::open::RecoveredStore;
+use crate::quarantine::{CLUSTER_NOTE, finish_quarantine};
 use crate::record::decode_changes;
 use crate::recovery::tables_error;
 use crate::sled::{STREAMING_CACHE_BYTES, SledEngine, wait_until_closed};

@@ -8,135 +8,14 @@
 //! A row may be read before or after a checkpoint changes it. In both cases the file also contains the changed row, and
 //! only that version is sent. The chunks therefore form the state at the latest of these checkpoints.
 
-use crate::backup::{BackupFeed, CopiedState, ShardTotals};
 use crate::core::Core;
 use crate::files::File;
 use crate::snapshot::{CHUNK_BYTES, RowChunk, applied_state_chunk, encoded_rows, file_name, push_row, read_chunk};
 use crate::table_engine::AppliedState;
 use nightjar_base::{FrozenRows, ShardId};
-use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-
-/// The changes that checkpoints write into the rows of one group.
-#[derive(Default)]
-pub(crate) struct CheckpointFeed(Mutex<FeedState>);
-
-#[derive(Default)]
-struct FeedState {
-    /// The state as of the newest checkpoint, which may not be written completely yet.
-    state: AppliedState,
-    /// The changes of the running checkpoint, until they are in the tables.
-    writing: Option<FrozenRows>,
-    /// A snapshot of another node is replacing the rows.
-    is_replacing: bool,
-    /// The number of copies started so far, which is also the ID of the latest copy.
-    latest_copy_id: u64,
-    /// The changes that the running copy has not taken yet. `None` if no copy is running.
-    copy_changes: Option<Vec<FrozenRows>>,
-    /// The group's totals at the newest checkpoint.
-    totals: ShardTotals,
-    backup: BackupFeed,
-}
-
-impl CheckpointFeed {
-    pub(crate) fn new(state: AppliedState) -> Self {
-        Self(Mutex::new(FeedState { state, ..FeedState::default() }))
-    }
-
-    /// Records that a checkpoint is starting to write `changes`, after which the tables will contain `state`.
-    pub(crate) fn begin(&self, changes: &FrozenRows, state: &AppliedState, totals: ShardTotals) {
-        let mut feed = self.0.lock();
-        (feed.state, feed.totals) = (state.clone(), totals);
-        feed.writing = Some(changes.clone());
-        if let Some(copy_changes) = &mut feed.copy_changes {
-            copy_changes.push(changes.clone());
-        }
-    }
-
-    /// Records that the checkpoint's changes are in the tables.
-    pub(crate) fn end(&self) {
-        let mut feed = self.0.lock();
-        if let Some(written) = feed.writing.take() {
-            feed.backup.record_written(written);
-        }
-    }
-
-    /// Records that a snapshot is about to replace all rows. Copies and backups fail until the replacement is complete.
-    pub(crate) fn begin_replacing(&self) {
-        let mut feed = self.0.lock();
-        (feed.is_replacing, feed.copy_changes) = (true, None);
-        feed.backup.fail("a snapshot from another node replaced the shard during the backup: try again");
-    }
-
-    /// Records that the rows have been replaced and correspond to `state`.
-    pub(crate) fn replaced(&self, state: &AppliedState) {
-        let mut feed = self.0.lock();
-        (feed.is_replacing, feed.state) = (false, state.clone());
-    }
-
-    /// The state as of the newest checkpoint.
-    pub(crate) fn state(&self) -> AppliedState {
-        self.0.lock().state.clone()
-    }
-
-    /// Registers a new backup and returns its ID.
-    pub(crate) fn begin_backup(&self) -> u64 {
-        let mut feed = self.0.lock();
-        let number = feed.backup.begin();
-        if feed.is_replacing {
-            feed.backup.fail("this node is still receiving the shard from another node: try again");
-        }
-        number
-    }
-
-    /// Takes the changes written to the tables since the last call, oldest first.
-    pub(crate) fn take_written(&self, backup: u64) -> io::Result<Vec<FrozenRows>> {
-        self.0.lock().backup.take(backup)
-    }
-
-    /// Takes the final changes and the resulting state. Returns `None` if the newest checkpoint is older than index
-    /// `wanted`.
-    pub(crate) fn finish_backup(&self, backup: u64, wanted: u64) -> io::Result<Option<CopiedState>> {
-        let mut feed = self.0.lock();
-        if feed.state.point.index < wanted {
-            return Ok(None);
-        }
-        let mut changes = feed.backup.take(backup)?;
-        changes.extend(feed.writing.clone());
-        Ok(Some(CopiedState { changes, index: feed.state.point.index, totals: feed.totals }))
-    }
-
-    /// Stops buffering changes for the backup.
-    pub(crate) fn end_backup(&self, backup: u64) {
-        self.0.lock().backup.end(backup);
-    }
-
-    /// Starts a copy and returns its ID. A copy that is still running fails.
-    fn begin_copy(&self) -> u64 {
-        let mut feed = self.0.lock();
-        feed.copy_changes = (!feed.is_replacing).then(|| feed.writing.iter().cloned().collect());
-        feed.latest_copy_id += 1;
-        feed.latest_copy_id
-    }
-
-    /// Takes the changes since the last call, and the resulting state. Returns `None` if another copy has started or
-    /// the rows are being replaced.
-    fn take_changes(&self, copy: u64) -> Option<(Vec<FrozenRows>, AppliedState)> {
-        let mut feed = self.0.lock();
-        let is_newest = feed.latest_copy_id == copy;
-        let changes = std::mem::take(feed.copy_changes.as_mut().filter(|_| is_newest)?);
-        Some((changes, feed.state.clone()))
-    }
-
-    fn end_copy(&self, copy: u64) {
-        let mut feed = self.0.lock();
-        if feed.latest_copy_id == copy {
-            feed.copy_changes = None;
-        }
-    }
-}
 
 /// The location of one or more rows in the file.
 #[derive(Clone, Copy)]

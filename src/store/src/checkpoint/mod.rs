@@ -6,6 +6,7 @@
 //! After the record is written, recovery completes an interrupted checkpoint; before that the tables are unchanged. A
 //! segment is freed one round after the checkpoints of all groups have passed it.
 
+pub(crate) mod feed;
 pub(crate) mod scheduler;
 
 use super::backup::ShardTotals;

@@ -9,8 +9,8 @@
 //! start with an empty state.
 
 use super::first_start;
-use crate::export::is_store_data;
 use crate::files::{DiskFiles, Files, sync_directory};
+use crate::quarantine::is_store_data;
 use crate::segment_pool::is_preallocated;
 use crate::{Store, StoreError, segment};
 use std::fs::{self, DirEntry};
