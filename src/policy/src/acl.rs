@@ -1,8 +1,8 @@
-//! Mosquitto's ACL file, interpreted like mosquitto does.
+//! Mosquitto's ACL file, with mosquitto's semantics.
 //!
 //! A client uses the lines of its user, or those before the first `user` line if it has no user name. Deny lines are
 //! checked first, then the others in the order of the file. The first match decides. After that the `pattern` lines are
-//! checked in the same way. What no line allows is denied.
+//! checked in the same way. A request that no line allows is denied.
 
 use crate::filter_sets::{covers, overlaps};
 use crate::lines::parse_lines;
@@ -35,7 +35,7 @@ impl Acl {
     /// Parses `text`, the content of `file`.
     ///
     /// # Errors
-    /// With every line that mosquitto would refuse.
+    /// Returns an error for each line that mosquitto would reject.
     pub fn parse(file: &str, text: &str) -> Result<Self, Vec<FileError>> {
         let mut acl = Self { file: file.into(), ..Self::default() };
         let mut user: Option<String> = None;
@@ -93,7 +93,7 @@ impl Acl {
         self.users.values().flatten().chain(&self.anonymous).chain(&self.patterns)
     }
 
-    /// Typos, and lines that mosquitto's order of evaluation overrides.
+    /// Warnings about typos, and about lines that have no effect because of mosquitto's evaluation order.
     pub(crate) fn warnings(&self) -> Vec<FileError> {
         fn denies(list: &[Entry]) -> impl Iterator<Item = &Entry> {
             list.iter().take_while(|line| !line.allow).take(MAX_COMPARED)
@@ -126,7 +126,9 @@ impl Acl {
         // A wildcard in a name would change the meaning of the pattern (CVE-2017-7650).
         let is_unsafe = |name: &str| name.contains(['+', '#']);
         let unsafe_name = is_unsafe(subject.client_id) || subject.user.is_some_and(is_unsafe);
-        let filled = |line: &Entry| Some(Entry { filter: fill_in(&line.filter, subject)?.into(), ..line.clone() });
+        let filled = |line: &Entry| {
+            Some(Entry { filter: substitute_placeholders(&line.filter, subject)?.into(), ..line.clone() })
+        };
         let patterns = self.patterns.iter().filter(|_| !unsafe_name).filter_map(filled);
         File::Mosquitto(list.iter().cloned().chain(patterns).collect())
     }
@@ -146,9 +148,9 @@ fn without_comment(line: &str) -> &str {
     line.match_indices('#').find_map(before_comment).unwrap_or(line)
 }
 
-/// The filter of a `pattern` line for a client. As in mosquitto 2.0, `%u` and `%c` may stand anywhere, and a name with a slash
-/// for all of its levels.
-pub(crate) fn fill_in(filter: &str, subject: &Subject<'_>) -> Option<String> {
+/// Substitutes the client's names into the filter of a `pattern` line. As in mosquitto 2.0, `%u` and `%c` may appear
+/// anywhere, and a name that contains slashes expands to several levels.
+pub(crate) fn substitute_placeholders(filter: &str, subject: &Subject<'_>) -> Option<String> {
     let mut parts = filter.split('%');
     let mut filled = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -162,8 +164,8 @@ pub(crate) fn fill_in(filter: &str, subject: &Subject<'_>) -> Option<String> {
     Some(filled)
 }
 
-/// Returns whether a `topic` or `pattern` line allows, its actions and its filter. The access may be omitted if the filter
-/// has no spaces.
+/// Parses the arguments of a `topic` or `pattern` line into `(allow, actions, filter)`. The access type may be omitted
+/// if the filter has no spaces.
 fn parse_access(rest: &str) -> Result<(bool, u8, &str), String> {
     const READ_WRITE: u8 = bits::RECEIVE | bits::PUBLISH;
     if rest.is_empty() {

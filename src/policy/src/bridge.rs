@@ -50,7 +50,7 @@ pub struct TopicRule {
     local: String,
     remote: String,
     drops_retain: bool,
-    /// Prefix and pattern joined, since every message needs them.
+    /// The prefix joined with the pattern, precomputed because every message is matched against it.
     local_filter: String,
     remote_filter: String,
 }
@@ -59,7 +59,7 @@ impl FromStr for TopicRule {
     type Err = String;
 
     /// # Errors
-    /// When the line is invalid, with what was expected.
+    /// Returns a description of the expected syntax if the line is invalid.
     fn from_str(line: &str) -> Result<Self, String> {
         let mut words = tokens::split(line)?;
         let drops_retain = match words.last().and_then(|word| word.text.strip_prefix("retain=")) {
@@ -141,7 +141,7 @@ impl TopicRule {
         }
     }
 
-    /// The highest QoS of messages by this rule.
+    /// The maximum QoS of messages that this rule forwards.
     #[must_use]
     pub fn qos(&self) -> QoS {
         self.qos
@@ -178,7 +178,7 @@ impl TopicRule {
         self.carries(direction).then(|| self.rename(direction.reverse(), name))?
     }
 
-    /// The name of `name` after a message in this direction.
+    /// Replaces the prefix of `name` for a message that travels in `direction`; `None` if the filter does not match.
     fn rename(&self, direction: Direction, name: &str) -> Option<String> {
         let (filter, from, to) = match direction {
             Direction::Out => (&self.local_filter, &self.local, &self.remote),
@@ -202,7 +202,7 @@ impl TopicRule {
         self.carries(Direction::Out) && back.carries(Direction::In) && meets && !self.is_undone_by(back)
     }
 
-    /// Whether `back` restores the original name of what `self` has sent.
+    /// Whether `back` restores the original topic of the messages that `self` forwards.
     fn is_undone_by(&self, back: &Self) -> bool {
         let extends_both_prefixes = |one: &Self, other: &Self| {
             let rest = one.local.strip_prefix(other.local.as_str());
@@ -252,7 +252,7 @@ impl TopicRules {
         let mut topics = pairs.filter_map(|(out, back)| common_topic(&out.local_filter, &back.local_filter));
         topics.find(|topic| {
             let mut name = topic.clone();
-            // After so many rounds a name cannot get any shorter.
+            // A name cannot keep shrinking for this many rounds, so a name that still changes loops forever.
             (0..self.0.len() + topic.len()).all(|_| {
                 let back =
                     self.map(Direction::Out, &name).and_then(|(_, remote_name)| self.map(Direction::In, &remote_name));
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_is_formatted_as_it_is_parsed() {
+    fn a_rule_round_trips_through_its_text() {
         for line in ["# both 2", "\"a b/#\" in 1 \"\" \"x\\\"y/\"", "a", "a out 1 b/ retain=drop", "a retain=keep"] {
             let rule: TopicRule = line.parse().expect("a rule");
             assert_eq!(rule.to_string().parse(), Ok(rule));
@@ -366,8 +366,8 @@ mod tests {
         assert!(rules(&["b/# out 1 a/ x/", "# in 1 a/b/ x/b/"]).is_ok());
         let four = ["# out 1 a/ p/", "# in 1 b/ p/", "# out 1 b/ q/", "# in 1 a/ q/"];
         assert!(rules(&four[..3]).is_ok());
-        assert!(rules(&four).expect_err("a circle").contains("endless loop"));
-        let error = rules(&["# out 1 \"\" a/", "# in 1 b/ \"\""]).expect_err("a circle");
+        assert!(rules(&four).expect_err("a loop").contains("endless loop"));
+        let error = rules(&["# out 1 \"\" a/", "# in 1 b/ \"\""]).expect_err("a loop");
         assert!(error.contains("on a different topic"), "{error}");
     }
 }

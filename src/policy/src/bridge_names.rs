@@ -9,38 +9,37 @@ pub fn is_bridge(client_id: &str) -> bool {
     client_id.starts_with(BRIDGE_PREFIX)
 }
 
-/// The beginning and the end of the topic of a bridge's state.
-const STATE_BEFORE: &str = "$SYS/broker/connection/";
-const STATE_BEHIND: &str = "/state";
+/// The prefix and suffix of a bridge's state topic.
+const STATE_PREFIX: &str = "$SYS/broker/connection/";
+const STATE_SUFFIX: &str = "/state";
 
-/// The topic on which the bridge called `name` tells its state, as mosquitto's bridges do; the filter for all of them, if
-/// the name is `+`.
+/// The topic on which bridge `name` publishes its state, as in mosquitto. Pass `+` to get the filter for all bridges.
 #[must_use]
 pub fn bridge_state_topic(name: &str) -> String {
-    format!("{STATE_BEFORE}{name}{STATE_BEHIND}")
+    format!("{STATE_PREFIX}{name}{STATE_SUFFIX}")
 }
 
-/// The topic where the bridge called `name` stores what it knows of its session at the remote.
+/// The topic on which bridge `name` stores the known state of its remote session.
 #[must_use]
 pub fn bridge_session_topic(name: &str) -> String {
-    format!("{STATE_BEFORE}{name}/session")
+    format!("{STATE_PREFIX}{name}/session")
 }
 
-/// The topic where the bridge called `name` stores a part of what the remote last had for each topic.
+/// The topic on which bridge `name` stores one part of its record of the remote's last value for each topic.
 #[must_use]
 pub fn bridge_values_topic(name: &str, part: usize) -> String {
-    format!("{STATE_BEFORE}{name}/values/{part}")
+    format!("{STATE_PREFIX}{name}/values/{part}")
 }
 
 /// The topic where the bridge called `name` stores the filters that it has subscribed to at the remote.
 #[must_use]
 pub fn bridge_subscriptions_topic(name: &str) -> String {
-    format!("{STATE_BEFORE}{name}/subscriptions")
+    format!("{STATE_PREFIX}{name}/subscriptions")
 }
 
-/// The bridge that tells its state on `topic`, if it is such a topic.
+/// The name of the bridge whose state topic is `topic`, if any.
 #[must_use]
 pub fn bridge_of(topic: &str) -> Option<&str> {
-    let name = topic.strip_prefix(STATE_BEFORE)?.strip_suffix(STATE_BEHIND)?;
+    let name = topic.strip_prefix(STATE_PREFIX)?.strip_suffix(STATE_SUFFIX)?;
     Some(name).filter(|name| !name.is_empty() && !name.contains('/'))
 }

@@ -2,18 +2,18 @@
 
 use nightjar_base::Tick;
 
-/// One token, in thousandths, so that the gain of a millisecond is a whole number.
+/// One token, in thousandths, so that the refill per millisecond is a whole number.
 const TOKEN: u64 = 1_000;
 
 /// A token bucket. The caller passes the time.
 #[derive(Clone, Debug)]
 pub struct Bucket {
-    /// Tokens a second, which equals thousandths a millisecond.
+    /// Tokens per second, which equals thousandths per millisecond.
     rate: u64,
     burst: i64,
     /// Available thousandths; negative after an overdraft.
     level: i64,
-    last: Tick,
+    last_refill: Tick,
 }
 
 impl Bucket {
@@ -21,24 +21,24 @@ impl Bucket {
     #[must_use]
     pub fn new(rate_per_second: u64, burst: u64) -> Self {
         let burst = i64::try_from(burst.max(1).saturating_mul(TOKEN)).unwrap_or(i64::MAX);
-        Self { rate: rate_per_second.max(1), burst, level: burst, last: Tick(0) }
+        Self { rate: rate_per_second.max(1), burst, level: burst, last_refill: Tick(0) }
     }
 
     fn refill(&mut self, now: Tick) {
-        let gained = now.since(self.last).saturating_mul(self.rate);
+        let gained = now.since(self.last_refill).saturating_mul(self.rate);
         self.level = self.level.saturating_add_unsigned(gained).min(self.burst);
-        self.last = self.last.max(now);
+        self.last_refill = self.last_refill.max(now);
     }
 
-    /// Takes `amount`, even if the bucket does not have it. Returns the milliseconds until it is no longer negative, 0
-    /// if it is not.
+    /// Takes `amount` tokens, overdrawing the bucket if necessary. Returns the milliseconds until the overdraft is
+    /// repaid, or 0 if there is none.
     pub fn take(&mut self, amount: u64, now: Tick) -> u64 {
         self.refill(now);
         self.level = self.level.saturating_sub_unsigned(amount.saturating_mul(TOKEN));
         if self.level >= 0 { 0 } else { self.level.unsigned_abs().div_ceil(self.rate) }
     }
 
-    /// Takes `amount` if it is available. Returns whether it was.
+    /// Takes `amount` tokens if they are available, and returns whether it did.
     pub fn try_take(&mut self, amount: u64, now: Tick) -> bool {
         self.refill(now);
         let amount = i64::try_from(amount.saturating_mul(TOKEN)).unwrap_or(i64::MAX);

@@ -8,7 +8,7 @@ pub fn qualified_client_id(namespace: &str, sent: &str) -> String {
     format!("{PREFIX}{}:{sent}", namespace.replace('%', "%25").replace(':', "%3A"))
 }
 
-/// The ID as its client knows it. Rules, placeholders and login services use this form.
+/// The client ID as the client sent it, without a namespace. Rules, placeholders and login services use this form.
 #[must_use]
 pub fn sent_client_id(client_id: &str) -> &str {
     client_id.strip_prefix(PREFIX).and_then(|rest| rest.split_once(':')).map_or(client_id, |(_, sent)| sent)

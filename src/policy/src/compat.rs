@@ -3,7 +3,7 @@
 #![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
 #![allow(deprecated)]
 
-use crate::acl::fill_in;
+use crate::acl::substitute_placeholders;
 use crate::decide::Request;
 use crate::name::{Name, Resolver};
 use crate::rights::bits;
@@ -48,7 +48,7 @@ pub fn receive_denials_of_roles<'r>(
 ) -> Vec<Arc<str>> {
     let denials =
         roles.flat_map(|role| &role.acls).filter(|acl| !acl.allow && acl.kind == AclKind::PublishClientReceive);
-    denials.filter_map(|acl| fill_in(&acl.topic, subject)).map(Arc::from).collect()
+    denials.filter_map(|acl| substitute_placeholders(&acl.topic, subject)).map(Arc::from).collect()
 }
 
 impl Rights {

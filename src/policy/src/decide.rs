@@ -9,7 +9,7 @@ use nightjar_mqtt::{QoS, topic};
 /// The only topics below `$SYS` to which a mosquitto ACL file can allow publishing. Bridges report their state there.
 const WRITABLE_SYS: &str = "$SYS/broker/connection/+/state";
 
-/// What a client wants to do with a name.
+/// The operation that a client requests on a topic or filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Publish a message or a will.
@@ -27,12 +27,12 @@ pub enum Request {
     Receive,
 }
 
-/// What has decided a request.
+/// The source that decided a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Decision<'r> {
     OutsideMountPoint,
     Credentials(&'r Entry),
-    /// A role or default access. If these have no answer, there was no other source.
+    /// A role or the default access. An undecided value means that there was no other source to ask.
     Roles(RoleDecision<'r>),
     Superuser,
     File(&'r Entry),
@@ -59,24 +59,24 @@ impl Rights {
     #[inline]
     pub(crate) fn decide(&self, request: Request, name: &Name<'_>) -> Decision<'_> {
         let Some(sources) = self.sources() else { return Decision::NoRules };
-        let decision = sources.first_answer(request, name);
+        let decision = sources.first_decision(request, name);
         if !name.is_shared() || sources.roles.is_empty() || !decision.allows() {
             return decision;
         }
         // Roles match the prefix too, so the prefix could hide the topic from a deny.
-        match sources.first_answer(request, &Name::routed(name.topic())) {
+        match sources.first_decision(request, &Name::routed(name.topic())) {
             unshared if unshared.allows() => decision,
             reserved @ Decision::Roles(RoleDecision::Reserved) => reserved,
             _ => {
                 let allow = if let Decision::Roles(RoleDecision::ByAcl(_, acl)) = decision { Some(acl) } else { None };
-                sources.deny_behind_prefix(request, name, allow).unwrap_or(decision)
+                sources.find_shared_deny(request, name, allow).unwrap_or(decision)
             }
         }
     }
 }
 
 impl Sources {
-    fn first_answer(&self, request: Request, name: &Name<'_>) -> Decision<'_> {
+    fn first_decision(&self, request: Request, name: &Name<'_>) -> Decision<'_> {
         // The filter `a/#` also matches `a` and `a/`, which have no name below the mount point `a/`.
         if request == Request::Receive && self.mount_point.is_some() && self.unmounted(name).is_none_or(str::is_empty) {
             return Decision::OutsideMountPoint;
@@ -116,8 +116,8 @@ impl Sources {
             Request::Unsubscribe => return roles.decide(Act::Unsubscribe, name.stored()),
             Request::Receive => roles.decide(Act::Receive, name.topic()),
         };
-        // Roles allow receiving on the assumption that they have checked the subscription. That is not so if the file has
-        // granted it, or if it is a bridge's topic rule.
+        // Roles allow receiving on the assumption that they authorized the subscription. The assumption fails if the
+        // file granted the subscription, or if it comes from a bridge's topic rule.
         let has_file = !matches!(self.file, File::Absent) && !self.may_be_exempt;
         let is_assumed = self.is_bridge || (decision == RoleDecision::Default && has_file);
         if decision.allows() != Some(true) || !is_assumed {
@@ -137,13 +137,13 @@ impl Sources {
             acl.allow
                 && acl.kind.act() == Act::Subscribe
                 && shared_topics(&filter).is_some_and(|topics| topic::matches(topics, name.topic()))
-                && self.deny_behind_prefix(Request::Receive, name, Some(acl)).is_none()
+                && self.find_shared_deny(Request::Receive, name, Some(acl)).is_none()
         })
     }
 
-    /// A deny for any topic of a shared subscription. `allow` is the ACL that has matched the subscription with its prefix.
-    /// It is an exception to a later deny only if it names fewer topics, as `$share/g/jobs` does before a deny for `#`.
-    fn deny_behind_prefix(&self, request: Request, name: &Name<'_>, allow: Option<&Acl>) -> Option<Decision<'_>> {
+    /// Finds a deny rule for any topic of a shared subscription. `allow` is the ACL that matched the subscription with
+    /// its prefix. That ACL overrides a later deny only if it is narrower, as `$share/g/jobs` is before a deny for `#`.
+    fn find_shared_deny(&self, request: Request, name: &Name<'_>, allow: Option<&Acl>) -> Option<Decision<'_>> {
         let act = if request == Request::Unsubscribe { Act::Unsubscribe } else { Act::Subscribe };
         let is_exception = |allowed: Option<&str>, denied: &str| {
             allowed.and_then(shared_topics).is_some_and(|allowed| covers(denied, allowed) && !covers(allowed, denied))
@@ -180,7 +180,7 @@ impl Sources {
         };
         let matches = |text: &str| match request {
             _ if entry.exact => *entry.filter == *text,
-            // Beside a mosquitto ACL file, a partly denied subscription is granted, and its messages are filtered.
+            // With a mosquitto ACL file, a partly denied subscription is granted, and its messages are filtered.
             Request::Subscribe(_) if entry.allow || matches!(self.file, File::Mosquitto(_)) => {
                 covers(&entry.filter, text)
             }
@@ -203,7 +203,7 @@ impl Sources {
     }
 }
 
-/// The topics of an ACL for shared subscriptions. `$share/#` is for all of them.
+/// The filter of a shared-subscription ACL without its `$share/GROUP/` prefix. `$share/#` covers all topics.
 pub(crate) fn shared_topics(filter: &str) -> Option<&str> {
     filter.strip_prefix("$share/").map(|rest| rest.split_once('/').map_or(rest, |(_, topics)| topics))
 }

@@ -9,7 +9,7 @@ use nightjar_dynsec::RoleRights;
 use nightjar_mqtt::{QoS, topic};
 use std::sync::Arc;
 
-/// Topics of `filter`: first those within each of `rules`, then others.
+/// Example topics that match `filter`: first topics that also match one of `rules`, then arbitrary ones.
 pub(crate) fn examples<'a>(filter: &'a str, rules: &'a [Arc<str>]) -> impl Iterator<Item = String> + 'a {
     let valid = rules.iter().map(|rule| &**rule).filter(|rule| topic::validate_filter(rule).is_ok());
     // `a/#` also matches `a`, but `a/x` is the better example.
@@ -32,16 +32,16 @@ impl Rights {
         acls.map(|(.., filter)| shared_topics(&filter).unwrap_or(&filter).into()).chain(mounted).collect()
     }
 
-    /// A topic of `filter` (without `$share`) that may not be received, and why. It is looked for within `denials`, and
-    /// where nothing allows it.
+    /// Finds a topic of `filter` (without `$share`) that the client may not receive, and the reason. Tries topics that
+    /// match `denials`, then an arbitrary topic, which catches denial by default.
     #[must_use]
     pub fn withheld(&self, filter: &str, denials: &[Arc<str>]) -> Option<(String, Verdict)> {
-        let name = examples(filter, denials).find(|name| self.can_name(name) && !self.receive(name))?;
+        let name = examples(filter, denials).find(|name| self.is_below_mount_point(name) && !self.receive(name))?;
         let verdict = self.verdict(Request::Receive, &Name::routed(&name));
         Some((name, verdict))
     }
 
-    /// Why the client receives no topic of `filter`, if that is so.
+    /// The reason for the denial, if the client may receive no topic of `filter`.
     #[doc(hidden)]
     #[must_use]
     pub fn withholds_all(&self, filter: &str) -> Option<Verdict> {
@@ -58,7 +58,7 @@ impl Rights {
         let reachable: [Arc<str>; 1] = [format!("{}#", self.mount_point().unwrap_or_default()).into()];
         let rules = [&subscribed[..], &self.filters(true), &new.filters(false), &reachable].concat();
         let is_lost = |request, name: String| {
-            self.can_name(&name)
+            self.is_below_mount_point(&name)
                 && self.allows(request, &Name::routed(&name))
                 && !new.allows(request, &Name::routed(&name))
         };
@@ -74,7 +74,7 @@ impl Rights {
     }
 
     /// Whether a topic is below the client's mount point, if it has one.
-    pub(crate) fn can_name(&self, topic: &str) -> bool {
+    pub(crate) fn is_below_mount_point(&self, topic: &str) -> bool {
         topic.strip_prefix(self.mount_point().unwrap_or_default()).is_some_and(|rest| !rest.is_empty())
     }
 }
@@ -91,14 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_that_is_kept_back_is_found_with_its_rule() {
+    fn withheld_finds_a_denied_topic_and_its_rule() {
         let text = "deny user display to receive on hall/oven/#\nallow everyone to subscribe on hall/#\n";
-        let rules = Policy::Rules(Rules::parse("rules", text).expect("they are right"));
+        let rules = Policy::Rules(Rules::parse("rules", text).expect("valid rules"));
         assert_eq!(withheld(&rules, "display", "hall/#"), Some(("hall/oven/x".into(), Some(1))));
         assert_eq!(withheld(&rules, "display", "hall/+/temp"), Some(("hall/oven/temp".into(), Some(1))));
         assert_eq!((withheld(&rules, "display", "hall/lamp/#"), withheld(&rules, "other", "hall/#")), (None, None));
         let text = "user u\npattern read a/#\ntopic read b/1\npattern deny a/%u\n";
-        let acl = Policy::Mosquitto(Acl::parse("acl", text).expect("it is right"));
+        let acl = Policy::Mosquitto(Acl::parse("acl", text).expect("valid ACL"));
         assert_eq!(withheld(&acl, "u", "a/+"), Some(("a/u".into(), Some(4))));
         assert_eq!(withheld(&acl, "u", "b/+"), Some(("b/x".into(), None)));
     }

@@ -1,4 +1,4 @@
-//! Puts a decision into words.
+//! Explains an authorization decision in a sentence.
 
 use crate::decide::{Decision, Request};
 use crate::filter_sets::covers;

@@ -1,7 +1,7 @@
 //! Separates the topic filters of a rule from a trailing comment.
 //!
 //! `#` starts a comment, and is also the filter for all topics. As a filter it makes every other filter redundant, except
-//! those that begin with `$`. So it is read as a filter only beside those. A line with two plausible readings is an error.
+//! those that begin with `$`. So `#` is read as a filter only next to those. An ambiguous line is an error.
 
 use crate::tokens::{Word, first_word};
 
@@ -54,7 +54,8 @@ fn starts_comment(before: &[Word], rest: &str) -> Result<bool, String> {
     if has_all_topics || !following.all(resembles_filter) { Ok(true) } else { Err(AMBIGUOUS.to_owned()) }
 }
 
-/// Whether a filter is for topics that `#` does not match. `$SYS/` is not: `$SYS/ #` has a stray space.
+/// Whether a filter selects `$` topics, which `#` does not match. `$SYS/` does not count, because `$SYS/ #` is a
+/// mistyped `$SYS/#`.
 fn is_reserved(filter: &Word) -> bool {
     filter.text.trim_start_matches('=').starts_with('$') && !filter.text.ends_with('/')
 }

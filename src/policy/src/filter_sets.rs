@@ -60,7 +60,7 @@ pub fn overlaps(one: &str, other: &str) -> bool {
 #[must_use]
 pub fn common_topic(one: &str, other: &str) -> Option<String> {
     /// The filter's level at an index; `#` repeats for ever.
-    fn at<'a>(filter: &[&'a str], index: usize) -> Option<&'a str> {
+    fn level_at<'a>(filter: &[&'a str], index: usize) -> Option<&'a str> {
         filter.get(index).or_else(|| filter.last().filter(|last| **last == "#")).copied()
     }
     if !overlaps(one, other) {
@@ -69,7 +69,7 @@ pub fn common_topic(one: &str, other: &str) -> Option<String> {
     let (one, other): (Vec<_>, Vec<_>) = (levels(one).collect(), levels(other).collect());
     let mut topic = Vec::new();
     loop {
-        let level = match (at(&one, topic.len()), at(&other, topic.len())) {
+        let level = match (level_at(&one, topic.len()), level_at(&other, topic.len())) {
             // Topics cannot be empty.
             (Some("#"), Some("#")) if topic.concat() != "" || topic.len() > 1 => break,
             (Some("+" | "#"), Some(level)) | (Some(level), Some("+" | "#")) => level,

@@ -20,17 +20,17 @@ pub struct Grants {
 pub struct Grant {
     /// Whether the rule denies its actions.
     pub deny: bool,
-    /// Whether it covers publishing.
+    /// Whether the rule covers publishing.
     pub publish: bool,
-    /// Whether it covers subscribing and receiving.
+    /// Whether the rule covers subscribing and receiving.
     pub subscribe: bool,
-    /// The QoS levels that it covers, by index; `None` for all.
+    /// The QoS levels that the rule covers, indexed by level; `None` for all.
     pub qos: Option<[bool; 3]>,
-    /// The retain flag of the messages that it covers; `None` for both.
+    /// The retain flag of the messages that the rule covers; `None` for both.
     pub retain: Option<bool>,
-    /// Whether its filter is compared literally, without wildcards and placeholders.
+    /// Whether the filter is compared literally, without wildcards and placeholders.
     pub literal: bool,
-    /// Whether its filter is written without the client's mount point, as in EMQX.
+    /// Whether the filter is written without the client's mount point, as in EMQX.
     pub relative: bool,
 }
 
@@ -48,7 +48,7 @@ impl Grants {
     /// Allows publishing and subscribing with these filters, which may contain `%u` and `%c`.
     ///
     /// # Errors
-    /// With the first invalid filter.
+    /// Returns a description of the first invalid filter.
     pub fn new(publish: &[String], subscribe: &[String]) -> Result<Self, String> {
         let mut grants = Self::default();
         publish.iter().try_for_each(|filter| grants.add(Grant { publish: true, ..Grant::default() }, filter))?;
@@ -93,7 +93,7 @@ impl Grants {
         let granted = source("granted by the credentials");
         let entry = |&ParsedGrant { allow, actions, qos, exact, is_relative, ref pattern }: &ParsedGrant| {
             // A client must not escape a deny rule by choosing an identifier that does not fit into the filter.
-            let filter = pattern.for_subject(subject).or_else(|| (!allow).then(|| whole_tree(pattern.text())))?;
+            let filter = pattern.for_subject(subject).or_else(|| (!allow).then(|| widest_filter(pattern.text())))?;
             let source = if allow { Arc::clone(&granted) } else { source("denied by the credentials") };
             Some(Entry { allow, actions, qos, filter, exact, is_relative, source })
         };
@@ -101,8 +101,8 @@ impl Grants {
     }
 }
 
-/// `#`, or its counterpart for a filter whose topics `#` does not match.
-fn whole_tree(filter: &str) -> Arc<str> {
+/// The widest filter that covers `filter`: `#`, or `$NAME/#` for a filter below `$NAME`, which `#` does not match.
+fn widest_filter(filter: &str) -> Arc<str> {
     let reserved = filter.split_once('/').filter(|_| filter.starts_with('$'));
     reserved.map_or_else(|| "#".into(), |(first, _)| format!("{first}/#").into())
 }

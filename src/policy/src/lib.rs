@@ -1,6 +1,6 @@
 //! Access rules, rate limits and loop detection, as pure values.
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! | --- | --- |
 //! | `filter_sets` | filters as sets of topics: which covers or overlaps which |
 //! | `tokens`, `filter_list`, `parse`, `rules` | our rules file, from text to rules |
@@ -9,13 +9,13 @@
 //! | `grants` | rights from a token or an HTTP service |
 //! | `name`, `client_ids` | prefixes and mount points; namespaces for client IDs |
 //! | `rights` | all sources of permissions for one client |
-//! | `decide`, `explain` | the authorization decision, and its reason in words |
+//! | `decide`, `explain` | the authorization decision and its explanation |
 //! | `examples` | questions about whole filters |
 //! | `lint`, `warnings` | mistakes within a rules file; mistakes that any source of rules can have |
 //! | `bridge` | topic rules of a bridge |
-//! | `bridge_names` | its client identifier, and its topics under `$SYS` |
+//! | `bridge_names` | a bridge's client identifier and its topics under `$SYS` |
 //! | `stamps` | where and when a message was published |
-//! | `loops` | messages that go around between bridged brokers |
+//! | `loops` | detection of messages that loop between bridged brokers |
 //! | `bucket` | token buckets |
 
 mod acl;
@@ -91,7 +91,7 @@ pub enum Policy {
 pub struct Subject<'a> {
     /// The user name.
     pub user: Option<&'a str>,
-    /// Whether the client only claims to be this user.
+    /// Whether the user name is unverified.
     pub is_claimed: bool,
     /// The client identifier.
     pub client_id: &'a str,
@@ -116,7 +116,8 @@ impl Policy {
         Rights::new(subject.grants.map_or_else(Vec::new, |grants| grants.entries(subject)), file)
     }
 
-    /// The most that the rules can allow a client whose address is unknown. With `any_group`, so are its groups.
+    /// The widest rights that the rules can give a client with an unknown address. With `any_group`, its groups are
+    /// unknown too.
     #[doc(hidden)]
     #[must_use]
     pub fn widest_rights(&self, subject: &Subject<'_>, any_group: bool) -> Rights {
@@ -136,7 +137,7 @@ impl Policy {
         }
     }
 
-    /// Whether it matters to these rules which user a client is.
+    /// Whether any rule depends on the user name.
     #[must_use]
     pub fn names_users(&self) -> bool {
         match self {
@@ -146,15 +147,15 @@ impl Policy {
         }
     }
 
-    /// Whether a client's address matters to these rules.
+    /// Whether any rule depends on the client's address.
     #[must_use]
     pub fn names_addresses(&self) -> bool {
         matches!(self, Self::Rules(rules) if rules.names_addresses())
     }
 
-    /// Whether what a client was once allowed to publish is denied to it now. Of its credentials only the user is known any
-    /// more: rights that came with a token or a group of it cannot be looked up again. So nothing but a rule that names
-    /// the client, its user or a group of the user takes them back.
+    /// Whether the current rules revoke a publish that was authorized earlier. Only the client's user name is still
+    /// known: permissions and groups from its token cannot be looked up again. In a rules file, therefore, only a rule
+    /// that names the client, its user or one of the user's groups revokes the permission.
     #[must_use]
     pub fn withdraws(&self, subject: &Subject<'_>, topic: &str, qos: QoS, retain: bool) -> bool {
         let request = Request::Publish { qos, retain };
@@ -162,7 +163,7 @@ impl Policy {
         let Self::Rules(rules) = self else {
             return !matches!(self, Self::Open) && !self.rights_from(subject, None).allows(request, &name);
         };
-        matches!(Rights::new(Vec::new(), rules.by_name(subject)).decide(request, &name), Decision::File(rule) if !rule.allow)
+        matches!(Rights::new(Vec::new(), rules.naming_client(subject)).decide(request, &name), Decision::File(rule) if !rule.allow)
     }
 }
 

@@ -1,8 +1,8 @@
-//! What the rules file and mosquitto's ACL file have in common: lines, comments and limits.
+//! Line handling shared by the rules file and mosquitto's ACL file: comments, errors and limits.
 
 use crate::FileError;
 
-/// These limits bound the memory that a wrong file can take.
+/// These limits bound the memory used to parse a malformed file.
 const MAX_LINE_BYTES: usize = 4 << 20;
 const MAX_ERRORS: usize = 100_000;
 

@@ -73,7 +73,7 @@ fn group_warnings(rules: &Rules, external_groups: bool) -> Vec<FileError> {
     if unknown.is_empty() || !external_groups {
         return unknown;
     }
-    // Any name may come from a token. A misspelled name shows only in that the intended group is unused.
+    // A token can name any group, so the only sign of a misspelling is that the intended group is unused.
     let unused = rules.groups.iter().filter(|(name, _)| !used.contains(name));
     let problem = |name| format!("no rule uses group {name:?}; check the spelling of the groups in the rules");
     unused.map(|(name, group)| FileError { line: group.line, problem: problem(name) }).collect()
@@ -141,7 +141,7 @@ impl<'r> EarlierRules<'r> {
         }
     }
 
-    /// A warning if earlier rules decide everything about a filter of `rule`, and one of them decides the opposite.
+    /// A warning if earlier rules decide every request for a filter of `rule`, and one of them has the opposite effect.
     fn shadowing(&self, rule: &Rule) -> Option<String> {
         let implied = self.implied_conditions(rule);
         rule.filters.iter().find_map(|(exact, pattern)| {

@@ -1,22 +1,23 @@
 //! Detects messages that go around a loop of bridged brokers, so that each is accepted once.
 //!
-//! Between Nightjars with MQTT 5, messages carry a [`Stamp`]. Each node recognises messages that it has seen, and its own,
-//! however long a link was away: `seen` keeps them as ranges of numbers, which do not age.
+//! Between Nightjar brokers on MQTT 5, messages carry a [`Stamp`]. Each node recognizes its own messages and those that
+//! it has seen, however long a link was down, because `seen` stores stamps as ranges of numbers that do not expire.
 //!
-//! Without stamps (before MQTT 5, or behind a broker that drops them) only the content can be compared. A loop delivers
-//! each message once by each path. So within a time window, each message accepted from one source excuses one identical
-//! message from every other source. Only accepted messages count, not correct ones: a message that went around before the
-//! loop was detected goes around once more.
+//! Without stamps (before MQTT 5, or behind a broker that strips them), only the content can be compared. A loop
+//! delivers each message once per path. So within a time window, each message accepted from one source permits dropping
+//! one identical message from every other source. Every accepted copy counts, even a duplicate: a message that looped
+//! before the loop was detected goes around once more.
 //!
-//! Identical messages can also be a coincidence, so this applies only after a loop was detected: several messages came back
-//! soon after this node had passed them on, or one message of a local client did so twice. The first message of a loop
-//! therefore reaches each broker at most three times: by two paths, and once more because its first return to the origin is
-//! taken for another message. The time limit for a return follows from the slowest remote's round trip, since no loop is
-//! faster.
+//! Identical messages can also be a coincidence, so copies are dropped only after a loop is detected: either several
+//! messages returned soon after this node forwarded them, or one message from a local client did so twice. The first
+//! message of a loop therefore reaches each broker at most three times: over two paths, and once more because its first
+//! return to the origin is mistaken for a new message. The time limit for a return, the *lap*, is derived from the
+//! slowest remote's round-trip time, because no loop is faster.
 //!
-//! A link that was away delivers what came by the other path long ago. It is passed on as a new message, and comes back at
-//! once, again and again. So the sources of a content are remembered beyond the window, but count only against a message
-//! that comes back so soon. What circles by one bridge alone is found by `streak`.
+//! After an outage, a link delivers messages that arrived over the other path long ago. They are forwarded as new
+//! messages, return at once and keep circulating. The sources of a content are therefore remembered beyond the window,
+//! but count only against a message that returns within a lap. `streak` detects messages that circulate over a single
+//! bridge.
 
 mod seen;
 mod streak;
@@ -29,19 +30,20 @@ use nightjar_mqtt::QoS;
 use seen::SeenStamps;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use streak::{INNOCENT_MS, Step, Streak};
+use streak::{EXEMPTION_MS, Streak, StreakAction};
 
 /// Maximum number of contents remembered within the window. Beyond it the oldest are forgotten early.
 const MAX_REMEMBERED: usize = 262_144;
-/// How many of them are remembered beyond it.
+/// How many contents are remembered after their window has ended.
 const KEPT_CONTENTS: usize = 16_384;
-/// Topics whose newest value is remembered, until it is in the store and beyond.
+/// How many topics have their newest value remembered. The cache covers values that are not yet stored, or were
+/// deleted.
 const KEPT_VALUES: usize = 14_336;
 /// How many messages must come back, each within a lap and all within [`EVIDENCE_WINDOW_MS`], to detect a loop.
 const REQUIRED_EVIDENCE: usize = 3;
 /// How often one message of a local client must come back, each time within a lap, to detect a loop.
 const REQUIRED_RETURNS: u32 = 2;
-/// How often a message must come back that its other source has not sent within the window, before that counts at all.
+/// How many returns are ignored as evidence if no other source has sent the message within the window.
 const UNCOUNTED_RETURNS: u32 = 3;
 /// This many equal messages within two windows show a loop even between one-way bridges.
 const MULTIPLYING_COPIES: u32 = 1_000;
@@ -62,21 +64,21 @@ pub enum PublisherKind {
     Bridge(u64),
 }
 
-/// How well a copy of a message arrives. Of two ways the better one counts.
+/// The delivery guarantees of one copy of a message. A second copy is accepted only if its guarantees are better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quality {
     is_acknowledged: bool,
     retain: bool,
-    /// It is retained, and its QoS is known to be the publisher's.
-    has_own_qos: bool,
-    /// No MQTT bridge forwards it from here, so it cannot circulate.
+    /// The copy is retained, and its QoS is known to be the publisher's.
+    has_publisher_qos: bool,
+    /// No MQTT bridge forwards the copy from this broker, so it cannot circulate.
     ends_here: bool,
-    /// The bridge that has brought it does not forward its topic.
+    /// The bridge that delivered the copy carries its topic in one direction only.
     is_one_way: bool,
 }
 
 impl Quality {
-    /// Records whether the bridge that has brought the copy carries its topic in one direction only.
+    /// Records whether the bridge that delivered the copy carries its topic in one direction only.
     #[doc(hidden)]
     pub fn one_way(self, is_one_way: bool) -> Self {
         Self { is_one_way, ..self }
@@ -89,29 +91,29 @@ impl Quality {
         Self { ends_here: !is_forwarded, ..self }
     }
 
-    /// That of a copy with this QoS and retain flag.
+    /// The quality of a copy with this QoS and retain flag.
     #[must_use]
     pub const fn new(qos: QoS, retain: bool) -> Self {
         Self {
             is_acknowledged: !matches!(qos, QoS::AtMostOnce),
             retain,
-            has_own_qos: false,
+            has_publisher_qos: false,
             ends_here: false,
             is_one_way: false,
         }
     }
 
-    /// The same for a copy with this stamp.
+    /// Records whether the copy's stamp shows that the publisher used QoS 1 or 2.
     #[must_use]
     pub fn with_stamp(self, stamp: Option<&Stamp>) -> Self {
-        Self { has_own_qos: self.retain && stamp.is_some_and(Stamp::was_acknowledged), ..self }
+        Self { has_publisher_qos: self.retain && stamp.is_some_and(Stamp::was_acknowledged), ..self }
     }
 
-    /// Whether nothing is lost without a copy of this `other` quality. A second copy is worth its repetition only where the
-    /// first one may have been lost on the way, or was not retained. A retained message may have its QoS only from a bridge,
-    /// which raises it: then that is no reason.
+    /// Whether a second copy of quality `other` can be dropped without loss. A second copy is useful only if the first
+    /// was sent at QoS 0 or was not retained. Bridges raise the QoS of retained messages, so a retained copy's QoS
+    /// counts only if it is known to be the publisher's.
     fn covers(self, other: Self) -> bool {
-        let needs_qos = other.is_acknowledged && (!other.retain || other.has_own_qos);
+        let needs_qos = other.is_acknowledged && (!other.retain || other.has_publisher_qos);
         self.is_acknowledged >= needs_qos && self.retain >= other.retain
     }
 
@@ -121,7 +123,7 @@ impl Quality {
     }
 }
 
-/// How a message has come.
+/// The source and properties of an incoming copy of a message.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
     by: PublisherKind,
@@ -135,18 +137,18 @@ struct Arrival {
 pub struct LoopGuard {
     hasher: RandomState,
     stamps: SeenStamps,
-    /// The newest value of a topic.
+    /// The publication time of each topic's newest value.
     values: RecentMap<Published>,
-    contents: ExpiringMap<Content>,
+    contents: ExpiringMap<ContentHistory>,
     /// The content that was last retained on a topic.
     retained: RecentMap<u64>,
-    /// When a content was found to be repeated by a client, and not by a loop.
-    innocent: RecentMap<Tick>,
+    /// When a trial showed that a client, not a loop, repeats a content. Exempts the content from further trials.
+    exempt_since: RecentMap<Tick>,
     /// Topics on which a repetition was dropped.
     looping_topics: RecentMap<()>,
     evidence: LoopEvidence,
     /// See [`Self::take_marking`].
-    marks_last: bool,
+    should_mark_last: bool,
     /// The slowest recent round trip to a remote, in milliseconds, and when it was measured.
     round_trip: (u64, Tick),
 }
@@ -162,33 +164,33 @@ struct LoopEvidence {
     reported: bool,
 }
 
-/// The messages with one topic and payload.
+/// The history of all messages with the same topic and payload.
 #[derive(Debug, Default)]
-struct Content {
+struct ContentHistory {
     sources: Vec<SourceCounts>,
     /// How often such a message came back within a lap.
     returns: u32,
-    /// The beginning of the present window.
-    since: Tick,
-    /// When this node last passed one on.
-    passed_at: Option<Tick>,
-    /// The best of those.
-    best: Quality,
-    /// The source of the last one that came.
-    last_by: Option<PublisherKind>,
+    /// The start of the current window.
+    window_start: Tick,
+    /// When this node last accepted such a message.
+    accepted_at: Option<Tick>,
+    /// The best quality among the accepted copies.
+    best_quality: Quality,
+    /// The source of the latest copy.
+    last_source: Option<PublisherKind>,
     streak: Streak,
 }
 
-/// The messages of one source, in the present window and in the one before.
+/// Message counts of one source, for the current and the previous window.
 #[derive(Clone, Copy, Debug)]
 struct SourceCounts {
     source: PublisherKind,
     stamped: bool,
-    /// How many were accepted.
+    /// How many messages were accepted.
     accepted: [u32; 2],
-    /// How many were dropped as repetitions.
+    /// How many messages were dropped as repetitions.
     dropped: [u32; 2],
-    /// How many were accepted in the last window of earlier times that had any.
+    /// How many messages were accepted in the latest non-empty window before those two.
     earlier: u32,
 }
 
@@ -197,7 +199,7 @@ impl SourceCounts {
         Self { source, stamped, accepted: [0; 2], dropped: [0; 2], earlier: 0 }
     }
 
-    /// A window is over.
+    /// Shifts the counts by one window.
     fn next_window(&mut self) {
         if self.accepted[1] > 0 {
             self.earlier = self.accepted[1];
@@ -206,19 +208,20 @@ impl SourceCounts {
     }
 }
 
-impl Content {
-    /// Leaves behind what is older than `window`. Returns go on counting while it `comes_back`: a slow loop has few in a window.
+impl ContentHistory {
+    /// Ages the counts by the windows that have elapsed. Keeps `returns` while the message still `comes_back`, because
+    /// a slow loop has few returns per window.
     fn advance(&mut self, now: Tick, window: u64, comes_back: bool) {
-        let windows = now.since(self.since) / window.max(1);
+        let windows = now.since(self.window_start) / window.max(1);
         if windows == 0 {
             return;
         }
-        (self.since, self.returns) = (now, if comes_back { self.returns } else { 0 });
+        (self.window_start, self.returns) = (now, if comes_back { self.returns } else { 0 });
         for _ in 0..windows.min(2) {
             self.sources.iter_mut().for_each(SourceCounts::next_window);
         }
         if windows > 1 {
-            self.best = Quality::default();
+            self.best_quality = Quality::default();
         }
     }
 }
@@ -231,29 +234,30 @@ impl Default for LoopGuard {
             values: RecentMap::new(KEPT_VALUES),
             contents: ExpiringMap::default(),
             retained: RecentMap::new(KEPT_VALUES),
-            innocent: RecentMap::new(KEPT_VALUES),
+            exempt_since: RecentMap::new(KEPT_VALUES),
             looping_topics: RecentMap::new(KEPT_VALUES),
             evidence: LoopEvidence::default(),
-            marks_last: false,
+            should_mark_last: false,
             round_trip: (0, Tick::default()),
         }
     }
 }
 
 impl LoopGuard {
-    /// A guard that knows only the last `kept` stamps one by one, and the others by their ranges.
+    /// Creates a guard that stores the last `kept` stamps individually, and older ones as ranges.
     #[must_use]
     pub fn with_recent_stamps(kept: usize) -> Self {
         Self { stamps: SeenStamps::new(kept), ..Self::default() }
     }
 
-    /// Whether this stamped message has come before, by another way, under the same topic and no worse.
+    /// Whether this stamped message has already arrived over another path, on the same topic and with at least this
+    /// quality.
     pub fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, way: Way, quality: Quality) -> bool {
         self.stamps.is_duplicate(stamp, topic, way, quality)
     }
 
-    /// Whether a newer value than this one of `topic` has been here: the `stored` one, or one that is on its way to the
-    /// store or was deleted since. If not, this is the newest from now on.
+    /// Whether this node has seen a newer value of `topic`: the `stored` one, or one that is not yet stored or was
+    /// deleted. If not, records `value` as the newest.
     pub fn is_outdated(&mut self, topic: &str, value: Published, stored: Option<Published>) -> bool {
         let key = self.hasher.hash_one(topic);
         let newest = self.values.get(key).copied().max(stored);
@@ -264,14 +268,15 @@ impl LoopGuard {
         is_outdated
     }
 
-    /// Whether it is known when the newest value of `topic` was published.
+    /// Whether the publication time of the newest value of `topic` is known.
     #[must_use]
     pub fn knows_value(&self, topic: &str) -> bool {
         self.values.get(self.hasher.hash_one(topic)).is_some()
     }
 
-    /// Whether a message has already arrived by another path, no worse than this one. Stamped messages are compared with
-    /// unstamped ones only, since stamps distinguish them from each other. Always false until a loop is detected.
+    /// Whether a message has already arrived over another path with at least this quality. Stamped messages are
+    /// compared with unstamped ones only, since stamps distinguish them from each other. Always false until a loop is
+    /// detected.
     pub fn is_repetition(
         &mut self,
         content: (&str, &[u8]),
@@ -283,8 +288,8 @@ impl LoopGuard {
         self.compare(content, Arrival { by, stamped, is_original: false, quality }, now, window)
     }
 
-    /// The same for a message whose stamp has the time of publishing. It has had it since then, at another broker, so it is not
-    /// that of a client here.
+    /// Like [`Self::is_repetition`], for a message whose stamp contains the publication time. Another broker stamped it
+    /// on publication, so it cannot be a copy of a local client's message.
     pub fn is_repetition_of_original(
         &mut self,
         content: (&str, &[u8]),
@@ -296,8 +301,8 @@ impl LoopGuard {
         self.compare(content, Arrival { by, stamped: true, is_original: true, quality }, now, window)
     }
 
-    /// Whether such a message has come from this source before. If not, one with the DUP flag is new here: its first copy was
-    /// lost on the way.
+    /// Whether this content has arrived from this source before. If not, a message with the DUP flag is new, because
+    /// its first transmission was lost.
     #[must_use]
     pub fn has_come_by(&self, content: (&str, &[u8]), by: PublisherKind) -> bool {
         let known = self.contents.values.get(&self.hasher.hash_one(content)).and_then(Option::as_ref);
@@ -309,9 +314,12 @@ impl LoopGuard {
         let topic = || self.hasher.hash_one(name);
         let (key, max_lap) = (self.hasher.hash_one(content), self.max_lap().min(window));
         self.contents.remove_expired(now, window);
-        let content = self.contents.entry(key, now).get_or_insert_with(|| Content { since: now, ..Content::default() });
-        // No message comes back that was not passed on.
-        let comes_back = content.passed_at.is_some_and(|at| now.since(at) <= max_lap);
+        let content = self
+            .contents
+            .entry(key, now)
+            .get_or_insert_with(|| ContentHistory { window_start: now, ..ContentHistory::default() });
+        // Only a message that was forwarded can come back.
+        let comes_back = content.accepted_at.is_some_and(|at| now.since(at) <= max_lap);
         content.advance(now, window, comes_back);
         let (mut accepted_elsewhere, mut earlier, mut from_client) = (0_u32, 0_u32, false);
         let is_other_message =
@@ -331,11 +339,13 @@ impl LoopGuard {
         let is_recent = dropped < accepted_elsewhere;
         let is_equal = by != PublisherKind::Client
             && (is_recent || (comes_back && dropped < accepted_elsewhere.saturating_add(earlier)));
-        // Equal messages that no bridge forwards may be those of two sites, so they are no first sign of a loop.
-        if is_equal && comes_back && (!quality.ends_here || self.evidence.is_valid(now)) {
+        // Equal messages that no bridge forwards may come from two sites, so they never count as first evidence of a
+        // loop.
+        if is_equal && comes_back && (!quality.ends_here || self.evidence.is_confirmed(now)) {
             content.returns = content.returns.saturating_add(1);
             let uncounted = if is_recent { 0 } else { UNCOUNTED_RETURNS };
-            // Sites that feed a hub may send equal messages. If this is a loop, a streak ends it, unless it multiplies.
+            // Sites that feed a hub may send equal messages. If this is a loop, a streak trial ends it, unless the
+            // copies multiply.
             if quality.is_one_way && !from_client && accepted_elsewhere < MULTIPLYING_COPIES {
                 self.evidence.suspect(now);
             } else if content.returns > uncounted {
@@ -343,27 +353,28 @@ impl LoopGuard {
                 self.evidence.add_return(is_sufficient, now);
             }
         }
-        let is_dropped = is_equal && self.evidence.is_valid(now) && content.best.covers(quality);
-        let is_same_source = content.last_by.replace(by) == Some(by);
+        let is_dropped = is_equal && self.evidence.is_confirmed(now) && content.best_quality.covers(quality);
+        let is_same_source = content.last_source.replace(by) == Some(by);
         if is_dropped {
             self.looping_topics.insert(topic(), ());
         } else if !stamped && by != PublisherKind::Client && is_same_source && !quality.ends_here {
-            // Many messages that circle make the lap longer.
-            let is_looping = self.evidence.is_valid(now) && self.looping_topics.get(topic()).is_some();
+            // A lap takes longer when many messages circulate.
+            let is_looping = self.evidence.is_confirmed(now) && self.looping_topics.get(topic()).is_some();
             let longest = if is_looping { window } else { max_lap };
-            let goes_on = content.passed_at.is_some_and(|at| now.since(at) <= longest);
+            let continues = content.accepted_at.is_some_and(|at| now.since(at) <= longest);
             if !quality.retain && content.streak.is_marked_copy(now, window) {
                 self.evidence.suspect(now);
             }
-            let has_reason = self.evidence.has_any(now);
-            let may_try = || has_reason && self.innocent.get(key).is_none_or(|at| now.since(*at) > INNOCENT_MS);
-            match content.streak.next(goes_on, now, (max_lap, longest), may_try) {
-                Step::Drop if has_reason => return true,
-                Step::Pass | Step::Drop => {}
-                Step::Innocent => self.innocent.insert(key, now),
+            let has_evidence = self.evidence.is_suspected(now);
+            let may_start_trial =
+                || has_evidence && self.exempt_since.get(key).is_none_or(|at| now.since(*at) > EXEMPTION_MS);
+            match content.streak.next(continues, now, (max_lap, longest), may_start_trial) {
+                StreakAction::Drop if has_evidence => return true,
+                StreakAction::Pass | StreakAction::Drop => {}
+                StreakAction::Exempt => self.exempt_since.insert(key, now),
             }
             let repeats_value = quality.retain && self.retained.get(topic()) == Some(&key);
-            self.marks_last = !has_reason && repeats_value && content.streak.marks(now, max_lap);
+            self.should_mark_last = !has_evidence && repeats_value && content.streak.should_mark(now, max_lap);
         }
         if !is_same_source {
             content.streak = Streak::default();
@@ -372,8 +383,8 @@ impl LoopGuard {
             source.dropped[0] = source.dropped[0].saturating_add(1);
         } else {
             source.accepted[0] = source.accepted[0].saturating_add(1);
-            content.passed_at = Some(now);
-            content.best.add(quality);
+            content.accepted_at = Some(now);
+            content.best_quality.add(quality);
             if quality.retain {
                 self.retained.insert(topic(), key);
             }
@@ -384,7 +395,7 @@ impl LoopGuard {
     /// Whether the message that was just compared must be passed on without its retain flag, as a test for a loop.
     #[doc(hidden)]
     pub fn take_marking(&mut self) -> bool {
-        std::mem::take(&mut self.marks_last)
+        std::mem::take(&mut self.should_mark_last)
     }
 
     /// Forgets a message that was refused, so that its next attempt is not a duplicate.
@@ -393,7 +404,7 @@ impl LoopGuard {
         self.stamps.forget(stamp, topic);
     }
 
-    /// Records that a loop was detected in another way.
+    /// Records a loop that the caller has detected by other means.
     pub fn confirm_loop(&mut self, now: Tick) {
         self.evidence.confirm(now);
     }
@@ -403,7 +414,8 @@ impl LoopGuard {
         self.evidence.confirmed_at.is_some() && !std::mem::replace(&mut self.evidence.reported, true)
     }
 
-    /// Records how long a remote took to answer. A loop is not faster, so the limit for a lap is derived from it.
+    /// Records a remote's round-trip time in milliseconds. The limit for a lap is derived from it, because no loop is
+    /// faster.
     pub fn record_round_trip(&mut self, time: u64, now: Tick) {
         let (slowest, at) = self.round_trip;
         if time >= slowest || now.since(at) > EVIDENCE_WINDOW_MS {
@@ -418,7 +430,7 @@ impl LoopGuard {
 }
 
 impl LoopEvidence {
-    /// Records a sign that allows the trial of a streak, but never confirms a loop by itself.
+    /// Records weak evidence, which permits a streak trial but never confirms a loop by itself.
     fn suspect(&mut self, now: Tick) {
         self.returns.pop_back();
         self.returns.push_back(now);
@@ -438,16 +450,16 @@ impl LoopEvidence {
     }
 
     fn confirm(&mut self, now: Tick) {
-        self.reported &= self.is_valid(now);
+        self.reported &= self.is_confirmed(now);
         self.confirmed_at = Some(now);
     }
 
-    /// Whether a message has come back at all, even if that is not enough.
-    fn has_any(&self, now: Tick) -> bool {
-        self.is_valid(now) || self.returns.back().is_some_and(|at| now.since(*at) <= EVIDENCE_TTL_MS)
+    /// Whether there is any recent evidence, even if it is too weak to confirm a loop.
+    fn is_suspected(&self, now: Tick) -> bool {
+        self.is_confirmed(now) || self.returns.back().is_some_and(|at| now.since(*at) <= EVIDENCE_TTL_MS)
     }
 
-    fn is_valid(&self, now: Tick) -> bool {
+    fn is_confirmed(&self, now: Tick) -> bool {
         self.confirmed_at.is_some_and(|since| now.since(since) <= EVIDENCE_TTL_MS)
     }
 }
@@ -474,7 +486,7 @@ impl<T> RecentMap<T> {
         self.newer.insert(key, value);
     }
 
-    /// The value of `key`, which is among the newer ones from now on.
+    /// Returns the value of `key`, inserting the default if necessary, and moves it to the newer generation.
     fn entry(&mut self, key: u64) -> &mut T
     where
         T: Default,

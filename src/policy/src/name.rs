@@ -24,13 +24,13 @@ pub struct Resolver<'m> {
     pub stream_prefix: bool,
 }
 
-/// Begins the filter of a subscription to a stream.
+/// The prefix of a filter that subscribes to a stream.
 pub const STREAM_PREFIX: &str = "$stream/";
 
 /// The part of a name that is not a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prefix {
-    /// There is none.
+    /// No prefix.
     None,
     /// `$share/GROUP/`.
     Share,

@@ -206,16 +206,16 @@ fn parse_action(words: &mut Words<'_>) -> Result<u8, String> {
 }
 
 fn parse_qos_levels(words: &mut Words<'_>) -> Result<u8, String> {
-    let wrong = || "expected \"at qos\" and 0, 1, 2 or a range such as 0-1".to_owned();
+    let invalid = || "expected \"at qos\" and 0, 1, 2 or a range such as 0-1".to_owned();
     if !words.skip_keyword("qos") {
-        return Err(wrong());
+        return Err(invalid());
     }
     let range = words.keyword()?;
     let (from, to) = range.split_once('-').unwrap_or((&range, &range));
-    let level = |text: &str| text.parse::<u8>().ok().filter(|level| *level <= 2).ok_or_else(wrong);
+    let level = |text: &str| text.parse::<u8>().ok().filter(|level| *level <= 2).ok_or_else(invalid);
     let (from, to) = (level(from)?, level(to)?);
     if from > to {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok((from..=to).fold(0, |bits, level| bits | 1 << level))
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pattern {
     text: Arc<str>,
-    /// Whether it has placeholders.
+    /// Whether `text` has placeholders to substitute.
     has_placeholders: bool,
 }
 
 impl Pattern {
-    /// Parses a pattern, or says what is wrong.
+    /// Parses a pattern. The error describes the mistake.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         if topic::is_shared(text) {
             return Err(format!(

@@ -20,8 +20,8 @@ pub(crate) mod bits {
     pub(crate) const ALL: u8 = PUBLISH | SUBSCRIBE;
     pub(crate) const ANY_QOS: u8 = 0b111;
 
-    /// The actions of a rule that is limited to the levels `qos`. If it denies subscribing at some levels, a lower one is
-    /// granted, whose messages must be delivered.
+    /// The effective actions of a rule that is limited to the levels `qos`. A deny for only some levels does not deny
+    /// receiving, because the subscription is granted at a lower level and its messages must be delivered.
     pub(crate) fn at_qos(actions: u8, allow: bool, qos: u8) -> u8 {
         if allow || qos == ANY_QOS { actions } else { actions & !RECEIVE }
     }
@@ -92,7 +92,7 @@ pub struct RuleRef {
 /// A decision with its reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// Whether it is allowed.
+    /// Whether the request is allowed.
     pub allowed: bool,
     /// The rule that decided, if any.
     pub rule: Option<RuleRef>,
@@ -115,11 +115,11 @@ pub(crate) struct Sources {
     pub(crate) file: File,
     /// A bridge's subscriptions come from the configuration, so only its messages are authorized.
     pub(crate) is_bridge: bool,
-    /// The file may not apply, so it takes nothing away from what the roles allow.
+    /// The file may not apply to this client, so it must not restrict anything that the roles allow.
     pub(crate) may_be_exempt: bool,
 }
 
-/// The client's part of the rules file, or what takes its place.
+/// The entries of the rules file that apply to the client, or the reason why no file applies.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum File {
     /// No file applies, and everything is allowed.
@@ -174,7 +174,7 @@ impl Rights {
         Arc::make_mut(self.0.get_or_insert_default())
     }
 
-    /// The rights by roles. Where these say nothing, `rest` is asked; without it, nothing else is allowed.
+    /// Rights based on roles. Requests that the roles do not decide fall back to `rest`, or are denied if it is `None`.
     #[must_use]
     pub fn with_roles(roles: RoleRights, rest: Option<Self>) -> Self {
         let mut rights = rest.unwrap_or_else(|| Self::new(Vec::new(), File::Absent));
@@ -190,7 +190,8 @@ impl Rights {
         self
     }
 
-    /// These rights for a bridge. It receives the topics to which its user could subscribe, however wide its rules are.
+    /// Marks these rights as a bridge's. A bridge receives only the topics to which its user could subscribe, however
+    /// wide its topic rules are.
     #[doc(hidden)]
     #[must_use]
     pub fn for_bridge(mut self) -> Self {
@@ -198,7 +199,7 @@ impl Rights {
         self
     }
 
-    /// These rights, and those that the client's roles would give it on a listener without rules.
+    /// Widens these rights by those that the client's roles would give it on a listener without rules.
     #[doc(hidden)]
     #[must_use]
     pub fn or_exempt(mut self) -> Self {
@@ -282,7 +283,7 @@ impl Rights {
             && self.granted_qos(&Name::subscribed(sent), QoS::ExactlyOnce).is_none()
     }
 
-    /// Whether an ACL of a role allows this, as `$CONTROL` requires.
+    /// Whether an explicit ACL of a role allows the action, as `$CONTROL` topics require.
     #[must_use]
     pub fn allows_by_name(&self, act: Act, topic: &str) -> bool {
         let request = match act {

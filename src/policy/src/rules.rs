@@ -20,7 +20,7 @@ pub struct Rules {
 /// The `group` lines of one name.
 #[derive(Debug)]
 pub(crate) struct Group {
-    /// The first of these lines.
+    /// The number of the group's first line.
     pub(crate) line: usize,
     pub(crate) members: Vec<String>,
 }
@@ -88,7 +88,7 @@ impl Rules {
     /// Parses `text`, the content of `file`.
     ///
     /// # Errors
-    /// With every mistake.
+    /// Returns an error for each invalid line.
     pub fn parse(file: &str, text: &str) -> Result<Self, Vec<FileError>> {
         parse::parse_rules(file, text)
     }
@@ -114,7 +114,7 @@ impl Rules {
         self.select(subject, |rule| rule.conditions.iter().all(|condition| self.is_met(condition, subject, address)))
     }
 
-    /// The allow rules that may apply, and the deny rules that certainly do.
+    /// Selects the allow rules that may apply to the client, and the deny rules that certainly apply.
     pub(crate) fn widest(&self, subject: &Subject<'_>, any_group: bool) -> File {
         let is_unknown = |condition: &Condition| {
             matches!((condition, any_group), (Condition::Address(_), _) | (Condition::Group(_), true))
@@ -126,9 +126,9 @@ impl Rules {
         })
     }
 
-    /// The rules that name the client, its user or a group of the user. The client's address is no longer
-    /// known, so any rule for an address may have allowed a request, and none is known to deny it.
-    pub(crate) fn by_name(&self, subject: &Subject<'_>) -> File {
+    /// Selects the rules that name the client, its user or one of the user's groups. The client's address is unknown,
+    /// so allow rules with an address condition are included, and such deny rules are not.
+    pub(crate) fn naming_client(&self, subject: &Subject<'_>) -> File {
         let may_be_met =
             |condition: &Condition| matches!(condition, Condition::Address(_)) || self.is_met(condition, subject, None);
         self.select(subject, |rule| {
@@ -170,7 +170,7 @@ impl Rules {
                 let member = |user: &str| {
                     self.groups.get(group).is_some_and(|group| group.members.iter().any(|name| name == user))
                 };
-                subject.groups.iter().any(|of| **of == **group) || subject.user.is_some_and(member)
+                subject.groups.iter().any(|name| **name == **group) || subject.user.is_some_and(member)
             }
         }
     }

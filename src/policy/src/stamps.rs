@@ -1,38 +1,40 @@
 //! The stamp that a message carries between Nightjars: where it was published, and when.
 //!
-//! `NODE/NUMBER/HOPS/MARK`. The number begins with the time of publishing, so of two values of a topic every broker knows
-//! the newer one, whichever comes last. It is a hybrid logical clock: a broker whose clock is behind numbers its messages
-//! on from the highest number that it has seen. Older Nightjars count without the time, and read numbers as they are. They
-//! write the hops without a leading zero, by which the two kinds are told apart. The last bit of the number is set if the
-//! message had QoS 1 or 2 when it got the stamp.
+//! The format is `NODE/NUMBER/HOPS/HASH`. The high bits of the number hold the publication time, so every broker can
+//! tell which of two values of a topic is newer, whatever their order of arrival. The number is a hybrid logical clock:
+//! a broker whose clock is behind continues from the highest number that it has seen. Its lowest bit is set if the
+//! message had QoS 1 or 2 when it was stamped.
+//!
+//! Older releases use a plain counter and treat numbers as opaque. They write the hop count without a leading zero,
+//! which distinguishes their stamps from timed ones.
 
 use nightjar_base::{Wall, fnv1a};
 use std::fmt::{self, Write};
 use std::str::FromStr;
 
-/// The bits of a number behind the time.
+/// The number of low bits in a stamp number, below the time.
 const COUNTER_BITS: u32 = 22;
-/// A stamp from further in the future than this is not believed: some ten years, in milliseconds.
+/// The time in a stamp is ignored if it is further in the future than this: about ten years, in milliseconds.
 const MAX_AHEAD_MS: u64 = 10 * 366 * 24 * 3_600_000;
 /// The longest stamp: `16/16/4/8` digits.
 const MAX_TEXT_BYTES: usize = 47;
 
-/// The origin of a message and how far it has come.
+/// The origin of a message and its hop count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Stamp {
-    /// The node that published it.
+    /// The node at which the message was published.
     pub node: u64,
-    /// Its number at that node, which is unique.
+    /// The message's number, unique at that node.
     pub number: u64,
-    /// The number of bridges that it has passed.
+    /// The number of bridges that the message has crossed.
     pub hops: u8,
-    /// The hash of its payload.
+    /// The hash of the payload.
     pub payload_hash: u32,
-    /// Whether the number begins with the time of publishing.
+    /// Whether the high bits of the number hold the publication time.
     pub is_timed: bool,
 }
 
-/// When a value was published. Every broker puts the values of a topic into the same order.
+/// The publication time of a value. All brokers order the values of a topic identically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Published {
     number: u64,
@@ -54,7 +56,8 @@ impl Stamp {
         payload.iter().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
     }
 
-    /// The stamp as a message carries it. Unlike `to_string` this allocates once: each bridged message needs it.
+    /// Formats the stamp for a message. Unlike `to_string`, this allocates only once, which matters because every
+    /// bridged message needs it.
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = String::with_capacity(MAX_TEXT_BYTES);
@@ -69,28 +72,29 @@ impl Stamp {
         now.0.min(u64::MAX >> COUNTER_BITS) << COUNTER_BITS
     }
 
-    /// The stamp of a message that `node` has retained `at` this time without one: always the same, so that two copies of
-    /// it are known as one.
+    /// Derives a stamp for an unstamped message that `node` retained at time `at`. The result is deterministic, so that
+    /// two copies of the message are recognized as duplicates.
     #[must_use]
     pub fn of_retained(node: u64, at: Wall, topic: &str, payload: &[u8]) -> Self {
         let number = Self::first_number(at) | fnv1a(topic.as_bytes()) & ((1 << COUNTER_BITS) - 2);
         Self { node, number, hops: 0, payload_hash: Self::hash_payload(payload), is_timed: true }
     }
 
-    /// The stamp with which `node` deletes this value, long after it has lost its own: just later, so that it deletes nothing
-    /// that was published since.
+    /// Derives the stamp with which `node` deletes this value when the deletion's own stamp is no longer known. It is
+    /// just after the value's stamp, so it deletes nothing that was published later.
     #[must_use]
     pub fn of_deletion(&self, node: u64) -> Self {
         Self { node, number: self.number.saturating_add(1), hops: 0, payload_hash: Self::hash_payload(&[]), ..*self }
     }
 
-    /// Whether the message had QoS 1 or 2 when it got the stamp. Its copies do not tell: bridges raise a retained one of QoS 0.
+    /// Whether the message had QoS 1 or 2 when it was stamped. A copy's QoS does not show this, because bridges raise
+    /// the QoS of retained QoS 0 messages.
     #[must_use]
     pub fn was_acknowledged(&self) -> bool {
         self.number & 1 != 0
     }
 
-    /// When the message was published, if the stamp says so in a way that can be believed at `now`.
+    /// The publication time, if the stamp contains one that is plausible at `now`.
     #[must_use]
     pub fn published(&self, now: Wall) -> Option<Published> {
         let is_credible = self.number >> COUNTER_BITS <= now.0.saturating_add(MAX_AHEAD_MS);
@@ -128,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stamp_is_parsed_as_it_is_formatted() {
+    fn a_stamp_round_trips_through_its_text() {
         for (is_timed, hops) in [(true, 0), (true, 7), (true, 255), (false, 0), (false, 10)] {
             let payload_hash = Stamp::hash_payload(b"x");
             let stamp = Stamp { node: 0xabc, number: u64::MAX, hops, payload_hash, is_timed };
@@ -139,7 +143,7 @@ mod tests {
         }
     }
 
-    /// As `5e8adba` reads and writes them.
+    /// Parses and formats the stamp as commit `5e8adba` does.
     #[test]
     fn an_older_nightjar_reads_the_hops_and_loses_only_the_time() {
         let stamp = Stamp::of_retained(7, Wall(1_800_000_000_000), "a", b"x");
@@ -151,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_later_one_of_two_values_is_the_newer_one_whoever_published_it() {
+    fn values_are_ordered_by_time_and_then_by_node() {
         let now = Wall(1_800_000_000_000);
         let at = |node, ms| Stamp::of_retained(node, Wall(ms), "a", b"x").published(now);
         assert!(at(9, now.0) < at(1, now.0 + 1));

@@ -8,7 +8,7 @@ pub(crate) struct Word {
 }
 
 impl Word {
-    /// Whether it is this keyword.
+    /// Whether the word is `keyword`, unquoted.
     pub(crate) fn is_keyword(&self, keyword: &str) -> bool {
         !self.quoted && self.text == keyword
     }

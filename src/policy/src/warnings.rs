@@ -26,7 +26,7 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Why no request can match a rule's filter.
+    /// The reason why no request can match a rule's filter, if none can.
     fn never_matches(&self, filter: &str) -> Option<String> {
         let removed = [(self.delayed_publish, "$delayed/"), (self.queue_prefix, "$queue/"), (true, "$share/")];
         if let Some((_, prefix)) = removed.iter().find(|(is_removed, prefix)| *is_removed && filter.starts_with(prefix))
@@ -34,10 +34,10 @@ impl Reach {
             return Some(format!("the {prefix} filter never matches: rules apply to the topic without this prefix"));
         }
         let first = self.mount_points.first()?;
-        let topics = for_any_client(filter);
+        let topics = placeholders_as_wildcards(filter);
         let reaches = |mount_point: &String| {
             let whole_levels = &mount_point[..mount_point.rfind('/').map_or(0, |slash| slash + 1)];
-            overlaps(&for_any_client(&format!("{whole_levels}+/#")), &topics)
+            overlaps(&placeholders_as_wildcards(&format!("{whole_levels}+/#")), &topics)
         };
         // Mounted clients cannot reach the broker's own topics, so the usual rules for those do no harm.
         (!filter.starts_with('$') && !self.mount_points.iter().any(reaches)).then(|| {
@@ -84,7 +84,7 @@ impl Reach {
 }
 
 /// Replaces the levels that have a placeholder with `+`.
-fn for_any_client(filter: &str) -> String {
+fn placeholders_as_wildcards(filter: &str) -> String {
     let levels =
         topic::levels(filter).map(|level| if level.contains("%u") || level.contains("%c") { "+" } else { level });
     levels.collect::<Vec<_>>().join("/")
@@ -137,7 +137,7 @@ impl Rights {
             let qos = QoS::from_bits(deny.qos.trailing_zeros().try_into().ok()?)?;
             let retain = deny.actions & bits::publish(false) == 0;
             let requests = [Request::Publish { qos, retain }, Request::Subscribe(qos), Request::Receive];
-            let mut reachable = examples(&deny.filter, &allows).filter(|example| self.can_name(example));
+            let mut reachable = examples(&deny.filter, &allows).filter(|example| self.is_below_mount_point(example));
             reachable.find_map(|example| requests.into_iter().find_map(|request| describe(deny, request, &example)))
         });
         overridden.collect()

@@ -22,7 +22,7 @@ fn user_lines_only_apply_to_that_user() {
     assert!(may_write(&alice, "x y") && alice.receive("x y"));
     assert!(may_write(&alice, "both") && alice.receive("both"));
     assert!(alice.receive("more"), "blocks of one user are one list");
-    assert!(!alice.receive("open/1"), "what stands before the first user is of those without a name");
+    assert!(!alice.receive("open/1"), "lines before the first user apply only to anonymous clients");
     let anonymous = rights(&text, None, "c");
     assert!(anonymous.receive("open/1") && !may_write(&anonymous, "open/1"));
     let unknown = rights(&text, Some("eve"), "c");
@@ -55,11 +55,11 @@ fn patterns_come_last_with_names_inserted() {
         let wild = rights(text, Some(user), client);
         assert!(!wild.receive("u/cl/x") && !may_write(&wild, "c/cl"), "{user} {client}");
     }
-    assert!(rights("user +\ntopic a\n", Some("+"), "c").receive("a"), "its own list is still its own");
+    assert!(rights("user +\ntopic a\n", Some("+"), "c").receive("a"), "topic lines still apply");
 }
 
 #[test]
-fn a_name_in_a_pattern_may_have_slashes_and_stand_anywhere() {
+fn placeholders_may_appear_anywhere_and_expand_to_several_levels() {
     let text = "pattern readwrite dev/%c/#\npattern readwrite mix-%c/%%u%x/#\n";
     let bob = rights(text, Some("%c"), "bob");
     assert!(may_write(&bob, "dev/bob/x") && may_write(&bob, "mix-bob/%%c%x/y") && !may_write(&bob, "mix-%c/x"));

@@ -1,5 +1,5 @@
-//! Circles of brokers whose links carry no stamps, on a clock of their own: how often each message is taken, whatever the
-//! links' delays.
+//! Simulates rings of brokers whose links carry no stamps, and checks how often each message is accepted under
+//! arbitrary link delays.
 #![allow(clippy::unwrap_used)]
 
 use nightjar_base::Tick;
@@ -24,15 +24,15 @@ struct Arrival {
 /// directions and keep the order.
 struct Ring {
     guards: Vec<LoopGuard>,
-    /// By time, then by number.
+    /// Pending arrivals, ordered by time and then by scheduling order.
     arrivals: BTreeMap<(u64, usize), Arrival>,
-    /// When the last message on a bridge arrives at a broker.
-    last: HashMap<(usize, usize), u64>,
+    /// The arrival time of the last message for each (bridge, broker) pair.
+    last_arrival: HashMap<(usize, usize), u64>,
     delays: Vec<u64>,
     number: usize,
     is_one_way: bool,
-    /// A link, and until when it is away: what it carries waits so long.
-    away: Option<(usize, u64)>,
+    /// A link that is down, and the time at which it recovers. Its messages wait until then.
+    outage: Option<(usize, u64)>,
     /// How often each broker has accepted each message.
     accepted: Vec<HashMap<usize, usize>>,
 }
@@ -43,11 +43,11 @@ impl Ring {
         Self {
             guards: (0..size).map(|_| LoopGuard::default()).collect(),
             arrivals: BTreeMap::new(),
-            last: HashMap::new(),
+            last_arrival: HashMap::new(),
             delays: delays.to_vec(),
             number: 0,
             is_one_way: false,
-            away: None,
+            outage: None,
             accepted: vec![HashMap::new(); size],
         }
     }
@@ -80,10 +80,10 @@ impl Ring {
                     continue;
                 }
                 let delay = self.delays[self.number % self.delays.len()];
-                let last = self.last.entry((link, to)).or_insert(0);
-                let away_until = self.away.filter(|(away, _)| *away == link).map_or(0, |(_, until)| until);
-                *last = (*last).max(time + delay).max(away_until + delay);
-                let arrives = *last;
+                let last_arrival = self.last_arrival.entry((link, to)).or_insert(0);
+                let down_until = self.outage.filter(|(down, _)| *down == link).map_or(0, |(_, until)| until);
+                *last_arrival = (*last_arrival).max(time + delay).max(down_until + delay);
+                let arrives = *last_arrival;
                 self.schedule(arrives, Arrival { at: to, by: PublisherKind::Bridge(link as u64), message });
             }
         }
@@ -142,14 +142,14 @@ proptest! {
     }
 
     #[test]
-    fn what_waits_for_a_link_that_was_away_arrives_and_does_not_circle(
+    fn messages_queued_during_an_outage_arrive_and_do_not_circulate(
         size in 2_usize..5,
         delays in prop::collection::vec(1_u64..250, 1..40),
         published in prop::collection::vec((0_u64..100, 0_usize..4), 1..20),
-        away in 2_000_u64..600_000,
+        outage in 2_000_u64..600_000,
     ) {
         let mut ring = Ring::new(size, &delays);
-        ring.away = Some((0, away));
+        ring.outage = Some((0, outage));
         for (message, (time, at)) in published.iter().enumerate() {
             ring.publish(*time, at % size, message);
         }

@@ -1,4 +1,4 @@
-//! Our own rules file: its grammar, and what its rules come to.
+//! Nightjar's rules file: its grammar and its decisions.
 #![allow(clippy::unwrap_used)]
 
 use nightjar_mqtt::QoS::{self, AtLeastOnce, AtMostOnce, ExactlyOnce};
@@ -28,7 +28,7 @@ fn the_first_rule_that_matches_decides() {
 }
 
 #[test]
-fn only_a_rule_that_names_somebody_withdraws_what_was_allowed() {
+fn only_a_rule_that_names_the_client_withdraws_a_permission() {
     let withdraws = |text: &str, user| {
         let rules = Rules::parse("rules", text).unwrap_or_else(|problems| panic!("{problems:?}"));
         let subject = Subject { user: Some(user), client_id: "c1", ..Subject::default() };
@@ -127,7 +127,7 @@ fn a_filter_is_allowed_completely_or_denied() {
     let verdict = u.explain(Action::Subscribe { qos: AtMostOnce, shared: false }, "a/#");
     assert!(!verdict.allowed && verdict.why.contains("overlaps the requested filter"), "{verdict:?}");
     assert_eq!(verdict.rule.map(|rule| rule.line), Some(3));
-    // As it was sent: rules look at the filter behind the group.
+    // With the prefix, as the client sends it: rules apply to the filter after the group name.
     for (sent, expected) in [("$share/g/a/b", (true, Some(4))), ("$share/g/a/secret/x", (false, Some(3)))] {
         let verdict = u.explain(Action::Subscribe { qos: AtMostOnce, shared: true }, sent);
         assert_eq!((verdict.allowed, verdict.rule.map(|rule| rule.line)), expected, "{sent}");
@@ -192,10 +192,10 @@ fn all_errors_are_reported_with_their_lines() {
     assert!(problems.iter().all(|problem| problem.problem.contains("expected") || problem.line == 7), "{problems:?}");
 }
 
-/// A rule of the model: allow, whether it is for publishing, filter.
-type Simple = (bool, bool, &'static str);
+/// A rule of the reference model: `(allow, is_publish_rule, filter)`.
+type ModelRule = (bool, bool, &'static str);
 
-fn naive(rules: &[Simple], publish: bool, topic: &str) -> bool {
+fn model_allows(rules: &[ModelRule], publish: bool, topic: &str) -> bool {
     for (allow, is_publish_rule, filter) in rules {
         if *is_publish_rule == publish && nightjar_mqtt::topic::matches(filter, topic) {
             return *allow;
@@ -217,12 +217,12 @@ proptest! {
             prop::sample::select(vec!["a", "a/#", "+/b", "#", "a/b", "$SYS/#"])), 0..8),
         topic in prop::sample::select(vec!["a", "a/b", "c/b", "c", "$SYS/x"]), publish in any::<bool>(),
     ) {
-        let line = |(allow, publish, filter): &Simple| format!("{} everyone to {} on {filter}\n",
+        let line = |(allow, publish, filter): &ModelRule| format!("{} everyone to {} on {filter}\n",
             if *allow { "allow" } else { "deny" }, if *publish { "publish" } else { "receive" });
         let text: String = rules.iter().map(line).collect();
         let rights = rights(&text, None, "c");
         let verdict = if publish { rights.publish(topic, QoS::AtMostOnce, false) } else { rights.receive(topic) };
-        prop_assert_eq!(verdict, naive(&rules, publish, topic));
+        prop_assert_eq!(verdict, model_allows(&rules, publish, topic));
         let action = if publish { Action::Publish { qos: QoS::AtMostOnce, retain: false } } else { Action::Receive };
         prop_assert_eq!(rights.explain(action, topic).allowed, verdict);
     }

@@ -1,35 +1,35 @@
 //! The stamps that a node has seen.
 //!
-//! The newest are known one by one. Older ones become ranges of numbers, for each origin and topic: a connection brings the
-//! messages of these in order, so between two numbers that it has brought nothing is missing. A range does not grow with the
-//! messages in it, so it is there however long another way was away, and however much has passed meanwhile.
+//! The newest stamps are stored individually. Older ones are merged into ranges of numbers per origin and topic: a
+//! connection delivers such messages in order, so nothing is missing between two numbers that it delivered. A range has
+//! a constant size, so it survives however long another path is down and however many messages pass meanwhile.
 //!
-//! While a bridge is disconnected its queue may drop messages, or its rules may be others. So each connection has a range of
-//! its own, and what is between two of them is taken from another way.
+//! While a bridge is disconnected, its queue may drop messages or its rules may change. Each connection therefore has
+//! its own range, and messages in the gap between two ranges are accepted from another path.
 
 use super::{Quality, RecentMap};
 use crate::stamps::Stamp;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 
-/// Stamps that are known one by one.
-const KEPT_STAMPS: usize = 100_000;
-/// Topics that have ranges at least, counted for each origin. Seven eighths of a power of two, which is what a map holds before
-/// it grows.
+/// How many stamps are stored individually.
+const MAX_RECENT_STAMPS: usize = 100_000;
+/// The minimum number of (origin, topic) pairs whose ranges are kept. Seven eighths of a power of two is the most that
+/// a `HashMap` holds before it grows.
 const KEPT_TOPICS: usize = 57_344;
-/// Ranges of one origin and topic. Beyond it the oldest joins the next one of its bridge.
+/// The maximum number of ranges per origin and topic. Beyond it, the oldest range is merged into its bridge's next one.
 const MAX_RANGES: usize = 16;
 
-/// The way by which a message has come.
+/// The path over which a message arrived: a bridge and one of its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Way {
     /// The number of the bridge.
     pub bridge: u64,
-    /// What tells this connection of the bridge from its others.
+    /// Distinguishes this connection from the bridge's other connections.
     pub connection: u64,
 }
 
-/// The numbers that one connection has brought.
+/// The range of stamp numbers that one connection has delivered.
 #[derive(Clone, Copy, Debug)]
 struct Range {
     way: Way,
@@ -38,26 +38,26 @@ struct Range {
     last: u64,
 }
 
-/// A stamp that is known by itself: its key, that of its origin and topic, and the range of nothing but its number.
+/// An individually stored stamp: its hash, the hash of its origin and topic, and a range that holds only its number.
 #[derive(Debug)]
-struct Recent {
+struct RecentStamp {
     key: u64,
     source: u64,
     range: Range,
 }
 
-/// How a copy of a message has come.
+/// The path and quality of an accepted copy of a message.
 #[derive(Clone, Copy, Debug)]
-struct Taken {
+struct AcceptedCopy {
     way: Way,
     hops: u8,
     quality: Quality,
 }
 
-impl Taken {
-    /// Whether the `other` one may be this copy once more, which QoS 1 allows: the first may have been refused. One that has
-    /// gone round, or took another way before that bridge, has other hops or the same connection. Retained messages are sent
-    /// again on the same connection too.
+impl AcceptedCopy {
+    /// Whether `other` may be a retransmission of this copy, which must be accepted because the first may have been
+    /// refused. A copy that looped, or took another path before this bridge, has a different hop count or uses the same
+    /// connection. Retained messages are also resent on the same connection.
     fn may_be_repeated_as(self, other: Self) -> bool {
         let is_resent = self.way.connection != other.way.connection || other.quality.retain;
         self.way.bridge == other.way.bridge && self.hops == other.hops && is_resent
@@ -68,9 +68,9 @@ impl Taken {
 pub(super) struct SeenStamps {
     hasher: RandomState,
     /// The best copy of each recent stamp.
-    best: HashMap<u64, Taken>,
+    best: HashMap<u64, AcceptedCopy>,
     /// Oldest first.
-    recent: VecDeque<Recent>,
+    recent: VecDeque<RecentStamp>,
     kept: usize,
     /// By origin and topic, oldest first.
     ranges: RecentMap<Vec<Range>>,
@@ -78,12 +78,12 @@ pub(super) struct SeenStamps {
 
 impl Default for SeenStamps {
     fn default() -> Self {
-        Self::new(KEPT_STAMPS)
+        Self::new(MAX_RECENT_STAMPS)
     }
 }
 
 impl SeenStamps {
-    /// Knows the last `kept` stamps one by one.
+    /// Creates a set that stores the last `kept` stamps individually.
     pub(super) fn new(kept: usize) -> Self {
         let (best, recent) = (HashMap::new(), VecDeque::new());
         Self { hasher: RandomState::new(), best, recent, kept, ranges: RecentMap::new(KEPT_TOPICS) }
@@ -99,10 +99,10 @@ impl SeenStamps {
         self.best.remove(&self.hashes(stamp, topic).1);
     }
 
-    /// Whether this message has come before by another way, no worse. If not, it is seen from now on.
+    /// Whether this message has already arrived over another path with at least this quality. If not, records it.
     pub(super) fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, way: Way, quality: Quality) -> bool {
         let (source, key) = self.hashes(stamp, topic);
-        let copy = Taken { way, hops: stamp.hops, quality };
+        let copy = AcceptedCopy { way, hops: stamp.hops, quality };
         match self.best.get(&key) {
             Some(first) if first.quality.covers(quality) => return !first.may_be_repeated_as(copy),
             None if self.is_in_other_range(source, stamp.number, way.bridge, quality) => return true,
@@ -110,7 +110,7 @@ impl SeenStamps {
         }
         self.best.insert(key, copy);
         let range = Range { way, quality, first: stamp.number, last: stamp.number };
-        self.recent.push_back(Recent { key, source, range });
+        self.recent.push_back(RecentStamp { key, source, range });
         if self.recent.len() > self.kept
             && let Some(oldest) = self.recent.pop_front()
         {
@@ -120,11 +120,12 @@ impl SeenStamps {
         false
     }
 
-    /// Whether only other bridges have a range with this number. One that brings a number of its own range had a gap after all:
-    /// the message has waited at a broker before it.
+    /// Whether only ranges of other bridges contain `number`. If a bridge delivers a number within its own range, that
+    /// range had a gap: the message was delayed at an upstream broker.
     fn is_in_other_range(&self, source: u64, number: u64, bridge: u64, quality: Quality) -> bool {
         let Some(ranges) = self.ranges.get(source) else { return false };
-        // Retained messages are sent again by themselves, so their ranges say nothing about the others. One of QoS 0 has gaps.
+        // Retained messages are resent separately, so their ranges say nothing about other messages. A QoS 0 range may
+        // have gaps.
         let is_as_good = |range: &&Range| {
             range.quality.retain == quality.retain && range.quality.is_acknowledged >= quality.is_acknowledged
         };
@@ -168,27 +169,27 @@ mod tests {
         Way { bridge, connection }
     }
 
-    /// Stamps that know none one by one, after a connection has brought these numbers on the topic `a`.
-    fn after(numbers: impl IntoIterator<Item = u64>, quality: Quality) -> SeenStamps {
+    /// A set with only ranges, after one connection has delivered these numbers on topic `a`.
+    fn seen_after(numbers: impl IntoIterator<Item = u64>, quality: Quality) -> SeenStamps {
         let mut seen = SeenStamps::new(0);
         numbers.into_iter().for_each(|number| assert!(!seen.is_duplicate(&stamp(number), "a", way(1, 1), quality)));
         seen
     }
 
     #[test]
-    fn what_a_way_brings_that_was_away_is_known_however_much_has_passed() {
-        let (mut seen, count) = (SeenStamps::default(), 3 * KEPT_STAMPS as u64);
+    fn a_late_backlog_is_recognized_after_its_stamps_became_ranges() {
+        let (mut seen, count) = (SeenStamps::default(), 3 * MAX_RECENT_STAMPS as u64);
         let topic = |number: u64| ["a", "b", "c"][number as usize % 3];
         assert!((0..count).all(|number| !seen.is_duplicate(&stamp(number), topic(number), way(1, 1), AT_QOS_1)));
         assert!((0..count).all(|number| seen.is_duplicate(&stamp(number), topic(number), way(2, 1), AT_QOS_1)));
         assert!(!seen.is_duplicate(&stamp(count), "a", way(2, 1), AT_QOS_1), "a new one");
-        assert!(seen.best.len() <= KEPT_STAMPS && seen.recent.len() <= KEPT_STAMPS);
+        assert!(seen.best.len() <= MAX_RECENT_STAMPS && seen.recent.len() <= MAX_RECENT_STAMPS);
     }
 
     #[test]
-    fn a_range_is_of_one_origin_and_topic_and_of_copies_as_good() {
+    fn a_range_covers_only_its_origin_topic_and_quality() {
         let is_known =
-            |first, stamp, topic, second| after([10, 20], first).is_duplicate(&stamp, topic, way(2, 1), second);
+            |first, stamp, topic, second| seen_after([10, 20], first).is_duplicate(&stamp, topic, way(2, 1), second);
         let (at_qos_0, retained) = (Quality::new(QoS::AtMostOnce, false), Quality::new(QoS::AtLeastOnce, true));
         assert!(is_known(AT_QOS_1, stamp(15), "a", AT_QOS_1) && is_known(AT_QOS_1, stamp(15), "a", at_qos_0));
         assert!(!is_known(AT_QOS_1, stamp(9), "a", AT_QOS_1) && !is_known(AT_QOS_1, stamp(21), "a", AT_QOS_1));
@@ -199,19 +200,19 @@ mod tests {
     }
 
     #[test]
-    fn what_a_way_has_missed_is_taken_from_another() {
-        let mut seen = after([10, 20], AT_QOS_1);
+    fn messages_that_one_path_missed_are_accepted_from_another() {
+        let mut seen = seen_after([10, 20], AT_QOS_1);
         [40, 50].into_iter().for_each(|number| assert!(!seen.is_duplicate(&stamp(number), "a", way(1, 2), AT_QOS_1)));
         assert!(!seen.is_duplicate(&stamp(30), "a", way(2, 1), AT_QOS_1), "it is between two connections");
         assert!(seen.is_duplicate(&stamp(45), "a", way(2, 1), AT_QOS_1));
-        assert!(!seen.is_duplicate(&stamp(45), "a", way(1, 2), AT_QOS_1), "it comes late by the same way");
+        assert!(!seen.is_duplicate(&stamp(45), "a", way(1, 2), AT_QOS_1), "a late message on the same bridge");
         let mut seen = SeenStamps::new(2);
         [10, 20].into_iter().for_each(|number| assert!(!seen.is_duplicate(&stamp(number), "a", way(1, 1), AT_QOS_1)));
-        assert!(!seen.is_duplicate(&stamp(15), "a", way(2, 1), AT_QOS_1), "of the newest each gap is known");
+        assert!(!seen.is_duplicate(&stamp(15), "a", way(2, 1), AT_QOS_1), "gaps between recent stamps are known");
     }
 
     #[test]
-    fn a_way_that_fails_often_has_few_ranges_and_forgets_nothing() {
+    fn frequent_reconnects_merge_ranges_without_forgetting_stamps() {
         let mut seen = SeenStamps::new(0);
         assert!((0..100).all(|number| !seen.is_duplicate(&stamp(number), "a", way(1, number), AT_QOS_1)));
         assert!(seen.ranges.newer.values().all(|ranges| ranges.len() == MAX_RANGES));

@@ -57,7 +57,7 @@ fn a_loop_is_detected_quickly_and_remembered_for_a_while() {
 }
 
 #[test]
-fn a_local_message_that_returns_twice_is_a_loop_and_one_that_returns_once_is_none() {
+fn a_local_message_must_return_twice_to_confirm_a_loop() {
     let mut guard = LoopGuard::default();
     // A local client and one at another broker publish the same within a second.
     for round in 0..10 {
@@ -90,7 +90,8 @@ fn messages_already_in_a_loop_stop_when_it_is_detected() {
     assert!(!is_repetition_of_x(&mut guard, PublisherKind::Bridge(1), false, 0));
     assert!(!is_repetition_of_x(&mut guard, PublisherKind::Bridge(2), false, 1));
     assert!(!is_repetition_of_x(&mut guard, PublisherKind::Bridge(1), false, 2));
-    // The third piece of evidence. From now on no path delivers it, since each has delivered less than the other.
+    // The third piece of evidence. From here on all copies are dropped: each path has dropped fewer than the other
+    // delivered.
     assert!(is_repetition_of_x(&mut guard, PublisherKind::Bridge(2), false, 3));
     assert!(is_repetition_of_x(&mut guard, PublisherKind::Bridge(1), false, 4));
 }
@@ -127,14 +128,14 @@ fn a_stamped_message_is_accepted_from_one_bridge() {
     let next_connection = Way { connection: 2, ..way(1) };
     assert!(!is_duplicate("a", way(1), 0));
     assert!(is_duplicate("a", way(2), 0));
-    assert!(is_duplicate("a", way(1), 0), "it has had two ways before that bridge");
+    assert!(is_duplicate("a", way(1), 0), "two upstream paths merged before that bridge");
     assert!(!is_duplicate("a", next_connection, 0), "a repetition");
-    assert!(is_duplicate("a", next_connection, 2), "it has gone round");
+    assert!(is_duplicate("a", next_connection, 2), "the message has looped");
     assert!(!is_duplicate("b", way(2), 0), "under another name it is another message");
 }
 
 #[test]
-fn a_message_that_has_waited_is_ended_also_if_a_window_has_few_laps() {
+fn a_delayed_message_stops_circulating_in_a_slow_loop() {
     let mut guard = LoopGuard::default();
     assert!(!is_repetition_of_x(&mut guard, PublisherKind::Bridge(1), false, 0));
     let end = (0..100).find(|lap| is_repetition_of_x(&mut guard, PublisherKind::Bridge(2), false, 5_000 + lap * 400));
@@ -142,7 +143,7 @@ fn a_message_that_has_waited_is_ended_also_if_a_window_has_few_laps() {
 }
 
 #[test]
-fn a_retained_value_that_takes_turns_with_another_is_not_dropped_without_a_sign_of_a_loop() {
+fn alternating_retained_values_are_not_dropped_without_evidence_of_a_loop() {
     let (mut guard, by) = (LoopGuard::default(), (PublisherKind::Bridge(1), false));
     for number in 0..1_000 {
         let content = ("valve", [&b"on"[..], b"off"][number as usize % 2]);
@@ -183,7 +184,7 @@ fn an_older_value_does_not_replace_a_newer_one() {
     let mut guard = LoopGuard::default();
     assert!(guard.is_outdated("a", value(2), Some(value(1))), "the store has a newer one");
     assert!(!guard.is_outdated("a", value(1), Some(value(2))));
-    // It may not be in the store yet.
+    // The newer value may not be in the store yet.
     assert!(guard.is_outdated("a", value(2), None));
     assert!(!guard.is_outdated("a", value(1), None), "the same");
     assert!(!guard.is_outdated("b", value(2), None));
@@ -209,14 +210,14 @@ fn a_message_of_a_local_client_is_recognized_when_it_returns() {
     assert!(is_repetition_of_x(&mut guard, PublisherKind::Bridge(2), false, 2));
     assert!(
         !is_repetition_of_x(&mut guard, PublisherKind::Client, false, 3),
-        "what a client publishes is always taken"
+        "messages from clients are always accepted"
     );
 }
 
 #[test]
-fn what_circles_by_one_bridge_ends_and_a_client_that_repeats_itself_is_tried_twice() {
+fn a_streak_gets_two_trials_and_only_with_evidence_of_a_loop() {
     let retained = Quality::new(QoS::AtLeastOnce, true);
-    // Which of the messages of two minutes are dropped, if one comes every 100 ms.
+    // Sends a message every 100 ms for two minutes, and returns the indexes of the dropped ones.
     let dropped = |mut guard: LoopGuard, stamped, quality| -> Vec<u64> {
         let by = (PublisherKind::Bridge(1), stamped);
         (0..1_200).filter(|number| guard.is_repetition(X, by, quality, Tick(number * 100), 10_000)).collect()
@@ -224,12 +225,12 @@ fn what_circles_by_one_bridge_ends_and_a_client_that_repeats_itself_is_tried_twi
     let trials: Vec<u64> = (32..42).chain(74..84).collect();
     assert_eq!(dropped(guard_with_loop(), false, AT_QOS_1), trials);
     assert_eq!(dropped(LoopGuard::default(), false, retained), [0; 0]);
-    assert_eq!(dropped(LoopGuard::default(), false, AT_QOS_1), [0; 0], "nothing says that there is a loop");
+    assert_eq!(dropped(LoopGuard::default(), false, AT_QOS_1), [0; 0], "there is no evidence of a loop");
     assert_eq!(dropped(guard_with_loop(), true, retained), [0; 0]);
 }
 
 #[test]
-fn a_message_that_was_stamped_at_its_origin_is_not_that_of_a_client_here() {
+fn a_message_stamped_at_its_origin_is_no_copy_of_a_local_message() {
     let mut guard = guard_with_loop();
     assert!(!is_repetition_of_x(&mut guard, PublisherKind::Client, false, 0));
     assert!(!guard.is_repetition_of_original(X, PublisherKind::Bridge(1), AT_QOS_1, Tick(1), WINDOW));
