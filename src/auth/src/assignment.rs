@@ -9,7 +9,7 @@ use std::sync::Arc;
 pub struct Assignment {
     /// Replaces the listener's mount point.
     pub mount_point: Option<Arc<str>>,
-    /// The mount point stands for a separate topic tree with its own client IDs, as in VerneMQ.
+    /// The mount point denotes a separate topic tree with its own client IDs, as in VerneMQ.
     pub is_separate_tree: bool,
     /// Replaces the client ID.
     pub client_id: Option<Arc<str>>,
@@ -27,7 +27,7 @@ pub(crate) fn mount_point(text: &str) -> Result<Arc<str>, String> {
         .ok_or_else(|| "expected a mount point without wildcards, placeholders or a leading $".to_owned())
 }
 
-/// Reads a mount point that must be present. It gets a final slash, so that the tenant `a` cannot reach the tenant `ab`.
+/// Reads a mount point that must be present. Appends a slash, so that tenant `a` cannot reach tenant `ab`.
 pub(crate) fn required_mount_point(object: &Value, path: &str) -> Result<Arc<str>, String> {
     match find(object, path) {
         Some(Value::String(text)) if !text.is_empty() => {

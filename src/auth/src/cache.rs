@@ -1,4 +1,4 @@
-//! Building blocks for what is remembered about logins: a bounded map, and digests that stand in for secrets.
+//! Building blocks for login caches: a bounded map, and digests that are stored in place of secrets.
 
 use nightjar_platform::entropy;
 use ring::hmac;

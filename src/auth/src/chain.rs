@@ -1,4 +1,4 @@
-//! The configured authentication methods, and whether an earlier login is still valid by them.
+//! The configured authentication methods, and the check whether an earlier login is still valid.
 
 use crate::callout::Callout;
 use crate::file::PasswordFile;
@@ -20,16 +20,16 @@ pub struct Auth {
     pub(super) chain: Vec<String>,
     configured: bool,
     has_certificate_names: bool,
-    /// The listeners that do not say whether they take anonymous clients.
-    unsaid: Vec<String>,
-    /// Whether a listener asks no method.
+    /// The listeners that accept anonymous clients only by default, because no method is configured.
+    anonymous_by_default: Vec<String>,
+    /// Whether any listener has an empty list of methods.
     has_unchecked_listener: bool,
     pub(super) file: Option<Arc<PasswordFile>>,
     pub(super) jwt: Option<Jwt>,
     pub(super) callout: Option<Callout>,
-    /// Only for the admin API.
+    /// Single sign-on, which applies only to the admin API.
     pub(super) sso: Option<SingleSignOn>,
-    /// Users that change while the broker runs.
+    /// The dynamic security users.
     pub(super) directory: OnceLock<Directory>,
     pub(super) verifier: Verifier,
     pub(super) throttle: Arc<Throttle>,
@@ -37,11 +37,11 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// Creates the methods in `settings`. Caches and delays of `previous` are kept. `certificates`: a listener takes
-    /// user names from client certificates.
+    /// Creates the methods in `settings`, keeping the caches and throttling state of `previous`. `certificates` is true
+    /// if any listener takes user names from client certificates.
     ///
     /// # Errors
-    /// With every mistake in files and keys.
+    /// Returns every error in the configured files and keys.
     #[doc(hidden)]
     pub fn from_settings(
         settings: &nightjar_config::internal::Auth,
@@ -51,17 +51,17 @@ impl Auth {
     ) -> Result<Self, Vec<FileError>> {
         let mut problems = Vec::new();
         let file = settings.password_file.as_deref().map(PasswordFile::read).transpose();
-        let file = file.unwrap_or_else(|wrong| {
-            problems.extend(wrong);
+        let file = file.unwrap_or_else(|errors| {
+            problems.extend(errors);
             None
         });
-        let jwt = Jwt::new(settings, previous.and_then(|previous| previous.jwt.as_ref())).unwrap_or_else(|wrong| {
-            problems.extend(wrong);
+        let jwt = Jwt::new(settings, previous.and_then(|previous| previous.jwt.as_ref())).unwrap_or_else(|errors| {
+            problems.extend(errors);
             None
         });
         let callout = Callout::new(settings, previous.and_then(|previous| previous.callout.as_ref()));
-        let callout = callout.unwrap_or_else(|wrong| {
-            problems.push(wrong);
+        let callout = callout.unwrap_or_else(|error| {
+            problems.push(error);
             None
         });
         let verifier = Verifier::new(settings, clock.clone(), previous.map(|previous| &previous.verifier))
@@ -73,7 +73,7 @@ impl Auth {
             chain: settings.chain.clone().unwrap_or_else(|| DEFAULT_CHAIN.map(str::to_owned).to_vec()),
             configured: settings.is_configured(certificates),
             has_certificate_names: certificates,
-            unsaid: Vec::new(),
+            anonymous_by_default: Vec::new(),
             has_unchecked_listener: false,
             file: file.map(Arc::new),
             jwt,
@@ -86,36 +86,37 @@ impl Auth {
         })
     }
 
-    /// Names the listeners that take anonymous clients only for lack of any method.
+    /// Sets the listeners that accept anonymous clients only by default, because no method is configured.
     #[must_use]
     pub fn with_unsaid(self, listeners: Vec<String>) -> Self {
-        Self { unsaid: listeners, ..self }
+        Self { anonymous_by_default: listeners, ..self }
     }
 
-    /// Says whether a listener asks no method, and ignores names.
+    /// Records whether any listener has no authentication method, and so ignores user names.
     #[must_use]
     pub fn with_unchecked_listener(self, has_unchecked_listener: bool) -> Self {
         Self { has_unchecked_listener, ..self }
     }
 
-    /// Whether some clients give a name that nothing checks, so that their sessions have no owner.
+    /// Whether some clients can connect with an unverified user name, so that their sessions have no owner.
     #[must_use]
     pub fn leaves_names_unchecked(&self) -> bool {
         self.is_empty() || self.has_unchecked_listener
     }
 
-    /// Whether a listener takes no anonymous clients although the configuration would: users are a method too.
+    /// Whether `listener` must reject the anonymous clients that it accepts by default, because dynamic security is in
+    /// use.
     #[must_use]
     pub fn closes(&self, listener: &str) -> bool {
-        !self.is_empty() && self.unsaid.iter().any(|name| name == listener)
+        !self.is_empty() && self.anonymous_by_default.iter().any(|name| name == listener)
     }
 
-    /// The user name of a client that was refused, as it may be shown. Where tokens come as user names, what looks like
-    /// none may be one with a slip in it.
+    /// The user name of a rejected client, in a form that is safe to display. If tokens are sent as user names, an
+    /// unknown name is hidden, because it may be a damaged token.
     #[must_use]
     pub fn shown_refused<'a>(&self, user: &'a str) -> &'a str {
         let may_be_token = self.jwt.as_ref().is_some_and(Jwt::is_in_user_name);
-        let is_known = || self.has_password_user(user) || self.is_known(user);
+        let is_known = || self.has_password_user(user) || self.is_dynsec_user(user);
         if may_be_token && !is_known() { "(unknown user)" } else { shown_user(user) }
     }
 
@@ -152,7 +153,7 @@ impl Auth {
     /// Reads the files with token keys again.
     ///
     /// # Errors
-    /// If one is invalid. The previous keys then stay in use.
+    /// If a file is invalid. The previous keys then stay in use.
     pub fn reload_key_files(&self) -> Result<(), Vec<FileError>> {
         self.jwt.as_ref().map_or(Ok(()), Jwt::reload_key_files)
     }
@@ -246,13 +247,17 @@ impl Auth {
     fn is_proof_valid(&self, identity: &Identity) -> bool {
         match identity.proof {
             Proof::None => true,
-            Proof::Service(mark) => self.callout.as_ref().is_some_and(|callout| callout.fingerprint() == mark),
-            Proof::Line(line) => {
-                let user = identity.user.as_deref().unwrap_or_default();
-                self.file.as_ref().is_some_and(|file| file.has_fingerprint(user, line))
+            Proof::Service(fingerprint) => {
+                self.callout.as_ref().is_some_and(|callout| callout.fingerprint() == fingerprint)
             }
-            Proof::User(mark) => self.is_user_unchanged(identity.user.as_deref().unwrap_or_default(), mark),
-            Proof::Key(mark) => self.jwt.as_ref().is_some_and(|jwt| jwt.has_key(mark)),
+            Proof::PasswordEntry(fingerprint) => {
+                let user = identity.user.as_deref().unwrap_or_default();
+                self.file.as_ref().is_some_and(|file| file.has_fingerprint(user, fingerprint))
+            }
+            Proof::User(fingerprint) => {
+                self.is_user_unchanged(identity.user.as_deref().unwrap_or_default(), fingerprint)
+            }
+            Proof::Key(fingerprint) => self.jwt.as_ref().is_some_and(|jwt| jwt.has_key(fingerprint)),
         }
     }
 }

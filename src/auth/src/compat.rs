@@ -7,11 +7,11 @@ use crate::{Auth, FileError};
 use nightjar_platform::clock::Clock;
 
 impl Auth {
-    /// Creates the methods in `settings`. Caches and delays of `previous` are kept. `certificates`: a listener takes
-    /// user names from client certificates.
+    /// Creates the methods in `settings`, keeping the caches and throttling state of `previous`. `certificates` is true
+    /// if any listener takes user names from client certificates.
     ///
     /// # Errors
-    /// With every mistake in files and keys.
+    /// Returns every error in the configured files and keys.
     pub fn new(
         settings: &nightjar_config::Auth,
         certificates: bool,

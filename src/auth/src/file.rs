@@ -1,7 +1,7 @@
-//! The password file: one user a line, `name:hash`, in mosquitto's format.
+//! The password file in mosquitto's format: one `name:hash` per line.
 //!
-//! Comments and lines without a colon are ignored. A user may have a second line with SCRAM keys. With
-//! any mistake the whole file is refused, so that a half-read file neither admits nor locks out anybody.
+//! Comments and lines without a colon are ignored. A user may have a second line with SCRAM keys. Any error rejects the
+//! whole file, so that a partly read file neither admits nor locks out a user.
 
 use super::hash::{Hash, ScramKeys, StoredHash, hmac_sha256};
 use super::{FileError, fingerprint};
@@ -18,11 +18,11 @@ pub struct PasswordFile {
     users: HashMap<String, UserEntry>,
     /// The users with SCRAM keys, in the order of a hash of their names.
     scram_users: BTreeMap<u64, ScramUser>,
-    /// The number of lines without a colon, and the first of them.
+    /// The count of lines without a colon, and the line number of the first one.
     pub(super) skipped_lines: Option<(usize, usize)>,
 }
 
-/// What the challenges of unknown users are made of.
+/// The parameters of a real user from which fake SCRAM challenges for unknown users are derived.
 #[derive(Debug)]
 struct ScramUser {
     iterations: NonZeroU32,
@@ -40,7 +40,7 @@ pub(super) struct UserEntry {
     pub(super) scram: Option<Hash>,
     /// Fingerprint of the user's lines.
     pub(super) fingerprint: u64,
-    /// A longer one, which is a secret.
+    /// A full-length digest of the user's lines, which must stay secret.
     digest: [u8; 32],
 }
 
@@ -59,7 +59,7 @@ impl PasswordFile {
     /// Reads the file.
     ///
     /// # Errors
-    /// With every mistake in it.
+    /// Returns every error in the file.
     pub fn read(path: &Path) -> Result<Self, Vec<FileError>> {
         let problem = |text: String| FileError { key: "auth.password_file", text: format!("{}{text}", path.display()) };
         let text = access::read_text(path).map_err(|why| vec![problem(format!(": {why}"))])?;
@@ -70,10 +70,10 @@ impl PasswordFile {
             .map_err(|all| all.into_iter().map(|(line, why)| problem(format!(":{line}: {why}"))).collect())
     }
 
-    /// Parses `text`. On mistakes, returns the number and the error of each bad line.
+    /// Parses `text`. On failure, returns the number and the error of each invalid line.
     fn parse(text: &str) -> Result<Self, Vec<(usize, String)>> {
         let mut file = Self::default();
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         for (number, line) in text.lines().enumerate() {
             let Some((name, hash)) = parse_line(line) else {
                 if line.trim_start().starts_with(|first| first != '#') {
@@ -83,23 +83,23 @@ impl PasswordFile {
                 continue;
             };
             if let Err(why) = file.add(name, hash) {
-                wrong.push((number + 1, why));
+                errors.push((number + 1, why));
             }
-            if wrong.len() == access::MAX_COUNTED_ERRORS {
+            if errors.len() == access::MAX_COUNTED_ERRORS {
                 break;
             }
         }
-        if !wrong.is_empty() {
-            return Err(wrong);
+        if !errors.is_empty() {
+            return Err(errors);
         }
-        let of = |(name, user): (&String, &UserEntry)| match &user.scram {
+        let scram_user = |(name, user): (&String, &UserEntry)| match &user.scram {
             Some(Hash::Scram(ScramKeys { iterations, salt, .. })) => Some((
                 fingerprint(&[name.as_bytes()]),
                 ScramUser { iterations: *iterations, salt_bytes: salt.len(), secret: user.digest },
             )),
             _ => None,
         };
-        file.scram_users = file.users.iter().filter_map(of).collect();
+        file.scram_users = file.users.iter().filter_map(scram_user).collect();
         Ok(file)
     }
 
@@ -139,14 +139,14 @@ impl PasswordFile {
         !self.scram_users.is_empty()
     }
 
-    /// Iterations and salt for a user without SCRAM keys, like those that another one might have.
+    /// A plausible iteration count and salt for a user without SCRAM keys.
     ///
-    /// They come from the lines of the users whose names are next to `name` by their hash. So they stay the same after a
-    /// restart and on every node with this file, and change now and then, as those of a user who changes the password. Two
-    /// lines, because a user could compute what comes from his own.
+    /// Both are derived from the lines of the two users that follow `name` in hash order. They therefore stay the same
+    /// across restarts and on every node with this file, and change occasionally, as a real user's do with a new
+    /// password. One line would not be enough, because its user could compute the result.
     pub(super) fn fake_challenge(&self, name: &str) -> Option<(NonZeroU32, Vec<u8>)> {
-        let place = fingerprint(&[name.as_bytes()]);
-        let mut next = self.scram_users.range(place..).chain(&self.scram_users).map(|(_, user)| user);
+        let name_hash = fingerprint(&[name.as_bytes()]);
+        let mut next = self.scram_users.range(name_hash..).chain(&self.scram_users).map(|(_, user)| user);
         let first = next.next()?;
         let second = next.next().unwrap_or(first);
         let key = hmac_sha256(&first.secret, &second.secret);

@@ -1,10 +1,10 @@
 //! The formats of password hashes: our own, and mosquitto's. [`StoredHash`] also reads those of other brokers.
 //!
-//! | begins with | is | written by |
+//! | prefix | algorithm | written by |
 //! | --- | --- | --- |
 //! | `$argon2id$v=19$m=…,t=…,p=…$salt$hash` | argon2id | `nightjar passwd`, mosquitto from 2.1 |
 //! | `$7$iterations$salt$hash` | PBKDF2-HMAC-SHA512 | mosquitto 2.0 |
-//! | `$6$salt$hash` | SHA-512 of password and salt | mosquitto before |
+//! | `$6$salt$hash` | SHA-512 of password and salt | mosquitto before 2.0 |
 //! | `$scram-sha-256$i=…$salt$stored$server` | the keys of SCRAM-SHA-256 | `nightjar passwd --scram` |
 
 mod stored;
@@ -25,9 +25,9 @@ const MEMORY_KIB: u32 = 19_456;
 const PASSES: u32 = 2;
 const LANES: u32 = 1;
 /// SCRAM-SHA-256 iterations for new keys. RFC 7677 requires at least 4096; the client has to compute them too.
-pub(super) const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(15_000).expect("it is not 0");
-/// The allocator gives memory back to the system at once if it was allocated in larger pieces than 32 MiB (mallopt(3),
-/// M_MMAP_THRESHOLD). What is not used of them costs nothing.
+pub(super) const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(15_000).expect("the count is not zero");
+/// The allocator returns allocations above 32 MiB to the system as soon as they are freed (`M_MMAP_THRESHOLD` in
+/// mallopt(3)). The untouched part of an allocation uses no memory.
 const MIN_ALLOCATION: usize = 33 << 20;
 /// Upper limits for hashes in a file. Higher values are a mistake or an attempt to overload the broker.
 const MAX_MEMORY_KIB: u32 = 1 << 20;
@@ -66,7 +66,7 @@ pub enum Hash {
     Scram(ScramKeys),
 }
 
-/// What a server stores of a password for SCRAM-SHA-256 (RFC 5802 section 3).
+/// The keys that a server stores for a SCRAM-SHA-256 password (RFC 5802 section 3).
 #[derive(Clone, PartialEq, Eq)]
 pub struct ScramKeys {
     pub(super) iterations: NonZeroU32,
@@ -85,7 +85,7 @@ impl Hash {
     /// Parses a hash.
     ///
     /// # Errors
-    /// With a message that does not contain the hash.
+    /// Returns a message that does not contain the hash.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         let parts: Vec<&str> = text.splitn(7, '$').collect();
         match parts[..] {
@@ -101,10 +101,10 @@ impl Hash {
             ["", "7", iterations, salt, hash] => {
                 let iterations = iterations.parse().ok().filter(|n: &NonZeroU32| n.get() <= MAX_ITERATIONS);
                 let iterations = iterations.ok_or("expected an iteration count after $7$")?;
-                let (salt, hash) = (decode(&STANDARD, salt)?, sha512(hash)?);
+                let (salt, hash) = (decode(&STANDARD, salt)?, decode_sha512(hash)?);
                 Ok(Self::Pbkdf2 { iterations, salt, hash })
             }
-            ["", "6", salt, hash] => Ok(Self::Sha512 { salt: decode(&STANDARD, salt)?, hash: sha512(hash)? }),
+            ["", "6", salt, hash] => Ok(Self::Sha512 { salt: decode(&STANDARD, salt)?, hash: decode_sha512(hash)? }),
             ["", "scram-sha-256", iterations, salt, stored, server] => {
                 let iterations = iterations.strip_prefix("i=").and_then(|text| text.parse().ok());
                 let iterations = iterations.filter(|n: &NonZeroU32| n.get() <= MAX_ITERATIONS).ok_or("expected i=…")?;
@@ -133,7 +133,7 @@ impl Hash {
     pub fn make_scram(password: &[u8]) -> Self {
         let mut salt = vec![0; 16];
         entropy::fill(&mut salt);
-        Self::Scram(ScramKeys::derive(&prepared(password), salt, SCRAM_ITERATIONS))
+        Self::Scram(ScramKeys::derive(&normalize_password(password), salt, SCRAM_ITERATIONS))
     }
 
     /// Whether `password` matches. The duration depends on the hash's parameters.
@@ -153,7 +153,7 @@ impl Hash {
                 constant_time_eq(context.finish().as_ref(), hash)
             }
             Self::Scram(keys) => {
-                let password = prepared(password);
+                let password = normalize_password(password);
                 constant_time_eq(&ScramKeys::derive(&password, keys.salt.clone(), keys.iterations).stored, &keys.stored)
             }
         }
@@ -188,9 +188,9 @@ impl ScramKeys {
     }
 }
 
-/// A password as clients use it for SCRAM (RFC 5802 section 2.2): different ways to type the same text become one. What
-/// cannot be prepared is used as it is.
-fn prepared(password: &[u8]) -> Cow<'_, [u8]> {
+/// Normalizes a password with SASLprep, as SCRAM clients do (RFC 5802 section 2.2). A password that SASLprep rejects is
+/// used unchanged.
+fn normalize_password(password: &[u8]) -> Cow<'_, [u8]> {
     let text = std::str::from_utf8(password).ok().and_then(|text| stringprep::saslprep(text).ok());
     text.map_or(Cow::Borrowed(password), |text| Cow::Owned(text.into_owned().into_bytes()))
 }
@@ -229,7 +229,7 @@ fn decode(engine: &impl base64::Engine, text: &str) -> Result<Vec<u8>, &'static 
     engine.decode(text).map_err(|_| "expected base64")
 }
 
-fn sha512(text: &str) -> Result<Vec<u8>, &'static str> {
+fn decode_sha512(text: &str) -> Result<Vec<u8>, &'static str> {
     Some(decode(&STANDARD, text)?).filter(|hash| hash.len() == 64).ok_or("expected a hash of 64 bytes")
 }
 
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn scram_passwords_may_be_typed_in_different_ways() {
+    fn scram_passwords_are_normalized() {
         for (written, typed) in [("p\u{61}\u{30a}ss", "p\u{e5}ss"), ("my\u{a0}word", "my word"), ("\u{ff11}2", "12")] {
             let hash = Hash::make_scram(written.as_bytes());
             assert!(hash.verify(typed.as_bytes()) && hash.verify(written.as_bytes()), "{typed}");

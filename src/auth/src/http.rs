@@ -61,7 +61,7 @@ pub(crate) fn agent(
     Ok(config.build().into())
 }
 
-/// Sends a POST request, and returns the status of the response. It blocks.
+/// Sends a blocking POST request, and returns the status of the response.
 ///
 /// # Errors
 /// If there is no response. The error omits the path of the URL, which is the secret of many webhooks.
@@ -105,8 +105,8 @@ fn file_roots(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
     Ok(roots)
 }
 
-/// The proxy that the environment names for `url`, as curl and others read it: one variable for each scheme, and none for
-/// services on this machine.
+/// The proxy for `url` according to the environment, read as curl does, with one variable per scheme. Loopback URLs use
+/// no proxy.
 fn proxy_for(url: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Proxy> {
     let uri: Uri = url.parse().ok()?;
     let host = uri.host()?.trim_matches(['[', ']']);
@@ -119,14 +119,15 @@ fn proxy_for(url: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Pro
     let address = first_of(&names).or_else(|| first_of(&["all_proxy", "ALL_PROXY"]))?;
     let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
     let excluded = first_of(&["no_proxy", "NO_PROXY"]).unwrap_or_default();
-    if excluded.split([',', ' ']).any(|entry| excludes(entry.trim(), host, port)) {
+    if excluded.split([',', ' ']).any(|entry| no_proxy_matches(entry.trim(), host, port)) {
         return None;
     }
     Proxy::new(&address).ok()
 }
 
-/// Whether an entry of `NO_PROXY` means this host: `*`, a network, or an address or domain, perhaps with a port.
-fn excludes(entry: &str, host: &str, port: u16) -> bool {
+/// Whether a `NO_PROXY` entry matches the host. An entry is `*`, a network, or an address or domain with an optional
+/// port.
+fn no_proxy_matches(entry: &str, host: &str, port: u16) -> bool {
     if let Some((network, length)) = entry.split_once('/') {
         let (differing, bits) = match (network.trim_matches(['[', ']']).parse(), host.parse()) {
             (Ok(IpAddr::V4(one)), Ok(IpAddr::V4(other))) => (u128::from(one.to_bits() ^ other.to_bits()) << 96, 32),
@@ -136,7 +137,7 @@ fn excludes(entry: &str, host: &str, port: u16) -> bool {
         return length.parse().is_ok_and(|length: u32| length <= bits && differing.leading_zeros() >= length);
     }
     let name = match entry.rsplit_once(':').filter(|_| entry.parse::<IpAddr>().is_err() && !entry.ends_with(']')) {
-        Some((name, theirs)) if theirs.parse() == Ok(port) => name,
+        Some((name, entry_port)) if entry_port.parse() == Ok(port) => name,
         Some(_) => return false,
         None => entry,
     };
@@ -150,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proxy_of_the_environment_is_for_its_scheme() {
+    fn proxy_variables_apply_per_scheme_and_respect_no_proxy() {
         let environment = |name: &str| match name {
             "HTTPS_PROXY" => Some("http://secure:3128".to_owned()),
             "http_proxy" => Some("http://plain:3128".to_owned()),

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! credentials ─> certificate ─> dynsec ─> password ─> jwt ─> http   (in the configured order)
-//!                a method that does not know the user passes on; the first that knows it decides
+//!                the first method that knows the user decides
 //! ```
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! | --- | --- |
 //! | `chain` | the configured methods, and whether an earlier login is still valid |
-//! | `login` | asks one method after the other |
+//! | `login` | tries the methods in order |
 //! | `users` | dynamic security users |
 //! | `file`, `hash`, `verifier` | the password file; hash formats; cached password verification |
 //! | `jwt`, `callout`, `scram` | tokens; an HTTP service; MQTT 5's enhanced authentication |
@@ -59,17 +59,17 @@ use std::sync::{Arc, LazyLock};
 
 /// The credentials of a client.
 pub struct Credentials<'a> {
-    /// Its client identifier; empty if the broker is to assign one.
+    /// The client identifier; empty if the broker must assign one.
     pub client_id: &'a str,
     /// The user name of CONNECT.
     pub user: Option<&'a str>,
     /// The password of CONNECT.
     pub password: Option<&'a [u8]>,
-    /// Its IP address.
+    /// The client's IP address.
     pub address: Option<IpAddr>,
-    /// The listener that it connected to.
+    /// The listener that the client connected to.
     pub listener: &'a str,
-    /// The user name in its certificate.
+    /// The user name in the client's certificate.
     pub certificate_user: Option<&'a str>,
     /// Whether the listener accepts clients without credentials.
     pub anonymous: bool,
@@ -94,15 +94,15 @@ pub struct ConnectionDetails {
 /// An authenticated client.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
-    /// Its user name.
+    /// The user name.
     pub user: Option<Arc<str>>,
-    /// Groups assigned by its credentials.
+    /// Groups assigned by the credentials.
     pub groups: Vec<Arc<str>>,
-    /// Access rights granted by its credentials.
+    /// Access rights granted by the credentials.
     pub grants: Option<Arc<Grants>>,
-    /// When its credentials expire, which ends the connection.
+    /// The expiry time of the credentials, at which the connection ends.
     pub expires: Option<Wall>,
-    /// The method that authenticated it; `anonymous` for none.
+    /// The method that authenticated the client; `anonymous` for none.
     pub method: &'static str,
     proof: Proof,
     assignment: Option<Box<Assignment>>,
@@ -110,19 +110,19 @@ pub struct Identity {
     lacks_credentials: bool,
 }
 
-/// Shows later whether the credentials are still valid.
+/// A fingerprint of whatever verified the credentials, used later to check that they are still valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Proof {
-    /// Nothing that can be revoked here.
+    /// Nothing that this broker can revoke.
     #[default]
     None,
     /// The user's lines in the password file.
-    Line(u64),
+    PasswordEntry(u64),
     /// The key that has signed the token.
     Key(u64),
     /// The HTTP service.
     Service(u64),
-    /// What dynamic security knows of the user.
+    /// The login settings of the dynamic security user.
     User(u64),
 }
 
@@ -130,7 +130,7 @@ impl Identity {
     /// A client without verified credentials. Access rules may still use the name that it gave.
     #[must_use]
     pub fn anonymous(claimed: Option<&str>) -> Self {
-        // A token that nobody has checked is no name, and a secret.
+        // An unverified token is a secret, and must not become a user name.
         let claimed = claimed.filter(|name| !jwt::is_token(name));
         Self { user: claimed.map(Into::into), method: "anonymous", ..Self::default() }
     }
@@ -138,9 +138,9 @@ impl Identity {
     /// Wraps the identity for a connection. All anonymous clients without a name share one value.
     #[must_use]
     pub fn shared(self) -> Arc<Self> {
-        static NOBODY: LazyLock<Arc<Identity>> = LazyLock::new(|| Arc::new(Identity::anonymous(None)));
-        if self.user.is_none() && self.method == NOBODY.method && !self.lacks_credentials {
-            Arc::clone(&NOBODY)
+        static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| Arc::new(Identity::anonymous(None)));
+        if self.user.is_none() && self.method == ANONYMOUS.method && !self.lacks_credentials {
+            Arc::clone(&ANONYMOUS)
         } else {
             Arc::new(self)
         }
@@ -161,7 +161,7 @@ impl Identity {
     #[doc(hidden)]
     #[must_use]
     pub fn password_entry(&self) -> Option<u64> {
-        if let Proof::Line(entry) = self.proof { Some(entry) } else { None }
+        if let Proof::PasswordEntry(entry) = self.proof { Some(entry) } else { None }
     }
 
     /// A holder of the admin API's full token.
@@ -195,7 +195,7 @@ impl Identity {
 /// What a listener accepts, for checks after a reload.
 #[derive(Clone, Copy, Debug)]
 pub struct AllowedMethods<'a> {
-    /// Whether it accepts clients without credentials.
+    /// Whether the listener accepts clients without credentials.
     pub anonymous: bool,
     /// The accepted methods; `None` for all.
     pub methods: Option<&'a [String]>,
@@ -204,19 +204,20 @@ pub struct AllowedMethods<'a> {
 /// Why a client was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// Its credentials are wrong.
+    /// The credentials are wrong.
     #[error("wrong user name or password")]
     BadCredentials,
-    /// Its credentials are right, and its user may not come in. The client is told no more than for wrong ones.
+    /// The credentials are correct, but the user may not connect. The client gets the same response as for wrong
+    /// credentials.
     #[error("{0}")]
     KeptOut(KeptOut),
-    /// It has no credentials, and the listener requires some.
+    /// The client has no credentials, and the listener requires them.
     #[error("no credentials, and this listener does not accept anonymous clients")]
     NoCredentials,
-    /// It must wait after too many failures.
+    /// The client must wait after too many failures.
     #[error("too many failures to log in: further attempts are refused for {millis} ms")]
     Banned {
-        /// The remaining time.
+        /// The remaining wait in milliseconds.
         millis: u64,
     },
     /// Too many checks are pending.
@@ -263,10 +264,10 @@ pub struct FileError {
 /// The result of one method.
 enum MethodResult {
     /// The client is authenticated.
-    Yes(Identity),
+    Accepted(Identity),
     /// The method refuses the client.
-    No(Refusal),
-    /// The method does not know the user. It may have a probable cause, in case no other method does.
+    Rejected(Refusal),
+    /// The method does not know the user. Holds a probable cause to report if no other method knows the user either.
     Unknown(Option<&'static str>),
 }
 

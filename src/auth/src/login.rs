@@ -3,7 +3,7 @@
 use crate::chain::Auth;
 use crate::scram::{self, Exchange, Step};
 use crate::throttle::{Guess, Source};
-use crate::users::proves_known_names;
+use crate::users::proves_dynsec_names;
 use crate::{ConnectionDetails, Credentials, Denied, Identity, MethodResult, Proof, Refusal, fingerprint};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,18 +22,19 @@ impl Auth {
     /// # Errors
     /// When the client is refused.
     pub async fn login(&self, attempt: &Credentials<'_>, details: &ConnectionDetails) -> Result<Identity, Refusal> {
-        // An empty name is none, as mosquitto has it. But before MQTT 5 a token needs a name beside it. And where a name is
-        // needed, methods judge it as any other: a service may go by the client identifier alone.
+        // As in mosquitto, an empty user name counts as none, with two exceptions. Before MQTT 5, a token in the
+        // password requires a user name. And if the listener requires credentials, the methods decide, because a
+        // service may use only the client identifier.
         let has_token = self.may_grant() && attempt.password.is_some_and(|password| !password.is_empty());
         let is_nameless = attempt.user == Some("") && attempt.anonymous && !has_token;
         let has_credentials = attempt.user.is_some() || attempt.password.is_some();
-        let nothing = (!has_credentials || is_nameless) && attempt.certificate_user.is_none();
+        let lacks_credentials = (!has_credentials || is_nameless) && attempt.certificate_user.is_none();
         if attempt.anonymous && attempt.methods.is_some_and(<[String]>::is_empty) {
-            // Elsewhere names are proved, so a claimed one must not have their rights.
+            // Other listeners verify user names, so an unverified name must not get that user's rights.
             return Ok(Identity::anonymous(None));
         }
-        let asks_service = nothing && attempt.anonymous && self.asks_about_anonymous(attempt.methods);
-        if (nothing && !asks_service) || self.is_empty() {
+        let asks_service = lacks_credentials && attempt.anonymous && self.asks_about_anonymous(attempt.methods);
+        if (lacks_credentials && !asks_service) || self.is_empty() {
             // Wrong credentials never make a client anonymous. But without any method to check them, credentials are
             // ignored.
             let claimed = attempt.user.filter(|_| !is_nameless);
@@ -59,16 +60,16 @@ impl Auth {
             return Err(Refusal::invalid("a dynamic security user must log in with its own password or a certificate"));
         }
         // The expiry of a dynamic security user applies to every method.
-        let user_expires = identity.owner().and_then(|user| self.login_of(user)?.expires);
+        let user_expires = identity.owner().and_then(|user| self.dynsec_login(user)?.expires);
         identity.expires = identity.expires.into_iter().chain(user_expires).min();
         Ok(identity)
     }
 
     async fn ask_methods(&self, attempt: &Credentials<'_>, details: &ConnectionDetails) -> Result<Identity, Refusal> {
-        let is_known = attempt.user.is_some_and(|user| self.is_known(user));
+        let is_dynsec_user = attempt.user.is_some_and(|user| self.is_dynsec_user(user));
         let applies = |method: &str| {
             attempt.methods.is_none_or(|allowed| allowed.iter().any(|name| name == method))
-                && (!is_known || proves_known_names(method))
+                && (!is_dynsec_user || proves_dynsec_names(method))
         };
         let certificate = attempt.certificate_user.or(details.certificate_subject.as_deref());
         let source = Source { address: attempt.address, certificate, client_id: attempt.client_id };
@@ -80,7 +81,7 @@ impl Auth {
             }
             None => None,
         };
-        if matches!(token, Some(MethodResult::Yes(_))) {
+        if matches!(token, Some(MethodResult::Accepted(_))) {
             guess.exempt();
         }
         let mut probable_cause = None;
@@ -90,8 +91,8 @@ impl Auth {
                     return Ok(Identity { user: Some(user.into()), method: "certificate", ..Identity::default() });
                 }
                 ("jwt", _) => match token.take() {
-                    Some(MethodResult::Yes(identity)) => return Ok(identity),
-                    Some(MethodResult::No(refusal)) => return Err(refusal),
+                    Some(MethodResult::Accepted(identity)) => return Ok(identity),
+                    Some(MethodResult::Rejected(refusal)) => return Err(refusal),
                     other => other.unwrap_or(MethodResult::Unknown(None)),
                 },
                 ("dynsec", _) => self.check_user(attempt, &mut guess).await?,
@@ -100,8 +101,8 @@ impl Auth {
                 _ => continue,
             };
             match result {
-                MethodResult::Yes(identity) => return Ok(guess.succeed().map(|()| identity)?),
-                MethodResult::No(refusal) => return Err(guess.fail().map(|()| refusal)?),
+                MethodResult::Accepted(identity) => return Ok(guess.succeed().map(|()| identity)?),
+                MethodResult::Rejected(refusal) => return Err(guess.fail().map(|()| refusal)?),
                 MethodResult::Unknown(cause) => probable_cause = probable_cause.or(cause),
             }
         }
@@ -121,10 +122,15 @@ impl Auth {
         let Some(user) = file.get(name) else { return Ok(MethodResult::Unknown(None)) };
         let hash = || user.password.clone().or_else(|| user.scram.clone().map(Into::into));
         if !self.verifier.verify(user.fingerprint, hash, attempt.password, guess).await? {
-            return Ok(MethodResult::No(Denied::BadCredentials.into()));
+            return Ok(MethodResult::Rejected(Denied::BadCredentials.into()));
         }
-        let proof = Proof::Line(user.fingerprint);
-        Ok(MethodResult::Yes(Identity { user: Some(name.into()), method: "password", proof, ..Identity::default() }))
+        let proof = Proof::PasswordEntry(user.fingerprint);
+        Ok(MethodResult::Accepted(Identity {
+            user: Some(name.into()),
+            method: "password",
+            proof,
+            ..Identity::default()
+        }))
     }
 
     async fn ask_service(
@@ -135,7 +141,7 @@ impl Auth {
     ) -> Result<MethodResult, Denied> {
         let Some(callout) = &self.callout else { return Ok(MethodResult::Unknown(None)) };
         let mut result = callout.authenticate(attempt, details, guess, &self.clock).await?;
-        if let MethodResult::Yes(Identity { user: user @ None, .. }) = &mut result {
+        if let MethodResult::Accepted(Identity { user: user @ None, .. }) = &mut result {
             // Where the service replaces the certificate method, it may not have checked the name in CONNECT.
             let verified = attempt.certificate_user.filter(|_| !self.is_offered("certificate", attempt.methods));
             *user = verified.or(attempt.user).or(attempt.certificate_user).map(Into::into);
@@ -187,23 +193,23 @@ mod tests {
     use std::fs;
     use std::time::Duration;
 
-    struct Case {
-        folder: tempfile::TempDir,
+    struct Fixture {
+        dir: tempfile::TempDir,
         clock: Clock,
         settings: nightjar_config::internal::Auth,
     }
 
-    impl Case {
+    impl Fixture {
         fn new(users: &str) -> Self {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("passwords");
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("passwords");
             fs::write(&path, users).unwrap();
             let settings = nightjar_config::internal::Auth {
                 password_file: Some(path),
                 backoff_after: 2,
                 ..nightjar_config::internal::Auth::default()
             };
-            Self { folder, clock: Clock::manual(Wall(1_000)), settings }
+            Self { dir, clock: Clock::manual(Wall(1_000)), settings }
         }
 
         fn auth(&self, previous: Option<&Auth>) -> Auth {
@@ -211,7 +217,7 @@ mod tests {
         }
 
         fn write(&self, users: &str) {
-            fs::write(self.folder.path().join("passwords"), users).unwrap();
+            fs::write(self.dir.path().join("passwords"), users).unwrap();
         }
     }
 
@@ -229,7 +235,7 @@ mod tests {
     }
 
     /// A line with a cheap hash, in mosquitto's oldest format.
-    fn line(user: &str, password: &str) -> String {
+    fn password_line(user: &str, password: &str) -> String {
         use base64::Engine as _;
         let encode = |bytes: &[u8]| base64::engine::general_purpose::STANDARD.encode(bytes);
         let mut context = ring::digest::Context::new(&ring::digest::SHA512);
@@ -240,8 +246,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_right_password_authenticates() {
-        let case = Case::new(&line("ann", "pw"));
-        let auth = case.auth(None);
+        let fixture = Fixture::new(&password_line("ann", "pw"));
+        let auth = fixture.auth(None);
         let identity = auth.authenticate(&attempt(Some("ann"), Some("pw"))).await.unwrap();
         assert_eq!((identity.owner().map(|user| &**user), identity.method), (Some("ann"), "password"));
         for (user, password, denied) in [
@@ -261,56 +267,69 @@ mod tests {
         assert_eq!(found, Some(Denied::Banned { millis: 1_000 }), "the cache must not answer throttled guesses");
         let neighbour = Credentials { client_id: "other", ..attempt(Some("ann"), Some("pw")) };
         assert!(auth.authenticate(&neighbour).await.is_ok());
-        case.clock.advance(Duration::from_secs(1));
+        fixture.clock.advance(Duration::from_secs(1));
         assert!(auth.authenticate(&attempt(Some("ann"), Some("pw"))).await.is_ok());
     }
 
     #[tokio::test]
     async fn wrong_credentials_never_make_a_client_anonymous() {
-        let case = Case::new(&line("ann", "pw"));
-        let auth = case.auth(None);
+        let fixture = Fixture::new(&password_line("ann", "pw"));
+        let auth = fixture.auth(None);
         let open = |user, password| Credentials { anonymous: true, ..attempt(user, password) };
         assert_eq!(auth.authenticate(&open(None, None)).await.unwrap().method, "anonymous");
         assert!(auth.authenticate(&open(Some("ann"), Some("no"))).await.is_err());
         assert!(auth.authenticate(&open(Some("eve"), None)).await.is_err());
         for password in [None, Some(""), Some("pw")] {
-            assert_eq!(auth.authenticate(&open(Some(""), password)).await.unwrap().user, None, "an empty name is none");
-            let closed = case.auth(None).authenticate(&attempt(Some(""), password)).await;
-            assert_eq!(closed.err(), Some(Denied::BadCredentials), "where a name is needed, it is a wrong one");
+            assert_eq!(
+                auth.authenticate(&open(Some(""), password)).await.unwrap().user,
+                None,
+                "an empty name counts as no name"
+            );
+            let closed = fixture.auth(None).authenticate(&attempt(Some(""), password)).await;
+            assert_eq!(
+                closed.err(),
+                Some(Denied::BadCredentials),
+                "an empty name is wrong if credentials are required"
+            );
         }
-        let nobody =
-            Auth::from_settings(&nightjar_config::internal::Auth::default(), false, case.clock.clone(), None).unwrap();
-        let claimed = nobody.authenticate(&open(Some("eve"), Some("x"))).await.unwrap();
+        let unconfigured =
+            Auth::from_settings(&nightjar_config::internal::Auth::default(), false, fixture.clock.clone(), None)
+                .unwrap();
+        let claimed = unconfigured.authenticate(&open(Some("eve"), Some("x"))).await.unwrap();
         assert!(claimed.user.is_some() && claimed.owner().is_none());
-        assert_eq!(nobody.authenticate(&attempt(None, None)).await.err(), Some(Denied::NoCredentials));
+        assert_eq!(unconfigured.authenticate(&attempt(None, None)).await.err(), Some(Denied::NoCredentials));
     }
 
     #[tokio::test]
     async fn a_reload_revokes_changed_credentials() {
-        let case = Case::new(&(line("ann", "pw") + &line("bob", "pw")));
-        let before = case.auth(None);
+        let fixture = Fixture::new(&(password_line("ann", "pw") + &password_line("bob", "pw")));
+        let before = fixture.auth(None);
         let ann = before.authenticate(&attempt(Some("ann"), Some("pw"))).await.unwrap();
         let bob = before.authenticate(&attempt(Some("bob"), Some("pw"))).await.unwrap();
-        case.write(&(line("ann", "pw") + &line("bob", "new") + &line("eve", "pw")));
-        let after = case.auth(Some(&before));
+        fixture.write(&(password_line("ann", "pw") + &password_line("bob", "new") + &password_line("eve", "pw")));
+        let after = fixture.auth(Some(&before));
         let here = AllowedMethods { anonymous: true, methods: None };
         assert!(after.still_stands(&ann, &here) && !after.still_stands(&bob, &here));
         let certificates = ["certificate".to_owned()];
         let other_listener = AllowedMethods { anonymous: false, methods: Some(&certificates) };
-        assert!(!after.still_stands(&ann, &other_listener), "passwords do not count there any more");
-        let (nobody, claimed) = (Identity::anonymous(None), Identity::anonymous(Some("eve")));
-        assert!(after.still_stands(&nobody, &here) && !after.still_stands(&nobody, &other_listener));
+        assert!(!after.still_stands(&ann, &other_listener), "that listener accepts no passwords");
+        let (anonymous, claimed) = (Identity::anonymous(None), Identity::anonymous(Some("eve")));
+        assert!(after.still_stands(&anonymous, &here) && !after.still_stands(&anonymous, &other_listener));
         assert!(!after.still_stands(&claimed, &here), "names are now checked");
-        assert!(after.authenticate(&attempt(Some("bob"), Some("pw"))).await.is_err(), "what is remembered is the line");
-        case.write("ann:nonsense\n");
-        let problems = Auth::from_settings(&case.settings, false, case.clock.clone(), Some(&after)).err().unwrap();
+        assert!(
+            after.authenticate(&attempt(Some("bob"), Some("pw"))).await.is_err(),
+            "the cached password is tied to the old hash"
+        );
+        fixture.write("ann:nonsense\n");
+        let problems =
+            Auth::from_settings(&fixture.settings, false, fixture.clock.clone(), Some(&after)).err().unwrap();
         assert!(problems[0].text.contains("passwords:1: expected a hash"), "{problems:?}");
     }
 
     #[tokio::test]
     async fn a_certificate_authenticates_where_it_is_allowed() {
-        let case = Case::new(&line("ann", "pw"));
-        let auth = case.auth(None);
+        let fixture = Fixture::new(&password_line("ann", "pw"));
+        let auth = fixture.auth(None);
         let credentials = Credentials { certificate_user: Some("dev"), ..attempt(None, None) };
         assert_eq!(auth.authenticate(&credentials).await.unwrap().method, "certificate");
         let only = ["password".to_owned()];

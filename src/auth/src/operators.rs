@@ -34,8 +34,8 @@ pub struct SignedOn {
     pub groups: Vec<Arc<str>>,
 }
 
-/// The token code names the settings for MQTT clients. Those for single sign-on have the same suffixes.
-pub(crate) fn with_sso_settings(text: &str) -> String {
+/// Rewrites the `auth.jwt_*` setting names in an error of the JWT code to their `admin.sso_*` counterparts.
+pub(crate) fn rename_settings_for_sso(text: &str) -> String {
     text.replace("; use auth.jwt_discovery", "; remove admin.sso_jwks").replace("auth.jwt_", "admin.sso_")
 }
 
@@ -45,7 +45,7 @@ fn sso_error(FileError { key, text }: FileError) -> FileError {
         "auth.jwt_jwks" => "admin.sso_jwks",
         _ => "admin.sso_issuer",
     };
-    FileError { key, text: with_sso_settings(&text) }
+    FileError { key, text: rename_settings_for_sso(&text) }
 }
 
 fn audiences(token: &str) -> Option<Vec<String>> {
@@ -57,7 +57,7 @@ impl Auth {
     /// Adds single sign-on for the admin API, if it is configured. The downloaded keys of `previous` are kept.
     ///
     /// # Errors
-    /// With every mistake in its settings and files.
+    /// Returns every error in the single sign-on settings and files.
     #[doc(hidden)]
     pub fn with_single_sign_on(mut self, config: &Config, previous: Option<&Self>) -> Result<Self, Vec<FileError>> {
         let admin = &config.admin;
@@ -102,13 +102,13 @@ impl Auth {
     /// Verifies the token of a single sign-on proxy.
     ///
     /// # Errors
-    /// With the reason for rejecting it.
+    /// Returns the reason for rejecting the token.
     #[doc(hidden)]
     pub async fn sign_on(&self, token: &str) -> Result<SignedOn, String> {
         let sso = self.sso.as_ref().ok_or("single sign-on is not configured")?;
         let identity = match sso.jwt.authenticate(None, Some(token.as_bytes()), "", self.clock.tick()).await {
-            MethodResult::Yes(identity) => identity,
-            MethodResult::No(refusal) => return Err(with_sso_settings(&refusal.reason)),
+            MethodResult::Accepted(identity) => identity,
+            MethodResult::Rejected(refusal) => return Err(rename_settings_for_sso(&refusal.reason)),
             MethodResult::Unknown(cause) => return Err(cause.unwrap_or("the token is not a JWT").to_owned()),
         };
         if audiences(token).is_none_or(|all| all.iter().any(|audience| sso.device_audiences.contains(audience))) {
@@ -120,7 +120,7 @@ impl Auth {
     /// Reads the key file for single sign-on again.
     ///
     /// # Errors
-    /// If it is invalid. The previous keys then stay in use.
+    /// If the file is invalid. The previous keys then stay in use.
     #[doc(hidden)]
     pub fn reload_sign_on_keys(&self) -> Result<(), Vec<FileError>> {
         self.sso.as_ref().map_or(Ok(()), |sso| sso.jwt.reload_key_files())
@@ -130,7 +130,7 @@ impl Auth {
     #[doc(hidden)]
     #[must_use]
     pub fn sign_on_download_error(&self) -> Option<String> {
-        self.sso.as_ref()?.jwt.download_error().as_deref().map(with_sso_settings)
+        self.sso.as_ref()?.jwt.download_error().as_deref().map(rename_settings_for_sso)
     }
 
     /// Checks the password of a dashboard account, with the same throttling as for MQTT clients. `hash` is `None` for an

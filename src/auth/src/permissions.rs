@@ -14,7 +14,7 @@ fn number(value: &Value) -> Option<u64> {
     value.as_u64().or_else(|| value.as_str()?.parse().ok())
 }
 
-/// Reads a flag as EMQX reads `is_superuser`. No value is an error.
+/// Reads a flag as EMQX reads `is_superuser`. Unrecognized values count as false.
 pub(crate) fn is_superuser(value: &Value) -> bool {
     value == true || value == "true" || number(value).is_some_and(|number| number > 0)
 }
@@ -81,7 +81,7 @@ fn add_rule(grants: &mut Grants, rule: &Value) -> Result<(), String> {
     add_all(grants, grant, filters.ok_or("expected each rule to have a topic")?)
 }
 
-/// EMQX authorizes a topic before it mounts it.
+/// Like [`grant_for`], but relative to the mount point, because EMQX authorizes a topic before mounting it.
 fn emqx_grant_for(action: &str) -> Result<Grant, String> {
     let mut grant = grant_for(action)?;
     grant.relative = true;

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The threads. They end when the last handle of the pool is dropped.
+/// A thread pool. Its threads exit when the pool is dropped.
 pub(super) struct Pool {
     jobs: SyncSender<Job>,
     threads: usize,
@@ -20,7 +20,7 @@ pub(super) struct Pool {
 pub(super) struct PoolFull;
 
 impl Pool {
-    /// `previous` if it has this size, or else a new pool.
+    /// Returns `previous` if it has the requested size, or else starts a new pool.
     pub(super) fn reuse_or_start(
         previous: Option<&Arc<Self>>,
         name: &str,
@@ -81,7 +81,7 @@ mod tests {
             let pool = Arc::clone(&pool);
             task::spawn(async move { pool.run(move || held.recv().is_ok()).await })
         };
-        // The thread takes the first job at some time, which leaves one place in the queue.
+        // The thread dequeues the first job at an unknown time, so submit jobs until the queue is full.
         let mut waiting = Vec::new();
         loop {
             tokio::task::yield_now().await;
@@ -99,7 +99,7 @@ mod tests {
         for next in waiting {
             assert_eq!(next.await.unwrap(), Ok(2));
         }
-        let failed = pool.run(|| panic!("as tests do")).await;
+        let failed = pool.run(|| panic!("deliberate test panic")).await;
         assert_eq!(failed, Err::<(), _>(PoolFull));
         assert_eq!(pool.run(|| 3).await, Ok(3));
     }

@@ -17,7 +17,8 @@ use std::sync::Arc;
 
 /// The method's name in CONNECT and AUTH.
 pub(super) const METHOD: &str = "SCRAM-SHA-256";
-/// The longest message of a client. The exchange keeps several copies of it, for somebody who has proved nothing.
+/// The size limit for a client message. The exchange keeps several copies of it for a client that is not yet
+/// authenticated.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
 /// The exchange with one client.
@@ -37,7 +38,7 @@ enum ExchangeState {
 
 /// The result of a step.
 pub enum Step {
-    /// Send this and continue.
+    /// Send this challenge and wait for the client's response.
     Continue(Vec<u8>),
     /// The client is authenticated; send the data, if any, as the last message.
     Done(Identity, Option<Vec<u8>>),
@@ -50,7 +51,7 @@ impl Exchange {
         Self { file, claimed_user: None, client_id: String::new(), state: ExchangeState::AwaitFirst }
     }
 
-    /// Sets the client identifier, by which throttling tells this client from others at its address.
+    /// Sets the client identifier, which throttling uses to distinguish clients at one address.
     #[must_use]
     pub fn for_client(self, client_id: &str) -> Self {
         Self { client_id: client_id.to_owned(), ..self }
@@ -115,7 +116,7 @@ impl Exchange {
         Some(Step::Continue(challenge.into_bytes()))
     }
 
-    /// Keys for an unknown user, who gets a challenge like any other. No proof matches.
+    /// Fake keys for an unknown user, so that its challenge looks like a real one. No proof matches them.
     fn fake_keys(&self, user: &str) -> Option<ScramKeys> {
         let (iterations, salt) = self.file.fake_challenge(user)?;
         let mut stored = [0; 32];
@@ -125,7 +126,7 @@ impl Exchange {
 }
 
 fn identity(user: &str, line: u64) -> Identity {
-    Identity { user: Some(user.into()), method: "scram", proof: Proof::Line(line), ..Identity::default() }
+    Identity { user: Some(user.into()), method: "scram", proof: Proof::PasswordEntry(line), ..Identity::default() }
 }
 
 /// The server's signature, if the client's proof is valid.
@@ -184,8 +185,8 @@ mod tests {
             encode(stored.as_ref()),
             encode(&hmac_sha256(&salted, b"Server Key"))
         );
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("passwords");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("passwords");
         std::fs::write(&path, line).unwrap();
         Exchange::new(Arc::new(PasswordFile::read(&path).unwrap()))
     }
@@ -201,10 +202,12 @@ mod tests {
         let Step::Continue(challenge) = exchange.step_with(CLIENT_FIRST, SERVER_NONCE) else { panic!("a challenge") };
         let expected = "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
         assert_eq!(challenge, expected.as_bytes());
-        let Step::Done(identity, end) = exchange.step_with(CLIENT_FINAL.as_bytes(), "") else { panic!("it is right") };
+        let Step::Done(identity, end) = exchange.step_with(CLIENT_FINAL.as_bytes(), "") else {
+            panic!("the proof is valid")
+        };
         assert_eq!(end.unwrap(), b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
         assert_eq!((identity.user.as_deref(), identity.method), (Some("user"), "scram"));
-        assert!(matches!(exchange.step(CLIENT_FINAL.as_bytes()), Step::Failed), "an exchange is good for once");
+        assert!(matches!(exchange.step(CLIENT_FINAL.as_bytes()), Step::Failed), "an exchange cannot be reused");
     }
 
     #[test]
@@ -235,7 +238,7 @@ mod tests {
             _ => panic!("a challenge"),
         };
         assert_eq!(ask(), ask());
-        // The exchange of each question has read the file anew, as after a restart or at another node.
+        // Each call reads the file again, as a restarted broker or another node would.
         assert!(ask().starts_with("r=abcdef,s=") && ask().ends_with("==,i=4096"), "{}", ask());
         let mut exchange = exchange();
         let _ = exchange.step_with(b"n,,n=nobody,r=abc", "def");

@@ -29,7 +29,7 @@ const HOUR_MILLIS: u64 = 3_600_000;
 const USER_BUDGET: u64 = 25;
 const ADDRESS_BUDGET: u64 = 100;
 
-/// A keyed hash. Clients choose the names, so none is stored.
+/// A keyed hash of names. The names are not stored, because clients control their size.
 type Key = u64;
 
 #[derive(Clone, Copy)]
@@ -41,7 +41,7 @@ enum LastLogin {
 /// The state of one limit.
 #[derive(Clone, Copy, Default)]
 struct Counter {
-    /// For backoff, the number of failures. For a budget, the used part, in units of 1 / `HOUR_MILLIS` failures.
+    /// For backoff, the number of failures. For a budget, the amount used, where one failure adds `HOUR_MILLIS`.
     level: u64,
     updated_at: u64,
     blocked_until: u64,
@@ -103,7 +103,7 @@ impl Throttle {
     pub(crate) fn guess(self: &Arc<Self>, source: Source<'_>, user: Option<&str>, secret: Option<&[u8]>) -> Guess {
         let address = self.hasher.hash_one((source.address.map(network), source.certificate));
         let user = self.hasher.hash_one((address, user.unwrap_or_default()));
-        // Clients without an identifier cannot be told apart, so each counts as new.
+        // Clients without an identifier are indistinguishable, so each counts as new.
         let client = (!source.client_id.is_empty()).then(|| self.hasher.hash_one((user, source.client_id)));
         let credentials = self.hasher.hash_one((user, secret));
         Guess { throttle: Arc::clone(self), address, user, client, credentials, is_exempt: false }
@@ -115,7 +115,7 @@ impl Throttle {
     }
 
     /// The counter of `limit` after one more failure.
-    fn count(&self, limit: Limit, counter: Counter, Tick(now): Tick) -> Counter {
+    fn add_failure(&self, limit: Limit, counter: Counter, Tick(now): Tick) -> Counter {
         let elapsed = now.saturating_sub(counter.updated_at);
         let budget = |multiple: u64| {
             let per_hour = multiple * self.backoff_after;
@@ -157,14 +157,14 @@ impl Guess {
 
     /// Checks that the credentials may be verified now.
     pub(crate) fn check(&self) -> Result<(), Denied> {
-        self.open_limits(&mut self.throttle.tables.lock(), self.throttle.clock.tick()).map(drop)
+        self.check_limits(&mut self.throttle.tables.lock(), self.throttle.clock.tick()).map(drop)
     }
 
     /// Records that the credentials are correct. Counters stay as they are: a valid client must not reset them for a
     /// guesser at the same address.
     pub(crate) fn succeed(&self) -> Result<(), Denied> {
         let mut tables = self.throttle.tables.lock();
-        self.open_limits(&mut tables, self.throttle.clock.tick())?;
+        self.check_limits(&mut tables, self.throttle.clock.tick())?;
         tables.accepted_users.insert(self.user, ());
         if let Some(client) = self.client {
             tables.clients.insert(client, LastLogin::Succeeded);
@@ -175,7 +175,7 @@ impl Guess {
     /// Records that the credentials are wrong. Further calls have no effect.
     pub(crate) fn fail(&mut self) -> Result<(), Denied> {
         let (mut tables, now) = (self.throttle.tables.lock(), self.throttle.clock.tick());
-        let limits = self.open_limits(&mut tables, now)?;
+        let limits = self.check_limits(&mut tables, now)?;
         if std::mem::replace(&mut self.is_exempt, true) || tables.counted_credentials.get(self.credentials).is_some() {
             return Ok(());
         }
@@ -185,13 +185,13 @@ impl Guess {
         }
         for limit in limits.into_iter().flatten() {
             let counter = tables.counters.get(limit).copied().unwrap_or_default();
-            tables.counters.insert(limit, self.throttle.count(limit, counter, now));
+            tables.counters.insert(limit, self.throttle.add_failure(limit, counter, now));
         }
         Ok(())
     }
 
-    /// The limits that apply to this login, unless one of them has been reached.
-    fn open_limits(&self, tables: &mut Tables, now: Tick) -> Result<[Option<Limit>; 2], Denied> {
+    /// Returns the limits that apply to this login, or fails if one of them has been reached.
+    fn check_limits(&self, tables: &mut Tables, now: Tick) -> Result<[Option<Limit>; 2], Denied> {
         let (user, address) = match self.client.and_then(|client| tables.clients.get(client)) {
             _ if self.is_exempt => return Ok([None; 2]),
             Some(LastLogin::Succeeded) => return Ok([None; 2]),
@@ -226,10 +226,10 @@ mod tests {
     }
 
     /// The client identifier and user name of a guesser's nth guess.
-    type Names = fn(usize) -> (String, String);
+    type NameGenerator = fn(usize) -> (String, String);
 
     /// The guesses that are answered in each of two hours.
-    fn guesses_per_hour(names: &[Names]) -> [usize; 2] {
+    fn guesses_per_hour(names: &[NameGenerator]) -> [usize; 2] {
         let (throttle, mut answered, mut counts) = (throttle(), [0; 2], vec![0; names.len()]);
         for second in 0..7_200 {
             for (names, count) in names.iter().zip(&mut counts) {

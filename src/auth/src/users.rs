@@ -1,4 +1,4 @@
-//! Users that change while the broker runs (dynamic security). Who is known here is decided about here.
+//! Authenticates dynamic security users. Only their own password or a certificate can prove their names.
 
 use crate::chain::Auth;
 use crate::hash::{Hash, StoredHash};
@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
-/// How often a thread for a new hash is asked for, and how long to wait in between: logins go first.
-const HASH_TRIES: u32 = 200;
+/// How often, and at what interval, hashing a new password is retried while the pool is full. Logins take priority.
+const HASH_ATTEMPTS: u32 = 200;
 const HASH_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Leaves out the hashes of a file that nobody could log in by.
+/// Removes the unsupported password hashes from imported users, and adds a note for each.
 pub fn check_hashes(commands: &mut [Command], notes: &mut FileNotes) {
     for command in commands {
         let Command::CreateUser(name, details) = command else { continue };
-        let wrong = details.password.as_ref().and_then(|PasswordHash(text)| StoredHash::parse(text).err());
-        if let Some(why) = wrong {
+        let error = details.password.as_ref().and_then(|PasswordHash(text)| StoredHash::parse(text).err());
+        if let Some(why) = error {
             details.password = None;
             notes.notes.push(format!("user {name:?} cannot log in until a new password is set: {why}"));
         }
@@ -28,61 +28,62 @@ pub fn check_hashes(commands: &mut [Command], notes: &mut FileNotes) {
 }
 
 impl Auth {
-    /// Sets where the users are. Only the broker does, once.
+    /// Sets the directory of dynamic security users. The broker calls this once; later calls have no effect.
     pub fn use_directory(&self, directory: Directory) {
         let _ = self.directory.set(directory);
     }
 
-    /// The users, if they count.
+    /// The directory of users, if dynamic security is enabled.
     #[must_use]
     pub fn directory(&self) -> Option<&Directory> {
         self.directory.get().filter(|directory| directory.is_on())
     }
 
-    pub(crate) fn login_of(&self, name: &str) -> Option<Login> {
+    pub(crate) fn dynsec_login(&self, name: &str) -> Option<Login> {
         self.directory()?.read().login(name)
     }
 
-    /// Whether a name is known here. Then nothing but its password here or a certificate proves it.
-    pub(crate) fn is_known(&self, name: &str) -> bool {
+    /// Whether dynamic security manages this user. If so, only its own password or a certificate proves the name.
+    pub(crate) fn is_dynsec_user(&self, name: &str) -> bool {
         self.directory().is_some_and(|directory| directory.read().user(name).is_some())
     }
 
-    /// Whether `identity` has the name of a user here, by a method that cannot prove that.
+    /// Whether `identity` has the name of a dynamic security user, from a method that may not prove such names.
     #[must_use]
     pub fn has_borrowed_name(&self, identity: &Identity) -> bool {
-        !proves_known_names(identity.method) && identity.owner().is_some_and(|user| self.is_known(user))
+        !proves_dynsec_names(identity.method) && identity.owner().is_some_and(|user| self.is_dynsec_user(user))
     }
 
-    fn keeps_user_out(&self, name: &str, client_id: &str) -> Option<KeptOut> {
+    fn user_rejection(&self, name: &str, client_id: &str) -> Option<KeptOut> {
         self.directory()?.read().keeps_out(name, sent_client_id(client_id), self.clock.now())
     }
 
-    /// What keeps the user out with this client identifier, however it has shown who it is.
+    /// The reason why the user may not connect with this client identifier, if any. Applies to every authentication
+    /// method.
     #[must_use]
     pub fn keeps_out(&self, identity: &Identity, client_id: &str) -> Option<KeptOut> {
-        self.keeps_user_out(identity.owner().filter(|_| identity.method != "bridge")?, client_id)
+        self.user_rejection(identity.owner().filter(|_| identity.method != "bridge")?, client_id)
     }
 
-    /// The present rights of a client by its roles, if they count.
+    /// The client's current rights from its roles, if dynamic security applies to it.
     #[must_use]
     pub fn role_rights(&self, user: Option<&str>, client_id: &str) -> Option<RoleRights> {
         self.directory()?.read().rights(user, sent_client_id(client_id), self.clock.now())
     }
 
-    /// Whether users can log in by their passwords at a listener with these `methods`.
+    /// Whether dynamic security users can log in with a password at a listener with these `methods`.
     #[must_use]
     pub fn asks_users(&self, methods: Option<&[String]>) -> bool {
         self.is_offered("dynsec", methods)
     }
 
-    /// Hashes a new password, as soon as a thread has time for it.
+    /// Hashes a new password, waiting for a free hashing thread if necessary.
     ///
     /// # Errors
-    /// [`Denied::Busy`] when logins have taken all threads for long.
+    /// [`Denied::Busy`] if logins keep the hashing queue full for about ten seconds.
     pub async fn hash_password(&self, Password(password): Password) -> Result<PasswordHash, Denied> {
         let password = Arc::new(Zeroizing::new(password.into_bytes()));
-        for _ in 0..HASH_TRIES {
+        for _ in 0..HASH_ATTEMPTS {
             let password = Arc::clone(&password);
             match self.verifier.pool.run(move || Hash::make(&password).to_text()).await {
                 Ok(hash) => return Ok(PasswordHash(hash.into())),
@@ -98,33 +99,33 @@ impl Auth {
         guess: &mut Guess,
     ) -> Result<MethodResult, Denied> {
         let Some(name) = attempt.user else { return Ok(MethodResult::Unknown(None)) };
-        let Some(login) = self.login_of(name) else { return Ok(MethodResult::Unknown(None)) };
+        let Some(login) = self.dynsec_login(name) else { return Ok(MethodResult::Unknown(None)) };
         let hash = || login.password.as_ref().and_then(|PasswordHash(text)| StoredHash::parse(text).ok());
-        let account = mark(name, &login);
+        let account = login_fingerprint(name, &login);
         if !self.verifier.verify(account, hash, attempt.password, guess).await? {
-            return Ok(MethodResult::No(Denied::BadCredentials.into()));
+            return Ok(MethodResult::Rejected(Denied::BadCredentials.into()));
         }
         // Checked after the password, so that the response time does not reveal a disabled user.
-        if let Some(why) = self.keeps_user_out(name, attempt.client_id) {
-            return Ok(MethodResult::No(Denied::KeptOut(why).into()));
+        if let Some(why) = self.user_rejection(name, attempt.client_id) {
+            return Ok(MethodResult::Rejected(Denied::KeptOut(why).into()));
         }
         let (user, expires, proof) = (Some(name.into()), login.expires, Proof::User(account));
-        Ok(MethodResult::Yes(Identity { user, method: "dynsec", expires, proof, ..Identity::default() }))
+        Ok(MethodResult::Accepted(Identity { user, method: "dynsec", expires, proof, ..Identity::default() }))
     }
 
-    /// Whether everything that lets the user in is what it was.
+    /// Whether the user's login settings still have the fingerprint `before`.
     pub(crate) fn is_user_unchanged(&self, name: &str, before: u64) -> bool {
-        self.login_of(name).is_some_and(|login| mark(name, &login) == before)
+        self.dynsec_login(name).is_some_and(|login| login_fingerprint(name, &login) == before)
     }
 }
 
-/// Whether a method counts for a user who is known here. The configuration gives a bridge its user.
-pub(crate) fn proves_known_names(method: &str) -> bool {
+/// Whether a method may prove the name of a dynamic security user. A bridge's user comes from the configuration.
+pub(crate) fn proves_dynsec_names(method: &str) -> bool {
     matches!(method, "dynsec" | "certificate" | "bridge")
 }
 
-/// A fingerprint of all that lets a user in.
-fn mark(name: &str, login: &Login) -> u64 {
+/// A fingerprint of all settings that determine whether a user may log in.
+fn login_fingerprint(name: &str, login: &Login) -> u64 {
     let Login { password, client_id, disabled, expires } = login;
     let password = password.as_ref().map_or("", |PasswordHash(text)| text);
     let (client_id, is_bound) = (client_id.as_deref().unwrap_or_default(), client_id.is_some());
@@ -141,9 +142,9 @@ mod tests {
     use nightjar_platform::clock::Clock;
     use serde_json::Value;
 
-    /// The hashes of both mosquittos, and users that are kept out in every way.
+    /// Covers the hash formats of both mosquitto versions, and each reason for rejecting a user.
     #[tokio::test]
-    async fn users_of_a_file_of_mosquitto_come_in_as_there() {
+    async fn imported_users_authenticate_as_in_mosquitto() {
         let cases = include_str!("../../dynsec/tests/cases.jsonl").lines();
         let case = cases.map(|line| serde_json::from_str::<Value>(line).unwrap()).find(|case| case["kind"] == "import");
         let (case, directory) = (case.unwrap(), Directory::default());

@@ -78,13 +78,15 @@ impl Verifier {
             return Ok(result);
         }
         if self.cache.lock().correct_password(account, now).is_some_and(|correct| correct != key) {
-            // The correct password would have been accepted at once, so having to wait already answers the guess.
+            // The correct password is cached and would be accepted at once, so the delay alone reveals that this one is
+            // wrong. Count the failure now.
             guess.fail()?;
         }
         let (hash, password) = (hash(), Zeroizing::new(password.to_vec()));
         let (cache, guess, expires) = (Arc::clone(&self.cache), guess.clone(), now.plus_millis(self.cache_millis));
         let job = move || {
-            // The jobs ahead of this one may have reached a limit, or verified the same password.
+            // Check again: the jobs queued before this one may have reached a throttling limit, or verified the same
+            // password.
             guess.check()?;
             if let Some(result) = cache.lock().result(account, key, now) {
                 return Ok(result);

@@ -100,7 +100,7 @@ pub(super) fn verdict(
     if response.is_none() && body.windows(10).any(|word| word == b"mountpoint") {
         return Err(wrong_format("the mountpoint in valid JSON"));
     }
-    let mut verdict = outcome(format, status, body, response.as_ref(), now)?;
+    let mut verdict = parse_verdict(format, status, body, response.as_ref(), now)?;
     // This applies to every format. Otherwise a wrong `auth.http_format` would merge the tenants.
     if let Verdict::Allow(identity) = &mut verdict
         && let Some(prefix) = assigned_mount_point(&response.unwrap_or_default(), mount_point_field)?
@@ -119,7 +119,7 @@ fn assigned_mount_point(response: &Value, configured: Option<&str>) -> Result<Op
     text.map(mount_point).transpose().map_err(|cause| format!("mountpoint: {cause}"))
 }
 
-fn outcome(
+fn parse_verdict(
     format: HttpFormat,
     status: u16,
     body: &[u8],
@@ -130,7 +130,7 @@ fn outcome(
     match (status, format) {
         // Earlier releases recommended `go-auth-status` for the services of EMQX 4.
         (200, Emqx4 | GoAuthStatus | Auto) if body == b"ignore" => return Ok(Verdict::UnknownUser),
-        // The service is for another format, where status 200 does not mean an approval.
+        // The service uses another format, in which status 200 does not imply approval.
         (200, Emqx4) if response.is_some_and(is_refusal) => {
             return Ok(Verdict::Deny);
         }
@@ -161,8 +161,8 @@ fn outcome(
     match format {
         Emqx => emqx::verdict(response, now),
         VerneMq => vernemq::verdict(response, now),
-        GoAuthJson => go_auth(response),
-        _ => nightjar(response, now),
+        GoAuthJson => go_auth_verdict(response),
+        _ => nightjar_verdict(response, now),
     }
 }
 
@@ -189,7 +189,7 @@ pub(super) fn field<'v, T>(
     value.map(|value| read(value).ok_or_else(|| format!("the field {name:?} has the wrong type"))).transpose()
 }
 
-fn nightjar(response: &Value, now: Wall) -> Result<Verdict, String> {
+fn nightjar_verdict(response: &Value, now: Wall) -> Result<Verdict, String> {
     if !response["allow"].as_bool().ok_or_else(|| wrong_format("\"allow\" to be true or false"))? {
         return Ok(Verdict::Deny);
     }
@@ -210,7 +210,7 @@ fn nightjar(response: &Value, now: Wall) -> Result<Verdict, String> {
     }))
 }
 
-fn go_auth(response: &Value) -> Result<Verdict, String> {
+fn go_auth_verdict(response: &Value) -> Result<Verdict, String> {
     // Go matches JSON field names case-insensitively.
     let ok = response.as_object().into_iter().flatten().find(|(name, _)| name.eq_ignore_ascii_case("ok"));
     ok.and_then(|(_, ok)| ok.as_bool()).map(allow_if).ok_or_else(|| wrong_format("\"ok\" to be true or false"))

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use ureq::Agent;
 
-/// Requests that may wait, for each thread.
+/// The maximum number of queued requests per thread.
 const QUEUED_PER_THREAD: usize = 64;
 /// Size limit for a response.
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
@@ -48,7 +48,7 @@ struct Endpoint {
 }
 
 struct CachedVerdict {
-    /// A fingerprint.
+    /// The fingerprint of the client ID.
     client_id: u64,
     password: Digest,
     expires: Tick,
@@ -95,7 +95,8 @@ impl Callout {
         self.cache.lock().retain(|cached| !client_ids.contains(&cached.client_id));
     }
 
-    /// Whether the broker that the service was written for also asks it about clients without credentials.
+    /// Whether the service also decides about clients without credentials, as it does with the broker whose format it
+    /// uses.
     pub(crate) fn decides_anonymous(&self) -> bool {
         matches!(self.endpoint.format, HttpFormat::Emqx | HttpFormat::Emqx4 | HttpFormat::VerneMq)
     }
@@ -109,7 +110,7 @@ impl Callout {
         clock: &Clock,
     ) -> Result<Identity, Refusal> {
         let identity = match self.authenticate(attempt, details, &guess, clock).await? {
-            MethodResult::Yes(identity) => identity,
+            MethodResult::Accepted(identity) => identity,
             // Only EMQX 4 falls back to `allow_anonymous`.
             MethodResult::Unknown(None) if self.endpoint.format == HttpFormat::Emqx4 => Identity::default(),
             MethodResult::Unknown(Some(cause)) => return Err(Refusal::invalid(cause)),
@@ -148,12 +149,16 @@ impl Callout {
         };
         Ok(match verdict {
             Verdict::Allow(identity) if identity.expires.is_some_and(|expires| expires < clock.now()) => {
-                MethodResult::No(Refusal::invalid("the authentication service returned an expiry in the past"))
+                MethodResult::Rejected(Refusal::invalid("the authentication service returned an expiry in the past"))
             }
-            Verdict::Allow(identity) => {
-                MethodResult::Yes(Identity { method: "http", proof: Proof::Service(self.fingerprint()), ..identity })
+            Verdict::Allow(identity) => MethodResult::Accepted(Identity {
+                method: "http",
+                proof: Proof::Service(self.fingerprint()),
+                ..identity
+            }),
+            Verdict::Deny => {
+                MethodResult::Rejected(Refusal::invalid("the authentication service refused the credentials"))
             }
-            Verdict::Deny => MethodResult::No(Refusal::invalid("the authentication service refused the credentials")),
             Verdict::UnknownUser => MethodResult::Unknown(None),
             Verdict::NotFound => MethodResult::Unknown(Some(NOT_FOUND)),
         })
@@ -168,14 +173,15 @@ impl Callout {
         if cached.password == password && !is_stale {
             return Some(cached.verdict.clone());
         }
-        // Otherwise the cache would answer guesses while the service is down, when failures are not counted.
+        // Evict the entry. Otherwise the cache would answer guesses while the service is down, when failures are not
+        // counted.
         cache.remove(client);
         None
     }
 
     async fn ask(&self, fields: Map<String, Value>, guess: &Guess, clock: &Clock) -> Result<Verdict, Denied> {
         let (endpoint, guess) = (Arc::clone(&self.endpoint), guess.clone());
-        // The requests ahead of this one may have reached a limit.
+        // Check again, because the requests queued before this one may have reached a throttling limit.
         let job = move || guess.check().and_then(|()| endpoint.post(&fields).map_err(Denied::Unavailable));
         let (status, body) = self.pool.run(job).await.map_err(|_| Denied::Busy)??;
         if status == 404 && self.not_found_log.admit(clock.tick()).is_some() {

@@ -8,7 +8,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A service that gives everybody the same answer and counts the requests.
+/// Starts a service that always sends `answer`. Returns its URL and a request counter.
 fn service(answer: &'static str) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/auth", listener.local_addr().unwrap());
@@ -67,7 +67,7 @@ async fn verdicts_of_the_service_are_cached() {
     let (url, requests) = service(answer.leak());
     let callout = callout(&url);
     for _ in 0..3 {
-        let MethodResult::Yes(identity) = ask(&callout, b"pw", &clock).await.unwrap() else {
+        let MethodResult::Accepted(identity) = ask(&callout, b"pw", &clock).await.unwrap() else {
             panic!("the service allows it")
         };
         assert_eq!((identity.user.as_deref(), identity.expires), (None, Some(Wall(60_000))));
@@ -99,8 +99,8 @@ async fn only_a_valid_response_authenticates() {
     ] {
         let (url, _) = service(answer);
         let result = ask(&callout(&url), b"canary", &clock).await;
-        assert_eq!(matches!(result, Ok(MethodResult::Yes(_))), yes, "{answer}");
-        assert_eq!(matches!(result, Ok(MethodResult::No(_))), no, "{answer}");
+        assert_eq!(matches!(result, Ok(MethodResult::Accepted(_))), yes, "{answer}");
+        assert_eq!(matches!(result, Ok(MethodResult::Rejected(_))), no, "{answer}");
         assert_eq!(matches!(result, Ok(MethodResult::Unknown(_))), unknown, "{answer}");
         if let Err(denied) = result {
             assert!(!denied.to_string().contains("canary"), "{denied}");

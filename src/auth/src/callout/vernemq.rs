@@ -6,7 +6,7 @@ use crate::assignment::mount_point;
 use nightjar_base::Wall;
 use serde_json::Value;
 
-const APPLIED: [&str; 7] = [
+const APPLIED_MODIFIERS: [&str; 7] = [
     "username",
     "subscriber_id",
     "mountpoint",
@@ -17,7 +17,7 @@ const APPLIED: [&str; 7] = [
 ];
 
 /// These tune sessions and delivery. The `allow_` flags are not permissions: they apply only during a network partition.
-const IGNORED: [&str; 16] = [
+const IGNORED_MODIFIERS: [&str; 16] = [
     "allow_register",
     "allow_publish",
     "allow_subscribe",
@@ -47,7 +47,7 @@ pub(super) fn verdict(response: &Value, now: Wall) -> Result<Verdict, String> {
     // PHP encodes an empty map as an empty list.
     let is_empty_list = modifiers.as_array().is_some_and(Vec::is_empty);
     let map = if is_empty_list { None } else { field(response, "modifiers", Value::as_object)? };
-    let is_known = |name: &str| APPLIED.contains(&name) || IGNORED.contains(&name);
+    let is_known = |name: &str| APPLIED_MODIFIERS.contains(&name) || IGNORED_MODIFIERS.contains(&name);
     if let Some((name, _)) = map.into_iter().flatten().find(|(name, _)| !is_known(name)) {
         return Err(format!("the modifier {name:?} is not supported"));
     }

@@ -33,7 +33,7 @@ impl StoredHash {
     /// Parses a hash.
     ///
     /// # Errors
-    /// With a message that does not contain the hash.
+    /// Returns a message that does not contain the hash.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         match text.splitn(6, '$').collect::<Vec<_>>()[..] {
             ["", "2a" | "2b" | "2y", ..] => {

@@ -27,8 +27,8 @@ impl ClaimReader {
     /// The identity, or the reason for refusing the token. `is_from_provider`: the token's key was downloaded.
     pub(super) fn identity(&self, claims: &Value, client_id: &str, is_from_provider: bool) -> Result<Identity, String> {
         let settings = &self.settings;
-        require(claims, "issuer", "iss", settings.jwt_issuer.as_slice())?;
-        require(claims, "audience", &settings.jwt_audience_claim, &settings.jwt_audience.0)?;
+        require_claim(claims, "issuer", "iss", settings.jwt_issuer.as_slice())?;
+        require_claim(claims, "audience", &settings.jwt_audience_claim, &settings.jwt_audience.0)?;
         let name = &settings.jwt_user_claim;
         let user = find(claims, name).and_then(Value::as_str).filter(|user| !user.is_empty());
         let user =
@@ -114,7 +114,7 @@ impl ClaimReader {
 }
 
 /// Checks that the claim `name` is or contains one of the `expected` issuers or audiences.
-fn require(claims: &Value, what: &str, name: &str, expected: &[String]) -> Result<(), String> {
+fn require_claim(claims: &Value, what: &str, name: &str, expected: &[String]) -> Result<(), String> {
     match find(claims, name) {
         _ if expected.is_empty() => Ok(()),
         Some(found) if string_list(found).is_ok_and(|values| expected.iter().any(|one| values.contains(&&**one))) => {

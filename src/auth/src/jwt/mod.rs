@@ -22,12 +22,12 @@ use std::sync::Arc;
 
 /// Tolerated clock difference in seconds.
 const LEEWAY_SECONDS: u64 = 30;
-/// So many characters tell a token from a name. Its header, which names the algorithm, is longer.
-const TOKEN_START: usize = 12;
+/// How many leading characters are decoded to distinguish a token from a name. Every token header is longer.
+const TOKEN_PREFIX_CHARS: usize = 12;
 /// Size limit for tokens.
 const MAX_TOKEN_BYTES: usize = 16 * 1024;
 
-/// A user name as it may be shown: some clients put their token there, which is as good as a password.
+/// A user name in a form that is safe to display. Some clients send their token as the name, and a token is a secret.
 #[must_use]
 pub fn shown_user(name: &str) -> &str {
     if is_token(name) { "(a token)" } else { name }
@@ -36,8 +36,8 @@ pub fn shown_user(name: &str) -> &str {
 /// Whether `text` is a token, or the beginning of one: its header is a JSON object in base64.
 #[must_use]
 pub fn is_token(text: &str) -> bool {
-    let start = text.get(..TOKEN_START).and_then(|start| URL_SAFE_NO_PAD.decode(start).ok());
-    // Many words decode to something that begins with a brace, but to no name in quotes behind it.
+    let start = text.get(..TOKEN_PREFIX_CHARS).and_then(|start| URL_SAFE_NO_PAD.decode(start).ok());
+    // Many ordinary names decode to a leading brace, so also require the opening quote of a field name.
     let names = start.as_ref().and_then(|json| json.trim_ascii_start().strip_prefix(b"{"));
     names.is_some_and(|names| names.trim_ascii_start().starts_with(b"\""))
 }
@@ -56,7 +56,7 @@ pub(crate) struct Jwt {
 enum TokenError {
     UnknownKey,
     Signature,
-    /// Other keys would not change the result.
+    /// The token is invalid regardless of the keys, for this reason.
     Invalid(String),
 }
 
@@ -108,7 +108,7 @@ impl Jwt {
         self.provider.as_ref().map(Provider::url).is_some_and(|url| !http::is_https(url) && !http::is_loopback(url))
     }
 
-    /// Whether tokens come as user names.
+    /// Whether clients send their token in the user name field.
     pub(crate) fn is_in_user_name(&self) -> bool {
         self.token_in == TokenIn::Username
     }
@@ -154,14 +154,14 @@ impl Jwt {
         // A token that was read from a file often ends with a line break.
         let token = token.trim_ascii();
         let Some(header) = (token.len() <= MAX_TOKEN_BYTES).then(|| decode_header(token).ok()).flatten() else {
-            return MethodResult::Unknown(why_no_token(token, other_field));
+            return MethodResult::Unknown(diagnose_unreadable_token(token, other_field));
         };
         let mut result = self.verify(token, &header, client_id);
         if let (Err(TokenError::UnknownKey | TokenError::Signature), Some(provider)) = (&result, &self.provider) {
             provider.refresh(now).await;
             result = self.verify(token, &header, client_id);
         }
-        result.map_or_else(|error| MethodResult::No(self.refusal(error, &header)), MethodResult::Yes)
+        result.map_or_else(|error| MethodResult::Rejected(self.refusal(error, &header)), MethodResult::Accepted)
     }
 
     fn verify(&self, token: &str, header: &Header, client_id: &str) -> Result<Identity, TokenError> {
@@ -220,8 +220,8 @@ impl Jwt {
     }
 }
 
-/// What is wrong if the client seems to have sent a token that cannot be read.
-fn why_no_token(field: &str, other_field: &str) -> Option<&'static str> {
+/// The probable mistake, if the client seems to have sent a token that cannot be parsed.
+fn diagnose_unreadable_token(field: &str, other_field: &str) -> Option<&'static str> {
     if field.strip_prefix("Bearer ").is_some_and(is_token) {
         Some("the token must be sent without the prefix Bearer")
     } else if is_token(field) {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// The timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The least time between downloads that tokens trigger, and between retries after a failure.
+/// The minimum interval between downloads that tokens trigger, and between retries after a failure.
 const MIN_INTERVAL_MILLIS: u64 = 5_000;
 
 pub(super) struct Provider {
@@ -24,13 +24,13 @@ pub(super) struct Provider {
     next_refresh: AtomicU64,
     /// Kept across reloads while the URL stays the same.
     state: Arc<Mutex<State>>,
-    /// Has one permit, which the thread that downloads holds.
-    idle: Arc<tokio::sync::Semaphore>,
+    /// A semaphore with one permit, which the download thread holds while it runs.
+    download_permit: Arc<tokio::sync::Semaphore>,
 }
 
 #[derive(Clone)]
 struct Source {
-    /// The key set, or the discovery document of `issuer`.
+    /// The URL of the key set, or of the discovery document of `issuer`.
     url: String,
     issuer: Option<String>,
     ca: Option<PathBuf>,
@@ -68,11 +68,17 @@ impl Provider {
         http::check_url(issuer.as_ref().unwrap_or(&url)).map_err(|text| FileError { key, text })?;
         let source = Source { url, issuer, ca: settings.jwt_ca.clone() };
         source.agent(&source.url)?;
-        let (state, idle) = match previous.filter(|previous| previous.source.url == source.url) {
-            Some(previous) => (Arc::clone(&previous.state), Arc::clone(&previous.idle)),
+        let (state, download_permit) = match previous.filter(|previous| previous.source.url == source.url) {
+            Some(previous) => (Arc::clone(&previous.state), Arc::clone(&previous.download_permit)),
             None => (Arc::default(), Arc::new(tokio::sync::Semaphore::new(1))),
         };
-        Ok(Some(Self { source, refresh_millis: millis(settings.jwt_refresh), next_refresh: 0.into(), state, idle }))
+        Ok(Some(Self {
+            source,
+            refresh_millis: millis(settings.jwt_refresh),
+            next_refresh: 0.into(),
+            state,
+            download_permit,
+        }))
     }
 
     pub(super) fn url(&self) -> &str {
@@ -110,7 +116,7 @@ impl Provider {
     /// Downloads the keys if the rate limit allows it, and waits for any download in progress.
     pub(super) async fn refresh(&self, now: Tick) {
         self.start_unscheduled_download(now);
-        drop(self.idle.acquire().await);
+        drop(self.download_permit.acquire().await);
     }
 
     fn start_unscheduled_download(&self, now: Tick) {
@@ -124,7 +130,7 @@ impl Provider {
 
     /// Returns false if a download is already in progress, or no thread can be started.
     fn start_download(&self) -> bool {
-        let Ok(permit) = Arc::clone(&self.idle).try_acquire_owned() else { return false };
+        let Ok(permit) = Arc::clone(&self.download_permit).try_acquire_owned() else { return false };
         let (source, state) = (self.source.clone(), Arc::clone(&self.state));
         let download = move || {
             source.update(&state);

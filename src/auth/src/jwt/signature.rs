@@ -21,7 +21,7 @@ static PROVIDER: CryptoProvider = CryptoProvider {
 
 /// Makes `jsonwebtoken` use this module.
 pub(super) fn install() {
-    // Fails if it is installed already.
+    // The only error is that a provider is already installed.
     let _ = PROVIDER.install_default();
 }
 

@@ -12,8 +12,8 @@ const SECRET: &str = "a secret of some length";
 type Signer<'a> = &'a dyn Fn(&[u8]) -> Vec<u8>;
 
 fn jwt(settings: impl FnOnce(&mut nightjar_config::internal::Auth)) -> Jwt {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("secret");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("secret");
     std::fs::write(&file, SECRET).unwrap();
     let environment = vec![("NIGHTJAR_AUTH__JWT_SECRET_FILE".into(), file.into_os_string())];
     let sources = nightjar_config::Sources { environment, ..nightjar_config::Sources::default() };
@@ -41,7 +41,7 @@ fn sign(claims: &Value) -> String {
     with_secret("HS256", hmac::HMAC_SHA256, SECRET, claims)
 }
 
-fn ask(jwt: &Jwt, token: &str) -> MethodResult {
+fn authenticate_token(jwt: &Jwt, token: &str) -> MethodResult {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(jwt.authenticate(Some("ignored"), Some(token.as_bytes()), "c1", Tick(0)))
 }
@@ -50,11 +50,13 @@ fn ask(jwt: &Jwt, token: &str) -> MethodResult {
 fn claims_become_an_identity() {
     let jwt = jwt(|_| {});
     let claims = json!({"sub": "ann", "exp": exp(60), "groups": ["ops"], "publish": ["up/%c"], "client_id": "c1"});
-    let MethodResult::Yes(identity) = ask(&jwt, &sign(&claims)) else { panic!("it is hers") };
+    let MethodResult::Accepted(identity) = authenticate_token(&jwt, &sign(&claims)) else {
+        panic!("the token is valid")
+    };
     assert_eq!((identity.user.as_deref(), identity.groups.len()), (Some("ann"), 1));
     assert!(identity.grants.is_some() && identity.expires > Some(Clock::machine().now()));
-    let Proof::Key(mark) = identity.proof else { panic!("a key has signed it") };
-    assert!(jwt.has_key(mark) && !jwt.has_key(mark + 1));
+    let Proof::Key(fingerprint) = identity.proof else { panic!("a key has signed it") };
+    assert!(jwt.has_key(fingerprint) && !jwt.has_key(fingerprint + 1));
 }
 
 #[test]
@@ -65,7 +67,7 @@ fn invalid_tokens_are_refused() {
         auth.jwt_algorithms = Some(vec!["HS256".into()]);
     });
     let good = json!({"sub": "ann", "exp": exp(60), "iss": "us", "aud": "mqtt"});
-    assert!(matches!(ask(&jwt, &sign(&good)), MethodResult::Yes(_)));
+    assert!(matches!(authenticate_token(&jwt, &sign(&good)), MethodResult::Accepted(_)));
     let with = |key: &str, value: Value| {
         let mut claims = good.clone();
         claims[key] = value;
@@ -88,15 +90,15 @@ fn invalid_tokens_are_refused() {
         other_key,
         other_hash,
     ] {
-        assert!(matches!(ask(&jwt, &token), MethodResult::No(_)), "{token}");
+        assert!(matches!(authenticate_token(&jwt, &token), MethodResult::Rejected(_)), "{token}");
     }
-    assert!(matches!(ask(&jwt, "a password"), MethodResult::Unknown(None)));
+    assert!(matches!(authenticate_token(&jwt, "a password"), MethodResult::Unknown(None)));
     let extended = json!({"alg": "HS256", "crit": ["b64"], "b64": true});
     let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
     let extended = token(&extended, &good, |signed| hmac::sign(&key, signed).as_ref().to_vec());
-    assert!(matches!(ask(&jwt, &extended), MethodResult::No(_)), "RFC 7515 section 4.1.11");
+    assert!(matches!(authenticate_token(&jwt, &extended), MethodResult::Rejected(_)), "RFC 7515 section 4.1.11");
     let unsigned = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJhbm4ifQ.";
-    assert!(!matches!(ask(&jwt, unsigned), MethodResult::Yes(_)));
+    assert!(!matches!(authenticate_token(&jwt, unsigned), MethodResult::Accepted(_)));
 }
 
 #[test]
@@ -118,8 +120,8 @@ fn every_supported_key_type_works() {
         {"kty": "OKP", "crv": "X25519", "use": "enc", "kid": "ed", "x": b64(&[1; 32])},
         {"kty": "AKP", "alg": "ML-DSA-65", "kid": "new", "pub": b64(&[1; 64])},
     ]});
-    let folder = tempfile::tempdir().unwrap();
-    let (path, public) = (folder.path().join("jwks.json"), folder.path().join("rsa.pub.pem"));
+    let dir = tempfile::tempdir().unwrap();
+    let (path, public) = (dir.path().join("jwks.json"), dir.path().join("rsa.pub.pem"));
     std::fs::write(&path, set.to_string()).unwrap();
     std::fs::write(&public, include_bytes!("../test_keys/rsa.pub.pem")).unwrap();
     let key_set_auth = jwt(|auth| (auth.jwt_secret, auth.jwt_jwks) = (None, Some(path)));
@@ -142,11 +144,15 @@ fn every_supported_key_type_works() {
     ];
     for (kid, algorithm, signer) in signers {
         let signed = token(&json!({"alg": algorithm, "kid": kid}), &claims, signer);
-        assert!(matches!(ask(&key_set_auth, &signed), MethodResult::Yes(_)), "{algorithm}");
-        assert_eq!(matches!(ask(&pem_auth, &signed), MethodResult::Yes(_)), kid == "rsa", "{algorithm}");
+        assert!(matches!(authenticate_token(&key_set_auth, &signed), MethodResult::Accepted(_)), "{algorithm}");
+        assert_eq!(
+            matches!(authenticate_token(&pem_auth, &signed), MethodResult::Accepted(_)),
+            kid == "rsa",
+            "{algorithm}"
+        );
         let unknown = token(&json!({"alg": algorithm, "kid": "unknown"}), &claims, signer);
-        assert!(matches!(ask(&key_set_auth, &unknown), MethodResult::No(_)), "{algorithm}");
+        assert!(matches!(authenticate_token(&key_set_auth, &unknown), MethodResult::Rejected(_)), "{algorithm}");
         let damaged = token(&json!({"alg": algorithm, "kid": kid}), &claims, |_| signer(b"something else"));
-        assert!(matches!(ask(&key_set_auth, &damaged), MethodResult::No(_)), "{algorithm}");
+        assert!(matches!(authenticate_token(&key_set_auth, &damaged), MethodResult::Rejected(_)), "{algorithm}");
     }
 }
