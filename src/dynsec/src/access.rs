@@ -1,7 +1,7 @@
-//! What one client may do, and which role and ACL say so.
+//! Authorizes a client's actions by its roles, and reports the deciding role and ACL.
 //!
-//! Its own roles are asked first, then those of its groups, each by priority and name. The first ACL that matches decides;
-//! where none does, default access.
+//! The user's own roles are checked first, then those of its groups, each ordered by priority and name. The first
+//! matching ACL decides. If none matches, the default access applies.
 
 use crate::is_control_topic;
 use crate::model::{Acl, AclKind, DefaultAccess, Group, Role, User};
@@ -11,7 +11,7 @@ use nightjar_mqtt::topic::{has_wildcard, levels, matches};
 use std::borrow::Cow;
 use std::sync::Arc;
 
-/// What a client wants to do.
+/// An action that a client requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
     /// Publish on a topic.
@@ -53,27 +53,27 @@ impl DefaultAccess {
     }
 }
 
-/// The answer, with what decided.
+/// An authorization decision and its cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision<'r> {
-    /// This ACL of this role.
+    /// This ACL of this role matched.
     ByAcl(&'r Role, &'r Acl),
     /// The role denies every filter with a wildcard.
     ByWildcard(&'r Role),
     /// No ACL matches, and default access allows it.
     Default,
-    /// Nobody has allowed it here. Others may be asked.
+    /// No ACL matches, and default access does not allow the action. Other sources of permissions may still allow it.
     Open,
-    /// The user is not known here, so neither roles nor default access are for it. Others may be asked.
+    /// Dynamic security does not manage the user, so neither roles nor default access apply. Other sources may decide.
     Unknown,
-    /// Nobody has allowed it by name, which is needed for `$CONTROL`.
+    /// The topic is under `$CONTROL`, which requires an explicit ACL, and none matches.
     Reserved,
-    /// The user may do nothing, whoever else would allow it.
+    /// The user may not connect, so everything is denied regardless of other sources.
     KeptOut(KeptOut),
 }
 
 impl Decision<'_> {
-    /// Whether it is allowed; `None` if others may be asked.
+    /// Whether the action is allowed; `None` if other sources of permissions may decide.
     #[must_use]
     pub fn allows(&self) -> Option<bool> {
         match self {
@@ -85,12 +85,12 @@ impl Decision<'_> {
     }
 }
 
-/// The roles of one client, as they were when it was asked for them.
+/// A snapshot of one client's roles and the default access.
 #[derive(Clone, Debug)]
 pub struct RoleRights {
-    /// In the order in which they are asked.
+    /// The roles in evaluation order.
     roles: Vec<Arc<Role>>,
-    /// `None` for a user who is not known here.
+    /// The default access; `None` for a user that dynamic security does not manage.
     defaults: Option<DefaultAccess>,
     kept_out: Option<KeptOut>,
     user: Option<Arc<str>>,
@@ -98,8 +98,8 @@ pub struct RoleRights {
 }
 
 impl State {
-    /// The rights of a client; `None` if users, groups and roles do not count. Without a user name it has those of the
-    /// anonymous group.
+    /// The rights of a client; `None` if dynamic security is disabled. A client without a user name gets the roles of
+    /// the anonymous group.
     #[must_use]
     pub fn rights(&self, user: Option<&str>, client_id: &str, now: Wall) -> Option<RoleRights> {
         let settings = self.settings();
@@ -131,7 +131,7 @@ impl State {
 }
 
 impl Role {
-    /// Whether this role alone allows something to a user.
+    /// Whether this role alone allows `user` to perform `act` on `topic`.
     pub(crate) fn allows(self: &Arc<Self>, user: &Arc<str>, act: Act, topic: &str) -> bool {
         let (roles, user) = (vec![Arc::clone(self)], Some(Arc::clone(user)));
         let rights = RoleRights { roles, defaults: None, kept_out: None, user, client_id: "".into() };
@@ -140,13 +140,13 @@ impl Role {
 }
 
 impl RoleRights {
-    /// The same whatever client identifier the user is bound to.
+    /// These rights, ignoring the user's binding to a client identifier.
     #[must_use]
     pub fn unbound(self) -> Self {
         Self { kept_out: self.kept_out.filter(|why| *why != KeptOut::Bound), ..self }
     }
 
-    /// Decides, and says by what.
+    /// Decides whether the client may perform `act` on `topic`.
     #[must_use]
     pub fn decide(&self, act: Act, topic: &str) -> Decision<'_> {
         if let Some(why) = self.kept_out {
@@ -156,8 +156,8 @@ impl RoleRights {
             if act == Act::Subscribe && !role.allows_wildcards && has_wildcard(topic) {
                 return Decision::ByWildcard(role);
             }
-            // They are sorted by kind, and what is literal comes first.
-            if let Some(acl) = role.acls.iter().find(|acl| self.is_matched(acl, act, topic)) {
+            // ACLs are sorted by kind, so literal ACLs are checked before patterns.
+            if let Some(acl) = role.acls.iter().find(|acl| self.acl_matches(acl, act, topic)) {
                 return Decision::ByAcl(role, acl);
             }
         }
@@ -175,7 +175,11 @@ impl RoleRights {
     pub fn acls(&self) -> impl Iterator<Item = (&Role, &Acl, Cow<'_, str>)> {
         let all = self.roles.iter().flat_map(|role| role.acls.iter().map(move |acl| (&**role, acl)));
         all.filter_map(|(role, acl)| {
-            Some((role, acl, if acl.kind.is_literal() { Cow::from(&*acl.topic) } else { self.fill_in(&acl.topic)? }))
+            Some((
+                role,
+                acl,
+                if acl.kind.is_literal() { Cow::from(&*acl.topic) } else { self.substitute_placeholders(&acl.topic)? },
+            ))
         })
     }
 
@@ -186,31 +190,31 @@ impl RoleRights {
         let decides = |acl: &&Acl| match acl.kind {
             // A literal deny leaves all other filters for the topic possible.
             AclKind::SubscribeLiteral => acl.allow && matches(&acl.topic, topic),
-            _ => self.is_matched(acl, Act::Subscribe, topic),
+            _ => self.acl_matches(acl, Act::Subscribe, topic),
         };
         let first = self.roles.iter().find_map(|role| Some(Decision::ByAcl(role, role.acls.iter().find(decides)?)));
         let by_default = self.defaults.is_some_and(|defaults| defaults.subscribe);
         first.unwrap_or(if by_default { Decision::Default } else { Decision::Open })
     }
 
-    /// Whether roles or default access allow a subscription that brings messages on `topic`.
+    /// Whether roles or default access allow any subscription that matches `topic`.
     #[must_use]
     pub fn allows_subscription_to(&self, topic: &str) -> bool {
         let decides = |acl: &&Acl| match (acl.kind, acl.allow) {
             (AclKind::SubscribeLiteral, true) => matches(without_share(&acl.topic), topic),
             (AclKind::SubscribePattern, true) => {
-                self.fill_in(&acl.topic).is_some_and(|pattern| matches(without_share(&pattern), topic))
+                self.substitute_placeholders(&acl.topic).is_some_and(|pattern| matches(without_share(&pattern), topic))
             }
             // A literal denial leaves all other filters for the topic possible.
-            _ => acl.kind == AclKind::SubscribePattern && self.is_matched(acl, Act::Subscribe, topic),
+            _ => acl.kind == AclKind::SubscribePattern && self.acl_matches(acl, Act::Subscribe, topic),
         };
         let first = self.roles.iter().flat_map(|role| &role.acls).find(decides);
         first.map_or_else(|| self.defaults.is_some_and(|defaults| defaults.subscribe), |acl| acl.allow)
     }
 
-    fn is_matched(&self, acl: &Acl, act: Act, topic: &str) -> bool {
-        let pattern = |is_matched: fn(&str, &str) -> bool| {
-            self.fill_in(&acl.topic).is_some_and(|pattern| is_matched(&pattern, topic))
+    fn acl_matches(&self, acl: &Acl, act: Act, topic: &str) -> bool {
+        let pattern = |compare: fn(&str, &str) -> bool| {
+            self.substitute_placeholders(&acl.topic).is_some_and(|pattern| compare(&pattern, topic))
         };
         match (acl.kind, act) {
             (AclKind::PublishClientSend, Act::Send) | (AclKind::PublishClientReceive, Act::Receive) => pattern(matches),
@@ -224,9 +228,9 @@ impl RoleRights {
         }
     }
 
-    /// The topic of an ACL for this client: a level `%c` is its client identifier, a level `%u` its user name. `None` if it
-    /// has no such name, or one that would be more than a level.
-    fn fill_in<'a>(&self, pattern: &'a str) -> Option<Cow<'a, str>> {
+    /// Substitutes the client identifier for each `%c` level of an ACL's filter, and the user name for each `%u` level.
+    /// Returns `None` if the name is missing or is not a plain topic level.
+    fn substitute_placeholders<'a>(&self, pattern: &'a str) -> Option<Cow<'a, str>> {
         if !levels(pattern).any(|level| matches!(level, "%c" | "%u")) {
             return Some(Cow::Borrowed(pattern));
         }
@@ -240,7 +244,7 @@ impl RoleRights {
                     continue;
                 }
             };
-            // As the first level it would reach topics that are reserved.
+            // A name must not add levels, act as a wildcard, or begin a reserved `$` topic.
             if level.contains(['/', '+', '#']) || (at == 0 && level.starts_with('$')) {
                 return None;
             }
@@ -255,8 +259,8 @@ fn without_share(filter: &str) -> &str {
     filter.strip_prefix("$share/").map_or(filter, |rest| rest.split_once('/').map_or(rest, |(_, filter)| filter))
 }
 
-/// Whether `pattern` covers the filter level by level, as mosquitto 2.1 compares them: a wildcard at its beginning covers
-/// nothing that begins with `$`, and `+/#` does not cover `#`.
+/// Whether `pattern` covers `filter` level by level, as in mosquitto 2.1: a leading wildcard covers nothing that begins
+/// with `$`, and `+/#` does not cover `#`.
 pub(crate) fn covers(pattern: &str, filter: &str) -> bool {
     if filter.starts_with('$') && pattern.starts_with(['+', '#']) {
         return false;
@@ -291,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_subscribe_acl_for_a_topic_says_whether_roles_can_bring_it() {
+    fn the_first_matching_subscribe_acl_decides_allows_subscription_to() {
         use AclKind::{SubscribeLiteral as Literal, SubscribePattern as Pattern};
         for (acls, expected) in [
             (&[][..], false),
@@ -314,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_fills_one_level_and_no_reserved_one() {
+    fn placeholders_expand_to_one_unreserved_level() {
         let rights = |user: Option<&str>, client_id: &str| RoleRights {
             roles: Vec::new(),
             defaults: None,
@@ -323,14 +327,14 @@ mod tests {
             client_id: client_id.into(),
         };
         let client = rights(Some("ann"), "c1");
-        let filled = |pattern| client.fill_in(pattern).map(Cow::into_owned);
+        let filled = |pattern| client.substitute_placeholders(pattern).map(Cow::into_owned);
         assert_eq!(filled("d/%c/%u/#").as_deref(), Some("d/c1/ann/#"));
         assert_eq!(filled("%u").as_deref(), Some("ann"));
-        assert_eq!(filled("f/a%c").as_deref(), Some("f/a%c"), "it is meant as it is written");
+        assert_eq!(filled("f/a%c").as_deref(), Some("f/a%c"), "a placeholder within a level is literal");
         for (pattern, client) in
             [("%c/#", rights(None, "$SYS")), ("x/%u", rights(None, "c")), ("x/%c", rights(None, "#"))]
         {
-            assert_eq!(client.fill_in(pattern), None, "{pattern}");
+            assert_eq!(client.substitute_placeholders(pattern), None, "{pattern}");
         }
     }
 }

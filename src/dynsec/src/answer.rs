@@ -1,4 +1,4 @@
-//! Answers: `{"responses":[{"command":"listRoles","data":{…}}, …]}`.
+//! Queries and responses: `{"responses":[{"command":"listRoles","data":{…}}, …]}`.
 
 use crate::command::Refusal;
 use crate::effect::Effect;
@@ -11,11 +11,13 @@ use serde_json::{Value, json};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// Users, members and ACLs after which the further questions of a request are refused: each may ask for everything.
-const MAX_TOLD: usize = 200_000;
-const TOO_MUCH: Refusal = Refusal::invalid("The response is too large: send this command in a separate request");
+/// Once a response holds this many users, members and ACLs, the request's remaining queries are refused. Each query can
+/// list the whole directory.
+const MAX_RESPONSE_ITEMS: usize = 200_000;
+const RESPONSE_TOO_LARGE: Refusal =
+    Refusal::invalid("The response is too large: send this command in a separate request");
 
-/// A question.
+/// A read-only command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
     /// One user.
@@ -24,43 +26,43 @@ pub enum Query {
     Group(Arc<str>),
     /// One role.
     Role(Arc<str>),
-    /// Users, by name or with all about each.
+    /// A page of users.
     Users {
-        /// Whether to tell all about each.
+        /// Whether to return full details instead of names.
         verbose: bool,
-        /// How many.
+        /// The maximum number of entries.
         count: usize,
-        /// How many to leave out before.
+        /// The number of entries to skip.
         offset: usize,
     },
-    /// Groups, by name or with all about each.
+    /// A page of groups.
     Groups {
-        /// Whether to tell all about each.
+        /// Whether to return full details instead of names.
         verbose: bool,
-        /// How many.
+        /// The maximum number of entries.
         count: usize,
-        /// How many to leave out before.
+        /// The number of entries to skip.
         offset: usize,
     },
-    /// Roles, by name or with all about each.
+    /// A page of roles.
     Roles {
-        /// Whether to tell all about each.
+        /// Whether to return full details instead of names.
         verbose: bool,
-        /// How many.
+        /// The maximum number of entries.
         count: usize,
-        /// How many to leave out before.
+        /// The number of entries to skip.
         offset: usize,
     },
     /// The group of connections without a user name.
     AnonymousGroup,
-    /// What is allowed where no ACL says anything.
+    /// The default access, which applies if no ACL matches.
     Defaults,
-    /// How much there is.
+    /// The numbers of users, groups, roles and changes.
     Details,
 }
 
 impl Query {
-    /// The name of the command in answers that tell something.
+    /// The command name to use in a successful reply.
     fn name(&self) -> &'static str {
         match self {
             Self::User(_) => "getClient",
@@ -125,13 +127,13 @@ impl Reply {
         Self::new(asked, &asked.name, result.map(|()| None))
     }
 
-    /// The reply to a question.
+    /// The reply to a query.
     #[must_use]
     pub fn told(asked: &Asked, query: &Query, result: Result<Told, Refusal>) -> Self {
         Self::new(asked, query.name(), result.map(Some))
     }
 
-    /// The reply to a question about the broker: the name of the command, and what is told.
+    /// The reply to a query about the broker. The task holds the command name and the reply's data.
     pub(crate) fn about_broker(asked: &Asked<(&'static str, Value)>) -> Self {
         let name = asked.task.as_ref().map_or("", |(name, _)| name);
         Self::new(asked, name, asked.task.clone().map(|(_, told)| Some(Told::Small(told))))
@@ -147,48 +149,48 @@ pub struct Response {
 }
 
 impl Response {
-    /// Whether the request was refused since its sender may not send any.
+    /// Whether the request was refused because its sender is not authorized.
     #[must_use]
     pub fn is_denied(&self) -> bool {
         self.responses.iter().any(|reply| reply.error.as_deref() == Some(&Refusal::NOT_AUTHORIZED.text))
     }
 
-    /// As JSON.
+    /// Serializes the response as JSON.
     #[must_use]
     pub fn to_text(&self) -> String {
-        serde_json::to_string(self).expect("all keys are texts")
+        serde_json::to_string(self).expect("all keys are strings")
     }
 }
 
-/// Users by their names, from the first to the last.
+/// An inclusive range of user names.
 pub type UserRange = RangeInclusive<Arc<str>>;
 
-/// What a question is told, as it was at one place in the log.
+/// The result of a query: a snapshot taken at one position in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Told {
     /// One user.
     User {
-        /// All about it.
+        /// The user's details.
         client: UserView,
     },
     /// One group.
     Group {
-        /// All about it.
+        /// The group's details.
         group: GroupView,
     },
     /// One role.
     Role {
-        /// All about it.
+        /// The role's details.
         role: RoleView,
     },
     /// A page of users, groups or roles.
     Page(Page),
-    /// Anything else.
+    /// Any other result, already as JSON.
     Small(Value),
 }
 
-/// A part of all users, groups or roles.
+/// One page of a list of users, groups or roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     field: &'static str,
@@ -199,7 +201,7 @@ pub struct Page {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Items {
     Names(Vec<Arc<str>>),
-    /// Each becomes a view only while it is written.
+    /// Each user is converted to a view only during serialization, to save memory.
     Users(Vec<Arc<User>>, Arc<Names>, UserConnections),
     Groups(Vec<GroupView>),
     Roles(Vec<RoleView>),
@@ -229,7 +231,7 @@ impl Serialize for Items {
 }
 
 impl Told {
-    /// The users whose connections belong into it.
+    /// The range of users whose connections this result must list.
     #[must_use]
     pub fn users(&self) -> Option<UserRange> {
         let (first, last) = match self {
@@ -240,16 +242,16 @@ impl Told {
         Some(Arc::clone(first)..=Arc::clone(last))
     }
 
-    /// Adds where [those users](Self::users) are connected.
+    /// Adds the connections of [those users](Self::users).
     pub fn set_connections(&mut self, connections: UserConnections) {
         match self {
             Self::User { client } => client.set_connections(&connections),
-            Self::Page(Page { items: Items::Users(.., of), .. }) => *of = connections,
+            Self::Page(Page { items: Items::Users(.., slot), .. }) => *slot = connections,
             _ => {}
         }
     }
 
-    /// The users, members and ACLs in it.
+    /// The number of users, members and ACLs in this result.
     fn size(&self) -> usize {
         match self {
             Self::User { .. } | Self::Small(_) => 1,
@@ -265,7 +267,7 @@ impl Told {
     }
 }
 
-/// The answers to the questions of one request.
+/// The results of one request's queries.
 #[derive(Default)]
 pub(crate) struct Answers {
     pub(crate) all: Vec<Result<Told, Refusal>>,
@@ -274,14 +276,14 @@ pub(crate) struct Answers {
 
 impl Answers {
     pub(crate) fn add(&mut self, state: &State, query: &Query) {
-        let told = if self.size < MAX_TOLD { state.tell(query) } else { Err(TOO_MUCH) };
+        let told = if self.size < MAX_RESPONSE_ITEMS { state.tell(query) } else { Err(RESPONSE_TOO_LARGE) };
         self.size += told.as_ref().map_or(0, Told::size);
         self.all.push(told);
     }
 }
 
 impl State {
-    /// Answers a question. That takes little time and memory, since the log waits for it.
+    /// Answers a query. This must take little time and memory, because it blocks the application of the log.
     ///
     /// # Errors
     /// When there is no such user, group or role.
@@ -335,6 +337,6 @@ impl State {
 }
 
 fn defaults_to_json(mut defaults: DefaultAccess) -> Value {
-    let acls = defaults.each().map(|(kind, allow)| json!({"acltype": kind, "allow": *allow}));
+    let acls = defaults.named_flags().map(|(kind, allow)| json!({"acltype": kind, "allow": *allow}));
     json!({"acls": acls})
 }

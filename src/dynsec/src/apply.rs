@@ -1,4 +1,4 @@
-//! What each command does. The result is the same on every node, since nothing here depends on anything but the log.
+//! Applies commands to the state. The result depends only on the log, so it is the same on every node.
 
 use crate::access::Act;
 use crate::answer::{Answers, Query, Told};
@@ -10,28 +10,28 @@ use crate::state::State;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Whether something has changed.
+/// The result of a command: whether it changed anything, or why it was refused.
 type Outcome = Result<bool, Refusal>;
-/// What became of each command or question.
-type Each<T> = Vec<Result<T, Refusal>>;
+/// One result per command or query.
+type Results<T> = Vec<Result<T, Refusal>>;
 
 /// The role of the first administrator.
-const ADMIN: &str = "admin";
+const ADMIN_ROLE: &str = "admin";
 
 impl State {
-    /// Applies commands in order, each for itself, and answers each question behind so many of them. Says what became of each
-    /// command, whom the changes concern, and the answers.
+    /// Applies the commands in order; each succeeds or fails independently. Each query is answered after the number of
+    /// commands that it is paired with. Returns the commands' outcomes, the affected clients and the query results.
     pub(crate) fn apply(
         &mut self,
         commands: Vec<Command>,
-        questions: &[(usize, Query)],
-    ) -> (Each<()>, Concerned, Each<Told>) {
+        queries: &[(usize, Query)],
+    ) -> (Results<()>, Concerned, Results<Told>) {
         let (mut concerned, before) = (Concerned::default(), self.settings.clone());
         let (mut outcomes, mut answers) = (Vec::with_capacity(commands.len()), Answers::default());
-        let (mut questions, mut cleared) = (questions.iter().peekable(), Vec::new());
+        let (mut queries, mut cleared) = (queries.iter().peekable(), Vec::new());
         let (count, kept) = (commands.len(), self.kept_methods());
         for command in commands {
-            while let Some((_, query)) = questions.next_if(|(behind, _)| *behind <= outcomes.len()) {
+            while let Some((_, query)) = queries.next_if(|(position, _)| *position <= outcomes.len()) {
                 answers.add(self, query);
             }
             if command == Command::Clear && self.settings.is_on {
@@ -40,20 +40,20 @@ impl State {
             let outcome = self.apply_one(command, &mut concerned);
             if outcome == Err(Refusal::NOT_AUTHORIZED) {
                 outcomes.resize(count, Err(Refusal::NOT_AUTHORIZED));
-                answers.all.extend(questions.by_ref().map(|_| Err(Refusal::NOT_AUTHORIZED)));
+                answers.all.extend(queries.by_ref().map(|_| Err(Refusal::NOT_AUTHORIZED)));
                 break;
             }
             self.settings.changes += u64::from(outcome == Ok(true));
             outcomes.push(outcome.map(drop));
         }
         cleared.retain(|(_, name)| !self.users.contains_key(name));
-        cleared.iter().for_each(|(id, name)| self.note_removed(*id, name));
-        // These groups affect clients that are not their members.
+        cleared.iter().for_each(|(id, name)| self.reserve_removed_name(*id, name));
+        // The `@unrestricted-*` groups affect clients that are not their members.
         concerned.everyone |= self.kept_methods() != kept;
         if self.settings != before {
-            self.note_settings();
+            self.mark_settings_changed();
         }
-        questions.for_each(|(_, query)| answers.add(self, query));
+        queries.for_each(|(_, query)| answers.add(self, query));
         (outcomes, concerned, answers.all)
     }
 
@@ -72,7 +72,7 @@ impl State {
             Command::AddUserRole { user, role, priority } => {
                 let (user, role) = (self.find_user(&user)?, self.find_role(&role)?.id);
                 let added = self.change_user(&user, concerned, |user| add(&mut user.roles, role, priority));
-                // Tools know this text.
+                // Existing tools expect this text from mosquitto.
                 if added { Ok(true) } else { Err(Refusal::exists("Internal error")) }
             }
             Command::RemoveUserRole { user, role } => {
@@ -104,8 +104,8 @@ impl State {
             Command::ModifyRole(name, details) => self.modify_role(&name, *details, concerned),
             Command::DeleteRole(name) => {
                 let role = self.roles.remove(&name).ok_or(Refusal::NO_ROLE)?;
-                self.note_groups_with(role.id, concerned);
-                concerned.former.push(Arc::new(self.remove_id(role.id)));
+                self.mark_groups_with_role(role.id, concerned);
+                concerned.former_holders.push(Arc::new(self.remove_id(role.id)));
                 Ok(true)
             }
             Command::AddAcl(name, acl) => self.add_acl(&name, acl, concerned),
@@ -126,12 +126,12 @@ impl State {
             Command::Switch(on) => Ok(self.switch(on, concerned)),
             Command::Clear => {
                 let users: Vec<Arc<str>> = self.users.keys().cloned().collect();
-                concerned.former.push(Arc::new(users.into_iter().collect()));
+                concerned.former_holders.push(Arc::new(users.into_iter().collect()));
                 (concerned.everyone, concerned.anonymous) = (true, true);
                 self.clear();
                 Ok(true)
             }
-            Command::AskedBy(asker) => self.serves(&asker).then_some(false).ok_or(Refusal::NOT_AUTHORIZED),
+            Command::AskedBy(asker) => self.authorizes(&asker).then_some(false).ok_or(Refusal::NOT_AUTHORIZED),
             Command::PutUser(name, details) => match self.users.contains_key(&name) {
                 true => self.modify_user(&name, *details, concerned),
                 false => self.create_user(name, *details, concerned),
@@ -146,8 +146,8 @@ impl State {
             },
             Command::ForgetRemoved(users) => {
                 users.iter().for_each(|user| self.forget_removed(user));
-                // A bridge may have the rights of the next user of such a name.
-                concerned.renewed.extend(users.into_iter().map(|(name, _)| name));
+                // A bridge may use the rights of a new user with the same name, so they must be looked up again.
+                concerned.rights_changed.extend(users.into_iter().map(|(name, _)| name));
                 Ok(false)
             }
         }
@@ -172,7 +172,7 @@ impl State {
         self.roles.get(name).cloned().ok_or(Refusal::NO_ROLE)
     }
 
-    /// The roles in a list. The first of each counts.
+    /// Resolves the role names in `list`. For a repeated name, the first priority applies.
     fn find_roles(&self, list: &List, malformed: Refusal) -> Result<Vec<Held>, Refusal> {
         let mut held = Vec::with_capacity(list.members.len());
         for (name, priority) in &list.members {
@@ -181,7 +181,7 @@ impl State {
         if list.is_malformed { Err(malformed) } else { Ok(held) }
     }
 
-    /// The groups in a list, or `missing` if there is none of such a name.
+    /// Resolves the group names in `list`. Fails with `missing` if a group does not exist.
     fn find_groups(&self, list: &List, missing: Refusal) -> Result<Vec<Held>, Refusal> {
         let mut held = Vec::with_capacity(list.members.len());
         for (name, priority) in &list.members {
@@ -209,7 +209,7 @@ impl State {
             groups: groups.unwrap_or_default(),
         };
         self.put_user(user);
-        // Somebody may have come in by this name another way, and has other rights from now on.
+        // A client may have logged in under this name by another method, and its rights change now.
         concerned.users.insert(name);
         Ok(true)
     }
@@ -231,13 +231,14 @@ impl State {
         Ok(self.replace_user(&old, user, concerned))
     }
 
-    /// Puts `new` in place of `old`, if they differ.
+    /// Replaces `old` with `new` if they differ, and returns whether they did.
     fn replace_user(&mut self, old: &User, mut new: User, concerned: &mut Concerned) -> bool {
-        // What was deleted since is no difference.
-        let forget = |held: &[Held]| held.iter().filter(|held| self.exists(held.id)).copied().collect::<Vec<_>>();
-        (new.roles, new.groups) = (forget(&new.roles), forget(&new.groups));
-        let has_same_rights = is_same(&forget(&old.roles), &new.roles) && is_same(&forget(&old.groups), &new.groups);
-        if !has_same_rights || !new.has_credentials_of(old) {
+        // Ignore references to deleted roles and groups when comparing.
+        let existing = |held: &[Held]| held.iter().filter(|held| self.exists(held.id)).copied().collect::<Vec<_>>();
+        (new.roles, new.groups) = (existing(&new.roles), existing(&new.groups));
+        let has_same_rights =
+            same_entries(&existing(&old.roles), &new.roles) && same_entries(&existing(&old.groups), &new.groups);
+        if !has_same_rights || !new.has_same_credentials(old) {
             concerned.users.insert(Arc::clone(&new.name));
         } else if new.texts == old.texts {
             return false;
@@ -288,7 +289,7 @@ impl State {
         group.roles.retain(|held| self.exists(held.id));
         let old_roles: Vec<Held> = old.roles.iter().filter(|held| self.exists(held.id)).copied().collect();
         let mut has_changed = group.texts != old.texts;
-        if !is_same(&old_roles, &group.roles) {
+        if !same_entries(&old_roles, &group.roles) {
             concerned.changed.insert(group.id);
             has_changed = true;
         }
@@ -301,13 +302,13 @@ impl State {
         Ok(has_changed)
     }
 
-    /// Makes these the members of a group, and no others.
+    /// Replaces the members of a group with `list`. Returns whether anything changed.
     fn set_members(&mut self, group: Id, list: List, concerned: &mut Concerned) -> bool {
         let listed: BTreeSet<&Arc<str>> = list.members.iter().map(|(name, _)| name).collect();
-        let gone = self.holders(group).filter(|name| !listed.contains(name));
-        let gone: Vec<Arc<User>> = gone.filter_map(|name| self.users.get(name).cloned()).collect();
+        let leaving = self.holders(group).filter(|name| !listed.contains(name));
+        let leaving: Vec<Arc<User>> = leaving.filter_map(|name| self.users.get(name).cloned()).collect();
         let mut has_changed = false;
-        for user in gone {
+        for user in leaving {
             has_changed |= self.change_user(&user, concerned, |user| remove(&mut user.groups, group));
         }
         for (name, priority) in list.members {
@@ -328,7 +329,7 @@ impl State {
             return Err(Refusal::invalid("Deleting the anonymous group is forbidden"));
         }
         self.groups.remove(name);
-        concerned.former.push(Arc::new(self.remove_id(group.id)));
+        concerned.former_holders.push(Arc::new(self.remove_id(group.id)));
         Ok(true)
     }
 
@@ -369,15 +370,15 @@ impl State {
         Ok(self.replace_role(&old, role, concerned))
     }
 
-    fn note_groups_with(&self, role: Id, concerned: &mut Concerned) {
-        let groups = self.groups.values().filter(|group| has(&group.roles, role));
+    fn mark_groups_with_role(&self, role: Id, concerned: &mut Concerned) {
+        let groups = self.groups.values().filter(|group| contains_id(&group.roles, role));
         concerned.changed.extend(groups.map(|group| group.id));
     }
 
     fn replace_role(&mut self, old: &Role, new: Role, concerned: &mut Concerned) -> bool {
         if (old.allows_wildcards, &old.acls) != (new.allows_wildcards, &new.acls) {
             if concerned.changed.insert(new.id) {
-                self.note_groups_with(new.id, concerned);
+                self.mark_groups_with_role(new.id, concerned);
             }
         } else if old.texts == new.texts {
             return false;
@@ -409,8 +410,9 @@ impl State {
     /// # Errors
     /// When the command would be refused.
     pub fn check_enabling(&self, command: &Command) -> Result<(), Refusal> {
-        let is_powerless =
-            |user| self.roles.get(ADMIN).is_some_and(|role| !role.allows(user, Act::Send, Endpoint::Users.topic()));
+        let admin_role_lacks_control = |user| {
+            self.roles.get(ADMIN_ROLE).is_some_and(|role| !role.allows(user, Act::Send, Endpoint::Users.topic()))
+        };
         match command {
             Command::Switch(true) if self.users.is_empty() => {
                 Err(Refusal::invalid("no users exist yet: create the first administrator"))
@@ -422,7 +424,7 @@ impl State {
                 Err(Refusal::exists("Client already exists"))
             }
             // Adding the permission would grant it to every holder of the role.
-            Command::Initialize { user, .. } if is_powerless(user) => Err(Refusal::invalid(
+            Command::Initialize { user, .. } if admin_role_lacks_control(user) => Err(Refusal::invalid(
                 "the existing role `admin` lacks permission to publish to $CONTROL/#: grant it, or remove the role",
             )),
             _ => Ok(()),
@@ -430,17 +432,17 @@ impl State {
     }
 
     fn initialize(&mut self, user: Arc<str>, password: PasswordHash, concerned: &mut Concerned) -> Outcome {
-        if !self.roles.contains_key(ADMIN) {
-            self.create_role(ADMIN.into(), RoleDetails { acls: Some(admin_acls()), ..RoleDetails::default() })?;
+        if !self.roles.contains_key(ADMIN_ROLE) {
+            self.create_role(ADMIN_ROLE.into(), RoleDetails { acls: Some(admin_acls()), ..RoleDetails::default() })?;
         }
-        let roles = Some(List::of([ADMIN.into()]));
+        let roles = Some(List::of([ADMIN_ROLE.into()]));
         self.create_user(user, UserDetails { password: Some(password), roles, ..UserDetails::default() }, concerned)?;
         self.switch(true, concerned);
         Ok(true)
     }
 }
 
-/// What an administrator needs: to control the broker, and to see what happens. It may publish nowhere else.
+/// The ACLs of the first administrator, who may subscribe to everything but publish only under `$CONTROL`.
 fn admin_acls() -> Vec<Acl> {
     use AclKind::{PublishClientReceive, PublishClientSend, SubscribePattern, UnsubscribePattern};
     let acl = |kind, topic: &str| Acl { kind, topic: topic.into(), priority: 0, allow: true };
@@ -451,12 +453,12 @@ fn admin_acls() -> Vec<Acl> {
     acls
 }
 
-fn has(held: &[Held], id: Id) -> bool {
+fn contains_id(held: &[Held], id: Id) -> bool {
     held.iter().any(|held| held.id == id)
 }
 
 fn add(held: &mut Vec<Held>, id: Id, priority: i32) -> bool {
-    let is_new = !has(held, id);
+    let is_new = !contains_id(held, id);
     if is_new {
         held.push(Held { id, priority });
     }
@@ -469,7 +471,7 @@ fn remove(held: &mut Vec<Held>, id: Id) -> bool {
     held.len() < before
 }
 
-/// Whether two lists hold the same, in any order.
-fn is_same(one: &[Held], other: &[Held]) -> bool {
+/// Whether two lists have the same entries, in any order.
+fn same_entries(one: &[Held], other: &[Held]) -> bool {
     one.len() == other.len() && one.iter().all(|held| other.contains(held))
 }

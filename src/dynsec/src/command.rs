@@ -1,5 +1,5 @@
-//! Changes in plain form, as the log holds them: nothing in them is random or says what time it is, and passwords are
-//! hashes already. Variants and fields are only ever appended.
+//! The changes that the log stores. They are deterministic: they need no randomness or clock, and passwords are already
+//! hashed. Variants and fields may only be appended.
 
 use crate::audit::Asker;
 use crate::model::{Acl, AclKind, DefaultAccess, Id, PasswordHash};
@@ -13,77 +13,78 @@ use std::sync::Arc;
 pub struct List {
     /// The names.
     pub members: Vec<(Arc<str>, i32)>,
-    /// Whether something followed them that is no name. The names before it are looked up first, as mosquitto does.
+    /// Whether an invalid entry followed these names. As in mosquitto, the names are looked up before that error is
+    /// reported.
     pub is_malformed: bool,
 }
 
 impl List {
-    /// These names, without priorities of their own.
+    /// Creates a list of these names without priorities.
     pub fn of(names: impl IntoIterator<Item = Arc<str>>) -> Self {
         Self { members: names.into_iter().map(|name| (name, crate::NO_PRIORITY)).collect(), is_malformed: false }
     }
 }
 
-/// What a command says about a user. What it leaves out stays.
+/// The attributes that a command sets on a user. `None` leaves an attribute unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserDetails {
     /// The password.
     pub password: Option<PasswordHash>,
-    /// The client identifier that it is bound to, or that it is bound to none.
+    /// The only client identifier that the user may use; `Some(None)` removes the binding.
     pub client_id: Option<Option<Arc<str>>>,
-    /// What people call it.
+    /// A display name.
     pub text_name: Option<Arc<str>>,
     /// A description.
     pub text_description: Option<Arc<str>>,
-    /// Whether it is kept out.
+    /// Whether the user is disabled.
     pub disabled: Option<bool>,
-    /// When it ends, or that it does not.
+    /// The expiry time; `Some(None)` removes it.
     pub expires: Option<Option<Wall>>,
-    /// All roles of its own.
+    /// The complete list of the user's own roles.
     pub roles: Option<List>,
-    /// All its groups.
+    /// The complete list of the user's groups.
     pub groups: Option<List>,
 }
 
-/// What a command says about a group. What it leaves out stays.
+/// The attributes that a command sets on a group. `None` leaves an attribute unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupDetails {
-    /// What people call it.
+    /// A display name.
     pub text_name: Option<Arc<str>>,
     /// A description.
     pub text_description: Option<Arc<str>>,
-    /// All its roles.
+    /// The complete list of the group's roles.
     pub roles: Option<List>,
-    /// All its members.
+    /// The complete list of the group's members.
     pub users: Option<List>,
 }
 
-/// What a command says about a role. What it leaves out stays.
+/// The attributes that a command sets on a role. `None` leaves an attribute unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleDetails {
-    /// What people call it.
+    /// A display name.
     pub text_name: Option<Arc<str>>,
     /// A description.
     pub text_description: Option<Arc<str>>,
-    /// Whether filters with wildcards are looked up in its ACLs.
+    /// Whether the ACLs apply to filters with wildcards. If not, such filters are denied.
     pub allows_wildcards: Option<bool>,
-    /// All its ACLs, in the order in which they were added.
+    /// The complete list of ACLs, in the order in which they were added.
     pub acls: Option<Vec<Acl>>,
 }
 
-/// The ACL that a command names.
+/// Identifies an ACL within a role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AclSpec {
-    /// Its kind.
+    /// The ACL type.
     pub kind: AclKind,
-    /// Its topic.
+    /// The topic filter.
     pub topic: Arc<str>,
 }
 
 /// One change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Makes a user.
+    /// Creates a user.
     CreateUser(Arc<str>, Box<UserDetails>),
     /// Changes a user.
     ModifyUser(Arc<str>, Box<UserDetails>),
@@ -98,20 +99,20 @@ pub enum Command {
         /// The priority that the role has for the user.
         priority: i32,
     },
-    /// Takes a role from a user.
+    /// Removes a role from a user.
     RemoveUserRole {
         /// The user.
         user: Arc<str>,
         /// The role.
         role: Arc<str>,
     },
-    /// Makes a group.
+    /// Creates a group.
     CreateGroup(Arc<str>, Box<GroupDetails>),
     /// Changes a group.
     ModifyGroup(Arc<str>, Box<GroupDetails>),
-    /// Removes a group. Its members stay.
+    /// Deletes a group, but not the users in it.
     DeleteGroup(Arc<str>),
-    /// Puts a user into a group.
+    /// Adds a user to a group.
     AddGroupUser {
         /// The group.
         group: Arc<str>,
@@ -120,7 +121,7 @@ pub enum Command {
         /// The priority that the group has for the user.
         priority: i32,
     },
-    /// Takes a user out of a group.
+    /// Removes a user from a group.
     RemoveGroupUser {
         /// The group.
         group: Arc<str>,
@@ -136,47 +137,48 @@ pub enum Command {
         /// The priority that the role has in the group.
         priority: i32,
     },
-    /// Takes a role from a group.
+    /// Removes a role from a group.
     RemoveGroupRole {
         /// The group.
         group: Arc<str>,
         /// The role.
         role: Arc<str>,
     },
-    /// Makes a role.
+    /// Creates a role.
     CreateRole(Arc<str>, Box<RoleDetails>),
     /// Changes a role.
     ModifyRole(Arc<str>, Box<RoleDetails>),
-    /// Removes a role, and takes it from all who have it.
+    /// Deletes a role, and removes it from all users and groups.
     DeleteRole(Arc<str>),
-    /// Adds an ACL to a role. A mistake in the ACL counts only if there is the role.
+    /// Adds an ACL to a role. An invalid ACL is reported only if the role exists.
     AddAcl(Arc<str>, Result<Acl, Refusal>),
-    /// Removes an ACL from a role. A mistake in it counts only if there is the role.
+    /// Removes an ACL from a role. An invalid ACL is reported only if the role exists.
     RemoveAcl(Arc<str>, Result<AclSpec, Refusal>),
     /// Sets the group of connections without a user name; `None` for none.
     SetAnonymousGroup(Option<Arc<str>>),
-    /// Sets what is allowed where no ACL says anything: messages from clients, messages to them, SUBSCRIBE, UNSUBSCRIBE.
+    /// Sets the default access for sending, receiving, subscribing and unsubscribing, in that order.
     SetDefaults([Option<bool>; 4]),
-    /// Switches all of this on, with a first administrator and the role `admin`.
+    /// Enables dynamic security, and creates the first administrator and the role `admin`.
     Initialize {
-        /// The user.
+        /// The administrator's user name.
         user: Arc<str>,
-        /// Its password.
+        /// The administrator's password.
         password: PasswordHash,
     },
-    /// Switches all of this on or off. What there is stays.
+    /// Enables or disables dynamic security. Users, groups and roles are kept.
     Switch(bool),
-    /// Removes all users, groups and roles. A user that the same request makes again keeps its sessions.
+    /// Deletes all users, groups and roles. A user that the same request creates again keeps its sessions.
     Clear,
-    /// Says who asks for the commands behind it. If that is a client that may not any more, they are all refused.
+    /// Names the sender of the following commands. They are all refused if the sender is a client that has lost its
+    /// permission.
     AskedBy(Box<Asker>),
-    /// Makes a user, or changes the one that there is.
+    /// Creates a user, or updates the existing one.
     PutUser(Arc<str>, Box<UserDetails>),
-    /// Makes a group with its members, or changes the one that there is.
+    /// Creates a group with its members, or updates the existing one.
     PutGroup(Arc<str>, Box<GroupDetails>),
-    /// Makes a role, or changes the one that there is.
+    /// Creates a role, or updates the existing one.
     PutRole(Arc<str>, Box<RoleDetails>),
-    /// The sessions of these removed users have ended: their names are free.
+    /// Releases the names of these deleted users, whose sessions have ended.
     ForgetRemoved(Vec<(Arc<str>, Id)>),
 }
 
@@ -192,7 +194,7 @@ impl Command {
         }
     }
 
-    /// Bytes that it takes, roughly.
+    /// The approximate size of the command in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
         const PLAIN: usize = 256;
@@ -214,37 +216,37 @@ impl Command {
     }
 }
 
-/// The default access that a [`Command::SetDefaults`] leaves behind.
+/// The default access after a [`Command::SetDefaults`] with this `change`.
 pub(crate) fn changed_defaults(mut defaults: DefaultAccess, change: [Option<bool>; 4]) -> DefaultAccess {
-    for ((_, value), new) in defaults.each().into_iter().zip(change) {
+    for ((_, value), new) in defaults.named_flags().into_iter().zip(change) {
         *value = new.unwrap_or(*value);
     }
     defaults
 }
 
-/// What kind of mistake it is.
+/// The category of a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefusalKind {
     /// There is no such user, group, role or ACL.
     Missing,
-    /// It is there already.
+    /// The object already exists.
     Exists,
-    /// The command is not as it should be.
+    /// The command is invalid.
     Invalid,
 }
 
-/// Why a command has done nothing. Tools look into the texts, so they are mosquitto's.
+/// Why a command was refused. The texts are mosquitto's, because tools parse them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{text}")]
 pub struct Refusal {
-    /// What kind of mistake it is.
+    /// The category of the error.
     pub kind: RefusalKind,
-    /// The mistake.
+    /// The error message.
     pub text: Cow<'static, str>,
 }
 
 impl Refusal {
-    /// Whoever asks may not, or not any more.
+    /// The sender is not authorized.
     pub const NOT_AUTHORIZED: Self = Self::invalid("Not authorized");
     pub(crate) const NO_USER: Self = Self::missing("Client not found");
     pub(crate) const NO_GROUP: Self = Self::missing("Group not found");
@@ -252,25 +254,25 @@ impl Refusal {
     pub(crate) const BAD_ROLES: Self = Self::invalid("'roles' not an array or missing/invalid rolename");
     pub(crate) const ACL_EXISTS: Self = Self::exists("ACL with this topic already exists");
 
-    /// Something is not there.
+    /// A refusal because an object does not exist.
     #[must_use]
     pub const fn missing(text: &'static str) -> Self {
         Self { kind: RefusalKind::Missing, text: Cow::Borrowed(text) }
     }
 
-    /// Something is there already.
+    /// A refusal because an object already exists.
     #[must_use]
     pub const fn exists(text: &'static str) -> Self {
         Self { kind: RefusalKind::Exists, text: Cow::Borrowed(text) }
     }
 
-    /// The command is not as it should be.
+    /// A refusal because the command is invalid.
     #[must_use]
     pub const fn invalid(text: &'static str) -> Self {
         Self { kind: RefusalKind::Invalid, text: Cow::Borrowed(text) }
     }
 
-    /// The same, in words that were put together.
+    /// Like [`Self::invalid`], with a formatted message.
     #[must_use]
     pub fn invalid_because(text: String) -> Self {
         Self { kind: RefusalKind::Invalid, text: Cow::Owned(text) }

@@ -1,4 +1,4 @@
-//! Whom changes concern: those whose password, binding or roles are not what they were.
+//! Tracks the clients that changes affect: those whose password, client ID binding or roles have changed.
 
 use crate::model::Id;
 use crate::state::State;
@@ -6,80 +6,83 @@ use nightjar_base::Wall;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Whose connections are to be looked at after a change.
+/// The clients whose connections must be checked after a change.
 ///
-/// A role may have a hundred thousand holders, so they are not listed here one by one.
+/// A role may have 100,000 holders, so this records the changed role instead of listing them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Concerned {
-    /// Users that have changed themselves.
+    /// Users whose own settings have changed.
     pub(crate) users: BTreeSet<Arc<str>>,
-    /// Users whose rights have to be looked up again, and of whom nobody is disconnected who may still come in.
-    pub(crate) renewed: BTreeSet<Arc<str>>,
-    /// Roles and groups that have changed; with a role the groups that have it.
+    /// Users whose rights must be looked up again. Their clients stay connected if they may still log in.
+    pub(crate) rights_changed: BTreeSet<Arc<str>>,
+    /// The changed roles and groups, including the groups that have a changed role.
     pub(crate) changed: BTreeSet<Id>,
-    /// Those who had what was deleted.
-    pub(crate) former: Vec<Arc<BTreeSet<Arc<str>>>>,
-    /// Connections without a user name.
+    /// The former holders of each deleted role or group, and the users that [`Clear`](crate::Command::Clear) deleted.
+    pub(crate) former_holders: Vec<Arc<BTreeSet<Arc<str>>>>,
+    /// Whether connections without a user name are affected.
     pub(crate) anonymous: bool,
-    /// The rights of all have to be looked up again, and nobody is disconnected who may still come in.
+    /// Whether every client's rights must be looked up again. Clients stay connected if they may still log in.
     pub(crate) everyone: bool,
 }
 
 impl Concerned {
-    /// All, of whom only those are disconnected who may not come in any more.
+    /// Affects all clients, but disconnects only those that may no longer log in.
     #[must_use]
     pub fn everyone() -> Self {
         Self { everyone: true, ..Self::default() }
     }
 
-    /// Those whose end lies between two times: to them that is a change like any other.
+    /// Affects the users whose expiry time lies between two times, given in either order.
     #[must_use]
     pub fn by_time(state: &State, one: Wall, other: Wall) -> Self {
-        Self { renewed: state.ending(one.min(other), one.max(other)).cloned().collect(), ..Self::default() }
+        Self {
+            rights_changed: state.expiring_between(one.min(other), one.max(other)).cloned().collect(),
+            ..Self::default()
+        }
     }
 
-    /// Whether it concerns nobody.
+    /// Whether no client is affected.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether the rights of this user have to be looked up again, even if its connections are not to [end](Self::ends).
+    /// Whether this user's rights must be looked up again, even if its connections need not [end](Self::ends).
     #[must_use]
     pub fn renews(&self, user: Option<&str>) -> bool {
-        self.everyone || user.is_some_and(|user| self.renewed.contains(user))
+        self.everyone || user.is_some_and(|user| self.rights_changed.contains(user))
     }
 
-    /// Adds those of another change.
+    /// Adds the clients that another change affects.
     pub fn merge(&mut self, other: Self) {
         self.users.extend(other.users);
-        self.renewed.extend(other.renewed);
+        self.rights_changed.extend(other.rights_changed);
         self.changed.extend(other.changed);
-        self.former.extend(other.former);
+        self.former_holders.extend(other.former_holders);
         self.anonymous |= other.anonymous;
         self.everyone |= other.everyone;
     }
 
-    /// The users, if these are all that it concerns, and no more than `most`.
+    /// Lists the affected users. Returns `None` if there are more than `most`, or if other clients are affected too.
     #[must_use]
     pub fn users(&self, state: &State, most: usize) -> Option<BTreeSet<Arc<str>>> {
         let count = self.users.len()
-            + self.renewed.len()
+            + self.rights_changed.len()
             + self.changed.iter().map(|id| state.holder_count(*id)).sum::<usize>()
-            + self.former.iter().map(|users| users.len()).sum::<usize>();
+            + self.former_holders.iter().map(|users| users.len()).sum::<usize>();
         if self.everyone || self.concerns_anonymous(state) || count > most {
             return None;
         }
         let holders = self.changed.iter().flat_map(|id| state.holders(*id));
-        let former = self.former.iter().flat_map(|users| users.iter());
-        Some(self.users.iter().chain(&self.renewed).chain(holders).chain(former).cloned().collect())
+        let former_holders = self.former_holders.iter().flat_map(|users| users.iter());
+        Some(self.users.iter().chain(&self.rights_changed).chain(holders).chain(former_holders).cloned().collect())
     }
 
-    /// Whether the connections of this user, or those without a user name, are to end.
+    /// Whether the connections of this user must be closed. `None` selects the connections without a user name.
     #[must_use]
     pub fn ends(&self, state: &State, user: Option<&str>) -> bool {
         let Some(name) = user else { return self.concerns_anonymous(state) };
-        if self.users.contains(name) || self.former.iter().any(|users| users.contains(name)) {
+        if self.users.contains(name) || self.former_holders.iter().any(|users| users.contains(name)) {
             return true;
         }
         let Some(user) = state.user(name).filter(|_| !self.changed.is_empty()) else { return false };

@@ -1,4 +1,4 @@
-//! The handle by which the log changes what is known, and everybody else reads it.
+//! The shared handle to the state. The log's state machine writes through it, and all other code reads.
 
 use crate::answer::{Answers, Query, Told};
 use crate::audit::Audit;
@@ -11,36 +11,36 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// What became of a request.
+/// The result of applying a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The number of the request.
+    /// The ID of the request.
     pub request: u64,
-    /// What became of each command.
+    /// The outcome of each command.
     pub outcomes: Vec<Result<(), Refusal>>,
-    /// Whom the changes concern.
+    /// The clients that the changes affect.
     pub concerned: Concerned,
-    /// Who has asked for what.
+    /// The audit record, if the request names its sender.
     pub audit: Option<Audit>,
-    /// The answers to [its questions](Directory::ask_within), at the node that has them.
+    /// The results of the request's [queries](Directory::ask_within). Empty except on the node that registered them.
     pub told: Vec<Result<Told, Refusal>>,
 }
 
-/// The questions of a request, in order, each with the number of commands before it.
-pub(crate) type Questions = Vec<(usize, Query)>;
+/// The queries of a request, in order, each with the number of commands before it.
+pub(crate) type Queries = Vec<(usize, Query)>;
 
-/// Users, groups and roles, shared. Only the state machine of the log changes them.
+/// A shared handle to the users, groups and roles. Only the log's state machine changes them.
 #[derive(Clone, Default)]
 pub struct Directory(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// Whether it counts, so that a broker that does without need not lock anything.
+    /// Mirrors the setting in `state`, so that a broker without dynamic security never takes the lock.
     is_on: AtomicBool,
     has_been_on: AtomicBool,
     state: RwLock<State>,
-    /// Those of this node's requests that are on their way through the log.
-    questions: Mutex<HashMap<u64, Questions>>,
+    /// The queries of this node's requests that are proposed but not yet applied, by request ID.
+    queries: Mutex<HashMap<u64, Queries>>,
 }
 
 impl fmt::Debug for Directory {
@@ -50,23 +50,23 @@ impl fmt::Debug for Directory {
 }
 
 impl Directory {
-    /// Whether users, groups and roles count.
+    /// Whether dynamic security is enabled.
     #[inline]
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.0.is_on.load(Ordering::Acquire)
     }
 
-    /// Whether they have ever counted.
+    /// Whether dynamic security has ever been enabled.
     #[inline]
     #[must_use]
     pub fn has_been_on(&self) -> bool {
         self.0.has_been_on.load(Ordering::Acquire)
     }
 
-    /// Everything that is known. Held briefly: the log waits for it.
+    /// Locks the state for reading. Hold the guard briefly, because it blocks the application of the log.
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
-        // A reader changes nothing, so what it has left behind is whole.
+        // Ignore poisoning: a reader cannot leave the state inconsistent.
         self.0.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -78,52 +78,54 @@ impl Directory {
         result
     }
 
-    /// Applies the commands of a request in order, each for itself.
+    /// Applies the commands of a request in order. Each succeeds or fails independently.
     pub fn apply(&self, request: u64, commands: Vec<Command>) -> Applied {
-        let (audit, questions) = (Audit::of(&commands), self.questions().remove(&request).unwrap_or_default());
-        let (outcomes, concerned, told) = self.change(|state| state.apply(commands, &questions));
+        let (audit, queries) = (Audit::of(&commands), self.queries().remove(&request).unwrap_or_default());
+        let (outcomes, concerned, told) = self.change(|state| state.apply(commands, &queries));
         Applied { request, outcomes, concerned, audit, told }
     }
 
-    /// Has questions answered while a request is applied here, each behind so many of its commands. So the request is one entry
-    /// of the log, and a question sees the changes before it and none behind it. Without any, those before are withdrawn.
-    pub fn ask_within(&self, request: u64, questions: Vec<(usize, Query)>) {
-        match questions.is_empty() {
-            true => self.questions().remove(&request),
-            false => self.questions().insert(request, questions),
+    /// Registers queries to answer when this node applies `request`, each after the given number of commands. The
+    /// request thus needs only one log entry, and each query sees exactly the changes before it. An empty list cancels
+    /// the registration.
+    pub fn ask_within(&self, request: u64, queries: Vec<(usize, Query)>) {
+        match queries.is_empty() {
+            true => self.queries().remove(&request),
+            false => self.queries().insert(request, queries),
         };
     }
 
-    /// Answers the questions of a request as things are now.
-    pub fn ask<'q>(&self, questions: impl Iterator<Item = &'q Query>) -> Vec<Result<Told, Refusal>> {
+    /// Answers the queries of a request from the current state.
+    pub fn ask<'q>(&self, queries: impl Iterator<Item = &'q Query>) -> Vec<Result<Told, Refusal>> {
         let mut answers = Answers::default();
-        questions.for_each(|query| answers.add(&self.read(), query));
+        queries.for_each(|query| answers.add(&self.read(), query));
         answers.all
     }
 
-    fn questions(&self) -> MutexGuard<'_, HashMap<u64, Questions>> {
-        self.0.questions.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queries(&self) -> MutexGuard<'_, HashMap<u64, Queries>> {
+        self.0.queries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many rows differ from the tables.
+    /// The number of rows that have changed since they were last written to the database.
     #[must_use]
     pub fn changed_rows(&self) -> usize {
         self.read().changed_count()
     }
 
-    /// The rows that differ from the tables, by their numbers; `None` for those to delete. They count as written then.
+    /// Takes the changed rows by ID, and marks them as written. `None` means that the row must be deleted.
     #[must_use]
     pub fn take_changed_rows(&self) -> Vec<(Id, Option<Row>)> {
         self.change(State::take_changed)
     }
 
-    /// Takes in a row of the tables. False if it does not go with those before.
+    /// Loads a row from the database. Returns false if it conflicts with the rows loaded before.
     #[must_use]
     pub fn restore(&self, id: Id, row: Row) -> bool {
         self.change(|state| state.restore(id, row))
     }
 
-    /// Exchanges what is known with another directory, which nobody else uses. Those who hold this one see the other's.
+    /// Swaps the state with that of `other`, which must not be in use. All clones of this handle then see the new
+    /// state.
     pub fn exchange(&self, other: &Self) {
         other.change(|other| self.change(|state| std::mem::swap(state, other)));
     }

@@ -31,14 +31,15 @@ impl State {
             Err(refusal) => effect.warnings.extend(self.explain_refusal(command, refusal)),
             Ok(has_changed) => {
                 effect.no_effect = (!has_changed).then(|| why_unchanged(command));
-                // `None` means that a later command has removed the subject.
-                let _ = self.review(command, now, &mut effect);
+                // `None` means that a later command has deleted the user, group or role.
+                let _ = self.add_warnings(command, now, &mut effect);
             }
         }
         effect
     }
 
-    /// For a command that is about to remove an ACL: what gives the same result afterwards.
+    /// For a command that is about to remove an ACL, names the ACL or default that will give the same result
+    /// afterwards.
     #[must_use]
     pub fn fallback_of(&self, command: &Command) -> Option<String> {
         let Command::RemoveAcl(name, Ok(spec)) = command else { return None };
@@ -74,7 +75,7 @@ impl State {
         }
     }
 
-    fn review(&self, command: &Command, now: Wall, effect: &mut Effect) -> Option<()> {
+    fn add_warnings(&self, command: &Command, now: Wall, effect: &mut Effect) -> Option<()> {
         match command {
             Command::CreateUser(name, details) | Command::ModifyUser(name, details) => {
                 let user = self.user(name)?;
@@ -85,11 +86,13 @@ impl State {
             }
             Command::AddUserRole { user, role, .. } => {
                 let (user, role) = (self.user(user)?, self.roles.get(role)?);
-                effect.warnings.extend(self.inherited(user, role).into_iter().chain(without_acls(role)));
+                effect
+                    .warnings
+                    .extend(self.describe_inheritance(user, role).into_iter().chain(empty_role_warning(role)));
                 effect.warnings.extend(overridden(&self.all_roles_of(user), Some(&[role.id])));
             }
             Command::RemoveUserRole { user, role } => {
-                effect.no_effect = Some(self.inherited(self.user(user)?, self.roles.get(role)?)?);
+                effect.no_effect = Some(self.describe_inheritance(self.user(user)?, self.roles.get(role)?)?);
             }
             Command::AddGroupUser { group, .. } | Command::AddGroupRole { group, .. }
                 if LoginMethod::from_group(group).is_some() =>
@@ -111,12 +114,12 @@ impl State {
             }
             Command::AddGroupRole { group, role, .. } => {
                 let (group, role) = (self.groups.get(group)?, self.roles.get(role)?);
-                effect.warnings.extend(without_acls(role).or_else(|| self.overridden_in_group(group, role)));
+                effect.warnings.extend(empty_role_warning(role).or_else(|| self.overridden_in_group(group, role)));
             }
             Command::RemoveGroupRole { group, role } => {
                 let (group, role) = (self.groups.get(group)?, self.roles.get(role)?);
                 let has_role = |user: &&User| self.all_roles_of(user).iter().any(|other| other.id == role.id);
-                let (user, role) = (&self.some_holders(group.id).find(has_role)?.name, &role.name);
+                let (user, role) = (&self.sample_holders(group.id).find(has_role)?.name, &role.name);
                 effect.warnings.push(format!("member {user} still has role {role}, directly or through another group"));
             }
             Command::SetAnonymousGroup(Some(group)) if self.group_roles(self.groups.get(group)?).is_empty() => {
@@ -125,7 +128,7 @@ impl State {
             Command::AddAcl(role, Ok(acl)) => {
                 let role = self.roles.get(role)?;
                 effect.warnings.extend(acl.typo());
-                self.review_order(role, acl, effect);
+                self.explain_shadowing(role, acl, effect);
                 effect.warnings.extend(self.missing_counterpart(role, acl));
             }
             _ => {}
@@ -134,7 +137,7 @@ impl State {
     }
 
     /// Names a group through which the user has the role.
-    fn inherited(&self, user: &User, role: &Role) -> Option<String> {
+    fn describe_inheritance(&self, user: &User, role: &Role) -> Option<String> {
         let is_role = |held: &Held| held.id == role.id;
         let (group, _) = self.groups_of(&user.groups).into_iter().find(|(group, _)| group.roles.iter().any(is_role))?;
         Some(format!("user {} has role {} through group {}", user.name, role.name, group.name))
@@ -187,7 +190,7 @@ fn why_unchanged(command: &Command) -> String {
     }
 }
 
-fn without_acls(role: &Role) -> Option<String> {
+fn empty_role_warning(role: &Role) -> Option<String> {
     role.acls.is_empty().then(|| format!("role {} has no ACLs yet", role.name))
 }
 

@@ -1,26 +1,25 @@
-//! The topics on which the broker is controlled. Beside that of users, groups and roles there is one by which tools find out
-//! what a broker has.
+//! The `$CONTROL` topics: one manages users, groups and roles, and the other lets tools discover the broker's features.
 
 use crate::answer::{Reply, Response};
 use crate::command::Refusal;
-use crate::request::{UNKNOWN, read_commands};
+use crate::request::{UNKNOWN_COMMAND, read_commands};
 use serde::Serialize;
 use serde_json::json;
 
-/// These and all below are reserved.
+/// This topic and all topics below it are reserved.
 const CONTROL_PREFIX: &str = "$CONTROL";
 
-/// Whom a request is for. Its answer comes on the topic of the request with `/response` behind it.
+/// The target of a control request. The response is published on the request topic followed by `/response`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Endpoint {
     /// Users, groups and roles.
     Users,
-    /// The broker itself, which mosquitto has since 2.1.
+    /// Information about the broker, as in mosquitto 2.1.
     Broker,
 }
 
 impl Endpoint {
-    /// The endpoint that has this topic, for requests.
+    /// The endpoint whose request topic is `topic`, if any.
     #[must_use]
     pub fn of(topic: &str) -> Option<Self> {
         [Self::Users, Self::Broker].into_iter().find(|endpoint| endpoint.topic() == topic)
@@ -39,20 +38,20 @@ impl Endpoint {
         self.topics().0
     }
 
-    /// The topic of its answers.
+    /// The topic of responses.
     #[must_use]
     pub fn response_topic(self) -> &'static str {
         self.topics().1
     }
 }
 
-/// Whether a topic or filter is reserved for the control of the broker. Only an ACL by its name allows anything there.
+/// Whether a topic or filter is under `$CONTROL`, where only an explicit ACL grants access.
 #[must_use]
 pub fn is_control_topic(topic: &str) -> bool {
     topic.strip_prefix(CONTROL_PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// A listener, with mosquitto's names.
+/// A listener, serialized with mosquitto's field names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct OpenListener {
@@ -66,7 +65,7 @@ pub struct OpenListener {
     /// The path of a Unix socket.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub socket_path: Option<String>,
-    /// Whether it uses TLS.
+    /// Whether the listener uses TLS.
     pub tls: bool,
 }
 
@@ -79,7 +78,7 @@ pub fn answer_about_broker(payload: &[u8], listeners: &[OpenListener]) -> Respon
             Ok(("listPlugins", json!({"plugins": [users]})))
         }
         "listlisteners" => Ok(("listListeners", json!({"listeners": listeners}))),
-        _ => Err(Refusal::invalid(UNKNOWN)),
+        _ => Err(Refusal::invalid(UNKNOWN_COMMAND)),
     });
     Response { responses: asked.iter().map(Reply::about_broker).collect() }
 }
@@ -89,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tools_find_out_what_a_broker_has() {
+    fn the_broker_endpoint_lists_plugins_and_listeners() {
         let web = OpenListener {
             port: 8083,
             protocol: "mqtt+websockets",

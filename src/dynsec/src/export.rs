@@ -1,7 +1,7 @@
-//! Writes mosquitto's `dynamic-security.json`. Where mosquitto cannot say the same, the file allows less if it can, and a note
-//! tells the difference.
+//! Writes mosquitto's `dynamic-security.json`. If mosquitto cannot express a setting, the file is more restrictive
+//! where possible, and a note describes the difference.
 
-use crate::import::{FileNotes, has_name, is_wide};
+use crate::import::{FileNotes, covers_reserved_in_v20, has_placeholder};
 use crate::model::{Acl, Group, NO_PRIORITY, PasswordHash, Role, User};
 use crate::state::{Names, State};
 use crate::view::{GroupView, Member, RoleView, members};
@@ -11,10 +11,10 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The base64 text of 12 bytes of salt, which is all that mosquitto 2.0 takes.
-const SHORT_SALT: usize = 16;
+/// The base64 length of a 12-byte salt, the only size that mosquitto 2.0 accepts.
+const V20_SALT_CHARS: usize = 16;
 
-/// Which mosquitto reads a file.
+/// The mosquitto version for which a file is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Edition {
     /// Mosquitto 2.0.
@@ -45,7 +45,7 @@ pub struct File {
     roles: Vec<RoleView>,
 }
 
-/// Each becomes an entry only while it is written.
+/// The users of a file. Each is converted to an entry only during serialization, to save memory.
 #[derive(Debug)]
 struct Users {
     all: Vec<Arc<User>>,
@@ -104,12 +104,13 @@ enum FilePassword<'u> {
 }
 
 impl<'u> FilePassword<'u> {
-    /// `None` if the user has none, or this mosquitto has no place for it.
+    /// The user's password in the format of `edition`; `None` if there is none, or if that version cannot read its
+    /// hash.
     fn of(user: &'u User, edition: Edition) -> Option<Self> {
         let PasswordHash(hash) = user.password.as_ref()?;
         match (edition, &hash.split('$').collect::<Vec<_>>()[..]) {
             (Edition::V21, _) => Some(Self::New { encoded_password: hash }),
-            (Edition::V20, &["", "7", iterations, salt, password]) if salt.len() == SHORT_SALT => {
+            (Edition::V20, &["", "7", iterations, salt, password]) if salt.len() == V20_SALT_CHARS => {
                 Some(Self::Old { password, salt, iterations: iterations.parse().ok()? })
             }
             (Edition::V20, _) => None,
@@ -137,7 +138,7 @@ impl Serialize for Users {
 }
 
 impl Users {
-    /// One note for each thing that mosquitto does otherwise, with all users whom it concerns.
+    /// Adds one note for each difference in mosquitto's behaviour, listing the affected users.
     fn note_differences(&self, notes: &mut FileNotes) {
         let mut note = |what: &str, concerns: &dyn Fn(&User) -> bool| {
             let users = self.all.iter().filter(|user| concerns(user));
@@ -165,14 +166,14 @@ impl Users {
 }
 
 impl State {
-    /// The file that mosquitto reads, and what means something else there.
+    /// Exports the state as a file for mosquitto, with notes on everything that behaves differently there.
     #[must_use]
     pub fn to_file(&self, edition: Edition, now: Wall) -> (File, FileNotes) {
         let mut notes = FileNotes::default();
         let clients = Users { all: self.users().cloned().collect(), names: Arc::clone(&self.names), edition, now };
         clients.note_differences(&mut notes);
         let role = |role: &Arc<Role>| match edition {
-            Edition::V20 => old_role(role, &mut notes),
+            Edition::V20 => role_for_v20(role, &mut notes),
             Edition::V21 => RoleView::of(role),
         };
         let mut defaults = self.settings.defaults;
@@ -180,7 +181,7 @@ impl State {
             anonymous_group: self.anonymous_group().map(|group| Arc::clone(&group.name)),
             changes: (edition == Edition::V21).then_some(self.settings.changes),
             clients,
-            defaults: defaults.each().into_iter().map(|(name, allow)| (name, *allow)).collect(),
+            defaults: defaults.named_flags().into_iter().map(|(name, allow)| (name, *allow)).collect(),
             groups: self.groups().map(|group| self.group_in_file(group)).collect(),
             roles: self.roles().map(role).collect(),
         };
@@ -195,8 +196,8 @@ impl State {
     }
 }
 
-/// A role for mosquitto 2.0, which compares filters in another way.
-fn old_role(role: &Role, notes: &mut FileNotes) -> RoleView {
+/// Converts a role for mosquitto 2.0, which matches filters differently.
+fn role_for_v20(role: &Role, notes: &mut FileNotes) -> RoleView {
     let mut note = |text: String| notes.add(format!("role {:?}: {text}", role.name));
     if !role.allows_wildcards {
         note("mosquitto 2.0 does not support allowwildcardsubs and allows wildcard subscriptions".to_owned());
@@ -204,14 +205,14 @@ fn old_role(role: &Role, notes: &mut FileNotes) -> RoleView {
     let mut acls = Vec::with_capacity(role.acls.len());
     for acl in &role.acls {
         let mut acl = acl.clone();
-        if has_name(&acl) && acl.allow {
+        if has_placeholder(&acl) && acl.allow {
             note(format!("{acl} will not match the intended topics: mosquitto 2.0 matches %c and %u literally"));
-        } else if has_name(&acl) {
+        } else if has_placeholder(&acl) {
             let any = levels(&acl.topic).map(|level| if matches!(level, "%c" | "%u") { "+" } else { level });
             let topic: Arc<str> = any.collect::<Vec<_>>().join("/").into();
             note(format!("{acl} is written as {topic}: mosquitto 2.0 matches %c and %u literally"));
             acl = Acl { topic, ..acl };
-        } else if is_wide(&acl) {
+        } else if covers_reserved_in_v20(&acl) {
             note(format!("{acl} also matches $SYS, $CONTROL and $share in mosquitto 2.0"));
         }
         acls.push(acl);

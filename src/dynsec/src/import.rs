@@ -14,16 +14,16 @@ use nightjar_mqtt::topic::{levels, validate_filter};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// What a wildcard at the beginning of a pattern covers too with mosquitto 2.0.
+/// The reserved topics that a leading wildcard also covers in mosquitto 2.0.
 const RESERVED: [&str; 3] = ["$SYS/#", "$CONTROL/#", "$share/#"];
 
 /// Further notes about a file are only counted, which bounds their memory.
 const MAX_NOTES: usize = 10_000;
 
-/// What there is to say about a file besides its content.
+/// Notes about an imported or exported file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileNotes {
-    /// What was left out or means something else, a line each.
+    /// One line for each item that was skipped or has a different meaning.
     pub notes: Vec<String>,
 }
 
@@ -33,7 +33,7 @@ impl FileNotes {
     }
 }
 
-/// The commands that put the content of a file in the place of all users, groups and roles.
+/// Parses a file into the commands that replace all users, groups and roles with its content.
 ///
 /// # Errors
 /// When the text is not such a file, or has wrongly typed fields (one line each). Other entries that mosquitto would ignore
@@ -49,9 +49,9 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
     }
     let mut reader = Reader::new(file);
     let mut commands = vec![Command::Clear];
-    reader.roles(file, &mut commands);
-    reader.groups(file, &mut commands);
-    reader.users(file, &mut commands);
+    reader.read_roles(file, &mut commands);
+    reader.read_groups(file, &mut commands);
+    reader.read_users(file, &mut commands);
     if reader.users.is_empty() {
         return Err("the file has no users, so no administrator would remain".to_owned());
     }
@@ -63,7 +63,7 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
     let defaults = file.object("defaultACLAccess");
     let defaults = defaults.as_ref().map(Object::fields);
     let allowed = |name| Some(defaults.and_then(|fields| fields.flag(name)).unwrap_or(false));
-    commands.push(Command::SetDefaults(DefaultAccess::default().each().map(|(name, _)| allowed(name))));
+    commands.push(Command::SetDefaults(DefaultAccess::default().named_flags().map(|(name, _)| allowed(name))));
     commands.push(Command::Switch(true));
     if reader.omitted_notes > 0 {
         reader.notes.add(format!("{} further notes are omitted", reader.omitted_notes));
@@ -73,10 +73,10 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
 
 #[derive(Default)]
 struct Reader {
-    /// Whether mosquitto 2.0 has written the file.
-    is_old: bool,
-    /// The names of all users in it.
-    listed: BTreeSet<Arc<str>>,
+    /// Whether mosquitto 2.0 wrote the file.
+    is_v20: bool,
+    /// The names of all users in the file, collected in advance.
+    listed_users: BTreeSet<Arc<str>>,
     notes: FileNotes,
     omitted_notes: usize,
     roles: BTreeSet<Arc<str>>,
@@ -90,41 +90,41 @@ fn text(fields: Fields<'_>, field: &str) -> Option<Arc<str>> {
     fields.text(field).map(Arc::from)
 }
 
-/// Whether an ACL covers topics that begin with `$` with mosquitto 2.0, and not here.
-pub(crate) fn is_wide(acl: &Acl) -> bool {
+/// Whether an ACL covers `$` topics in mosquitto 2.0, but not in Nightjar.
+pub(crate) fn covers_reserved_in_v20(acl: &Acl) -> bool {
     matches!(acl.kind, AclKind::SubscribePattern | AclKind::UnsubscribePattern) && matches!(&*acl.topic, "#" | "+/#")
 }
 
-/// Whether an ACL has `%c` or `%u`, which are letters to mosquitto 2.0.
-pub(crate) fn has_name(acl: &Acl) -> bool {
+/// Whether an ACL has a `%c` or `%u` placeholder, which mosquitto 2.0 matches literally.
+pub(crate) fn has_placeholder(acl: &Acl) -> bool {
     !acl.kind.is_literal() && levels(&acl.topic).any(|level| matches!(level, "%c" | "%u"))
 }
 
 impl Reader {
     fn new(file: &Object<'_>) -> Self {
         let (mut reader, mut has_old, mut has_new) = (Self::default(), false, false);
-        file.each("clients", |user| {
+        file.for_each_in("clients", |user| {
             let fields = user.fields();
             has_old |= fields.get("salt").is_some();
             has_new |= fields.get("encoded_password").is_some();
-            reader.listed.extend(text(fields, "username"));
+            reader.listed_users.extend(text(fields, "username"));
         });
-        Self { is_old: has_old && !has_new, ..reader }
+        Self { is_v20: has_old && !has_new, ..reader }
     }
 
     fn note(&mut self, note: String) {
         if self.notes.notes.len() < MAX_NOTES { self.notes.add(note) } else { self.omitted_notes += 1 }
     }
 
-    /// Reads the objects of a list that have a name of their own. Returns the names.
-    fn each(
+    /// Calls `read` for each entry of a list that has a valid, unique name in `field`. Returns the names.
+    fn read_named_entries(
         &mut self,
         file: &Object<'_>,
         (list, field): (&'static str, &'static str),
         mut read: impl FnMut(&mut Self, Arc<str>, &Object<'_>),
     ) -> BTreeSet<Arc<str>> {
         let (mut seen, mut number) = (BTreeSet::new(), 0_usize);
-        file.each(list, |entry| {
+        file.for_each_in(list, |entry| {
             number += 1;
             match entry.fields().text(field).and_then(name).filter(|name| !name.is_empty()) {
                 None => self.note(format!("{list}: entry {number} is skipped: it has no valid {field}")),
@@ -142,22 +142,22 @@ impl Reader {
         seen
     }
 
-    fn roles(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
-        self.roles = self.each(file, ("roles", "rolename"), |reader, name, entry| {
+    fn read_roles(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
+        self.roles = self.read_named_entries(file, ("roles", "rolename"), |reader, name, entry| {
             let fields = entry.fields();
             let mut acls = Vec::new();
-            entry.each("acls", |acl| acls.extend(reader.acl(shortened(&name), acl)));
+            entry.for_each_in("acls", |acl| acls.extend(reader.read_acl(shortened(&name), acl)));
             let details = RoleDetails {
                 text_name: text(fields, "textname"),
                 text_description: text(fields, "textdescription"),
                 allows_wildcards: fields.flag("allowwildcardsubs"),
-                acls: Some(if reader.is_old { reader.acls_of_old(&name, acls) } else { acls }),
+                acls: Some(if reader.is_v20 { reader.convert_v20_acls(&name, acls) } else { acls }),
             };
             commands.push(Command::CreateRole(name, Box::new(details)));
         });
     }
 
-    fn acl(&mut self, role: &str, value: &Object<'_>) -> Option<Acl> {
+    fn read_acl(&mut self, role: &str, value: &Object<'_>) -> Option<Acl> {
         let read = |fields: Fields<'_>| {
             let kind = AclKind::from_name(fields.text("acltype")?)?;
             let topic = name(fields.text("topic")?).filter(|topic| validate_filter(topic).is_ok())?;
@@ -170,15 +170,16 @@ impl Reader {
         acl
     }
 
-    /// Mosquitto 2.0 compares filters in another way. What it has denied stays denied.
-    fn acls_of_old(&mut self, role: &str, old: Vec<Acl>) -> Vec<Acl> {
-        if let Some(acl) = old.iter().find(|acl| has_name(acl)) {
+    /// Converts the ACLs of mosquitto 2.0, which matches filters differently, so that everything it denied stays
+    /// denied.
+    fn convert_v20_acls(&mut self, role: &str, old: Vec<Acl>) -> Vec<Acl> {
+        if let Some(acl) = old.iter().find(|acl| has_placeholder(acl)) {
             self.note(format!(
                 "role {role:?}: {acl}: Nightjar replaces %c with the client ID and %u with the user name; \
                  mosquitto 2.0 matched them literally"
             ));
         }
-        if let Some(acl) = old.iter().find(|acl| is_wide(acl) && acl.allow) {
+        if let Some(acl) = old.iter().find(|acl| covers_reserved_in_v20(acl) && acl.allow) {
             self.note(format!(
                 "role {role:?}: {acl} also matched $SYS, $CONTROL and $share in mosquitto 2.0; in Nightjar, add \
                  separate ACLs to allow those topics"
@@ -187,7 +188,7 @@ impl Reader {
         let mut acls = Vec::with_capacity(old.len());
         for acl in Role::sorted(old) {
             acls.push(acl.clone());
-            if is_wide(&acl) && !acl.allow {
+            if covers_reserved_in_v20(&acl) && !acl.allow {
                 self.note(format!(
                     "role {role:?}: {acl} also matched reserved topics in mosquitto 2.0, so deny ACLs are added for {}",
                     RESERVED.join(", ")
@@ -198,31 +199,41 @@ impl Reader {
         acls
     }
 
-    /// Names in a list, without those that there are not.
-    fn known(
+    /// The names and priorities in a list of references. Skips undefined names with a note.
+    fn read_references(
         &mut self,
         owner: &Object<'_>,
         (list, field): (&'static str, &'static str),
         is_known: impl Fn(&Self, &str) -> bool,
-        of: &str,
+        context: &str,
     ) -> Vec<(Arc<str>, i32)> {
         let mut known = Vec::new();
-        owner.each(list, |entry| {
+        owner.for_each_in(list, |entry| {
             let named = entry.fields().text(field).and_then(name).map(|name| (name, entry.fields().priority()));
             match named {
                 Some((name, priority)) if is_known(self, &name) => known.push((name, priority)),
-                _ => self.note(format!("{of}: {list}: {entry} is skipped: the file does not define it")),
+                _ => self.note(format!("{context}: {list}: {entry} is skipped: the file does not define it")),
             }
         });
         known
     }
 
-    fn groups(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
-        self.groups = self.each(file, ("groups", "groupname"), |reader, name, entry| {
+    fn read_groups(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
+        self.groups = self.read_named_entries(file, ("groups", "groupname"), |reader, name, entry| {
             let fields = entry.fields();
-            let of = format!("group {:?}", shortened(&name));
-            let roles = reader.known(entry, ("roles", "rolename"), |reader, role| reader.roles.contains(role), &of);
-            let users = reader.known(entry, ("clients", "username"), |reader, user| reader.listed.contains(user), &of);
+            let context = format!("group {:?}", shortened(&name));
+            let roles = reader.read_references(
+                entry,
+                ("roles", "rolename"),
+                |reader, role| reader.roles.contains(role),
+                &context,
+            );
+            let users = reader.read_references(
+                entry,
+                ("clients", "username"),
+                |reader, user| reader.listed_users.contains(user),
+                &context,
+            );
             for (user, priority) in users {
                 reader.memberships.entry(user).or_default().push((Arc::clone(&name), priority));
             }
@@ -236,17 +247,22 @@ impl Reader {
         });
     }
 
-    fn users(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
-        self.users = self.each(file, ("clients", "username"), |reader, name, entry| {
+    fn read_users(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
+        self.users = self.read_named_entries(file, ("clients", "username"), |reader, name, entry| {
             let fields = entry.fields();
-            let of = format!("user {:?}", shortened(&name));
-            let roles = reader.known(entry, ("roles", "rolename"), |reader, role| reader.roles.contains(role), &of);
-            reader.note_unlisted_groups(&name, entry, &of);
+            let context = format!("user {:?}", shortened(&name));
+            let roles = reader.read_references(
+                entry,
+                ("roles", "rolename"),
+                |reader, role| reader.roles.contains(role),
+                &context,
+            );
+            reader.note_unlisted_groups(&name, entry, &context);
             let password = password(fields);
             if password.is_none() {
-                reader.note(format!("{of} has no password and cannot log in until one is set"));
+                reader.note(format!("{context} has no password and cannot log in until one is set"));
             }
-            let (disabled, expires) = reader.end(fields, &of);
+            let (disabled, expires) = reader.read_expiry(fields, &context);
             let details = UserDetails {
                 password,
                 client_id: Some(text(fields, "clientid").filter(|id| !id.is_empty())),
@@ -262,24 +278,24 @@ impl Reader {
     }
 
     /// As in mosquitto, only the `clients` list of a group defines its members.
-    fn note_unlisted_groups(&mut self, name: &str, user: &Object<'_>, of: &str) {
+    fn note_unlisted_groups(&mut self, name: &str, user: &Object<'_>, context: &str) {
         let joined: BTreeSet<_> =
             self.memberships.get(name).into_iter().flatten().map(|(group, _)| Arc::clone(group)).collect();
-        user.each("groups", |group| {
+        user.for_each_in("groups", |group| {
             if group.fields().text("groupname").is_none_or(|group| !joined.contains(group)) {
-                self.note(format!("{of}: groups: {group} is ignored: list the user in the group's clients"));
+                self.note(format!("{context}: groups: {group} is ignored: list the user in the group's clients"));
             }
         });
     }
 
-    /// Whether a user is disabled, and when it ends.
-    fn end(&mut self, fields: Fields<'_>, of: &str) -> (bool, Option<Wall>) {
+    /// Reads whether a user is disabled, and its expiry time.
+    fn read_expiry(&mut self, fields: Fields<'_>, context: &str) -> (bool, Option<Wall>) {
         let is_set = |field| fields.flag(field) == Some(true);
         match crate::request::expires(fields) {
             Ok(Some(Some(end))) => (is_set("disabled") && !is_set("disabled_by_end"), Some(end)),
             Ok(_) => (is_set("disabled"), None),
             Err(refusal) => {
-                self.note(format!("{of} is disabled: {refusal}"));
+                self.note(format!("{context} is disabled: {refusal}"));
                 (true, None)
             }
         }

@@ -1,13 +1,13 @@
-//! Fields of JSON objects, whose names count without regard to case: mosquitto's own tools write them in several ways.
+//! Case-insensitive access to the fields of JSON objects. Mosquitto's own tools vary the case of field names.
 
 use crate::model::{HIGHEST_PRIORITY, NO_PRIORITY};
 use serde_json::{Map, Value};
 use std::sync::Arc;
 
-/// The longest name or topic that MQTT knows.
+/// The maximum length of an MQTT string in bytes.
 const MAX_LENGTH: usize = 65_535;
 
-/// An object.
+/// The fields of a JSON object.
 #[derive(Clone, Copy)]
 pub(crate) struct Fields<'j>(pub(crate) &'j Map<String, Value>);
 
@@ -38,7 +38,7 @@ impl<'j> Fields<'j> {
         self.get(name)?.as_bool()
     }
 
-    /// A whole number. What is behind a decimal point is cut off, as mosquitto does.
+    /// Reads an integer. A fractional part is truncated, as in mosquitto.
     pub(crate) fn number(self, name: &str) -> Option<i64> {
         let value = self.get(name)?;
         value.as_i64().or_else(|| value.as_f64().map(|number| number as i64))
@@ -46,21 +46,21 @@ impl<'j> Fields<'j> {
 
     /// The priority of a role or group; [`NO_PRIORITY`] if it has none.
     pub(crate) fn priority(self) -> i32 {
-        self.number("priority").map_or(NO_PRIORITY, bounded)
+        self.number("priority").map_or(NO_PRIORITY, clamp_priority)
     }
 
     /// The priority of an ACL, which is 0 if it has none.
     pub(crate) fn acl_priority(self) -> i32 {
-        self.number("priority").map_or(0, bounded)
+        self.number("priority").map_or(0, clamp_priority)
     }
 }
 
-fn bounded(priority: i64) -> i32 {
+fn clamp_priority(priority: i64) -> i32 {
     let highest = i64::from(HIGHEST_PRIORITY);
     i32::try_from(priority.clamp(-highest, highest)).unwrap_or_default()
 }
 
-/// `text`, if it can be a name: no control characters, and no longer than MQTT's texts.
+/// Returns `text` if it is a valid name: it has no control characters, and fits in an MQTT string.
 pub(crate) fn name(text: &str) -> Option<Arc<str>> {
     (text.len() <= MAX_LENGTH && !text.contains(char::is_control)).then(|| text.into())
 }

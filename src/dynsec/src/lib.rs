@@ -1,25 +1,26 @@
-//! Users, groups and roles that change while the broker runs, as mosquitto's dynamic security has them: a pure value.
+//! Users, groups and roles that change at run time, compatible with mosquitto's dynamic security. This crate does no
+//! I/O.
 //!
 //! ```text
-//! request (JSON) ─► Asked ─┬─► Command ─► the log ─► Directory::apply ─► outcomes; whom it concerns
+//! request (JSON) ─► Asked ─┬─► Command ─► the log ─► Directory::apply ─► outcomes; affected clients
 //!                          └─► Query ─► answer (JSON)
-//! user, client identifier ─► RoleRights ─► Decision, with the role and the ACL behind it
+//! user, client identifier ─► RoleRights ─► Decision, with the deciding role and ACL
 //! ```
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! | --- | --- |
 //! | `model` | users, groups, roles and ACLs |
-//! | `command`, `apply` | changes in plain form, and what they do |
-//! | `state`, `directory` | everything that is known, and the handle that readers share |
-//! | `audit` | who asks for a change, and the change in words |
-//! | `concerned` | whose connections a change concerns |
-//! | `access` | decisions |
+//! | `command`, `apply` | the changes in the log, and their application |
+//! | `state`, `directory` | the in-memory state, and the shared handle to it |
+//! | `audit` | who requested a change, and its description |
+//! | `concerned` | the clients that a change affects |
+//! | `access` | authorization decisions |
 //! | `unrestricted` | clients that keep the access they had without dynamic security |
 //! | `effect`, `shadowing` | why a command had no effect |
 //! | `schema` | field types of files and commands |
 //! | `request`, `answer` | mosquitto's protocol |
-//! | `endpoint` | its topics, and what mosquitto tells about a broker |
-//! | `view` | users, groups and roles as answers and files show them |
+//! | `endpoint` | the `$CONTROL` topics, and queries about the broker |
+//! | `view` | the JSON form of users, groups and roles |
 //! | `import`, `export` | mosquitto's `dynamic-security.json` |
 
 mod access;

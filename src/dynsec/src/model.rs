@@ -1,6 +1,6 @@
 //! Users, groups, roles and their ACLs.
 //!
-//! The tables hold these structs, so their fields are never changed.
+//! The database stores these structs, so their fields must not change.
 
 use nightjar_base::Wall;
 use serde::{Deserialize, Serialize};
@@ -9,16 +9,16 @@ use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
-/// The number of a user, group or role, by which others refer to it. It is never used again, so what was deleted leaves
-/// nothing behind for its namesake.
+/// The ID of a user, group or role. IDs are never reused, so a new object inherits nothing from a deleted one of the
+/// same name.
 pub type Id = u64;
 
-/// The priority of what was given none. Answers leave it out.
+/// The value for an unspecified priority. Responses omit it.
 pub const NO_PRIORITY: i32 = -1;
 /// The highest priority; its negative is the lowest.
 pub const HIGHEST_PRIORITY: i32 = 100_000;
 
-/// The hash of a password, as a password file has it.
+/// A password hash in the format of the password file.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordHash(pub Arc<str>);
 
@@ -28,10 +28,10 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// What people call something.
+/// The display name and description of a user, group or role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Texts {
-    /// A name.
+    /// A display name.
     pub name: Option<Arc<str>>,
     /// A description.
     pub description: Option<Arc<str>>,
@@ -40,38 +40,38 @@ pub struct Texts {
 /// A role that a user or group has, or a group that a user is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// Which.
+    /// The ID of the role or group.
     pub id: Id,
-    /// The highest comes first.
+    /// Higher priorities are evaluated first.
     pub priority: i32,
 }
 
 /// A user name with a password. Mosquitto calls it a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// Its number.
+    /// The user's ID.
     pub id: Id,
     /// The user name.
     pub name: Arc<str>,
-    /// Without one, the user cannot log in by password.
+    /// The password hash. Without one, the user cannot log in by password.
     pub password: Option<PasswordHash>,
-    /// The only client identifier that it may use.
+    /// The only client identifier that the user may use, if any.
     pub client_id: Option<Arc<str>>,
-    /// What people call it.
+    /// The display name and description.
     pub texts: Texts,
-    /// Whether it is kept out.
+    /// Whether the user is disabled.
     pub disabled: bool,
-    /// When it ends.
+    /// The user's expiry time, if any.
     pub expires: Option<Wall>,
-    /// Roles of its own, by number.
+    /// The user's own roles.
     pub roles: Vec<Held>,
-    /// Its groups, by number.
+    /// The user's groups.
     pub groups: Vec<Held>,
 }
 
 impl User {
-    /// Whether the same logins are let in.
-    pub(crate) fn has_credentials_of(&self, other: &Self) -> bool {
+    /// Whether both users accept the same logins.
+    pub(crate) fn has_same_credentials(&self, other: &Self) -> bool {
         let credentials = |user: &Self| (user.password.clone(), user.client_id.clone(), user.disabled, user.expires);
         credentials(self) == credentials(other)
     }
@@ -80,33 +80,33 @@ impl User {
 /// A group of users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// Its number.
+    /// The group's ID.
     pub id: Id,
-    /// Its name.
+    /// The group name.
     pub name: Arc<str>,
-    /// What people call it.
+    /// The display name and description.
     pub texts: Texts,
-    /// Its roles, by number.
+    /// The group's roles.
     pub roles: Vec<Held>,
 }
 
 /// A list of ACLs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
-    /// Its number.
+    /// The role's ID.
     pub id: Id,
-    /// Its name.
+    /// The role name.
     pub name: Arc<str>,
-    /// What people call it.
+    /// The display name and description.
     pub texts: Texts,
-    /// Whether filters with wildcards are looked up in the ACLs. Otherwise they are denied.
+    /// Whether the ACLs apply to filters with wildcards. If not, such filters are denied.
     pub allows_wildcards: bool,
-    /// In the order in which they are asked: by kind, then by priority, then by age.
+    /// The ACLs in evaluation order: by kind, then by priority, then oldest first.
     pub acls: Vec<Acl>,
 }
 
 impl Role {
-    /// Adds an ACL in its place, unless there is one of the same kind and topic.
+    /// Inserts an ACL in evaluation order. Returns false if the role already has one of the same kind and topic.
     pub(crate) fn add(&mut self, acl: Acl) -> bool {
         if self.find(acl.kind, &acl.topic).is_some() {
             return false;
@@ -116,7 +116,7 @@ impl Role {
         true
     }
 
-    /// These ACLs in the order in which they are asked. The first of each kind and topic counts.
+    /// Sorts ACLs into evaluation order, keeping only the first of each kind and topic.
     pub(crate) fn sorted(mut acls: Vec<Acl>) -> Vec<Acl> {
         let mut seen = HashSet::with_capacity(acls.len());
         acls.retain(|acl| seen.insert((acl.kind, Arc::clone(&acl.topic))));
@@ -129,7 +129,7 @@ impl Role {
     }
 }
 
-/// What an ACL is about, in the order in which they are listed.
+/// The action that an ACL applies to. A role's ACLs are sorted in the order of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum AclKind {
     /// A message from the client.
@@ -147,7 +147,7 @@ pub enum AclKind {
 }
 
 impl AclKind {
-    /// The OpenAPI document lists them.
+    /// All kinds, for parsing and for the OpenAPI document.
     pub(crate) const ALL: [Self; 6] = [
         Self::PublishClientSend,
         Self::PublishClientReceive,
@@ -157,7 +157,7 @@ impl AclKind {
         Self::UnsubscribePattern,
     ];
 
-    /// Its name in commands and files.
+    /// The kind's name in commands and files.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -170,23 +170,23 @@ impl AclKind {
         }
     }
 
-    /// The kind of this name, in upper or lower case.
+    /// The kind with this name, ignoring case.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(name))
     }
 }
 
-/// One line of a role.
+/// One access rule of a role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acl {
-    /// What it is about.
+    /// The action that the ACL applies to.
     pub kind: AclKind,
     /// A topic filter.
     pub topic: Arc<str>,
-    /// The highest of a kind comes first.
+    /// Among ACLs of one kind, higher priorities are evaluated first.
     pub priority: i32,
-    /// Whether it allows or denies.
+    /// Whether the ACL allows or denies the action.
     pub allow: bool,
 }
 
@@ -204,7 +204,7 @@ impl fmt::Display for Acl {
     }
 }
 
-/// What is allowed where no ACL says anything.
+/// The access that applies if no ACL matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefaultAccess {
     /// Messages from clients.
@@ -218,8 +218,8 @@ pub struct DefaultAccess {
 }
 
 impl DefaultAccess {
-    /// The four by their names in commands and files, in the order of answers.
-    pub(crate) fn each(&mut self) -> [(&'static str, &mut bool); 4] {
+    /// The four flags with their names in commands and files, in the order that responses use.
+    pub(crate) fn named_flags(&mut self) -> [(&'static str, &mut bool); 4] {
         [
             ("publishClientSend", &mut self.send),
             ("publishClientReceive", &mut self.receive),
@@ -235,24 +235,24 @@ impl Default for DefaultAccess {
     }
 }
 
-/// What concerns everybody.
+/// The global settings and counters of dynamic security.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// Whether any of this counts.
+    /// Whether dynamic security is enabled.
     pub is_on: bool,
-    /// Commands that have changed something.
+    /// The number of commands that have changed something.
     pub changes: u64,
-    /// The last number that was given.
+    /// The most recently assigned ID.
     pub last_id: Id,
-    /// What is allowed where no ACL says anything.
+    /// The access that applies if no ACL matches.
     pub defaults: DefaultAccess,
     /// The group of connections without a user name.
     pub anonymous_group: Option<Id>,
-    /// Whether it has ever counted.
+    /// Whether dynamic security has ever been enabled.
     pub has_been_on: bool,
 }
 
-/// A row of the tables, by the number of what it holds; [`Settings`] have the number 0.
+/// A database row, keyed by the ID of its object. [`Settings`] has the ID 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Row {
     /// The settings.
@@ -263,6 +263,6 @@ pub enum Row {
     Group(Arc<Group>),
     /// A role.
     Role(Arc<Role>),
-    /// The name of a user who was removed, until its sessions have ended.
+    /// The name of a deleted user, kept until its sessions have ended.
     Removed(Arc<str>),
 }

@@ -13,10 +13,10 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// The name of what is no command.
-pub(crate) const UNKNOWN: &str = "Unknown command";
+/// The command name in the reply to input that has none, and the error for an unknown command.
+pub(crate) const UNKNOWN_COMMAND: &str = "Unknown command";
 
-/// A password as a request has it.
+/// A plain-text password from a request.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Password(pub String);
 
@@ -31,27 +31,27 @@ impl fmt::Debug for Password {
 pub struct Change {
     /// The change, without the password.
     pub command: Command,
-    /// The password that it gives: its hash belongs into the command first.
+    /// The new password, if any. Its hash must be set in the command before the command is proposed.
     pub password: Option<Password>,
 }
 
 /// What a command asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// Something is to change.
+    /// A change of the state.
     Change(Change),
-    /// Something is to be told.
+    /// A read-only query.
     Query(Query),
 }
 
 /// One command of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked<T = Task> {
-    /// Its name, as it was sent.
+    /// The command name, as sent.
     pub name: String,
-    /// What the asker knows the answer by.
+    /// The `correlationData`, by which the sender identifies the reply.
     pub correlation: Option<String>,
-    /// What it asks for, or why it cannot be understood.
+    /// The parsed command, or the reason why it is invalid.
     pub task: Result<T, Refusal>,
 }
 
@@ -61,7 +61,7 @@ impl<T> Asked<T> {
     }
 }
 
-/// Reads a request about users, groups and roles. What cannot be understood is an entry that says so.
+/// Parses a request about users, groups and roles. Invalid input becomes an entry with an error.
 #[must_use]
 pub fn read_request(payload: &[u8]) -> Vec<Asked> {
     read_commands(payload, read_task)
@@ -82,24 +82,26 @@ pub fn read_typed_request(payload: &[u8]) -> Vec<Asked> {
 /// Enough for about 140,000 commands that create a user.
 const MAX_PARSED_BYTES: u64 = 140 << 20;
 
-/// Reads a request. `read` gets the name of a command in lower case.
+/// Parses a request. `read` receives each command's name in lower case, and its fields.
 pub(crate) fn read_commands<T>(payload: &[u8], read: impl Fn(&str, Fields<'_>) -> Result<T, Refusal>) -> Vec<Asked<T>> {
     if JsonSize::of(payload).memory() > MAX_PARSED_BYTES {
-        return vec![Asked::refused(UNKNOWN, "Request has too many JSON values: split it")];
+        return vec![Asked::refused(UNKNOWN_COMMAND, "Request has too many JSON values: split it")];
     }
-    // What follows the first value is ignored.
+    // Input after the first JSON value is ignored.
     let mut values = serde_json::Deserializer::from_slice(payload).into_iter::<Value>();
-    let Some(Ok(request)) = values.next() else { return vec![Asked::refused(UNKNOWN, "Payload not valid JSON")] };
+    let Some(Ok(request)) = values.next() else {
+        return vec![Asked::refused(UNKNOWN_COMMAND, "Payload not valid JSON")];
+    };
     let Some(commands) = Fields::of(&request).and_then(|fields| fields.list("commands")) else {
-        return vec![Asked::refused(UNKNOWN, "Invalid/missing commands")];
+        return vec![Asked::refused(UNKNOWN_COMMAND, "Invalid/missing commands")];
     };
     let mut all = Vec::with_capacity(commands.len());
     for command in commands {
         let asked = read_command(command, &read);
         let is_understood = asked.is_ok();
-        all.push(asked.unwrap_or_else(|wrong| *wrong));
+        all.push(asked.unwrap_or_else(|invalid| *invalid));
         if !is_understood {
-            // Nobody can tell what the rest means.
+            // Stop at a malformed command, because the following ones may depend on it.
             break;
         }
     }
@@ -111,8 +113,8 @@ fn read_command<T>(
     read: impl Fn(&str, Fields<'_>) -> Result<T, Refusal>,
 ) -> Result<Asked<T>, Box<Asked<T>>> {
     let refused = |name, why| Box::new(Asked::refused(name, why));
-    let fields = Fields::of(command).ok_or_else(|| refused(UNKNOWN, "Command not an object"))?;
-    let name = fields.text("command").ok_or_else(|| refused(UNKNOWN, "Missing command"))?;
+    let fields = Fields::of(command).ok_or_else(|| refused(UNKNOWN_COMMAND, "Command not an object"))?;
+    let name = fields.text("command").ok_or_else(|| refused(UNKNOWN_COMMAND, "Missing command"))?;
     let correlation = match fields.get("correlationData") {
         None => None,
         Some(Value::String(text)) => Some(text.clone()),
@@ -132,27 +134,27 @@ fn read_task(command: &str, fields: Fields<'_>) -> Result<Task, Refusal> {
         "setclientpassword" => set_password(fields).map(Task::Change),
         "deleteclient" => change(Command::DeleteUser(user()?)),
         "setclientid" => {
-            let (user, wrong) = (user()?, Refusal::invalid("Invalid/missing client ID"));
-            let client_id = Some(client_id(fields, wrong)?.flatten());
+            let (user, invalid) = (user()?, Refusal::invalid("Invalid/missing client ID"));
+            let client_id = Some(read_client_id(fields, invalid)?.flatten());
             modify(user, UserDetails { client_id, ..UserDetails::default() })
         }
         "enableclient" => modify(user()?, UserDetails { disabled: Some(false), ..UserDetails::default() }),
         "disableclient" => modify(user()?, UserDetails { disabled: Some(true), ..UserDetails::default() }),
         "addclientrole" => change(Command::AddUserRole { user: user()?, role: role()?, priority }),
         "removeclientrole" => change(Command::RemoveUserRole { user: user()?, role: role()? }),
-        "creategroup" => change(Command::CreateGroup(not_empty(group()?, "Empty groupname")?, new_group(fields)?)),
-        "modifygroup" => change(Command::ModifyGroup(group()?, changed_group(fields))),
+        "creategroup" => change(Command::CreateGroup(not_empty(group()?, "Empty groupname")?, read_new_group(fields)?)),
+        "modifygroup" => change(Command::ModifyGroup(group()?, read_changed_group(fields))),
         "deletegroup" => change(Command::DeleteGroup(group()?)),
         "addgroupclient" => change(Command::AddGroupUser { group: group()?, user: user()?, priority }),
         "removegroupclient" => change(Command::RemoveGroupUser { group: group()?, user: user()? }),
         "addgrouprole" => change(Command::AddGroupRole { group: group()?, role: role()?, priority }),
         "removegrouprole" => change(Command::RemoveGroupRole { group: group()?, role: role()? }),
-        "createrole" => change(Command::CreateRole(not_empty(role()?, "Empty rolename")?, new_role(fields)?)),
-        "modifyrole" => change(Command::ModifyRole(role()?, changed_role(fields)?)),
+        "createrole" => change(Command::CreateRole(not_empty(role()?, "Empty rolename")?, read_new_role(fields)?)),
+        "modifyrole" => change(Command::ModifyRole(role()?, read_changed_role(fields)?)),
         "deleterole" => change(Command::DeleteRole(role()?)),
         "addroleacl" => change(Command::AddAcl(role()?, read_acl(fields))),
         "removeroleacl" => change(Command::RemoveAcl(role()?, read_acl_spec(fields))),
-        // An empty name is that of no group.
+        // An empty name unsets the anonymous group.
         "setanonymousgroup" => change(Command::SetAnonymousGroup(Some(group()?).filter(|name| !name.is_empty()))),
         "setdefaultaclaccess" => change(Command::SetDefaults(read_defaults(fields)?)),
         _ => read_query(command, fields).map(Task::Query),
@@ -161,7 +163,7 @@ fn read_task(command: &str, fields: Fields<'_>) -> Result<Task, Refusal> {
 
 fn read_query(command: &str, fields: Fields<'_>) -> Result<Query, Refusal> {
     let count = fields.number("count").filter(|count| *count >= 0);
-    // Mosquitto gives one entry for none.
+    // Mosquitto returns one entry for a count of 0.
     let count = count.map_or(usize::MAX, |count| usize::try_from(count).unwrap_or(usize::MAX).max(1));
     let offset = usize::try_from(fields.number("offset").unwrap_or(0).max(0)).unwrap_or(usize::MAX);
     let verbose = fields.flag("verbose").unwrap_or(false);
@@ -175,52 +177,57 @@ fn read_query(command: &str, fields: Fields<'_>) -> Result<Query, Refusal> {
         "getanonymousgroup" => Query::AnonymousGroup,
         "getdefaultaclaccess" => Query::Defaults,
         "getdetails" => Query::Details,
-        _ => return Err(Refusal::invalid(UNKNOWN)),
+        _ => return Err(Refusal::invalid(UNKNOWN_COMMAND)),
     })
 }
 
-fn required(fields: Fields<'_>, field: &str, missing: &'static str, bad: &'static str) -> Result<Arc<str>, Refusal> {
+fn read_required(
+    fields: Fields<'_>,
+    field: &str,
+    missing: &'static str,
+    bad: &'static str,
+) -> Result<Arc<str>, Refusal> {
     name(fields.text(field).ok_or(Refusal::invalid(missing))?).ok_or(Refusal::invalid(bad))
 }
 
 fn user_name(fields: Fields<'_>) -> Result<Arc<str>, Refusal> {
-    required(fields, "username", "Invalid/missing username", "Username not valid UTF-8")
+    read_required(fields, "username", "Invalid/missing username", "Username not valid UTF-8")
 }
 
 fn group_name(fields: Fields<'_>) -> Result<Arc<str>, Refusal> {
-    required(fields, "groupname", "Invalid/missing groupname", "Group name not valid UTF-8")
+    read_required(fields, "groupname", "Invalid/missing groupname", "Group name not valid UTF-8")
 }
 
 fn role_name(fields: Fields<'_>) -> Result<Arc<str>, Refusal> {
-    required(fields, "rolename", "Invalid/missing rolename", "Role name not valid UTF-8")
+    read_required(fields, "rolename", "Invalid/missing rolename", "Role name not valid UTF-8")
 }
 
 fn not_empty(name: Arc<str>, text: &'static str) -> Result<Arc<str>, Refusal> {
     if name.is_empty() { Err(Refusal::invalid(text)) } else { Ok(name) }
 }
 
-/// A text that may be left out, but not be anything else.
-fn text(fields: Fields<'_>, field: &str, wrong: &'static str) -> Result<Option<Arc<str>>, Refusal> {
+/// Reads an optional string field. Any other type is an error.
+fn read_text(fields: Fields<'_>, field: &str, invalid: &'static str) -> Result<Option<Arc<str>>, Refusal> {
     match fields.get(field) {
         None => Ok(None),
-        Some(value) => value.as_str().map(|text| Some(text.into())).ok_or(Refusal::invalid(wrong)),
+        Some(value) => value.as_str().map(|text| Some(text.into())).ok_or(Refusal::invalid(invalid)),
     }
 }
 
-/// The client identifier that a user is bound to; an empty one binds it to none.
-fn client_id(fields: Fields<'_>, wrong: Refusal) -> Result<Option<Option<Arc<str>>>, Refusal> {
+/// Reads the client identifier that a user is bound to. An empty string removes the binding.
+fn read_client_id(fields: Fields<'_>, invalid: Refusal) -> Result<Option<Option<Arc<str>>>, Refusal> {
     let Some(value) = fields.get("clientid") else { return Ok(None) };
-    let text = value.as_str().ok_or(wrong)?;
+    let text = value.as_str().ok_or(invalid)?;
     let id = name(text).ok_or(Refusal::invalid("Client ID not valid UTF-8"))?;
     Ok(Some(Some(id).filter(|id| !id.is_empty())))
 }
 
-fn disabled(fields: Fields<'_>) -> Result<Option<bool>, Refusal> {
-    let wrong = Refusal::invalid("disabled: expected true or false");
-    fields.get("disabled").map(|value| value.as_bool().ok_or(wrong)).transpose()
+fn read_disabled(fields: Fields<'_>) -> Result<Option<bool>, Refusal> {
+    let invalid = Refusal::invalid("disabled: expected true or false");
+    fields.get("disabled").map(|value| value.as_bool().ok_or(invalid)).transpose()
 }
 
-/// When a user ends: a date, or an empty text or `null` for never. Mosquitto's users have no end.
+/// Reads a user's expiry time: a date, or an empty string or `null` for never. Mosquitto has no such field.
 pub(crate) fn expires(fields: Fields<'_>) -> Result<Option<Option<Wall>>, Refusal> {
     match fields.get("expires") {
         None => Ok(None),
@@ -234,8 +241,9 @@ pub(crate) fn expires(fields: Fields<'_>) -> Result<Option<Option<Wall>>, Refusa
     }
 }
 
-/// The names in a list of objects. `None` if it is left out; malformed if it is no list.
-fn names(fields: Fields<'_>, list: &str, field: &str) -> Option<List> {
+/// Reads the names in a list of objects. Returns `None` if the field is absent, and a malformed list if it is not a
+/// list.
+fn read_names(fields: Fields<'_>, list: &str, field: &str) -> Option<List> {
     let value = fields.get(list)?;
     let Some(entries) = value.as_array() else { return Some(List { members: Vec::new(), is_malformed: true }) };
     let entry = |entry| {
@@ -247,29 +255,29 @@ fn names(fields: Fields<'_>, list: &str, field: &str) -> Option<List> {
     Some(List { members, is_malformed })
 }
 
-/// The same where anything that is no list is ignored.
-fn names_if_list(fields: Fields<'_>, list: &str, field: &str) -> Option<List> {
-    fields.list(list).and_then(|_| names(fields, list, field))
+/// Like [`read_names`], but ignores a field that is not a list.
+fn read_names_if_list(fields: Fields<'_>, list: &str, field: &str) -> Option<List> {
+    fields.list(list).and_then(|_| read_names(fields, list, field))
 }
 
 fn create_user(fields: Fields<'_>) -> Result<Change, Refusal> {
     let name = not_empty(user_name(fields)?, "Empty username")?;
-    let (details, password) = new_user(fields)?;
+    let (details, password) = read_new_user(fields)?;
     Ok(with_password(Command::CreateUser(name, details), password.as_deref()))
 }
 
-/// All that is said of a new user, and its password.
-fn new_user(fields: Fields<'_>) -> Result<(Box<UserDetails>, Option<Arc<str>>), Refusal> {
-    let password = text(fields, "password", "Invalid/missing password")?;
+/// Reads the attributes and the password of a new user.
+fn read_new_user(fields: Fields<'_>) -> Result<(Box<UserDetails>, Option<Arc<str>>), Refusal> {
+    let password = read_text(fields, "password", "Invalid/missing password")?;
     let details = UserDetails {
         password: None,
-        client_id: client_id(fields, Refusal::invalid("Invalid/missing client id"))?,
-        text_name: text(fields, "textname", "Invalid/missing textname")?,
-        text_description: text(fields, "textdescription", "Invalid/missing textdescription")?,
-        disabled: disabled(fields)?,
+        client_id: read_client_id(fields, Refusal::invalid("Invalid/missing client id"))?,
+        text_name: read_text(fields, "textname", "Invalid/missing textname")?,
+        text_description: read_text(fields, "textdescription", "Invalid/missing textdescription")?,
+        disabled: read_disabled(fields)?,
         expires: expires(fields)?,
-        roles: names(fields, "roles", "rolename"),
-        groups: names_if_list(fields, "groups", "groupname"),
+        roles: read_names(fields, "roles", "rolename"),
+        groups: read_names_if_list(fields, "groups", "groupname"),
     };
     Ok((Box::new(details), password))
 }
@@ -280,15 +288,15 @@ fn modify_user(fields: Fields<'_>) -> Result<Change, Refusal> {
     let details = UserDetails {
         password: None,
         client_id: match fields.text("clientid") {
-            Some(_) => client_id(fields, Refusal::invalid("Invalid/missing client id"))?,
+            Some(_) => read_client_id(fields, Refusal::invalid("Invalid/missing client id"))?,
             None => None,
         },
         text_name: optional("textname"),
         text_description: optional("textdescription"),
         disabled: None,
         expires: expires(fields)?,
-        roles: names(fields, "roles", "rolename"),
-        groups: names_if_list(fields, "groups", "groupname"),
+        roles: read_names(fields, "roles", "rolename"),
+        groups: read_names_if_list(fields, "groups", "groupname"),
     };
     Ok(with_password(Command::ModifyUser(user, Box::new(details)), fields.text("password")))
 }
@@ -302,44 +310,44 @@ fn set_password(fields: Fields<'_>) -> Result<Change, Refusal> {
     Ok(with_password(Command::ModifyUser(name, Box::default()), Some(password)))
 }
 
-/// An empty password is none.
+/// Combines a command with its password. An empty password counts as absent.
 fn with_password(command: Command, password: Option<&str>) -> Change {
     let password = password.filter(|password| !password.is_empty()).map(|password| Password(password.to_owned()));
     Change { command, password }
 }
 
-fn new_group(fields: Fields<'_>) -> Result<Box<GroupDetails>, Refusal> {
+fn read_new_group(fields: Fields<'_>) -> Result<Box<GroupDetails>, Refusal> {
     Ok(Box::new(GroupDetails {
-        text_name: text(fields, "textname", "Invalid/missing textname")?,
-        text_description: text(fields, "textdescription", "Invalid/missing textdescription")?,
-        roles: names(fields, "roles", "rolename"),
+        text_name: read_text(fields, "textname", "Invalid/missing textname")?,
+        text_description: read_text(fields, "textdescription", "Invalid/missing textdescription")?,
+        roles: read_names(fields, "roles", "rolename"),
         users: None,
     }))
 }
 
-fn changed_group(fields: Fields<'_>) -> Box<GroupDetails> {
+fn read_changed_group(fields: Fields<'_>) -> Box<GroupDetails> {
     Box::new(GroupDetails {
         text_name: fields.text("textname").map(Arc::from),
         text_description: fields.text("textdescription").map(Arc::from),
-        roles: names(fields, "roles", "rolename"),
-        users: names_if_list(fields, "clients", "username"),
+        roles: read_names(fields, "roles", "rolename"),
+        users: read_names_if_list(fields, "clients", "username"),
     })
 }
 
-fn new_role(fields: Fields<'_>) -> Result<Box<RoleDetails>, Refusal> {
+fn read_new_role(fields: Fields<'_>) -> Result<Box<RoleDetails>, Refusal> {
     let allows_wildcards = match fields.get("allowwildcardsubs") {
         None => None,
         Some(value) => Some(value.as_bool().ok_or(Refusal::invalid("Invalid allowwildcardsubs"))?),
     };
     Ok(Box::new(RoleDetails {
-        text_name: text(fields, "textname", "Invalid/missing textname")?,
-        text_description: text(fields, "textdescription", "Invalid/missing textdescription")?,
+        text_name: read_text(fields, "textname", "Invalid/missing textname")?,
+        text_description: read_text(fields, "textdescription", "Invalid/missing textdescription")?,
         allows_wildcards,
         acls: read_acls(fields)?,
     }))
 }
 
-fn changed_role(fields: Fields<'_>) -> Result<Box<RoleDetails>, Refusal> {
+fn read_changed_role(fields: Fields<'_>) -> Result<Box<RoleDetails>, Refusal> {
     Ok(Box::new(RoleDetails {
         text_name: fields.text("textname").map(Arc::from),
         text_description: fields.text("textdescription").map(Arc::from),
@@ -348,17 +356,17 @@ fn changed_role(fields: Fields<'_>) -> Result<Box<RoleDetails>, Refusal> {
     }))
 }
 
-/// All ACLs of a role. One that cannot be kept is refused by its place in the list, where mosquitto would leave it out.
+/// Reads all ACLs of a role. An invalid ACL is an error that gives its position, whereas mosquitto would skip it.
 pub(crate) fn read_acls(fields: Fields<'_>) -> Result<Option<Vec<Acl>>, Refusal> {
     let Some(entries) = fields.list("acls") else { return Ok(None) };
     let (mut acls, mut seen) = (Vec::with_capacity(entries.len()), HashMap::with_capacity(entries.len()));
     for (number, entry) in (1..).zip(entries) {
-        let wrong = |text: &str| Refusal::invalid_because(format!("Invalid ACL {number}: {text}"));
-        let fields = Fields::of(entry).ok_or_else(|| wrong("not an object"))?;
-        let acl = read_acl(fields).map_err(|refusal| wrong(&refusal.text))?;
+        let invalid = |text: &str| Refusal::invalid_because(format!("Invalid ACL {number}: {text}"));
+        let fields = Fields::of(entry).ok_or_else(|| invalid("not an object"))?;
+        let acl = read_acl(fields).map_err(|refusal| invalid(&refusal.text))?;
         match seen.insert((acl.kind, Arc::clone(&acl.topic)), (acl.priority, acl.allow)) {
             Some(same) if same == (acl.priority, acl.allow) => {}
-            Some(_) => return Err(wrong("another ACL has the same acltype and topic")),
+            Some(_) => return Err(invalid("another ACL has the same acltype and topic")),
             None => acls.push(acl),
         }
     }
@@ -381,7 +389,7 @@ fn read_acl(fields: Fields<'_>) -> Result<Acl, Refusal> {
 
 fn read_defaults(fields: Fields<'_>) -> Result<[Option<bool>; 4], Refusal> {
     let entries = fields.list("acls").ok_or(Refusal::invalid("Missing/invalid actions array"))?;
-    let (mut change, names) = ([None; 4], DefaultAccess::default().each().map(|(name, _)| name));
+    let (mut change, names) = ([None; 4], DefaultAccess::default().named_flags().map(|(name, _)| name));
     for fields in entries.iter().filter_map(Fields::of) {
         let kind = fields.text("acltype").unwrap_or_default();
         let at = names.iter().position(|name| name.eq_ignore_ascii_case(kind));
@@ -392,7 +400,7 @@ fn read_defaults(fields: Fields<'_>) -> Result<[Option<bool>; 4], Refusal> {
     Ok(change)
 }
 
-/// What an object is.
+/// The kind of object that [`Change::put`] creates or updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ObjectKind {
     /// A user.
@@ -403,7 +411,8 @@ pub enum ObjectKind {
     Role,
 }
 
-/// Refuses what a command would ignore, as mosquitto does: an answer of success would not be true then.
+/// Rejects fields that a command would silently ignore, as mosquitto does, so that a successful reply is never
+/// misleading.
 fn check_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
     let own: &[&str] = match kind {
         ObjectKind::User => {
@@ -413,13 +422,13 @@ fn check_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
         ObjectKind::Role => &["rolename", "allowwildcardsubs", "acls"],
     };
     let known = [own, &["textname", "textdescription"]].concat();
-    let wrong = |text: String| Err(Refusal::invalid_because(text));
+    let invalid = |text: String| Err(Refusal::invalid_because(text));
     if let Some(other) = fields.names().find(|name| !known.iter().any(|known| known.eq_ignore_ascii_case(name))) {
-        return wrong(format!("{other:?} is not a known field: expected {}", known.join(", ")));
+        return invalid(format!("{other:?} is not a known field: expected {}", known.join(", ")));
     }
     let is_no_list = |list: &&str| fields.get(list).is_some_and(|value| !value.is_array());
     if let Some(list) = ["roles", "groups", "clients", "acls"].into_iter().find(is_no_list) {
-        return wrong(format!("{list}: expected a list"));
+        return invalid(format!("{list}: expected a list"));
     }
     check_command(fields).map_err(Refusal::invalid_because)?;
     if fields.text("password") == Some("") {
@@ -429,10 +438,10 @@ fn check_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
 }
 
 impl Change {
-    /// Makes an object, or changes what `object` says of the one that there is.
+    /// Creates an object, or updates the attributes that `object` specifies on the existing one.
     ///
     /// # Errors
-    /// When anything in it would not be done.
+    /// If the name or any field is invalid, or a field would be ignored.
     pub fn put(kind: ObjectKind, called: &str, object: &Value) -> Result<Self, Refusal> {
         let fields = Fields::of(object).ok_or(Refusal::invalid("expected an object"))?;
         check_fields(kind, fields)?;
@@ -440,21 +449,22 @@ impl Change {
         let called = called.ok_or(Refusal::invalid("expected a name without control characters"))?;
         Ok(match kind {
             ObjectKind::User => {
-                let (details, password) = new_user(fields)?;
+                let (details, password) = read_new_user(fields)?;
                 with_password(Command::PutUser(called, details), password.as_deref())
             }
             ObjectKind::Group => {
-                let details = GroupDetails { users: names(fields, "clients", "username"), ..*new_group(fields)? };
+                let details =
+                    GroupDetails { users: read_names(fields, "clients", "username"), ..*read_new_group(fields)? };
                 with_password(Command::PutGroup(called, Box::new(details)), None)
             }
-            ObjectKind::Role => with_password(Command::PutRole(called, new_role(fields)?), None),
+            ObjectKind::Role => with_password(Command::PutRole(called, read_new_role(fields)?), None),
         })
     }
 
-    /// Switches users, groups and roles on, with this first administrator.
+    /// Enables dynamic security with this first administrator.
     ///
     /// # Errors
-    /// When the name or the password is none.
+    /// If the name is empty or invalid, or the password is empty.
     pub fn initialize(user: &str, password: &str) -> Result<Self, Refusal> {
         let user = name(user).filter(|name| !name.is_empty()).ok_or(Refusal::invalid("Invalid/missing username"))?;
         if password.is_empty() {

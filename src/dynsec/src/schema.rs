@@ -12,7 +12,7 @@ use std::fmt;
 
 /// Further errors are only counted.
 const MAX_ERRORS: usize = 20;
-/// Characters of input that a message quotes.
+/// The maximum number of input characters that an error message quotes.
 const MAX_QUOTED: usize = 200;
 
 #[derive(Clone, Copy)]
@@ -132,7 +132,7 @@ impl<'t> Object<'t> {
     }
 
     /// Visits the objects of a list.
-    pub(crate) fn each(&self, list: &str, mut visit: impl FnMut(&Self)) {
+    pub(crate) fn for_each_in(&self, list: &str, mut visit: impl FnMut(&Self)) {
         if let Some(&(Type::List(schema), text)) = self.known.get(list) {
             each_item(text, |item| Self::parse(item, schema).iter().for_each(&mut visit));
         }

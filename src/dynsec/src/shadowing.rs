@@ -1,6 +1,6 @@
 //! Finds ACLs that never decide because an earlier ACL matches first.
 //!
-//! The search holds the lock that the log needs, so it examines a bounded number of users and ACLs.
+//! The search blocks the application of the log, so it examines a bounded number of users and ACLs.
 
 use crate::access::{Act, covers};
 use crate::effect::Effect;
@@ -10,11 +10,11 @@ use nightjar_mqtt::topic::{has_wildcard, levels};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Holders of a role or members of a group that are examined.
+/// The maximum number of role holders or group members to examine.
 const MAX_USERS: usize = 10_000;
-/// Distinct role lists that are examined for one group.
+/// The maximum number of distinct role lists to examine for one group.
 const MAX_ROLE_LISTS: usize = 16;
-/// ACLs of one role list that are compared with each other.
+/// The maximum number of ACLs in one role list to compare with each other.
 const MAX_ACLS: usize = 500;
 
 const ROLE_ORDER: &str = "a user's own roles are checked before those of its groups, each by priority and then by name";
@@ -30,7 +30,7 @@ impl Acl {
     }
 
     /// Whether this ACL allows some of what `other` denies.
-    fn undermines(&self, other: &Self) -> bool {
+    fn partly_overrides(&self, other: &Self) -> bool {
         self.allow && !other.allow && self.kind.act() == other.kind.act() && overlaps(&self.topic, &other.topic)
     }
 }
@@ -65,23 +65,23 @@ pub(crate) fn overridden(roles: &[Arc<Role>], only: Option<&[Id]>) -> Option<Str
 }
 
 impl State {
-    /// The first users that have this role directly, or are in this group.
-    pub(crate) fn some_holders(&self, id: Id) -> impl Iterator<Item = &User> {
+    /// Up to [`MAX_USERS`] users that have this role directly, or are in this group.
+    pub(crate) fn sample_holders(&self, id: Id) -> impl Iterator<Item = &User> {
         self.holders(id).take(MAX_USERS).filter_map(|name| self.user(name)).map(|user| &**user)
     }
 
-    /// The first users that have a role, directly or through a group.
+    /// A bounded selection of the users that have a role, directly or through a group.
     #[doc(hidden)]
     pub fn users_with_role<'s>(&'s self, role: &'s Role) -> impl Iterator<Item = &'s User> {
         let groups = self.groups.values().filter(|group| group.roles.iter().any(|held| held.id == role.id));
-        self.some_holders(role.id).chain(groups.flat_map(|group| self.some_holders(group.id)))
+        self.sample_holders(role.id).chain(groups.flat_map(|group| self.sample_holders(group.id)))
     }
 
     /// Describes an ACL of `role` that another role overrides, in the group or for one of its members.
     pub(crate) fn overridden_in_group(&self, group: &Group, role: &Role) -> Option<String> {
         let (only, mut seen) = ([role.id], HashSet::new());
         overridden(&self.group_roles(group), Some(&only)).or_else(|| {
-            self.some_holders(group.id)
+            self.sample_holders(group.id)
                 .map(|user| (user, self.all_roles_of(user)))
                 .filter(|(_, roles)| seen.insert(roles.iter().map(|role| role.id).collect::<Vec<_>>()))
                 .take(MAX_ROLE_LISTS)
@@ -89,8 +89,8 @@ impl State {
         })
     }
 
-    /// Reports what is checked before a new ACL and decides in its place.
-    pub(crate) fn review_order(&self, role: &Role, acl: &Acl, effect: &mut Effect) {
+    /// Reports the ACLs that are evaluated before a new ACL and override it.
+    pub(crate) fn explain_shadowing(&self, role: &Role, acl: &Acl, effect: &mut Effect) {
         let Some(at) = role.find(acl.kind, &acl.topic) else { return };
         let (earlier, name) = (&role.acls[..at], &role.name);
         if let Some(first) = earlier.iter().find(|other| other.covers(acl)) {
@@ -104,7 +104,7 @@ impl State {
             effect.no_effect = Some(format!("the ACL is stored, but `{first}` of role {name} matches first{fix}"));
             return;
         }
-        if let Some(first) = earlier.iter().find(|other| other.undermines(acl)) {
+        if let Some(first) = earlier.iter().find(|other| other.partly_overrides(acl)) {
             effect.warnings.push(format!("`{first}` matches first and still allows part of {}", acl.topic));
         }
         if acl.allow && acl.kind.act() == Act::Subscribe && !role.allows_wildcards && has_wildcard(&acl.topic) {
@@ -125,7 +125,7 @@ impl State {
         let mut first_match = HashMap::new();
         holders.find_map(|(kind, holder, roles)| {
             let (earlier, first) = roles.iter().take_while(|other| other.id != role.id).find_map(|other| {
-                let search = || other.acls.iter().position(|first| first.covers(acl) || first.undermines(acl));
+                let search = || other.acls.iter().position(|first| first.covers(acl) || first.partly_overrides(acl));
                 Some((&other.name, &other.acls[(*first_match.entry(other.id).or_insert_with(search))?]))
             })?;
             let extent = if first.covers(acl) { "has no effect" } else { "applies only in part" };

@@ -1,4 +1,4 @@
-//! Everything that is known of users, groups and roles, with the indexes that make it cheap to ask.
+//! The in-memory state: users, groups and roles, with indexes for fast lookups.
 
 use crate::model::{Group, Held, Id, PasswordHash, Role, Row, Settings, User};
 use nightjar_base::Wall;
@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
-/// The number of the row that holds the settings.
-const SETTINGS: Id = 0;
+/// The ID of the row that holds the settings.
+const SETTINGS_ID: Id = 0;
 
 /// The names of groups and roles.
 pub(crate) type Names = HashMap<Id, Arc<str>>;
@@ -21,19 +21,19 @@ pub struct State {
     pub(crate) users: BTreeMap<Arc<str>, Arc<User>>,
     pub(crate) groups: BTreeMap<Arc<str>, Arc<Group>>,
     pub(crate) roles: BTreeMap<Arc<str>, Arc<Role>>,
-    /// Shared with answers that are being written.
+    /// Shared with responses that are still being serialized.
     pub(crate) names: Arc<Names>,
-    /// The users that have a role of their own, or are in a group.
+    /// For each role, the users that have it directly. For each group, its members.
     holders: HashMap<Id, BTreeSet<Arc<str>>>,
-    /// The users that have an end, by that.
-    ends: BTreeSet<(Wall, Arc<str>)>,
-    /// Users that were removed, and may have sessions yet.
+    /// The users that have an expiry time, ordered by it.
+    expirations: BTreeSet<(Wall, Arc<str>)>,
+    /// Deleted users that may still have sessions.
     removed: BTreeSet<(Arc<str>, Id)>,
-    /// Rows that differ from the tables; `None` for those to delete.
-    changed: BTreeMap<Id, Option<Row>>,
+    /// Rows that are not yet written to the database; `None` for a row to delete.
+    dirty_rows: BTreeMap<Id, Option<Row>>,
 }
 
-/// Shows numbers only, since there may be very many users.
+/// Shows only counts, since there may be very many users.
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (users, groups, roles) = (self.users.len(), self.groups.len(), self.roles.len());
@@ -41,38 +41,38 @@ impl fmt::Debug for State {
     }
 }
 
-/// What decides whether a user may come in.
+/// The settings that determine whether a user may log in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Login {
-    /// The hash of the password. Without one, no password is right.
+    /// The password hash. Without one, every password is wrong.
     pub password: Option<PasswordHash>,
-    /// The only client identifier that it may use.
+    /// The only client identifier that the user may use, if any.
     pub client_id: Option<Arc<str>>,
-    /// Whether it is kept out.
+    /// Whether the user is disabled.
     pub disabled: bool,
-    /// When it ends.
+    /// The user's expiry time, if any.
     pub expires: Option<Wall>,
 }
 
-/// Why a user has no rights, and may not come in.
+/// Why a user may not connect and has no rights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeptOut {
-    /// It is disabled.
+    /// The user is disabled.
     #[error("the user is disabled")]
     Disabled,
-    /// Its end has come.
+    /// The user expired at this time.
     #[error("the user expired at {}", .0.to_date_time())]
     Ended(Wall),
-    /// It may use another client identifier only.
+    /// The user is bound to a different client identifier.
     #[error("the user is bound to a different client ID")]
     Bound,
-    /// A user of this name was removed a moment ago.
+    /// A user with this name was deleted, and its sessions are still being removed.
     #[error("a user with this name was just deleted, and its sessions are still being removed")]
     BeingRemoved,
 }
 
 impl State {
-    /// What concerns everybody.
+    /// The global settings.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
@@ -83,7 +83,7 @@ impl State {
         self.users.values()
     }
 
-    /// The users behind this one, in the order of their names.
+    /// The users whose names sort after `name`, in order.
     pub fn users_behind(&self, name: &str) -> impl Iterator<Item = &Arc<User>> {
         use std::ops::Bound::{Excluded, Unbounded};
         self.users.range::<str, _>((Excluded(name), Unbounded)).map(|(_, user)| user)
@@ -111,7 +111,7 @@ impl State {
         self.users.get(name)
     }
 
-    /// What decides whether this user may come in; `None` if nothing is known of it here.
+    /// The user's login settings; `None` if the user does not exist or dynamic security is disabled.
     #[must_use]
     pub fn login(&self, name: &str) -> Option<Login> {
         let user = self.users.get(name).filter(|_| self.settings.is_on)?;
@@ -119,7 +119,8 @@ impl State {
         Some(Login { password, client_id, disabled: user.disabled, expires: user.expires })
     }
 
-    /// What keeps this user out at `now` with this client identifier, however it has shown who it is.
+    /// The reason why this user may not connect at `now` with this client identifier, if any. Applies to every
+    /// authentication method.
     #[must_use]
     pub fn keeps_out(&self, name: &str, client_id: &str, now: Wall) -> Option<KeptOut> {
         if !self.settings.is_on {
@@ -136,36 +137,40 @@ impl State {
         }
     }
 
-    /// The users whose end lies behind `after`, and not behind `until`.
-    pub(crate) fn ending(&self, after: Wall, until: Wall) -> impl Iterator<Item = &Arc<str>> {
+    /// The users whose expiry time is in the interval `(after, until]`.
+    pub(crate) fn expiring_between(&self, after: Wall, until: Wall) -> impl Iterator<Item = &Arc<str>> {
         let first = (Wall(after.0.saturating_add(1)), Arc::from(""));
-        self.ends.range(first..).take_while(move |(end, _)| *end <= until).map(|(_, name)| name)
+        self.expirations.range(first..).take_while(move |(end, _)| *end <= until).map(|(_, name)| name)
     }
 
-    /// The users that were removed and may have sessions yet, each with its number.
+    /// The names and IDs of the deleted users that may still have sessions.
     pub fn removed(&self) -> impl Iterator<Item = &(Arc<str>, Id)> {
         self.removed.iter()
     }
 
-    /// Whether a user of this name was removed, and may have sessions yet.
+    /// Whether a user with this name was deleted and may still have sessions.
     #[must_use]
     pub fn is_being_removed(&self, name: &str) -> bool {
         let first = || self.removed.range((Arc::from(name), 0)..).next();
         !self.removed.is_empty() && first().is_some_and(|(removed, _)| **removed == *name)
     }
 
-    /// The roles among `held` that there are, in the order in which they are asked, with their priorities.
+    /// The roles in `held` that still exist, with their priorities, in evaluation order.
     pub(crate) fn roles_of(&self, held: &[Held]) -> Vec<(&Arc<Role>, i32)> {
-        let mut found: Vec<_> =
-            held.iter().filter_map(|of| Some((self.roles.get(self.names.get(&of.id)?)?, of.priority))).collect();
+        let mut found: Vec<_> = held
+            .iter()
+            .filter_map(|entry| Some((self.roles.get(self.names.get(&entry.id)?)?, entry.priority)))
+            .collect();
         found.sort_unstable_by_key(|(role, priority)| (Reverse(*priority), &role.name));
         found
     }
 
-    /// The same for groups.
+    /// The groups in `held` that still exist, with their priorities, in evaluation order.
     pub(crate) fn groups_of(&self, held: &[Held]) -> Vec<(&Arc<Group>, i32)> {
-        let mut found: Vec<_> =
-            held.iter().filter_map(|of| Some((self.groups.get(self.names.get(&of.id)?)?, of.priority))).collect();
+        let mut found: Vec<_> = held
+            .iter()
+            .filter_map(|entry| Some((self.groups.get(self.names.get(&entry.id)?)?, entry.priority)))
+            .collect();
         found.sort_unstable_by_key(|(group, priority)| (Reverse(*priority), &group.name));
         found
     }
@@ -175,7 +180,7 @@ impl State {
         self.groups.get(self.names.get(&self.settings.anonymous_group?)?)
     }
 
-    /// The users that have this role of their own, or are in this group.
+    /// The users that have this role directly, or are in this group.
     pub(crate) fn holders(&self, id: Id) -> impl Iterator<Item = &Arc<str>> {
         self.holders.get(&id).into_iter().flatten()
     }
@@ -184,7 +189,7 @@ impl State {
         self.holders.get(&id).map_or(0, BTreeSet::len)
     }
 
-    /// Whether there is a group or role with this number.
+    /// Whether a group or role with this ID exists.
     pub(crate) fn exists(&self, id: Id) -> bool {
         self.names.contains_key(&id)
     }
@@ -194,45 +199,45 @@ impl State {
         self.settings.last_id
     }
 
-    /// Puts a user in the place of the one of its name.
+    /// Inserts a user, replacing any user with the same name.
     pub(crate) fn put_user(&mut self, user: User) {
         let user = Arc::new(user);
         let before = self.users.insert(Arc::clone(&user.name), Arc::clone(&user));
-        self.index(before.as_deref(), Some(&user));
-        self.changed.insert(user.id, Some(Row::User(user)));
+        self.update_indexes(before.as_deref(), Some(&user));
+        self.dirty_rows.insert(user.id, Some(Row::User(user)));
     }
 
     pub(crate) fn remove_user(&mut self, name: &str) -> bool {
         let Some(user) = self.users.remove(name) else { return false };
-        self.index(Some(&user), None);
-        self.changed.insert(user.id, None);
-        self.note_removed(user.id, &user.name);
+        self.update_indexes(Some(&user), None);
+        self.dirty_rows.insert(user.id, None);
+        self.reserve_removed_name(user.id, &user.name);
         true
     }
 
-    /// Keeps the name of a removed user, so that the next one does not find its sessions. While users do not count, sessions are
-    /// not theirs.
-    pub(crate) fn note_removed(&mut self, id: Id, name: &Arc<str>) {
+    /// Reserves the name of a deleted user, so that a new user of that name cannot take over its sessions. Does nothing
+    /// while dynamic security is disabled, because its users then own no sessions.
+    pub(crate) fn reserve_removed_name(&mut self, id: Id, name: &Arc<str>) {
         if self.settings.is_on {
             self.removed.insert((Arc::clone(name), id));
-            self.changed.insert(id, Some(Row::Removed(Arc::clone(name))));
+            self.dirty_rows.insert(id, Some(Row::Removed(Arc::clone(name))));
         }
     }
 
-    /// The sessions of a removed user have ended.
+    /// Releases the name of a deleted user whose sessions have ended.
     pub(crate) fn forget_removed(&mut self, user: &(Arc<str>, Id)) {
         if self.removed.remove(user) {
-            self.changed.insert(user.1, None);
+            self.dirty_rows.insert(user.1, None);
         }
     }
 
-    /// Corrects who holds what, and who ends when.
-    fn index(&mut self, before: Option<&User>, after: Option<&User>) {
+    /// Updates the `holders` and `expirations` indexes for a changed user.
+    fn update_indexes(&mut self, before: Option<&User>, after: Option<&User>) {
         let end = |user: Option<&User>| user.and_then(|user| Some((user.expires?, Arc::clone(&user.name))));
         if let Some(old) = end(before) {
-            self.ends.remove(&old);
+            self.expirations.remove(&old);
         }
-        self.ends.extend(end(after));
+        self.expirations.extend(end(after));
         let held = |user: Option<&User>| -> BTreeSet<Id> {
             user.into_iter().flat_map(|user| user.roles.iter().chain(&user.groups)).map(|held| held.id).collect()
         };
@@ -249,32 +254,32 @@ impl State {
         }
     }
 
-    /// Puts a group in the place of the one of its name.
+    /// Inserts a group, replacing any group with the same name.
     pub(crate) fn put_group(&mut self, group: Group) {
         let group = Arc::new(group);
         Arc::make_mut(&mut self.names).insert(group.id, Arc::clone(&group.name));
-        self.changed.insert(group.id, Some(Row::Group(Arc::clone(&group))));
+        self.dirty_rows.insert(group.id, Some(Row::Group(Arc::clone(&group))));
         self.groups.insert(Arc::clone(&group.name), group);
     }
 
-    /// Puts a role in the place of the one of its name.
+    /// Inserts a role, replacing any role with the same name.
     pub(crate) fn put_role(&mut self, role: Role) {
         let role = Arc::new(role);
         Arc::make_mut(&mut self.names).insert(role.id, Arc::clone(&role.name));
-        self.changed.insert(role.id, Some(Row::Role(Arc::clone(&role))));
+        self.dirty_rows.insert(role.id, Some(Row::Role(Arc::clone(&role))));
         self.roles.insert(Arc::clone(&role.name), role);
     }
 
-    /// Forgets a group or role. Its holders keep the number, which means nothing any more: to write each of them anew
-    /// would take long. Returns who they were.
+    /// Removes a group or role from the indexes, and returns its former holders. They keep the dangling ID, because
+    /// rewriting each of their rows would be slow.
     pub(crate) fn remove_id(&mut self, id: Id) -> BTreeSet<Arc<str>> {
         Arc::make_mut(&mut self.names).remove(&id);
-        self.changed.insert(id, None);
+        self.dirty_rows.insert(id, None);
         self.holders.remove(&id).unwrap_or_default()
     }
 
-    pub(crate) fn note_settings(&mut self) {
-        self.changed.insert(SETTINGS, Some(Row::Settings(self.settings.clone())));
+    pub(crate) fn mark_settings_changed(&mut self) {
+        self.dirty_rows.insert(SETTINGS_ID, Some(Row::Settings(self.settings.clone())));
     }
 
     /// Removes all users, groups and roles.
@@ -282,29 +287,29 @@ impl State {
         let users = std::mem::take(&mut self.users).into_values().map(|user| user.id);
         let groups = std::mem::take(&mut self.groups).into_values().map(|group| group.id);
         let roles = std::mem::take(&mut self.roles).into_values().map(|role| role.id);
-        self.changed.extend(users.chain(groups).chain(roles).map(|id| (id, None)));
-        (self.names, self.holders, self.ends) = Default::default();
+        self.dirty_rows.extend(users.chain(groups).chain(roles).map(|id| (id, None)));
+        (self.names, self.holders, self.expirations) = Default::default();
         self.settings.anonymous_group = None;
     }
 
-    /// How many rows differ from the tables.
+    /// The number of rows that are not yet written to the database.
     pub(crate) fn changed_count(&self) -> usize {
-        self.changed.len()
+        self.dirty_rows.len()
     }
 
     pub(crate) fn take_changed(&mut self) -> Vec<(Id, Option<Row>)> {
-        std::mem::take(&mut self.changed).into_iter().collect()
+        std::mem::take(&mut self.dirty_rows).into_iter().collect()
     }
 
-    /// Takes in a row of the tables. False if another row has the same name.
+    /// Loads a row from the database. Returns false if its ID is wrong or another row has the same name.
     pub(crate) fn restore(&mut self, id: Id, row: Row) -> bool {
         match row {
             Row::Settings(settings) => {
                 self.settings = settings;
-                id == SETTINGS
+                id == SETTINGS_ID
             }
             Row::User(user) => {
-                self.index(None, Some(&user));
+                self.update_indexes(None, Some(&user));
                 user.id == id && self.users.insert(Arc::clone(&user.name), user).is_none()
             }
             Row::Group(group) => {

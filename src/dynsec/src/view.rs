@@ -1,6 +1,7 @@
-//! Users, groups and roles as answers and files show them, with mosquitto's names for the fields.
+//! The JSON form of users, groups and roles in responses and files, with mosquitto's field names.
 //!
-//! There may be a hundred thousand users, and a tree of JSON values takes kilobytes for each. So these are written as they are.
+//! There may be 100,000 users, and a tree of JSON values takes kilobytes for each. These types are therefore serialized
+//! directly.
 
 use crate::model::{Acl, Group, Held, NO_PRIORITY, Role, User};
 use crate::state::{Names, State};
@@ -13,7 +14,7 @@ use std::sync::Arc;
 /// The addresses of connections, by user.
 pub type UserConnections = HashMap<String, Vec<String>>;
 
-/// A role, group or user in a list: the field of its name, the name, and its priority.
+/// A role, group or user in a list: the JSON key of its name, the name, and its priority.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Member(&'static str, Arc<str>, i32);
 
@@ -39,7 +40,7 @@ pub(crate) mod schema {
         /// The role.
         rolename: String,
         /// The highest comes first; left out if it has none.
-        #[schemars(skip_serializing_if = "has_none")]
+        #[schemars(skip_serializing_if = "is_unset")]
         priority: i32,
     }
 
@@ -49,7 +50,7 @@ pub(crate) mod schema {
         /// The group.
         groupname: String,
         /// The highest comes first, for this user; left out if it has none.
-        #[schemars(skip_serializing_if = "has_none")]
+        #[schemars(skip_serializing_if = "is_unset")]
         priority: i32,
     }
 
@@ -59,16 +60,16 @@ pub(crate) mod schema {
         /// The user name.
         username: String,
         /// The priority of the group for this user, if it has one. Only in mosquitto's file.
-        #[schemars(skip_serializing_if = "has_none")]
+        #[schemars(skip_serializing_if = "is_unset")]
         priority: i32,
     }
 
-    fn has_none(priority: &i32) -> bool {
+    fn is_unset(priority: &i32) -> bool {
         *priority == super::NO_PRIORITY
     }
 }
 
-/// The roles or groups among `held` that there are, in the order in which they are asked.
+/// The roles or groups in `held` that still exist, in evaluation order.
 pub(crate) fn members(field: &'static str, held: &[Held], names: &Names) -> Vec<Member> {
     let member = |held: &Held| Some(Member(field, Arc::clone(names.get(&held.id)?), held.priority));
     let mut found: Vec<Member> = held.iter().filter_map(member).collect();
@@ -194,7 +195,7 @@ pub(crate) struct AclView {
 }
 
 impl RoleView {
-    /// That of a role.
+    /// Creates the view of a role.
     #[must_use]
     pub fn of(role: &Role) -> Self {
         let acl = |Acl { kind, topic, priority, allow }: &Acl| AclView {
@@ -214,19 +215,19 @@ impl RoleView {
 }
 
 impl State {
-    /// A user as answers show it.
+    /// The view of a user for a response.
     #[must_use]
     pub fn user_view(&self, user: &User, connections: &UserConnections) -> UserView {
         UserView::of(user, &self.names, connections)
     }
 
-    /// A group as answers show it.
+    /// The view of a group for a response.
     #[must_use]
     pub fn group_view(&self, group: &Group) -> GroupView {
         self.group_view_with(group, |_| NO_PRIORITY)
     }
 
-    /// The same with a priority for each member.
+    /// Like [`Self::group_view`], with a priority for each member.
     pub(crate) fn group_view_with(&self, group: &Group, priority: impl Fn(&str) -> i32) -> GroupView {
         GroupView {
             clients: self.holders(group.id).map(|name| Member("username", Arc::clone(name), priority(name))).collect(),

@@ -1,5 +1,5 @@
-//! Cases with the answers that mosquitto gives, and whatever is better here on purpose. Sessions and sockets are judged in
-//! `tests/dynsec`.
+//! Compares responses with those recorded from mosquitto, apart from deliberate differences. `tests/dynsec` covers
+//! sessions and connections.
 #![allow(clippy::unwrap_used)]
 
 use nightjar_base::Wall;
@@ -13,12 +13,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 const CASES: &str = include_str!("cases.jsonl");
 
-/// Where an answer differs from mosquitto's, why, and what it is.
+/// Deliberate differences from mosquitto: the case, the step, the reason, and Nightjar's response.
 const DIFFERENCES: &[(&str, usize, &str, &str)] = &[
     (
         "exchange/role-create-bad-acls-are-left-out",
         0,
-        "an ACL that cannot be kept is refused by its place, since a role without it would allow something else",
+        "an invalid ACL is an error, because a role without it would grant different access",
         r#"{"responses":[{"command":"createRole","error":"Invalid ACL 1: Unknown acltype"}]}"#,
     ),
     (
@@ -37,7 +37,7 @@ const DIFFERENCES: &[(&str, usize, &str, &str)] = &[
     (
         "exchange/anonymous-group",
         3,
-        "an empty name takes the anonymous group back, for which mosquitto has no command",
+        "an empty name unsets the anonymous group, for which mosquitto has no command",
         r#"{"responses":[{"command":"setAnonymousGroup"}]}"#,
     ),
 ];
@@ -49,7 +49,7 @@ fn cases(kind: &str) -> Vec<Value> {
     found
 }
 
-/// In place of a hash, which would take long. As with a salt, no two are the same.
+/// A fake hash, because a real one is slow. No two are equal, as if they were salted.
 fn hash(password: &str) -> PasswordHash {
     static SALT: AtomicU64 = AtomicU64::new(0);
     PasswordHash(format!("{} {password}", SALT.fetch_add(1, Ordering::Relaxed)).into())
@@ -59,7 +59,7 @@ fn is_hash_of(hash: &PasswordHash, password: &str) -> bool {
     hash.0.split_once(' ').is_some_and(|(_, of)| of == password)
 }
 
-/// What mosquitto was started with.
+/// A directory with the file that mosquitto was started with.
 fn start() -> Directory {
     let directory = Directory::default();
     let (commands, _) = read_file(&cases("about")[0]["start_file"].to_string()).unwrap();
@@ -67,7 +67,7 @@ fn start() -> Directory {
     directory
 }
 
-/// Sends a request; returns the answer and what was applied last.
+/// Sends a request. Returns the response, and the result of applying its last change.
 fn send(directory: &Directory, payload: &str) -> (Value, Option<Applied>) {
     let (mut replies, mut last) = (Vec::new(), None);
     for asked in read_request(payload.as_bytes()) {
@@ -107,17 +107,17 @@ fn requests_are_answered_as_mosquitto_does() {
             assert_eq!(send(&directory, &payload).0, expected, "{id}, step {number}: {payload}");
         }
     }
-    assert_eq!(differences, [], "differences that are none");
+    assert_eq!(differences, [], "unused entries in DIFFERENCES");
 }
 
-/// Whether a client that has shown who it is may do this.
-fn may(directory: &Directory, client: &Value, act: Act, topic: &str) -> bool {
+/// Whether an authenticated client may perform `act` on `topic`.
+fn is_allowed(directory: &Directory, client: &Value, act: Act, topic: &str) -> bool {
     let rights =
         directory.read().rights(client["username"].as_str(), client["clientid"].as_str().unwrap(), Wall(0)).unwrap();
     rights.decide(act, topic).allows().unwrap_or(false)
 }
 
-/// Whether a login is let in.
+/// Whether a login is accepted.
 fn may_connect(directory: &Directory, check: &Value) -> bool {
     if check["will"].as_str().is_some_and(is_control_topic) {
         return false;
@@ -138,12 +138,13 @@ fn rights_are_those_of_mosquitto() {
         for check in case["checks"].as_array().unwrap() {
             let topic = check["topic"].as_str().unwrap_or_default();
             let allowed = match check["action"].as_str().unwrap() {
-                "publish" => may(&directory, client, Act::Send, topic),
-                "subscribe" => may(&directory, client, Act::Subscribe, topic),
-                "unsubscribe" => may(&directory, client, Act::Unsubscribe, topic),
+                "publish" => is_allowed(&directory, client, Act::Send, topic),
+                "subscribe" => is_allowed(&directory, client, Act::Subscribe, topic),
+                "unsubscribe" => is_allowed(&directory, client, Act::Unsubscribe, topic),
                 "receive" => {
                     let via = check["via"].as_str().unwrap();
-                    may(&directory, client, Act::Subscribe, via) && may(&directory, client, Act::Receive, topic)
+                    is_allowed(&directory, client, Act::Subscribe, via)
+                        && is_allowed(&directory, client, Act::Receive, topic)
                 }
                 "connect" => may_connect(&directory, check),
                 other => panic!("{other}"),
@@ -156,7 +157,7 @@ fn rights_are_those_of_mosquitto() {
 }
 
 #[test]
-fn a_change_concerns_those_whose_rights_have_changed() {
+fn a_change_disconnects_only_the_affected_clients() {
     let base = cases("about").into_iter().find(|case| case["id"] == "change-base").unwrap();
     for case in cases("change") {
         let directory = start();
@@ -169,7 +170,7 @@ fn a_change_concerns_those_whose_rights_have_changed() {
         let ended: Value = ended.map(|client| client["name"].clone()).collect();
         let expected = case.get("better").unwrap_or(&case["disconnected"]);
         assert_eq!(&ended, expected, "{}", case["id"]);
-        // The same by the list of those that it concerns.
+        // The list of affected users must agree.
         if let Some(users) = concerned.users(&state, usize::MAX) {
             let listed = expected.as_array().unwrap().iter().all(|name| users.contains(name.as_str().unwrap()));
             assert!(listed, "{}: {users:?}", case["id"]);
@@ -208,9 +209,9 @@ fn a_file_is_read_and_written_without_loss() {
     }
 }
 
-/// In mosquitto 2.1 the holder of a deleted role had the next one that was made.
+/// In mosquitto 2.1, the holder of a deleted role received the next role that was created.
 #[test]
-fn what_is_deleted_leaves_nothing_for_its_namesake() {
+fn a_recreated_role_or_group_has_no_holders() {
     let directory = start();
     let role = json!({"command": "createRole", "rolename": "r", "acls": [{"acltype": "publishClientSend", "topic": "a", "allow": true}]});
     set_up(
@@ -222,7 +223,7 @@ fn what_is_deleted_leaves_nothing_for_its_namesake() {
             role, {"command": "createGroup", "groupname": "g", "roles": [{"rolename": "r"}]},
         ]),
     );
-    assert!(!may(&directory, &json!({"username": "u", "clientid": "c"}), Act::Send, "a"));
+    assert!(!is_allowed(&directory, &json!({"username": "u", "clientid": "c"}), Act::Send, "a"));
     let user = directory.read().user("u").unwrap().clone();
     assert_eq!(json!(directory.read().user_view(&user, &Default::default()))["roles"], json!([]));
 }
@@ -246,7 +247,7 @@ fn list(directory: &Directory, command: &str) -> Value {
 }
 
 #[test]
-fn an_export_keeps_out_who_has_ended_and_comes_back_as_it_was() {
+fn an_export_disables_expired_users_and_round_trips() {
     let (directory, now) = (start(), Wall::from_date_time("2030-01-01").unwrap());
     for (end, disabled) in
         ["", "2020-01-01", "2040-01-01T12:00:00.5Z"].into_iter().flat_map(|end| [(end, false), (end, true)])
@@ -272,7 +273,7 @@ fn an_export_keeps_out_who_has_ended_and_comes_back_as_it_was() {
 }
 
 #[test]
-fn what_is_denied_stays_denied_on_the_way_from_and_to_mosquitto_2_0() {
+fn denials_survive_import_from_and_export_to_mosquitto_2_0() {
     let acl = |kind: &str, topic: &str, allow: bool| json!({"acltype": kind, "topic": topic, "allow": allow});
     let old = json!({
         "defaultACLAccess": {"subscribe": true},
@@ -281,8 +282,9 @@ fn what_is_denied_stays_denied_on_the_way_from_and_to_mosquitto_2_0() {
     });
     let directory = Directory::default();
     directory.apply(0, read_file(&old.to_string()).unwrap().0);
-    let may = |filter| may(&directory, &json!({"username": "u", "clientid": "c"}), Act::Subscribe, filter);
-    assert_eq!(["$SYS/a", "$SYS/#", "$share/g/z", "z"].map(may), [true, false, false, false]);
+    let is_allowed =
+        |filter| is_allowed(&directory, &json!({"username": "u", "clientid": "c"}), Act::Subscribe, filter);
+    assert_eq!(["$SYS/a", "$SYS/#", "$share/g/z", "z"].map(is_allowed), [true, false, false, false]);
     let acls = [
         acl("publishClientSend", "d/%u/config", false),
         acl("publishClientSend", "own/%u", true),
@@ -296,9 +298,9 @@ fn what_is_denied_stays_denied_on_the_way_from_and_to_mosquitto_2_0() {
     }
 }
 
-/// Its node may be behind, or may have hashed passwords for a long time.
+/// The client's node may have stale state, or may have spent a long time hashing passwords.
 #[test]
-fn the_log_decides_whether_a_client_may_ask() {
+fn a_sender_is_authorized_again_when_its_request_is_applied() {
     for (withdrawal, is_served) in [
         (json!({"command": "modifyClient", "username": "admin", "textname": "Ann"}), true),
         (json!({"command": "deleteClient", "username": "admin"}), false),
