@@ -1,4 +1,4 @@
-//! What the routes cost: nanoseconds an operation and bytes a filter.
+//! Measures the cost of routes: nanoseconds per operation and bytes per filter.
 //!
 //! `cargo run --release -p nightjar-control --example control_cost`
 
@@ -14,12 +14,12 @@ use std::time::Instant;
 
 const COUNT: usize = 100_000;
 const NODES: u64 = 3;
-/// Filters in one op.
+/// The number of filters in one op.
 const BATCH: usize = 100;
 
 /// Resident memory of this process, or 0 if unknown. Memory freed by one part is reused by the next, so only the first
 /// value is exact.
-fn resident() -> usize {
+fn resident_bytes() -> usize {
     let pages = std::fs::read_to_string("/proc/self/statm").ok();
     pages.and_then(|text| text.split(' ').nth(1)?.parse::<usize>().ok()).unwrap_or(0) * 4096
 }
@@ -29,14 +29,14 @@ fn shuffled() -> impl Iterator<Item = usize> {
     (0..COUNT).map(|n| n * 61_819 % COUNT)
 }
 
-fn nanoseconds<R>(name: &str, times: usize, run: impl FnOnce() -> R) -> R {
-    let begun = Instant::now();
+fn time_per_op<R>(name: &str, times: usize, run: impl FnOnce() -> R) -> R {
+    let started = Instant::now();
     let result = run();
-    println!("  {name:<16} {:>8.0} ns", begun.elapsed().as_secs_f64() * 1e9 / times as f64);
+    println!("  {name:<16} {:>8.0} ns", started.elapsed().as_secs_f64() * 1e9 / times as f64);
     result
 }
 
-fn formed() -> Control {
+fn formed_cluster() -> Control {
     let mut control = Control::new(16);
     let text: Arc<str> = "node".into();
     let start = |n| NodeRegistration {
@@ -57,9 +57,9 @@ fn measure(name: &str, filter: impl Fn(usize) -> String, topic: impl Fn(usize) -
     println!("{name}");
     let filters: Vec<Arc<str>> = shuffled().map(|n| filter(n).into()).collect();
     let topics: Vec<String> = (0..COUNT).map(topic).collect();
-    let mut control = formed();
-    let before = resident();
-    nanoseconds("add", COUNT, || {
+    let mut control = formed_cluster();
+    let before = resident_bytes();
+    time_per_op("add", COUNT, || {
         for (number, added) in (0..).zip(filters.chunks(BATCH)) {
             let op = ControlOp::Routes {
                 incarnation: IncarnationId(number % NODES),
@@ -69,23 +69,27 @@ fn measure(name: &str, filter: impl Fn(usize) -> String, topic: impl Fn(usize) -
             control.apply(2 + number, op, &mut Vec::new());
         }
     });
-    let resident = resident().saturating_sub(before) / COUNT;
-    println!("  {:<16} {resident:>8} bytes resident, {} by its own account", "memory", control.routes_memory() / COUNT);
-    nanoseconds("match", COUNT, || {
+    let resident_bytes = resident_bytes().saturating_sub(before) / COUNT;
+    println!(
+        "  {:<16} {resident_bytes:>8} bytes resident, {} by its own account",
+        "memory",
+        control.routes_memory() / COUNT
+    );
+    time_per_op("match", COUNT, || {
         for n in shuffled() {
             assert_eq!(black_box(control.nodes_for(&topics[n])).len(), 1);
         }
     });
-    nanoseconds("match, one", COUNT, || {
+    time_per_op("match, one", COUNT, || {
         for _ in 0..COUNT {
             black_box(control.nodes_for(&topics[1]));
         }
     });
-    let changes = nanoseconds("freeze", COUNT, || control.freeze());
+    let changes = time_per_op("freeze", COUNT, || control.freeze());
     let rows: BTreeMap<_, _> = changes.iter().map(|row| (row.key.clone(), row.value.clone().unwrap())).collect();
-    nanoseconds("load", COUNT, || Control::load(16, &rows).unwrap());
+    time_per_op("load", COUNT, || Control::load(16, &rows).unwrap());
     let down = ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(0) };
-    nanoseconds("an incarnation's end", COUNT, || control.apply(u64::MAX, down, &mut Vec::new()));
+    time_per_op("an incarnation's end", COUNT, || control.apply(u64::MAX, down, &mut Vec::new()));
 }
 
 fn main() {

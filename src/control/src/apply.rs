@@ -105,7 +105,7 @@ impl Control {
         }
         (self.settings, self.protocol) = (Some(settings), protocol);
         for member in members {
-            self.admit(member, Stage::Active, now)?;
+            self.add_node(member, Stage::Active, now)?;
         }
         effects.extend([ControlEffect::SettingsChanged, ControlEffect::NodesChanged]);
         Ok(())
@@ -132,8 +132,8 @@ impl Control {
     }
 
     /// Adds a new node.
-    fn admit(&mut self, start: &NodeRegistration, stage: Stage, now: Wall) -> ApplyResult {
-        let slot = self.slots().vacant().ok_or(Refusal::Full)?;
+    fn add_node(&mut self, start: &NodeRegistration, stage: Stage, now: Wall) -> ApplyResult {
+        let slot = self.slots().first_free_slot().ok_or(Refusal::Full)?;
         let node = Node {
             id: start.id,
             slot: Some(slot),
@@ -160,7 +160,7 @@ impl Control {
         if self.was_used(start.incarnation) {
             return Err(Refusal::DeadIncarnation(start.incarnation));
         }
-        self.admit(start, Stage::Joining, now)?;
+        self.add_node(start, Stage::Joining, now)?;
         effects.push(ControlEffect::NodesChanged);
         Ok(())
     }
@@ -188,7 +188,7 @@ impl Control {
         Ok(())
     }
 
-    /// Only from the expected stage, so that a repeated or late op does not undo later changes.
+    /// Activates a node only if it is in stage `from`, so that a repeated or late op does not undo later changes.
     fn activate(
         &mut self,
         id: NodeId,
@@ -281,7 +281,7 @@ impl Control {
         Ok(())
     }
 
-    /// The node, unless it has left.
+    /// The node with this ID. Fails if it is unknown or has left.
     fn member(&mut self, id: NodeId) -> Result<&mut Node, Refusal> {
         let node = self.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?;
         if node.stage == Stage::Gone { Err(Refusal::GoneNode(id)) } else { Ok(node) }
@@ -303,7 +303,7 @@ impl Control {
         effects.push(ControlEffect::NodesChanged);
     }
 
-    /// Ends a node's current incarnation with its routes and bridges.
+    /// Ends a node's current incarnation, removes its routes and releases its bridges.
     fn end_incarnation(&mut self, id: NodeId, effects: &mut Vec<ControlEffect>) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let (Some(slot), Some(incarnation)) = (node.slot, node.end_incarnation()) else { return };
@@ -316,7 +316,8 @@ impl Control {
     }
 }
 
-/// Whether a program of version `version` supports the protocol `spoken`: its own version and the previous one.
+/// Checks that a node of `version` can use the `current` protocol. A node supports its own version and the previous
+/// one.
 pub(crate) fn check_version(version: u16, current: u16) -> ApplyResult {
     if version == current || version.checked_sub(1) == Some(current) {
         return Ok(());

@@ -24,13 +24,13 @@ use std::sync::Arc;
 pub struct Owner {
     /// The node.
     pub node: NodeId,
-    /// Its incarnation.
+    /// The node's incarnation.
     pub incarnation: IncarnationId,
-    /// The log index at which it became the owner.
+    /// The log index at which the node became the owner.
     pub since: u64,
 }
 
-/// A bridge.
+/// The assignment state of a bridge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bridge {
     pub(crate) wanted: NodeSet,
@@ -39,19 +39,19 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// The nodes that have it in their configuration.
+    /// The nodes that have the bridge in their configuration.
     #[must_use]
     pub fn wanted(&self) -> NodeSet {
         self.wanted
     }
 
-    /// The node that runs it.
+    /// The node that runs the bridge.
     #[must_use]
     pub fn owner(&self) -> Option<Owner> {
         self.owner
     }
 
-    /// Whether the owner has been asked to stop and release it.
+    /// Whether the owner has been asked to stop and release the bridge.
     #[must_use]
     pub fn release(&self) -> bool {
         self.release
@@ -72,7 +72,7 @@ impl Control {
         }
     }
 
-    /// Takes the bridge from its owner. The owner gets it again only if no other node can run it.
+    /// Releases the bridge from its owner, which gets it back only if no other node can run it.
     pub(crate) fn bridge_released(&mut self, name: &str, incarnation: IncarnationId) {
         let Some(bridge) = self.bridges.get_mut(name) else { return };
         let Some(owner) = bridge.owner.filter(|owner| owner.incarnation == incarnation) else { return };
@@ -86,7 +86,7 @@ impl Control {
         }
     }
 
-    /// Takes all bridges from an incarnation that has ended.
+    /// Releases all bridges of an incarnation that has ended.
     pub(crate) fn release_bridges_of(&mut self, incarnation: IncarnationId, slot: NodeSlot) {
         for bridge in self.bridges.values_mut() {
             bridge.wanted.remove(slot);
@@ -129,7 +129,7 @@ impl Control {
         loads
     }
 
-    /// The serving node in `wanted` with the fewest bridges; the lowest id if several have as few.
+    /// The serving node in `wanted` with the fewest bridges. The lowest ID breaks a tie.
     fn choose_owner(&self, wanted: NodeSet, loads: &BTreeMap<NodeId, usize>) -> Option<Owner> {
         let serving = self.nodes_in(wanted).filter(|node| node.is_serving());
         let best = serving.min_by_key(|node| (loads.get(&node.id).copied().unwrap_or(0), node.id))?;
@@ -140,7 +140,7 @@ impl Control {
         self.nodes.get(&id).is_some_and(Node::is_serving)
     }
 
-    /// Reports the differences from `before`.
+    /// Emits an effect for each bridge whose owner or release flag differs from `before`.
     pub(crate) fn report_bridge_changes(
         &mut self,
         before: &BTreeMap<Arc<str>, Bridge>,

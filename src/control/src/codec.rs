@@ -12,7 +12,7 @@ use std::sync::Arc;
 const VERSION: u8 = 1;
 
 /// Size limit for a decoded row. The longest is a filter of 64 KiB with all its share names.
-const LIMIT: u64 = 1 << 29;
+const MAX_ROW_BYTES: u64 = 1 << 29;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MetaV1 {
@@ -55,14 +55,16 @@ pub(crate) struct RouteV1 {
 }
 
 fn options() -> impl Options {
-    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(LIMIT)
+    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_ROW_BYTES)
 }
 
 /// Encodes `value` after the format version.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(128);
     bytes.push(VERSION);
-    options().serialize_into(&mut bytes, value).expect("a Vec takes all, and no value comes near the limit");
+    options()
+        .serialize_into(&mut bytes, value)
+        .expect("writing to a Vec cannot fail, and no row approaches the size limit");
     bytes
 }
 

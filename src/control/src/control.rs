@@ -1,4 +1,4 @@
-//! The state, and what can be read of it.
+//! The control group's state and its read accessors.
 
 use crate::apply::check_version;
 use crate::bridges::Bridge;
@@ -62,7 +62,7 @@ impl Control {
         self.group
     }
 
-    /// Counts the entry `index` as applied, which had no op.
+    /// Marks the log entry `index`, which has no op, as applied.
     pub fn note_index(&mut self, index: u64) {
         self.applied = index;
     }
@@ -112,7 +112,7 @@ impl Control {
         self.nodes.values().filter(|node| node.stage != Stage::Gone)
     }
 
-    /// The members that are marked as down: no process of theirs is known to run.
+    /// The members that are marked as down, because they have no live incarnation.
     pub fn down_members(&self) -> impl Iterator<Item = &Node> {
         self.members().filter(|node| node.incarnation.is_none())
     }
@@ -131,20 +131,20 @@ impl Control {
 
     /// The node in this slot.
     #[must_use]
-    pub fn node_at(&self, seat: NodeSlot) -> Option<&Node> {
-        self.nodes.values().find(|node| node.slot == Some(seat))
+    pub fn node_at(&self, slot: NodeSlot) -> Option<&Node> {
+        self.nodes.values().find(|node| node.slot == Some(slot))
     }
 
     /// The slots of all nodes that have not left.
     #[must_use]
     pub fn slots(&self) -> NodeSet {
-        let seats = self.nodes.values().filter_map(|node| node.slot);
-        seats.fold(NodeSet::default(), |set, seat| set.union(NodeSet::only(seat)))
+        let slots = self.nodes.values().filter_map(|node| node.slot);
+        slots.fold(NodeSet::default(), |set, slot| set.union(NodeSet::only(slot)))
     }
 
     /// The nodes in a set.
     pub fn nodes_in(&self, set: NodeSet) -> impl Iterator<Item = &Node> {
-        self.nodes.values().filter(move |node| node.slot.is_some_and(|seat| set.contains(seat)))
+        self.nodes.values().filter(move |node| node.slot.is_some_and(|slot| set.contains(slot)))
     }
 
     /// The desired placement; empty until it is set. [`plan`](Self::plan) computes a balanced one.
@@ -166,11 +166,11 @@ impl Control {
 
     /// The filters of a node's transient subscribers, sorted. Visits every filter.
     #[must_use]
-    pub fn routes_of(&self, seat: NodeSlot) -> Vec<String> {
-        self.routes.filters_of(seat)
+    pub fn routes_of(&self, slot: NodeSlot) -> Vec<String> {
+        self.routes.filters_of(slot)
     }
 
-    /// Counts changes of the routes, to validate caches.
+    /// A counter that increases with each change of the routes. Used to invalidate caches.
     #[must_use]
     pub fn routes_epoch(&self) -> u64 {
         self.routes.epoch

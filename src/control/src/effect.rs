@@ -1,4 +1,4 @@
-//! What an applied op lets those around the control group do.
+//! The effects of an applied op, on which the rest of the node acts.
 
 use crate::bridges::Owner;
 use nightjar_base::{IncarnationId, NodeId};
@@ -16,12 +16,12 @@ pub enum ControlEffect {
     IncarnationDown {
         /// The incarnation.
         incarnation: IncarnationId,
-        /// Its node.
+        /// The incarnation's node.
         node: NodeId,
     },
     /// The desired placement has changed.
     PlacementChanged,
-    /// The routes have changed, and their epoch.
+    /// The routes have changed, and their epoch has increased.
     RoutesChanged,
     /// A bridge has a new owner, or its owner must release it.
     BridgesChanged {

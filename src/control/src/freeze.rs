@@ -1,4 +1,4 @@
-//! Freezing: the net result of what was applied, as absolute changes to rows.
+//! Freezing: converts the net result of the applied ops into row changes for a checkpoint.
 
 use crate::codec::{self, BridgeV1, MetaV1, NodeV1, RouteV1};
 use crate::control::Control;
@@ -9,21 +9,21 @@ use nightjar_base::{Change, NodeId, parts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Rows to be written by the next freeze, and information about those in the tables.
+/// The rows that the next freeze must write, and bookkeeping about the stored rows.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyRows {
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) placement: bool,
     pub(crate) bridges: bool,
     pub(crate) overlay: bool,
-    /// The number of parts of each row.
+    /// The number of parts in which each node's row is stored.
     pub(crate) node_parts: BTreeMap<NodeId, u16>,
     pub(crate) placement_parts: u16,
     pub(crate) bridges_parts: u16,
     pub(crate) overlay_parts: u16,
     /// `applied` of the last freeze.
     pub(crate) frozen_applied: u64,
-    /// Changes of earlier freezes without a thaw, sorted by key.
+    /// The frozen changes that are not yet confirmed by a thaw, sorted by key.
     frozen: Arc<Vec<Change>>,
 }
 
@@ -63,12 +63,12 @@ impl Control {
         self.rows.frozen_applied = self.applied;
 
         changes.sort_unstable_by(|one, other| one.key.cmp(&other.key));
-        debug_assert!(changes.windows(2).all(|pair| pair[0].key < pair[1].key), "one change a row");
+        debug_assert!(changes.windows(2).all(|pair| pair[0].key < pair[1].key), "each row changes at most once");
         self.rows.frozen = Arc::new(Change::overlay(&self.rows.frozen, changes));
         self.rows.frozen.clone()
     }
 
-    /// Called when the frozen changes are in the tables.
+    /// Discards the frozen changes. Call this once they are written to the tables.
     pub fn thaw(&mut self) {
         self.rows.frozen = Arc::default();
     }
@@ -89,7 +89,7 @@ impl Control {
         }
     }
 
-    /// All in one row, since there are few bridges.
+    /// Writes all bridges into one row, since there are few.
     fn freeze_bridges(&mut self, changes: &mut Vec<Change>) {
         if std::mem::take(&mut self.rows.bridges) {
             let row = |(name, bridge): (&Arc<str>, &crate::Bridge)| BridgeV1 {
@@ -141,7 +141,7 @@ fn freeze_routes(group: u16, routes: &mut Routes, changes: &mut Vec<Change>) {
         entry.row = row;
         entry.parts = parts::put(changes, &keys::route(group, row), value, entry.parts);
     }
-    // Their numbers become free only now, since a row may change only once in a freeze.
+    // Deleted row numbers are freed last, because a row may change only once per freeze.
     for (row, count) in std::mem::take(&mut routes.deleted_rows) {
         parts::remove(changes, &keys::route(group, row), count);
         routes.free_rows.push(row);

@@ -1,6 +1,6 @@
 //! The rows' keys: `group u16 | kind u8 | … | part u16`, all big-endian, so that one group is one range.
 //!
-//! Variable texts (filters, names) are in the values, never in the keys: they may be 64 KiB long.
+//! Variable-length strings (filters, names) are stored in values, never in keys, because they may be 64 KiB long.
 
 use nightjar_base::NodeId;
 

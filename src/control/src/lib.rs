@@ -1,8 +1,8 @@
-//! The control group's state: who belongs to the cluster, which node keeps which shard, who wants which topics, who runs
-//! which bridge.
+//! The control group's state: cluster membership, shard placement, subscription routes and bridge ownership.
 //!
-//! [`Control::apply`] takes ops in order and says what follows from each. The same ops in the same order give the same
-//! state on any node, whenever each of them froze its changes into the tables. It knows no clock, no disk, no chance.
+//! [`Control::apply`] applies ops in order and returns their effects. The same ops in the same order give the same
+//! state on every node, regardless of when each node froze its changes for a checkpoint. The crate uses no clock, I/O
+//! or randomness.
 
 mod apply;
 mod bridges;

@@ -1,4 +1,4 @@
-//! Loading: one scan of the group's rows.
+//! Loads the state with one scan of the group's rows.
 
 use crate::bridges::Bridge;
 use crate::codec::{self, BridgeV1, MetaV1, NodeV1, RouteV1};

@@ -8,7 +8,8 @@
 //!                             NodeReplaced
 //! ```
 //!
-//! Apart from that a node is up while it has an incarnation: `NodeDown` takes it, `NodeStarted` brings another.
+//! Independently of its stage, a node is up while it has an incarnation. `NodeDown` ends the incarnation, and
+//! `NodeStarted` begins a new one.
 
 use nightjar_base::{IncarnationId, NodeId, Wall};
 use std::sync::Arc;
@@ -19,16 +20,16 @@ pub const MAX_NODES: usize = 64;
 /// How many ended incarnations are remembered, so that a delayed op does not bring one back.
 const MAX_PAST_INCARNATIONS: usize = 16;
 
-/// The stage of a node.
+/// The membership stage of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// It receives the state and has no shards yet.
+    /// The node is receiving the state and has no shards yet.
     Joining,
-    /// It has shards, which it keeps while it is down.
+    /// The node has shards, which it keeps even while it is down.
     Active,
-    /// Its shards are being moved to other nodes.
+    /// The node's shards are being moved to other nodes.
     Draining,
-    /// It has left or was replaced. Its id is never accepted again.
+    /// The node has left or was replaced. Its ID is never accepted again.
     Gone,
 }
 
@@ -36,7 +37,7 @@ pub enum Stage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub(crate) id: NodeId,
-    /// `None` after it has left.
+    /// `None` after the node has left.
     pub(crate) slot: Option<NodeSlot>,
     pub(crate) stage: Stage,
     pub(crate) incarnation: Option<IncarnationId>,
@@ -45,54 +46,54 @@ pub struct Node {
     pub(crate) address: Arc<str>,
     pub(crate) client_address: Option<Arc<str>>,
     pub(crate) version: u16,
-    /// Its last ended incarnations, newest last.
+    /// The most recently ended incarnations, oldest first.
     pub(crate) past_incarnations: Vec<IncarnationId>,
 }
 
 impl Node {
-    /// Its id.
+    /// The node's ID.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// Its slot, which another node may get after this one has left.
+    /// The node's slot, which another node may reuse after this one has left.
     #[must_use]
     pub fn slot(&self) -> Option<NodeSlot> {
         self.slot
     }
 
-    /// Its stage.
+    /// The node's membership stage.
     #[must_use]
     pub fn stage(&self) -> Stage {
         self.stage
     }
 
-    /// Its current incarnation; `None` while it is down.
+    /// The current incarnation; `None` while the node is down.
     #[must_use]
     pub fn incarnation(&self) -> Option<IncarnationId> {
         self.incarnation
     }
 
-    /// When its stage or incarnation last changed.
+    /// When the node's stage or incarnation last changed.
     #[must_use]
     pub fn since(&self) -> Wall {
         self.since
     }
 
-    /// Its last ended incarnations, oldest first.
+    /// The most recently ended incarnations, oldest first.
     #[must_use]
     pub fn past_incarnations(&self) -> &[IncarnationId] {
         &self.past_incarnations
     }
 
-    /// Its display name.
+    /// The node's display name.
     #[must_use]
     pub fn name(&self) -> &Arc<str> {
         &self.name
     }
 
-    /// Host and port of its `cluster.listen`.
+    /// The host and port of the node's `cluster.listen`.
     #[must_use]
     pub fn address(&self) -> &Arc<str> {
         &self.address
@@ -104,19 +105,19 @@ impl Node {
         self.client_address.as_ref()
     }
 
-    /// The newest protocol version that it supports.
+    /// The newest protocol version that the node supports.
     #[must_use]
     pub fn version(&self) -> u16 {
         self.version
     }
 
-    /// Whether it is active and up.
+    /// Whether the node is active and up.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.stage == Stage::Active && self.incarnation.is_some()
     }
 
-    /// Ends its current incarnation, if it has one.
+    /// Ends the current incarnation, if any, and returns it.
     pub(crate) fn end_incarnation(&mut self) -> Option<IncarnationId> {
         let incarnation = self.incarnation.take()?;
         if self.past_incarnations.len() == MAX_PAST_INCARNATIONS {
@@ -150,20 +151,20 @@ impl NodeSet {
 
     /// Whether the set contains this node.
     #[must_use]
-    pub fn contains(self, seat: NodeSlot) -> bool {
-        self.0 & Self::only(seat).0 != 0
+    pub fn contains(self, slot: NodeSlot) -> bool {
+        self.0 & Self::only(slot).0 != 0
     }
 
     /// A set with only this node.
     #[must_use]
-    pub fn only(seat: NodeSlot) -> Self {
-        Self(1 << seat.0)
+    pub fn only(slot: NodeSlot) -> Self {
+        Self(1 << slot.0)
     }
 
     /// The set without this node.
     #[must_use]
-    pub fn without(self, seat: NodeSlot) -> Self {
-        Self(self.0 & !Self::only(seat).0)
+    pub fn without(self, slot: NodeSlot) -> Self {
+        Self(self.0 & !Self::only(slot).0)
     }
 
     /// The nodes in either set.
@@ -180,25 +181,25 @@ impl NodeSet {
 
     /// The slots, in order.
     pub fn iter(self) -> impl Iterator<Item = NodeSlot> {
-        (0..MAX_NODES as u8).map(NodeSlot).filter(move |&seat| self.contains(seat))
+        (0..MAX_NODES as u8).map(NodeSlot).filter(move |&slot| self.contains(slot))
     }
 
     /// The first free slot.
-    pub(crate) fn vacant(self) -> Option<NodeSlot> {
-        u8::try_from(self.0.trailing_ones()).ok().map(NodeSlot).filter(|seat| usize::from(seat.0) < MAX_NODES)
+    pub(crate) fn first_free_slot(self) -> Option<NodeSlot> {
+        u8::try_from(self.0.trailing_ones()).ok().map(NodeSlot).filter(|slot| usize::from(slot.0) < MAX_NODES)
     }
 
     /// Adds a node. Returns whether it was new.
-    pub(crate) fn insert(&mut self, seat: NodeSlot) -> bool {
+    pub(crate) fn insert(&mut self, slot: NodeSlot) -> bool {
         let before = *self;
-        *self = self.union(Self::only(seat));
+        *self = self.union(Self::only(slot));
         *self != before
     }
 
     /// Removes a node. Returns whether it was in the set.
-    pub(crate) fn remove(&mut self, seat: NodeSlot) -> bool {
+    pub(crate) fn remove(&mut self, slot: NodeSlot) -> bool {
         let before = *self;
-        *self = self.without(seat);
+        *self = self.without(slot);
         *self != before
     }
 }

@@ -1,7 +1,7 @@
-//! The ops: every change to the control group's state, as plain values that carry their own time.
+//! The ops that change the control group's state. Each carries its own timestamp, so that applying it needs no clock.
 //!
-//! They are what the log holds and every replica applies, so variants are only ever appended: what is in one, and what it does,
-//! never changes.
+//! The log stores ops and every replica applies them. Variants may therefore only be appended, and the fields and
+//! behaviour of an existing variant must never change.
 
 use crate::placement::Placement;
 use bincode::Options;
@@ -30,12 +30,12 @@ pub enum ControlOp {
         protocol: u16,
         /// The first members.
         members: Vec<NodeRegistration>,
-        /// When.
+        /// When the op was proposed.
         now: Wall,
     },
     /// Changes the number of voters of each shard.
     ReplicasSet {
-        /// The number.
+        /// The new number of voters.
         replicas: u8,
     },
     /// Changes the protocol version. Every node that has not left must support it.
@@ -43,59 +43,59 @@ pub enum ControlOp {
         /// The new version, one more than before.
         to: u16,
     },
-    /// A new node joins. It first has to receive the state.
+    /// Adds a new node, which must first receive the state.
     NodeJoined {
-        /// Its process.
+        /// The registration of the node's process.
         start: NodeRegistration,
-        /// When.
+        /// When the op was proposed.
         now: Wall,
     },
     /// A known node has started. Its previous incarnation ends.
     NodeStarted {
-        /// Its process.
+        /// The registration of the node's new process.
         start: NodeRegistration,
-        /// When.
+        /// When the op was proposed.
         now: Wall,
     },
     /// A joining node has received the state and may get shards. Ignored in other stages, since the op may be late.
     NodeUp {
         /// The node.
         id: NodeId,
-        /// Its current incarnation; ignored if it has another one.
+        /// The node's current incarnation. The op is refused for any other.
         incarnation: IncarnationId,
-        /// When.
+        /// When the op was proposed.
         now: Wall,
     },
     /// A node's process has ended, or was unreachable for so long that it counts as ended.
     NodeDown {
         /// The node.
         id: NodeId,
-        /// Its current incarnation; ignored if it has another one.
+        /// The node's current incarnation. The op is refused for any other.
         incarnation: IncarnationId,
-        /// When.
+        /// When the op was proposed.
         now: Wall,
     },
     /// Starts to drain a node of its shards and bridges.
     NodeDraining {
         /// The node.
         id: NodeId,
-        /// When.
+        /// When the op was proposed.
         now: Wall,
     },
-    /// Removes a node for good.
+    /// Removes a node permanently.
     NodeLeft {
         /// The node.
         id: NodeId,
-        /// When.
+        /// When the op was proposed.
         now: Wall,
     },
-    /// Replaces a node for good.
+    /// Replaces a node permanently.
     NodeReplaced {
         /// The node to remove.
         old: NodeId,
         /// The replacement, a known node.
         new: NodeId,
-        /// When.
+        /// When the op was proposed.
         now: Wall,
     },
     /// Sets the desired placement.
@@ -103,10 +103,10 @@ pub enum ControlOp {
         /// The placement.
         placement: Placement,
     },
-    /// Changes the routes of transient subscribers: filters with a first subscriber at an incarnation, and filters that
-    /// lost the last one. A filter in both lists is added.
+    /// Changes the routes of an incarnation's transient subscribers: adds the filters that gained their first
+    /// subscriber, and removes those that lost their last. A filter in both lists is added.
     Routes {
-        /// The incarnation; ignored if it has ended.
+        /// The incarnation. The op is refused if it has ended.
         incarnation: IncarnationId,
         /// Filters as subscribed, including `$share/group/filter`. A shared filter is repeated directly after itself
         /// for two members, for four, and so on. The latest op about a filter replaces earlier ones.
@@ -118,7 +118,7 @@ pub enum ControlOp {
     BridgeWanted {
         /// The bridge.
         name: Arc<str>,
-        /// The incarnation; ignored if it has ended.
+        /// The incarnation. The op is refused if it has ended.
         incarnation: IncarnationId,
     },
     /// An incarnation no longer has this bridge in its configuration. If it is the owner, it must stop and release it.
@@ -132,16 +132,16 @@ pub enum ControlOp {
     BridgeReleased {
         /// The bridge.
         name: Arc<str>,
-        /// The owner; ignored if it is another one.
+        /// The owner's incarnation. The op is ignored for any other.
         incarnation: IncarnationId,
     },
     /// Cancels the draining of a node. Ignored in other stages.
     NodeResumed {
         /// The node.
         id: NodeId,
-        /// Its current incarnation; ignored if it has another one.
+        /// The node's current incarnation. The op is refused for any other.
         incarnation: IncarnationId,
-        /// When.
+        /// When the op was proposed.
         now: Wall,
     },
     /// Replaces the run-time overrides. Refused if they were changed in the meantime.
@@ -160,37 +160,37 @@ pub struct Settings {
     pub cluster: u128,
     /// The number of shards.
     pub shards: u16,
-    /// Voters of each shard if there are enough nodes; can be changed. An even number counts as the odd one below.
+    /// The number of voters per shard, if there are enough nodes. Can be changed later. An even number is rounded down.
     pub replicas: u8,
 }
 
-/// How a node's process registers.
+/// The details with which a node's process registers in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRegistration {
     /// The node.
     pub id: NodeId,
-    /// Its incarnation.
+    /// The incarnation of this process.
     pub incarnation: IncarnationId,
-    /// Its display name.
+    /// The node's display name.
     pub name: Arc<str>,
-    /// Host and port of its `cluster.listen`.
+    /// The host and port of the node's `cluster.listen`.
     pub address: Arc<str>,
     /// The address that clients get when they are sent to this node.
     pub client_address: Option<Arc<str>>,
-    /// The newest protocol version that it supports, besides the one before.
+    /// The newest protocol version that the node supports. It also supports the previous one.
     pub version: u16,
 }
 
 /// Why bytes cannot be decoded as an op.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum OpError {
-    /// A newer program has written it.
+    /// A newer release wrote the op in this format version.
     #[error("the operation has format {0}, but this version supports formats up to {VERSION}")]
     Newer(u8),
     /// The bytes are damaged.
     #[error("the operation is damaged: {0}")]
     Corrupt(String),
-    /// It is longer than [`MAX_OP`].
+    /// The op is longer than [`MAX_OP`].
     #[error("the operation exceeds {MAX_OP} bytes")]
     TooLarge,
 }
@@ -246,15 +246,15 @@ mod tests {
     }
 
     #[test]
-    fn an_op_has_a_limit() {
+    fn an_oversized_op_cannot_be_encoded() {
         let filter: Arc<str> = "x".repeat(65_000).into();
         let op = ControlOp::Routes { incarnation: IncarnationId(7), added: vec![filter; 100], removed: vec![] };
         assert_eq!(op.encode(), Err(OpError::TooLarge));
     }
 
-    /// The bytes are a format: this test fails when a variant is moved or a field changes.
+    /// The encoding is a stored format. This test fails if a variant is moved or a field changes.
     #[test]
-    fn the_format_stays() {
+    fn the_op_encoding_is_stable() {
         let op = ControlOp::BridgeReleased { name: "b".into(), incarnation: IncarnationId(1) };
         let bytes = [&[1, 14, 0, 0, 0][..], &[1, 0, 0, 0, 0, 0, 0, 0, b'b'], &[1, 0, 0, 0, 0, 0, 0, 0]].concat();
         assert_eq!(op.encode().unwrap(), bytes);

@@ -7,11 +7,13 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 
-/// The voters of the control group, unless shards have more. It has little to commit, but each voter needs a copy.
+/// The number of voters in the control group, unless shards have more. The group commits little, but each voter needs a
+/// copy.
 const CONTROL_VOTERS: usize = 5;
 
-/// A group of more than one voter never shrinks below this: what one voter alone has acknowledged is lost with it.
-const FEWEST_VOTERS: usize = 3;
+/// A group with several voters never shrinks below this, because writes that a single voter acknowledged are lost with
+/// it.
+const MIN_VOTERS: usize = 3;
 
 /// The voters of every group. All other nodes are learners.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +31,7 @@ impl Placement {
         self.shards.get(usize::from(group.0)).unwrap_or(&self.control)
     }
 
-    /// Replaces `old` by `new`. Returns whether `old` had any shard.
+    /// Replaces `old` with `new` in every group. Returns whether `old` was a voter in any.
     pub(crate) fn replace(&mut self, old: NodeId, new: NodeId) -> bool {
         let mut had_shards = false;
         for voters in self.shards.iter_mut().chain([&mut self.control]) {
@@ -68,16 +70,21 @@ impl Control {
         let postpones_balancing = voters == 1 && replicas > 1;
         let mut shards = planner.plan(voters.min(ids.len()), !postpones_balancing, &ids);
         for (number, shard) in shards.iter_mut().enumerate() {
-            keep_votes_of_away(shard, self.placement.shards.get(number).map_or(&[], |of| of), &away, voters);
+            fill_with_absent_nodes(
+                shard,
+                self.placement.shards.get(number).map_or(&[], |voters| voters),
+                &away,
+                voters,
+            );
         }
         let voters = voter_count(present.len(), away.len(), replicas.max(CONTROL_VOTERS));
         let mut control = control_voters(&candidates(&present, witnesses, voters), &self.placement.control, voters);
-        keep_votes_of_away(&mut control, &self.placement.control, &away, voters);
+        fill_with_absent_nodes(&mut control, &self.placement.control, &away, voters);
         Placement { shards, control }
     }
 }
 
-/// The nodes that may vote in a group of `voters`. A single voter always leads, so it should not be a witness.
+/// The nodes that may vote in a group of `voters`. A single voter always leader_counts, so it should not be a witness.
 fn candidates<'a>(present: &[&'a Node], witnesses: &BTreeSet<NodeId>, voters: usize) -> Vec<&'a Node> {
     let servers: Vec<&Node> = present.iter().copied().filter(|node| !witnesses.contains(&node.id)).collect();
     if voters == 1 && !servers.is_empty() { servers } else { present.to_vec() }
@@ -88,23 +95,25 @@ fn largest_odd(count: usize) -> usize {
     if count.is_multiple_of(2) { count.saturating_sub(1) } else { count }
 }
 
-/// How many voters a group has: an odd number up to `limit`. One node that is away keeps its vote, since four of five voters
-/// tolerate one more loss, as three of three do. If two are away, three of five tolerate none.
+/// The number of voters in a group: an odd number up to `limit`. A single absent node keeps its vote, because four of
+/// five voters tolerate one more failure, as three of three do. With two absent, three of five would tolerate none.
 fn voter_count(present: usize, away: usize, limit: usize) -> usize {
-    largest_odd((present + away).min(limit)).min((present | 1).max(FEWEST_VOTERS))
+    largest_odd((present + away).min(limit)).min((present | 1).max(MIN_VOTERS))
 }
 
-/// Adds nodes that are away to a group with too few others: those that vote already, and any if it had one voter otherwise.
-fn keep_votes_of_away(group: &mut Vec<NodeId>, former: &[NodeId], away: &[NodeId], voters: usize) {
+/// Fills a group that has too few present voters with absent nodes: first its former voters, then any that are needed
+/// to reach [`MIN_VOTERS`].
+fn fill_with_absent_nodes(group: &mut Vec<NodeId>, former: &[NodeId], away: &[NodeId], voters: usize) {
     let kept = former.iter().filter(|id| away.contains(id)).take(voters - group.len());
     group.extend(kept);
-    let missing = voters.min(FEWEST_VOTERS).saturating_sub(group.len());
+    let missing = voters.min(MIN_VOTERS).saturating_sub(group.len());
     let others: Vec<NodeId> = away.iter().filter(|id| !group.contains(id)).take(missing).copied().collect();
     group.extend(others);
     group.truncate(largest_odd(group.len()));
 }
 
-/// Keeps present voters, then prefers nodes that are up, then those with lower ids.
+/// Chooses the control group's voters. Keeps current voters that are present, then prefers nodes that are up, then
+/// lower IDs.
 fn control_voters(present: &[&Node], current: &[NodeId], count: usize) -> Vec<NodeId> {
     let mut voters: Vec<NodeId> =
         current.iter().copied().filter(|&id| present.iter().any(|node| node.id == id)).take(count).collect();
@@ -121,18 +130,18 @@ struct Planner {
     /// The number of shards that each node votes in.
     load: Vec<usize>,
     /// The number of shards that each node should lead.
-    leads: Vec<usize>,
+    leader_counts: Vec<usize>,
     /// Whether each node is a witness.
     is_witness: Vec<bool>,
 }
 
 impl Planner {
-    /// Keeps what is possible of the current placement. `ids` are the nodes that may have shards, sorted.
+    /// Starts from the current placement, limited to `ids`: the sorted nodes that may have shards.
     fn new(ids: &[NodeId], witnesses: &BTreeSet<NodeId>, shards: usize, current: &[Vec<NodeId>]) -> Self {
         let mut planner = Self {
             shards: vec![Vec::new(); shards],
             load: vec![0; ids.len()],
-            leads: vec![0; ids.len()],
+            leader_counts: vec![0; ids.len()],
             is_witness: ids.iter().map(|id| witnesses.contains(id)).collect(),
         };
         for (kept, voters) in planner.shards.iter_mut().zip(current) {
@@ -177,8 +186,8 @@ impl Planner {
                 self.load[node] += 1;
             }
         }
-        while let Some(path) = find_relief(&self.load, |node| self.new_places(node, &kept)) {
-            for Step { shard, at, to } in path {
+        while let Some(path) = find_balancing_path(&self.load, |node| self.vote_transfers(node, &kept)) {
+            for Transfer { shard, at, to } in path {
                 let old = std::mem::replace(&mut self.shards[shard][at], to);
                 self.load[old] -= 1;
                 self.load[to] += 1;
@@ -186,13 +195,13 @@ impl Planner {
         }
     }
 
-    /// The votes that `node` got in this plan, each with the nodes that could have it instead.
-    fn new_places(&self, node: usize, kept: &[usize]) -> Vec<Step> {
+    /// The possible transfers to other nodes of the votes that this plan newly gave to `node`.
+    fn vote_transfers(&self, node: usize, kept: &[usize]) -> Vec<Transfer> {
         let mut steps = Vec::new();
         for (number, (shard, &kept)) in self.shards.iter().zip(kept).enumerate() {
             let Some(at) = shard.iter().skip(kept).position(|&voter| voter == node) else { continue };
             let others = (0..self.load.len()).filter(|other| !shard.contains(other));
-            steps.extend(others.map(|to| Step { shard: number, at: kept + at, to }));
+            steps.extend(others.map(|to| Transfer { shard: number, at: kept + at, to }));
         }
         steps
     }
@@ -228,48 +237,48 @@ impl Planner {
         for shard in self.shards.iter_mut().filter(|shard| !shard.is_empty()) {
             let first_server = shard.iter().position(|&node| !self.is_witness[node]);
             shard.swap(0, first_server.unwrap_or(0));
-            self.leads[shard[0]] += 1;
+            self.leader_counts[shard[0]] += 1;
         }
-        while let Some(path) = find_relief(&self.leads, |node| self.leaderships(node)) {
-            for Step { shard, at, to } in path {
+        while let Some(path) = find_balancing_path(&self.leader_counts, |node| self.leadership_transfers(node)) {
+            for Transfer { shard, at, to } in path {
                 let voters = &mut self.shards[shard];
-                self.leads[voters[0]] -= 1;
-                self.leads[to] += 1;
+                self.leader_counts[voters[0]] -= 1;
+                self.leader_counts[to] += 1;
                 voters.swap(0, at);
             }
         }
     }
 
-    /// The shards that `node` leads, each with the other voters that may lead it.
-    fn leaderships(&self, node: usize) -> Vec<Step> {
+    /// The possible transfers of `node`'s leaderships to the other voters that may lead.
+    fn leadership_transfers(&self, node: usize) -> Vec<Transfer> {
         let led = self.shards.iter().enumerate().filter(|(_, shard)| shard.first() == Some(&node));
         let others = |(number, shard)| {
             let shard: &Vec<usize> = shard;
-            shard.iter().enumerate().skip(1).map(move |(at, &to)| Step { shard: number, at, to })
+            shard.iter().enumerate().skip(1).map(move |(at, &to)| Transfer { shard: number, at, to })
         };
         led.flat_map(others).filter(|step| !self.is_witness[step.to]).collect()
     }
 }
 
-/// Something that one node can hand to another: a position in a shard.
+/// The transfer of a vote or a leadership, at position `at` among the voters of `shard`, to node `to`.
 #[derive(Clone, Copy)]
-struct Step {
+struct Transfer {
     shard: usize,
     at: usize,
     to: usize,
 }
 
-/// Finds a chain of steps from a node to one with at least two less, each step starting at the node where the previous
-/// one ended. If there is none, `loads` cannot be made more even.
-fn find_relief(loads: &[usize], steps: impl Fn(usize) -> Vec<Step>) -> Option<Vec<Step>> {
+/// Finds a chain of transfers from a node to another whose load is lower by at least two. Each transfer starts at the
+/// node where the previous one ended. If there is no such chain, `loads` cannot be made more even.
+fn find_balancing_path(loads: &[usize], steps: impl Fn(usize) -> Vec<Transfer>) -> Option<Vec<Transfer>> {
     let mut sources: Vec<usize> = (0..loads.len()).filter(|&node| loads[node] >= 2).collect();
     sources.sort_by_key(|&node| (Reverse(loads[node]), node));
     sources.into_iter().find_map(|source| path_from(source, loads, &steps))
 }
 
-fn path_from(source: usize, loads: &[usize], steps: &impl Fn(usize) -> Vec<Step>) -> Option<Vec<Step>> {
-    // The step that reached each node, and its start.
-    let mut reached_by: Vec<Option<(usize, Step)>> = vec![None; loads.len()];
+fn path_from(source: usize, loads: &[usize], steps: &impl Fn(usize) -> Vec<Transfer>) -> Option<Vec<Transfer>> {
+    // For each visited node, the previous node and the transfer that led from it.
+    let mut reached_by: Vec<Option<(usize, Transfer)>> = vec![None; loads.len()];
     let mut queue = VecDeque::from([source]);
     while let Some(node) = queue.pop_front() {
         if loads[node] + 2 <= loads[source] {

@@ -1,7 +1,8 @@
 //! The routes: which nodes have transient subscribers for which filters.
 //!
-//! A spot is a place in the trie, with the nodes of its plain filter and those of each share name before it. Its row is
-//! numbered when it is first written; the filter is read back from the trie then, and kept nowhere else.
+//! Each filter has one entry in the trie, which holds the nodes with a plain subscription and the nodes of each share
+//! group. An entry gets its row number when it is first written. The filter's text is stored only in the trie, and is
+//! rebuilt from it for writing.
 
 use crate::node::{NodeSet, NodeSlot};
 use nightjar_mqtt::topic::{self, Filter};
@@ -41,7 +42,7 @@ impl GroupRoute {
 pub(crate) struct RouteEntry {
     /// `None` in an unused entry.
     location: Option<Place>,
-    /// Its row, while that has parts.
+    /// The entry's row number. Valid only while `parts` is not 0.
     pub(crate) row: u32,
     pub(crate) parts: u16,
     pub(crate) nodes: NodeSet,
@@ -66,7 +67,7 @@ pub(crate) struct Routes {
     pub(crate) free_rows: Vec<u32>,
 }
 
-/// Shows numbers only, since there may be a million filters.
+/// Shows only counts, since there may be a million filters.
 impl fmt::Debug for Routes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Routes").field("filters", &self.len()).field("epoch", &self.epoch).finish_non_exhaustive()
@@ -196,8 +197,8 @@ impl Routes {
         }
     }
 
-    /// Frees memory when most of it is unused. The cost is in proportion to what was removed since the last time, so
-    /// constant for each removal.
+    /// Frees memory when most of it is unused. The cost is proportional to the removals since the last compaction, so
+    /// it is amortized constant.
     fn compact(&mut self) {
         let (live, occupied) = self.trie.fill();
         let (live, occupied) = (live + self.entries.live(), occupied + self.entries.occupied());

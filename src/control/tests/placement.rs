@@ -1,4 +1,4 @@
-//! Plans: balanced, moving little, and at rest once they are followed.
+//! Placement plans are balanced, move few votes, and are stable once applied.
 #![allow(deprecated, reason = "these tests also cover the released functions")]
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -20,7 +20,7 @@ impl Cluster {
     fn new(nodes: u64, shards: u16, replicas: u8) -> Self {
         let mut cluster = Self { control: Control::new(7), index: 0, next: nodes };
         let settings = Settings { cluster: 1, shards, replicas };
-        let members = (0..nodes).map(start).collect();
+        let members = (0..nodes).map(registration).collect();
         cluster.apply(ControlOp::Form { settings, protocol: 1, members, now: NOW });
         cluster
     }
@@ -39,7 +39,7 @@ impl Cluster {
     }
 
     fn join(&mut self) -> NodeId {
-        let start = start(self.next);
+        let start = registration(self.next);
         self.next += 1;
         let (id, incarnation) = (start.id, start.incarnation);
         self.apply(ControlOp::NodeJoined { start, now: NOW });
@@ -53,8 +53,8 @@ impl Cluster {
     }
 }
 
-/// Ids that are not in the order of creation.
-fn start(number: u64) -> NodeRegistration {
+/// The registration of node `number`. IDs are scrambled, so that they do not follow the order of creation.
+fn registration(number: u64) -> NodeRegistration {
     let id = NodeId(number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let text = format!("node{number}");
     NodeRegistration {
@@ -69,7 +69,7 @@ fn start(number: u64) -> NodeRegistration {
 
 fn counts(nodes: &[NodeId], of: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, usize> {
     let mut counts: BTreeMap<NodeId, usize> = nodes.iter().map(|&id| (id, 0)).collect();
-    of.for_each(|id| *counts.get_mut(&id).expect("only active nodes have places") += 1);
+    of.for_each(|id| *counts.get_mut(&id).expect("only active nodes have votes") += 1);
     counts
 }
 
@@ -132,9 +132,9 @@ proptest! {
         }
     }
 
-    /// Whatever nodes come and go, one at a time: groups bear as many losses as the nodes allow that are there.
+    /// As nodes disappear and return one at a time, each group tolerates as many failures as the present nodes allow.
     #[test]
-    fn votes_of_nodes_that_are_away_help_again(
+    fn groups_tolerate_as_many_failures_as_the_present_nodes_allow(
         nodes in 3_u64..10,
         shards in 1_u16..20,
         replicas in 2_u8..8,
@@ -144,7 +144,7 @@ proptest! {
         cluster.apply_plan();
         let mut away = BTreeSet::new();
         for number in steps {
-            let id = start(number % nodes).id;
+            let id = registration(number % nodes).id;
             if !away.remove(&id) && away.len() as u64 + 2 < nodes {
                 away.insert(id);
             }
@@ -152,16 +152,16 @@ proptest! {
             let (present, replicas) = (nodes as usize - away.len(), usize::from(replicas));
             let shards = placement.shards.iter().map(|group| (group, replicas));
             for (group, limit) in shards.chain([(&placement.control, replicas.max(5))]) {
-                let there = group.iter().filter(|id| !away.contains(id)).count();
+                let present_voters = group.iter().filter(|id| !away.contains(id)).count();
                 prop_assert_eq!(group.iter().collect::<BTreeSet<_>>().len(), group.len());
                 prop_assert!(group.len() % 2 == 1 && (group.len() > 1 || limit < 3), "{:?}", group);
-                prop_assert_eq!(there - group.len() / 2 - 1, voters(present, limit) / 2, "{:?} of {}", group, present);
-                prop_assert!(!away.contains(&group[0]), "one that is away is to lead");
+                prop_assert_eq!(present_voters - group.len() / 2 - 1, voters(present, limit) / 2, "{:?} of {}", group, present);
+                prop_assert!(!away.contains(&group[0]), "an absent node is the preferred leader");
             }
             cluster.apply(ControlOp::PlacementSet { placement: placement.clone() });
-            prop_assert_eq!(cluster.control.plan_without(&away), placement, "at rest");
+            prop_assert_eq!(cluster.control.plan_without(&away), placement, "the plan is stable");
         }
-        // All are back.
+        // With all nodes present again, the plan is balanced.
         assert_balanced(&cluster, &cluster.control.plan());
     }
 
@@ -228,7 +228,7 @@ fn min_added_votes(nodes: &[NodeId], before: &[Vec<NodeId>]) -> usize {
 fn a_node_that_is_down_keeps_its_shards() {
     let mut cluster = Cluster::new(4, 16, 3);
     let (_, placement) = cluster.apply_plan();
-    let (id, incarnation) = (start(2).id, start(2).incarnation);
+    let (id, incarnation) = (registration(2).id, registration(2).incarnation);
     cluster.apply(ControlOp::NodeDown { id, incarnation, now: NOW });
     assert_eq!(cluster.control.plan(), placement);
 }
@@ -237,7 +237,7 @@ fn a_node_that_is_down_keeps_its_shards() {
 fn a_node_takes_over_the_shards_of_the_one_that_it_replaces() {
     let mut cluster = Cluster::new(3, 16, 3);
     let (_, placement) = cluster.apply_plan();
-    let (old, new) = (start(0).id, start(3));
+    let (old, new) = (registration(0).id, registration(3));
     let id = new.id;
     cluster.apply(ControlOp::NodeJoined { start: new, now: NOW });
     cluster.apply(ControlOp::NodeReplaced { old, new: id, now: NOW });
@@ -273,7 +273,7 @@ fn two_nodes_have_one_voter_and_no_nodes_have_none() {
 #[test]
 fn a_witness_votes_but_is_no_preferred_leader() {
     for (nodes, shards, replicas) in [(2, 1, 5), (2, 4, 5), (3, 1, 5), (3, 16, 5), (3, 4, 1), (4, 7, 3), (5, 16, 5)] {
-        for witness in (0..nodes).map(|number| start(number).id) {
+        for witness in (0..nodes).map(|number| registration(number).id) {
             let mut cluster = Cluster::new(nodes, shards, replicas);
             // The role is not known until the node has sent a heartbeat.
             let (_, before) = cluster.apply_plan();

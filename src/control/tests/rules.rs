@@ -15,8 +15,8 @@ struct Cluster {
     index: u64,
 }
 
-/// The first incarnation of node n is n, later ones are larger by hundreds.
-fn start(number: u64, incarnation: u64) -> NodeRegistration {
+/// A registration. By convention, the first incarnation of node n is n, and later ones are multiples of 100.
+fn registration(number: u64, incarnation: u64) -> NodeRegistration {
     let text = format!("node{number}");
     let (name, address) = (text.as_str().into(), format!("{text}:1884").into());
     NodeRegistration {
@@ -33,7 +33,7 @@ impl Cluster {
     fn new(nodes: u64) -> Self {
         let mut cluster = Self { control: Control::new(4), index: 0 };
         let settings = Settings { cluster: 1, shards: 4, replicas: 3 };
-        let members = (1..=nodes).map(|node| start(node, node)).collect();
+        let members = (1..=nodes).map(|node| registration(node, node)).collect();
         cluster.apply(ControlOp::Form { settings, protocol: 3, members, now: NOW });
         cluster
     }
@@ -86,16 +86,19 @@ impl Cluster {
 #[test]
 fn ops_are_refused_before_the_cluster_forms_and_it_forms_once() {
     let mut cluster = Cluster { control: Control::new(4), index: 0 };
-    assert_eq!(cluster.refused(ControlOp::NodeJoined { start: start(1, 1), now: NOW }), Refusal::NotFormed);
+    assert_eq!(cluster.refused(ControlOp::NodeJoined { start: registration(1, 1), now: NOW }), Refusal::NotFormed);
     let settings = Settings { cluster: 1, shards: 4, replicas: 3 };
     let form = |members| ControlOp::Form { settings, protocol: 3, members, now: NOW };
     assert_eq!(cluster.refused(form(vec![])), Refusal::BadSettings);
-    assert_eq!(cluster.refused(form(vec![start(1, 1), start(1, 2)])), Refusal::BadSettings);
-    let old = NodeRegistration { version: 2, ..start(1, 1) };
+    assert_eq!(cluster.refused(form(vec![registration(1, 1), registration(1, 2)])), Refusal::BadSettings);
+    let old = NodeRegistration { version: 2, ..registration(1, 1) };
     assert_eq!(cluster.refused(form(vec![old])), Refusal::Version { requested: 2, current: 3 });
     assert!(cluster.control.settings().is_none() && cluster.control.nodes().next().is_none());
-    assert_eq!(cluster.apply(form(vec![start(1, 1)])), [ControlEffect::SettingsChanged, ControlEffect::NodesChanged]);
-    assert_eq!(cluster.refused(form(vec![start(2, 2)])), Refusal::AlreadyFormed);
+    assert_eq!(
+        cluster.apply(form(vec![registration(1, 1)])),
+        [ControlEffect::SettingsChanged, ControlEffect::NodesChanged]
+    );
+    assert_eq!(cluster.refused(form(vec![registration(2, 2)])), Refusal::AlreadyFormed);
     assert_eq!((cluster.control.settings(), cluster.control.protocol()), (Some(&settings), 3));
 }
 
@@ -103,13 +106,13 @@ fn ops_are_refused_before_the_cluster_forms_and_it_forms_once() {
 fn a_new_incarnation_ends_the_old_one_with_its_routes() {
     let mut cluster = Cluster::new(2);
     cluster.route(1, &["a/+"], &[]);
-    let effects = cluster.apply(ControlOp::NodeStarted { start: start(1, 100), now: Wall(9) });
+    let effects = cluster.apply(ControlOp::NodeStarted { start: registration(1, 100), now: Wall(9) });
     let ended = ControlEffect::IncarnationDown { incarnation: IncarnationId(1), node: NodeId(1) };
     assert_eq!(effects, [ended, ControlEffect::RoutesChanged, ControlEffect::NodesChanged]);
     assert_eq!((cluster.node(1).incarnation(), cluster.node(1).since()), (Some(IncarnationId(100)), Wall(9)));
     assert!(cluster.nodes_for("a/b").is_empty());
     // Repeating the registration is not a new incarnation.
-    let effects = cluster.apply(ControlOp::NodeStarted { start: start(1, 100), now: NOW });
+    let effects = cluster.apply(ControlOp::NodeStarted { start: registration(1, 100), now: NOW });
     assert_eq!(effects, [ControlEffect::NodesChanged]);
 }
 
@@ -119,14 +122,14 @@ fn a_fenced_incarnation_never_comes_back() {
     cluster.down(1);
     assert_eq!(cluster.node(1).incarnation(), None);
     let ended = Refusal::DeadIncarnation(IncarnationId(1));
-    assert_eq!(cluster.refused(ControlOp::NodeStarted { start: start(1, 1), now: NOW }), ended);
+    assert_eq!(cluster.refused(ControlOp::NodeStarted { start: registration(1, 1), now: NOW }), ended);
     assert_eq!(cluster.refused(ControlOp::NodeUp { id: NodeId(1), incarnation: IncarnationId(1), now: NOW }), ended);
     assert_eq!(cluster.refused(ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: NOW }), ended);
     assert_eq!(cluster.route(1, &["a"], &[]), [ControlEffect::Refused(ended)]);
-    assert_eq!(cluster.refused(ControlOp::NodeJoined { start: start(3, 1), now: NOW }), ended);
+    assert_eq!(cluster.refused(ControlOp::NodeJoined { start: registration(3, 1), now: NOW }), ended);
     let others = Refusal::DeadIncarnation(IncarnationId(2));
-    assert_eq!(cluster.refused(ControlOp::NodeStarted { start: start(1, 2), now: NOW }), others);
-    cluster.apply(ControlOp::NodeStarted { start: start(1, 100), now: NOW });
+    assert_eq!(cluster.refused(ControlOp::NodeStarted { start: registration(1, 2), now: NOW }), others);
+    cluster.apply(ControlOp::NodeStarted { start: registration(1, 100), now: NOW });
     assert!(cluster.node(1).is_serving());
 }
 
@@ -137,12 +140,12 @@ fn a_node_that_has_left_is_refused_for_ever_and_its_slot_is_free() {
     cluster.apply(ControlOp::NodeLeft { id: NodeId(1), now: NOW });
     assert_eq!((cluster.node(1).stage(), cluster.node(1).slot()), (Stage::Gone, None));
     let has_left = Refusal::GoneNode(NodeId(1));
-    assert_eq!(cluster.refused(ControlOp::NodeJoined { start: start(1, 100), now: NOW }), has_left);
-    assert_eq!(cluster.refused(ControlOp::NodeStarted { start: start(1, 100), now: NOW }), has_left);
-    cluster.apply(ControlOp::NodeJoined { start: start(3, 3), now: NOW });
+    assert_eq!(cluster.refused(ControlOp::NodeJoined { start: registration(1, 100), now: NOW }), has_left);
+    assert_eq!(cluster.refused(ControlOp::NodeStarted { start: registration(1, 100), now: NOW }), has_left);
+    cluster.apply(ControlOp::NodeJoined { start: registration(3, 3), now: NOW });
     assert_eq!((cluster.node(3).slot(), cluster.node(3).stage()), (slot, Stage::Joining));
     let unknown = Refusal::UnknownNode(NodeId(9));
-    assert_eq!(cluster.refused(ControlOp::NodeStarted { start: start(9, 9), now: NOW }), unknown);
+    assert_eq!(cluster.refused(ControlOp::NodeStarted { start: registration(9, 9), now: NOW }), unknown);
     assert_eq!(cluster.refused(ControlOp::NodeLeft { id: NodeId(2), now: NOW }), Refusal::LastNode);
 }
 
@@ -152,7 +155,7 @@ fn a_late_op_about_a_joined_node_does_not_cancel_a_drain() {
     let (id, incarnation) = (NodeId(2), IncarnationId(2));
     let up = ControlOp::NodeUp { id, incarnation, now: NOW };
     let resumed = ControlOp::NodeResumed { id, incarnation, now: NOW };
-    cluster.apply(ControlOp::NodeJoined { start: start(2, 2), now: NOW });
+    cluster.apply(ControlOp::NodeJoined { start: registration(2, 2), now: NOW });
     assert_eq!(cluster.apply(resumed.clone()), []);
     assert_eq!(cluster.node(2).stage(), Stage::Joining);
     assert_eq!(cluster.apply(up.clone()), [ControlEffect::NodesChanged]);
@@ -166,17 +169,20 @@ fn a_late_op_about_a_joined_node_does_not_cancel_a_drain() {
 #[test]
 fn the_number_of_nodes_is_limited_by_the_slots() {
     let mut cluster = Cluster::new(MAX_NODES as u64);
-    assert_eq!(cluster.refused(ControlOp::NodeJoined { start: start(99, 99), now: NOW }), Refusal::Full);
+    assert_eq!(cluster.refused(ControlOp::NodeJoined { start: registration(99, 99), now: NOW }), Refusal::Full);
     cluster.route(64, &["a"], &[]);
     assert_eq!(cluster.nodes_for("a"), [64]);
     cluster.apply(ControlOp::NodeLeft { id: NodeId(7), now: NOW });
-    assert_eq!(cluster.apply(ControlOp::NodeJoined { start: start(99, 99), now: NOW }), [ControlEffect::NodesChanged]);
+    assert_eq!(
+        cluster.apply(ControlOp::NodeJoined { start: registration(99, 99), now: NOW }),
+        [ControlEffect::NodesChanged]
+    );
 }
 
 #[test]
 fn the_protocol_is_raised_when_all_nodes_support_the_next_version() {
     let mut cluster = Cluster::new(2);
-    let newer = |number, incarnation, version| NodeRegistration { version, ..start(number, incarnation) };
+    let newer = |number, incarnation, version| NodeRegistration { version, ..registration(number, incarnation) };
     let started = |start| ControlOp::NodeStarted { start, now: NOW };
     cluster.apply(started(newer(1, 100, 4)));
     let not_yet = Refusal::Version { requested: 4, current: 3 };
@@ -225,7 +231,7 @@ fn group_routes_have_levels_for_member_counts() {
     let rows = rows(&mut cluster);
     cluster.control = Control::load(4, &rows).unwrap();
     assert_eq!(levels(&cluster), [3, 2, 1]);
-    // Repeating it changes nothing; the last one counts.
+    // Repeating an op changes nothing, and the latest op replaces earlier ones.
     assert_eq!(cluster.route(3, &[GROUP; 2], &[]), []);
     assert_eq!(cluster.route(2, &[GROUP], &[]), [ControlEffect::RoutesChanged]);
     assert_eq!(levels(&cluster), [3, 1]);
@@ -355,7 +361,7 @@ fn damage_and_newer_formats_are_refused() {
     let (_, route) = valid.iter().find(|(key, _)| key[2] == 4).unwrap();
     twice.insert(vec![0, 4, 4, 0, 0, 0, 9, 0, 0], route.clone());
     assert!(matches!(Control::load(4, &twice), Err(TablesError::Corrupt { .. })));
-    let mut stranger = valid;
-    stranger.insert(vec![0, 4, 9, 0, 0], vec![1]);
-    assert!(matches!(Control::load(4, &stranger), Err(TablesError::Corrupt { .. })));
+    let mut unknown_kind = valid;
+    unknown_kind.insert(vec![0, 4, 9, 0, 0], vec![1]);
+    assert!(matches!(Control::load(4, &unknown_kind), Err(TablesError::Corrupt { .. })));
 }

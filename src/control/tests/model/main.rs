@@ -1,5 +1,5 @@
-//! Random ops on replicas that freeze, load and fall behind as they like, compared with each other and with plain sets
-//! of routes.
+//! Applies random ops to replicas that freeze, crash and reload at random times, and compares them with each other and
+//! with a simple model of the routes.
 #![allow(clippy::unwrap_used, unreachable_pub, missing_docs)]
 
 mod random;
@@ -10,7 +10,7 @@ use nightjar_control::{
 };
 use nightjar_mqtt::topic;
 use proptest::prelude::*;
-use random::Dice;
+use random::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -56,7 +56,7 @@ struct Replica {
     control: Control,
     tables: Rows,
     unwritten: Arc<Vec<Change>>,
-    union: bool,
+    has_merged_freezes: bool,
     journal: Vec<(u64, ControlOp)>,
 }
 
@@ -66,7 +66,13 @@ impl Replica {
         // Rows of neighbouring groups, which must never be read.
         tables.insert(vec![0, 15, 1, 0, 0], vec![99]);
         tables.insert(vec![0, 17], vec![99]);
-        Self { control: Control::new(GROUP), tables, unwritten: Arc::default(), union: false, journal: Vec::new() }
+        Self {
+            control: Control::new(GROUP),
+            tables,
+            unwritten: Arc::default(),
+            has_merged_freezes: false,
+            journal: Vec::new(),
+        }
     }
 
     fn apply(&mut self, index: u64, op: ControlOp) -> Vec<ControlEffect> {
@@ -77,7 +83,7 @@ impl Replica {
     }
 
     fn freeze(&mut self) {
-        self.union = !self.unwritten.is_empty();
+        self.has_merged_freezes = !self.unwritten.is_empty();
         self.unwritten = self.control.freeze();
         self.journal.clear();
     }
@@ -93,7 +99,7 @@ impl Replica {
                 }
                 None => {
                     let existed = self.tables.remove(&change.key).is_some();
-                    assert!(existed || self.union, "only rows that are there are removed");
+                    assert!(existed || self.has_merged_freezes, "only rows that are there are removed");
                 }
             }
         }
@@ -111,8 +117,8 @@ impl Replica {
     }
 }
 
-struct Bench {
-    dice: Dice,
+struct Harness {
+    rng: Rng,
     replicas: [Replica; 3],
     index: u64,
     now: u64,
@@ -121,19 +127,19 @@ struct Bench {
     owners: BTreeMap<Arc<str>, Owner>,
 }
 
-impl Bench {
+impl Harness {
     fn new(seed: u64) -> Self {
         let replicas = std::array::from_fn(|_| Replica::new());
-        Self { dice: Dice(seed | 1), replicas, index: 0, now: 0, routes: BTreeMap::new(), owners: BTreeMap::new() }
+        Self { rng: Rng(seed | 1), replicas, index: 0, now: 0, routes: BTreeMap::new(), owners: BTreeMap::new() }
     }
 
     fn step(&mut self) {
         // The first replica never freezes.
-        let which = 1 + self.dice.roll(2) as usize;
-        match self.dice.roll(40) {
+        let which = 1 + self.rng.below(2) as usize;
+        match self.rng.below(40) {
             0 => self.replicas[which].freeze(),
             1 => self.replicas[which].write(),
-            2 if self.dice.one_in(3) => self.replicas[which].crash(),
+            2 if self.rng.one_in(3) => self.replicas[which].crash(),
             3 => self.check_topics(),
             _ => self.apply(),
         }
@@ -141,8 +147,8 @@ impl Bench {
 
     fn apply(&mut self) {
         self.index += 1;
-        self.now += self.dice.roll(300);
-        let op = random::op(&mut self.dice, &self.replicas[0].control, Wall(self.now));
+        self.now += self.rng.below(300);
+        let op = random::op(&mut self.rng, &self.replicas[0].control, Wall(self.now));
         assert_eq!(ControlOp::decode(&op.encode().unwrap()).as_ref(), Ok(&op));
         let epoch = self.replicas[0].control.routes_epoch();
         let effects = self.replicas[0].apply(self.index, op.clone());
@@ -188,15 +194,15 @@ impl Bench {
         let owned = control.bridges().filter_map(|(name, bridge)| Some((name.clone(), bridge.owner()?)));
         assert_eq!(owned.collect::<BTreeMap<_, _>>(), self.owners);
         for (name, bridge) in control.bridges() {
-            let able = control.nodes_in(bridge.wanted()).any(Node::is_serving);
-            assert!(!able || bridge.owner().is_some(), "{name} could run");
+            let can_run = control.nodes_in(bridge.wanted()).any(Node::is_serving);
+            assert!(!can_run || bridge.owner().is_some(), "{name} could run");
         }
     }
 
     fn check_topics(&mut self) {
-        let control = &self.replicas[self.dice.roll(3) as usize].control;
+        let control = &self.replicas[self.rng.below(3) as usize].control;
         for _ in 0..5 {
-            let topic = random::topic(&mut self.dice);
+            let topic = random::topic(&mut self.rng);
             let mut nodes = BTreeSet::new();
             let mut groups: BTreeMap<Arc<str>, BTreeSet<NodeId>> = BTreeMap::new();
             for (incarnation, filters) in &self.routes {
@@ -242,40 +248,40 @@ proptest! {
 
     #[test]
     fn short_runs_agree(seed in any::<u64>(), steps in 20_usize..200) {
-        let mut bench = Bench::new(seed);
+        let mut harness = Harness::new(seed);
         for _ in 0..steps {
-            bench.step();
+            harness.step();
         }
-        bench.check_all();
-        bench.replicas[1].crash();
-        bench.replicas[2].crash();
-        bench.check_all();
+        harness.check_all();
+        harness.replicas[1].crash();
+        harness.replicas[2].crash();
+        harness.check_all();
     }
 }
 
 #[test]
 fn a_long_run_agrees() {
-    let mut bench = Bench::new(0x5eed);
+    let mut harness = Harness::new(0x5eed);
     for _ in 0..30_000 {
-        bench.step();
+        harness.step();
     }
-    bench.replicas[1].crash();
-    bench.check_all();
+    harness.replicas[1].crash();
+    harness.check_all();
 }
 
 /// When all incarnations have ended, no route row is left.
 #[test]
-fn empty_objects_leave_no_rows() {
-    let mut bench = Bench::new(77);
+fn ending_all_incarnations_leaves_no_route_rows() {
+    let mut harness = Harness::new(77);
     for _ in 0..3_000 {
-        bench.step();
+        harness.step();
     }
     let incarnations: Vec<(NodeId, IncarnationId)> =
-        bench.replicas[0].control.nodes().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
-    let replica = &mut bench.replicas[1];
+        harness.replicas[0].control.nodes().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
+    let replica = &mut harness.replicas[1];
     for (id, incarnation) in incarnations {
-        bench.index += 1;
-        replica.apply(bench.index, ControlOp::NodeDown { id, incarnation, now: Wall(0) });
+        harness.index += 1;
+        replica.apply(harness.index, ControlOp::NodeDown { id, incarnation, now: Wall(0) });
     }
     replica.freeze();
     replica.write();
