@@ -22,15 +22,14 @@ use std::sync::Arc;
 
 /// Largest gap between two messages. With larger ones the order of identifiers would be lost.
 const MAX_GAP: u64 = 60_000;
-/// Gaps allowed for each message to a client, over all sessions. Each sequence in a gap is written once, with about 32
-/// bytes, so the output stays in proportion to the input.
+/// The gap budget that each outgoing message adds, shared by all sessions. Each skipped sequence is written once, with
+/// about 32 bytes, so the output stays proportional to the input.
 const GAPS_PER_MESSAGE: u64 = 256;
 /// Further gaps allowed for QoS 2, even with few messages: enough for a hundred sessions.
 const MAX_GAPS: u64 = 4_000_000;
-/// The number of packet identifiers. As many further gaps are allowed for QoS 1, where a changed identifier does no
-/// harm.
+/// The number of packet identifiers. Also the base gap budget for QoS 1, where a changed identifier does no harm.
 const PACKET_IDS: u64 = 65_535;
-/// Limit for copies of messages from clients, more than mosquitto could have had to deliver.
+/// The limit on queued copies of incoming messages. It exceeds what mosquitto could have had pending.
 const MAX_COPIES: u64 = 10_000_000;
 /// Size of a queue entry without its message, as the store counts it.
 const ENTRY_BYTES: u64 = 64;
@@ -40,10 +39,10 @@ const ENTRY_BYTES: u64 = 64;
 pub(crate) struct SessionRules {
     /// The current time.
     pub(crate) now: Wall,
-    /// After how many seconds sessions without an expiry end.
+    /// The lifetime in seconds of sessions that have no expiry of their own.
     pub(crate) expiration: Option<u64>,
     /// Whether user names are authenticated. Then a session belongs to its user.
-    pub(crate) proves_users: bool,
+    pub(crate) authenticates_users: bool,
 }
 
 /// The content for the store.
@@ -51,7 +50,7 @@ pub(crate) struct SessionRules {
 pub(crate) struct Conversion {
     pub(crate) sessions: Vec<Session>,
     pub(crate) retained: Vec<Arc<Message>>,
-    /// What puts users, groups and roles into the store.
+    /// The commands that create the users, groups and roles.
     pub(crate) users: Vec<Command>,
     pub(crate) counts: Counts,
 }
@@ -93,7 +92,7 @@ pub(crate) struct Entry {
 pub struct Counts {
     /// Sessions.
     pub sessions: u64,
-    /// Their subscriptions.
+    /// Subscriptions of those sessions.
     pub subscriptions: u64,
     /// Queued messages that were never sent.
     pub queued: u64,
@@ -115,7 +114,7 @@ pub struct Counts {
     pub unacknowledged: u64,
     /// Messages in flight that get another packet identifier.
     pub renumbered: u64,
-    /// Those of QoS 2 among them.
+    /// Renumbered messages that have QoS 2.
     pub renumbered_qos2: u64,
     /// Records of clients without a session in the file.
     pub orphans: u64,
@@ -136,9 +135,9 @@ impl Conversion {
         let Database { messages, clients, retained, orphans, .. } = database;
         let counts = Counts { orphans, ..Counts::default() };
         let outgoing: u64 = clients.iter().map(|client| client.outgoing.len() as u64).sum();
-        let each = outgoing.saturating_mul(GAPS_PER_MESSAGE);
-        let (gaps, exact_gaps) = ((PACKET_IDS + each).min(MAX_GAPS), MAX_GAPS.saturating_add(each));
-        let mut converter = Converter { messages, rules, counts, gaps, exact_gaps };
+        let gap_budget = outgoing.saturating_mul(GAPS_PER_MESSAGE);
+        let (qos1_gaps, qos2_gaps) = ((PACKET_IDS + gap_budget).min(MAX_GAPS), MAX_GAPS.saturating_add(gap_budget));
+        let mut converter = Converter { messages, rules, counts, qos1_gaps, qos2_gaps };
         let mut sessions: Vec<Session> = Vec::with_capacity(clients.len());
         let mut incoming = Vec::new();
         for client in clients {
@@ -147,10 +146,10 @@ impl Conversion {
             sessions.extend(converter.convert_session(client));
         }
         let mut retained = converter.convert_retained(&retained);
-        let mut distribution = Distribution::new(&sessions);
+        let mut deliverer = Deliverer::new(&sessions);
         for (source, message) in incoming {
-            converter.convert_incoming(&source, &message, &mut sessions, &mut distribution, &mut retained);
-            if distribution.copies > MAX_COPIES {
+            converter.convert_incoming(&source, &message, &mut sessions, &mut deliverer, &mut retained);
+            if deliverer.copies > MAX_COPIES {
                 return Err(format!("expected at most {MAX_COPIES} pending deliveries of incoming messages"));
             }
         }
@@ -183,10 +182,10 @@ struct Converter<'r> {
     messages: HashMap<u64, Arc<Message>>,
     rules: &'r SessionRules,
     counts: Counts,
-    /// Remaining gaps for QoS 1.
-    gaps: u64,
-    /// Remaining gaps for sessions with QoS 2 messages.
-    exact_gaps: u64,
+    /// The remaining gap budget for sessions with only QoS 1 messages in flight.
+    qos1_gaps: u64,
+    /// The remaining gap budget for sessions with QoS 2 messages in flight.
+    qos2_gaps: u64,
 }
 
 impl Converter<'_> {
@@ -207,7 +206,7 @@ impl Converter<'_> {
             |(filter, options): (String, _)| Subscription { filter: filter.into(), options, replay: false };
         let mut session = Session {
             client_id: id.into(),
-            user: user.filter(|_| self.rules.proves_users).map(Into::into),
+            user: user.filter(|_| self.rules.authenticates_users).map(Into::into),
             expiry,
             detached,
             subscriptions: subscriptions.into_iter().map(subscription).collect(),
@@ -237,12 +236,13 @@ impl Converter<'_> {
 
     /// Fills the queue: first the messages in flight with their identifiers, then the others.
     fn fill_queue(&mut self, session: &mut Session, outgoing: &[ClientMessage]) {
-        let is_in_flight = |of: &&ClientMessage| of.qos > QoS::AtMostOnce && of.state != DeliveryState::Queued;
-        let exact = outgoing.iter().filter(is_in_flight).any(|of| of.qos == QoS::ExactlyOnce);
+        let is_in_flight =
+            |delivery: &&ClientMessage| delivery.qos > QoS::AtMostOnce && delivery.state != DeliveryState::Queued;
+        let has_qos2 = outgoing.iter().filter(is_in_flight).any(|delivery| delivery.qos == QoS::ExactlyOnce);
         let mut next = 1;
-        for of in outgoing.iter().filter(is_in_flight) {
-            let received = of.state == DeliveryState::Released;
-            let message = match self.message(of.message) {
+        for delivery in outgoing.iter().filter(is_in_flight) {
+            let received = delivery.state == DeliveryState::Released;
+            let message = match self.message(delivery.message) {
                 Some(message) => message,
                 // PUBREL needs no message.
                 None if received => Arc::new(Message::new("", &[], &[])),
@@ -251,8 +251,8 @@ impl Converter<'_> {
                     continue;
                 }
             };
-            let sequence = self.choose_sequence(next, of, exact);
-            let sent = of.dup || matches!(of.state, DeliveryState::Sent | DeliveryState::Released);
+            let sequence = self.choose_sequence(next, delivery, has_qos2);
+            let sent = delivery.dup || matches!(delivery.state, DeliveryState::Sent | DeliveryState::Released);
             if sent {
                 session.sent = sequence + 1;
             }
@@ -262,31 +262,31 @@ impl Converter<'_> {
                 (false, false) => &mut self.counts.queued,
             };
             *count += 1;
-            session.entries.push(entry(of, sequence, message, received));
+            session.entries.push(entry(delivery, sequence, message, received));
             next = sequence + 1;
         }
-        for of in outgoing.iter().filter(|of| !is_in_flight(of)) {
-            let Some(message) = self.message(of.message) else {
+        for delivery in outgoing.iter().filter(|delivery| !is_in_flight(delivery)) {
+            let Some(message) = self.message(delivery.message) else {
                 self.counts.expired_messages += 1;
                 continue;
             };
             self.counts.queued += 1;
-            session.entries.push(entry(of, next, message, false));
+            session.entries.push(entry(delivery, next, message, false));
             next += 1;
         }
     }
 
     /// Chooses the sequence of a message in flight, at least `next`: the one that keeps its packet identifier, if
     /// possible.
-    fn choose_sequence(&mut self, next: u64, of: &ClientMessage, exact: bool) -> u64 {
-        let gap = u64::from(of.packet_id) + PACKET_IDS - u64::from(packet_id(next));
+    fn choose_sequence(&mut self, next: u64, delivery: &ClientMessage, has_qos2: bool) -> u64 {
+        let gap = u64::from(delivery.packet_id) + PACKET_IDS - u64::from(packet_id(next));
         let gap = gap % PACKET_IDS;
         // The first message may have any sequence; the distance to later ones is less than the number of identifiers.
-        let gaps_left = if exact { &mut self.exact_gaps } else { &mut self.gaps };
-        let fits = of.packet_id != 0 && (next == 1 || gap <= MAX_GAP) && gap <= *gaps_left;
+        let gaps_left = if has_qos2 { &mut self.qos2_gaps } else { &mut self.qos1_gaps };
+        let fits = delivery.packet_id != 0 && (next == 1 || gap <= MAX_GAP) && gap <= *gaps_left;
         if !fits {
             self.counts.renumbered += 1;
-            self.counts.renumbered_qos2 += u64::from(of.qos == QoS::ExactlyOnce);
+            self.counts.renumbered_qos2 += u64::from(delivery.qos == QoS::ExactlyOnce);
             return next;
         }
         *gaps_left -= gap;
@@ -312,27 +312,28 @@ impl Converter<'_> {
     fn convert_incoming(
         &mut self,
         source: &Arc<str>,
-        of: &ClientMessage,
+        delivery: &ClientMessage,
         sessions: &mut [Session],
-        distribution: &mut Distribution,
+        deliverer: &mut Deliverer,
         retained: &mut HashMap<String, Arc<Message>>,
     ) {
-        if of.qos != QoS::ExactlyOnce || of.state != DeliveryState::AwaitsRelease || of.packet_id == 0 {
+        if delivery.qos != QoS::ExactlyOnce || delivery.state != DeliveryState::AwaitsRelease || delivery.packet_id == 0
+        {
             self.counts.unacknowledged += 1;
             return;
         }
         self.counts.from_clients += 1;
-        if let Some(session) = distribution.session_by_id.get(source).map(|&at| &mut sessions[at])
-            && let Err(at) = session.inbound.binary_search(&of.packet_id)
+        if let Some(session) = deliverer.session_by_id.get(source).map(|&at| &mut sessions[at])
+            && let Err(at) = session.inbound.binary_search(&delivery.packet_id)
         {
-            session.inbound.insert(at, of.packet_id);
+            session.inbound.insert(at, delivery.packet_id);
         }
-        let Some(message) = self.message(of.message) else {
+        let Some(message) = self.message(delivery.message) else {
             self.counts.expired_messages += 1;
             return;
         };
-        self.counts.queued += distribution.deliver(sessions, source, of, &message);
-        if of.retain || message.retain {
+        self.counts.queued += deliverer.deliver(sessions, source, delivery, &message);
+        if delivery.retain || message.retain {
             if message.payload().is_empty() {
                 retained.remove(message.topic());
             } else {
@@ -342,9 +343,17 @@ impl Converter<'_> {
     }
 }
 
-fn entry(of: &ClientMessage, sequence: u64, message: Arc<Message>, received: bool) -> Entry {
-    let identifiers = of.identifier.into_iter().collect();
-    Entry { sequence, number: of.message, message, qos: of.qos, retain: of.retain, identifiers, received }
+fn entry(delivery: &ClientMessage, sequence: u64, message: Arc<Message>, received: bool) -> Entry {
+    let identifiers = delivery.identifier.into_iter().collect();
+    Entry {
+        sequence,
+        number: delivery.message,
+        message,
+        qos: delivery.qos,
+        retain: delivery.retain,
+        identifiers,
+        received,
+    }
 }
 
 fn as_retained(message: Arc<Message>) -> Arc<Message> {
@@ -357,14 +366,14 @@ fn as_retained(message: Arc<Message>) -> Arc<Message> {
 }
 
 /// Delivers messages from clients, using the broker's router.
-struct Distribution {
+struct Deliverer {
     session_by_id: HashMap<Arc<str>, usize>,
     router: Router<()>,
     /// The number of copies so far.
     copies: u64,
 }
 
-impl Distribution {
+impl Deliverer {
     fn new(sessions: &[Session]) -> Self {
         let by_id = sessions.iter().enumerate().map(|(at, session)| (Arc::clone(&session.client_id), at)).collect();
         let mut router = Router::new();
@@ -383,7 +392,7 @@ impl Distribution {
         &mut self,
         sessions: &mut [Session],
         source: &Arc<str>,
-        of: &ClientMessage,
+        delivery: &ClientMessage,
         message: &Arc<Message>,
     ) -> u64 {
         let publisher = self.session_by_id.get(source).map_or(0, |&at| subscriber_number(at));
@@ -393,10 +402,10 @@ impl Distribution {
             let Some(session) = session.filter(|_| receiver.qos > QoS::AtMostOnce) else { continue };
             session.entries.push(Entry {
                 sequence: session.entries.last().map_or(1, |last| last.sequence + 1),
-                number: of.message,
+                number: delivery.message,
                 message: Arc::clone(message),
                 qos: receiver.qos,
-                retain: (of.retain || message.retain) && receiver.retain_as_published,
+                retain: (delivery.retain || message.retain) && receiver.retain_as_published,
                 identifiers: receiver.identifiers.as_slice().to_vec(),
                 received: false,
             });

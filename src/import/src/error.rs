@@ -10,7 +10,7 @@ pub enum ImportError {
     /// mosquitto would reject this configuration.
     #[error("{}\nnothing was imported: {} in mosquitto's configuration", shown(lines), count(lines.len()))]
     Configuration {
-        /// All errors, one a line, with file and line.
+        /// All errors, one per line, each with its file and line number.
         lines: Vec<String>,
     },
     /// The database is damaged or not a mosquitto database.
@@ -37,10 +37,10 @@ pub enum ImportError {
     /// The generated configuration is invalid.
     #[error("{0}\nnothing was imported: the generated configuration is invalid")]
     InvalidResult(ConfigErrors),
-    /// A file or folder cannot be written.
+    /// A file or directory cannot be written.
     #[error("{}: {source}\nnothing was imported", path.display())]
     Write {
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
         /// The system's error.
         source: std::io::Error,

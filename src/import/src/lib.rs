@@ -41,15 +41,16 @@ use translate::Translation;
 
 /// The generated config file.
 const CONFIG_FILE: &str = "nightjar.toml";
-/// The folder for the data.
-const DATA_FOLDER: &str = "data";
-/// The folder in it that has the data until it is whole. The data folder itself stays: it may be a link or a mount point.
-const UNFINISHED_FOLDER: &str = "mosquitto.unfinished";
-/// How the folders in it begin that have what was there before an import.
+/// The default data directory, within the output directory.
+const DATA_DIR: &str = "data";
+/// The subdirectory of the data directory that holds the data until it is complete. The data directory itself is never
+/// renamed, because it may be a symbolic link or a mount point.
+const STAGING_DIR: &str = "mosquitto.unfinished";
+/// The name prefix of the subdirectories that preserve the data directory's content from before an import.
 pub const BEFORE_IMPORT: &str = "before-import-";
 /// The password file that is created if mosquitto's settings admit nobody.
 const PASSWORD_FILE: &str = "passwords";
-/// The file with access rules that is created if a plugin may have decided. It allows nothing.
+/// The access rules file that is created if a plugin may have controlled access. It denies everything.
 const RULES_FILE: &str = "rules";
 const RULES_TEXT: &str = "# Anything that no rule allows is denied. See docs/access-rules.md.
 #
@@ -61,11 +62,11 @@ const RULES_TEXT: &str = "# Anything that no rule allows is denied. See docs/acc
 pub struct Request {
     /// mosquitto's config file.
     pub conf: PathBuf,
-    /// Its database, if it is not where the configuration says.
+    /// mosquitto's database, if it is not at the path in the configuration.
     pub db: Option<PathBuf>,
-    /// The output folder.
+    /// The output directory.
     pub out: PathBuf,
-    /// The data folder, if it is not to be in the output folder.
+    /// The data directory; by default, `data` in the output directory.
     pub data: Option<PathBuf>,
     /// Whether to replace an existing config file.
     pub force: bool,
@@ -101,7 +102,7 @@ impl ImportPlan {
         Self::with_working_folder(request, &working_folder_of(&request.conf).unwrap_or_default(), now)
     }
 
-    /// The same for a mosquitto that has run in the folder `working`, where its relative paths begin.
+    /// Like [`Self::new`], but resolves relative paths against mosquitto's working directory `working`.
     ///
     /// # Errors
     /// When the configuration or the database is invalid.
@@ -111,24 +112,24 @@ impl ImportPlan {
         if out.to_str().is_none() {
             return Err(ImportError::Unreadable { path: out, why: "expected a path in UTF-8".to_owned() });
         }
-        let data = request.data.clone().unwrap_or_else(|| out.join(DATA_FOLDER));
+        let data = request.data.clone().unwrap_or_else(|| out.join(DATA_DIR));
         let mut translation = translate::translate(&request.conf, &out, &data, working)
-            .map_err(|wrong| ImportError::Configuration { lines: wrong.iter().map(ToString::to_string).collect() })?;
+            .map_err(|errors| ImportError::Configuration { lines: errors.iter().map(ToString::to_string).collect() })?;
         let running = running::process_of(&request.conf);
         let found = read_database(request.db.as_deref(), running, &mut translation)?;
-        let (database, mut work) = match found {
+        let (database, mut conversion) = match found {
             Some((path, database)) => {
                 let version = database.version;
-                let work = convert_database(database, &mut translation, now)
+                let conversion = convert_database(database, &mut translation, now)
                     .map_err(|why| ImportError::Unreadable { path: path.clone(), why })?;
-                (Some((path, version)), Some(work))
+                (Some((path, version)), Some(conversion))
             }
             None => (None, None),
         };
         if !translation.users.is_empty() {
-            work.get_or_insert_default().users = std::mem::take(&mut translation.users);
+            conversion.get_or_insert_default().users = std::mem::take(&mut translation.users);
         }
-        let counts = work.as_ref().map(|work| work.counts).unwrap_or_default();
+        let counts = conversion.as_ref().map(|conversion| conversion.counts).unwrap_or_default();
         set_queue_limits(&mut translation, counts);
         set_subscription_limit(&mut translation, counts);
         let (needs_passwords, needs_rules) = (translation.needs_passwords, translation.needs_rules);
@@ -148,7 +149,7 @@ impl ImportPlan {
             needs_passwords,
             needs_rules,
             converted_files,
-            conversion: work,
+            conversion,
             now,
             report,
             database,
@@ -158,7 +159,7 @@ impl ImportPlan {
     /// Numbers of imported items.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        self.conversion.as_ref().map(|work| work.counts).unwrap_or_default()
+        self.conversion.as_ref().map(|conversion| conversion.counts).unwrap_or_default()
     }
 
     /// The text of the config file.
@@ -167,14 +168,15 @@ impl ImportPlan {
         &self.config
     }
 
-    /// Lets the configuration name another path for each file of mosquitto's for which `place` has one.
+    /// Rewrites the paths of mosquitto's files in the configuration. `place` returns the new path, or `None` to keep
+    /// it.
     pub fn replace_paths(&mut self, mut place: impl FnMut(&Path) -> Option<PathBuf>) {
         let is_converted = |path: &Path| self.converted_files.iter().any(|(converted, _)| converted == path);
         self.toml.replace_paths(|path| if is_converted(path) { None } else { place(path) });
         self.config = self.toml.finish(&self.head);
     }
 
-    /// Lets each listener on a Unix socket have another path, if `place` has one.
+    /// Rewrites the paths of Unix socket listeners. `place` returns the new path, or `None` to keep it.
     pub fn replace_sockets(&mut self, place: impl FnMut(&Path) -> Option<PathBuf>) {
         self.toml.replace_sockets(place);
         self.config = self.toml.finish(&self.head);
@@ -186,24 +188,25 @@ impl ImportPlan {
         self.out.join(CONFIG_FILE)
     }
 
-    /// The path of the data folder.
+    /// The path of the data directory.
     #[must_use]
     pub fn data_path(&self) -> PathBuf {
         self.data.clone()
     }
 
-    /// Files besides the configuration that are written if they are not there.
+    /// The additional files that the import creates unless they already exist.
     pub fn new_files(&self) -> impl Iterator<Item = PathBuf> {
         let all = [(self.needs_passwords, PASSWORD_FILE), (self.needs_rules, RULES_FILE)];
         all.into_iter().filter(|(needed, _)| *needed).map(|(_, name)| self.out.join(name))
     }
 
-    /// Files that are converted from a plugin's. Like the config file, they replace existing files only with `force`.
+    /// The files that are converted from a plugin's files. Like the config file, they replace existing files only with
+    /// `force`.
     pub fn converted_files(&self) -> impl Iterator<Item = PathBuf> {
         self.converted_files.iter().map(|(path, _)| path.clone())
     }
 
-    /// Reasons why the result cannot be written, one a line.
+    /// The reasons why the result cannot be written, one line each.
     #[must_use]
     pub fn obstacles(&self) -> Vec<String> {
         let mut found = Vec::new();
@@ -214,7 +217,7 @@ impl ImportPlan {
             found.push(format!("{}: already exists; --force replaces it", file.display()));
         }
         let data = self.data_path();
-        let unfinished = data.join(UNFINISHED_FOLDER);
+        let unfinished = data.join(STAGING_DIR);
         match content_of(&data) {
             Ok(content) if content.contains(&unfinished) => {
                 found.push(format!(
@@ -250,13 +253,13 @@ impl ImportPlan {
         // Check the generated configuration.
         let sources = Sources { file: Some(unfinished.config.clone()), ..Sources::default() };
         let config = Config::load(&sources).map_err(ImportError::InvalidResult)?.config;
-        if let Some(work) = &self.conversion {
-            let folder = self.data.join(UNFINISHED_FOLDER);
-            unfinished.data.push(if self.data.exists() { folder.clone() } else { self.data.clone() });
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder).map_err(failed(&folder))?;
-            let store = StoreConfig { shards: config.store.shards, ..StoreConfig::new(&folder) };
-            load::load(store, work, queue_limits(&config), self.now)?;
-            move_up(&folder, &self.data, &mut unfinished.data).map_err(failed(&self.data))?;
+        if let Some(conversion) = &self.conversion {
+            let dir = self.data.join(STAGING_DIR);
+            unfinished.data.push(if self.data.exists() { dir.clone() } else { self.data.clone() });
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(failed(&dir))?;
+            let store = StoreConfig { shards: config.store.shards, ..StoreConfig::new(&dir) };
+            load::load(store, conversion, queue_limits(&config), self.now)?;
+            move_content(&dir, &self.data, &mut unfinished.data).map_err(failed(&self.data))?;
         }
         for (needed, name, text) in [
             (self.needs_passwords, PASSWORD_FILE, "# Add users with `nightjar passwd add`.\n"),
@@ -277,14 +280,14 @@ impl ImportPlan {
         }
         fs::rename(&unfinished.config, self.config_path()).map_err(failed(&self.config_path()))?;
         unfinished.data.clear();
-        fs::File::open(&self.out).and_then(|folder| folder.sync_all()).map_err(failed(&self.out))
+        fs::File::open(&self.out).and_then(|dir| dir.sync_all()).map_err(failed(&self.out))
     }
 }
 
-/// What is in a data folder, but for what is the file system's own and what earlier imports have set aside.
+/// The entries of a data directory, except for `lost+found` and the content that earlier imports have preserved.
 ///
 /// # Errors
-/// When the folder is there and cannot be read.
+/// If the directory exists but cannot be read.
 pub fn content_of(data: &Path) -> std::io::Result<Vec<PathBuf>> {
     let entries: Vec<fs::DirEntry> = match fs::read_dir(data) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
@@ -294,18 +297,18 @@ pub fn content_of(data: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(entries.iter().filter(|entry| !stays(&entry.file_name().to_string_lossy())).map(fs::DirEntry::path).collect())
 }
 
-/// Moves what is in `folder` into `data`, notes it in `moved`, and removes the folder.
-fn move_up(folder: &Path, data: &Path, moved: &mut Vec<PathBuf>) -> std::io::Result<()> {
-    for entry in fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()? {
+/// Moves the content of `dir` into `data`, records the new paths in `moved`, and removes `dir`.
+fn move_content(dir: &Path, data: &Path, moved: &mut Vec<PathBuf>) -> std::io::Result<()> {
+    for entry in fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()? {
         let to = data.join(entry.file_name());
         fs::rename(entry.path(), &to)?;
         moved.push(to);
     }
-    fs::remove_dir(folder)?;
+    fs::remove_dir(dir)?;
     fs::File::open(data)?.sync_all()
 }
 
-/// What has been written so far. It is removed on drop, unless it was renamed or forgotten.
+/// The output written so far. Dropping it deletes these paths, unless they were renamed or removed from the list.
 struct UnfinishedOutput {
     config: PathBuf,
     data: Vec<PathBuf>,
@@ -400,11 +403,13 @@ fn convert_database(mut database: Database, translation: &mut Translation, now: 
     if database.more_invalid > 0 {
         translation.note_loss(format!("{} more records are not valid in MQTT", database.more_invalid));
     }
-    // Later versions store port 0 for a client that is away. Its name may be one that nothing has checked.
-    let ports = &translation.nameless_ports;
+    // Later versions store port 0 for an offline client, so its user name may come from a listener that did not verify
+    // it.
+    let ports = &translation.ports_without_user_names;
     let nameless = |client: &&mut db::Client| ports.contains(&client.port) || (client.port == 0 && !ports.is_empty());
     database.clients.iter_mut().filter(nameless).for_each(|client| client.user = None);
-    let rules = SessionRules { now, expiration: translation.expiration, proves_users: translation.proves_users };
+    let rules =
+        SessionRules { now, expiration: translation.expiration, authenticates_users: translation.authenticates_users };
     let conversion = Conversion::new(database, &rules)?;
     let counts = conversion.counts;
     let mut note_loss = |number: u64, text: &str| {
@@ -481,7 +486,7 @@ fn set_queue_limits(translation: &mut Translation, counts: Counts) {
     }
 }
 
-/// Raises the limit on subscriptions, which mosquitto does not have, if a session is at it.
+/// Raises the subscription limit if an imported session reaches it. Mosquitto has no such limit.
 fn set_subscription_limit(translation: &mut Translation, counts: Counts) {
     let (limit, needed) = (Config::default().mqtt.max_subscriptions as u64, counts.most_subscriptions);
     if needed >= limit {

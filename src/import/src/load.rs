@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Limits for one batch.
 const BATCH_OPS: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
-/// Sequences that one op can skip.
+/// The maximum number of sequences that one op skips.
 const GAPS_PER_OP: u64 = 4096;
 /// Connection epochs of an imported session: it is attached twice.
 const FIRST_EPOCH: u64 = 1;
@@ -75,35 +75,35 @@ struct Loader {
 }
 
 impl Loader {
-    fn load_all(&mut self, work: &Conversion, limits: QueueLimits) -> Result<(), LoadError> {
-        if !work.users.is_empty() {
-            let commands = work.users.clone();
+    fn load_all(&mut self, conversion: &Conversion, limits: QueueLimits) -> Result<(), LoadError> {
+        if !conversion.users.is_empty() {
+            let commands = conversion.users.clone();
             let bytes = 256 * commands.len();
             self.add_op(ShardId(0), Op::ChangeUsers { request: 0, commands }, bytes)?;
         }
-        for session in &work.sessions {
+        for session in &conversion.sessions {
             // Without limits at first, since skipped sequences count until they are acknowledged.
             self.attach(session, FIRST_EPOCH, QueueLimits::UNLIMITED)?;
         }
         self.flush()?;
-        for session in &work.sessions {
+        for session in &conversion.sessions {
             let shard = self.store.shard_of(&session.client_id);
             let id = self.store.lock(shard).session_id_by_client(&session.client_id);
             let id = id.ok_or_else(|| LoadError::Differs("a session is missing".to_owned()))?;
             self.session_ids.push((shard, id));
         }
-        for (at, session) in work.sessions.iter().enumerate() {
+        for (at, session) in conversion.sessions.iter().enumerate() {
             let (shard, id) = self.session_ids[at];
             let subscriptions = session.subscriptions.clone();
             self.add_op(shard, Op::Subscribe { session: id, subscriptions, now: self.now }, 0)?;
         }
         for shard in 0..self.store.shard_count() {
-            self.fill_queues(ShardId(shard), &work.sessions)?;
+            self.fill_queues(ShardId(shard), &conversion.sessions)?;
         }
-        for (at, session) in work.sessions.iter().enumerate() {
+        for (at, session) in conversion.sessions.iter().enumerate() {
             self.detach(self.session_ids[at], session, limits)?;
         }
-        for message in &work.retained {
+        for message in &conversion.retained {
             let op = Op::Retain { message: Arc::clone(message), now: self.now };
             self.add_op(self.store.shard_of(message.topic()), op, message.size())?;
         }
@@ -162,14 +162,14 @@ impl Loader {
         let mut from = from;
         while from < to {
             let until = to.min(from + GAPS_PER_OP);
-            let nothing = Target {
+            let filler = Target {
                 session,
                 qos: nightjar_mqtt::QoS::AtMostOnce,
                 retain: false,
                 identifiers: Vec::new(),
                 share: None,
             };
-            let targets = vec![nothing; usize::try_from(until - from).unwrap_or(0)];
+            let targets = vec![filler; usize::try_from(until - from).unwrap_or(0)];
             let bytes = 32 * targets.len();
             self.add_op(
                 shard,
@@ -219,33 +219,35 @@ impl Loader {
     }
 
     /// Checks that the store contains everything.
-    fn verify(&self, work: &Conversion) -> Result<(), LoadError> {
-        for (session, &(shard, id)) in work.sessions.iter().zip(&self.session_ids) {
+    fn verify(&self, conversion: &Conversion) -> Result<(), LoadError> {
+        for (session, &(shard, id)) in conversion.sessions.iter().zip(&self.session_ids) {
             let shard = self.store.lock(shard);
-            let found = shard.session(id).ok_or_else(|| differs(session, "is missing"))?;
+            let found = shard.session(id).ok_or_else(|| mismatch(session, "is missing"))?;
             let waiting = session.entries.iter().filter(|entry| !entry.received).count() as u64;
             let received: Vec<u64> = found.received().collect();
             let expected = session.entries.iter().filter(|entry| entry.received).map(|entry| entry.sequence);
             let next = session.entries.last().map_or(1, |last| last.sequence + 1);
             if found.queued() != waiting || found.next_sequence() != next || !expected.eq(received.iter().copied()) {
-                return Err(differs(session, "has a different queue"));
+                return Err(mismatch(session, "has a different queue"));
             }
             if found.subscription_count() != distinct_filters(session) || found.inbound() != session.inbound {
-                return Err(differs(session, "has different subscriptions or packet identifiers"));
+                return Err(mismatch(session, "has different subscriptions or packet identifiers"));
             }
         }
         let is_user = |command: &&Command| matches!(command, Command::CreateUser(..));
-        let (wanted, found) =
-            (work.users.iter().filter(is_user).count(), self.store.lock(ShardId(0)).directory().read().counts().0);
+        let (wanted, found) = (
+            conversion.users.iter().filter(is_user).count(),
+            self.store.lock(ShardId(0)).directory().read().counts().0,
+        );
         if found != wanted {
             return Err(LoadError::Differs(format!("expected {wanted} users, found {found}")));
         }
         let retained: usize =
             (0..self.store.shard_count()).map(|shard| self.store.lock(ShardId(shard)).retained_count()).sum();
-        if retained != work.retained.len() {
+        if retained != conversion.retained.len() {
             return Err(LoadError::Differs(format!(
                 "expected {} retained messages, found {retained}",
-                work.retained.len()
+                conversion.retained.len()
             )));
         }
         Ok(())
@@ -253,13 +255,13 @@ impl Loader {
 }
 
 fn distinct_filters(session: &Session) -> usize {
-    let mut filters: Vec<&str> = session.subscriptions.iter().map(|of| &*of.filter).collect();
+    let mut filters: Vec<&str> = session.subscriptions.iter().map(|subscription| &*subscription.filter).collect();
     filters.sort_unstable();
     filters.dedup();
     filters.len()
 }
 
-fn differs(session: &Session, how: &str) -> LoadError {
+fn mismatch(session: &Session, how: &str) -> LoadError {
     LoadError::Differs(format!("the session of {} {how}", nightjar_telemetry::escape(&session.client_id)))
 }
 

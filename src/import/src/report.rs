@@ -33,9 +33,9 @@ pub struct Entry {
     pub location: String,
     /// The option's name in the file.
     pub option: String,
-    /// What happens to it.
+    /// What happens to the option.
     pub outcome: OptionOutcome,
-    /// As which setting, why, or what to do instead.
+    /// The corresponding setting, the reason for the outcome, or what to do instead.
     pub text: String,
 }
 
@@ -52,7 +52,8 @@ pub struct Report {
     pub entries: Vec<Entry>,
     /// Notes that concern no single option.
     pub notes: Vec<String>,
-    /// Those lines of both by which clients are kept out or may do more, or messages are lost or go elsewhere.
+    /// The entries and notes that change behaviour for clients: they are rejected or gain access, or messages are lost
+    /// or rerouted.
     pub losses: Vec<String>,
 }
 
@@ -71,20 +72,22 @@ fn printable(text: String) -> String {
 
 /// The report while it is being written, in any order of options.
 #[derive(Debug, Default)]
-pub(super) struct Draft {
+pub(super) struct ReportDraft {
     outcomes: Vec<Option<(OptionOutcome, String)>>,
     pub(super) notes: Vec<String>,
-    /// The options and the notes that are among [`Report::losses`].
+    /// The options and notes to list in [`Report::losses`].
     lost_options: BTreeSet<usize>,
     lost_notes: Vec<String>,
 }
 
-impl Draft {
+impl ReportDraft {
     /// Starts with what the table says about each option.
     pub(super) fn new(conf: &Conf) -> Self {
-        let fates =
-            conf.options.iter().map(|option| option.definition.outcome.map(|(fate, text)| (fate, text.to_owned())));
-        let mut draft = Self { outcomes: fates.collect(), ..Self::default() };
+        let outcomes = conf
+            .options
+            .iter()
+            .map(|option| option.definition.outcome.map(|(outcome, text)| (outcome, text.to_owned())));
+        let mut draft = Self { outcomes: outcomes.collect(), ..Self::default() };
         for group in conf.listeners.iter().chain(&conf.bridges).chain([&conf.global]) {
             for (at, successor) in conf.replaced(group) {
                 let location = &conf.options[successor].location;
@@ -95,22 +98,22 @@ impl Draft {
     }
 
     /// Sets the outcome of an option, unless it has one already.
-    pub(super) fn set_outcome(&mut self, at: usize, fate: OptionOutcome, text: impl Into<String>) {
-        self.outcomes[at].get_or_insert_with(|| (fate, text.into()));
+    pub(super) fn set_outcome(&mut self, at: usize, outcome: OptionOutcome, text: impl Into<String>) {
+        self.outcomes[at].get_or_insert_with(|| (outcome, text.into()));
     }
 
     /// Replaces the outcome of an option.
-    pub(super) fn replace_outcome(&mut self, at: usize, fate: OptionOutcome, text: impl Into<String>) {
-        self.outcomes[at] = Some((fate, text.into()));
+    pub(super) fn replace_outcome(&mut self, at: usize, outcome: OptionOutcome, text: impl Into<String>) {
+        self.outcomes[at] = Some((outcome, text.into()));
     }
 
-    /// Replaces the outcome of an option by one that is among [`Report::losses`].
-    pub(super) fn set_loss(&mut self, at: usize, fate: OptionOutcome, text: impl Into<String>) {
-        self.replace_outcome(at, fate, text);
+    /// Replaces the outcome of an option, and lists it in [`Report::losses`].
+    pub(super) fn set_loss(&mut self, at: usize, outcome: OptionOutcome, text: impl Into<String>) {
+        self.replace_outcome(at, outcome, text);
         self.lost_options.insert(at);
     }
 
-    /// Adds a note that is among [`Report::losses`].
+    /// Adds a note, and lists it in [`Report::losses`].
     pub(super) fn note_loss(&mut self, text: impl Into<String>) {
         let text = printable(text.into());
         self.lost_notes.push(text.clone());
@@ -125,10 +128,11 @@ impl Draft {
     }
 
     pub(super) fn finish(self, conf: &Conf) -> Report {
-        let entry = |(option, fate): (&super::conf::ConfOption, Option<(OptionOutcome, String)>)| {
-            let (fate, text) = fate.unwrap_or((OptionOutcome::Unsupported, "Nightjar has no equivalent".to_owned()));
+        let entry = |(option, outcome): (&super::conf::ConfOption, Option<(OptionOutcome, String)>)| {
+            let (outcome, text) =
+                outcome.unwrap_or((OptionOutcome::Unsupported, "Nightjar has no equivalent".to_owned()));
             let [location, option, text] = [option.location.to_string(), option.name.clone(), text].map(printable);
-            Entry { location, option, outcome: fate, text }
+            Entry { location, option, outcome, text }
         };
         let entries: Vec<Entry> = conf.options.iter().zip(self.outcomes).map(entry).collect();
         let losses = self.lost_options.iter().map(|&at| entries[at].to_string()).chain(self.lost_notes).collect();

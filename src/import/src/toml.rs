@@ -30,7 +30,7 @@ impl Toml {
         }
     }
 
-    /// The text that `key` in `table` is set to.
+    /// The string value of `key` in `table`.
     pub(super) fn get(&self, table: &str, key: &str) -> Option<String> {
         let (_, settings) = self.tables.iter().find(|(name, _)| name == table)?;
         settings.iter().find(|(name, _)| name == key).and_then(|(_, value)| unquote(value))
@@ -41,12 +41,12 @@ impl Toml {
         self.tables.retain(|(name, _)| name != table);
     }
 
-    /// Sets a text.
+    /// Sets a string value.
     pub(super) fn text(&mut self, table: &str, key: &str, text: &str) {
         self.set(table, key, quote(text));
     }
 
-    /// Sets a list of texts.
+    /// Sets a list of strings.
     pub(super) fn texts(&mut self, table: &str, key: &str, texts: &[String]) {
         let quoted: Vec<String> = texts.iter().map(|text| quote(text)).collect();
         let value = match &quoted[..] {
@@ -58,7 +58,7 @@ impl Toml {
         self.set(table, key, value);
     }
 
-    /// Replaces the absolute path of each file for which `place` has another one.
+    /// Replaces each absolute file path for which `place` returns a new one.
     pub(super) fn replace_paths(&mut self, mut place: impl FnMut(&Path) -> Option<PathBuf>) {
         for (key, value) in self.tables.iter_mut().flat_map(|(_, settings)| settings) {
             let path = unquote(value).filter(|path| FILE_KEYS.contains(&key.as_str()) && path.starts_with('/'));
@@ -68,7 +68,7 @@ impl Toml {
         }
     }
 
-    /// Replaces the path of each Unix socket for which `place` has another one.
+    /// Replaces each Unix socket path for which `place` returns a new one.
     pub(super) fn replace_sockets(&mut self, mut place: impl FnMut(&Path) -> Option<PathBuf>) {
         for (_, value) in self.tables.iter_mut().flat_map(|(_, settings)| settings).filter(|(key, _)| key == "address")
         {
@@ -109,7 +109,7 @@ pub(super) fn quote(text: &str) -> String {
     quoted
 }
 
-/// The text that [`quote`] has made a TOML string of; `None` for a value that is no string.
+/// The inverse of [`quote`]; `None` if the value is not a string.
 fn unquote(value: &str) -> Option<String> {
     let mut rest = value.strip_prefix('"')?.strip_suffix('"')?.chars();
     let mut text = String::with_capacity(value.len());
@@ -133,9 +133,9 @@ mod tests {
     use nightjar_config::internal::Config;
 
     #[test]
-    fn texts_survive_a_round_trip() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("nightjar.toml");
+    fn strings_survive_a_round_trip() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("nightjar.toml");
         for text in ["plain", "a \"b\" \\ c", "${HOME}", "$${X}", "tab\there", "ü", "$", "a${", "$$${A}${"] {
             let mut toml = Toml::default();
             toml.text("auth", "jwt_issuer", text);

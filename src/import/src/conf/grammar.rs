@@ -1,7 +1,7 @@
 //! Parses mosquitto's config files: a name, a space, and the rest of the line as value. `include_dir` adds more files.
 
 use super::container::Container;
-use super::table::names_path;
+use super::table::is_path_option;
 use nightjar_config::access;
 use std::fmt;
 use std::fs;
@@ -49,15 +49,15 @@ impl fmt::Display for ConfError {
 }
 
 /// Reads the lines of the main file and of all included files.
-pub(crate) fn read(path: &Path, container: &Container, wrong: &mut Vec<ConfError>) -> Vec<Line> {
-    read_file(path, true, container, wrong)
+pub(crate) fn read(path: &Path, container: &Container, errors: &mut Vec<ConfError>) -> Vec<Line> {
+    read_file(path, true, container, errors)
 }
 
-fn read_file(path: &Path, main: bool, container: &Container, wrong: &mut Vec<ConfError>) -> Vec<Line> {
+fn read_file(path: &Path, main: bool, container: &Container, errors: &mut Vec<ConfError>) -> Vec<Line> {
     let text = match access::read_text_limited(path, access::MAX_CONFIG_BYTES) {
         Ok(text) => text,
         Err(what) => {
-            wrong.push(ConfError { location: None, what: format!("{}: {what}", path.display()) });
+            errors.push(ConfError { location: None, what: format!("{}: {what}", path.display()) });
             return Vec::new();
         }
     };
@@ -65,19 +65,19 @@ fn read_file(path: &Path, main: bool, container: &Container, wrong: &mut Vec<Con
     let mut lines = Vec::new();
     for (number, text) in text.lines().enumerate() {
         let Some(mut line) = parse_line(text, Location { file: Arc::clone(&name), line: number + 1 }) else { continue };
-        if names_path(&line.name) {
-            line.rest = container.path_here(line.rest);
+        if is_path_option(&line.name) {
+            line.rest = container.host_path(line.rest);
         }
         // mosquitto ignores the option in included files.
         if line.name == "include_dir" && main {
-            read_includes(&mut line, container, wrong);
+            read_includes(&mut line, container, errors);
         }
         lines.push(line);
     }
     lines
 }
 
-/// A comment has a line of its own. A `#` after the name belongs to the value.
+/// Parses one line. Only a whole line can be a comment: a `#` after the name belongs to the value.
 fn parse_line(text: &str, location: Location) -> Option<Line> {
     let text = text.trim_start();
     if text.is_empty() || text.starts_with('#') {
@@ -88,32 +88,32 @@ fn parse_line(text: &str, location: Location) -> Option<Line> {
     Some(Line { location, name: name.to_owned(), rest, included: Vec::new() })
 }
 
-fn read_includes(line: &mut Line, container: &Container, wrong: &mut Vec<ConfError>) {
-    let mut refuse = |what: String| wrong.push(ConfError { location: Some(line.location.clone()), what });
+fn read_includes(line: &mut Line, container: &Container, errors: &mut Vec<ConfError>) {
+    let mut refuse = |what: String| errors.push(ConfError { location: Some(line.location.clone()), what });
     if line.rest.is_empty() {
         return refuse("include_dir: expected a directory, found nothing".to_owned());
     }
     match included_files(&container.resolve(&line.rest)) {
-        Ok(files) => line.included = files.iter().map(|path| read_file(path, false, container, wrong)).collect(),
+        Ok(files) => line.included = files.iter().map(|path| read_file(path, false, container, errors)).collect(),
         Err(what) => refuse(format!("include_dir: {}: {what}", line.rest)),
     }
 }
 
-/// The files in a folder that mosquitto includes, in its order.
-fn included_files(folder: &Path) -> Result<Vec<PathBuf>, String> {
-    let failed = |error: std::io::Error| access::explain(folder, "read", &error);
+/// The files in a directory that mosquitto includes, in its order.
+fn included_files(dir: &Path) -> Result<Vec<PathBuf>, String> {
+    let failed = |error: std::io::Error| access::explain(dir, "read", &error);
     let mut names = Vec::new();
-    for entry in fs::read_dir(folder).map_err(failed)? {
+    for entry in fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         if name.len() > ".conf".len() && name.as_encoded_bytes().ends_with(b".conf") {
             names.push(name);
         }
     }
     names.sort_by(|one, other| mosquitto_order(one.as_encoded_bytes(), other.as_encoded_bytes()));
-    Ok(names.into_iter().map(|name| folder.join(name)).collect())
+    Ok(names.into_iter().map(|name| dir.join(name)).collect())
 }
 
-/// mosquitto's order: ignores case, upper case first among equals.
+/// Compares file names as mosquitto does: alphabetically, with each upper-case letter just before its lower-case form.
 fn mosquitto_order(one: &[u8], other: &[u8]) -> std::cmp::Ordering {
     let pair = |&byte: &u8| (byte.to_ascii_uppercase(), byte);
     one.iter().map(pair).cmp(other.iter().map(pair))
@@ -125,49 +125,49 @@ mod tests {
     use super::*;
 
     fn read_all(path: &Path) -> (Vec<Line>, Vec<String>) {
-        let mut wrong = Vec::new();
-        let lines = read(path, &Container::of(path, Path::new("")), &mut wrong);
-        (lines, wrong.iter().map(ToString::to_string).collect())
+        let mut errors = Vec::new();
+        let lines = read(path, &Container::of(path, Path::new("")), &mut errors);
+        (lines, errors.iter().map(ToString::to_string).collect())
     }
 
     #[test]
     fn lines_have_a_name_and_a_value() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("m.conf");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("m.conf");
         fs::write(&path, b"# a comment \xff\n\n  listener 1883  \r\n   \nremote_password a # b\t\nlog_type\n").unwrap();
-        let (lines, wrong) = read_all(&path);
-        assert_eq!(wrong, [""; 0]);
+        let (lines, errors) = read_all(&path);
+        assert_eq!(errors, [""; 0]);
         let short: Vec<_> = lines.iter().map(|line| (line.location.line, &*line.name, &*line.rest)).collect();
         assert_eq!(short, [(3, "listener", "1883"), (5, "remote_password", "a # b"), (6, "log_type", "")]);
     }
 
     #[test]
     fn invalid_utf8_is_reported_with_its_line() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("m.conf");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("m.conf");
         fs::write(&path, b"port 1883\nuser \xff\n").unwrap();
         let why = "expected text in UTF-8, found the byte 0xff in line 2: save the file as UTF-8";
         assert_eq!(read_all(&path).1, [format!("{}: {why}", path.display())]);
-        assert!(read_all(folder.path()).1[0].contains(", expected a file"));
-        assert!(read_all(&folder.path().join("none")).1[0].contains("does not exist"));
+        assert!(read_all(dir.path()).1[0].contains(", expected a file"));
+        assert!(read_all(&dir.path().join("none")).1[0].contains("does not exist"));
     }
 
     #[test]
     fn include_dir_uses_mosquittos_order_and_does_not_nest() {
-        let folder = tempfile::tempdir().unwrap();
-        let inner = folder.path().join("conf.d");
+        let dir = tempfile::tempdir().unwrap();
+        let inner = dir.path().join("conf.d");
         fs::create_dir(&inner).unwrap();
         for name in ["b.conf", "B.conf", "a.conf", "A.conf", "C.conf", ".conf", "x.txt", "ab.conf"] {
             fs::write(inner.join(name), format!("user {name}\n")).unwrap();
         }
         fs::write(inner.join("z.conf"), "include_dir /tmp\n").unwrap();
-        let path = folder.path().join("m.conf");
+        let path = dir.path().join("m.conf");
         fs::write(&path, format!("port 1\ninclude_dir {}\nport 2\n", inner.display())).unwrap();
-        let (lines, wrong) = read_all(&path);
+        let (lines, errors) = read_all(&path);
         assert_eq!(lines.len(), 3);
         let users: Vec<_> = lines[1].included.iter().flatten().map(|line| &*line.rest).collect();
         assert_eq!(users[..6], ["A.conf", "a.conf", "ab.conf", "B.conf", "b.conf", "C.conf"]);
-        assert_eq!(wrong, [""; 0]);
+        assert_eq!(errors, [""; 0]);
         assert!(lines[1].included.iter().flatten().all(|line| line.included.is_empty()));
     }
 }

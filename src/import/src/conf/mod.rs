@@ -6,6 +6,6 @@ pub(crate) mod grammar;
 mod options;
 pub(crate) mod table;
 
-pub(crate) use container::CONTAINER_FOLDER;
+pub(crate) use container::CONTAINER_DIR;
 pub(crate) use grammar::ConfError;
-pub(crate) use options::{Conf, ConfOption, Group, Value, parse_number};
+pub(crate) use options::{Conf, ConfOption, OptionGroup, Value, parse_number};

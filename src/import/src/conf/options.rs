@@ -20,7 +20,7 @@ pub(crate) enum Value {
 #[derive(Clone, Debug)]
 pub(crate) struct ConfOption {
     pub(crate) location: Location,
-    /// Its name in the file.
+    /// The option's name as written in the file.
     pub(crate) name: String,
     pub(crate) definition: &'static Definition,
     pub(crate) value: Value,
@@ -32,9 +32,10 @@ impl ConfOption {
         if let Value::Text(text) = &self.value { text } else { "" }
     }
 
-    /// Whether mosquitto opens port 1883 for it, if it stands above the first `listener`. What is not known to, does not.
+    /// Whether this option makes mosquitto open port 1883 if it precedes the first `listener`. False unless known to be
+    /// true.
     fn opens_default_listener(&self) -> bool {
-        match (self.definition.means, &self.value) {
+        match (self.definition.canonical_name, &self.value) {
             ("port" | "bind_address" | "bind_interface" | "socket_domain" | "mount_point" | "psk_hint", _)
             | ("cafile" | "capath" | "certfile" | "keyfile" | "crlfile" | "dhparamfile", _)
             | ("ciphers" | "ciphers_tls1.3" | "tls_engine" | "tls_engine_kpass_sha1", _)
@@ -51,33 +52,33 @@ impl ConfOption {
 
 /// The options of a listener, a bridge or the broker: indices into [`Conf::options`].
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Group(Vec<usize>);
+pub(crate) struct OptionGroup(Vec<usize>);
 
 /// The whole configuration.
 #[derive(Debug, Default)]
 pub(crate) struct Conf {
     /// All options, in the order of the files.
     pub(crate) options: Vec<ConfOption>,
-    pub(crate) global: Group,
-    pub(crate) listeners: Vec<Group>,
-    pub(crate) bridges: Vec<Group>,
+    pub(crate) global: OptionGroup,
+    pub(crate) listeners: Vec<OptionGroup>,
+    pub(crate) bridges: Vec<OptionGroup>,
     /// The listener that exists without a `listener` line.
     pub(crate) default_listener: Option<usize>,
     /// Options of a default listener that mosquitto does not open.
-    pub(crate) unused: Group,
-    /// Whether its security options count all the same, as they do in some versions.
-    pub(crate) guards_local_listener: bool,
-    /// The folder that mosquitto runs in; empty if that is unknown.
-    pub(crate) working_folder: PathBuf,
+    pub(crate) unused: OptionGroup,
+    /// Whether the security options of the unused default listener apply to the loopback listener, as in some versions.
+    pub(crate) secures_local_listener: bool,
+    /// Mosquitto's working directory; empty if it is unknown.
+    pub(crate) working_dir: PathBuf,
     /// Whether security options are set for each listener.
     pub(crate) per_listener: bool,
-    /// Where the files of the container were found, if paths name such.
-    pub(crate) container_folder: Option<PathBuf>,
+    /// The host directory of the container's files, if the configuration uses container paths.
+    pub(crate) container_dir: Option<PathBuf>,
 }
 
-/// The listener and bridge that the next options belong to. Starts anew with each file.
+/// The listener and bridge that the next options belong to. Reset for each file.
 #[derive(Default)]
-struct Current {
+struct CurrentSection {
     listener: Option<usize>,
     bridge: Option<usize>,
     /// Whether `port` or `bind_address` has followed a `listener`.
@@ -86,38 +87,38 @@ struct Current {
 
 impl Conf {
     /// Reads the configuration, or returns all errors.
-    pub(crate) fn read(path: &Path, working_folder: &Path) -> Result<Self, Vec<ConfError>> {
-        let mut wrong = Vec::new();
-        let container = Container::of(path, working_folder);
-        let lines = read(path, &container, &mut wrong);
-        let mut conf = Self { working_folder: working_folder.to_owned(), ..Self::default() };
-        conf.add_lines(lines, &mut wrong);
+    pub(crate) fn read(path: &Path, working_dir: &Path) -> Result<Self, Vec<ConfError>> {
+        let mut errors = Vec::new();
+        let container = Container::of(path, working_dir);
+        let lines = read(path, &container, &mut errors);
+        let mut conf = Self { working_dir: working_dir.to_owned(), ..Self::default() };
+        conf.add_lines(lines, &mut errors);
         conf.drop_unused_default_listener();
-        conf.container_folder = container.found();
-        if wrong.is_empty() { Ok(conf) } else { Err(wrong) }
+        conf.container_dir = container.found();
+        if errors.is_empty() { Ok(conf) } else { Err(errors) }
     }
 
-    fn add_lines(&mut self, lines: Vec<Line>, wrong: &mut Vec<ConfError>) {
-        let mut current = Current::default();
+    fn add_lines(&mut self, lines: Vec<Line>, errors: &mut Vec<ConfError>) {
+        let mut current = CurrentSection::default();
         for mut line in lines {
-            if wrong.len() >= access::MAX_COUNTED_ERRORS {
+            if errors.len() >= access::MAX_COUNTED_ERRORS {
                 return;
             }
             let included = std::mem::take(&mut line.included);
             let location = line.location.clone();
             if let Err(what) = self.add_option(line, &mut current) {
-                wrong.push(ConfError { location: Some(location), what });
+                errors.push(ConfError { location: Some(location), what });
             }
             for lines in included {
-                self.add_lines(lines, wrong);
+                self.add_lines(lines, errors);
             }
         }
     }
 
-    fn add_option(&mut self, line: Line, current: &mut Current) -> Result<(), String> {
+    fn add_option(&mut self, line: Line, current: &mut CurrentSection) -> Result<(), String> {
         let Line { location, name, rest, .. } = line;
         let Some(definition) = table::find(&name) else {
-            // Without the text, which may be a password that has slipped into a line of its own.
+            // Do not quote the line: it may be a password that ended up on a line of its own.
             return Err("expected an option of mosquitto 2.0 or 2.1, a space, and its value".to_owned());
         };
         let value = parse_value(definition.kind, &rest).map_err(|expected| {
@@ -156,10 +157,10 @@ impl Conf {
         &mut self,
         definition: &Definition,
         name: &str,
-        current: &mut Current,
-    ) -> Result<&mut Group, String> {
+        current: &mut CurrentSection,
+    ) -> Result<&mut OptionGroup, String> {
         if definition.name == "connection" {
-            self.bridges.push(Group::default());
+            self.bridges.push(OptionGroup::default());
             current.bridge = Some(self.bridges.len() - 1);
         }
         let at = current.bridge.ok_or_else(|| format!("{name}: expected a `connection NAME` line above it"))?;
@@ -170,8 +171,8 @@ impl Conf {
         &mut self,
         definition: &Definition,
         name: &str,
-        current: &mut Current,
-    ) -> Result<&mut Group, String> {
+        current: &mut CurrentSection,
+    ) -> Result<&mut OptionGroup, String> {
         match definition.name {
             "listener" => current.is_ambiguous = false,
             "port" | "bind_address" => {
@@ -187,11 +188,11 @@ impl Conf {
         }
         let at = match (definition.name, current.listener) {
             ("listener", _) => {
-                self.listeners.push(Group::default());
+                self.listeners.push(OptionGroup::default());
                 self.listeners.len() - 1
             }
             ("port" | "bind_address", _) | (_, None) => *self.default_listener.get_or_insert_with(|| {
-                self.listeners.push(Group::default());
+                self.listeners.push(OptionGroup::default());
                 self.listeners.len() - 1
             }),
             (_, Some(at)) => at,
@@ -200,23 +201,24 @@ impl Conf {
         Ok(&mut self.listeners[at])
     }
 
-    /// Options above the first `listener` line are those of mosquitto's default listener. It opens that one only if they
-    /// say more than the defaults, and only if some line names a port or an address.
+    /// Options above the first `listener` line belong to mosquitto's default listener. Mosquitto opens it only if they
+    /// differ from the defaults and some line names a port or an address. Otherwise, this removes it.
     fn drop_unused_default_listener(&mut self) {
         let Some(at) = self.default_listener else { return };
-        let has_address = |option: &ConfOption| matches!(option.definition.means, "listener" | "port" | "bind_address");
+        let has_address =
+            |option: &ConfOption| matches!(option.definition.canonical_name, "listener" | "port" | "bind_address");
         let is_local_only = !self.options.iter().any(has_address);
-        let own = || self.each(&self.listeners[at]).map(|at| &self.options[at]);
+        let own = || self.indices(&self.listeners[at]).map(|at| &self.options[at]);
         let is_opened = own().any(ConfOption::opens_default_listener);
-        // Then 2.0.11 holds clients of its machine to them, and 2.0.20 lets all in.
-        self.guards_local_listener =
+        // In this case, 2.0.11 applies the security options to loopback clients, and 2.0.20 accepts all of them.
+        self.secures_local_listener =
             is_local_only && self.per_listener && (is_opened || own().any(|option| option.name == "password_file"));
         if is_opened && !is_local_only {
             return;
         }
         self.unused = self.listeners.remove(at);
         self.default_listener = None;
-        if self.guards_local_listener {
+        if self.secures_local_listener {
             let is_security = |at: &mut usize| self.options[*at].definition.scope == Scope::Security;
             self.global.0.extend(self.unused.0.extract_if(.., is_security));
             self.per_listener = false;
@@ -224,31 +226,31 @@ impl Conf {
     }
 
     /// Indices of all options in a group with this name, in order.
-    pub(crate) fn all<'c>(&'c self, group: &'c Group, name: &'c str) -> impl Iterator<Item = usize> + use<'c> {
-        group.0.iter().copied().filter(move |&at| self.options[at].definition.means == name)
+    pub(crate) fn all<'c>(&'c self, group: &'c OptionGroup, name: &'c str) -> impl Iterator<Item = usize> + use<'c> {
+        group.0.iter().copied().filter(move |&at| self.options[at].definition.canonical_name == name)
     }
 
     /// All options of a group.
-    pub(crate) fn each<'c>(&'c self, group: &'c Group) -> impl Iterator<Item = usize> + use<'c> {
+    pub(crate) fn indices<'c>(&'c self, group: &'c OptionGroup) -> impl Iterator<Item = usize> + use<'c> {
         group.0.iter().copied()
     }
 
     /// The option of a group with this name; the last one if there are several.
-    pub(crate) fn last(&self, group: &Group, name: &str) -> Option<usize> {
+    pub(crate) fn last(&self, group: &OptionGroup, name: &str) -> Option<usize> {
         self.all(group, name).last()
     }
 
     /// Options that a later one in the same group replaces, each with the later one.
-    pub(crate) fn replaced(&self, group: &Group) -> Vec<(usize, usize)> {
-        let name = |at: usize| self.options[at].definition.means;
+    pub(crate) fn replaced(&self, group: &OptionGroup) -> Vec<(usize, usize)> {
+        let name = |at: usize| self.options[at].definition.canonical_name;
         let single = |&at: &usize| !REPEATED.contains(&name(at)) && self.options[at].definition.outcome.is_none();
-        let last: HashMap<&str, usize> = self.each(group).map(|at| (name(at), at)).collect();
+        let last: HashMap<&str, usize> = self.indices(group).map(|at| (name(at), at)).collect();
         let successor = |at: usize| Some(last[name(at)]).filter(|&last| last != at);
-        self.each(group).filter(single).filter_map(|at| Some((at, successor(at)?))).collect()
+        self.indices(group).filter(single).filter_map(|at| Some((at, successor(at)?))).collect()
     }
 
     /// The value of a boolean option.
-    pub(crate) fn flag(&self, group: &Group, name: &str) -> Option<bool> {
+    pub(crate) fn flag(&self, group: &OptionGroup, name: &str) -> Option<bool> {
         match self.options[self.last(group, name)?].value {
             Value::Flag(flag) => Some(flag),
             _ => None,
@@ -256,7 +258,7 @@ impl Conf {
     }
 
     /// The value of a number option.
-    pub(crate) fn number(&self, group: &Group, name: &str) -> Option<i64> {
+    pub(crate) fn number(&self, group: &OptionGroup, name: &str) -> Option<i64> {
         match self.options[self.last(group, name)?].value {
             Value::Number(number) => Some(number),
             _ => None,
@@ -264,7 +266,7 @@ impl Conf {
     }
 
     /// The value of a text option.
-    pub(crate) fn text(&self, group: &Group, name: &str) -> Option<&str> {
+    pub(crate) fn text(&self, group: &OptionGroup, name: &str) -> Option<&str> {
         self.last(group, name).map(|at| self.options[at].text())
     }
 }
@@ -278,7 +280,7 @@ fn parse_value(kind: ValueKind, rest: &str) -> Result<Value, String> {
             "false" | "0" => Ok(Value::Flag(false)),
             _ => Err("true or false".to_owned()),
         },
-        // mosquitto takes any, and keeps its low 32 bits.
+        // mosquitto accepts any number, and keeps its low 32 bits.
         ValueKind::Number(from, to) if (from, to) == (i32::MIN.into(), i32::MAX.into()) => {
             let number = parse_number(word).ok_or_else(|| format!("a whole number up to {to}"))?;
             Ok(Value::Number((number as i32).into()))
@@ -295,8 +297,8 @@ fn parse_value(kind: ValueKind, rest: &str) -> Result<Value, String> {
     }
 }
 
-/// Parses a number like C's `atoi`, as mosquitto 2.0 does: decimal also behind a 0. What stands behind the digits does not count,
-/// and without digits it is 0. `None` if it is too large.
+/// Parses a number with the rules of C's `atoi`, as mosquitto 2.0 does: a leading 0 does not mean octal, text after the
+/// digits is ignored, and no digits give 0. Returns `None` on overflow.
 pub(crate) fn parse_number(text: &str) -> Option<i64> {
     let (sign, rest) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
@@ -308,7 +310,7 @@ pub(crate) fn parse_number(text: &str) -> Option<i64> {
 
 /// An invalid value for an error message. Secrets are not shown.
 fn shown_value(definition: &Definition, rest: &str) -> String {
-    match definition.means {
+    match definition.canonical_name {
         "remote_password" | "local_password" | "bridge_psk" | "bridge_identity" | "plugin_opt_*" => {
             "another".to_owned()
         }
@@ -322,10 +324,10 @@ mod tests {
     use super::*;
 
     pub(crate) fn conf(text: &str) -> Result<Conf, Vec<String>> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("m.conf");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("m.conf");
         std::fs::write(&path, text).unwrap();
-        let shorten = |wrong: &ConfError| wrong.to_string().replace(&format!("{}:", path.display()), "");
+        let shorten = |error: &ConfError| error.to_string().replace(&format!("{}:", path.display()), "");
         Conf::read(&path, Path::new("")).map_err(|all| all.iter().map(shorten).collect())
     }
 
@@ -342,9 +344,12 @@ mod tests {
     }
 
     #[test]
-    fn an_option_that_versions_give_to_different_listeners_is_a_mistake() {
-        let wrong = conf("listener 8883\nport 1883\ncertfile /c\nlistener 8884\ncertfile /c\n").unwrap_err();
-        assert!(matches!(&wrong[..], [one] if one.starts_with("3: certfile: mosquitto 2.0 applies this")), "{wrong:?}");
+    fn an_option_whose_listener_depends_on_the_version_is_an_error() {
+        let errors = conf("listener 8883\nport 1883\ncertfile /c\nlistener 8884\ncertfile /c\n").unwrap_err();
+        assert!(
+            matches!(&errors[..], [one] if one.starts_with("3: certfile: mosquitto 2.0 applies this")),
+            "{errors:?}"
+        );
         assert!(conf("bind_address ::1\nport 1883\ncertfile /c\nlistener 8883\ncertfile /c\n").is_ok());
     }
 

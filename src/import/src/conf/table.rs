@@ -1,4 +1,4 @@
-//! All options of mosquitto 2.0 and 2.1: their scope, their type, and the outcome where it depends on nothing else.
+//! All options of mosquitto 2.0 and 2.1: their scope, their type, and their outcome if it is always the same.
 
 use crate::report::OptionOutcome;
 
@@ -33,18 +33,18 @@ pub(crate) enum ValueKind {
 /// The definition of an option.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Definition {
-    /// As it stands in the file.
+    /// The name as written in the file.
     pub(crate) name: &'static str,
-    /// The current name, if `name` is an older one.
-    pub(crate) means: &'static str,
+    /// The canonical name, which differs from `name` for an alias.
+    pub(crate) canonical_name: &'static str,
     pub(crate) scope: Scope,
     pub(crate) kind: ValueKind,
     pub(crate) outcome: Option<(OptionOutcome, &'static str)>,
 }
 
 impl Definition {
-    const fn means(self, means: &'static str) -> Self {
-        Self { means, ..self }
+    const fn canonical_name(self, canonical_name: &'static str) -> Self {
+        Self { canonical_name, ..self }
     }
 
     const fn unsupported(self, instead: &'static str) -> Self {
@@ -61,7 +61,7 @@ impl Definition {
 }
 
 const fn option(name: &'static str, scope: Scope, kind: ValueKind) -> Definition {
-    Definition { name, means: name, scope, kind, outcome: None }
+    Definition { name, canonical_name: name, scope, kind, outcome: None }
 }
 
 /// The definition of the option `name`.
@@ -72,40 +72,40 @@ pub(crate) fn find(name: &str) -> Option<&'static Definition> {
     TABLE.iter().find(named).or_else(plugin)
 }
 
-/// Whether the value of this option is a file or folder. Those of plugins are named alike.
-pub(crate) fn names_path(name: &str) -> bool {
+/// Whether the value of this option is a file or directory. Plugin options follow the same naming convention.
+pub(crate) fn is_path_option(name: &str) -> bool {
     ["file", "path", "_dir", "_location"].iter().any(|end| name.ends_with(end))
 }
 
 const COUNT: ValueKind = ValueKind::Number(0, i32::MAX as i64);
-const ANY: ValueKind = ValueKind::Number(i32::MIN as i64, i32::MAX as i64);
-const TWO_BYTES: ValueKind = ValueKind::Number(0, 65_535);
-const PLUGIN: &str = "Nightjar has no plugins. For authentication, use a password file, JWTs (auth.jwt_*), client \
+const ANY_I32: ValueKind = ValueKind::Number(i32::MIN as i64, i32::MAX as i64);
+const U16: ValueKind = ValueKind::Number(0, 65_535);
+const NO_PLUGINS: &str = "Nightjar has no plugins. For authentication, use a password file, JWTs (auth.jwt_*), client \
     certificates or an HTTP service (auth.http_url). For authorization, use access.rules or access.mosquitto_acl";
-const DISK: &str = "not needed: messages are written to disk before they are acknowledged";
-const JOURNAL: &str = "logs go to standard error, where the service manager collects them";
-const ENGINE: &str = "private keys must be in PEM files";
-const TLS_LIST: &str = "Nightjar uses TLS 1.2 and 1.3 with a fixed set of secure cipher suites";
+const ALWAYS_ON_DISK: &str = "not needed: messages are written to disk before they are acknowledged";
+const LOGS_TO_STDERR: &str = "logs go to standard error, where the service manager collects them";
+const PEM_KEYS_ONLY: &str = "private keys must be in PEM files";
+const FIXED_CIPHERS: &str = "Nightjar uses TLS 1.2 and 1.3 with a fixed set of secure cipher suites";
 
 use Scope::{Bridge, Global, Listener, Plugin, Security};
 use ValueKind::{Flag, Text, Word};
 
-const PLUGIN_OPTION: Definition = option("plugin_opt_*", Plugin, Text).unsupported(PLUGIN);
+const PLUGIN_OPTION: Definition = option("plugin_opt_*", Plugin, Text).unsupported(NO_PLUGINS);
 
 /// All options, sorted by name.
 pub(crate) const TABLE: &[Definition] = &[
     option("accept_protocol_versions", Listener, Text),
     option("acl_file", Security, Text),
     option("address", Bridge, Text),
-    option("addresses", Bridge, Text).means("address"),
+    option("addresses", Bridge, Text).canonical_name("address"),
     option("allow_anonymous", Security, Flag),
     option("allow_duplicate_messages", Global, Flag),
     option("allow_zero_length_clientid", Security, Flag),
-    option("auth_plugin", Security, Text).means("plugin").unsupported(PLUGIN),
-    option("auth_plugin_deny_special_chars", Plugin, Flag).unsupported(PLUGIN),
+    option("auth_plugin", Security, Text).canonical_name("plugin").unsupported(NO_PLUGINS),
+    option("auth_plugin_deny_special_chars", Plugin, Flag).unsupported(NO_PLUGINS),
     option("auto_id_prefix", Security, Text),
-    option("autosave_interval", Global, ANY).changed(DISK),
-    option("autosave_on_changes", Global, Flag).changed(DISK),
+    option("autosave_interval", Global, ANY_I32).changed(ALWAYS_ON_DISK),
+    option("autosave_on_changes", Global, Flag).changed(ALWAYS_ON_DISK),
     option("bind_address", Listener, Text),
     option("bind_interface", Listener, Text),
     option("bridge_alpn", Bridge, Text),
@@ -118,13 +118,13 @@ pub(crate) const TABLE: &[Definition] = &[
     option("bridge_cafile", Bridge, Text),
     option("bridge_capath", Bridge, Text),
     option("bridge_certfile", Bridge, Text),
-    option("bridge_ciphers", Bridge, Text).unsupported(TLS_LIST),
-    option("bridge_ciphers_tls1.3", Bridge, Text).unsupported(TLS_LIST),
+    option("bridge_ciphers", Bridge, Text).unsupported(FIXED_CIPHERS),
+    option("bridge_ciphers_tls1.3", Bridge, Text).unsupported(FIXED_CIPHERS),
     option("bridge_identity", Bridge, Text),
     option("bridge_insecure", Bridge, Flag),
     option("bridge_keyfile", Bridge, Text),
-    option("bridge_max_packet_size", Bridge, ANY),
-    option("bridge_max_topic_alias", Bridge, TWO_BYTES).unsupported("topic aliases are not configurable for bridges"),
+    option("bridge_max_packet_size", Bridge, ANY_I32),
+    option("bridge_max_topic_alias", Bridge, U16).unsupported("topic aliases are not configurable for bridges"),
     option("bridge_outgoing_retain", Bridge, Flag),
     option("bridge_protocol_version", Bridge, Word(&["mqttv31", "mqttv311", "mqttv50"])),
     option("bridge_psk", Bridge, Text),
@@ -136,7 +136,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("bridge_session_expiry_interval", Bridge, ValueKind::Number(0, u32::MAX as i64)),
     option("bridge_tcp_keepalive", Bridge, Text)
         .unsupported("the bridge's keep_alive setting detects dead connections"),
-    option("bridge_tcp_user_timeout", Bridge, ANY)
+    option("bridge_tcp_user_timeout", Bridge, ANY_I32)
         .unsupported("the bridge's keep_alive setting detects dead connections"),
     option("bridge_tls_use_os_certs", Bridge, Flag),
     option("bridge_tls_version", Bridge, Text),
@@ -144,10 +144,10 @@ pub(crate) const TABLE: &[Definition] = &[
     option("capath", Listener, Text),
     option("certfile", Listener, Text),
     option("check_retain_source", Global, Flag),
-    option("ciphers", Listener, Text).unsupported(TLS_LIST),
-    option("ciphers_tls1.3", Listener, Text).unsupported(TLS_LIST),
+    option("ciphers", Listener, Text).unsupported(FIXED_CIPHERS),
+    option("ciphers_tls1.3", Listener, Text).unsupported(FIXED_CIPHERS),
     option("cleansession", Bridge, Flag),
-    option("clientid", Bridge, Text).means("remote_clientid"),
+    option("clientid", Bridge, Text).canonical_name("remote_clientid"),
     option("clientid_prefixes", Global, Text)
         .unsupported("all listeners are omitted: restrict client IDs with access rules (`allow client NAME* to ...`)"),
     option("connection", Bridge, Text),
@@ -157,12 +157,12 @@ pub(crate) const TABLE: &[Definition] = &[
     option("disable_client_cert_date_checks", Listener, Flag),
     option("enable_control_api", Global, Flag).unsupported("use `nightjar ctl` or the admin API instead of $CONTROL"),
     option("enable_proxy_protocol", Listener, ValueKind::Number(1, 2)),
-    option("global_max_clients", Global, ANY),
-    option("global_max_connections", Global, ANY),
-    option("global_plugin", Global, Text).means("plugin").unsupported(PLUGIN),
+    option("global_max_clients", Global, ANY_I32),
+    option("global_max_connections", Global, ANY_I32),
+    option("global_plugin", Global, Text).canonical_name("plugin").unsupported(NO_PLUGINS),
     option("http_dir", Listener, Text)
         .unsupported("use a web server for static files; the dashboard is at admin.address"),
-    option("idle_timeout", Bridge, ANY),
+    option("idle_timeout", Bridge, ANY_I32),
     option("include_dir", Global, Text)
         .honoured("the included files are imported and appear in this report under their own names"),
     option("keepalive_interval", Bridge, ValueKind::Number(i32::MIN as i64, 65_535)),
@@ -176,29 +176,29 @@ pub(crate) const TABLE: &[Definition] = &[
     option("local_username", Bridge, Text)
         .honoured("not needed: as in mosquitto, access rules do not apply to the bridge"),
     option("log_dest", Global, Text),
-    option("log_facility", Global, ANY).unsupported(JOURNAL),
+    option("log_facility", Global, ANY_I32).unsupported(LOGS_TO_STDERR),
     option("log_timestamp", Global, Flag).changed("log lines always have a timestamp"),
     option("log_timestamp_format", Global, Text).changed("log timestamps always use the RFC 3339 format"),
     option("log_type", Global, Text),
-    option("max_connections", Listener, ANY),
-    option("max_inflight_bytes", Global, ANY),
+    option("max_connections", Listener, ANY_I32),
+    option("max_inflight_bytes", Global, ANY_I32),
     option("max_inflight_messages", Global, ValueKind::Number(i32::MIN as i64, 65_535)),
-    option("max_keepalive", Global, TWO_BYTES),
+    option("max_keepalive", Global, U16),
     option("max_packet_size", Global, ValueKind::Number(20, i32::MAX as i64)),
     option("max_qos", Listener, ValueKind::Number(0, 2)),
-    option("max_queued_bytes", Global, ANY),
-    option("max_queued_messages", Global, ANY),
-    option("max_topic_alias", Listener, TWO_BYTES),
-    option("max_topic_alias_broker", Listener, TWO_BYTES),
-    option("maximum_qos", Listener, ValueKind::Number(0, 2)).means("max_qos"),
+    option("max_queued_bytes", Global, ANY_I32),
+    option("max_queued_messages", Global, ANY_I32),
+    option("max_topic_alias", Listener, U16),
+    option("max_topic_alias_broker", Listener, U16),
+    option("maximum_qos", Listener, ValueKind::Number(0, 2)).canonical_name("max_qos"),
     option("memory_limit", Global, ValueKind::Number(0, i64::MAX)),
     option("message_size_limit", Global, ValueKind::Number(0, 268_435_455)),
     option("mount_point", Listener, Text),
     option("notification_topic", Bridge, Text),
     option("notifications", Bridge, Flag),
     option("notifications_local_only", Bridge, Flag),
-    option("packet_buffer_size", Global, TWO_BYTES).changed("not needed: buffers grow on demand"),
-    option("password", Bridge, Text).means("remote_password"),
+    option("packet_buffer_size", Global, U16).changed("not needed: buffers grow on demand"),
+    option("password", Bridge, Text).canonical_name("remote_password"),
     option("password_file", Security, Text),
     option("per_listener_settings", Global, Flag),
     option("persistence", Global, Flag),
@@ -206,9 +206,9 @@ pub(crate) const TABLE: &[Definition] = &[
     option("persistence_location", Global, Text),
     option("persistent_client_expiration", Global, Text),
     option("pid_file", Global, Text).unsupported("the service manager tracks the process ID"),
-    option("plugin", Security, Text).unsupported(PLUGIN),
-    option("plugin_load", Plugin, Text).unsupported(PLUGIN),
-    option("plugin_use", Plugin, Text).unsupported(PLUGIN),
+    option("plugin", Security, Text).unsupported(NO_PLUGINS),
+    option("plugin_load", Plugin, Text).unsupported(NO_PLUGINS),
+    option("plugin_use", Plugin, Text).unsupported(NO_PLUGINS),
     option("port", Listener, ValueKind::Number(1, 65_535)),
     option("protocol", Listener, Word(&["mqtt", "websockets", "http_api"])),
     option("proxy_protocol_v2_require_tls", Listener, Flag),
@@ -223,16 +223,16 @@ pub(crate) const TABLE: &[Definition] = &[
     option("retain_available", Global, Flag),
     option("retain_expiry_interval", Global, COUNT)
         .unsupported("publishers set the expiry of each message (MQTT 5 Message Expiry Interval)"),
-    option("retained_persistence", Global, Flag).means("persistence"),
+    option("retained_persistence", Global, Flag).canonical_name("persistence"),
     option("retry_interval", Global, Text).changed("messages are retransmitted only when a client reconnects"),
     option("round_robin", Bridge, Flag),
     option("set_tcp_nodelay", Global, Flag),
     option("socket_domain", Listener, Word(&["ipv4", "ipv6"])),
     option("start_type", Bridge, Word(&["automatic", "lazy", "once"])),
-    option("sys_interval", Global, TWO_BYTES),
-    option("threshold", Bridge, ANY),
-    option("tls_engine", Listener, Text).unsupported(ENGINE),
-    option("tls_engine_kpass_sha1", Listener, Text).unsupported(ENGINE),
+    option("sys_interval", Global, U16),
+    option("threshold", Bridge, ANY_I32),
+    option("tls_engine", Listener, Text).unsupported(PEM_KEYS_ONLY),
+    option("tls_engine_kpass_sha1", Listener, Text).unsupported(PEM_KEYS_ONLY),
     option("tls_keyform", Listener, Text),
     option("tls_version", Listener, Text),
     option("topic", Bridge, Text),
@@ -242,10 +242,9 @@ pub(crate) const TABLE: &[Definition] = &[
     option("use_subject_as_username", Listener, Flag),
     option("use_username_as_clientid", Listener, Flag),
     option("user", Global, Text).unsupported("start Nightjar as the intended user (User= in the systemd unit)"),
-    option("username", Bridge, Text).means("remote_username"),
-    option("websockets_headers_size", Global, TWO_BYTES)
-        .changed("not needed: request headers have a built-in size limit"),
-    option("websockets_log_level", Global, ANY).unsupported("log.level applies to all log messages"),
+    option("username", Bridge, Text).canonical_name("remote_username"),
+    option("websockets_headers_size", Global, U16).changed("not needed: request headers have a built-in size limit"),
+    option("websockets_log_level", Global, ANY_I32).unsupported("log.level applies to all log messages"),
     option("websockets_origin", Listener, Text),
 ];
 
@@ -278,7 +277,7 @@ mod tests {
     #[test]
     fn the_table_is_sorted_without_duplicates() {
         assert!(TABLE.windows(2).all(|pair| pair[0].name < pair[1].name));
-        assert!(TABLE.iter().all(|definition| find(definition.means).is_some()));
+        assert!(TABLE.iter().all(|definition| find(definition.canonical_name).is_some()));
         assert!(REPEATED.iter().all(|name| find(name).is_some()));
     }
 }

@@ -1,4 +1,4 @@
-//! What a database comes to: places, identifiers, expiry, and what is given away.
+//! Tests the conversion of a database: queue sequences, packet identifiers, expiry, and delivery of incoming messages.
 #![allow(clippy::unwrap_used)]
 
 use crate::convert::*;
@@ -6,26 +6,26 @@ use crate::db::tests::Writer;
 
 /// The current time of these tests, in seconds since 1970.
 const NOW: u64 = 1_000_000;
-const ENDS: i64 = 1_000_500;
+const EXPIRY_TIME: i64 = 1_000_500;
 
-const RULES: SessionRules = SessionRules { now: Wall(NOW * 1000), expiration: None, proves_users: true };
+const RULES: SessionRules = SessionRules { now: Wall(NOW * 1000), expiration: None, authenticates_users: true };
 
 const SENT_1: [u8; 4] = [1, 3, 1, 1];
 const SENT_2: [u8; 4] = [2, 5, 1, 1];
 const RELEASED: [u8; 4] = [2, 9, 1, 1];
 const QUEUED_1: [u8; 4] = [1, 11, 0, 1];
-const FROM: [u8; 4] = [2, 7, 0, 0];
+const INCOMING_2: [u8; 4] = [2, 7, 0, 0];
 
 fn writer(clients: &[&str]) -> Writer {
     let mut writer = Writer::new(6);
     for number in 1..=9_u64 {
         writer.message(number, &format!("t/{number}"), b"x", (2, false), &[]);
     }
-    clients.iter().for_each(|id| writer.client(id, "ann", 1_000, ENDS));
+    clients.iter().for_each(|id| writer.client(id, "ann", 1_000, EXPIRY_TIME));
     writer
 }
 
-fn work(writer: &Writer) -> Conversion {
+fn convert(writer: &Writer) -> Conversion {
     Conversion::new(writer.database(), &RULES).unwrap()
 }
 
@@ -41,15 +41,15 @@ fn messages_in_flight_keep_their_packet_identifiers() {
     {
         writer.client_message("c", number, packet_id, state, 0);
     }
-    let work = work(&writer);
-    let session = &work.sessions[0];
+    let conversion = convert(&writer);
+    let session = &conversion.sessions[0];
     assert_eq!(sequences(session), [5, 6, 9, 10, 11]);
-    assert_eq!(session.sent, 10, "what was sent before carries DUP");
+    assert_eq!(session.sent, 10, "messages that were sent before carry DUP");
     assert_eq!(
         session.entries.iter().map(|entry| entry.received).collect::<Vec<_>>(),
         [false, true, false, false, false]
     );
-    let counts = work.counts;
+    let counts = conversion.counts;
     assert_eq!((counts.in_flight, counts.to_release, counts.queued, counts.renumbered), (2, 1, 2, 0));
     assert_eq!(counts.longest_queue, 4);
 }
@@ -60,16 +60,16 @@ fn packet_identifiers_wrap_around() {
     for (number, packet_id) in [(1, 65_534), (2, 65_535), (3, 1), (4, 3)] {
         writer.client_message("c", number, packet_id, SENT_2, 0);
     }
-    let work = work(&writer);
-    assert_eq!(sequences(&work.sessions[0]), [65_534, 65_535, 65_536, 65_538]);
-    assert_eq!(work.counts.renumbered, 0);
+    let conversion = convert(&writer);
+    assert_eq!(sequences(&conversion.sessions[0]), [65_534, 65_535, 65_536, 65_538]);
+    assert_eq!(conversion.counts.renumbered, 0);
 }
 
 #[test]
 fn gaps_are_in_proportion_to_the_messages() {
-    let empty = |work: &Conversion| -> u64 {
+    let empty = |conversion: &Conversion| -> u64 {
         let last = |session: &Session| session.entries.last().map_or(0, |last| last.sequence);
-        work.sessions.iter().map(|session| last(session) - session.entries.len() as u64).sum()
+        conversion.sessions.iter().map(|session| last(session) - session.entries.len() as u64).sum()
     };
     // Many sessions that each need nearly all identifiers skipped, and one that needs it repeatedly.
     for (sessions, messages, qos_1) in [(200_u64, 1_u64, false), (1, 200, false), (200, 1, true), (1, 200, true)] {
@@ -81,12 +81,12 @@ fn gaps_are_in_proportion_to_the_messages() {
                 writer.client_message(id, 1, packet_id, if qos_1 { SENT_1 } else { SENT_2 }, 0);
             }
         }
-        let work = work(&writer);
+        let conversion = convert(&writer);
         let max_gaps = if qos_1 { 0 } else { MAX_GAPS } + 65_535 + 256 * 200;
-        assert!(empty(&work) <= max_gaps, "{} of {max_gaps}", empty(&work));
-        assert!(empty(&work) > 58_000, "the first have theirs");
-        assert!(work.counts.renumbered > 100 && (work.counts.renumbered_qos2 > 100) != qos_1);
-        assert_eq!(work.counts.in_flight, 200);
+        assert!(empty(&conversion) <= max_gaps, "{} of {max_gaps}", empty(&conversion));
+        assert!(empty(&conversion) > 58_000, "the first messages keep their identifiers");
+        assert!(conversion.counts.renumbered > 100 && (conversion.counts.renumbered_qos2 > 100) != qos_1);
+        assert_eq!(conversion.counts.in_flight, 200);
     }
 }
 
@@ -97,9 +97,9 @@ fn identifiers_out_of_order_are_renumbered() {
         writer.client_message("c", number, packet_id, SENT_2, 0);
     }
     writer.client_message("c", 4, 0, SENT_1, 0);
-    let work = work(&writer);
-    assert_eq!(sequences(&work.sessions[0]), [9, 10, 11, 12]);
-    assert_eq!((work.counts.renumbered, work.counts.renumbered_qos2), (2, 1));
+    let conversion = convert(&writer);
+    assert_eq!(sequences(&conversion.sessions[0]), [9, 10, 11, 12]);
+    assert_eq!((conversion.counts.renumbered, conversion.counts.renumbered_qos2), (2, 1));
 }
 
 #[test]
@@ -108,13 +108,13 @@ fn sessions_keep_their_expiry() {
         let mut writer = Writer::new(5);
         writer.client("c", "", expiry, ends);
         let rules = SessionRules { expiration: longest, ..RULES };
-        let work = Conversion::new(writer.database(), &rules).unwrap();
-        work.sessions.first().map(|session| (session.expiry, session.detached.0 / 1000))
+        let conversion = Conversion::new(writer.database(), &rules).unwrap();
+        conversion.sessions.first().map(|session| (session.expiry, session.detached.0 / 1000))
     };
-    assert_eq!(expiry(1_000, ENDS, None), Some((1_000, NOW - 500)));
+    assert_eq!(expiry(1_000, EXPIRY_TIME, None), Some((1_000, NOW - 500)));
     assert_eq!(expiry(1_000, NOW.cast_signed(), None), None);
     assert_eq!(expiry(u32::MAX, 0, None), Some((u32::MAX, NOW)));
-    assert_eq!(expiry(u32::MAX, ENDS, Some(1_000)), Some((1_000, NOW - 500)));
+    assert_eq!(expiry(u32::MAX, EXPIRY_TIME, Some(1_000)), Some((1_000, NOW - 500)));
     assert_eq!(expiry(u32::MAX, 0, Some(1_000)), Some((1_000, NOW)));
     assert_eq!(expiry(0, 0, None), None);
     assert_eq!(expiry(100, i64::MAX, None), Some((100, NOW)));
@@ -124,8 +124,8 @@ fn sessions_keep_their_expiry() {
 #[test]
 fn a_session_belongs_to_its_authenticated_user() {
     let writer = writer(&["c"]);
-    assert_eq!(work(&writer).sessions[0].user.as_deref(), Some("ann"));
-    let unproved = Conversion::new(writer.database(), &SessionRules { proves_users: false, ..RULES }).unwrap();
+    assert_eq!(convert(&writer).sessions[0].user.as_deref(), Some("ann"));
+    let unproved = Conversion::new(writer.database(), &SessionRules { authenticates_users: false, ..RULES }).unwrap();
     assert_eq!(unproved.sessions[0].user, None);
 }
 
@@ -139,9 +139,12 @@ fn expired_messages_are_left_out_but_not_their_pubrel() {
     writer.client_message("c", 99, 4, QUEUED_1, 0);
     writer.retained(20);
     writer.retained(99);
-    let work = work(&writer);
-    assert_eq!(sequences(&work.sessions[0]), [2, 3]);
-    assert_eq!((work.counts.expired_messages, work.counts.to_release, work.retained.len()), (4, 2, 0));
+    let conversion = convert(&writer);
+    assert_eq!(sequences(&conversion.sessions[0]), [2, 3]);
+    assert_eq!(
+        (conversion.counts.expired_messages, conversion.counts.to_release, conversion.retained.len()),
+        (4, 2, 0)
+    );
 }
 
 #[test]
@@ -151,7 +154,7 @@ fn an_unreleased_message_is_delivered_once() {
     writer.message(31, "a/b", b"", (2, true), &[]);
     writer.retained(1);
     writer.client_message("one", 2, 7, QUEUED_1, 0);
-    writer.client_message("source", 30, 77, FROM, 0);
+    writer.client_message("source", 30, 77, INCOMING_2, 0);
     // Not acknowledged, so the client sends it again.
     writer.client_message("source", 31, 78, [2, 11, 0, 0], 0);
     writer.subscription("source", "a/#", 2, 0x04, 0);
@@ -159,14 +162,14 @@ fn an_unreleased_message_is_delivered_once() {
     writer.subscription("one", "a/#", 2, 0x08, 2);
     writer.subscription("two", "#", 1, 0, 0);
     writer.subscription("none", "a/b", 0, 0, 0);
-    let work = work(&writer);
-    let [source, one, two, none] = &work.sessions[..] else { panic!("{work:?}") };
+    let conversion = convert(&writer);
+    let [source, one, two, none] = &conversion.sessions[..] else { panic!("{conversion:?}") };
     assert_eq!(source.inbound, [77]);
     assert!(source.entries.is_empty() && none.entries.is_empty());
     let last = one.entries.last().unwrap();
     assert_eq!((last.sequence, last.qos, last.retain, &last.identifiers[..]), (2, QoS::ExactlyOnce, true, &[2, 3][..]));
     assert_eq!((two.entries[0].sequence, two.entries[0].qos, two.entries[0].retain), (1, QoS::AtLeastOnce, false));
-    assert_eq!(work.retained.iter().map(|message| message.topic()).collect::<Vec<_>>(), ["a/b", "t/1"]);
-    assert!(work.retained.iter().all(|message| message.retain));
-    assert_eq!((work.counts.from_clients, work.counts.unacknowledged, work.counts.queued), (1, 1, 3));
+    assert_eq!(conversion.retained.iter().map(|message| message.topic()).collect::<Vec<_>>(), ["a/b", "t/1"]);
+    assert!(conversion.retained.iter().all(|message| message.retain));
+    assert_eq!((conversion.counts.from_clients, conversion.counts.unacknowledged, conversion.counts.queued), (1, 1, 3));
 }

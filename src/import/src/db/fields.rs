@@ -11,14 +11,14 @@ pub(crate) struct Damage {
 
 /// The properties of a message that are passed on to subscribers.
 #[derive(Default)]
-pub(super) struct Forwarded {
-    /// Those that are valid, without a length.
+pub(super) struct ForwardedProperties {
+    /// The encoded valid properties, without the length prefix.
     pub(super) block: Vec<u8>,
-    /// What is wrong with the others.
+    /// The error for each invalid property.
     pub(super) refused: Vec<String>,
 }
 
-/// Properties with their length before them, as in a packet.
+/// Prefixes encoded properties with their length, as in a packet.
 pub(super) fn with_length(block: &[u8]) -> Vec<u8> {
     let mut whole = Vec::new();
     let mut length = block.len();
@@ -94,18 +94,18 @@ impl<'b> Fields<'b> {
     }
 
     /// The remaining bytes as properties of a message. mosquitto stores some that MQTT forbids.
-    pub(super) fn forwarded(&mut self) -> Result<Forwarded, Damage> {
+    pub(super) fn forwarded(&mut self) -> Result<ForwardedProperties, Damage> {
         let decode = |fields: &mut Fields<'_>| {
             let (mut whole, mut scratch) = (Vec::new(), Vec::new());
             fields.properties(&mut whole).map(|properties| properties.forwarded(&mut scratch).to_vec())
         };
         let mut rest = *self;
         let damage = match decode(self) {
-            Ok(block) => return Ok(Forwarded { block, refused: Vec::new() }),
+            Ok(block) => return Ok(ForwardedProperties { block, refused: Vec::new() }),
             Err(damage) => damage,
         };
         while rest.u8("length of properties")? & 0x80 != 0 {}
-        let mut found = Forwarded::default();
+        let mut found = ForwardedProperties::default();
         while rest.len() > 0 {
             let one = rest.next_property().ok_or_else(|| damage.clone())?;
             match decode(&mut Fields::new(&with_length(one), 0)) {
@@ -113,11 +113,11 @@ impl<'b> Fields<'b> {
                 Err(why) => found.refused.push(why.what.trim_start_matches("properties: ").to_owned()),
             }
         }
-        // Each is valid, so it is their number or their length that is wrong.
+        // If every property is valid by itself, the block has a duplicate or a wrong length.
         if found.refused.is_empty() { Err(damage) } else { Ok(found) }
     }
 
-    /// The bytes of the next property of a message (v5 section 3.3.2.3), whatever its value is.
+    /// The bytes of the next property of a message (v5 section 3.3.2.3), without validating its value.
     fn next_property(&mut self) -> Option<&'b [u8]> {
         let all = self.bytes;
         let (fixed, with_lengths) = match self.u8("property").ok()? {

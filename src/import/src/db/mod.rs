@@ -1,17 +1,17 @@
-//! mosquitto's database, `mosquitto.db`: what it wrote when it saved its state. `sqlite` reads that of a plugin.
+//! Reads mosquitto's persistence file, `mosquitto.db`. The `sqlite` module reads the database of the SQLite plugin.
 //!
 //! | chunk | holds |
 //! | --- | --- |
 //! | 1 configuration | the last message's number, whether mosquitto was stopping |
 //! | 2 message | topic, payload, properties, who published it |
-//! | 3 client message | that a message waits for, or comes from, a client, and how far it has come |
-//! | 4 retained | that a message is its topic's retained one |
-//! | 5 subscription | of a client |
-//! | 6 client | a session: when it ends, whose it is |
+//! | 3 client message | a pending message to or from a client, and its delivery state |
+//! | 4 retained | the number of a retained message |
+//! | 5 subscription | a client's filter and options |
+//! | 6 client | a session with its expiry and user name |
 //!
-//! Numbers of 16 and 32 bits are big-endian; those of 64 bits are as the machine had them, which is little-endian on
-//! all that mosquitto is known to run on. Formats 5 and 6 differ in the client chunk alone: 6 has the port and the user
-//! name.
+//! Numbers of 16 and 32 bits are big-endian. Numbers of 64 bits use the host's byte order, which is little-endian on
+//! every platform that mosquitto is known to run on. Formats 5 and 6 differ only in the client chunk: 6 adds the port
+//! and the user name.
 
 mod fields;
 mod read;
@@ -22,7 +22,7 @@ pub(crate) mod tests;
 pub(crate) use fields::Damage;
 pub(crate) use read::{ReadError, read};
 
-use fields::Forwarded;
+use fields::ForwardedProperties;
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
 use nightjar_telemetry::escape;
 use std::collections::HashMap;
@@ -31,7 +31,7 @@ use std::sync::Arc;
 /// The content of a database.
 #[derive(Debug, Default)]
 pub(crate) struct Database {
-    /// Its format, 5 or 6; 0 for SQLite.
+    /// The format version, 5 or 6; 0 for SQLite.
     pub(crate) version: u32,
     /// Whether mosquitto was stopping when it wrote the file, so that nothing is missing.
     pub(crate) complete: bool,
@@ -43,21 +43,22 @@ pub(crate) struct Database {
     pub(crate) retained: Vec<u64>,
     /// Records of clients without a session in the file.
     pub(crate) orphans: u64,
-    /// What was changed or left out, since it is whole but not valid in MQTT: a sentence each, for the first of them.
+    /// Descriptions of the first records that were repaired or skipped because they are well-formed but invalid in
+    /// MQTT.
     pub(crate) invalid: Vec<String>,
-    /// How many more there are.
+    /// The number of further such records.
     pub(crate) more_invalid: u64,
 }
 
 impl Database {
-    /// Notes a record that is whole but not valid.
+    /// Notes a record that is well-formed but invalid in MQTT.
     fn note_invalid(&mut self, what: String) {
-        const MAX_NAMED: usize = 100;
-        if self.invalid.len() < MAX_NAMED { self.invalid.push(what) } else { self.more_invalid += 1 }
+        const MAX_DESCRIBED: usize = 100;
+        if self.invalid.len() < MAX_DESCRIBED { self.invalid.push(what) } else { self.more_invalid += 1 }
     }
 
-    /// Makes a message of what mosquitto has stored. `None` if its topic is not valid.
-    fn message_of(&mut self, name: &[u8], properties: Forwarded, payload: &[u8]) -> Option<Message> {
+    /// Builds a message from its stored fields. Returns `None` if the topic is invalid.
+    fn build_message(&mut self, name: &[u8], properties: ForwardedProperties, payload: &[u8]) -> Option<Message> {
         let shown = || escape(&String::from_utf8_lossy(name)).to_string();
         let topic = topic::validate_name(name);
         let topic =
@@ -68,8 +69,8 @@ impl Database {
         Some(Message::new(topic, &properties.block, payload))
     }
 
-    /// Whether the filter of a subscription is valid.
-    fn takes_filter(&mut self, client: &str, filter: &str) -> bool {
+    /// Returns whether a subscription's filter is valid, and notes it if not.
+    fn check_filter(&mut self, client: &str, filter: &str) -> bool {
         let Err(why) = topic::parse_filter(filter) else { return true };
         self.note_invalid(format!("the subscription of {} to {} is skipped: {why}", escape(client), escape(filter)));
         false
@@ -81,9 +82,9 @@ impl Database {
 pub(crate) struct Client {
     pub(crate) id: String,
     pub(crate) user: Option<String>,
-    /// When it expires, in seconds since 1970; 0 if unknown.
+    /// When the session expires, in seconds since 1970; 0 if unknown.
     pub(crate) expiry_time: i64,
-    /// Its session expiry interval in seconds.
+    /// The session expiry interval in seconds.
     pub(crate) expiry: u32,
     /// The listener's port; 0 if unknown.
     pub(crate) port: u16,
@@ -103,7 +104,7 @@ pub(crate) struct ClientMessage {
     pub(crate) qos: QoS,
     pub(crate) state: DeliveryState,
     pub(crate) retain: bool,
-    /// Whether it was sent before.
+    /// Whether the message was sent before.
     pub(crate) dup: bool,
     /// The subscription identifier to send with it.
     pub(crate) identifier: Option<u32>,

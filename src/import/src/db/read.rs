@@ -23,7 +23,7 @@ const MAX_CHUNK_BYTES: usize = 257 << 20;
 /// Why a database cannot be read.
 #[derive(Debug)]
 pub(crate) enum ReadError {
-    /// It is malformed.
+    /// The file is malformed.
     Damaged(Damage),
     /// The file cannot be read.
     Io(std::io::Error),
@@ -84,7 +84,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// The format version.
+    /// Reads the file header, and returns the format version.
     fn header(&mut self) -> Result<u32, ReadError> {
         self.fill(23, "header")?;
         let mut fields = Fields::new(&self.buffer, 0);
@@ -138,7 +138,7 @@ struct Builder {
     database: Database,
     /// The index of each client in the list.
     client_indexes: HashMap<String, usize>,
-    /// The length of the leftover that the next client without a user name has.
+    /// The bogus name length that the next client would have if it has no user name. See [`Self::user_name`].
     leftover_length: Option<u16>,
     /// Whether there was a configuration chunk, which mosquitto always writes.
     configured: bool,
@@ -156,7 +156,7 @@ impl Builder {
             }
             SUBSCRIPTION => self.subscription(fields),
             CLIENT => self.client(fields),
-            // mosquitto ignores unknown kinds. But no version writes any, so it is damage.
+            // mosquitto ignores unknown kinds, but no version writes any, so the file must be damaged.
             other => Err(fields.damage(format!("expected a chunk of kind 1 to 6, found {other}"))),
         }
     }
@@ -192,7 +192,7 @@ impl Builder {
         }
         let payload = fields.bytes(payload, "payload")?;
         let location = fields.damage("");
-        let Some(mut message) = self.database.message_of(topic, fields.forwarded()?, payload) else { return Ok(()) };
+        let Some(mut message) = self.database.build_message(topic, fields.forwarded()?, payload) else { return Ok(()) };
         message.qos = qos;
         message.retain = retain;
         message.expires = expiry_time(expires);
@@ -202,8 +202,8 @@ impl Builder {
         }
     }
 
-    /// The user name in a client's chunk. mosquitto 2.0.0 to 2.0.15 write for a client without one what is left of the one
-    /// before: its length, with the two bytes swapped each time, and as many bytes of memory.
+    /// Decodes the user name in a client chunk. For a client without a name, mosquitto 2.0.0 to 2.0.15 write leftovers
+    /// of the previous client: its name length, byte-swapped each time, and that many bytes of memory.
     fn user_name(&mut self, bytes: &[u8]) -> Option<String> {
         let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
         let name = std::str::from_utf8(bytes).ok().filter(|name| !name.contains(char::is_control));
@@ -300,7 +300,7 @@ impl Builder {
                 ..location
             });
         }
-        if !self.database.takes_filter(client, &filter) {
+        if !self.database.check_filter(client, &filter) {
             return Ok(());
         }
         let options = subscription_options(qos, bits, identifier);
@@ -320,12 +320,12 @@ fn read_qos(fields: &mut Fields<'_>) -> Result<QoS, Damage> {
     }
 }
 
-/// When a message expires, from seconds since 1970; 0 stands for never.
+/// Converts a message's expiry time from seconds since 1970; 0 means never.
 pub(super) fn expiry_time(seconds: i64) -> Option<Wall> {
     u64::try_from(seconds).ok().filter(|&at| at > 0).map(|at| Wall(at.saturating_mul(1000)))
 }
 
-/// The options of a subscription: `bits` are those of a SUBSCRIBE, identifier 0 stands for none.
+/// Decodes the options of a subscription. `bits` has the layout of SUBSCRIBE, and an `identifier` of 0 means none.
 pub(super) fn subscription_options(qos: QoS, bits: u8, identifier: u32) -> SubscriptionOptions {
     SubscriptionOptions {
         qos,

@@ -1,5 +1,5 @@
-//! The database of mosquitto 2.1's plugin for SQLite. The program `sqlite3` reads it: its library would be a third of a
-//! first build.
+//! Reads the database of mosquitto 2.1's SQLite plugin. It runs the `sqlite3` program, because compiling the library
+//! would take a third of a clean build.
 
 use super::fields::{Fields, with_length};
 use super::read::{expiry_time, parse_state, subscription_options};
@@ -12,13 +12,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-/// The first bytes of such a file.
+/// The first bytes of a SQLite file.
 pub(crate) const HEADER: &[u8; 16] = b"SQLite format 3\0";
 
 /// Reads the database.
 ///
 /// # Errors
-/// With what is wrong, in one line.
+/// Returns a one-line description of the problem.
 pub(crate) fn read(path: &Path) -> Result<Database, String> {
     let mut database = Database { complete: true, ..Database::default() };
     let messages =
@@ -27,7 +27,7 @@ pub(crate) fn read(path: &Path) -> Result<Database, String> {
         let (number, expires) = (row.number::<i64>(0)?.cast_unsigned(), row.number::<i64>(1)?);
         let (name, payload, properties) = (row.bytes(4)?, row.bytes(5)?, row.bytes(6)?);
         let properties = Fields::new(&property_block(&properties), 0).forwarded().map_err(|damage| damage.what)?;
-        let Some(mut message) = database.message_of(&name, properties, &payload) else { return Ok(()) };
+        let Some(mut message) = database.build_message(&name, properties, &payload) else { return Ok(()) };
         (message.qos, message.retain) = (row.qos(2)?, row.number::<u8>(3)? != 0);
         message.expires = expiry_time(expires);
         database.messages.insert(number, Arc::new(message));
@@ -49,7 +49,7 @@ pub(crate) fn read(path: &Path) -> Result<Database, String> {
         "SELECT subscription_options, subscription_identifier, hex(client_id), hex(topic) FROM subscriptions";
     query(path, subscriptions, |row| {
         let (bits, identifier, filter) = (row.number::<u8>(0)?, row.number::<u32>(1)?, row.text(3)?);
-        if !database.takes_filter(&row.text(2)?, &filter) {
+        if !database.check_filter(&row.text(2)?, &filter) {
             return Ok(());
         }
         let qos = QoS::from_bits(bits & 3).unwrap_or_default();
@@ -125,7 +125,8 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
 
 /// Calls `each` with every row of the result.
 fn query(path: &Path, sql: &str, mut each: impl FnMut(&Row<'_>) -> Result<(), String>) -> Result<(), String> {
-    // A file that mosquitto has closed is complete, and SQLite must not write beside it.
+    // Without a WAL file, mosquitto has closed the database. Open it as immutable, so that SQLite creates no files
+    // beside it.
     let mut wal = path.as_os_str().to_owned();
     wal.push("-wal");
     let mode = if Path::new(&wal).exists() { "mode=ro" } else { "immutable=1" };
@@ -135,7 +136,7 @@ fn query(path: &Path, sql: &str, mut each: impl FnMut(&Row<'_>) -> Result<(), St
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child =
         child.map_err(|error| format!("cannot run sqlite3, which is required to read a SQLite database: {error}"))?;
-    let rows = BufReader::new(child.stdout.take().expect("it is piped"));
+    let rows = BufReader::new(child.stdout.take().expect("stdout is piped"));
     let mut result = Ok(());
     for line in rows.lines() {
         let line = line.map_err(|error| error.to_string())?;
@@ -153,7 +154,8 @@ fn query(path: &Path, sql: &str, mut each: impl FnMut(&Row<'_>) -> Result<(), St
     Err(format!("sqlite3: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-/// Properties as in a PUBLISH, from mosquitto's JSON. Only those that are forwarded with a message.
+/// Converts mosquitto's JSON properties to the PUBLISH encoding. Keeps only the properties that are forwarded to
+/// subscribers.
 fn property_block(json: &[u8]) -> Vec<u8> {
     let list: Vec<Value> = serde_json::from_slice(json).unwrap_or_default();
     let mut block = Vec::new();

@@ -1,4 +1,4 @@
-//! A small writer of databases, from the description of their format, and the reader against it.
+//! Tests the reader against a small writer that follows the format's description.
 #![allow(clippy::unwrap_used)]
 
 use super::read::ReadError;
@@ -137,7 +137,7 @@ fn read_bytes(bytes: &[u8]) -> Result<Database, Damage> {
 }
 
 /// A database with one of everything.
-fn everything(version: u32) -> Writer {
+fn sample_database(version: u32) -> Writer {
     let mut writer = Writer::new(version);
     writer.message(1, "a/b", b"one", (1, false), &[]);
     // Content type, user property and message expiry. The last one is not forwarded.
@@ -170,7 +170,7 @@ fn leftovers_of_user_names_are_ignored() {
 #[test]
 fn formats_5_and_6_are_read() {
     for version in [5, 6] {
-        let database = everything(version).database();
+        let database = sample_database(version).database();
         assert_eq!((database.version, database.complete, database.orphans), (version, true, 2));
         assert_eq!(database.retained, [2]);
         let message = &database.messages[&2];
@@ -182,8 +182,11 @@ fn formats_5_and_6_are_read() {
         let user = (version == 6).then_some("ann");
         assert_eq!((&*ann.id, ann.user.as_deref(), ann.expiry, ann.expiry_time), ("ann-1", user, 3_600, 5_000));
         assert_eq!((&*bob.id, bob.user.as_deref(), bob.expiry), ("bob", None, u32::MAX));
-        let states: Vec<_> =
-            ann.outgoing.iter().map(|of| (of.packet_id, of.state, of.retain, of.dup, of.identifier)).collect();
+        let states: Vec<_> = ann
+            .outgoing
+            .iter()
+            .map(|entry| (entry.packet_id, entry.state, entry.retain, entry.dup, entry.identifier))
+            .collect();
         let expected = [
             (7, DeliveryState::Sent, true, true, Some(5)),
             (8, DeliveryState::Released, false, false, None),
@@ -217,7 +220,7 @@ fn chunks_without_padding_are_read() {
 #[test]
 fn a_truncated_database_is_refused() {
     for version in [5, 6] {
-        let bytes = everything(version).bytes;
+        let bytes = sample_database(version).bytes;
         let mut whole = 0;
         for length in 0..bytes.len() {
             match read_bytes(&bytes[..length]) {
@@ -233,7 +236,7 @@ fn a_truncated_database_is_refused() {
 #[test]
 fn damage_is_reported_with_its_offset() {
     let refused = |bytes: &[u8]| read_bytes(bytes).map(drop).unwrap_err();
-    let good = everything(6).bytes;
+    let good = sample_database(6).bytes;
     let at = |at: usize, byte: u8| {
         let mut bytes = good.clone();
         bytes[at] = byte;
@@ -247,7 +250,7 @@ fn damage_is_reported_with_its_offset() {
     let damage = refused(&at(27, 0xff));
     assert!(damage.offset == 31 && damage.what.contains("expected 4278190096 bytes"), "{damage:?}");
     assert!(refused(&at(40, 4)).what.contains("expected numbers of 8 bytes"));
-    let wrong = |build: &dyn Fn(&mut Writer), what: &str| {
+    let assert_damage = |build: &dyn Fn(&mut Writer), what: &str| {
         let mut writer = Writer::new(6);
         writer.client("c", "", 1, 1);
         writer.message(1, "a", b"", (0, false), &[]);
@@ -255,23 +258,23 @@ fn damage_is_reported_with_its_offset() {
         let damage = refused(&writer.bytes);
         assert!(damage.what.contains(what), "{what}: {damage:?}");
     };
-    wrong(&|writer| writer.message(2, "a", b"", (3, false), &[]), "expected QoS 0, 1 or 2, found 3");
-    wrong(&|writer| writer.message(1, "a", b"", (0, false), &[]), "duplicate message number 1");
-    wrong(&|writer| writer.message(2, "a", b"", (0, false), &[0x7f]), "properties: ");
-    wrong(&|writer| writer.client("c", "", 1, 1), "duplicate client \"c\"");
-    wrong(&|writer| writer.client_message("c", 1, 1, [1, 12, 0, 1], 0), "expected a state from 1 to 11");
-    wrong(&|writer| writer.client_message("c", 1, 1, [1, 7, 0, 1], 0), "expected a state");
-    wrong(&|writer| writer.client_message("c", 1, 1, [1, 11, 0, 2], 0), "expected direction 0 or 1");
-    wrong(&|writer| writer.subscription("c", "a", 0, 0, u32::MAX), "subscription identifier");
-    wrong(&|writer| writer.chunk(4, &[0; 9]), "expected its chunk to end");
-    wrong(
+    assert_damage(&|writer| writer.message(2, "a", b"", (3, false), &[]), "expected QoS 0, 1 or 2, found 3");
+    assert_damage(&|writer| writer.message(1, "a", b"", (0, false), &[]), "duplicate message number 1");
+    assert_damage(&|writer| writer.message(2, "a", b"", (0, false), &[0x7f]), "properties: ");
+    assert_damage(&|writer| writer.client("c", "", 1, 1), "duplicate client \"c\"");
+    assert_damage(&|writer| writer.client_message("c", 1, 1, [1, 12, 0, 1], 0), "expected a state from 1 to 11");
+    assert_damage(&|writer| writer.client_message("c", 1, 1, [1, 7, 0, 1], 0), "expected a state");
+    assert_damage(&|writer| writer.client_message("c", 1, 1, [1, 11, 0, 2], 0), "expected direction 0 or 1");
+    assert_damage(&|writer| writer.subscription("c", "a", 0, 0, u32::MAX), "subscription identifier");
+    assert_damage(&|writer| writer.chunk(4, &[0; 9]), "expected its chunk to end");
+    assert_damage(
         &|writer| writer.chunk(6, b"\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\xff\xff\0\0\0\0\0\0\0\0c"),
         "expected 65535 bytes",
     );
 }
 
 #[test]
-fn whole_records_that_mqtt_forbids_are_mended_or_left_out_and_named() {
+fn records_invalid_in_mqtt_are_repaired_or_skipped_and_reported() {
     let mut writer = Writer::new(6);
     writer.client("c", "", 1, 1);
     // A payload format of 2, a content type, and a wildcard in the response topic.
@@ -292,7 +295,7 @@ fn whole_records_that_mqtt_forbids_are_mended_or_left_out_and_named() {
 proptest! {
     /// Any input gives a result without using more memory than its size.
     #[test]
-    fn any_bytes_are_taken_or_refused(version in 5..7_u32, tail in proptest::collection::vec(any::<u8>(), 0..400)) {
+    fn arbitrary_bytes_never_panic(version in 5..7_u32, tail in proptest::collection::vec(any::<u8>(), 0..400)) {
         let mut bytes = Writer::new(version).bytes;
         bytes.extend(tail);
         let _ = read_bytes(&bytes);
@@ -300,7 +303,7 @@ proptest! {
 
     /// Well-formed chunks with random content.
     #[test]
-    fn any_chunk_is_taken_or_refused(
+    fn arbitrary_chunks_never_panic(
         version in 5..7_u32,
         chunks in proptest::collection::vec((1..7_u32, proptest::collection::vec(any::<u8>(), 0..80)), 0..8),
     ) {
@@ -313,17 +316,17 @@ proptest! {
 
     /// A valid database with a few changed bytes, and its conversion.
     #[test]
-    fn a_database_with_changed_bytes_is_taken_or_refused(
+    fn a_corrupted_database_never_panics(
         version in 5..7_u32,
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
-        let mut bytes = everything(version).bytes;
+        let mut bytes = sample_database(version).bytes;
         for (at, byte) in changes {
             let at = at.index(bytes.len());
             bytes[at] = byte;
         }
         if let Ok(database) = read_bytes(&bytes) {
-            let rules = crate::convert::SessionRules { now: nightjar_base::Wall(1_000_000), expiration: None, proves_users: true };
+            let rules = crate::convert::SessionRules { now: nightjar_base::Wall(1_000_000), expiration: None, authenticates_users: true };
             let _ = crate::convert::Conversion::new(database, &rules).unwrap();
         }
     }

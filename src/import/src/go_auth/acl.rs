@@ -209,12 +209,12 @@ impl RuleWriter<'_> {
     }
 
     fn deny(&mut self, user: Option<&str>, actions: &str, filter: &str) {
-        let reserved: Vec<_> = self.reserved.iter().filter_map(|level| below(level, filter)).collect();
+        let reserved: Vec<_> = self.reserved.iter().filter_map(|level| with_first_level(level, filter)).collect();
         self.write("deny", user, actions, [filter.to_owned()].into_iter().chain(reserved));
     }
 
     fn allow_reading(&mut self, user: Option<&str>, actions: &str, filter: &str) {
-        self.write("allow", user, actions, [filter.to_owned()].into_iter().chain(below("$SYS", filter)));
+        self.write("allow", user, actions, [filter.to_owned()].into_iter().chain(with_first_level("$SYS", filter)));
     }
 
     fn write(&mut self, verb: &str, user: Option<&str>, actions: &str, filters: impl IntoIterator<Item = String>) {
@@ -225,7 +225,7 @@ impl RuleWriter<'_> {
 }
 
 /// The part of `filter` that has this first level, if the filter begins with a wildcard.
-fn below(level: &str, filter: &str) -> Option<String> {
+fn with_first_level(level: &str, filter: &str) -> Option<String> {
     let rest = if filter == "#" { "/#" } else { filter.strip_prefix('+')? };
     Some(format!("{level}{rest}"))
 }

@@ -1,4 +1,4 @@
-//! What is loaded is there when the store is opened again.
+//! Tests that the imported data is present after the store is reopened.
 #![allow(clippy::unwrap_used)]
 
 use super::*;
@@ -10,33 +10,33 @@ use nightjar_shard::{Entry as Queued, NEVER, Overflow};
 use std::path::Path;
 
 const NOW: Wall = Wall(1_000_000_000);
-const ENDS: i64 = 1_000_500;
+const EXPIRY_TIME: i64 = 1_000_500;
 const LIMITS: QueueLimits = QueueLimits { messages: 3, bytes: 1 << 20, policy: Overflow::DropNewest };
 
-fn config(folder: &Path) -> StoreConfig {
+fn config(dir: &Path) -> StoreConfig {
     StoreConfig {
         shards: 3,
         segment_bytes: 64 << 10,
         journal_budget: 512 << 10,
         free_space_floor: 0,
         reserve_bytes: 16 << 10,
-        ..StoreConfig::new(folder)
+        ..StoreConfig::new(dir)
     }
 }
 
-struct Loaded {
+struct LoadedStore {
     store: Store,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-impl Loaded {
+impl LoadedStore {
     fn of(writer: &Writer, limits: QueueLimits) -> Self {
-        let rules = SessionRules { now: NOW, expiration: None, proves_users: true };
-        let work = Conversion::new(writer.database(), &rules).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        load(config(folder.path()), &work, limits, NOW).unwrap();
-        let store = Store::open(config(folder.path())).unwrap().store().clone();
-        Self { store, _folder: folder }
+        let rules = SessionRules { now: NOW, expiration: None, authenticates_users: true };
+        let conversion = Conversion::new(writer.database(), &rules).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        load(config(dir.path()), &conversion, limits, NOW).unwrap();
+        let store = Store::open(config(dir.path())).unwrap().store().clone();
+        Self { store, _dir: dir }
     }
 
     fn queue(&self, client: &str) -> Vec<Queued> {
@@ -56,10 +56,10 @@ impl Loaded {
 #[test]
 fn an_imported_session_is_complete() {
     let mut writer = Writer::new(6);
-    writer.client("c", "ann", 1_000, ENDS);
+    writer.client("c", "ann", 1_000, EXPIRY_TIME);
     writer.client("quiet", "", u32::MAX, 0);
     for number in 1..=4 {
-        writer.message_until(number, &format!("t/{number}"), b"text", (2, false, ENDS), b"\x26\0\x01k\0\x01v");
+        writer.message_until(number, &format!("t/{number}"), b"text", (2, false, EXPIRY_TIME), b"\x26\0\x01k\0\x01v");
     }
     for (number, id, how) in
         [(1, 30_000, [2, 5, 1, 1]), (2, 30_001, [2, 9, 0, 1]), (3, 30_005, [1, 3, 0x11, 1]), (4, 30_006, [1, 11, 0, 1])]
@@ -69,10 +69,10 @@ fn an_imported_session_is_complete() {
     writer.client_message("c", 1, 4_242, [2, 7, 0, 0], 0);
     writer.subscription("c", "t/#", 2, 0x0c, 5);
     writer.retained(4);
-    let loaded = Loaded::of(&writer, LIMITS);
+    let loaded = LoadedStore::of(&writer, LIMITS);
     let queue = loaded.queue("c");
     let found: Vec<_> =
-        queue.iter().map(|of| (packet_id(of.sequence), of.qos, of.retain, of.pubrec_received)).collect();
+        queue.iter().map(|entry| (packet_id(entry.sequence), entry.qos, entry.retain, entry.pubrec_received)).collect();
     let (one, two) = (QoS::AtLeastOnce, QoS::ExactlyOnce);
     // The client does not get its own message, since its subscription has No Local.
     let expected = [
@@ -99,7 +99,7 @@ fn an_imported_session_is_complete() {
             (session.expires(), session.inbound(), session.limits()),
             (Some(Wall(1_000_500_000)), &[4_242][..], &LIMITS)
         );
-        assert_eq!(packet_id(session.first_unsent()), 30_006, "what was sent before carries DUP");
+        assert_eq!(packet_id(session.first_unsent()), 30_006, "messages that were sent before carry DUP");
         let options = session.subscription("t/#").unwrap().options;
         assert!(options.no_local && options.retain_as_published && options.identifier == Some(5));
     }
@@ -139,12 +139,12 @@ fn messages_for_many_sessions_keep_the_order_of_each() {
             writer.client_message(id, number, 0, [1, 11, 0, 1], 0);
         }
     }
-    let loaded = Loaded::of(&writer, QueueLimits { messages: 40, ..LIMITS });
+    let loaded = LoadedStore::of(&writer, QueueLimits { messages: 40, ..LIMITS });
     for id in &clients {
         let queue = loaded.queue(id);
         let numbers: Vec<u64> = queue
             .iter()
-            .map(|of| String::from_utf8_lossy(&of.message.properties()[3..]).trim().parse().unwrap())
+            .map(|entry| String::from_utf8_lossy(&entry.message.properties()[3..]).trim().parse().unwrap())
             .collect();
         let expected: Vec<u64> = if id == "client-7" { (1..=40).rev().collect() } else { (1..=40).collect() };
         assert_eq!(numbers, expected, "{id}");
@@ -153,7 +153,7 @@ fn messages_for_many_sessions_keep_the_order_of_each() {
 
 #[test]
 fn an_empty_database_gives_an_empty_store() {
-    let loaded = Loaded::of(&Writer::new(6), LIMITS);
+    let loaded = LoadedStore::of(&Writer::new(6), LIMITS);
     let sessions: usize =
         (0..loaded.store.shard_count()).map(|shard| loaded.store.lock(ShardId(shard)).session_count()).sum();
     assert_eq!(sessions, 0);

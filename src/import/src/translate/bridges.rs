@@ -1,24 +1,24 @@
 //! Bridges to other brokers.
 
 use super::{Writer, table_name};
-use crate::conf::{Group, parse_number};
+use crate::conf::{OptionGroup, parse_number};
 use crate::report::OptionOutcome;
 use crate::toml::{Toml, quote};
 use nightjar_policy::{Direction, TopicRule, TopicRules, bridge_state_topic, common_topic};
 use nightjar_telemetry::escape;
 
-const PSK: &str = "TLS with pre-shared keys is not supported";
+const PSK_UNSUPPORTED: &str = "TLS with pre-shared keys is not supported";
 
 /// A bridge that is imported.
 #[derive(Clone, Debug)]
 pub(crate) struct ImportedBridge {
-    /// Its name in Nightjar.
+    /// The bridge's name in Nightjar.
     pub(crate) name: String,
-    /// Its name in mosquitto's files.
+    /// The bridge's name in mosquitto's configuration.
     mosquitto_name: String,
     client_id: ClientId,
-    /// Whether the files set the topic of its state.
-    has_topic: bool,
+    /// Whether the configuration sets `notification_topic`.
+    has_notification_topic: bool,
 }
 
 /// The client identifier of a bridge within mosquitto.
@@ -27,7 +27,7 @@ enum ClientId {
     /// From the configuration.
     Configured(String),
     /// mosquitto's default: `local.`, the host name, a dot, and the bridge's name.
-    Guessed,
+    HostDefault,
 }
 
 impl ImportedBridge {
@@ -35,7 +35,7 @@ impl ImportedBridge {
     pub(crate) fn owns_session(&self, client: &str) -> bool {
         match &self.client_id {
             ClientId::Configured(id) => id == client,
-            ClientId::Guessed => self.remote_id(client).is_some(),
+            ClientId::HostDefault => self.remote_id(client).is_some(),
         }
     }
 
@@ -43,7 +43,7 @@ impl ImportedBridge {
     pub(crate) fn remote_id<'c>(&self, client: &'c str) -> Option<&'c str> {
         let id = client.strip_prefix("local.")?;
         let machine = id.strip_suffix(self.mosquitto_name.as_str())?.strip_suffix('.')?;
-        (matches!(self.client_id, ClientId::Guessed) && !machine.is_empty()).then_some(id)
+        (matches!(self.client_id, ClientId::HostDefault) && !machine.is_empty()).then_some(id)
     }
 
     /// Writes the client identifier for the remote. mosquitto also uses it in the name of the state topic on both
@@ -51,7 +51,7 @@ impl ImportedBridge {
     pub(crate) fn write_client_id(&self, toml: &mut Toml, id: &str) {
         let table = format!("bridges.{}", self.name);
         toml.text(&table, "client_id", id);
-        if !self.has_topic {
+        if !self.has_notification_topic {
             toml.text(&table, "notification_topic", &bridge_state_topic(id));
         }
     }
@@ -65,12 +65,12 @@ impl Writer<'_> {
             let conf = self.conf;
             let Some(at) = conf.last(group, "connection") else { continue };
             let mosquitto_name = self.option(at).text().split(' ').next().unwrap_or_default();
-            let used_names: Vec<String> = found.iter().map(|known| known.name.clone()).collect();
+            let used_names: Vec<String> = found.iter().map(|bridge| bridge.name.clone()).collect();
             let name = table_name(mosquitto_name, &used_names);
             let table = format!("bridges.{name}");
             let Some(rules) = self.rules(group, at) else { continue };
-            if let Some(why) = self.bridge_obstacle(group, &rules) {
-                self.leave_out_group(group, &format!("the bridge is omitted: {why}"));
+            if let Some(why) = self.bridge_omission_reason(group, &rules) {
+                self.omit_group(group, &format!("the bridge is omitted: {why}"));
                 continue;
             }
             if name == mosquitto_name {
@@ -81,44 +81,45 @@ impl Writer<'_> {
             self.address(group, &table, at);
             self.topics(&table, &rules);
             let (client_id, remote_id) = self.client_ids(group, &table, mosquitto_name);
-            let has_topic = conf.last(group, "notification_topic").is_some();
-            let known = ImportedBridge { name, mosquitto_name: mosquitto_name.to_owned(), client_id, has_topic };
-            known.write_client_id(&mut self.toml, &remote_id);
+            let has_notification_topic = conf.last(group, "notification_topic").is_some();
+            let bridge =
+                ImportedBridge { name, mosquitto_name: mosquitto_name.to_owned(), client_id, has_notification_topic };
+            bridge.write_client_id(&mut self.toml, &remote_id);
             self.client(group, &table);
             self.bridge_tls(group, &table);
             self.retry_and_limits(group, &table);
-            found.push(known);
+            found.push(bridge);
         }
         found
     }
 
     /// Sets a text option of the bridge.
-    fn bridge_text(&mut self, group: &Group, table: &str, name: &str, key: &str) {
+    fn bridge_text(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
         let Some(at) = self.conf.last(group, name) else { return };
         let value = quote(self.option(at).text());
         self.set(at, table, key, value);
     }
 
-    fn bridge_path(&mut self, group: &Group, table: &str, name: &str, key: &str) {
+    fn bridge_path(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
         let Some(at) = self.conf.last(group, name) else { return };
         let value = quote(&self.absolute(self.option(at).text()).to_string_lossy());
         self.set(at, table, key, value);
     }
 
-    fn bridge_flag(&mut self, group: &Group, table: &str, name: &str, key: &str) {
+    fn bridge_flag(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
         if let (Some(at), Some(flag)) = (self.conf.last(group, name), self.conf.flag(group, name)) {
             self.set(at, table, key, flag.to_string());
         }
     }
 
-    fn is_tls(&self, group: &Group) -> bool {
+    fn is_tls(&self, group: &OptionGroup) -> bool {
         let named = ["bridge_cafile", "bridge_capath", "bridge_certfile"]
             .iter()
             .any(|name| self.conf.last(group, name).is_some());
         named || self.conf.flag(group, "bridge_tls_use_os_certs") == Some(true)
     }
 
-    fn address(&mut self, group: &Group, table: &str, connection: usize) {
+    fn address(&mut self, group: &OptionGroup, table: &str, connection: usize) {
         let Some(at) = self.conf.last(group, "address") else {
             return self.error(connection, "expected an `address` line below it");
         };
@@ -152,27 +153,27 @@ impl Writer<'_> {
     }
 
     /// Parses the `topic` lines; `None` if one is invalid.
-    fn rules(&mut self, group: &Group, connection: usize) -> Option<Vec<(usize, TopicRule)>> {
-        let (mut rules, mut wrong) = (Vec::new(), false);
+    fn rules(&mut self, group: &OptionGroup, connection: usize) -> Option<Vec<(usize, TopicRule)>> {
+        let (mut rules, mut has_error) = (Vec::new(), false);
         for at in self.conf.all(group, "topic").collect::<Vec<_>>() {
             match parse_topic_line(self.option(at).text()) {
                 Ok(rule) => rules.push((at, rule)),
                 Err(what) => {
                     self.error(at, what);
-                    wrong = true;
+                    has_error = true;
                 }
             }
         }
-        if rules.is_empty() && !wrong {
+        if rules.is_empty() && !has_error {
             self.error(connection, "expected a `topic` line below it");
         }
-        Some(rules).filter(|rules| !wrong && !rules.is_empty())
+        Some(rules).filter(|rules| !has_error && !rules.is_empty())
     }
 
     /// The reason to leave the bridge out, if there is one.
-    fn bridge_obstacle(&self, group: &Group, rules: &[(usize, TopicRule)]) -> Option<String> {
+    fn bridge_omission_reason(&self, group: &OptionGroup, rules: &[(usize, TopicRule)]) -> Option<String> {
         if self.conf.last(group, "bridge_psk").or(self.conf.last(group, "bridge_identity")).is_some() {
-            return Some(format!("{PSK}: use bridge_cafile and, if required, a client certificate"));
+            return Some(format!("{PSK_UNSUPPORTED}: use bridge_cafile and, if required, a client certificate"));
         }
         TopicRules::new(rules.iter().map(|(_, rule)| rule.clone()).collect()).err()
     }
@@ -181,7 +182,7 @@ impl Writer<'_> {
         let mut lines = Vec::new();
         for (index, (at, rule)) in rules.iter().enumerate() {
             self.honoured(*at, format!("{table}.topics: {rule}"));
-            if let Some((_, first)) = rules[..index].iter().find(|(_, first)| renames_otherwise(first, rule)) {
+            if let Some((_, first)) = rules[..index].iter().find(|(_, first)| maps_differently(first, rule)) {
                 let text = format!(
                     "{table}.topics: {rule}: messages that also match {first} are forwarded once, with the topic \
                          mapping of that earlier rule"
@@ -197,7 +198,7 @@ impl Writer<'_> {
     }
 
     /// Sets the client identifiers on both sides.
-    fn client_ids(&mut self, group: &Group, table: &str, name: &str) -> (ClientId, String) {
+    fn client_ids(&mut self, group: &OptionGroup, table: &str, name: &str) -> (ClientId, String) {
         let local = self.conf.text(group, "local_clientid").map(str::to_owned);
         if let Some(id) = self.conf.text(group, "remote_clientid") {
             self.bridge_text(group, table, "remote_clientid", "client_id");
@@ -209,12 +210,12 @@ impl Writer<'_> {
             "{table}.client_id is mosquitto's default, HOST.BRIDGE_NAME; HOST is this host's name or the host name \
              found in the database"
         ));
-        (local.map_or(ClientId::Guessed, ClientId::Configured), id)
+        (local.map_or(ClientId::HostDefault, ClientId::Configured), id)
     }
 
-    fn client(&mut self, group: &Group, table: &str) {
+    fn client(&mut self, group: &OptionGroup, table: &str) {
         if let Some(at) = self.conf.last(group, "remote_username") {
-            // It may be a token.
+            // Keep the value out of the report, because it may be a token.
             self.toml.text(table, "username", self.conf.options[at].text());
             self.honoured(at, format!("{table}.username"));
         }
@@ -257,13 +258,13 @@ impl Writer<'_> {
         self.bridge_text(group, table, "notification_topic", "notification_topic");
     }
 
-    fn bridge_number(&mut self, group: &Group, table: &str, name: &str, key: &str, show: impl Fn(i64) -> String) {
+    fn bridge_number(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str, show: impl Fn(i64) -> String) {
         if let (Some(at), Some(number)) = (self.conf.last(group, name), self.conf.number(group, name)) {
             self.set(at, table, key, show(number));
         }
     }
 
-    fn bridge_tls(&mut self, group: &Group, table: &str) {
+    fn bridge_tls(&mut self, group: &OptionGroup, table: &str) {
         for (name, key) in [("bridge_cafile", "ca"), ("bridge_certfile", "certificate"), ("bridge_keyfile", "key")] {
             self.bridge_path(group, table, name, key);
         }
@@ -279,7 +280,8 @@ impl Writer<'_> {
             }
         }
         if self.is_tls(group) && self.conf.flag(group, "bridge_insecure") != Some(true) {
-            // OpenSSL does so, and certificates that were made by mosquitto's manual need it.
+            // OpenSSL also accepts the common name as the host name, and certificates created by mosquitto's manual
+            // rely on that.
             self.toml.set(table, "common_name", "true");
         }
         if let Some(at) = self.conf.last(group, "bridge_alpn") {
@@ -306,7 +308,7 @@ impl Writer<'_> {
         }
     }
 
-    fn retry_and_limits(&mut self, group: &Group, table: &str) {
+    fn retry_and_limits(&mut self, group: &OptionGroup, table: &str) {
         self.bridge_text(group, table, "start_type", "start");
         self.bridge_number(group, table, "threshold", "lazy_threshold", |count| {
             count.clamp(1, 1_000_000_000).to_string()
@@ -345,7 +347,7 @@ impl Writer<'_> {
 }
 
 /// Whether two rules carry the same topic in one direction under different names.
-fn renames_otherwise(one: &TopicRule, other: &TopicRule) -> bool {
+fn maps_differently(one: &TopicRule, other: &TopicRule) -> bool {
     let filter = |rule: &TopicRule, direction| match direction {
         Direction::Out => rule.local_filter().to_owned(),
         Direction::In => rule.remote_filter().to_owned(),

@@ -1,15 +1,15 @@
 //! Password files, ACL files and plugins. mosquitto can have different ones for each listener, Nightjar has one set for
 //! all.
 //!
-//! A listener is left out if more clients could connect to it, or do more, than before. If a plugin may have decided
-//! about access, everything is denied until an operator writes rules.
+//! A listener is omitted if the import would let more clients connect to it, or give them more access. If a plugin may
+//! have controlled access, everything is denied until an operator writes rules.
 
-use super::{KeptListener, Writer};
-use crate::conf::{ConfOption, Group};
+use super::{ImportedListener, Writer};
+use crate::conf::{ConfOption, OptionGroup};
 use crate::report::OptionOutcome;
 use std::path::{Path, PathBuf};
 
-/// Access control of one listener: indices of its file options, and whether a plugin may decide.
+/// The access control of one listener: the indices of its file options, and whether a plugin may control access.
 #[derive(Default)]
 struct ListenerFiles {
     passwords: Vec<usize>,
@@ -21,7 +21,7 @@ struct ListenerFiles {
 pub(super) struct AccessFiles {
     /// Whether there is a password file.
     pub(super) passwords: bool,
-    /// Whether everything is denied because a plugin may have decided.
+    /// Whether everything is denied because a plugin may have controlled access.
     pub(super) denies_all: bool,
 }
 
@@ -35,27 +35,28 @@ impl Writer<'_> {
         }
         self.dynamic_security();
         let mut listeners: Vec<ListenerFiles> =
-            (0..self.kept.len()).map(|location| self.listener_files(location)).collect();
-        let closed = self.is_plugin_everywhere() || (!listeners.is_empty() && listeners.iter().all(|one| one.plugin));
+            (0..self.imported_listeners.len()).map(|location| self.listener_files(location)).collect();
+        let closed =
+            self.has_global_access_plugin() || (!listeners.is_empty() && listeners.iter().all(|one| one.plugin));
         if closed {
             self.deny_all(out, &listeners);
             listeners.iter_mut().for_each(|one| one.acls.clear());
         }
         if self.conf.per_listener {
-            self.leave_out_conflicts(&mut listeners, closed);
+            self.omit_conflicting_listeners(&mut listeners, closed);
         } else {
-            self.open_listeners(&listeners);
+            self.disable_authentication_where_unchecked(&listeners);
         }
         let passwords = listeners.iter().flat_map(|one| one.passwords.iter().copied()).collect();
         let acls = listeners.iter().flat_map(|one| one.acls.iter().copied()).collect();
-        if self.kept.is_empty() && !self.conf.per_listener {
-            self.without_listeners(closed);
+        if self.imported_listeners.is_empty() && !self.conf.per_listener {
+            self.handle_no_listeners(closed);
         }
         let passwords = self.use_file(passwords, "auth", "password_file");
         let first_acl = listeners.iter().find_map(|one| one.acls.first().copied());
         let acl = self.use_file(acls, "access", "mosquitto_acl");
         if acl {
-            let without = self.kept.iter().zip(&listeners).filter(|(_, one)| one.acls.is_empty());
+            let without = self.imported_listeners.iter().zip(&listeners).filter(|(_, one)| one.acls.is_empty());
             for table in without.flat_map(|(kept, _)| &kept.tables) {
                 self.toml.set(&format!("listeners.{table}"), "access_rules", "false");
             }
@@ -67,7 +68,7 @@ impl Writer<'_> {
 
     /// If no listener is kept, the password file is not used, so that nobody gets access through a listener that is
     /// added later. Access rules are kept.
-    fn without_listeners(&mut self, closed: bool) {
+    fn handle_no_listeners(&mut self, closed: bool) {
         let conf = self.conf;
         for at in self.files_of(&conf.global, PASSWORDS) {
             let path = self.file_path(at);
@@ -83,36 +84,37 @@ impl Writer<'_> {
         }
     }
 
-    /// The group that has the files of a listener.
-    fn security_of<'g>(&'g self, listener: &'g Group) -> &'g Group {
+    /// The option group that holds a listener's security options.
+    fn security_group<'g>(&'g self, listener: &'g OptionGroup) -> &'g OptionGroup {
         if self.conf.per_listener { listener } else { &self.conf.global }
     }
 
-    pub(super) fn has_passwords(&self, listener: &Group) -> bool {
-        !self.files_of(self.security_of(listener), PASSWORDS).is_empty()
+    pub(super) fn has_passwords(&self, listener: &OptionGroup) -> bool {
+        !self.files_of(self.security_group(listener), PASSWORDS).is_empty()
     }
 
-    /// Whether a listener has rules with this text, or has some that cannot be read here.
-    pub(super) fn rules_may_contain(&self, listener: &Group, text: &str) -> bool {
-        let group = self.security_of(listener);
+    /// Whether a listener's access rules contain `text`, or cannot be inspected.
+    pub(super) fn rules_may_contain(&self, listener: &OptionGroup, text: &str) -> bool {
+        let group = self.security_group(listener);
         let contains =
             |at| nightjar_config::access::read_text(&self.file_path(at)).ok().is_none_or(|rules| rules.contains(text));
-        self.conf.each(group).any(|at| may_decide(self.option(at)))
+        self.conf.indices(group).any(|at| may_control_access(self.option(at)))
             || self.files_of(group, ACLS).into_iter().any(contains)
     }
 
-    /// The text in the file of an option; none if it cannot be read, which the check of the result tells.
-    fn text_of(&self, at: usize) -> String {
+    /// The content of the file that an option names. Empty if the file is unreadable, which the final validation
+    /// reports.
+    fn read_option_file(&self, at: usize) -> String {
         nightjar_config::access::read_text(&self.file_path(at)).unwrap_or_default()
     }
 
-    /// Tells of a line in an ACL file whose access mosquitto takes for a part of the topic.
+    /// Reports an ACL line with a tab after the access type, which mosquitto misreads as part of the topic.
     fn check_tabs(&mut self, at: usize) {
         let has_tab = |line: &str| {
             let rest = ["topic ", "pattern "].iter().find_map(|word| line.trim_start().strip_prefix(word));
             rest.and_then(|rest| rest.trim().split_once('\t')).is_some_and(|(access, _)| !access.contains(' '))
         };
-        if let Some(index) = self.text_of(at).lines().position(has_tab) {
+        if let Some(index) = self.read_option_file(at).lines().position(has_tab) {
             let (path, line) = (self.file_path(at), index + 1);
             self.draft.note_loss(format!(
                 "{}:{line}: mosquitto ignores a line with a tab after the access type, but Nightjar applies it: \
@@ -123,28 +125,29 @@ impl Writer<'_> {
     }
 
     fn listener_files(&self, location: usize) -> ListenerFiles {
-        let listener = self.kept[location].group.filter(|_| self.conf.per_listener);
+        let listener = self.imported_listeners[location].group.filter(|_| self.conf.per_listener);
         let group = listener.map_or(&self.conf.global, |at| &self.conf.listeners[at]);
         let (passwords, acls) = (self.files_of(group, PASSWORDS), self.files_of(group, ACLS));
         let mut paths = acls.iter().map(|&at| self.file_path(at));
         let first = paths.next();
         // With several files it is unknown which one decides.
         let several = paths.any(|path| Some(&path) != first.as_ref());
-        let plugin = several || self.conf.each(group).any(|at| self.decides(at));
+        let plugin = several || self.conf.indices(group).any(|at| self.is_unreplaced_access_plugin(at));
         ListenerFiles { passwords, acls, plugin }
     }
 
-    /// The files of a group: those of its own option, and of mosquitto's plugin for such files.
-    fn files_of(&self, group: &Group, (own, option, plugin): (&str, &str, &str)) -> Vec<usize> {
+    /// The options that name a group's password or ACL files: the built-in option, and the option of mosquitto's
+    /// plugin.
+    fn files_of(&self, group: &OptionGroup, (own, option, plugin): (&str, &str, &str)) -> Vec<usize> {
         let conf = self.conf;
-        let foreign = (0..conf.options.len()).any(|at| self.decides(at))
+        let foreign = (0..conf.options.len()).any(|at| self.is_unreplaced_access_plugin(at))
             && !conf.options.iter().any(|option| is_plugin(option, plugin));
         let of_plugin = conf.options.iter().enumerate().filter(|(_, found)| !foreign && found.name == option);
         let here = |&at: &usize| {
             let above = conf.options[..at]
                 .iter()
-                .rposition(|option| matches!(option.definition.means, "plugin" | "plugin_load"));
-            !conf.per_listener || conf.each(group).any(|one| Some(one) == above)
+                .rposition(|option| matches!(option.definition.canonical_name, "plugin" | "plugin_load"));
+            !conf.per_listener || conf.indices(group).any(|one| Some(one) == above)
         };
         let mut files: Vec<usize> = conf.last(group, own).into_iter().collect();
         files.extend(of_plugin.map(|(at, _)| at).filter(here));
@@ -156,19 +159,20 @@ impl Writer<'_> {
         self.absolute(self.option(at).text())
     }
 
-    /// Whether a plugin for all listeners may decide.
-    fn is_plugin_everywhere(&self) -> bool {
+    /// Whether a plugin that applies to all listeners may control access.
+    fn has_global_access_plugin(&self) -> bool {
         let conf = self.conf;
         let files = |option: &ConfOption| is_plugin(option, PASSWORDS.2) || is_plugin(option, ACLS.2);
-        // With files for each listener, files for all of them apply in addition.
-        conf.each(&conf.global).any(|at| self.decides(at) || (conf.per_listener && files(&conf.options[at])))
+        // With per-listener settings, a global file plugin applies in addition to each listener's files.
+        conf.indices(&conf.global)
+            .any(|at| self.is_unreplaced_access_plugin(at) || (conf.per_listener && files(&conf.options[at])))
     }
 
-    /// Denies everything.
+    /// Configures access rules that deny everything, and rejects anonymous clients.
     fn deny_all(&mut self, out: &Path, listeners: &[ListenerFiles]) {
         let rules = out.join("rules");
         self.set_path("access", "rules", &rules);
-        self.kept.iter_mut().for_each(|kept| kept.anonymous = false);
+        self.imported_listeners.iter_mut().for_each(|kept| kept.anonymous = false);
         for at in self.options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
             self.changed(at, "listeners.*.anonymous = false: a plugin may have rejected anonymous clients");
         }
@@ -190,9 +194,9 @@ impl Writer<'_> {
         ));
     }
 
-    /// Leaves out listeners where the files of others would allow more than before.
-    fn leave_out_conflicts(&mut self, listeners: &mut Vec<ListenerFiles>, closed: bool) {
-        for at in self.conf.each(&self.conf.global) {
+    /// Omits the listeners on which another listener's files would allow more than before.
+    fn omit_conflicting_listeners(&mut self, listeners: &mut Vec<ListenerFiles>, closed: bool) {
+        for at in self.conf.indices(&self.conf.global) {
             let name = self.option(at).name.as_str();
             if matches!(name, "password_file" | "acl_file" | "allow_anonymous") && !self.conf.listeners.is_empty() {
                 self.unsupported(at, "mosquitto ignores this option because it precedes `per_listener_settings true`");
@@ -201,11 +205,11 @@ impl Writer<'_> {
         if !closed {
             let plugin = "a plugin may have controlled access, and Nightjar has no plugins. Write access rules for \
                 its clients (docs/access-rules.md), then add the listener";
-            self.leave_out(listeners, plugin, |_, (_, one)| one.plugin);
+            self.omit_listeners(listeners, plugin, |_, (_, one)| one.plugin);
         }
         // With user names from certificates mosquitto does not use a password file.
         for (location, one) in listeners.iter_mut().enumerate() {
-            if self.kept[location].identity {
+            if self.imported_listeners[location].identity {
                 for at in std::mem::take(&mut one.passwords) {
                     self.changed(at, "not needed: this listener authenticates clients by certificate only");
                 }
@@ -218,43 +222,51 @@ impl Writer<'_> {
                  may use every listener, merge the password files, then add the listener",
                 used.display().to_string()
             );
-            self.leave_out(listeners, &why, |writer, (location, one)| {
-                let kept = &writer.kept[location];
+            self.omit_listeners(listeners, &why, |writer, (location, one)| {
+                let kept = &writer.imported_listeners[location];
                 match path(writer, &one.passwords) {
                     Some(own) => own != used,
                     None => !kept.anonymous && !kept.identity,
                 }
             });
-            let certified = self.kept.iter().filter(|kept| kept.identity).flat_map(|kept| kept.tables.clone());
+            let certified =
+                self.imported_listeners.iter().filter(|kept| kept.identity).flat_map(|kept| kept.tables.clone());
             for table in certified.collect::<Vec<_>>() {
                 self.toml.set(&format!("listeners.{table}"), "authentication", "[\"certificate\"]");
             }
         }
-        self.open_listeners(listeners);
+        self.disable_authentication_where_unchecked(listeners);
         if let Some(used) = listeners.iter().find_map(|one| path(self, &one.acls)) {
             let why = format!(
                 "access.mosquitto_acl = {:?} would replace this listener's own ACL. Write rules that suit all \
                  listeners, then add the listener",
                 used.display().to_string()
             );
-            self.leave_out(listeners, &why, |writer, (_, one)| path(writer, &one.acls).is_some_and(|own| own != used));
+            self.omit_listeners(listeners, &why, |writer, (_, one)| {
+                path(writer, &one.acls).is_some_and(|own| own != used)
+            });
         }
     }
 
-    /// Without a password file mosquitto ignores the names that devices send to an open listener, whoever proves one elsewhere.
-    fn open_listeners(&mut self, listeners: &[ListenerFiles]) {
+    /// Disables authentication on anonymous listeners without a password file. Mosquitto ignores user names there, even
+    /// if other listeners verify them.
+    fn disable_authentication_where_unchecked(&mut self, listeners: &[ListenerFiles]) {
         let everywhere = self.dynamic_security.is_some();
         let has_users =
-            |(kept, one): (&KeptListener, &ListenerFiles)| everywhere || kept.identity || !one.passwords.is_empty();
-        if !self.kept.iter().zip(listeners).any(has_users) {
+            |(kept, one): (&ImportedListener, &ListenerFiles)| everywhere || kept.identity || !one.passwords.is_empty();
+        if !self.imported_listeners.iter().zip(listeners).any(has_users) {
             return;
         }
-        let open = self.kept.iter().zip(listeners).filter(|(kept, one)| kept.anonymous && !has_users((kept, one)));
+        let open = self
+            .imported_listeners
+            .iter()
+            .zip(listeners)
+            .filter(|(kept, one)| kept.anonymous && !has_users((kept, one)));
         let open: Vec<_> = open.map(|(kept, _)| (kept.port, kept.group, kept.tables.clone())).collect();
         for (port, group, tables) in open {
             let names_users =
                 |at: &usize| ["user ", "%u"].iter().any(|text| self.rules_may_contain(&self.conf.listeners[*at], text));
-            if let Some(at) = self.line_of(group.filter(names_users)) {
+            if let Some(at) = self.opening_option(group.filter(names_users)) {
                 let text = "user names are not authenticated on this listener: all its clients get the permissions of \
                      anonymous clients";
                 self.draft.set_loss(at, OptionOutcome::Changed, format!("listeners.{}: {text}", tables[0]));
@@ -264,12 +276,12 @@ impl Writer<'_> {
                  that session ends. To end the session instead, set auth.foreign_session = \"end\"",
                 tables[0]
             ));
-            self.nameless_ports.push(port);
+            self.ports_without_user_names.push(port);
             tables.iter().for_each(|table| self.toml.set(&format!("listeners.{table}"), "authentication", "[]"));
         }
     }
 
-    fn leave_out(
+    fn omit_listeners(
         &mut self,
         listeners: &mut Vec<ListenerFiles>,
         why: &str,
@@ -280,15 +292,15 @@ impl Writer<'_> {
                 continue;
             }
             listeners.remove(location);
-            let kept = self.kept.remove(location);
+            let kept = self.imported_listeners.remove(location);
             kept.tables.iter().for_each(|table| self.toml.remove(&format!("listeners.{table}")));
             if let Some(at) = kept.group {
-                self.leave_out_group(&self.conf.listeners[at], &format!("the listener is omitted: {why}"));
+                self.omit_group(&self.conf.listeners[at], &format!("the listener is omitted: {why}"));
             }
         }
     }
 
-    /// Uses one of mosquitto's files as it is. Nightjar has one for all listeners. Returns whether there is one.
+    /// Configures one of mosquitto's files unchanged, for all listeners. Returns whether there was such a file.
     fn use_file(&mut self, options: Vec<usize>, table: &str, key: &str) -> bool {
         let mut used: Option<PathBuf> = None;
         for at in options {
@@ -328,20 +340,20 @@ impl Writer<'_> {
 
 /// Whether the option loads a plugin whose file name contains `name`.
 pub(super) fn is_plugin(option: &ConfOption, name: &str) -> bool {
-    matches!(option.definition.means, "plugin" | "plugin_load") && plugin_file(option).contains(name)
+    matches!(option.definition.canonical_name, "plugin" | "plugin_load") && plugin_file(option).contains(name)
 }
 
-/// Whether the option loads a plugin that may decide about access. Three of mosquitto's own do not: two only read files
-/// that Nightjar reads too.
-pub(super) fn may_decide(option: &ConfOption) -> bool {
+/// Whether the option loads a plugin that may control access. Three of mosquitto's own plugins do not count: one is for
+/// persistence, and two only read files that Nightjar reads too.
+pub(super) fn may_control_access(option: &ConfOption) -> bool {
     let harmless = ["mosquitto_password_file", "mosquitto_acl_file", "mosquitto_persist_sqlite"];
     let file = plugin_file(option);
     let name = file.strip_suffix(".so").or_else(|| file.strip_suffix(".dll")).unwrap_or(file);
     let name = name.strip_prefix("lib").unwrap_or(name);
-    matches!(option.definition.means, "plugin" | "plugin_load") && !harmless.contains(&name)
+    matches!(option.definition.canonical_name, "plugin" | "plugin_load") && !harmless.contains(&name)
 }
 
-/// The file name of a plugin, which may come from Windows.
+/// The file name of a plugin, whose path may use Windows separators.
 fn plugin_file(option: &ConfOption) -> &str {
     option.text().rsplit(['/', '\\']).next().unwrap_or_default()
 }

@@ -3,7 +3,7 @@
 //! go-auth grants what any of its backends grants, so omitting the other backends never widens access.
 
 use super::Writer;
-use super::files::{is_plugin, may_decide};
+use super::files::{is_plugin, may_control_access};
 use crate::go_auth::passwords::{self, Hasher, Users};
 use crate::go_auth::{Problem, acl};
 use crate::report::OptionOutcome;
@@ -67,7 +67,7 @@ impl<'c> Writer<'c> {
         }
         self.draft.replace_outcome(plugin, OptionOutcome::Changed, "go-auth's files backend is converted");
         self.report_options(&options, out);
-        self.kept.iter_mut().for_each(|kept| kept.anonymous = false);
+        self.imported_listeners.iter_mut().for_each(|kept| kept.anonymous = false);
         for at in self.options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
             self.honoured(at, "listeners.*.anonymous = false: go-auth rejects clients without a user name");
         }
@@ -95,23 +95,24 @@ impl<'c> Writer<'c> {
                 "auth_opt_{name} has no equivalent; remove it if clients send the user names in the files"
             ));
         }
-        let competes = |&at: &usize| may_decide(self.option(at)) || self.option(at).name.ends_with("password_file");
+        let competes =
+            |&at: &usize| may_control_access(self.option(at)) || self.option(at).name.ends_with("password_file");
         if let Some(other) = (0..conf.options.len()).filter(|&at| at != plugin).find(competes) {
             return Err(format!(
                 "{} also controls access; remove it to import go-auth alone",
                 self.option(other).location
             ));
         }
-        let is_in = |group| conf.each(group).any(|at| at == plugin);
+        let is_in = |group| conf.indices(group).any(|at| at == plugin);
         let is_global = is_in(&conf.global) && (!conf.per_listener || self.option(plugin).name == "global_plugin");
-        let is_everywhere =
-            is_global || self.kept.iter().all(|kept| kept.group.is_some_and(|at| is_in(&conf.listeners[at])));
-        if !is_everywhere || self.option(plugin).definition.means != "plugin" {
+        let is_everywhere = is_global
+            || self.imported_listeners.iter().all(|kept| kept.group.is_some_and(|at| is_in(&conf.listeners[at])));
+        if !is_everywhere || self.option(plugin).definition.canonical_name != "plugin" {
             return Err(
                 "it must apply to all listeners; load it with `plugin`, without per_listener_settings".to_owned()
             );
         }
-        if self.kept.is_empty() { Err("none of its listeners is imported".to_owned()) } else { Ok(()) }
+        if self.imported_listeners.is_empty() { Err("none of its listeners is imported".to_owned()) } else { Ok(()) }
     }
 
     fn convert_files(&mut self, options: &Options<'_>, out: &Path) -> Result<(), String> {

@@ -1,4 +1,4 @@
-//! Sessions, queues, packets, and where the data is.
+//! Translates the options for sessions, queues, packet sizes and persistence.
 
 use super::files::is_plugin;
 use super::{Writer, seconds};
@@ -11,7 +11,7 @@ const MAX_PACKET_BYTES: i64 = 268_435_455;
 const PUBLISH_OVERHEAD: i64 = 65_536;
 /// The longest session expiry interval that does not mean "never".
 const MAX_EXPIRY_SECONDS: u64 = u32::MAX as u64 - 1;
-const MIN_MEMORY_MARK: i64 = 16 << 20;
+const MIN_MEMORY_WATERMARK: i64 = 16 << 20;
 
 /// The queue limits in the files: `None` if not set, `u64::MAX` for unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,14 +40,14 @@ impl Writer<'_> {
                 self.set(at, table, key, flag.to_string());
             }
         }
-        self.fixed_flag(global, "set_tcp_nodelay", true, "TCP_NODELAY is always enabled");
-        self.fixed_flag(
+        self.report_fixed_flag(global, "set_tcp_nodelay", true, "TCP_NODELAY is always enabled");
+        self.report_fixed_flag(
             global,
             "upgrade_outgoing_qos",
             false,
             "a message is never sent at a higher QoS than it was published at",
         );
-        self.fixed_flag(
+        self.report_fixed_flag(
             global,
             "check_retain_source",
             false,
@@ -55,10 +55,10 @@ impl Writer<'_> {
         );
         let several =
             "a client with overlapping subscriptions receives one copy, with all matching subscription identifiers";
-        self.fixed_flag(global, "allow_duplicate_messages", false, several);
+        self.report_fixed_flag(global, "allow_duplicate_messages", false, several);
         if let Some(at) = self.conf.last(global, "per_listener_settings") {
             match self.conf.flag(global, "per_listener_settings") {
-                Some(true) if self.conf.guards_local_listener => self.draft.set_loss(
+                Some(true) if self.conf.secures_local_listener => self.draft.set_loss(
                     at,
                     OptionOutcome::Changed,
                     "Nightjar enforces the password and ACL files, as mosquitto 2.0.11 does; 2.0.20 ignores them \
@@ -75,7 +75,7 @@ impl Writer<'_> {
         (queues, expiration)
     }
 
-    /// After how many seconds sessions without an expiry end.
+    /// Translates the session expiry. Returns the lifetime in seconds of sessions that have no expiry of their own.
     fn expiration(&mut self) -> Option<u64> {
         let Some(at) = self.conf.last(&self.conf.global, "persistent_client_expiration") else {
             self.toml.text("session", "expiry_v3", "unlimited");
@@ -97,7 +97,7 @@ impl Writer<'_> {
         Some(span).filter(|&span| span <= MAX_EXPIRY_SECONDS)
     }
 
-    /// How many messages may be in flight to a client.
+    /// Translates the limit on messages in flight to a client.
     fn in_flight(&mut self) {
         if let Some((at, _)) = self.global_number("max_inflight_bytes") {
             self.unsupported(
@@ -188,7 +188,7 @@ impl Writer<'_> {
             if limit == 0 {
                 self.honoured(at, "limits.memory_high_watermark is \"auto\"");
             } else {
-                let mark = limit.max(MIN_MEMORY_MARK);
+                let mark = limit.max(MIN_MEMORY_WATERMARK);
                 self.toml.set("limits", "memory_high_watermark", mark.to_string());
                 self.changed(
                     at,
@@ -243,7 +243,7 @@ impl Writer<'_> {
         let file = if has_sqlite { "mosquitto.sqlite3" } else { file };
         let named = self.conf.options.iter().rfind(|option| has_sqlite && option.name == "plugin_opt_db_file");
         let path = match self.conf.text(global, "persistence_location") {
-            Some(folder) => self.absolute(&format!("{folder}/{file}")),
+            Some(dir) => self.absolute(&format!("{dir}/{file}")),
             None => self.absolute(named.map_or(file, |option| option.text())),
         };
         for name in ["persistence_file", "persistence_location"] {

@@ -1,20 +1,20 @@
-//! Doors: where clients come in, and how.
+//! Translates listeners: their addresses, protocols and TLS options.
 
-use super::{KeptListener, Writer, table_name};
-use crate::conf::{Group, Value};
+use super::{ImportedListener, Writer, table_name};
+use crate::conf::{OptionGroup, Value};
 use crate::report::OptionOutcome;
 use crate::toml::quote;
 use nightjar_config::is_mount_point;
 use nightjar_platform::net::has_ipv6;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
-const PSK: &str =
+const PSK_UNSUPPORTED: &str =
     "TLS with pre-shared keys is not supported: use a certificate (`nightjar cert dev` creates one for testing)";
-const MOUNT: &str = "its mount_point begins with $, or contains %, ${ or a wildcard. Choose another prefix, then add the \
+const INVALID_MOUNT_POINT: &str = "its mount_point begins with $, or contains %, ${ or a wildcard. Choose another prefix, then add the \
     listener";
-const PREFIXES: &str = "clientid_prefixes is not supported. Restrict client IDs with access rules (`allow client \
+const PREFIXES_UNSUPPORTED: &str = "clientid_prefixes is not supported. Restrict client IDs with access rules (`allow client \
     NAME* to ...`), then add the listener";
-const LOOPBACK: &str = "the listener binds to loopback only, until you set its address to the interface's address";
+const LOOPBACK_ONLY: &str = "the listener binds to loopback only, until you set its address to the interface's address";
 
 /// Port and host of a listener.
 struct ListenerAddress {
@@ -27,18 +27,18 @@ impl Writer<'_> {
         for at in 0..self.conf.listeners.len() {
             self.listener(at);
         }
-        self.make_way_for_listeners();
+        self.avoid_admin_port_conflict();
         let is_local_only = self.conf.listeners.is_empty();
-        if is_local_only && !self.has_prefixes() {
+        if is_local_only && !self.has_clientid_prefixes() {
             self.default_listener();
         }
-        for at in self.conf.each(&self.conf.unused) {
+        for at in self.conf.indices(&self.conf.unused) {
             if is_local_only {
                 self.honoured(
                     at,
                     "without a `listener` line, mosquitto ignores this option and listens on loopback only",
                 );
-            } else if self.opens_in_mosquitto_alone(at) {
+            } else if self.opens_port_only_in_mosquitto(at) {
                 let text = "this option belongs to no listener. mosquitto 2.0 opens port 1883 for it, but Nightjar \
                     does not. To keep that port, write `listener 1883` above the option";
                 self.draft.set_loss(at, OptionOutcome::Unsupported, text);
@@ -48,17 +48,17 @@ impl Writer<'_> {
         }
     }
 
-    /// Whether mosquitto 2.0 opens its default listener for a security option, which hardly anybody means.
-    fn opens_in_mosquitto_alone(&self, at: usize) -> bool {
+    /// Whether this security option alone makes mosquitto 2.0 open its default listener, which is rarely intended.
+    fn opens_port_only_in_mosquitto(&self, at: usize) -> bool {
         let option = self.option(at);
         matches!(option.name.as_str(), "password_file" | "psk_file")
             || (option.name == "allow_zero_length_clientid" && option.value == Value::Flag(false))
     }
 
-    /// Tells of a listener that no line opens by its port or address.
+    /// Reports a listener that exists without any `listener`, `port` or `bind_address` line.
     pub(super) fn note_implied_listener(&mut self) {
-        let is_implied = |kept: &&KeptListener| kept.group.is_some() && self.line_of(kept.group).is_none();
-        if let Some(KeptListener { tables, .. }) = self.kept.iter().find(is_implied) {
+        let is_implied = |kept: &&ImportedListener| kept.group.is_some() && self.opening_option(kept.group).is_none();
+        if let Some(ImportedListener { tables, .. }) = self.imported_listeners.iter().find(is_implied) {
             let address = |table| {
                 Some(format!("listeners.{table} at {}", self.toml.get(&format!("listeners.{table}"), "address")?))
             };
@@ -70,11 +70,14 @@ impl Writer<'_> {
         }
     }
 
-    /// Moves the admin API if a listener has its port: clients know that one.
-    fn make_way_for_listeners(&mut self) {
+    /// Moves the admin API to another port if a listener uses its default one, because clients depend on the listener's
+    /// port.
+    fn avoid_admin_port_conflict(&mut self) {
         let Some(usual) = nightjar_config::internal::Config::default().admin.address else { return };
-        let Some(kept) = self.kept.iter().find(|kept| kept.port == usual.port()) else { return };
-        let Some(port) = (usual.port()..=u16::MAX).find(|port| self.kept.iter().all(|kept| kept.port != *port)) else {
+        let Some(kept) = self.imported_listeners.iter().find(|kept| kept.port == usual.port()) else { return };
+        let Some(port) =
+            (usual.port()..=u16::MAX).find(|port| self.imported_listeners.iter().all(|kept| kept.port != *port))
+        else {
             return;
         };
         let address = SocketAddr::new(usual.ip(), port).to_string();
@@ -83,23 +86,24 @@ impl Writer<'_> {
             "listeners.{} uses the default admin port, so the admin API moves to admin.address = {address:?}",
             kept.tables[0]
         );
-        if let Some(at) = self.line_of(kept.group) {
+        if let Some(at) = self.opening_option(kept.group) {
             self.draft.replace_outcome(at, OptionOutcome::Changed, text);
         }
     }
 
     /// The option that opens the listener with this index.
-    pub(super) fn line_of(&self, listener: Option<usize>) -> Option<usize> {
+    pub(super) fn opening_option(&self, listener: Option<usize>) -> Option<usize> {
         let group = &self.conf.listeners[listener?];
         ["listener", "port", "bind_address"].iter().find_map(|name| self.conf.last(group, name))
     }
 
-    fn has_prefixes(&self) -> bool {
+    fn has_clientid_prefixes(&self) -> bool {
         self.conf.last(&self.conf.global, "clientid_prefixes").is_some()
     }
 
-    /// Whether clients have the whole subject of their certificate as their user name. The common name goes first.
-    fn names_by_subject(&self, group: &Group) -> bool {
+    /// Whether clients use their certificate's whole subject as the user name. The option for the common name takes
+    /// precedence.
+    fn uses_subject_as_user_name(&self, group: &OptionGroup) -> bool {
         let is_on = |name| self.conf.flag(group, name) == Some(true);
         is_on("use_subject_as_username") && !is_on("use_identity_as_username")
     }
@@ -114,32 +118,39 @@ impl Writer<'_> {
              clients",
             tables[0]
         ));
-        self.kept.push(KeptListener { group: None, tables, port: 1883, identity: false, anonymous: false });
+        self.imported_listeners.push(ImportedListener {
+            group: None,
+            tables,
+            port: 1883,
+            identity: false,
+            anonymous: false,
+        });
     }
 
-    /// Without a listener mosquitto accepts everyone from its own machine.
+    /// Adds the loopback listener that mosquitto opens if none is configured. It accepts anonymous clients by default.
     fn default_listener(&mut self) {
         let anonymous = self.conf.flag(&self.conf.global, "allow_anonymous").unwrap_or(true);
-        let addresses = self.families(IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), 1883, None);
+        let addresses =
+            self.addresses_per_family(IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), 1883, None);
         let tables = self.tables("local", &addresses);
         self.draft.note(format!(
             "the configuration defines no listener: like mosquitto, Nightjar listens on loopback only (listeners.{})",
             tables[0]
         ));
-        self.kept.push(KeptListener { group: None, tables, port: 1883, identity: false, anonymous });
+        self.imported_listeners.push(ImportedListener { group: None, tables, port: 1883, identity: false, anonymous });
     }
 
     fn listener(&mut self, at: usize) {
         let group = &self.conf.listeners[at];
         let Some(location) = self.listener_address(group) else { return };
-        if let Some(why) = self.obstacle(group) {
-            return self.leave_out_group(group, &format!("the listener is omitted: {why}"));
+        if let Some(why) = self.omission_reason(group) {
+            return self.omit_group(group, &format!("the listener is omitted: {why}"));
         }
         let Some(addresses) = self.addresses(group, &location) else { return };
         let addresses: Vec<String> =
             addresses.into_iter().filter(|address| !self.used_addresses.contains(address)).collect();
         if addresses.is_empty() {
-            return self.leave_out_group(group, "the listener is omitted: another listener has the same address");
+            return self.omit_group(group, "the listener is omitted: another listener has the same address");
         }
         self.used_addresses.extend(addresses.iter().cloned());
         let kind = if location.port == 0 {
@@ -161,19 +172,25 @@ impl Writer<'_> {
             }
         }
         let anonymous = self.anonymous(group);
-        self.kept.push(KeptListener { group: Some(at), tables, port: location.port, identity: false, anonymous });
+        self.imported_listeners.push(ImportedListener {
+            group: Some(at),
+            tables,
+            port: location.port,
+            identity: false,
+            anonymous,
+        });
         self.protocol(group);
         self.mount_point(group);
         self.tls(group);
-        if self.names_by_subject(group) {
-            self.nameless_ports.push(location.port);
+        if self.uses_subject_as_user_name(group) {
+            self.ports_without_user_names.push(location.port);
         }
         self.proxy(group);
         self.listener_limits(group);
     }
 
     /// The port and host in the listener's lines.
-    fn listener_address(&mut self, group: &Group) -> Option<ListenerAddress> {
+    fn listener_address(&mut self, group: &OptionGroup) -> Option<ListenerAddress> {
         let Some(at) = self.conf.last(group, "listener") else {
             let port = self.conf.number(group, "port").and_then(|port| u16::try_from(port).ok()).unwrap_or(1883);
             return Some(ListenerAddress { port, host: self.conf.text(group, "bind_address").map(str::to_owned) });
@@ -189,8 +206,9 @@ impl Writer<'_> {
         None
     }
 
-    /// The reason to leave the listener out: without this option it would be open to more clients.
-    fn obstacle(&mut self, group: &Group) -> Option<&'static str> {
+    /// The reason to omit the listener, if any: it depends on an unsupported option, without which more clients could
+    /// connect.
+    fn omission_reason(&mut self, group: &OptionGroup) -> Option<&'static str> {
         let conf = self.conf;
         let has = |name| conf.last(group, name).is_some();
         let wants_certificates = conf.flag(group, "require_certificate") == Some(true);
@@ -199,13 +217,13 @@ impl Writer<'_> {
         }
         // In mosquitto, `%u` is not a placeholder.
         if conf.text(group, "mount_point").is_some_and(|prefix| prefix.contains('%') || !is_mount_point(prefix)) {
-            return Some(MOUNT);
+            return Some(INVALID_MOUNT_POINT);
         }
         if has("psk_hint") || conf.last(group, "psk_file").is_some() {
-            return Some(PSK);
+            return Some(PSK_UNSUPPORTED);
         }
-        if self.has_prefixes() {
-            return Some(PREFIXES);
+        if self.has_clientid_prefixes() {
+            return Some(PREFIXES_UNSUPPORTED);
         }
         let is_on = |name| conf.flag(group, name) == Some(true);
         if (is_on("use_identity_as_username") || is_on("use_subject_as_username"))
@@ -217,7 +235,7 @@ impl Writer<'_> {
                  require_certificate",
             );
         }
-        if self.names_by_subject(group) && self.rules_may_contain(group, "") {
+        if self.uses_subject_as_user_name(group) && self.rules_may_contain(group, "") {
             return Some(
                 "its ACL uses full certificate subjects. Change them to common names, then add the listener with \
                  identity = \"cn\"",
@@ -229,20 +247,20 @@ impl Writer<'_> {
         (conf.text(group, "tls_keyform") == Some("engine")).then_some("its private key must be in a PEM file")
     }
 
-    fn addresses(&mut self, group: &Group, location: &ListenerAddress) -> Option<Vec<String>> {
+    fn addresses(&mut self, group: &OptionGroup, location: &ListenerAddress) -> Option<Vec<String>> {
         let domain = self.conf.text(group, "socket_domain");
         if let (0, Some(path)) = (location.port, &location.host) {
             return Some(vec![format!("unix:{}", self.absolute(path).display())]);
         }
-        let of = |ip: IpAddr| SocketAddr::new(ip, location.port).to_string();
+        let with_port = |ip: IpAddr| SocketAddr::new(ip, location.port).to_string();
         let (any_v4, any_v6) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED));
         // mosquitto binds to the interface and ignores the address; a host can have several interfaces.
         if let Some(at) = self.conf.last(group, "bind_interface") {
-            self.draft.set_loss(at, OptionOutcome::Changed, LOOPBACK);
-            return Some(vec![of(IpAddr::V4(Ipv4Addr::LOCALHOST))]);
+            self.draft.set_loss(at, OptionOutcome::Changed, LOOPBACK_ONLY);
+            return Some(vec![with_port(IpAddr::V4(Ipv4Addr::LOCALHOST))]);
         }
         match &location.host {
-            None => Some(self.families(any_v4, any_v6, location.port, domain)),
+            None => Some(self.addresses_per_family(any_v4, any_v6, location.port, domain)),
             Some(host) => {
                 let found: Vec<IpAddr> = match host.parse() {
                     Ok(ip) => vec![ip],
@@ -253,13 +271,13 @@ impl Writer<'_> {
                     self.error(at, format!("expected a local address, found {host:?}, which does not resolve"));
                     return None;
                 }
-                Some(found.into_iter().map(of).collect())
+                Some(found.into_iter().map(with_port).collect())
             }
         }
     }
 
     /// An address for each IP version that this machine supports.
-    fn families(&mut self, v4: IpAddr, v6: IpAddr, port: u16, domain: Option<&str>) -> Vec<String> {
+    fn addresses_per_family(&mut self, v4: IpAddr, v6: IpAddr, port: u16, domain: Option<&str>) -> Vec<String> {
         let mut addresses = Vec::new();
         if domain != Some("ipv6") {
             addresses.push(SocketAddr::new(v4, port).to_string());
@@ -277,13 +295,13 @@ impl Writer<'_> {
 
     /// Creates a table for each address.
     fn tables(&mut self, name: &str, addresses: &[String]) -> Vec<String> {
-        let mut taken: Vec<String> = self.kept.iter().flat_map(|kept| kept.tables.clone()).collect();
+        let mut taken: Vec<String> = self.imported_listeners.iter().flat_map(|kept| kept.tables.clone()).collect();
         let mut tables = Vec::new();
         for address in addresses {
             let suffix = if !tables.is_empty() && address.starts_with('[') { "-v6" } else { "" };
             let table = table_name(&format!("{name}{suffix}"), &taken);
             self.toml.text(&format!("listeners.{table}"), "address", address);
-            // mosquitto speaks one protocol at a listener; another is set below.
+            // A mosquitto listener speaks only one protocol. `Self::protocol` overrides this default.
             self.toml.set(&format!("listeners.{table}"), "protocols", "[\"mqtt\"]");
             taken.push(table.clone());
             tables.push(table);
@@ -293,14 +311,14 @@ impl Writer<'_> {
 
     /// Sets `key` in all tables of the current listener and reports it.
     fn set_in_tables(&mut self, at: Option<usize>, key: &str, value: &str) {
-        let tables = self.kept.last().map(|kept| kept.tables.clone()).unwrap_or_default();
+        let tables = self.imported_listeners.last().map(|kept| kept.tables.clone()).unwrap_or_default();
         if let (Some(at), Some(table)) = (at, tables.first()) {
             self.honoured(at, format!("listeners.{table}.{key} = {value}"));
         }
         tables.iter().for_each(|table| self.toml.set(&format!("listeners.{table}"), key, value));
     }
 
-    fn protocol(&mut self, group: &Group) {
+    fn protocol(&mut self, group: &OptionGroup) {
         let at = self.conf.last(group, "protocol");
         let protocol = if self.conf.text(group, "protocol") == Some("websockets") { "websocket" } else { "mqtt" };
         self.set_in_tables(at, "protocols", &format!("[\"{protocol}\"]"));
@@ -312,7 +330,7 @@ impl Writer<'_> {
         }
     }
 
-    fn tls(&mut self, group: &Group) {
+    fn tls(&mut self, group: &OptionGroup) {
         let conf = self.conf;
         let (certificate, key) = (conf.last(group, "certfile"), conf.last(group, "keyfile"));
         if let (Some(at), None) | (None, Some(at)) = (certificate, key) {
@@ -325,7 +343,7 @@ impl Writer<'_> {
             ("certfile", "certificate", true),
             ("keyfile", "key", true),
             (authorities, "client_ca", requires_certificate),
-            // mosquitto completes the chain of its own certificate from them.
+            // mosquitto also uses the CA certificates to complete its own certificate chain.
             (authorities, "intermediates", true),
             ("crlfile", "crl", requires_certificate),
         ];
@@ -357,13 +375,13 @@ impl Writer<'_> {
         self.tls_options(group);
     }
 
-    fn identity(&mut self, group: &Group, possible: bool) {
+    fn identity(&mut self, group: &OptionGroup, possible: bool) {
         let conf = self.conf;
         if let Some(at) = conf.last(group, "use_identity_as_username") {
             match conf.flag(group, "use_identity_as_username") {
                 Some(true) if possible => {
                     self.set_in_tables(Some(at), "identity", "\"cn\"");
-                    if let Some(kept) = self.kept.last_mut() {
+                    if let Some(kept) = self.imported_listeners.last_mut() {
                         kept.identity = true;
                     }
                 }
@@ -372,9 +390,9 @@ impl Writer<'_> {
             }
         }
         let instead = "set identity to \"cn\" or \"san\", and update access rules and users to match those names";
-        match self.names_by_subject(group) {
-            true => self.lost_flag(group, "use_subject_as_username", instead),
-            false => self.fixed_flag(group, "use_subject_as_username", false, instead),
+        match self.uses_subject_as_user_name(group) {
+            true => self.report_lost_flag(group, "use_subject_as_username", instead),
+            false => self.report_fixed_flag(group, "use_subject_as_username", false, instead),
         }
         if let Some(at) = conf.last(group, "use_username_as_clientid") {
             let is_on = conf.flag(group, "use_username_as_clientid") == Some(true);
@@ -382,14 +400,18 @@ impl Writer<'_> {
         }
     }
 
-    fn mount_point(&mut self, group: &Group) {
+    fn mount_point(&mut self, group: &OptionGroup) {
         if let Some(at) = self.conf.last(group, "mount_point") {
             self.set_in_tables(Some(at), "mount_point", &quote(self.option(at).text()));
         }
     }
 
-    fn tls_options(&mut self, group: &Group) {
-        self.lost_flag(group, "disable_client_cert_date_checks", "expired certificates are rejected: renew them");
+    fn tls_options(&mut self, group: &OptionGroup) {
+        self.report_lost_flag(
+            group,
+            "disable_client_cert_date_checks",
+            "expired certificates are rejected: renew them",
+        );
         if let Some(at) = self.conf.last(group, "tls_keyform") {
             self.honoured(at, "private keys must be in PEM files");
         }
@@ -402,7 +424,7 @@ impl Writer<'_> {
         }
     }
 
-    fn proxy(&mut self, group: &Group) {
+    fn proxy(&mut self, group: &OptionGroup) {
         if let Some(at) = self.conf.last(group, "enable_proxy_protocol") {
             let text = "proxy_protocol = true (version 1 or 2); add the load balancers to trusted_proxies, which \
                 currently allows loopback only";
@@ -410,21 +432,22 @@ impl Writer<'_> {
             self.set_in_tables(None, "proxy_protocol", "true");
             self.set_in_tables(None, "trusted_proxies", "[\"127.0.0.0/8\", \"::1/128\"]");
         }
-        self.lost_flag(
+        self.report_lost_flag(
             group,
             "proxy_protocol_v2_require_tls",
             "configure the load balancer to reject clients without TLS",
         );
     }
 
-    /// Other options of a listener.
-    fn listener_limits(&mut self, group: &Group) {
+    /// Translates a listener's connection limit.
+    fn listener_limits(&mut self, group: &OptionGroup) {
         if let Some(at) = self.conf.last(group, "max_connections") {
             let value = match self.conf.number(group, "max_connections") {
                 Some(most @ 1..) => most.to_string(),
                 _ => "\"unlimited\"".to_owned(),
             };
-            if let (Some([first, _, ..]), Ok(1_u64..)) = (self.kept.last().map(|kept| &kept.tables[..]), value.parse())
+            if let (Some([first, _, ..]), Ok(1_u64..)) =
+                (self.imported_listeners.last().map(|kept| &kept.tables[..]), value.parse())
             {
                 let text = format!(
                     "listeners.{first}.max_connections = {value}; the limit applies separately to each address of \

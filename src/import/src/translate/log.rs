@@ -46,7 +46,7 @@ impl Writer<'_> {
                 "topic" => {
                     self.unsupported(at, "logs are not published to topics: use `nightjar ctl trace` or the dashboard")
                 }
-                // mosquitto's own file is often not writable for others.
+                // Do not reuse mosquitto's log file, which other users often cannot write.
                 "file" => self.changed(
                     at,
                     "logs go to standard error, where the service manager collects them; set log.file to log to a \

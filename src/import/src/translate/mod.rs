@@ -1,18 +1,18 @@
-//! From mosquitto's options to Nightjar's settings; each option gets an outcome and the reason for it.
+//! Translates mosquitto's options to Nightjar's settings, and records an outcome and a reason for each option.
 //!
-//! | file | its options |
+//! | module | options |
 //! | --- | --- |
-//! | `listeners` | doors: addresses, TLS, WebSocket, and what mosquitto sets for each of them |
-//! | `security` | who may come in, and what each may do |
-//! | `files` | password files, ACL files, plugins: mosquitto may have others at each listener |
+//! | `listeners` | addresses, TLS, WebSocket and other listener options |
+//! | `security` | authentication and authorization |
+//! | `files` | password files, ACL files and plugins, which mosquitto can set per listener |
 //! | `users` | users, groups and roles of mosquitto's dynamic security |
 //! | `go_auth` | the mosquitto-go-auth plugin |
 //! | `limits` | sessions, queues, packets, persistence |
 //! | `log` | the log and the `$SYS` topics |
 //! | `bridges` | bridges |
 //!
-//! Where something cannot be kept that protects (TLS-PSK, a topic prefix, a demanded certificate), the listener or
-//! bridge is left out rather than opened wider than it was.
+//! If a security feature cannot be preserved (TLS-PSK, a topic prefix, a required certificate), the listener or bridge
+//! is omitted rather than made more permissive.
 
 mod bridges;
 mod files;
@@ -23,8 +23,8 @@ mod log;
 mod security;
 mod users;
 
-use super::conf::{CONTAINER_FOLDER, Conf, ConfError, ConfOption, Group};
-use super::report::{Draft, OptionOutcome, Report};
+use super::conf::{CONTAINER_DIR, Conf, ConfError, ConfOption, OptionGroup};
+use super::report::{OptionOutcome, Report, ReportDraft};
 use super::toml::Toml;
 use nightjar_dynsec::Command;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ pub(super) use limits::QueueBounds;
 #[derive(Debug)]
 pub(super) struct Translation {
     pub(super) toml: Toml,
-    draft: Draft,
+    draft: ReportDraft,
     conf: Conf,
     /// The path of the database, if there is one.
     pub(super) database: Option<PathBuf>,
@@ -44,17 +44,17 @@ pub(super) struct Translation {
     /// Whether to create access rules that deny everything.
     pub(super) needs_rules: bool,
     /// Whether user names are authenticated.
-    pub(super) proves_users: bool,
-    /// After how many seconds sessions without an expiry end.
+    pub(super) authenticates_users: bool,
+    /// The lifetime in seconds of sessions that have no expiry of their own.
     pub(super) expiration: Option<u64>,
     /// The queue limits.
     pub(super) queues: QueueBounds,
-    /// Ports of listeners whose clients have no user name any more: it was the whole subject of a certificate, or what a client
-    /// says of itself at an open listener.
-    pub(super) nameless_ports: Vec<u16>,
-    /// What puts the users, groups and roles of mosquitto's dynamic security into the store.
+    /// The ports of listeners whose clients lose their user name in Nightjar, because it was a certificate's whole
+    /// subject or was not verified.
+    pub(super) ports_without_user_names: Vec<u16>,
+    /// The commands that create the users, groups and roles of mosquitto's dynamic security.
     pub(super) users: Vec<Command>,
-    /// The path and text of each file that is converted from a plugin's.
+    /// The path and content of each file that is converted from a plugin's file.
     pub(super) converted_files: Vec<(PathBuf, String)>,
     /// The imported bridges.
     pub(super) bridges: Vec<bridges::ImportedBridge>,
@@ -66,7 +66,7 @@ impl Translation {
         self.draft.note(text);
     }
 
-    /// Adds one that tells of something that clients or their messages lose.
+    /// Adds a note, and lists it in [`Report::losses`].
     pub(super) fn note_loss(&mut self, text: impl Into<String>) {
         self.draft.note_loss(text);
     }
@@ -77,21 +77,21 @@ impl Translation {
     }
 }
 
-/// Translates the file `path`. `out` is the output folder, `data` that of the data, `working` the one that mosquitto
-/// runs in.
+/// Translates the config file `path`. `out` is the output directory, `data` the data directory, and `working`
+/// mosquitto's working directory.
 ///
 /// # Errors
-/// With all errors in the files.
+/// Returns every error in the config files.
 pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) -> Result<Translation, Vec<ConfError>> {
     let conf = Conf::read(path, working)?;
-    let mut draft = Draft::new(&conf);
+    let mut draft = ReportDraft::new(&conf);
     for at in conf.all(&conf.global, "include_dir").filter(|&at| *conf.options[at].location.file != *path) {
         draft.replace_outcome(at, OptionOutcome::Honoured, "mosquitto ignores this option in included files");
     }
-    if let Some(folder) = &conf.container_folder {
+    if let Some(dir) = &conf.container_dir {
         draft.note(format!(
-            "paths under {CONTAINER_FOLDER} refer to mosquitto's container: the files were read from {}",
-            folder.display()
+            "paths under {CONTAINER_DIR} refer to mosquitto's container: the files were read from {}",
+            dir.display()
         ));
     }
     let mut writer = Writer {
@@ -99,25 +99,25 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
         toml: Toml::default(),
         draft,
         errors: Vec::new(),
-        kept: Vec::new(),
+        imported_listeners: Vec::new(),
         used_addresses: Vec::new(),
-        nameless_ports: Vec::new(),
+        ports_without_user_names: Vec::new(),
         dynamic_security: None,
         converted_files: Vec::new(),
     };
     writer.set_path("node", "data", data);
     writer.listeners();
     let security = writer.security(out);
-    writer.shared();
+    writer.global_listener_options();
     let (queues, expiration) = writer.limits();
     let database = writer.persistence();
     writer.log();
     let bridges = writer.bridges();
-    let Writer { toml, draft, errors: wrong, nameless_ports, dynamic_security, converted_files, .. } = writer;
-    if !wrong.is_empty() {
-        return Err(wrong);
+    let Writer { toml, draft, errors, ports_without_user_names, dynamic_security, converted_files, .. } = writer;
+    if !errors.is_empty() {
+        return Err(errors);
     }
-    let security::Security { needs_passwords, needs_rules, proves_users } = security;
+    let security::Security { needs_passwords, needs_rules, authenticates_users } = security;
     Ok(Translation {
         toml,
         draft,
@@ -125,26 +125,26 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
         database,
         needs_passwords,
         needs_rules,
-        proves_users,
+        authenticates_users,
         expiration,
         queues,
-        nameless_ports,
-        users: dynamic_security.map(|of| of.commands).unwrap_or_default(),
+        ports_without_user_names,
+        users: dynamic_security.map(|imported| imported.commands).unwrap_or_default(),
         converted_files,
         bridges,
     })
 }
 
 /// A listener that is imported.
-struct KeptListener {
-    /// Its index in the configuration; `None` for the default listener.
+struct ImportedListener {
+    /// The listener's index in the configuration; `None` for the default listener.
     group: Option<usize>,
-    /// Its tables, one for each address.
+    /// The names of the listener's TOML tables, one for each address.
     tables: Vec<String>,
     port: u16,
     /// Whether user names come from certificates.
     identity: bool,
-    /// Whether it accepts clients without credentials.
+    /// Whether the listener accepts clients without credentials.
     anonymous: bool,
 }
 
@@ -152,12 +152,12 @@ struct KeptListener {
 struct Writer<'c> {
     conf: &'c Conf,
     toml: Toml,
-    draft: Draft,
+    draft: ReportDraft,
     errors: Vec<ConfError>,
-    kept: Vec<KeptListener>,
+    imported_listeners: Vec<ImportedListener>,
     /// Addresses of the imported listeners.
     used_addresses: Vec<String>,
-    nameless_ports: Vec<u16>,
+    ports_without_user_names: Vec<u16>,
     dynamic_security: Option<users::DynamicSecurity>,
     converted_files: Vec<(PathBuf, String)>,
 }
@@ -179,17 +179,17 @@ impl<'c> Writer<'c> {
         self.draft.set_outcome(at, OptionOutcome::Unsupported, text);
     }
 
-    /// Leaves out the listener or bridge that has these options.
-    fn leave_out_group(&mut self, group: &Group, why: &str) {
-        self.conf.each(group).for_each(|at| self.draft.replace_outcome(at, OptionOutcome::Unsupported, why));
-        if let Some(first) = self.conf.each(group).next() {
+    /// Reports that the listener or bridge with these options is omitted.
+    fn omit_group(&mut self, group: &OptionGroup, why: &str) {
+        self.conf.indices(group).for_each(|at| self.draft.replace_outcome(at, OptionOutcome::Unsupported, why));
+        if let Some(first) = self.conf.indices(group).next() {
             self.draft.set_loss(first, OptionOutcome::Unsupported, why);
         }
     }
 
-    /// Makes a path absolute, like mosquitto. If the folder that it runs in is unknown, the current one is used.
+    /// Makes a path absolute against mosquitto's working directory, or against the current one if that is unknown.
     fn absolute(&self, path: &str) -> PathBuf {
-        let path = self.conf.working_folder.join(path);
+        let path = self.conf.working_dir.join(path);
         std::path::absolute(&path).unwrap_or(path)
     }
 
@@ -210,8 +210,8 @@ impl<'c> Writer<'c> {
         self.toml.text(table, key, &path.to_string_lossy());
     }
 
-    /// An option that Nightjar cannot change: honoured if its value is `same`, otherwise unsupported.
-    fn fixed_flag(&mut self, group: &Group, name: &str, same: bool, else_unsupported: &str) {
+    /// Reports a flag whose behaviour is fixed in Nightjar: honoured if its value is `same`, otherwise unsupported.
+    fn report_fixed_flag(&mut self, group: &OptionGroup, name: &str, same: bool, else_unsupported: &str) {
         let Some(at) = self.conf.last(group, name) else { return };
         if self.conf.flag(group, name) == Some(same) {
             self.honoured(at, "Nightjar behaves the same way");
@@ -220,9 +220,9 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// An option that Nightjar does not have, and that clients notice if it is on.
-    fn lost_flag(&mut self, group: &Group, name: &str, instead: &str) {
-        self.fixed_flag(group, name, false, instead);
+    /// Reports a flag that Nightjar lacks. If it is on, clients notice the difference, so it counts as a loss.
+    fn report_lost_flag(&mut self, group: &OptionGroup, name: &str, instead: &str) {
+        self.report_fixed_flag(group, name, false, instead);
         if let Some(at) = self.conf.last(group, name).filter(|_| self.conf.flag(group, name) == Some(true)) {
             self.draft.set_loss(at, OptionOutcome::Unsupported, instead);
         }

@@ -1,28 +1,28 @@
-//! Who may come in, what each may do, and what mosquitto sets for each listener and Nightjar for all together.
+//! Translates authentication and authorization, and the per-listener options that are global in Nightjar.
 
 use super::Writer;
 use super::files::AccessFiles;
-use crate::conf::Group;
+use crate::conf::OptionGroup;
 use std::path::Path;
 
-/// Results that other parts need.
+/// The results of translating the security options.
 pub(super) struct Security {
     /// Whether to create an empty password file.
     pub(super) needs_passwords: bool,
     /// Whether to create access rules that deny everything.
     pub(super) needs_rules: bool,
     /// Whether user names are authenticated.
-    pub(super) proves_users: bool,
+    pub(super) authenticates_users: bool,
 }
 
 impl Writer<'_> {
     /// Whether a listener accepts clients without credentials.
-    pub(super) fn anonymous(&mut self, group: &Group) -> bool {
+    pub(super) fn anonymous(&mut self, group: &OptionGroup) -> bool {
         let own =
             self.conf.flag(group, "listener_allow_anonymous").or_else(|| self.conf.flag(group, "allow_anonymous"));
         // With settings for each listener, mosquitto ignores the global ones.
         let everywhere = || self.conf.flag(&self.conf.global, "allow_anonymous").filter(|_| !self.conf.per_listener);
-        // A client needs a name then, and a name needs its password.
+        // With `use_username_as_clientid`, every client needs a user name, and so a password.
         let needs_name = self.conf.flag(group, "use_username_as_clientid") == Some(true) && self.has_passwords(group);
         own.or_else(everywhere).unwrap_or(false) && !needs_name
     }
@@ -30,12 +30,13 @@ impl Writer<'_> {
     pub(super) fn security(&mut self, out: &Path) -> Security {
         let AccessFiles { passwords, denies_all: needs_rules } = self.access_files(out);
         self.note_implied_listener();
-        let none_kept = self.kept.is_empty();
+        let none_kept = self.imported_listeners.is_empty();
         if none_kept {
             self.disabled_listener();
         }
-        for at in 0..self.kept.len() {
-            let (tables, anonymous) = (self.kept[at].tables.clone(), self.kept[at].anonymous);
+        for at in 0..self.imported_listeners.len() {
+            let (tables, anonymous) =
+                (self.imported_listeners[at].tables.clone(), self.imported_listeners[at].anonymous);
             tables
                 .iter()
                 .for_each(|table| self.toml.set(&format!("listeners.{table}"), "anonymous", anonymous.to_string()));
@@ -51,11 +52,11 @@ impl Writer<'_> {
         for at in self.options_named(&["psk_file"]) {
             self.unsupported(at, "TLS with pre-shared keys is not supported: use certificates");
         }
-        let identity = self.kept.iter().any(|kept| kept.identity);
-        let closed = self.kept.iter().any(|kept| !kept.anonymous);
+        let identity = self.imported_listeners.iter().any(|kept| kept.identity);
+        let closed = self.imported_listeners.iter().any(|kept| !kept.anonymous);
         let users = self.dynamic_security.is_some();
         if users {
-            // Named here, it is a way to prove who one is even before the store is read.
+            // Naming `dynsec` in the chain makes it count as a configured method before the store is loaded.
             self.toml.set("auth", "chain", "[\"certificate\", \"dynsec\", \"password\"]");
         }
         let needs_passwords = closed && !passwords && !identity && !users;
@@ -67,34 +68,40 @@ impl Writer<'_> {
                 out.join("passwords").display()
             ));
         }
-        Security { needs_passwords, needs_rules, proves_users: passwords || identity || users || needs_passwords }
+        Security {
+            needs_passwords,
+            needs_rules,
+            authenticates_users: passwords || identity || users || needs_passwords,
+        }
     }
 
     /// Indices of all options with one of these names, global ones and those of imported listeners.
     pub(super) fn options_named(&self, names: &[&str]) -> Vec<usize> {
         let conf = self.conf;
-        let groups = self.kept.iter().filter_map(|kept| Some(&conf.listeners[kept.group?])).chain([&conf.global]);
+        let groups =
+            self.imported_listeners.iter().filter_map(|kept| Some(&conf.listeners[kept.group?])).chain([&conf.global]);
         let named = |at: usize| names.contains(&conf.options[at].name.as_str());
         // An option that a later line replaces does not count.
         let counts = |group, at: usize| {
             let known = conf.options[at].definition;
-            known.outcome.is_some() || conf.last(group, known.means) == Some(at)
+            known.outcome.is_some() || conf.last(group, known.canonical_name) == Some(at)
         };
-        let of = |group| conf.each(group).filter(move |&at| named(at) && counts(group, at));
-        let mut all: Vec<usize> = groups.flat_map(of).collect();
+        let matching_options = |group| conf.indices(group).filter(move |&at| named(at) && counts(group, at));
+        let mut all: Vec<usize> = groups.flat_map(matching_options).collect();
         all.sort_unstable();
         all
     }
 
-    /// Options that mosquitto has for each listener and Nightjar for all.
-    pub(super) fn shared(&mut self) {
+    /// Translates the options that are per listener in mosquitto but global in Nightjar.
+    pub(super) fn global_listener_options(&mut self) {
         self.set_largest("max_topic_alias", "topic_alias_maximum");
         self.set_largest("max_topic_alias_broker", "topic_alias_maximum_out");
         self.max_qos();
         self.versions();
         let empty = self.options_named(&["allow_zero_length_clientid"]);
         let refused = |at: &usize| self.conf.options[*at].value == crate::conf::Value::Flag(false);
-        let everywhere = empty.iter().all(refused) && (!self.conf.per_listener || empty.len() == self.kept.len());
+        let everywhere =
+            empty.iter().all(refused) && (!self.conf.per_listener || empty.len() == self.imported_listeners.len());
         for at in empty {
             if everywhere {
                 self.set(at, "mqtt", "allow_empty_client_id", "false");
@@ -119,7 +126,7 @@ impl Writer<'_> {
 
     /// The value of a number option at each imported listener.
     fn listener_values(&self, name: &str, default: i64) -> Vec<i64> {
-        let groups = self.kept.iter().filter_map(|kept| Some(&self.conf.listeners[kept.group?]));
+        let groups = self.imported_listeners.iter().filter_map(|kept| Some(&self.conf.listeners[kept.group?]));
         groups.map(|group| self.conf.number(group, name).unwrap_or(default)).collect()
     }
 
@@ -160,7 +167,7 @@ impl Writer<'_> {
     fn versions(&mut self) {
         let options = self.options_named(&["accept_protocol_versions"]);
         let versions = |at: usize| -> Vec<&str> { self.conf.options[at].text().split([',', ' ', '\t']).collect() };
-        let everywhere = options.len() == self.kept.len();
+        let everywhere = options.len() == self.imported_listeners.len();
         let none_speaks_3 = everywhere && !options.is_empty() && options.iter().all(|&at| !versions(at).contains(&"3"));
         if none_speaks_3 {
             self.toml.set("mqtt", "allow_v31", "false");

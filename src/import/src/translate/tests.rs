@@ -1,4 +1,4 @@
-//! Files of options, and what comes of them.
+//! Tests the translation of config files.
 #![allow(clippy::unwrap_used)]
 
 mod listeners;
@@ -26,31 +26,31 @@ impl Imported {
     }
 
     #[track_caller]
-    fn is(&self, line: usize, fate: OptionOutcome, text: &str) {
+    fn assert_outcome(&self, line: usize, outcome: OptionOutcome, text: &str) {
         let said = self.outcome(line);
-        assert!(said.outcome == fate && said.text.contains(text), "{fate}, {text}: {said}");
+        assert!(said.outcome == outcome && said.text.contains(text), "{outcome}, {text}: {said}");
     }
 
     /// The generated configuration.
     fn config(&self) -> Config {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("nightjar.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("nightjar.toml");
         std::fs::write(&file, &self.toml).unwrap();
         let loaded = Config::load(&Sources { file: Some(file), ..Sources::default() });
-        loaded.unwrap_or_else(|mistakes| panic!("{mistakes}\n{}", self.toml)).config
+        loaded.unwrap_or_else(|errors| panic!("{errors}\n{}", self.toml)).config
     }
 }
 
 fn translated(text: &str) -> Result<Imported, Vec<String>> {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("m.conf");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("m.conf");
     std::fs::write(&path, text).unwrap();
-    let translation = translate(&path, Path::new("/out"), Path::new("/out/data"), Path::new("")).map_err(|wrong| {
-        wrong.iter().map(|wrong| wrong.to_string().replace(&format!("{}:", path.display()), "")).collect::<Vec<_>>()
+    let translation = translate(&path, Path::new("/out"), Path::new("/out/data"), Path::new("")).map_err(|errors| {
+        errors.iter().map(|error| error.to_string().replace(&format!("{}:", path.display()), "")).collect::<Vec<_>>()
     })?;
     let facts = (
         translation.needs_passwords,
-        translation.proves_users,
+        translation.authenticates_users,
         translation.expiration,
         translation.queues,
         translation.database.clone(),
@@ -63,21 +63,21 @@ fn translated(text: &str) -> Result<Imported, Vec<String>> {
 
 #[track_caller]
 fn import(text: &str) -> Imported {
-    translated(text).unwrap_or_else(|wrong| panic!("{wrong:#?}"))
+    translated(text).unwrap_or_else(|errors| panic!("{errors:#?}"))
 }
 
 use OptionOutcome::{Changed, Honoured, Unsupported};
 
 #[test]
 fn listeners_with_tls_websockets_and_sockets() {
-    let came = import(
+    let imported = import(
         "listener 8883 127.0.0.1\ncertfile /c.pem\nkeyfile /k.pem\ncafile /ca.pem\nrequire_certificate true\n\
          use_identity_as_username true\ncrlfile /crl.pem\ntls_version tlsv1.2\nmax_connections 50\n\
          listener 9001 ::1\nprotocol websockets\nwebsockets_origin https://a\nwebsockets_origin https://b\n\
          listener 0 /run/m.sock\nallow_anonymous true\n\
          listener 8884 127.0.0.1\ncertfile /c.pem\nkeyfile /k.pem\ncafile /ca.pem\nmax_connections -1\nenable_proxy_protocol 2\n",
     );
-    let config = came.config();
+    let config = imported.config();
     let of = |name: &str| config.listeners.iter().find(|listener| listener.name == name).unwrap();
     let (tls, web, unix, other) = (of("tls-8883"), of("websockets-9001"), of("unix"), of("tls-8884"));
     assert_eq!((&*tls.name, tls.client_ca.len(), tls.crl.len(), tls.max_connections), ("tls-8883", 1, 1, 50));
@@ -90,99 +90,105 @@ fn listeners_with_tls_websockets_and_sockets() {
     assert_eq!((unix.name.as_str(), unix.address.to_string()), ("unix", "unix:/run/m.sock".to_owned()));
     assert!(config.listeners.iter().all(|listener| listener.anonymous));
     assert!(other.is_tls() && other.client_ca.is_empty() && other.proxy_protocol && other.max_connections > 100_000);
-    came.is(1, Honoured, "listeners.tls-8883 at 127.0.0.1:8883");
-    came.is(2, Honoured, "certificate = \"/c.pem\"");
-    came.is(13, Honoured, "origins = [\"https://a\", \"https://b\"]");
-    came.is(19, Honoured, "intermediates = \"/ca.pem\"");
-    came.is(21, Changed, "trusted_proxies");
+    imported.assert_outcome(1, Honoured, "listeners.tls-8883 at 127.0.0.1:8883");
+    imported.assert_outcome(2, Honoured, "certificate = \"/c.pem\"");
+    imported.assert_outcome(13, Honoured, "origins = [\"https://a\", \"https://b\"]");
+    imported.assert_outcome(19, Honoured, "intermediates = \"/ca.pem\"");
+    imported.assert_outcome(21, Changed, "trusted_proxies");
 }
 
 #[test]
 fn a_listener_on_all_addresses_becomes_one_for_each_ip_version() {
-    let came = import("socket_domain ipv6\nlistener 1884\nsocket_domain ipv4\nallow_anonymous true\n");
-    let addresses: Vec<String> = came.config().listeners.iter().map(|listener| listener.address.to_string()).collect();
+    let imported = import("socket_domain ipv6\nlistener 1884\nsocket_domain ipv4\nallow_anonymous true\n");
+    let addresses: Vec<String> =
+        imported.config().listeners.iter().map(|listener| listener.address.to_string()).collect();
     assert_eq!(addresses, ["[::]:1883", "0.0.0.0:1884"]);
 }
 
 #[test]
 fn unsupported_protection_leaves_the_listener_out() {
-    let came = import(
+    let imported = import(
         "allow_anonymous true\nlistener 1883 127.0.0.1\nlistener 1884 127.0.0.1\nmount_point %u/\nmax_qos 1\n\
          listener 1885 127.0.0.1\npsk_hint h\npsk_file /p\nlistener 1886 127.0.0.1\nprotocol http_api\n\
          listener 1887 127.0.0.1\ncertfile /c\nkeyfile /k\nrequire_certificate true\n\
          listener 1883 127.0.0.1\n",
     );
-    assert_eq!(came.config().listeners.len(), 1);
-    came.is(3, Unsupported, "the listener is omitted: its mount_point");
-    came.is(5, Unsupported, "omitted");
-    came.is(6, Unsupported, "pre-shared keys");
-    came.is(8, Unsupported, "pre-shared keys");
-    came.is(9, Unsupported, "admin API");
-    came.is(11, Unsupported, "needs a client CA");
-    came.is(15, Unsupported, "another listener has the same address");
+    assert_eq!(imported.config().listeners.len(), 1);
+    imported.assert_outcome(3, Unsupported, "the listener is omitted: its mount_point");
+    imported.assert_outcome(5, Unsupported, "omitted");
+    imported.assert_outcome(6, Unsupported, "pre-shared keys");
+    imported.assert_outcome(8, Unsupported, "pre-shared keys");
+    imported.assert_outcome(9, Unsupported, "admin API");
+    imported.assert_outcome(11, Unsupported, "needs a client CA");
+    imported.assert_outcome(15, Unsupported, "another listener has the same address");
 }
 
 #[test]
 fn without_listeners_nobody_is_admitted() {
-    let came = import(
+    let imported = import(
         "allow_anonymous true\npassword_file /users\nacl_file /acl\nlistener 1883\nmount_point $x/\nmax_qos 1\n\
          listener 8883\npsk_hint h\n",
     );
-    let config = came.config();
-    let [local] = &config.listeners[..] else { panic!("{}", came.toml) };
+    let config = imported.config();
+    let [local] = &config.listeners[..] else { panic!("{}", imported.toml) };
     assert_eq!((local.name.as_str(), local.address.to_string()), ("local", "127.0.0.1:1883".to_owned()));
     assert_eq!(local.anonymous_clients, Anonymous::No);
     // mosquitto's users were bound to a topic prefix, so the new password file is empty.
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/out/passwords")));
-    assert!(came.translation.0);
+    assert!(imported.translation.0);
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/acl")));
-    came.is(1, Changed, "are omitted");
-    came.is(2, Unsupported, "when you add one");
-    came.is(3, Honoured, "access.mosquitto_acl");
-    came.is(4, Unsupported, "the listener is omitted");
-    assert!(came.report.notes.iter().any(|note| note.contains("no listener could be imported")), "{}", came.report);
+    imported.assert_outcome(1, Changed, "are omitted");
+    imported.assert_outcome(2, Unsupported, "when you add one");
+    imported.assert_outcome(3, Honoured, "access.mosquitto_acl");
+    imported.assert_outcome(4, Unsupported, "the listener is omitted");
+    assert!(
+        imported.report.notes.iter().any(|note| note.contains("no listener could be imported")),
+        "{}",
+        imported.report
+    );
 }
 
 #[test]
 fn bind_interface_listens_on_this_machine_only() {
-    let came = import("listener 1883\nbind_interface eth0\n");
-    assert_eq!(came.config().listeners[0].address.to_string(), "127.0.0.1:1883");
-    came.is(2, Changed, "loopback only");
+    let imported = import("listener 1883\nbind_interface eth0\n");
+    assert_eq!(imported.config().listeners[0].address.to_string(), "127.0.0.1:1883");
+    imported.assert_outcome(2, Changed, "loopback only");
     // mosquitto binds to the interface and ignores the address.
     for text in
         ["listener 1883 0.0.0.0\nbind_interface eth0\n", "port 1883\nbind_address 10.9.8.7\nbind_interface eth0\n"]
     {
-        let came = self::import(text);
-        let addresses: Vec<_> = came.config().listeners.iter().map(|listener| listener.address.to_string()).collect();
+        let imported = self::import(text);
+        let addresses: Vec<_> =
+            imported.config().listeners.iter().map(|listener| listener.address.to_string()).collect();
         assert_eq!(addresses, ["127.0.0.1:1883"], "{text}");
-        came.is(text.lines().count(), Changed, "loopback only");
+        imported.assert_outcome(text.lines().count(), Changed, "loopback only");
     }
 }
 
 #[test]
 fn password_and_acl_files_are_used_as_they_are() {
-    let came =
+    let imported =
         import("listener 1883 0.0.0.0\npassword_file /etc/m/passwd\nacl_file /etc/m/acl ok\nallow_anonymous false\n");
-    let config = came.config();
+    let config = imported.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/etc/m/passwd")));
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/etc/m/acl ok")));
     assert_eq!(config.listeners[0].anonymous_clients, Anonymous::No);
-    came.is(2, Honoured, "auth.password_file");
-    came.is(3, Honoured, "access.mosquitto_acl");
-    assert_eq!((came.translation.0, came.translation.1), (false, true));
+    imported.assert_outcome(2, Honoured, "auth.password_file");
+    imported.assert_outcome(3, Honoured, "access.mosquitto_acl");
+    assert_eq!((imported.translation.0, imported.translation.1), (false, true));
 }
 
 #[test]
 fn listeners_that_admitted_nobody_stay_closed() {
-    let came = import(
+    let imported = import(
         "listener 1883 0.0.0.0\nplugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file /d.json\n",
     );
-    let config = came.config();
+    let config = imported.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/out/passwords")));
-    assert!(!config.listeners[0].anonymous && came.translation.0);
-    came.is(2, Unsupported, "no plugins");
-    came.is(3, Unsupported, "no plugins");
-    assert!(came.report.notes.iter().any(|note| note.contains("dynamic security")));
+    assert!(!config.listeners[0].anonymous && imported.translation.0);
+    imported.assert_outcome(2, Unsupported, "no plugins");
+    imported.assert_outcome(3, Unsupported, "no plugins");
+    assert!(imported.report.notes.iter().any(|note| note.contains("dynamic security")));
     let open = self::import("listener 1883 0.0.0.0\nallow_anonymous true\n");
     assert_eq!((open.translation.0, open.translation.1), (false, false));
 }
@@ -193,46 +199,46 @@ fn names(config: &Config) -> Vec<(&str, bool)> {
 
 #[test]
 fn a_listener_with_another_password_file_is_left_out() {
-    let came = import(
+    let imported = import(
         "per_listener_settings true\nlistener 1883 127.0.0.1\npassword_file /a\nlistener 1884 127.0.0.1\n\
          password_file /b\nlistener 1885 127.0.0.1\nallow_anonymous true\npassword_file /a\nlistener 1886 127.0.0.1\n\
          listener 1887 127.0.0.1\nallow_anonymous true\n",
     );
-    let config = came.config();
+    let config = imported.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/a")));
     // Listeners without a password file admitted nobody or everybody.
     assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1885", true), ("mqtt-1887", true)]);
     assert_eq!(config.listeners[2].authentication.as_deref(), Some(&[][..]), "names were never checked there");
-    came.is(1, Changed, "for all listeners");
-    came.is(4, Unsupported, "omitted: auth.password_file = \"/a\"");
-    came.is(5, Unsupported, "merge the password files");
-    came.is(8, Honoured, "auth.password_file");
-    came.is(9, Unsupported, "omitted");
+    imported.assert_outcome(1, Changed, "for all listeners");
+    imported.assert_outcome(4, Unsupported, "omitted: auth.password_file = \"/a\"");
+    imported.assert_outcome(5, Unsupported, "merge the password files");
+    imported.assert_outcome(8, Honoured, "auth.password_file");
+    imported.assert_outcome(9, Unsupported, "omitted");
 }
 
 #[test]
 fn a_listener_with_another_acl_file_is_left_out() {
-    let came = import(
+    let imported = import(
         "per_listener_settings true\nlistener 1883 127.0.0.1\nacl_file /all\npassword_file /a\nlistener 8883 0.0.0.0\n\
          acl_file /little\npassword_file /a\nlistener 1885 127.0.0.1\npassword_file /a\n",
     );
-    let config = came.config();
+    let config = imported.config();
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/all")));
     assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1885", false)]);
-    assert!(config.listeners[0].access_rules && !config.listeners[1].access_rules, "it had none");
-    came.is(3, Honoured, "access.mosquitto_acl");
-    came.is(5, Unsupported, "omitted: access.mosquitto_acl = \"/all\"");
-    came.is(6, Unsupported, "omitted");
-    came.is(7, Unsupported, "omitted");
+    assert!(config.listeners[0].access_rules && !config.listeners[1].access_rules, "that listener had no ACL file");
+    imported.assert_outcome(3, Honoured, "access.mosquitto_acl");
+    imported.assert_outcome(5, Unsupported, "omitted: access.mosquitto_acl = \"/all\"");
+    imported.assert_outcome(6, Unsupported, "omitted");
+    imported.assert_outcome(7, Unsupported, "omitted");
 }
 
 #[test]
 fn certificate_listeners_ignore_the_password_file() {
-    let came = import(
+    let imported = import(
         "per_listener_settings true\nlistener 8883 127.0.0.1\ncertfile /c\nkeyfile /k\ncafile /ca\n\
          use_identity_as_username true\nrequire_certificate true\nlistener 1884 127.0.0.1\npassword_file /b\n",
     );
-    let config = came.config();
+    let config = imported.config();
     assert_eq!(names(&config), [("mqtt-1884", false), ("tls-8883", false)]);
     assert_eq!(config.listeners[0].authentication, None);
     assert_eq!(config.listeners[1].authentication.as_deref(), Some(&["certificate".to_owned()][..]));
@@ -240,19 +246,19 @@ fn certificate_listeners_ignore_the_password_file() {
 
 #[test]
 fn global_settings_are_ignored_with_per_listener_settings() {
-    let came = import(
+    let imported = import(
         "allow_anonymous true\npassword_file /a\nper_listener_settings true\nlistener 1883 127.0.0.1\n\
          listener 1884 127.0.0.1\nallow_anonymous true\n",
     );
-    let config = came.config();
+    let config = imported.config();
     assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1884", true)]);
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/out/passwords")));
-    came.is(1, Unsupported, "ignores this option because it precedes");
-    came.is(2, Unsupported, "ignores this option because it precedes");
+    imported.assert_outcome(1, Unsupported, "ignores this option because it precedes");
+    imported.assert_outcome(2, Unsupported, "ignores this option because it precedes");
 }
 
 #[test]
-fn a_plugin_that_may_decide_denies_everything() {
+fn a_plugin_that_may_control_access_denies_everything() {
     for text in [
         "listener 1883 0.0.0.0\nplugin /x/some_acl.so\npassword_file /a\nacl_file /acl\n",
         "listener 1883 0.0.0.0\nauth_plugin /x/go-auth.so\nallow_anonymous true\n",
@@ -263,46 +269,46 @@ fn a_plugin_that_may_decide_denies_everything() {
         // It is unknown which of the two decides.
         "listener 1883 0.0.0.0\nacl_file /a\nplugin /x/mosquitto_acl_file.so\nplugin_opt_acl_file /b\n",
     ] {
-        let came = import(text);
-        let config = came.config();
+        let imported = import(text);
+        let config = imported.config();
         assert_eq!(config.access.rules.as_deref(), Some(Path::new("/out/rules")), "{text}");
-        assert!(config.access.mosquitto_acl.is_none() && came.needs_rules, "{text}");
+        assert!(config.access.mosquitto_acl.is_none() && imported.needs_rules, "{text}");
         assert!(config.listeners.iter().all(|listener| !listener.anonymous), "{text}");
-        assert!(came.report.notes.iter().any(|note| note.contains("EVERYTHING IS DENIED")), "{text}");
+        assert!(imported.report.notes.iter().any(|note| note.contains("EVERYTHING IS DENIED")), "{text}");
     }
     let with_files = import("listener 1883 0.0.0.0\nplugin /x/some_acl.so\npassword_file /a\nacl_file /acl\n");
     assert_eq!(with_files.config().auth.password_file.as_deref(), Some(Path::new("/a")));
-    with_files.is(4, Unsupported, "access.mosquitto_acl = \"/acl\"");
+    with_files.assert_outcome(4, Unsupported, "access.mosquitto_acl = \"/acl\"");
 }
 
 #[test]
 fn a_plugin_of_one_listener_leaves_it_out() {
-    let came = import(
+    let imported = import(
         "per_listener_settings true\nlistener 1883 127.0.0.1\nacl_file /acl\nallow_anonymous true\n\
          listener 1884 127.0.0.1\nallow_anonymous true\nplugin /p.so\nplugin_opt_acl_file /other\n",
     );
-    let config = came.config();
+    let config = imported.config();
     assert_eq!(names(&config), [("mqtt-1883", true)]);
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/acl")));
-    assert!(!came.needs_rules);
-    came.is(5, Unsupported, "a plugin may have controlled access");
+    assert!(!imported.needs_rules);
+    imported.assert_outcome(5, Unsupported, "a plugin may have controlled access");
 }
 
 #[test]
 fn file_plugins_are_replaced_by_their_files() {
-    let came = import(
+    let imported = import(
         "listener 1883 127.0.0.1\nplugin /x/libmosquitto_password_file.so\nplugin_opt_password_file /a\n\
          plugin C:\\x\\mosquitto_acl_file.dll\nplugin_opt_acl_file /acl\nglobal_plugin /x/mosquitto_persist_sqlite.so\n",
     );
-    let config = came.config();
+    let config = imported.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/a")));
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/acl")));
-    assert!(!came.needs_rules);
+    assert!(!imported.needs_rules);
 }
 
 #[test]
 fn limits_are_imported() {
-    let came = import(
+    let imported = import(
         "max_inflight_messages 5\nmax_queued_messages 100\nmax_packet_size 100\nmax_keepalive 60\nmemory_limit 1\n\
          global_max_connections 10\nglobal_max_clients 5\npersistent_client_expiration 2m\nqueue_qos0_messages true\n\
          retain_available false\nmax_queued_bytes 4096\nmax_qos 1\nmax_topic_alias 3\nset_tcp_nodelay true\n\
@@ -310,7 +316,7 @@ fn limits_are_imported() {
          accept_protocol_versions 4,5\nallow_zero_length_clientid false\nmax_inflight_bytes 1\nretain_expiry_interval 5\n\
          port 1883\n",
     );
-    let config = came.config();
+    let config = imported.config();
     assert_eq!((config.session.max_inflight, config.mqtt.receive_maximum), (5, 5));
     assert_eq!((config.mqtt.max_packet_size, config.mqtt.max_keep_alive), (128, Some(60)));
     assert_eq!((config.limits.max_connections, config.mqtt.max_qos, config.mqtt.topic_alias_maximum), (5, 1, 3));
@@ -320,25 +326,25 @@ fn limits_are_imported() {
     assert_eq!((config.session.expiry_v3, config.session.max_expiry), (Some(months), Some(months)));
     assert_eq!(config.log.level, nightjar_config::Level::Warn);
     let queues = QueueBounds { messages: Some(100), bytes: Some(4_096) };
-    assert_eq!((came.translation.2, came.translation.3), (Some(60 * 86_400), queues));
-    came.is(3, Changed, "from 128");
-    came.is(5, Changed, "memory_high_watermark");
-    came.is(8, Honoured, "session.max_expiry");
-    came.is(15, Unsupported, "one copy");
-    came.is(22, Unsupported, "session.max_inflight");
-    came.is(23, Unsupported, "Message Expiry Interval");
+    assert_eq!((imported.translation.2, imported.translation.3), (Some(60 * 86_400), queues));
+    imported.assert_outcome(3, Changed, "from 128");
+    imported.assert_outcome(5, Changed, "memory_high_watermark");
+    imported.assert_outcome(8, Honoured, "session.max_expiry");
+    imported.assert_outcome(15, Unsupported, "one copy");
+    imported.assert_outcome(22, Unsupported, "session.max_inflight");
+    imported.assert_outcome(23, Unsupported, "Message Expiry Interval");
 }
 
 #[test]
 fn zero_means_unlimited() {
-    let came = import(
+    let imported = import(
         "max_inflight_messages 0\nmax_queued_messages 0\nmax_queued_bytes 0\nmax_keepalive 0\nmemory_limit 0\nglobal_max_clients -1\nmessage_size_limit 0\n",
     );
-    let config = came.config();
+    let config = imported.config();
     assert_eq!((config.session.max_inflight, config.mqtt.max_keep_alive), (65_535, None));
-    assert_eq!(came.translation.3, QueueBounds { messages: Some(u64::MAX), bytes: Some(u64::MAX) });
-    assert!((1..=6).all(|line| came.outcome(line).outcome == Honoured), "{}", came.report);
-    came.is(7, Changed, "mqtt.max_packet_size still applies");
+    assert_eq!(imported.translation.3, QueueBounds { messages: Some(u64::MAX), bytes: Some(u64::MAX) });
+    assert!((1..=6).all(|line| imported.outcome(line).outcome == Honoured), "{}", imported.report);
+    imported.assert_outcome(7, Changed, "mqtt.max_packet_size still applies");
 }
 
 #[test]
@@ -355,17 +361,17 @@ fn the_path_of_the_database_follows_from_the_options() {
 
 #[test]
 fn the_last_of_repeated_options_counts() {
-    let came = import("sys_interval 5\nsys_interval 6\npassword_file /a\npassword_file /b\n");
-    let config = came.config();
+    let imported = import("sys_interval 5\nsys_interval 6\npassword_file /a\npassword_file /b\n");
+    let config = imported.config();
     assert_eq!(config.sys.interval.map(|span| span.as_secs()), Some(6));
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/b")));
-    came.is(1, Changed, ":2 overrides this option");
-    came.is(3, Changed, ":4 overrides this option");
+    imported.assert_outcome(1, Changed, ":2 overrides this option");
+    imported.assert_outcome(3, Changed, ":4 overrides this option");
 }
 
 #[test]
 fn a_bridge_becomes_a_table() {
-    let came = import(
+    let imported = import(
         "connection My Bridge\naddress one:1884 two # a comment\ntopic s/# both 1\ntopic \"a b/#\" in 2 x/ y/ # why\n\
          remote_username u\nremote_password p\"w\nremote_clientid me\ncleansession true\nbridge_cafile /ca.pem\n\
          bridge_insecure true\nstart_type lazy\nthreshold 0\nidle_timeout 5\nkeepalive_interval 2\nrestart_timeout 10 30\n\
@@ -373,7 +379,7 @@ fn a_bridge_becomes_a_table() {
          bridge_max_packet_size 0\nbridge_receive_maximum 7\nlocal_username l\nlocal_clientid here\nbridge_alpn mqtt\n\
          bridge_bind_address 1.2.3.4\nround_robin true\n",
     );
-    let table = came.toml.split("[bridges.my]\n").nth(1).unwrap();
+    let table = imported.toml.split("[bridges.my]\n").nth(1).unwrap();
     let lines: Vec<&str> = table.lines().collect();
     for line in [
         "client_id = \"me\"",
@@ -403,46 +409,46 @@ fn a_bridge_becomes_a_table() {
         let line = line.replace("\"1\"", "1");
         assert!(lines.contains(&line.as_str()), "{line} in:\n{table}");
     }
-    let config = came.config();
+    let config = imported.config();
     let bridge = &config.bridges[0];
     assert_eq!((bridge.name.as_str(), bridge.address.len(), bridge.topics.len()), ("my", 2, 2));
     assert_eq!((bridge.keep_alive, bridge.receive_maximum, bridge.lazy_threshold), (5, 7, 1));
     assert!(
         bridge.insecure && bridge.clean_start && bridge.clean_local && !bridge.bridge_flag && bridge.password.is_some()
     );
-    assert_eq!(bridge.local_user, None, "mosquitto holds no bridge to its rules");
-    came.is(1, Changed, "lower-case");
-    came.is(6, Honoured, "bridges.my.password");
-    assert!(!came.report.to_string().contains("p\"w"), "a secret is not told");
-    came.is(25, Unsupported, "routes");
+    assert_eq!(bridge.local_user, None, "mosquitto applies no ACL to a bridge");
+    imported.assert_outcome(1, Changed, "lower-case");
+    imported.assert_outcome(6, Honoured, "bridges.my.password");
+    assert!(!imported.report.to_string().contains("p\"w"), "the report contains no secret");
+    imported.assert_outcome(25, Unsupported, "routes");
 }
 
 #[test]
 fn a_bridge_keeps_its_state_topic() {
-    let came = import("connection Hub\naddress h\ntopic # out\nremote_clientid me\n");
+    let imported = import("connection Hub\naddress h\ntopic # out\nremote_clientid me\n");
     let topic = "$SYS/broker/connection/me/state";
-    assert_eq!(came.config().bridges[0].notification_topic.as_deref(), Some(topic));
+    assert_eq!(imported.config().bridges[0].notification_topic.as_deref(), Some(topic));
 }
 
 #[test]
 fn unsupported_bridges_are_left_out() {
-    let came = import(
+    let imported = import(
         "connection a\naddress h\ntopic # out\nbridge_psk 12\nbridge_identity i\nconnection b\naddress h\ntopic # out 1 \"\" a/\n\
          topic # in 1 b/ \"\"\nconnection c\naddress ::1:1883\ntopic t out\n",
     );
-    assert!(!came.toml.contains("[bridges.a]") && !came.toml.contains("[bridges.b]"));
-    assert!(came.toml.contains("address = [\"mqtt://[::1]:1883\"]"), "{}", came.toml);
-    came.is(1, Unsupported, "pre-shared keys");
-    came.is(6, Unsupported, "on a different topic");
-    assert_eq!(came.config().bridges.len(), 1);
+    assert!(!imported.toml.contains("[bridges.a]") && !imported.toml.contains("[bridges.b]"));
+    assert!(imported.toml.contains("address = [\"mqtt://[::1]:1883\"]"), "{}", imported.toml);
+    imported.assert_outcome(1, Unsupported, "pre-shared keys");
+    imported.assert_outcome(6, Unsupported, "on a different topic");
+    assert_eq!(imported.config().bridges.len(), 1);
 }
 
 #[test]
 fn errors_are_reported_with_their_lines() {
-    let wrong = translated(
+    let errors = translated(
         "listener 99999\nlistener 0\ncertfile /c\npersistent_client_expiration 5\nlog_type loud\nconnection a\naddress :x\ntopic a sideways\nrestart_timeout x\n",
     );
-    let wrong = wrong.err().unwrap();
+    let errors = errors.err().unwrap();
     let expected = [
         "1: listener: expected a port from 0 to 65535 and an optional address",
         "2: listener: expected the path of a Unix socket after port 0",
@@ -450,13 +456,13 @@ fn errors_are_reported_with_their_lines() {
         "5: log_type: expected a mosquitto log type, found \"loud\"",
         "8: topic: expected out, in or both, found \"sideways\"",
     ];
-    assert_eq!(wrong, expected);
+    assert_eq!(errors, expected);
 }
 
 #[test]
 fn a_report_has_no_control_characters() {
-    let came = import("connection a\naddress h\ntopic a\x1b[2Jb out\nlocal_username \x07\n");
-    assert!(!came.report.to_string().replace('\n', "").contains(char::is_control), "{}", came.report);
+    let imported = import("connection a\naddress h\ntopic a\x1b[2Jb out\nlocal_username \x07\n");
+    assert!(!imported.report.to_string().replace('\n', "").contains(char::is_control), "{}", imported.report);
 }
 
 #[test]
@@ -482,9 +488,9 @@ fn the_report_covers_every_option() {
     let lines = |bridge: bool| TABLE.iter().filter(move |known| (known.scope == Scope::Bridge) == bridge).map(line);
     let head = "per_listener_settings true\nlistener 1883 127.0.0.1\n".to_owned();
     let text = head + &lines(false).collect::<String>() + "connection b\n" + &lines(true).collect::<String>();
-    let came = import(&text);
-    assert!(came.report.entries.len() > 130 && came.toml.contains("[bridges.b]"), "{}", came.toml);
-    let silent = came.report.entries.iter().find(|entry| entry.text.starts_with("Nightjar has no equivalent"));
+    let imported = import(&text);
+    assert!(imported.report.entries.len() > 130 && imported.toml.contains("[bridges.b]"), "{}", imported.toml);
+    let silent = imported.report.entries.iter().find(|entry| entry.text.starts_with("Nightjar has no equivalent"));
     assert_eq!(silent, None);
-    came.config();
+    imported.config();
 }

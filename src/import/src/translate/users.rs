@@ -1,38 +1,38 @@
 //! Users, groups and roles of mosquitto's dynamic security, which Nightjar has too.
 //!
-//! They come along if that plugin alone has decided about access, for all listeners, and its file can be read. Otherwise it is a
-//! plugin as any other, and everything is denied.
+//! They are imported if that plugin is the only one that controls access, applies to all listeners, and has a readable
+//! file. Otherwise it is treated like any other plugin, and everything is denied.
 
 use super::Writer;
-use super::files::{is_plugin, may_decide};
+use super::files::{is_plugin, may_control_access};
 use crate::report::OptionOutcome;
 use nightjar_dynsec::Command;
 
 const PLUGIN: &str = "mosquitto_dynamic_security";
-/// The option of the plugin that names its file, in the words of either version.
+/// The plugin option that names its file, in both spellings.
 const FILE_OPTIONS: [&str; 2] = ["plugin_opt_config_file", "auth_opt_config_file"];
 
-/// A report with a line for each of many thousand users helps nobody.
+/// The limit on notes in the report, since there may be one for each of thousands of users.
 const MAX_NOTES: usize = 20;
 
-/// Users, groups and roles that come along.
+/// The users, groups and roles to import.
 pub(super) struct DynamicSecurity {
     /// The option that loads the plugin.
     plugin: usize,
-    /// What puts them into the store.
+    /// The commands that create them in the store.
     pub(super) commands: Vec<Command>,
 }
 
 impl Writer<'_> {
-    /// Reads the file of mosquitto's dynamic security, if nothing else has decided.
+    /// Reads the file of mosquitto's dynamic security, if no other plugin controls access.
     pub(super) fn dynamic_security(&mut self) {
         let conf = self.conf;
-        let mut deciding = (0..conf.options.len()).filter(|&at| may_decide(&conf.options[at]));
+        let mut deciding = (0..conf.options.len()).filter(|&at| may_control_access(&conf.options[at]));
         let (Some(plugin), None) = (deciding.next(), deciding.next()) else { return };
         let option = &conf.options[plugin];
         let is_named = conf.options.iter().rposition(|option| FILE_OPTIONS.contains(&option.name.as_str()));
         let Some(at) = is_named.filter(|_| is_plugin(option, PLUGIN)) else { return };
-        if conf.per_listener || option.definition.means != "plugin" {
+        if conf.per_listener || option.definition.canonical_name != "plugin" {
             return;
         }
         let path = self.absolute(self.option(at).text());
@@ -70,9 +70,9 @@ impl Writer<'_> {
         self.dynamic_security = Some(DynamicSecurity { plugin, commands });
     }
 
-    /// Whether the option loads a plugin that may decide, and that nothing here replaces.
-    pub(super) fn decides(&self, at: usize) -> bool {
-        let is_replaced = self.dynamic_security.as_ref().is_some_and(|of| of.plugin == at);
-        !is_replaced && may_decide(self.option(at))
+    /// Whether the option loads a plugin that may control access, and that the import does not replace.
+    pub(super) fn is_unreplaced_access_plugin(&self, at: usize) -> bool {
+        let is_replaced = self.dynamic_security.as_ref().is_some_and(|imported| imported.plugin == at);
+        !is_replaced && may_control_access(self.option(at))
     }
 }

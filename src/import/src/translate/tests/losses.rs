@@ -1,14 +1,14 @@
-//! What clients would notice is listed, and secrets are not.
+//! Tests that the report lists the changes that clients would notice, and contains no secrets.
 
 use super::{import, translated};
 use crate::report::OptionOutcome::Changed;
 
 #[test]
-fn what_keeps_clients_out_or_sends_messages_elsewhere_is_a_loss() {
-    let folder = tempfile::tempdir().unwrap();
+fn changes_that_reject_clients_or_reroute_messages_are_losses() {
+    let dir = tempfile::tempdir().unwrap();
     let acl = |name: &str, text: &str| {
-        std::fs::write(folder.path().join(name), text).unwrap();
-        format!("acl_file {}", folder.path().join(name).display())
+        std::fs::write(dir.path().join(name), text).unwrap();
+        format!("acl_file {}", dir.path().join(name).display())
     };
     let bridge = "connection b\naddress h\ntopic # out";
     for (options, loss) in [
@@ -29,10 +29,10 @@ fn what_keeps_clients_out_or_sends_messages_elsewhere_is_a_loss() {
 }
 
 #[test]
-fn a_limit_of_a_listener_with_two_addresses_is_told_to_be_for_each() {
-    let came = import("listener 1883\nmax_connections 2\n");
-    if came.config().listeners.len() > 1 {
-        came.is(2, Changed, "separately to each address");
+fn a_connection_limit_is_reported_to_apply_per_address() {
+    let imported = import("listener 1883\nmax_connections 2\n");
+    if imported.config().listeners.len() > 1 {
+        imported.assert_outcome(2, Changed, "separately to each address");
     }
 }
 
@@ -44,11 +44,11 @@ fn numbers_beyond_their_range_are_read_as_mosquitto_reads_them() {
 }
 
 #[test]
-fn neither_mistakes_nor_the_report_have_secrets() {
+fn errors_and_the_report_contain_no_secrets() {
     for line in ["remote_password=SECRET", "SECRET", "address u:SECRET@host", "address u:SECRET@host:1883"] {
-        let wrong = translated(&format!("connection b\naddress h\ntopic # out\n{line}\n")).err().unwrap().join("\n");
-        assert!(wrong.starts_with("4: ") && !wrong.contains("SECRET"), "{wrong}");
+        let errors = translated(&format!("connection b\naddress h\ntopic # out\n{line}\n")).err().unwrap().join("\n");
+        assert!(errors.starts_with("4: ") && !errors.contains("SECRET"), "{errors}");
     }
-    let came = import("connection b\naddress h\ntopic # out\nremote_username SECRET\n");
-    assert!(came.toml.contains("SECRET") && !came.report.to_string().contains("SECRET"));
+    let imported = import("connection b\naddress h\ntopic # out\nremote_username SECRET\n");
+    assert!(imported.toml.contains("SECRET") && !imported.report.to_string().contains("SECRET"));
 }
