@@ -19,23 +19,21 @@
 //! but count only against a message that returns within a lap. `streak` detects messages that circulate over a single
 //! bridge.
 
+mod maps;
 mod seen;
 mod streak;
 
 pub use seen::Way;
 
 use crate::stamps::{Published, Stamp};
+use maps::{ExpiringMap, RecentMap};
 use nightjar_base::Tick;
 use nightjar_mqtt::QoS;
 use seen::SeenStamps;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 use streak::{EXEMPTION_MS, Streak, StreakAction};
 
-/// Maximum number of contents remembered within the window. Beyond it the oldest are forgotten early.
-const MAX_REMEMBERED: usize = 262_144;
-/// How many contents are remembered after their window has ended.
-const KEPT_CONTENTS: usize = 16_384;
 /// How many topics have their newest value remembered. The cache covers values that are not yet stored, or were
 /// deleted.
 const KEPT_VALUES: usize = 14_336;
@@ -461,77 +459,6 @@ impl LoopEvidence {
 
     fn is_confirmed(&self, now: Tick) -> bool {
         self.confirmed_at.is_some_and(|since| now.since(since) <= EVIDENCE_TTL_MS)
-    }
-}
-
-/// A map that forgets its oldest entries when it is full. It holds at least the last `kept`, and at most twice as many.
-#[derive(Debug)]
-struct RecentMap<T> {
-    newer: HashMap<u64, T>,
-    older: HashMap<u64, T>,
-    kept: usize,
-}
-
-impl<T> RecentMap<T> {
-    fn new(kept: usize) -> Self {
-        Self { newer: HashMap::new(), older: HashMap::new(), kept }
-    }
-
-    fn get(&self, key: u64) -> Option<&T> {
-        self.newer.get(&key).or_else(|| self.older.get(&key))
-    }
-
-    fn insert(&mut self, key: u64, value: T) {
-        self.make_room();
-        self.newer.insert(key, value);
-    }
-
-    /// Returns the value of `key`, inserting the default if necessary, and moves it to the newer generation.
-    fn entry(&mut self, key: u64) -> &mut T
-    where
-        T: Default,
-    {
-        self.make_room();
-        self.newer.entry(key).or_insert_with(|| self.older.remove(&key).unwrap_or_default())
-    }
-
-    fn make_room(&mut self) {
-        if self.newer.len() >= self.kept {
-            self.older = std::mem::take(&mut self.newer);
-        }
-    }
-}
-
-/// A map whose values expire, except for the last [`KEPT_CONTENTS`].
-#[derive(Debug)]
-struct ExpiringMap<T> {
-    values: HashMap<u64, Option<T>>,
-    order: VecDeque<(Tick, u64)>,
-}
-
-impl<T> Default for ExpiringMap<T> {
-    fn default() -> Self {
-        Self { values: HashMap::new(), order: VecDeque::new() }
-    }
-}
-
-impl<T> ExpiringMap<T> {
-    fn entry(&mut self, key: u64, now: Tick) -> &mut Option<T> {
-        self.values.entry(key).or_insert_with(|| {
-            self.order.push_back((now, key));
-            None
-        })
-    }
-
-    fn remove_expired(&mut self, now: Tick, window: u64) {
-        while let Some((at, key)) = self.order.front().copied() {
-            let is_kept = now.since(at) < window || self.order.len() < KEPT_CONTENTS;
-            if is_kept && self.order.len() < MAX_REMEMBERED {
-                break;
-            }
-            self.order.pop_front();
-            self.values.remove(&key);
-        }
     }
 }
 

@@ -7,7 +7,8 @@
 //! While a bridge is disconnected, its queue may drop messages or its rules may change. Each connection therefore has
 //! its own range, and messages in the gap between two ranges are accepted from another path.
 
-use super::{Quality, RecentMap};
+use super::Quality;
+use super::maps::RecentMap;
 use crate::stamps::Stamp;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};

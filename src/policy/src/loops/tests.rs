@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
+use super::maps::{KEPT_CONTENTS, MAX_REMEMBERED};
 use super::*;
 
 const WINDOW: u64 = 1_000;

@@ -1,0 +1,80 @@
+//! The bounded maps in which the loop guard remembers messages by their hashes.
+
+use nightjar_base::Tick;
+use std::collections::{HashMap, VecDeque};
+
+/// Maximum number of contents remembered within the window. Beyond it the oldest are forgotten early.
+pub(super) const MAX_REMEMBERED: usize = 262_144;
+/// How many contents are remembered after their window has ended.
+pub(super) const KEPT_CONTENTS: usize = 16_384;
+
+/// A map that forgets its oldest entries when it is full. It holds at least the last `kept`, and at most twice as many.
+#[derive(Debug)]
+pub(super) struct RecentMap<T> {
+    pub(super) newer: HashMap<u64, T>,
+    pub(super) older: HashMap<u64, T>,
+    kept: usize,
+}
+
+impl<T> RecentMap<T> {
+    pub(super) fn new(kept: usize) -> Self {
+        Self { newer: HashMap::new(), older: HashMap::new(), kept }
+    }
+
+    pub(super) fn get(&self, key: u64) -> Option<&T> {
+        self.newer.get(&key).or_else(|| self.older.get(&key))
+    }
+
+    pub(super) fn insert(&mut self, key: u64, value: T) {
+        self.make_room();
+        self.newer.insert(key, value);
+    }
+
+    /// Returns the value of `key`, inserting the default if necessary, and moves it to the newer generation.
+    pub(super) fn entry(&mut self, key: u64) -> &mut T
+    where
+        T: Default,
+    {
+        self.make_room();
+        self.newer.entry(key).or_insert_with(|| self.older.remove(&key).unwrap_or_default())
+    }
+
+    fn make_room(&mut self) {
+        if self.newer.len() >= self.kept {
+            self.older = std::mem::take(&mut self.newer);
+        }
+    }
+}
+
+/// A map whose values expire, except for the last [`KEPT_CONTENTS`].
+#[derive(Debug)]
+pub(super) struct ExpiringMap<T> {
+    pub(super) values: HashMap<u64, Option<T>>,
+    pub(super) order: VecDeque<(Tick, u64)>,
+}
+
+impl<T> Default for ExpiringMap<T> {
+    fn default() -> Self {
+        Self { values: HashMap::new(), order: VecDeque::new() }
+    }
+}
+
+impl<T> ExpiringMap<T> {
+    pub(super) fn entry(&mut self, key: u64, now: Tick) -> &mut Option<T> {
+        self.values.entry(key).or_insert_with(|| {
+            self.order.push_back((now, key));
+            None
+        })
+    }
+
+    pub(super) fn remove_expired(&mut self, now: Tick, window: u64) {
+        while let Some((at, key)) = self.order.front().copied() {
+            let is_kept = now.since(at) < window || self.order.len() < KEPT_CONTENTS;
+            if is_kept && self.order.len() < MAX_REMEMBERED {
+                break;
+            }
+            self.order.pop_front();
+            self.values.remove(&key);
+        }
+    }
+}
