@@ -13,6 +13,8 @@ mod db;
 mod error;
 mod go_auth;
 mod load;
+mod output;
+mod persistence;
 mod report;
 mod running;
 mod toml;
@@ -21,23 +23,21 @@ mod translate;
 pub use crate::convert::Counts;
 pub use error::ImportError;
 pub use load::LoadError;
+pub use output::{BEFORE_IMPORT, content_of};
 pub use report::{Entry, OptionOutcome, Report};
 pub use running::{process_of, working_folder_of};
 
-use crate::convert::{Conversion, SessionRules};
-use db::Database;
+use crate::convert::Conversion;
 use nightjar_base::Wall;
 use nightjar_config::internal::Config;
 use nightjar_config::{Sources, access};
-use nightjar_policy::BRIDGE_PREFIX;
-use nightjar_shard::{NEVER, QueueLimits};
 use nightjar_store::StoreConfig;
+use output::{UnfinishedOutput, move_content, write_file};
+use persistence::{convert_database, queue_limits, read_database, set_queue_limits, set_subscription_limit};
 use std::fs;
-use std::io::{BufReader, ErrorKind, Read as _, Seek as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use toml::Toml;
-use translate::Translation;
 
 /// The generated config file.
 const CONFIG_FILE: &str = "nightjar.toml";
@@ -46,8 +46,6 @@ const DATA_DIR: &str = "data";
 /// The subdirectory of the data directory that holds the data until it is complete. The data directory itself is never
 /// renamed, because it may be a symbolic link or a mount point.
 const STAGING_DIR: &str = "mosquitto.unfinished";
-/// The name prefix of the subdirectories that preserve the data directory's content from before an import.
-pub const BEFORE_IMPORT: &str = "before-import-";
 /// The password file that is created if mosquitto's settings admit nobody.
 const PASSWORD_FILE: &str = "passwords";
 /// The access rules file that is created if a plugin may have controlled access. It denies everything.
@@ -282,222 +280,4 @@ impl ImportPlan {
         unfinished.data.clear();
         fs::File::open(&self.out).and_then(|dir| dir.sync_all()).map_err(failed(&self.out))
     }
-}
-
-/// The entries of a data directory, except for `lost+found` and the content that earlier imports have preserved.
-///
-/// # Errors
-/// If the directory exists but cannot be read.
-pub fn content_of(data: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let entries: Vec<fs::DirEntry> = match fs::read_dir(data) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        entries => entries?.collect::<Result<_, _>>()?,
-    };
-    let stays = |name: &str| name == "lost+found" || name.starts_with(BEFORE_IMPORT);
-    Ok(entries.iter().filter(|entry| !stays(&entry.file_name().to_string_lossy())).map(fs::DirEntry::path).collect())
-}
-
-/// Moves the content of `dir` into `data`, records the new paths in `moved`, and removes `dir`.
-fn move_content(dir: &Path, data: &Path, moved: &mut Vec<PathBuf>) -> std::io::Result<()> {
-    for entry in fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()? {
-        let to = data.join(entry.file_name());
-        fs::rename(entry.path(), &to)?;
-        moved.push(to);
-    }
-    fs::remove_dir(dir)?;
-    fs::File::open(data)?.sync_all()
-}
-
-/// The output written so far. Dropping it deletes these paths, unless they were renamed or removed from the list.
-struct UnfinishedOutput {
-    config: PathBuf,
-    data: Vec<PathBuf>,
-}
-
-impl Drop for UnfinishedOutput {
-    fn drop(&mut self) {
-        for path in self.data.iter().chain([&self.config]) {
-            let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-        }
-    }
-}
-
-/// Writes a file that may contain secrets, readable by its owner and group only, whatever the umask is.
-fn write_file(path: &Path, text: &str) -> std::io::Result<()> {
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o640).open(path)?;
-    file.set_permissions(fs::Permissions::from_mode(0o640))?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()
-}
-
-/// Reads the database at the given path, or at the path in the configuration.
-fn read_database(
-    named: Option<&Path>,
-    running: Option<u32>,
-    translation: &mut Translation,
-) -> Result<Option<(PathBuf, Database)>, ImportError> {
-    let Some(path) = named.map(Path::to_owned).or_else(|| translation.database.clone()) else {
-        translation.note(
-            "mosquitto's persistence is disabled (no `persistence true`): there are no sessions or messages to \
-                 import",
-        );
-        return Ok(None);
-    };
-    let unreadable = |error: std::io::Error| ImportError::Unreadable {
-        why: access::explain(&path, "read", &error),
-        path: path.clone(),
-    };
-    let mut file = match fs::File::open(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound && named.is_none() => {
-            let path = path.display();
-            match running {
-                Some(process) => translation.note(format!(
-                    "NO DATA WAS FOUND: mosquitto is running (process {process}) and has not saved yet, so {path} \
-                     does not exist. Stop mosquitto and import again"
-                )),
-                None => translation.note_loss(format!(
-                    "NO DATA WAS FOUND: {path} does not exist; use --db FILE to specify another database"
-                )),
-            }
-            return Ok(None);
-        }
-        opened => opened.map_err(unreadable)?,
-    };
-    if let Some(process) = running {
-        translation.note(format!(
-            "mosquitto is running (process {process}): {} lacks any data received since the last save. Stop mosquitto \
-             and import again",
-            path.display()
-        ));
-    }
-    let found = file.metadata().map_err(unreadable)?;
-    if !found.is_file() {
-        return Err(ImportError::Unreadable { why: "expected a file".to_owned(), path });
-    }
-    let mut header = [0; db::sqlite::HEADER.len()];
-    if file.read(&mut header).map_err(unreadable)? == header.len() && header == *db::sqlite::HEADER {
-        let database = db::sqlite::read(&path).map_err(|why| ImportError::Unreadable { path: path.clone(), why })?;
-        return Ok(Some((path, database)));
-    }
-    file.rewind().map_err(unreadable)?;
-    let database = db::read(&mut BufReader::with_capacity(1 << 20, file), found.len());
-    let database = database.map_err(|failure| match failure {
-        db::ReadError::Damaged(db::Damage { offset, what }) => {
-            ImportError::Database { path: path.clone(), offset, what }
-        }
-        db::ReadError::Io(error) => unreadable(error),
-    })?;
-    Ok(Some((path, database)))
-}
-
-/// Converts the database and notes what is lost.
-fn convert_database(mut database: Database, translation: &mut Translation, now: Wall) -> Result<Conversion, String> {
-    if !database.complete {
-        translation.note(
-            "mosquitto was running when it wrote the database, so any data received later is missing. Stop mosquitto \
-             and import again",
-        );
-    }
-    bridge_sessions(&mut database, translation);
-    std::mem::take(&mut database.invalid).into_iter().for_each(|what| translation.note_loss(what));
-    if database.more_invalid > 0 {
-        translation.note_loss(format!("{} more records are not valid in MQTT", database.more_invalid));
-    }
-    // Later versions store port 0 for an offline client, so its user name may come from a listener that did not verify
-    // it.
-    let ports = &translation.ports_without_user_names;
-    let nameless = |client: &&mut db::Client| ports.contains(&client.port) || (client.port == 0 && !ports.is_empty());
-    database.clients.iter_mut().filter(nameless).for_each(|client| client.user = None);
-    let rules =
-        SessionRules { now, expiration: translation.expiration, authenticates_users: translation.authenticates_users };
-    let conversion = Conversion::new(database, &rules)?;
-    let counts = conversion.counts;
-    let mut note_loss = |number: u64, text: &str| {
-        if number > 0 {
-            translation.note(format!("{number} {text}"));
-        }
-    };
-    note_loss(
-        counts.expired_sessions,
-        "sessions are skipped: they have expired or belong to bridges that are not imported",
-    );
-    note_loss(counts.expired_with_session, "messages queued in those sessions are skipped");
-    note_loss(counts.expired_messages, "messages are skipped: they have expired or are missing from the database");
-    note_loss(
-        counts.unacknowledged,
-        "incoming messages are skipped: mosquitto had not acknowledged them, so their publishers will resend them",
-    );
-    note_loss(counts.orphans, "records are skipped: the database has no session for their clients");
-    note_loss(
-        counts.renumbered,
-        "in-flight messages get new packet identifiers; at QoS 1, clients will treat them as new messages",
-    );
-    note_loss(
-        counts.renumbered_qos2,
-        "renumbered messages have QoS 2: clients that received but did not acknowledge them will get duplicates",
-    );
-    translation
-        .note("mosquitto's database does not store shared subscriptions: clients that use them must subscribe again");
-    Ok(conversion)
-}
-
-/// Converts the sessions of mosquitto's bridges to those of Nightjar's, which have other client identifiers.
-fn bridge_sessions(database: &mut Database, translation: &mut Translation) {
-    let reserved = |client: &db::Client| client.id.starts_with(BRIDGE_PREFIX);
-    let before = database.clients.len();
-    database.clients.retain(|client| !reserved(client));
-    if database.clients.len() < before {
-        translation.note(format!(
-            "sessions are skipped because their client IDs begin with {BRIDGE_PREFIX}, which is reserved for bridges"
-        ));
-    }
-    for bridge in translation.bridges.clone() {
-        let Some(client) = database.clients.iter_mut().find(|client| bridge.owns_session(&client.id)) else { continue };
-        if let Some(id) = bridge.remote_id(&client.id) {
-            bridge.write_client_id(&mut translation.toml, id);
-        }
-        (client.id, client.user) = (format!("{BRIDGE_PREFIX}{}", bridge.name), None);
-        // mosquitto stores no expiry interval for bridges, since their sessions never end.
-        (client.expiry, client.expiry_time) = (NEVER, 0);
-        translation.note(format!("bridge {} keeps its queue of {} messages", bridge.name, client.outgoing.len()));
-    }
-}
-
-/// Sets the queue limits from the configuration, raised if an imported queue is larger.
-fn set_queue_limits(translation: &mut Translation, counts: Counts) {
-    let default = Config::default().session;
-    let queues = translation.queues;
-    for (key, configured, default, needed, what) in [
-        ("queue_messages", queues.messages, default.queue_messages, counts.longest_queue, "messages"),
-        ("queue_bytes", queues.bytes, default.queue_bytes, counts.largest_queue, "bytes"),
-    ] {
-        let limit = configured.unwrap_or(default);
-        let raised = if needed > limit { needed.saturating_mul(2) } else { limit };
-        if raised > limit {
-            translation.note(format!(
-                "session.{key} = {raised}, not {limit}: a session has {needed} {what} queued, so the limit is raised \
-                 to avoid data loss"
-            ));
-        }
-        if configured.is_some() || raised > limit {
-            let value = if raised == u64::MAX { "\"unlimited\"".to_owned() } else { raised.to_string() };
-            translation.toml.set("session", key, value);
-        }
-    }
-}
-
-/// Raises the subscription limit if an imported session reaches it. Mosquitto has no such limit.
-fn set_subscription_limit(translation: &mut Translation, counts: Counts) {
-    let (limit, needed) = (Config::default().mqtt.max_subscriptions as u64, counts.most_subscriptions);
-    if needed >= limit {
-        let raised = needed * 2;
-        translation.toml.set("mqtt", "max_subscriptions", raised.to_string());
-        translation
-            .note(format!("mqtt.max_subscriptions = {raised}, not {limit}: a session has {needed} subscriptions"));
-    }
-}
-
-fn queue_limits(config: &Config) -> QueueLimits {
-    let session = &config.session;
-    QueueLimits { messages: session.queue_messages, bytes: session.queue_bytes, policy: session.queue_overflow.into() }
 }
