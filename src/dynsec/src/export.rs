@@ -60,25 +60,25 @@ struct Users {
 struct Entry<'u> {
     /// The user name.
     username: &'u str,
-    /// What people call it.
+    /// A display name.
     #[serde(skip_serializing_if = "Option::is_none")]
     textname: Option<&'u str>,
     /// A description.
     #[serde(skip_serializing_if = "Option::is_none")]
     textdescription: Option<&'u str>,
-    /// The only client identifier that it may use, if there is one.
+    /// The only client identifier that the user may use, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     clientid: Option<&'u str>,
-    /// There, and true, if the user is kept out.
+    /// Present and `true` if the user is disabled or has expired.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     disabled: bool,
-    /// It is disabled only because it has ended, which mosquitto would not see.
+    /// Present and `true` if `disabled` is set only because the user has expired. Mosquitto does not support expiry.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     disabled_by_end: bool,
-    /// When the user ends, if it does.
+    /// When the user expires, if ever.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
-    /// Its own roles.
+    /// The user's own roles.
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<crate::view::schema::HeldRole>"))]
     roles: Vec<Member>,
     #[serde(flatten)]
@@ -92,9 +92,9 @@ enum FilePassword<'u> {
     Old {
         /// The PBKDF2 hash, as base64.
         password: &'u str,
-        /// Its salt, as base64.
+        /// The salt, as base64.
         salt: &'u str,
-        /// Its rounds.
+        /// The number of PBKDF2 iterations.
         iterations: u64,
     },
     New {

@@ -147,7 +147,7 @@ pub enum AclKind {
 }
 
 impl AclKind {
-    /// All kinds, for parsing and for the OpenAPI document.
+    /// All kinds. The OpenAPI document lists them.
     pub(crate) const ALL: [Self; 6] = [
         Self::PublishClientSend,
         Self::PublishClientReceive,

@@ -39,7 +39,7 @@ pub(crate) mod schema {
     pub(crate) struct HeldRole {
         /// The role.
         rolename: String,
-        /// The highest comes first; left out if it has none.
+        /// Higher priorities are evaluated first. Omitted if the role has none.
         #[schemars(skip_serializing_if = "is_unset")]
         priority: i32,
     }
@@ -49,7 +49,7 @@ pub(crate) mod schema {
     pub(crate) struct UserGroup {
         /// The group.
         groupname: String,
-        /// The highest comes first, for this user; left out if it has none.
+        /// The group's priority for this user; higher ones are evaluated first. Omitted if there is none.
         #[schemars(skip_serializing_if = "is_unset")]
         priority: i32,
     }
@@ -112,7 +112,7 @@ pub struct UserView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "UserConnection"))]
 struct Connection {
-    /// Where it comes from.
+    /// The client's address.
     address: String,
 }
 
