@@ -11,7 +11,7 @@ use std::sync::Arc;
 /// Starts the admin API, without HTTPS or single sign-on.
 ///
 /// # Errors
-/// When it cannot listen on the address or the socket. The error names it and the setting to change.
+/// Fails if the address or the socket cannot be bound. The error names the setting to change.
 pub fn start(settings: AdminSettings, handle: Handle, node: Arc<dyn NodeApi>) -> io::Result<Server> {
     internal::start(settings, internal::AccessSettings::default(), None, handle, node)
 }

@@ -85,12 +85,12 @@ mod tests {
     }
 
     #[test]
-    fn every_file_of_the_folder_is_served_once() {
-        let folder = "src/page";
-        let there: BTreeSet<String> =
-            std::fs::read_dir(folder).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
+    fn every_file_in_the_directory_is_served_once() {
+        let directory = "src/page";
+        let on_disk: BTreeSet<String> =
+            std::fs::read_dir(directory).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
         let served: BTreeSet<String> = ASSETS.iter().map(|a| file(a).to_owned()).collect();
-        assert_eq!(there, served);
+        assert_eq!(on_disk, served);
         assert_eq!(served.len(), ASSETS.len());
     }
 
@@ -111,10 +111,10 @@ mod tests {
     #[test]
     fn every_bridge_state_has_an_icon() {
         let script = ASSETS.iter().find(|asset| file(asset) == "bridges.js").unwrap().text;
-        let (_, signs) = script.split_once("const STATES = {").unwrap();
-        let signs = signs.split_once("};").unwrap().0;
+        let (_, icons) = script.split_once("const STATES = {").unwrap();
+        let icons = icons.split_once("};").unwrap().0;
         for state in crate::model::BRIDGE_STATES {
-            assert!(signs.contains(&format!(" {state}: [")), "{state} has none");
+            assert!(icons.contains(&format!(" {state}: [")), "{state} has none");
         }
     }
 

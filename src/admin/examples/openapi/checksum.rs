@@ -1,36 +1,38 @@
-//! A checksum of the OpenAPI document and the source text that it is made of. The test suite is built without the generator,
-//! and sees by this that the document is out of date, or was edited. Other changes to the same files leave it as it is.
+//! A checksum of the OpenAPI document and the source text from which it is generated. The test suite is built without
+//! the generator, and uses the checksum to detect an outdated or edited document. Unrelated changes to the same files
+//! do not affect the checksum.
 
 use std::path::Path;
 use std::{fs, io};
 
 pub(crate) const DOCUMENT: &str = "src/admin/src/openapi.json";
-/// Where the checksum is kept.
+/// The file that stores the checksum.
 pub(crate) const FILE: &str = "src/admin/src/openapi.sum";
 
-/// The table and the generator, which count as a whole.
+/// The operation tables and the generator. Their whole source text is included.
 const GENERATOR: [&str; 2] = ["src/admin/src/server/operations.rs", "src/admin/src/openapi"];
-/// Elsewhere the items count that have one of these words: types, and what says in its comment that the document shows it.
-const WORDS: [&str; 2] = ["JsonSchema", "The OpenAPI document"];
+/// In other files, only items that contain one of these markers are included: schema types, and items whose comment
+/// says that the document depends on them.
+const MARKERS: [&str; 2] = ["JsonSchema", "The OpenAPI document"];
 
-/// The checksum for the repository at `top`, as a line of text.
-pub(crate) fn of(top: &Path) -> io::Result<String> {
-    let mut text = fs::read_to_string(top.join(DOCUMENT))?;
-    add_sources(top, Path::new("src"), &mut text)?;
-    // What `cargo fmt` changes does not count.
+/// Computes the checksum for the repository at `root`, as a line of text.
+pub(crate) fn of(root: &Path) -> io::Result<String> {
+    let mut text = fs::read_to_string(root.join(DOCUMENT))?;
+    add_sources(root, Path::new("src"), &mut text)?;
+    // Ignore the characters that `cargo fmt` changes.
     text.retain(|c| !c.is_whitespace() && c != ',');
     Ok(format!("{:016x}\n", nightjar_base::fnv1a(text.as_bytes())))
 }
 
-fn add_sources(top: &Path, folder: &Path, text: &mut String) -> io::Result<()> {
-    let names = fs::read_dir(top.join(folder))?.map(|entry| Ok(folder.join(entry?.file_name())));
+fn add_sources(root: &Path, directory: &Path, text: &mut String) -> io::Result<()> {
+    let names = fs::read_dir(root.join(directory))?.map(|entry| Ok(directory.join(entry?.file_name())));
     let mut paths = names.collect::<io::Result<Vec<_>>>()?;
     paths.sort();
     for path in paths {
-        if top.join(&path).is_dir() && !path.ends_with("examples") {
-            add_sources(top, &path, text)?;
+        if root.join(&path).is_dir() && !path.ends_with("examples") {
+            add_sources(root, &path, text)?;
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let source = fs::read_to_string(top.join(&path))?;
+            let source = fs::read_to_string(root.join(&path))?;
             if GENERATOR.iter().any(|part| path.starts_with(part)) {
                 text.push_str(&source);
                 continue;
@@ -44,7 +46,8 @@ fn add_sources(top: &Path, folder: &Path, text: &mut String) -> io::Result<()> {
     Ok(())
 }
 
-/// The items that have one of the [`WORDS`], with their comments and attributes. They are found by their indentation.
+/// The items that contain one of the [`MARKERS`], with their comments and attributes. Item boundaries are found by
+/// indentation.
 pub(crate) fn described_items(source: &str) -> Vec<String> {
     let lines: Vec<&str> = source.lines().collect();
     let indentation = |line: &str| line.len() - line.trim_start().len();
@@ -52,12 +55,12 @@ pub(crate) fn described_items(source: &str) -> Vec<String> {
         let before = lines[..at].iter().rposition(|line| line.is_empty() || line.ends_with(['{', '}', ';']));
         let first = before.map_or(0, |before| before + 1);
         let depth = indentation(lines[first]);
-        // A blank line ends it, unless what follows is inside it.
-        let ends_it = |pair: &[&str]| pair[0].is_empty() && indentation(pair[1]) <= depth;
-        let end = lines[at..].windows(2).position(ends_it).map_or(lines.len(), |after| at + after);
+        // A blank line ends the item, unless the next line is indented further.
+        let ends_item = |pair: &[&str]| pair[0].is_empty() && indentation(pair[1]) <= depth;
+        let end = lines[at..].windows(2).position(ends_item).map_or(lines.len(), |after| at + after);
         lines[first..end].concat()
     };
-    (0..lines.len()).filter(|at| WORDS.iter().any(|word| lines[*at].contains(word))).map(item).collect()
+    (0..lines.len()).filter(|at| MARKERS.iter().any(|word| lines[*at].contains(word))).map(item).collect()
 }
 
 /// The signatures of the functions that can be handlers.

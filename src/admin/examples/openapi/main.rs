@@ -1,4 +1,5 @@
-//! Writes `src/admin/src/openapi.json`, and the checksum by which a test sees that it is up to date. `make openapi` runs it.
+//! Writes `src/admin/src/openapi.json`, and the checksum that a test uses to detect an outdated document. Run it with
+//! `make openapi`.
 
 mod checksum;
 
@@ -6,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 fn main() -> std::io::Result<()> {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    fs::write(top.join(checksum::DOCUMENT), format!("{:#}\n", nightjar_admin::openapi::generate()))?;
-    fs::write(top.join(checksum::FILE), checksum::of(&top)?)
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    fs::write(root.join(checksum::DOCUMENT), format!("{:#}\n", nightjar_admin::openapi::generate()))?;
+    fs::write(root.join(checksum::FILE), checksum::of(&root)?)
 }

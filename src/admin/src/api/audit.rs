@@ -10,10 +10,10 @@ use serde::Deserialize;
 use serde_json::json;
 use std::sync::Arc;
 
-/// The number of entries that are read at a time, and that one request examines at most.
-const CHUNK: u64 = 256;
+/// The number of entries per read, and the maximum number that one request examines.
+const ENTRIES_PER_READ: u64 = 256;
 const MAX_EXAMINED: usize = 20_000;
-/// `explain` looks at this many of the latest changes.
+/// The number of recent changes that `explain` searches.
 const EXPLAINED_CHANGES: u64 = 5_000;
 
 /// Selects the entries that meet all given conditions.
@@ -26,20 +26,20 @@ pub(crate) struct AuditQuery {
     search: Option<String>,
 }
 
-/// Reads one part of the log backwards.
-struct Reader {
+/// Reads one of the audit logs backwards.
+struct ReverseReader {
     log: AuditLog,
-    /// The sequence after the newest entry that has not been taken.
+    /// The sequence number after the newest entry that has not been returned yet.
     end: u64,
     chunk: Vec<(u64, AuditEntry)>,
 }
 
-impl Reader {
+impl ReverseReader {
     async fn fill(&mut self, state: &AdminState) -> Result<(), String> {
         let stored = state.handle.audit_range(self.log);
         self.end = self.end.min(stored.end);
         if self.chunk.is_empty() && self.end > stored.start {
-            let start = self.end.saturating_sub(CHUNK).max(stored.start);
+            let start = self.end.saturating_sub(ENTRIES_PER_READ).max(stored.start);
             self.chunk = state.handle.read_audit(self.log, start..self.end).await?;
         }
         Ok(())
@@ -52,7 +52,8 @@ impl Reader {
     }
 }
 
-/// Released logs name deletions `end` or `remove`, whereas the commands and buttons say `delete`.
+/// Extra search words for an action. The log calls deletions `end` or `remove`, whereas commands and buttons say
+/// `delete`.
 fn synonyms(action: &str) -> &'static str {
     if ["end ", "remove "].iter().any(|verb| action.starts_with(verb)) { "delete remove" } else { "" }
 }
@@ -76,11 +77,12 @@ pub(crate) async fn entries(
         if state.handle.can_store_admin_data() {
             let _ = state.handle.catch_up().await;
         }
-        // Without a quorum, the latest entries are only here.
+        // Without a quorum, the latest entries are only in this node's outbox.
         items.extend(state.outbox.contents().audit.into_iter().rev().map(|(_, entry)| entry).filter(is_selected));
     }
     let readers = AuditLog::ALL.into_iter().zip(ends.unwrap_or([u64::MAX; AuditLog::ALL.len()]));
-    let mut readers: Vec<Reader> = readers.map(|(log, end)| Reader { log, end, chunk: Vec::new() }).collect();
+    let mut readers: Vec<ReverseReader> =
+        readers.map(|(log, end)| ReverseReader { log, end, chunk: Vec::new() }).collect();
     for examined in 0.. {
         for reader in readers.iter_mut().filter(|reader| reader.chunk.is_empty()) {
             reader.fill(&state).await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
@@ -93,7 +95,7 @@ pub(crate) async fn entries(
         }
         let newest = readers.iter_mut().max_by_key(|reader| reader.chunk.last().map(|(_, entry)| entry.at));
         // An entry is stored again if its node lost contact before it learned of the commit.
-        let entry = newest.and_then(Reader::take).filter(is_selected);
+        let entry = newest.and_then(ReverseReader::take).filter(is_selected);
         let entry = entry.filter(|entry| items.iter().all(|listed| listed.id != entry.id));
         items.extend(entry);
     }
@@ -105,7 +107,7 @@ pub(crate) async fn entries(
 pub(crate) async fn recent_changes(state: &AdminState) -> Vec<AuditEntry> {
     let stored = state.handle.audit_range(AuditLog::Changes);
     let start = stored.end.saturating_sub(EXPLAINED_CHANGES).max(stored.start);
-    // The rest of a diagnosis is useful without them.
+    // Ignore a read error, because the rest of a diagnosis is still useful.
     let entries = state.handle.read_audit(AuditLog::Changes, start..stored.end).await.unwrap_or_default();
     entries.into_iter().map(|(_, entry)| entry).collect()
 }

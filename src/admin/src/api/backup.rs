@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc::{Sender, channel};
 
 /// The maximum number of chunks buffered for a receiver that is slower than the disk.
-const MAX_WAITING: usize = 4;
+const MAX_BUFFERED_CHUNKS: usize = 4;
 /// The header that gives the approximate size of the backup, for progress bars.
 const EXPECTED_BYTES: &str = "nightjar-expected-bytes";
 
@@ -24,14 +24,14 @@ pub(crate) async fn status(State(state): State<Arc<AdminState>>) -> Json<BackupS
 }
 
 /// Creates a backup and streams it.
-pub(crate) async fn make(State(state): State<Arc<AdminState>>) -> Result<Response, ApiError> {
+pub(crate) async fn create(State(state): State<Arc<AdminState>>) -> Result<Response, ApiError> {
     let missing = || ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "this binary does not support backups".to_owned());
     let backup = state.node.backups().ok_or_else(missing)?.begin().await.map_err(|error| match error {
         BackupError::Busy => ApiError::new(StatusCode::CONFLICT, error.to_string()),
         error => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     })?;
     let expected = backup.expected_bytes().to_string();
-    let (sender, mut chunks) = channel(MAX_WAITING);
+    let (sender, mut chunks) = channel(MAX_BUFFERED_CHUNKS);
     let write = move || {
         if let Err(error) = backup.write(ChunkWriter(sender.clone())) {
             tracing::error!(%error, "backup did not complete");

@@ -53,10 +53,10 @@ pub(crate) async fn bridges(
     Extension(caller): Extension<Caller>,
     Query(nodes): Query<NodesQuery>,
 ) -> Result<Response, ApiError> {
-    if !nodes.is_of_all()? || caller.is_peer() {
+    if !nodes.covers_all_nodes()? || caller.is_peer() {
         return Ok(Json(state.node.bridges()).into_response());
     }
-    let (answers, _) = split(state.ask_all("/api/v1/bridges").await);
+    let (answers, _) = split(state.query_all("/api/v1/bridges").await);
     let mut found: BTreeMap<String, Value> = BTreeMap::new();
     for (node, answer) in answers {
         for mut bridge in answer.as_array().cloned().unwrap_or_default() {

@@ -36,7 +36,7 @@ pub(crate) struct ClientQuery {
     silent_seconds: Option<u64>,
 }
 
-fn words(text: Option<&str>) -> Search {
+fn parse_search(text: Option<&str>) -> Search {
     Search::new(text.unwrap_or_default())
 }
 
@@ -54,13 +54,14 @@ pub(crate) async fn clients(
     Query(nodes): Query<NodesQuery>,
     Query(page_query): Query<PageQuery>,
 ) -> Result<Response, ApiError> {
-    let of_all = nodes.is_of_all()?;
-    let order_by = order.order_or_first(Handle::CLIENT_COLUMNS, of_all)?;
+    let all_nodes = nodes.covers_all_nodes()?;
+    let order_by = order.order_or_first(Handle::CLIENT_COLUMNS, all_nodes)?;
     let ClientQuery { user, address, listener, part, search: text, silent_seconds } = query;
     let mut search = ClientSearch::default();
-    (search.words, search.silent_for) = (words(text.as_deref()), silent_seconds.map(Duration::from_secs));
-    if let Some(order_by) = order_by.as_ref().filter(|_| of_all && !caller.is_peer()) {
-        // An older node would ignore these conditions. It lacks the second path, so it is reported as missing instead.
+    (search.words, search.silent_for) = (parse_search(text.as_deref()), silent_seconds.map(Duration::from_secs));
+    if let Some(order_by) = order_by.as_ref().filter(|_| all_nodes && !caller.is_peer()) {
+        // An older node would ignore these conditions. It lacks `/peer/client-search`, so it is reported as missing
+        // instead.
         let is_plain = search.words.is_empty() && search.silent_for.is_none();
         let path = if is_plain { "/api/v1/clients" } else { "/peer/client-search" };
         let path = format!("{path}?{}", uri.query().unwrap_or_default());
@@ -102,7 +103,7 @@ pub(crate) async fn disconnected(
         let path = format!("/api/v1/disconnected-clients?{}", uri.query().unwrap_or_default());
         return Ok(merge(&state, &path, &order, &page_query, client_id_of).await?.into_response());
     }
-    let (search, within) = (words(query.search.as_deref()), query.within_seconds.map(Duration::from_secs));
+    let (search, within) = (parse_search(query.search.as_deref()), query.within_seconds.map(Duration::from_secs));
     let (cursor, limit) = (page_query.cursor()?, page_query.limit());
     let (page, total) = state.handle.disconnected_clients(&order, &search, within, cursor.as_deref(), limit);
     Ok(Listed::new(page, &page_query, || total).into_response())
@@ -121,12 +122,12 @@ pub(crate) async fn client(
 ) -> Result<Response, ApiError> {
     match state.handle.client_with_activity(&client_id) {
         Some(detail) => Ok(Json(detail).into_response()),
-        None => ask_its_node(&state, &caller, &Method::GET, &uri, &client_id, "client is connected").await,
+        None => forward_to_client_node(&state, &caller, &Method::GET, &uri, &client_id, "client is connected").await,
     }
 }
 
 /// Forwards the request to the node that the client is connected to.
-async fn ask_its_node(
+async fn forward_to_client_node(
     state: &Arc<AdminState>,
     caller: &Caller,
     method: &Method,
@@ -148,7 +149,7 @@ pub(crate) fn not_on_this_node(state: &AdminState, client_id: &str, what: &str) 
             StatusCode::NOT_FOUND,
             format!("the client is connected to node {node}: send the request to that node"),
         ),
-        None => ApiError::not_found(what).without(state.nodes_down()),
+        None => ApiError::not_found(what).with_missing_nodes(state.nodes_down()),
     }
 }
 
@@ -162,7 +163,9 @@ pub(crate) async fn kick(
     forget_login(&state, &caller, &uri, &client_id).await;
     match state.handle.kick(&client_id) {
         true => Ok(StatusCode::NO_CONTENT.into_response()),
-        false => ask_its_node(&state, &caller, &Method::DELETE, &uri, &client_id, "client is connected").await,
+        false => {
+            forward_to_client_node(&state, &caller, &Method::DELETE, &uri, &client_id, "client is connected").await
+        }
     }
 }
 
@@ -175,7 +178,7 @@ async fn forget_login(state: &Arc<AdminState>, caller: &Caller, uri: &Uri, clien
     let path = uri.path().replacen("/api/v1/sessions/", "/api/v1/clients/", 1);
     let connected_to = state.handle.node_of(client_id);
     let nodes = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
-    // Not only those that are `up`: a node may already serve clients before its first heartbeat arrives here.
+    // Include nodes that are not `up`: a node may already serve clients before its first heartbeat arrives here.
     let others = nodes.iter().filter(|node| !node.this && connected_to.as_deref() != Some(&node.name));
     join_all(others.map(|node| state.forward(&node.name, &Method::DELETE, &path, None))).await;
 }
@@ -199,7 +202,7 @@ pub(crate) async fn sessions(
     Query(page_query): Query<PageQuery>,
 ) -> ApiResult<Listed<SessionSummary>> {
     let (cursor, limit) = (page_query.cursor()?, page_query.limit());
-    let (part, search) = (non_empty(query.part), words(query.search.as_deref()));
+    let (part, search) = (non_empty(query.part), parse_search(query.search.as_deref()));
     let order = order.order_or_first(Handle::SESSION_COLUMNS, part.is_some() || !search.is_empty())?;
     let page = match order {
         Some(order) => state.handle.search_sessions(&order, part.as_deref(), &search, cursor.as_deref(), limit),
@@ -229,7 +232,7 @@ pub(crate) async fn end_session(
     forget_login(&state, &caller, &uri, &client_id).await;
     if !caller.is_peer() && state.handle.node_of(&client_id).is_some() {
         // The client's node must close the connection before the session is deleted.
-        return ask_its_node(&state, &caller, &Method::DELETE, &uri, &client_id, "session").await;
+        return forward_to_client_node(&state, &caller, &Method::DELETE, &uri, &client_id, "session").await;
     }
     if state.handle.end_session(&client_id).await {
         return Ok(StatusCode::NO_CONTENT.into_response());

@@ -5,7 +5,7 @@ use crate::http::response::{ApiError, ApiResult, Json, Query};
 use crate::model::Missing;
 use crate::model::config::{ConfigReport, ReloadPreview};
 use crate::state::AdminState;
-use crate::state::peers::read_all;
+use crate::state::peers::parse_responses;
 use axum::extract::State;
 use nightjar_platform::task;
 use serde::{Deserialize, Serialize};
@@ -59,7 +59,7 @@ pub(crate) async fn own_report(State(state): State<Arc<AdminState>>) -> Json<Con
 
 /// Compares the configurations of all nodes.
 pub(crate) async fn diff(State(state): State<Arc<AdminState>>) -> Json<ConfigDiff> {
-    let (answers, missing) = read_all::<ConfigReport>(state.ask_all("/peer/config").await);
+    let (answers, missing) = parse_responses::<ConfigReport>(state.query_all("/peer/config").await);
     let reports: Reports<'_> =
         answers.iter().map(|(node, report)| (node.as_deref().unwrap_or_default(), report)).collect();
     let differences = differences(&reports);
@@ -78,9 +78,9 @@ pub(crate) async fn preview(
     State(state): State<Arc<AdminState>>,
     Query(PreviewQuery { local }): Query<PreviewQuery>,
 ) -> Json<ReloadPreviews> {
-    let asked =
-        state.ask_each(|node| (node.this || local != Some(true)).then(|| "/peer/reload-preview".to_owned()), None);
-    let (answers, missing) = read_all::<ReloadPreview>(asked.await);
+    let responses =
+        state.query_each(|node| (node.this || local != Some(true)).then(|| "/peer/reload-preview".to_owned()), None);
+    let (answers, missing) = parse_responses::<ReloadPreview>(responses.await);
     Json(ReloadPreviews {
         nodes: answers.into_iter().map(|(node, preview)| ReloadPreview { node, ..preview }).collect(),
         missing,

@@ -4,7 +4,7 @@ use crate::http::caller::Caller;
 use crate::http::response::Json;
 use crate::model::Missing;
 use crate::state::AdminState;
-use crate::state::peers::{Peer, read_all};
+use crate::state::peers::{Peer, parse_responses};
 use axum::Extension;
 use axum::extract::State;
 use nightjar_broker::inspect::{ClientSearch, Search};
@@ -61,7 +61,7 @@ pub(crate) async fn own_counts(State(state): State<Arc<AdminState>>) -> Json<Own
 /// Returns the counts of the whole cluster. A peer node receives only this node's view.
 pub(crate) async fn counts(State(state): State<Arc<AdminState>>, Extension(caller): Extension<Caller>) -> Json<Counts> {
     let path = |node: Peer<'_>| (node.this || !caller.is_peer()).then(|| "/peer/counts".to_owned());
-    let (nodes, missing) = read_all::<OwnCounts>(state.ask_each(path, None).await);
+    let (nodes, missing) = parse_responses::<OwnCounts>(state.query_each(path, None).await);
     let transient: usize = nodes.iter().map(|(_, counts)| counts.transient_subscriptions).sum();
     let shared_queues = state.handle.longest_shared_queues(MAX_SHARED_QUEUES);
     Json(Counts {

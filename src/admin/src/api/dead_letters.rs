@@ -174,9 +174,9 @@ pub(crate) fn unavailable(why: String) -> ApiError {
 }
 
 /// Returns a function that says whether the request has reached its time limit.
-fn timer(state: &AdminState) -> impl Fn() -> bool {
-    let begun = state.handle.totals().0;
-    move || state.handle.totals().0.since(begun) > TIME_LIMIT_MS
+fn time_limit_check(state: &AdminState) -> impl Fn() -> bool {
+    let started = state.handle.totals().0;
+    move || state.handle.totals().0.since(started) > TIME_LIMIT_MS
 }
 
 /// Lists the dead-letter queues.
@@ -215,10 +215,10 @@ pub(crate) async fn messages(
 ) -> ApiResult<Page<DeadLetter>> {
     let selection = query.parse(false)?;
     let mut cursor = decode_cursor(&page)?;
-    let is_late = timer(&state);
+    let is_out_of_time = time_limit_check(&state);
     let mut items = Vec::new();
     let mut bytes = 0;
-    while items.len() < page.limit() && bytes < PAGE_BYTES && !is_late() {
+    while items.len() < page.limit() && bytes < PAGE_BYTES && !is_out_of_time() {
         let read = state.handle.read_dead_letters(&selection, &mut cursor, page.limit() - items.len()).await;
         let Some((queue, entries)) = read.map_err(unavailable)? else { break };
         bytes += entries.iter().map(|entry| entry.message.size()).sum::<usize>();
@@ -241,13 +241,13 @@ pub(crate) async fn replay(
     let mut cursor = decode_cursor(&page)?;
     caller.audit_target(uri.query().unwrap_or_default());
     state.handle.catch_up().await.map_err(unavailable)?;
-    let is_late = timer(&state);
+    let is_out_of_time = time_limit_check(&state);
     let mut outcome = ReplayOutcome::default();
     let mut next = None;
     while next.is_none()
         && state.handle.replay_dead_letters(&replay, &mut cursor, &mut outcome).await.map_err(unavailable)?
     {
-        next = encode_cursor(cursor).filter(|_| is_late());
+        next = encode_cursor(cursor).filter(|_| is_out_of_time());
     }
     Ok(Json(Replayed { replayed: outcome.replayed, kept: outcome.kept, next }))
 }
@@ -264,13 +264,13 @@ pub(crate) async fn discard(
     let mut cursor = decode_cursor(&page)?;
     caller.audit_target(uri.query().unwrap_or_default());
     state.handle.catch_up().await.map_err(unavailable)?;
-    let is_late = timer(&state);
+    let is_out_of_time = time_limit_check(&state);
     let mut result = Discarded { discarded: 0, next: None };
     while result.next.is_none()
         && let Some(count) = state.handle.erase_dead_letters(&selection, &mut cursor).await.map_err(unavailable)?
     {
         result.discarded += count;
-        result.next = encode_cursor(cursor).filter(|_| is_late());
+        result.next = encode_cursor(cursor).filter(|_| is_out_of_time());
     }
     Ok(Json(result))
 }
@@ -296,7 +296,7 @@ pub(crate) async fn rename_bridge(
     if !state.handle.has_session(&format!("{BRIDGE_PREFIX}{name}")) {
         return Err(ApiError::not_found("bridge"));
     }
-    // During a rolling upgrade no queue has an account, and older nodes could not read the change.
+    // During a rolling upgrade, queues have no message counts yet, and older nodes could not read the change.
     if state.handle.account(&format!("{BRIDGE_PREFIX}{name}")).is_none() {
         return conflict("a node runs an older release: finish the upgrade first");
     }
@@ -314,13 +314,13 @@ pub(crate) async fn rename_bridge(
     state.handle.hand_over_subscriptions(&from, &to).await.map_err(unavailable)?;
     state.handle.move_unmatched(&from, &to).await.map_err(unavailable)?;
     let mut sequence = decode_cursor(&page)?;
-    let is_late = timer(&state);
+    let is_out_of_time = time_limit_check(&state);
     let mut outcome = ReplayOutcome::default();
     let mut next = None;
     while next.is_none()
         && state.handle.move_backlog(&from, &to, &mut sequence, &mut outcome).await.map_err(unavailable)?
     {
-        next = encode_cursor(sequence).filter(|_| is_late());
+        next = encode_cursor(sequence).filter(|_| is_out_of_time());
     }
     Ok(Json(Replayed { replayed: outcome.replayed, kept: outcome.kept, next }))
 }

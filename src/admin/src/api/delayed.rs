@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The number of messages that are cancelled together, so that they share a sync.
-const CANCELLED_TOGETHER: usize = 4_096;
+const CANCEL_BATCH_SIZE: usize = 4_096;
 /// The time limit of a bulk cancellation in milliseconds. After it, the response has a `next`.
-const CANCEL_TIME_MS: u64 = 20_000;
+const CANCEL_TIME_LIMIT_MS: u64 = 20_000;
 
 /// Selects delayed messages.
 #[derive(Deserialize)]
@@ -75,14 +75,14 @@ pub(crate) async fn cancel_all(
     let missing = || ApiError::invalid("filter: expected a topic filter; use # to cancel all delayed messages");
     let filter = query.filter()?.ok_or_else(missing)?;
     caller.audit_target(filter);
-    let (begun, mut result) = (state.handle.totals().0, Cancelled { cancelled: 0, next: after });
+    let (started, mut result) = (state.handle.totals().0, Cancelled { cancelled: 0, next: after });
     loop {
-        let page = state.handle.delayed(Some(filter), result.next.as_deref(), CANCELLED_TOGETHER).await;
+        let page = state.handle.delayed(Some(filter), result.next.as_deref(), CANCEL_BATCH_SIZE).await;
         let page = page.map_err(|error| ApiError::internal(&error))?;
         let ids: Vec<&str> = page.items.iter().map(|message| message.id.as_str()).collect();
         result.cancelled += cancel_ids(&state, &ids).await?;
         result.next = page.next;
-        if result.next.is_none() || state.handle.totals().0.since(begun) > CANCEL_TIME_MS {
+        if result.next.is_none() || state.handle.totals().0.since(started) > CANCEL_TIME_LIMIT_MS {
             return Ok(Json(result));
         }
     }

@@ -8,7 +8,7 @@ use crate::http::response::{ApiError, ApiResult, Json, Query};
 use crate::model::Missing;
 use crate::state::AdminState;
 use crate::state::attention::FULL_TIMEOUT;
-use crate::state::peers::{Peer, read_all};
+use crate::state::peers::{Peer, parse_responses};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::Method;
@@ -57,7 +57,7 @@ pub(crate) enum Explained {
     About(Answers),
 }
 
-/// Another node's query.
+/// A peer node's query for this node's findings.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ReportQuery {
     kind: Kind,
@@ -131,7 +131,7 @@ async fn diagnose_all(state: &Arc<AdminState>, about: String, kinds: &[Kind]) ->
     if answers.is_empty() {
         let what = "client, user, address or topic: the name matches no connection, session or recent activity. \
                     If a device fails the TLS handshake, look it up by IP address";
-        return Err(ApiError::not_found(what).without(missing));
+        return Err(ApiError::not_found(what).with_missing_nodes(missing));
     }
     Ok(Answers { about, answers, missing })
 }
@@ -148,7 +148,7 @@ async fn diagnose(
     }
     let query = format!("kind={}&name={}", json!(kind).as_str().unwrap_or_default(), percent_encode(name));
     let path = |node: Peer<'_>| Some(format!("/peer/story?{query}&absent={}", node.this));
-    let (mut reports, missing) = read_all::<Report>(state.ask_each(path, None).await);
+    let (mut reports, missing) = parse_responses::<Report>(state.query_each(path, None).await);
     let own = state.handle.own_node();
     reports.sort_by_key(|(node, _)| *node != own);
     let with_state = reports.iter().find(|(_, report)| report.is_here).or(reports.first());
@@ -162,7 +162,8 @@ async fn diagnose(
     }
     if !filters.is_empty() {
         let path = |node: Peer<'_>| missing.iter().all(|down| down.node != node.name).then(|| "/peer/matched".into());
-        let (matches, _) = read_all::<Vec<Option<Statement>>>(state.ask_each(path, Some(&json!(filters))).await);
+        let (matches, _) =
+            parse_responses::<Vec<Option<Statement>>>(state.query_each(path, Some(&json!(filters))).await);
         for (index, filter) in filters.iter().enumerate() {
             answer.add_last_match(filter, matches.iter().filter_map(|(_, of_node)| of_node.get(index)?.as_ref()));
         }
@@ -181,7 +182,7 @@ async fn diagnose(
     (Some(answer.conclude(state.handle.now().0)), missing)
 }
 
-/// The bridges that forward the client's last topic, or bring topics to which it has subscribed.
+/// The bridges that forward the client's last topic, or import topics to which the client subscribes.
 async fn bridges_of_client(state: &Arc<AdminState>, node: &str, client: &str, filters: &[String]) -> Vec<String> {
     let bridges = state.node.bridges();
     if bridges.is_empty() {
@@ -189,7 +190,7 @@ async fn bridges_of_client(state: &Arc<AdminState>, node: &str, client: &str, fi
     }
     let path =
         |peer: Peer<'_>| (peer.name == node).then(|| format!("/api/v1/clients/-?name={}", percent_encode(client)));
-    let (details, _) = read_all::<Value>(state.ask_each(path, None).await);
+    let (details, _) = parse_responses::<Value>(state.query_each(path, None).await);
     let last_topic = details.first().and_then(|(_, details)| details["last_topic"].as_str());
     let is_used = |rule: TopicRule| {
         let local = rule.local_filter();
@@ -220,14 +221,14 @@ async fn check_delivery(
     let remote = async { remote_checklist(state, &state.handle.node_of(client)?, client, name).await };
     let (remote, (topic, missing)) = join(remote, diagnose(state, Kind::Topic, name, &[])).await;
     if let Some(node) = unresponsive_node_of(state, client, &missing).filter(|_| remote.is_none()) {
-        return Ok(Checklist::of_unresponsive_node(node));
+        return Ok(Checklist::for_unresponsive_node(node));
     }
     let Some(mut checklist) = remote.or_else(|| own_checklist(state, client, name)) else {
         return Err(match state.handle.node_of(client) {
             Some(_) => not_on_this_node(state, client, "client"),
             None => {
                 let what = "client: it is offline and has no session; omit the topic to see its recent events";
-                ApiError::not_found(what).without(missing)
+                ApiError::not_found(what).with_missing_nodes(missing)
             }
         });
     };

@@ -46,11 +46,11 @@ pub(crate) struct HealthReport {
 }
 
 impl Check {
-    fn new(name: &str, wrong: Option<String>, fine: impl Into<String>) -> Self {
+    fn new(name: &str, failure: Option<String>, success_detail: impl Into<String>) -> Self {
         Self {
             name: name.to_owned(),
-            ok: wrong.is_none(),
-            detail: wrong.unwrap_or_else(|| fine.into()),
+            ok: failure.is_none(),
+            detail: failure.unwrap_or_else(|| success_detail.into()),
             degraded: false,
         }
     }
@@ -105,13 +105,13 @@ pub(crate) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: 
             "not shutting down",
         ),
     ];
-    // A standalone node has no such check.
+    // Only cluster nodes have this check.
     checks.extend(cluster.map(|cluster| Check::new("cluster", cluster.unready_or_short(), "can acknowledge messages")));
     HealthReport::new(checks)
 }
 
 /// Checks that the event loops, which serve the clients, are running.
-fn loops(state: &AdminState) -> Check {
+fn event_loop_check(state: &AdminState) -> Check {
     let stuck =
         (!state.node.loops_run()).then(|| "an event loop is stalled, so clients are not being served".to_owned());
     Check::new("loops", stuck, "all event loops are running")
@@ -119,14 +119,14 @@ fn loops(state: &AdminState) -> Check {
 
 /// Liveness: the process should be restarted if this fails or times out.
 pub(crate) async fn livez(State(state): State<Arc<AdminState>>) -> HealthReport {
-    HealthReport::new(vec![Check::new("process", None, "responding"), loops(&state)])
+    HealthReport::new(vec![Check::new("process", None, "responding"), event_loop_check(&state)])
 }
 
 /// Readiness: clients should be sent to other nodes if this fails.
 pub(crate) async fn readyz(State(state): State<Arc<AdminState>>) -> HealthReport {
     let attention = state.attention(ALERTS_TIMEOUT).await;
     let mut report = readiness(&state.handle, &state.node.listeners(), state.node.cluster().as_ref());
-    report.checks.push(loops(&state));
+    report.checks.push(event_loop_check(&state));
     HealthReport { attention: Some(public_headline(&attention.alerts)), ..HealthReport::new(report.checks) }
 }
 

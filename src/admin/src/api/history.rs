@@ -4,8 +4,8 @@ use crate::http::caller::Caller;
 use crate::http::response::{ApiResult, Json, Query};
 use crate::model::Missing;
 use crate::state::AdminState;
-use crate::state::history::{COARSE, Charts, DAY, FINE, HOUR, Known, LATE};
-use crate::state::peers::{Peer, read_all};
+use crate::state::history::{COARSE_INTERVAL, Charts, DAY, FINE_INTERVAL, HOUR, Histories, MAX_SAMPLE_DELAY};
+use crate::state::peers::{Peer, parse_responses};
 use axum::Extension;
 use axum::extract::State;
 use nightjar_platform::task;
@@ -31,23 +31,26 @@ pub(crate) struct SinceQuery {
 }
 
 /// Returns the histories of this node, of the requesting node, and of nodes that are down.
-pub(crate) async fn known_past(State(state): State<Arc<AdminState>>, Query(query): Query<SinceQuery>) -> Json<Known> {
+pub(crate) async fn peer_history(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<SinceQuery>,
+) -> Json<Histories> {
     let nodes = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
     let is_wanted = |name: &str| name == query.of || !nodes.iter().any(|node| node.name == name && node.up);
     Json(state.history.lock().since(query.since, is_wanted))
 }
 
 /// Fetches new samples from the other nodes. Returns the nodes that did not respond.
-async fn hear_others(state: &Arc<AdminState>) -> Vec<Missing> {
+async fn fetch_peer_histories(state: &Arc<AdminState>) -> Vec<Missing> {
     let Some(own) = state.node.cluster().map(|cluster| cluster.name) else { return Vec::new() };
-    let heard = state.history.lock().heard.clone();
+    let last_received = state.history.lock().last_received.clone();
     let path = |node: Peer<'_>| {
-        let since = heard.get(node.name).map_or(0, |at| at.saturating_sub(2 * COARSE));
+        let since = last_received.get(node.name).map_or(0, |at| at.saturating_sub(2 * COARSE_INTERVAL));
         (!node.this).then(|| format!("/peer/history?since={since}&of={}", percent_encode(&own)))
     };
-    let (answers, missing) = read_all(state.ask_each(path, None).await);
+    let (answers, missing) = parse_responses(state.query_each(path, None).await);
     for (node, known) in answers {
-        state.history.lock().learn(&own, node.unwrap_or_default(), known, state.handle.now().0);
+        state.history.lock().merge_from_peer(&own, node.unwrap_or_default(), known, state.handle.now().0);
     }
     missing
 }
@@ -57,8 +60,11 @@ pub(crate) async fn exchange(state: Arc<AdminState>) {
     while state.node.cluster().is_some() {
         // Wait until every node has taken its next sample.
         let now = state.handle.now().0.0;
-        task::sleep(Duration::from_millis(FINE * 1_000 - now.saturating_sub(LATE * 1_000) % (FINE * 1_000))).await;
-        hear_others(&state).await;
+        task::sleep(Duration::from_millis(
+            FINE_INTERVAL * 1_000 - now.saturating_sub(MAX_SAMPLE_DELAY * 1_000) % (FINE_INTERVAL * 1_000),
+        ))
+        .await;
+        fetch_peer_histories(&state).await;
     }
 }
 
@@ -69,7 +75,7 @@ pub(crate) async fn history(
     Query(query): Query<HistoryQuery>,
 ) -> ApiResult<Charts> {
     let (span, now) = (query.span.unwrap_or(HOUR).clamp(60, DAY), state.handle.now().0);
-    let missing = if caller.is_peer() { Vec::new() } else { hear_others(&state).await };
+    let missing = if caller.is_peer() { Vec::new() } else { fetch_peer_histories(&state).await };
     let own = state.node.cluster().map(|cluster| cluster.name).unwrap_or_default();
     Ok(Json(state.history.lock().charts(&own, !caller.is_peer(), span, now, &missing)))
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// The delay before a request with a wrong token is answered.
 pub(crate) const WRONG_TOKEN_DELAY: Duration = Duration::from_millis(250);
-/// Stands for the name in a failed login, unless an account has it.
+/// The account name that is logged for a failed login if no account has the given name.
 pub(crate) const UNKNOWN_ACCOUNT: &str = "(unknown)";
 const WRONG_PASSWORD: &str = "wrong account name or password";
 
@@ -66,7 +66,7 @@ impl LoggedIn {
     }
 }
 
-/// Returns the account if the password is its own, and the account is enabled.
+/// Returns the account if the password is correct and the account is enabled.
 async fn verify_password(
     state: &AdminState,
     from: CallerAddress,
@@ -91,7 +91,7 @@ async fn verify_password(
         Err(_) => WRONG_PASSWORD,
     };
     state.audit_failed_login(shown, "password", from, why.to_owned());
-    // A repeated wrong password is answered from a cache and is not throttled.
+    // Delay the response, because a repeated wrong password is rejected from a cache and is not throttled.
     task::sleep(WRONG_TOKEN_DELAY).await;
     Err(ApiError::new(StatusCode::UNAUTHORIZED, why))
 }
@@ -179,7 +179,7 @@ pub(crate) async fn change_password(
         return Err(ApiError::invalid("only a caller who has logged in with a password can change it"));
     }
     let verified = verify_password(&state, caller.from, name, &change.current_password).await;
-    // A 401 would say that the login has ended.
+    // Return 403, because the dashboard treats 401 as an expired login.
     let verified = verified.map_err(|error| match error.status() {
         StatusCode::UNAUTHORIZED => ApiError::new(StatusCode::FORBIDDEN, "the current password is wrong"),
         _ => error,
@@ -195,13 +195,13 @@ pub(crate) async fn change_password(
     Ok((StatusCode::NO_CONTENT, cookie::set(&headers, encrypted, &value, LOGIN_SECONDS)).into_response())
 }
 
-/// Records another node's logout, and tells that node what this one knows of the login.
-pub(crate) async fn known_login(
+/// Records a logout that a peer node reports, and returns this node's state of the login.
+pub(crate) async fn local_login(
     State(state): State<Arc<AdminState>>,
     Json(LoginQuery { key, ended }): Json<LoginQuery>,
 ) -> Json<Option<Login>> {
     if let Some(ended) = ended {
         state.outbox.add_login(key.clone(), ended);
     }
-    Json(state.known_login(&key))
+    Json(state.local_login(&key))
 }

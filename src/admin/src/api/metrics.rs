@@ -19,11 +19,11 @@ use std::fmt::Write as _;
 /// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricKind {
-    /// Only grows while the process runs.
+    /// A value that only increases while the process runs.
     Counter,
-    /// Goes up and down.
+    /// A value that can increase and decrease.
     Gauge,
-    /// Counts in buckets.
+    /// Observations that are counted in buckets.
     Histogram,
     /// Always 1; the information is in its labels.
     Info,
@@ -42,15 +42,15 @@ impl MetricKind {
 
 /// A metric.
 pub struct Metric {
-    /// Its full name.
+    /// The full name.
     pub name: &'static str,
-    /// Its type.
+    /// The metric type.
     pub kind: MetricKind,
-    /// Its unit, as in its name; empty for plain numbers.
+    /// The unit, as it appears in the name. Empty for plain numbers.
     pub unit: &'static str,
     /// The labels that distinguish its series.
     pub label: &'static str,
-    /// Its help text.
+    /// The help text.
     pub help: &'static str,
     pub(crate) read: fn(&MetricSources) -> Values,
 }
@@ -80,18 +80,18 @@ pub(crate) struct MetricSources {
 
 /// The values of a metric.
 pub(crate) enum Values {
-    One(f64),
-    /// By the value of its only label.
-    Each(Vec<(String, f64)>),
-    /// By the values of its labels.
+    Single(f64),
+    /// One series for each value of the metric's only label.
+    ByLabel(Vec<(String, f64)>),
+    /// One series for each set of labels.
     Series(Vec<(Vec<(&'static str, String)>, f64)>),
-    Times(Latency),
+    Histogram(Latency),
     Labels(Vec<(&'static str, String)>),
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
 fn number(value: u64) -> Values {
-    Values::One(value as f64)
+    Values::Single(value as f64)
 }
 
 fn size(value: usize) -> Values {
@@ -110,29 +110,29 @@ fn flag(value: bool) -> Values {
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
 fn each(values: impl Iterator<Item = (&'static str, u64)>) -> Values {
-    Values::Each(values.map(|(label, value)| (label.to_owned(), value as f64)).collect())
+    Values::ByLabel(values.map(|(label, value)| (label.to_owned(), value as f64)).collect())
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
 fn by_listener(sources: &MetricSources, value: impl Fn(&ListenerStatus) -> Option<u64>) -> Values {
     let values = sources.listeners.iter().filter_map(|listener| Some((listener.name.clone(), value(listener)? as f64)));
-    Values::Each(values.collect())
+    Values::ByLabel(values.collect())
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
 fn by_bridge(sources: &MetricSources, value: impl Fn(&BridgeStatus) -> u64) -> Values {
-    Values::Each(sources.bridges.iter().map(|bridge| (bridge.name.clone(), value(bridge) as f64)).collect())
+    Values::ByLabel(sources.bridges.iter().map(|bridge| (bridge.name.clone(), value(bridge) as f64)).collect())
 }
 
 /// One or more series for each bridge, with labels in addition to `bridge`.
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
 fn bridge_series(
     sources: &MetricSources,
-    of: impl Fn(&BridgeStatus) -> Vec<(Vec<(&'static str, String)>, u64)>,
+    series_of: impl Fn(&BridgeStatus) -> Vec<(Vec<(&'static str, String)>, u64)>,
 ) -> Values {
     let mut series = Vec::new();
     for bridge in &sources.bridges {
-        series.extend(of(bridge).into_iter().map(|(labels, value)| {
+        series.extend(series_of(bridge).into_iter().map(|(labels, value)| {
             let name = [("bridge", bridge.name.clone())];
             (name.into_iter().chain(labels).collect(), value as f64)
         }));
@@ -140,7 +140,7 @@ fn bridge_series(
     Values::Series(series)
 }
 
-/// How many alerts there are of each kind.
+/// The number of active alerts of each kind.
 fn alerts(sources: &MetricSources) -> Values {
     each(KINDS.iter().map(|kind| {
         let of_kind = sources.alerts.iter().filter(|alert| alert.kind == kind.name);
@@ -156,7 +156,7 @@ fn alert_subjects(sources: &MetricSources) -> Values {
             ["certificate_expired", "certificate_expiring", "revocation_list"].contains(&alert.kind.as_str())
                 && sources.listeners.iter().any(|listener| listener.name == subject)
         };
-        let label = if alert.is_of_bridge() { "bridge" } else { is_listener().then_some("listener")? };
+        let label = if alert.is_about_bridge() { "bridge" } else { is_listener().then_some("listener")? };
         Some(vec![("alert", alert.kind.clone()), (label, subject)])
     };
     let distinct: BTreeSet<_> = sources.alerts.iter().filter_map(labels).collect();
@@ -177,7 +177,7 @@ fn by_reason(sources: &MetricSources, values: impl Fn(&BridgeStatus) -> Vec<(&'s
 }
 
 fn by_stream(sources: &MetricSources, read: impl Fn(&StreamStatus) -> u64) -> Values {
-    Values::Each(sources.streams.iter().map(|stream| (stream.name.clone(), read(stream) as f64)).collect())
+    Values::ByLabel(sources.streams.iter().map(|stream| (stream.name.clone(), read(stream) as f64)).collect())
 }
 
 fn dead_letters(sources: &MetricSources) -> Values {
@@ -310,8 +310,8 @@ metrics! {
     "nightjar_cluster_behind_entries" Gauge "" "" "Older name of `nightjar_cluster_apply_lag_entries`." |f| cluster_number(f, |cluster| cluster.behind_entries);
     "nightjar_cluster_forward_waiting_bytes" Gauge "bytes" "" "Total size of the messages queued for forwarding to other nodes." |f| cluster_number(f, |cluster| cluster.forward_waiting_bytes);
 
-    "nightjar_ack_latency_seconds" Histogram "seconds" "" "Longest acknowledgement delay in each journal batch: the time from the first submission until the batch is durable." |f| Values::Times(f.snapshot.store.ack_times);
-    "nightjar_journal_sync_seconds" Histogram "seconds" "" "Time to write and sync a journal batch." |f| Values::Times(f.snapshot.store.sync_times);
+    "nightjar_ack_latency_seconds" Histogram "seconds" "" "Longest acknowledgement delay in each journal batch: the time from the first submission until the batch is durable." |f| Values::Histogram(f.snapshot.store.ack_times);
+    "nightjar_journal_sync_seconds" Histogram "seconds" "" "Time to write and sync a journal batch." |f| Values::Histogram(f.snapshot.store.sync_times);
     "nightjar_journal_syncs_total" Counter "" "" "Disk syncs of the journal (write-ahead log)." |f| number(f.snapshot.store.syncs);
     "nightjar_journal_batches_total" Counter "" "" "Journal batches applied." |f| number(f.snapshot.store.batches);
     "nightjar_journal_ops_total" Counter "" "" "Journal operations applied." |f| number(f.snapshot.store.ops);

@@ -3,7 +3,7 @@
 use crate::http::caller::Caller;
 use crate::http::response::Json;
 use crate::state::AdminState;
-use crate::state::peers::FromNode;
+use crate::state::peers::NodeResponse;
 use axum::Extension;
 use axum::extract::State;
 use nightjar_cluster::NodeStatus;
@@ -71,7 +71,7 @@ pub(crate) struct NodeSummary {
 }
 
 /// Collects this node's statistics.
-fn own_figures(state: &AdminState) -> NodeFigures {
+fn local_statistics(state: &AdminState) -> NodeFigures {
     let snapshot = state.handle.snapshot();
     let rates = state.samples.lock().rates(snapshot.tick, &snapshot.totals);
     let runs = |bridge: &crate::model::BridgeStatus| (bridge.state != "elsewhere").then(|| bridge.name.clone());
@@ -94,7 +94,7 @@ fn own_figures(state: &AdminState) -> NodeFigures {
 
 /// Returns this node's statistics to a peer node.
 pub(crate) async fn figures(State(state): State<Arc<AdminState>>) -> Json<NodeFigures> {
-    Json(own_figures(&state))
+    Json(local_statistics(&state))
 }
 
 /// Lists all nodes, including unreachable ones. A peer node receives only this node's entry.
@@ -102,27 +102,27 @@ pub(crate) async fn nodes(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
 ) -> Json<Vec<NodeSummary>> {
-    let own = || FromNode {
+    let own = || NodeResponse {
         name: state.node.cluster().map(|cluster| cluster.name),
-        answer: serde_json::to_value(own_figures(&state)).map_err(|error| error.to_string()),
+        answer: serde_json::to_value(local_statistics(&state)).map_err(|error| error.to_string()),
     };
-    let answers = if caller.is_peer() { vec![own()] } else { state.ask_all("/peer/figures").await };
+    let answers = if caller.is_peer() { vec![own()] } else { state.query_all("/peer/figures").await };
     let known = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
     let witnesses = state.node.witnesses();
-    let summary = |FromNode { name, answer }: FromNode| {
-        let of: Option<&NodeStatus> = known.iter().find(|node| Some(&node.name) == name.as_ref());
+    let summary = |NodeResponse { name, answer }: NodeResponse| {
+        let member: Option<&NodeStatus> = known.iter().find(|node| Some(&node.name) == name.as_ref());
         let read = |value| {
             serde_json::from_value::<NodeFigures>(value).map_err(|error| format!("sent an invalid response: {error}"))
         };
         let answer = answer.and_then(read);
         NodeSummary {
-            this: of.is_none_or(|node| node.this),
-            up: answer.is_ok() || of.is_some_and(|node| node.up),
-            stage: of.map(|node| node.stage),
-            witness: of.is_some_and(|node| witnesses.contains(&node.id)),
-            leads: of.map_or(0, |node| node.leads),
-            address: of.map(|node| node.address.clone()),
-            last_seen: of.and_then(|node| node.last_seen).map(|at| at.to_string()),
+            this: member.is_none_or(|node| node.this),
+            up: answer.is_ok() || member.is_some_and(|node| node.up),
+            stage: member.map(|node| node.stage),
+            witness: member.is_some_and(|node| witnesses.contains(&node.id)),
+            leads: member.map_or(0, |node| node.leads),
+            address: member.map(|node| node.address.clone()),
+            last_seen: member.and_then(|node| node.last_seen).map(|at| at.to_string()),
             why: answer.as_ref().err().cloned(),
             figures: answer.ok(),
             name,

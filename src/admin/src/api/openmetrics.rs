@@ -64,9 +64,10 @@ pub(crate) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
 /// Whether an `Accept` header prefers the Prometheus text format to OpenMetrics.
 fn prefers_plain(accept: &str) -> bool {
     let weight = |kind: &str| {
-        let mut found = accept.split(',').map(|one| one.split(';').map(str::trim));
-        let mut parameters = found.find_map(|mut one| one.next()?.eq_ignore_ascii_case(kind).then_some(one))?;
-        Some(parameters.find_map(|of| of.strip_prefix("q=")?.parse::<f32>().ok()).unwrap_or(1.0))
+        let mut found = accept.split(',').map(|media_range| media_range.split(';').map(str::trim));
+        let mut parameters =
+            found.find_map(|mut media_range| media_range.next()?.eq_ignore_ascii_case(kind).then_some(media_range))?;
+        Some(parameters.find_map(|parameter| parameter.strip_prefix("q=")?.parse::<f32>().ok()).unwrap_or(1.0))
     };
     let plain = weight("text/plain").unwrap_or(0.0);
     plain > weight("application/openmetrics-text").unwrap_or(0.0)
@@ -114,17 +115,17 @@ fn encode_metric(metric: &Metric, values: Values, encoder: &mut DescriptorEncode
     let help = metric.help.trim_end_matches('.');
     let mut encoder = encoder.encode_descriptor(name, help, None, kind)?;
     match values {
-        Values::One(value) if metric.kind == MetricKind::Counter => {
+        Values::Single(value) if metric.kind == MetricKind::Counter => {
             encoder.encode_counter::<NoLabelSet, _, f64>(&value, None)
         }
-        Values::One(value) => encoder.encode_gauge(&value),
-        Values::Each(values) => values
+        Values::Single(value) => encoder.encode_gauge(&value),
+        Values::ByLabel(values) => values
             .into_iter()
             .try_for_each(|(label, value)| encode_series(metric.kind, &[(metric.label, label)], value, &mut encoder)),
         Values::Series(values) => {
             values.iter().try_for_each(|(labels, value)| encode_series(metric.kind, labels, *value, &mut encoder))
         }
-        Values::Times(latency) => {
+        Values::Histogram(latency) => {
             let (sum, count, buckets) = in_seconds(&latency);
             encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
         }
@@ -146,7 +147,7 @@ fn encode_series(
     }
 }
 
-/// The histogram in seconds: sum, count, and the cumulative count for each bucket's upper bound.
+/// The histogram in seconds: the sum, the count, and the upper bound and count of each bucket.
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
 fn in_seconds(latency: &Latency) -> (f64, u64, Vec<(f64, u64)>) {
     let bounds = BUCKET_BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);

@@ -40,8 +40,8 @@ pub(crate) async fn list(
         Some(order) => state.handle.retained_by(&order, &filter, cursor.as_deref(), limit),
     };
     let found = found.map_err(|error| ApiError::internal(&error))?;
-    let many = || ApiError::invalid("filter: too many messages to sort; use a narrower filter");
-    Ok(Json(Listed::new(found.ok_or_else(many)?, &page_query, || state.handle.count_retained(&filter))))
+    let too_many = || ApiError::invalid("filter: too many messages to sort; use a narrower filter");
+    Ok(Json(Listed::new(found.ok_or_else(too_many)?, &page_query, || state.handle.count_retained(&filter))))
 }
 
 /// The new payload of a retained message.
@@ -67,12 +67,12 @@ pub(crate) async fn edit(
     check_not_reserved(&state, &topic)?;
     let edited = state.handle.edit_retained(&topic, &payload).await.map_err(|error| ApiError::internal(&error))?;
     let reason = edited.ok_or_else(|| ApiError::not_found("retained message"))?;
-    check_done(reason, "the message was not changed")?;
+    check_reason_code(reason, "the message was not changed")?;
     Ok(Json(Published::new(reason)))
 }
 
 /// Converts a failure reason code to an error. `otherwise` describes the outcome if a limit rejected the change.
-fn check_done(code: ReasonCode, otherwise: &str) -> Result<(), ApiError> {
+fn check_reason_code(code: ReasonCode, otherwise: &str) -> Result<(), ApiError> {
     match code {
         ReasonCode::QuotaExceeded => {
             let text = format!("a limit was reached, so {otherwise}; `nightjar ctl status` shows which limit");
@@ -117,14 +117,14 @@ pub(crate) struct Deleted {
 }
 
 /// The number of messages deleted concurrently, so that they share disk syncs.
-const DELETED_TOGETHER: usize = 256;
+const DELETE_BATCH_SIZE: usize = 256;
 /// The time limit of a bulk deletion. After it, the response has `more: true`.
-const DELETE_TIME: Duration = Duration::from_secs(20);
+const DELETE_TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// Deletes the retained message of one topic.
 async fn delete_one(state: &AdminState, topic: &str, notify: bool) -> Result<bool, ApiError> {
     let code = state.handle.delete_retained(topic, notify).await.map_err(|error| ApiError::internal(&error))?;
-    code.map_or(Ok(false), |code| check_done(code, "the message was not deleted").map(|()| true))
+    code.map_or(Ok(false), |code| check_reason_code(code, "the message was not deleted").map(|()| true))
 }
 
 /// Deletes all retained messages that match a filter.
@@ -142,18 +142,18 @@ pub(crate) async fn delete_all(
         check_not_reserved(&state, &filter)?;
     }
     caller.audit_target(&filter);
-    let begun = state.handle.totals().0;
+    let started = state.handle.totals().0;
     let (mut deleted, mut cursor) = (0, None);
     loop {
-        let page = state.handle.retained(&filter, cursor.as_deref(), DELETED_TOGETHER);
+        let page = state.handle.retained(&filter, cursor.as_deref(), DELETE_BATCH_SIZE);
         let page = page.map_err(|error| ApiError::internal(&error))?;
         let all = page.items.iter().map(|message| delete_one(&state, &message.topic, notify));
         for done in join_all(all).await {
             deleted += usize::from(done?);
         }
         cursor = page.next;
-        let is_late = state.handle.totals().0.since(begun) > nightjar_base::millis(DELETE_TIME);
-        if cursor.is_none() || is_late {
+        let is_out_of_time = state.handle.totals().0.since(started) > nightjar_base::millis(DELETE_TIME_LIMIT);
+        if cursor.is_none() || is_out_of_time {
             return Ok(Json(Deleted { deleted, more: cursor.is_some() }));
         }
     }

@@ -3,7 +3,7 @@
 use crate::http::response::{ApiError, Json, PageQuery, encode_cursor};
 use crate::model::Missing;
 use crate::state::AdminState;
-use crate::state::peers::{FromNode, split};
+use crate::state::peers::{NodeResponse, split};
 use axum::response::{IntoResponse, Response};
 use nightjar_broker::inspect::Page;
 use nightjar_broker::inspect::{Order, SortValue, Sorting, Time};
@@ -26,7 +26,7 @@ pub(crate) struct NodesQuery {
 
 impl NodesQuery {
     /// Whether the request covers all nodes.
-    pub(crate) fn is_of_all(&self) -> Result<bool, ApiError> {
+    pub(crate) fn covers_all_nodes(&self) -> Result<bool, ApiError> {
         match self.nodes.as_deref() {
             None | Some("") => Ok(false),
             Some("all") => Ok(true),
@@ -83,7 +83,8 @@ pub(crate) struct Listed<T = Value> {
 }
 
 impl<T> Listed<T> {
-    /// A page of this node. Counting for every page would make reading a whole list quadratic.
+    /// A page of this node's list. Only the first page has the total, because counting for every page would make
+    /// reading a whole list quadratic.
     pub(crate) fn new(page: Page<T>, query: &PageQuery, count: impl FnOnce() -> usize) -> Self {
         Self { page: encode_cursor(page), total: query.cursor.is_none().then(count), missing: None }
     }
@@ -96,7 +97,7 @@ impl<T: Serialize> IntoResponse for Listed<T> {
 }
 
 /// The sort value of an item in a response. It must equal the value that the item's node sorted by.
-fn value_of(item: &Value, column: &str) -> SortValue {
+fn sort_value(item: &Value, column: &str) -> SortValue {
     match &item[column] {
         Value::Number(number) => {
             number.as_u64().map_or_else(|| SortValue::of_rate(number.as_f64().unwrap_or_default()), SortValue::Number)
@@ -111,7 +112,7 @@ fn value_of(item: &Value, column: &str) -> SortValue {
     }
 }
 
-/// The path that asks a node for its part of a page.
+/// The path that requests one node's part of a merged page.
 fn part_path(path: &str, limit: usize) -> String {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let rest: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("limit=")).collect();
@@ -129,9 +130,9 @@ pub(crate) async fn merge(
     let cursor = page.cursor()?;
     let mut limit = page.limit();
     let (answers, missing) = loop {
-        let answers = state.ask_all(&part_path(path, limit)).await;
+        let answers = state.query_all(&part_path(path, limit)).await;
         // If a node's response was too large, for example because of long names, retry with a smaller page.
-        if limit == 1 || !answers.iter().any(FromNode::is_too_large) {
+        if limit == 1 || !answers.iter().any(NodeResponse::is_too_large) {
             break split(answers);
         }
         limit = limit.div_ceil(4);
@@ -142,7 +143,7 @@ pub(crate) async fn merge(
     for (_, mut answer) in answers {
         has_more |= !answer["next"].is_null();
         for item in answer["items"].as_array_mut().map(std::mem::take).unwrap_or_default() {
-            sorting.offer(value_of(&item, &order.column), key(&item), || item);
+            sorting.offer(sort_value(&item, &order.column), key(&item), || item);
         }
     }
     // Any items that a node did not send sort after the last item of this page.
@@ -156,7 +157,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn values_are_sorted_as_their_nodes_do() {
+    fn merged_sort_values_match_those_of_the_nodes() {
         let item = json!({"queued": 7, "message_rate": 0.25, "connected": true, "user": null, "expires_at": null,
             "connected_at": "1970-01-01T00:00:01.000Z", "client_id": "1970-01-01T00:00:01.000Z"});
         for (column, expected) in [
@@ -168,12 +169,12 @@ mod tests {
             ("connected_at", SortValue::Number(1_000)),
             ("client_id", SortValue::Text("1970-01-01T00:00:01.000Z".into())),
         ] {
-            assert_eq!(value_of(&item, column), expected, "{column}");
+            assert_eq!(sort_value(&item, column), expected, "{column}");
         }
     }
 
     #[test]
-    fn only_known_columns_are_sorted_by() {
+    fn unknown_sort_columns_are_rejected() {
         let query = |sort: Option<&str>, order: Option<&str>| {
             let own = |text: Option<&str>| text.map(str::to_owned);
             OrderQuery { sort: own(sort), order: own(order) }.order(&["a", "b"])

@@ -102,10 +102,10 @@ pub(crate) async fn listeners(
     Extension(caller): Extension<Caller>,
     Query(nodes): Query<NodesQuery>,
 ) -> Result<Response, ApiError> {
-    if !nodes.is_of_all()? || caller.is_peer() {
+    if !nodes.covers_all_nodes()? || caller.is_peer() {
         return Ok(Json(state.node.listeners()).into_response());
     }
-    let (answers, _) = split(state.ask_all("/api/v1/listeners").await);
+    let (answers, _) = split(state.query_all("/api/v1/listeners").await);
     let mut found = Vec::new();
     for (node, answer) in answers {
         for mut listener in answer.as_array().cloned().unwrap_or_default() {

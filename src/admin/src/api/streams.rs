@@ -109,7 +109,7 @@ fn find(state: &AdminState, name: &str) -> Option<StreamStatus> {
 }
 
 /// Returns one stream.
-pub(crate) async fn one(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
+pub(crate) async fn show(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
     let stream = find(&state, &name).ok_or_else(|| ApiError::not_found("stream"))?;
     Ok(Json(view(&state, stream).await))
 }
@@ -129,19 +129,19 @@ pub(crate) async fn set(
     let old = find(&state, &name).map(|old| format!("; was {}", json!(old.definition.settings)));
     caller.audit_detail(format!("{}{}", json!(settings), old.unwrap_or_default()));
     state.handle.set_stream(&name, &settings).await?;
-    one(State(state), Path(name)).await
+    show(State(state), Path(name)).await
 }
 
 /// Stops recording.
 pub(crate) async fn stop(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
     state.handle.stop_stream(&name).await?;
-    one(State(state), Path(name)).await
+    show(State(state), Path(name)).await
 }
 
 /// Applies lowered limits now.
 pub(crate) async fn trim(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
     state.handle.trim_stream(&name).await?;
-    one(State(state), Path(name)).await
+    show(State(state), Path(name)).await
 }
 
 /// Removes a stream and its messages.

@@ -36,8 +36,8 @@ pub(crate) async fn subscriptions(
     Query(page_query): Query<PageQuery>,
 ) -> Result<Response, ApiError> {
     let columns = Handle::SUBSCRIPTION_COLUMNS;
-    let of_all = nodes.is_of_all()?;
-    let order_by = order.order_or_first(columns, of_all)?;
+    let all_nodes = nodes.covers_all_nodes()?;
+    let order_by = order.order_or_first(columns, all_nodes)?;
     let client = query.client.filter(|client| !client.is_empty());
     let name = query.topic.filter(|name| !name.is_empty());
     if let Some(name) = &name {
@@ -46,7 +46,7 @@ pub(crate) async fn subscriptions(
     let cursor = page_query.cursor()?;
     let (client, name, cursor, limit) = (client.as_deref(), name.as_deref(), cursor.as_deref(), page_query.limit());
     let count = |persistent| state.handle.count_subscriptions(client, name, persistent);
-    if let Some(order_by) = order_by.as_ref().filter(|_| of_all && !caller.is_peer()) {
+    if let Some(order_by) = order_by.as_ref().filter(|_| all_nodes && !caller.is_peer()) {
         let path = format!("/api/v1/subscriptions?{}", uri.query().unwrap_or_default());
         let mut merged = merge(&state, &path, order_by, &page_query, key_of).await?;
         merged.total = merged.total.map(|transient| transient + count(true));

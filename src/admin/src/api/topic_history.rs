@@ -5,7 +5,7 @@ use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, e
 use crate::model::Missing;
 use crate::model::sparkplug::{self, Birth, Definition};
 use crate::state::AdminState;
-use crate::state::peers::{Peer, read_all};
+use crate::state::peers::{Peer, parse_responses};
 use axum::Extension;
 use axum::extract::State;
 use base64::Engine as _;
@@ -21,9 +21,10 @@ use std::sync::Arc;
 /// The sequence number of the last message that the reader has received from each node.
 type Positions = BTreeMap<String, u64>;
 
-/// The key under which a cursor has the time of its response. No node has this name.
+/// The key under which a cursor stores the time of its response. No node can have this name.
 const RESPONSE_TIME: &str = "\0";
-/// A recording that began at most this many milliseconds after a response has no gap, because the nodes' clocks differ.
+/// Tolerance for clock differences between nodes, in milliseconds. A recording that began this soon after a response is
+/// not reported as a gap.
 const CLOCK_TOLERANCE_MS: u64 = 2_000;
 
 /// The reader's position in the history.
@@ -86,7 +87,7 @@ pub(crate) struct AfterQuery {
     since: Option<u64>,
 }
 
-/// What a node knows about a topic besides its messages.
+/// A node's recording gap and Sparkplug BIRTH for a topic.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TopicContext {
     end_of_gap: Option<Wall>,
@@ -110,8 +111,12 @@ pub(crate) async fn own_context(
 /// The last Sparkplug BIRTH that any node has for a topic, and when it arrived.
 pub(crate) async fn last_birth(state: &Arc<AdminState>, name: &str) -> Option<(Time, Vec<Definition>)> {
     sparkplug::birth_topic(name)?;
-    let answers = state.ask_each(|_| Some("/peer/topic-context?after=0".to_owned()), Some(&json!(name))).await;
-    read_all::<TopicContext>(answers).0.into_iter().filter_map(|(_, context)| context.birth).max_by_key(|(at, _)| *at)
+    let answers = state.query_each(|_| Some("/peer/topic-context?after=0".to_owned()), Some(&json!(name))).await;
+    parse_responses::<TopicContext>(answers)
+        .0
+        .into_iter()
+        .filter_map(|(_, context)| context.birth)
+        .max_by_key(|(at, _)| *at)
 }
 
 /// Returns the messages that this node has recorded to a peer node. The topic is in the body, because it can be long.
@@ -140,11 +145,11 @@ pub(crate) async fn history(
             let since = since.map(|since| format!("&since={since}")).unwrap_or_default();
             (node.this || !caller.is_peer()).then(|| format!("/peer/{resource}?after={after}{since}"))
         };
-        state.ask_each(path, Some(&json!(name))).await
+        state.query_each(path, Some(&json!(name))).await
     };
-    let (answers, missing) = read_all::<Vec<(u64, TopicMessage)>>(ask("topic-history").await);
-    // A separate query, which the nodes of earlier releases reject.
-    let (contexts, _) = read_all::<TopicContext>(ask("topic-context").await);
+    let (answers, missing) = parse_responses::<Vec<(u64, TopicMessage)>>(ask("topic-history").await);
+    // This is a separate query, because older nodes do not support it.
+    let (contexts, _) = parse_responses::<TopicContext>(ask("topic-context").await);
     let end_of_gap = contexts.iter().filter_map(|(_, context)| context.end_of_gap).max();
     let gap = since
         .zip(end_of_gap)

@@ -6,7 +6,7 @@ use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_
 use crate::model::Missing;
 use crate::model::sparkplug::is_sparkplug;
 use crate::state::AdminState;
-use crate::state::peers::read_all;
+use crate::state::peers::parse_responses;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
@@ -86,7 +86,7 @@ struct TreeValue {
 }
 
 impl TreeLevel {
-    fn of_retained(topic: &str, level: RetainedLevel) -> Self {
+    fn from_retained(topic: &str, level: RetainedLevel) -> Self {
         let (bytes, preview) = level.preview.unzip();
         let value = TreeValue { bytes, payload_preview: preview.flatten(), is_retained: true, ..TreeValue::default() };
         Self {
@@ -131,7 +131,7 @@ pub(crate) async fn tree(
     let (after, limit) = (page.cursor()?, page.limit());
     let path = format!("/peer/topic-tree?{}", uri.query().unwrap_or_default());
     let (answers, mut missing) =
-        read_all(state.ask_each(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await);
+        parse_responses(state.query_each(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await);
     let mut live = SeenLevels::default();
     answers.into_iter().for_each(|(_, levels)| live.merge(levels, limit));
     let retained = state.handle.retained_levels(&query.selection(after.as_deref(), limit));
@@ -139,7 +139,7 @@ pub(crate) async fn tree(
 
     let (has_more_live, too_many) = (live.has_more, live.has_forgotten);
     let mut levels: BTreeMap<String, TreeLevel> =
-        retained.into_iter().map(|(topic, level)| (topic.clone(), TreeLevel::of_retained(&topic, level))).collect();
+        retained.into_iter().map(|(topic, level)| (topic.clone(), TreeLevel::from_retained(&topic, level))).collect();
     for level in live.into_levels() {
         levels.entry(level.topic.clone()).or_default().add_live(level);
     }

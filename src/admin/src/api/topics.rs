@@ -4,7 +4,7 @@ use crate::http::caller::Caller;
 use crate::http::response::{ApiResult, Json, PageQuery, Query, encode_text};
 use crate::model::Missing;
 use crate::state::AdminState;
-use crate::state::peers::{Peer, read_all};
+use crate::state::peers::{Peer, parse_responses};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
@@ -59,7 +59,7 @@ pub(crate) async fn own_receivers(
     Json(state.handle.count_receivers(&topics, query.absent))
 }
 
-/// Lists the levels below a topic that have had traffic since recording started. Recording continues for 15 seconds
+/// Lists the levels below a topic that have had traffic since recording started. Recording continues for five minutes
 /// after each request. A peer node receives only this node's levels.
 pub(crate) async fn topics(
     State(state): State<Arc<AdminState>>,
@@ -71,8 +71,8 @@ pub(crate) async fn topics(
 ) -> ApiResult<Levels> {
     page.cursor()?;
     let path = format!("/peer/topics?{}", uri.query().unwrap_or_default());
-    let asked = state.ask_each(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await;
-    let (answers, mut missing) = read_all(asked);
+    let responses = state.query_each(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await;
+    let (answers, mut missing) = parse_responses(responses);
     let mut seen = SeenLevels::default();
     answers.into_iter().for_each(|(_, of_node)| seen.merge(of_node, page.limit()));
     let (has_more, too_many) = (seen.has_more, seen.has_forgotten);
@@ -96,10 +96,14 @@ pub(crate) async fn count_subscribers(
         return Vec::new();
     }
     let path = |node: Peer<'_>| {
-        missing.iter().all(|of| of.node != node.name).then(|| format!("/peer/receivers?absent={}", node.this))
+        missing
+            .iter()
+            .all(|absent_node| absent_node.node != node.name)
+            .then(|| format!("/peer/receivers?absent={}", node.this))
     };
-    let (answers, silent) = read_all::<Vec<Option<usize>>>(state.ask_each(path, Some(&json!(topics))).await);
-    missing.extend(silent);
+    let (answers, unresponsive) =
+        parse_responses::<Vec<Option<usize>>>(state.query_each(path, Some(&json!(topics))).await);
+    missing.extend(unresponsive);
     let count = |index: usize| answers.iter().map(|(_, counts)| counts.get(index).copied().flatten()).sum();
     (0..topics.len()).map(count).collect()
 }

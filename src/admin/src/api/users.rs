@@ -324,7 +324,7 @@ pub(crate) struct ImportLimits {
     max_file_bytes: usize,
 }
 
-/// Lets a client refuse an oversized file before reading it.
+/// Returns the size limit, so that a client can reject an oversized file before reading it.
 pub(crate) async fn limits(State(state): State<Arc<AdminState>>) -> Json<ImportLimits> {
     Json(ImportLimits { max_file_bytes: max_body(&state, USERS_FILE) })
 }
@@ -374,8 +374,8 @@ pub(crate) async fn groups(
 ) -> ApiResult<Page<GroupView>> {
     let after = query.cursor()?.unwrap_or_default();
     let directory = state.handle.directory().read();
-    let behind = directory.groups().filter(|group| *group.name > *after);
-    Ok(Json(encode_cursor(page(&query, behind, |group| &group.name, |group| directory.group_view(group)))))
+    let after_cursor = directory.groups().filter(|group| *group.name > *after);
+    Ok(Json(encode_cursor(page(&query, after_cursor, |group| &group.name, |group| directory.group_view(group)))))
 }
 
 /// Roles, sorted by name.
@@ -385,8 +385,8 @@ pub(crate) async fn roles(
 ) -> ApiResult<Page<RoleView>> {
     let after = query.cursor()?.unwrap_or_default();
     let directory = state.handle.directory().read();
-    let behind = directory.roles().filter(|role| *role.name > *after);
-    Ok(Json(encode_cursor(page(&query, behind, |role| &role.name, RoleView::of))))
+    let after_cursor = directory.roles().filter(|role| *role.name > *after);
+    Ok(Json(encode_cursor(page(&query, after_cursor, |role| &role.name, RoleView::of))))
 }
 
 async fn read(state: &AdminState, kind: ObjectKind, name: &str) -> Result<Response, ApiError> {
@@ -395,12 +395,12 @@ async fn read(state: &AdminState, kind: ObjectKind, name: &str) -> Result<Respon
         ObjectKind::Group => Question::Group(name.into()),
         ObjectKind::Role => Question::Role(name.into()),
     };
-    let told = state.handle.directory().read().tell(&question);
-    let mut told = told.map_err(|refusal| failure(&refusal, StatusCode::NOT_FOUND))?;
-    if let Some(users) = told.users() {
-        told.set_connections(state.handle.user_connections(users).await);
+    let result = state.handle.directory().read().tell(&question);
+    let mut result = result.map_err(|refusal| failure(&refusal, StatusCode::NOT_FOUND))?;
+    if let Some(users) = result.users() {
+        result.set_connections(state.handle.user_connections(users).await);
     }
-    Ok(match told {
+    Ok(match result {
         Told::User { client } => Json(client).into_response(),
         Told::Group { group } => Json(group).into_response(),
         Told::Role { role } => Json(role).into_response(),
@@ -460,7 +460,7 @@ async fn delete(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &st
     Ok(Json(Removed {}))
 }
 
-/// The handlers for one kind of objects.
+/// Defines the handlers for one kind of object.
 macro_rules! handlers {
     ($kind:expr, $fields:ident, $read:ident, $put:ident, $delete:ident) => {
         /// Returns the object's details.

@@ -132,7 +132,7 @@ pub(crate) async fn test(
     Ok(Json(WebhookTested { error }))
 }
 
-/// The digest of the notices that another node has.
+/// The digest of the requesting node's notices.
 #[derive(Deserialize)]
 pub(crate) struct DigestQuery {
     digest: u64,

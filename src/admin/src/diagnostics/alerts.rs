@@ -122,9 +122,9 @@ pub struct Other {
 
 /// Sorts alerts, most severe first.
 pub(crate) fn sort(alerts: &mut [Alert]) {
-    let place = |alert: &Alert| KINDS.iter().position(|kind| kind.name == alert.kind).unwrap_or(KINDS.len());
+    let rank = |alert: &Alert| KINDS.iter().position(|kind| kind.name == alert.kind).unwrap_or(KINDS.len());
     alerts.sort_by(|one, other| {
-        (one.severity, place(one), &one.subject).cmp(&(other.severity, place(other), &other.subject))
+        (one.severity, rank(one), &one.subject).cmp(&(other.severity, rank(other), &other.subject))
     });
 }
 
@@ -162,11 +162,11 @@ pub(crate) fn public_headline(alerts: &[Alert]) -> String {
 
 /// Creates an alert from its description and recommended action. The builder methods set the other fields.
 pub(crate) fn alert(kind: &'static str, text: impl Into<String>, next: impl Into<String>) -> Alert {
-    let known = KINDS.iter().find(|of| of.name == kind);
+    let known = KINDS.iter().find(|known| known.name == kind);
     debug_assert!(known.is_some(), "{kind} is no kind of alert");
     Alert {
         kind: kind.to_owned(),
-        severity: known.map_or(Severity::Warning, |of| of.severity),
+        severity: known.map_or(Severity::Warning, |known| known.severity),
         text: text.into(),
         next: next.into(),
         command: None,
@@ -197,13 +197,13 @@ impl Alert {
     }
 
     /// Sets the subject, command and link for an alert about a bridge.
-    pub(crate) fn of_bridge(self, name: &str) -> Self {
-        let alert = self.subject(name).command(format!("nightjar ctl bridge show {}", word(name)));
+    pub(crate) fn for_bridge(self, name: &str) -> Self {
+        let alert = self.subject(name).command(format!("nightjar ctl bridge show {}", shell_quote(name)));
         alert.link(format!("#/bridges/{}", percent_encode(name)))
     }
 
     /// Whether the subject is a bridge.
-    pub(crate) fn is_of_bridge(&self) -> bool {
+    pub(crate) fn is_about_bridge(&self) -> bool {
         self.link.as_ref().is_some_and(|link| link.starts_with("#/bridges/"))
     }
 
@@ -211,18 +211,19 @@ impl Alert {
     /// node.
     pub(crate) fn at_node(self, node: Option<&str>) -> Self {
         let Some(node) = node else { return self };
-        let there =
-            |command: String| command.replacen("nightjar ctl ", &format!("nightjar ctl --node {} ", word(node)), 1);
+        let with_node = |command: String| {
+            command.replacen("nightjar ctl ", &format!("nightjar ctl --node {} ", shell_quote(node)), 1)
+        };
         let link = match self.link {
             Some(link) if link != "#/" && link != "#/config" => link,
             _ => format!("#/nodes/{}", percent_encode(node)),
         };
-        Self { node: Some(node.to_owned()), command: self.command.map(there), link: Some(link), ..self }
+        Self { node: Some(node.to_owned()), command: self.command.map(with_node), link: Some(link), ..self }
     }
 }
 
 /// Quotes a name as a shell word, escaping characters that a terminal would interpret.
-pub(crate) fn word(name: &str) -> String {
+pub(crate) fn shell_quote(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@".contains(c);
     if !name.is_empty() && name.chars().all(is_plain) {
         return name.to_owned();
@@ -230,11 +231,11 @@ pub(crate) fn word(name: &str) -> String {
     if !name.chars().any(|c| escape(c.encode_utf8(&mut [0; 4])).to_string().contains("\\u{")) {
         return format!("'{}'", name.replace('\'', r"'\''"));
     }
-    let mut word = "$'".to_owned();
+    let mut quoted = "$'".to_owned();
     for byte in name.bytes() {
-        let _ = if is_plain(byte.into()) { word.write_char(byte.into()) } else { write!(word, "\\x{byte:02x}") };
+        let _ = if is_plain(byte.into()) { quoted.write_char(byte.into()) } else { write!(quoted, "\\x{byte:02x}") };
     }
-    word + "'"
+    quoted + "'"
 }
 
 #[cfg(test)]
@@ -242,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_is_well_only_if_there_is_nothing() {
+    fn headline_is_healthy_only_without_alerts() {
         assert!(headline(&[], 1, 0).starts_with("All is well") && headline(&[], 3, 0).contains("3 nodes"));
         assert_eq!(public_headline(&[]), "all is well");
         let two = [
@@ -255,13 +256,16 @@ mod tests {
 
     #[test]
     fn names_are_safe_in_commands() {
-        assert_eq!((word("a-1"), word("a b"), word("it's")), ("a-1".into(), "'a b'".into(), r"'it'\''s'".into()));
-        assert_eq!(word("a\u{202e}'"), r"$'a\xe2\x80\xae\x27'");
+        assert_eq!(
+            (shell_quote("a-1"), shell_quote("a b"), shell_quote("it's")),
+            ("a-1".into(), "'a b'".into(), r"'it'\''s'".into())
+        );
+        assert_eq!(shell_quote("a\u{202e}'"), r"$'a\xe2\x80\xae\x27'");
     }
 
     #[test]
-    fn a_command_asks_the_node_that_the_alert_is_about() {
-        let alert = alert("bridge_down", "x.", "y.").of_bridge("hub").at_node(Some("n2"));
+    fn command_targets_the_node_of_the_alert() {
+        let alert = alert("bridge_down", "x.", "y.").for_bridge("hub").at_node(Some("n2"));
         assert_eq!(alert.command.as_deref(), Some("nightjar ctl --node n2 bridge show hub"));
         assert_eq!(alert.link.as_deref(), Some("#/bridges/hub"));
     }

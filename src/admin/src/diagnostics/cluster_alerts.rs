@@ -4,7 +4,7 @@
 //! about incidents use the past tense and give the time of the last one. Only current state uses the present tense.
 
 use super::drift;
-use crate::diagnostics::alerts::{Alert, Other, alert, sort, word};
+use crate::diagnostics::alerts::{Alert, Other, alert, shell_quote, sort};
 use crate::model::Missing;
 use crate::model::config::ConfigReport;
 use nightjar_base::Wall;
@@ -17,17 +17,18 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node reports at most this many full queues, and this many clients for each kind of trouble.
-const REPORTED: usize = 200;
-/// How many other affected subjects an alert lists, and how many its text names.
-const LISTED: usize = 20;
-const NAMED: usize = 3;
+/// A node reports at most this many full queues, and this many clients for each kind of incident.
+const MAX_REPORTED: usize = 200;
+/// The maximum number of other affected subjects in an alert's `others`, and in its text.
+const MAX_LISTED: usize = 20;
+const MAX_NAMED: usize = 3;
 /// This many refused or dropped packets raise an alert.
-const REPEATED: u64 = 3;
+const PACKET_THRESHOLD: u64 = 3;
 /// This many refused connections or takeovers raise an alert. An occasional one is normal.
-const OFTEN: u64 = 5;
+const CONNECTION_THRESHOLD: u64 = 5;
 
-/// What one node reports. Nodes of different releases exchange the field names.
+/// One node's inputs to the cluster's alerts. Nodes of different releases exchange it, so the field names must not
+/// change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Report {
     /// The node's name; `None` on a standalone broker.
@@ -39,7 +40,7 @@ pub(crate) struct Report {
     /// The bridges that should run, each with whether this node runs it.
     pub(crate) bridges: BTreeMap<String, bool>,
     pub(crate) publishes_presence: bool,
-    /// Nodes of earlier releases report none.
+    /// Missing from the reports of older nodes.
     #[serde(default)]
     pub(crate) config: ConfigReport,
 }
@@ -53,7 +54,7 @@ pub(crate) struct Troubled {
     address: Option<String>,
     topic: Option<String>,
     reason: String,
-    /// Nodes of earlier releases report none.
+    /// Missing from the reports of older nodes.
     #[serde(default)]
     cause: Cause,
     streak: Streak,
@@ -65,7 +66,7 @@ impl Troubled {
         Self { trouble, name, user, address, topic, reason, cause, streak }
     }
 
-    /// Lost messages that only a counter has recorded. They raise an alert too.
+    /// Describes lost messages that were counted but not attributed to a client. They also raise an alert.
     pub(crate) fn unattributed(trouble: Trouble, streak: Streak) -> Self {
         let reason = match trouble {
             Trouble::QueueFull => "a queue was full",
@@ -80,30 +81,34 @@ impl Report {
     /// Keeps only the worst queues and clients.
     pub(crate) fn bounded(mut self) -> Self {
         self.full_queues.sort_by(|one, other| (other.messages, &one.name).cmp(&(one.messages, &other.name)));
-        self.full_queues.truncate(REPORTED);
-        self.troubled.sort_by_key(|of| Reverse((of.streak.count.min(OFTEN), of.streak.last)));
+        self.full_queues.truncate(MAX_REPORTED);
+        self.troubled.sort_by_key(|entry| Reverse((entry.streak.count.min(CONNECTION_THRESHOLD), entry.streak.last)));
         let mut counts: BTreeMap<Trouble, usize> = BTreeMap::new();
-        self.troubled.retain(|of| {
-            let count = counts.entry(of.trouble).or_default();
+        self.troubled.retain(|entry| {
+            let count = counts.entry(entry.trouble).or_default();
             *count += 1;
-            *count <= REPORTED
+            *count <= MAX_REPORTED
         });
         self
     }
 }
 
-/// Everything that needs attention, worst first. An alert that several nodes report is listed once.
+/// All alerts of the cluster, most severe first. An alert that several nodes report is listed once.
 pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<Alert> {
     let mut found: Vec<Alert> = Vec::new();
     for alert in reports.iter().flat_map(|report| &report.alerts) {
-        if !found.iter().any(|of| (&of.kind, &of.subject, &of.node) == (&alert.kind, &alert.subject, &alert.node)) {
+        if !found
+            .iter()
+            .any(|entry| (&entry.kind, &entry.subject, &entry.node) == (&alert.kind, &alert.subject, &alert.node))
+        {
             found.push(alert.clone());
         }
     }
-    let is_down = |node: &String| found.iter().any(|of| of.kind == "node_missing" && of.subject.as_ref() == Some(node));
-    let unheard: Vec<Alert> = missing.iter().filter(|of| !is_down(&of.node)).map(unheard).collect();
+    let is_down =
+        |node: &String| found.iter().any(|entry| entry.kind == "node_missing" && entry.subject.as_ref() == Some(node));
+    let unreported: Vec<Alert> = missing.iter().filter(|entry| !is_down(&entry.node)).map(unreported).collect();
     // A node that is up but did not respond may be running the bridges.
-    found.extend(if unheard.is_empty() { bridges_nowhere(reports) } else { unheard });
+    found.extend(if unreported.is_empty() { bridges_not_running(reports) } else { unreported });
     found.extend(presence(reports));
     found.extend(drift::alerts(
         &reports.iter().map(|report| (report.node.as_deref().unwrap_or_default(), &report.config)).collect(),
@@ -115,7 +120,7 @@ pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<
     for (trouble, cause) in reported.map(|one| (one.trouble, one.cause)).collect::<BTreeSet<_>>() {
         let mut all = troubled(reports, trouble, cause, now);
         if trouble == Trouble::QueueFull && !queues.is_empty() {
-            all.retain(|of| of.name.as_ref().is_some_and(|name| queues.iter().all(|queue| queue.name != *name)));
+            all.retain(|entry| entry.name.as_ref().is_some_and(|name| queues.iter().all(|queue| queue.name != *name)));
         }
         found.extend(trouble_alert(&all));
     }
@@ -123,7 +128,7 @@ pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<
     found
 }
 
-fn unheard(Missing { node, why }: &Missing) -> Alert {
+fn unreported(Missing { node, why }: &Missing) -> Alert {
     let next = "The node's alerts are missing from this list. Query the node directly.";
     alert("node_unheard", format!("{} {why}.", named(node)), next)
         .subject(node)
@@ -131,13 +136,14 @@ fn unheard(Missing { node, why }: &Missing) -> Alert {
         .link("#/nodes")
 }
 
-fn bridges_nowhere(reports: &[Report]) -> Vec<Alert> {
+fn bridges_not_running(reports: &[Report]) -> Vec<Alert> {
     let all: BTreeSet<&String> = reports.iter().flat_map(|report| report.bridges.keys()).collect();
     let is_run = |name: &String| reports.iter().any(|report| report.bridges.get(name) == Some(&true));
     let next = "If its node is unreachable, the bridge fails over after cluster.grace_period. Otherwise, \
          configure the bridge on every node.";
     let alert = |name: &String| {
-        alert("bridge_nowhere", format!("The bridge {} is not running on any node.", named(name)), next).of_bridge(name)
+        alert("bridge_nowhere", format!("The bridge {} is not running on any node.", named(name)), next)
+            .for_bridge(name)
     };
     all.into_iter().filter(|name| !is_run(name)).map(alert).collect()
 }
@@ -152,7 +158,7 @@ fn presence(reports: &[Report]) -> Option<Alert> {
     );
     let alert =
         alert("presence_differs", text, "Use the same value on every node, and restart the nodes that you change.");
-    Some(alert.subject(off).command(format!("nightjar ctl --node {} config", word(off))).link("#/nodes"))
+    Some(alert.subject(off).command(format!("nightjar ctl --node {} config", shell_quote(off))).link("#/nodes"))
 }
 
 /// The full queues, the longest first.
@@ -170,51 +176,54 @@ fn queue_alert(all: &[&FullQueue]) -> Option<Alert> {
     let text =
         format!("The queue of {} is full with {}: {}.", subject.phrase(), messages(first.messages), first.consequence);
     let settings: BTreeSet<String> =
-        all.iter().take(1 + NAMED).map(|queue| queue_settings(&queue.name, queue.is_stored)).collect();
+        all.iter().take(1 + MAX_NAMED).map(|queue| queue_settings(&queue.name, queue.is_stored)).collect();
     let settings = Vec::from_iter(settings).join("; ");
     let next = format!("Check whether the consumer is offline or too slow, or raise the limit ({settings}).");
     Some(
-        subject
-            .fill_in(alert("queue_full", text, next), others.iter().map(|queue| Subject::Named(&queue.name)).collect()),
+        subject.apply_to(
+            alert("queue_full", text, next),
+            others.iter().map(|queue| Subject::Named(&queue.name)).collect(),
+        ),
     )
 }
 
-/// The clients that currently have this trouble for this cause, on all nodes together, worst first.
+/// The clients with ongoing incidents of this kind and cause, summed over all nodes, highest count first.
 fn troubled(reports: &[Report], trouble: Trouble, cause: Cause, now: Wall) -> Vec<Troubled> {
-    let enough = match trouble {
+    let threshold = match trouble {
         Trouble::QueueFull => 1,
-        Trouble::Connect | Trouble::TakenOver => OFTEN,
-        _ => REPEATED,
+        Trouble::Connect | Trouble::TakenOver => CONNECTION_THRESHOLD,
+        _ => PACKET_THRESHOLD,
     };
     let all = reports
         .iter()
         .flat_map(|report| &report.troubled)
         .filter(|one| (one.trouble, one.cause) == (trouble, cause))
         .cloned();
-    let (with_name, mut rest): (Vec<_>, Vec<_>) = all.partition(|of| of.name.is_some());
-    let (mut found, seldom): (Vec<_>, Vec<_>) =
-        add_up(with_name, |of| of.name.clone()).into_iter().partition(|of| of.streak.count >= enough);
+    let (with_name, mut rest): (Vec<_>, Vec<_>) = all.partition(|entry| entry.name.is_some());
+    let (mut found, below_threshold): (Vec<_>, Vec<_>) = sum_by_key(with_name, |entry| entry.name.clone())
+        .into_iter()
+        .partition(|entry| entry.streak.count >= threshold);
     let is_refusal = !matches!(trouble, Trouble::TakenOver | Trouble::QueueFull | Trouble::Dropped);
     if is_refusal {
         // A program may use a new client ID each time.
-        rest.extend(seldom.into_iter().map(|of| Troubled { name: None, ..of }));
-    } else if found.iter().any(|of| of.streak.goes_on(now)) {
+        rest.extend(below_threshold.into_iter().map(|entry| Troubled { name: None, ..entry }));
+    } else if found.iter().any(|entry| entry.streak.goes_on(now)) {
         // Unattributed losses are reported only if no client is named.
         rest.clear();
     }
-    found.extend(add_up(rest, |of| (of.address.clone(), of.user.clone())));
-    found.retain(|of| of.streak.count >= enough && of.streak.goes_on(now));
-    found.sort_by_key(|of| Reverse(of.streak.count));
+    found.extend(sum_by_key(rest, |entry| (entry.address.clone(), entry.user.clone())));
+    found.retain(|entry| entry.streak.count >= threshold && entry.streak.goes_on(now));
+    found.sort_by_key(|entry| Reverse(entry.streak.count));
     found
 }
 
 /// Merges entries with the same key. The result has the topic and the reason of the latest one.
-fn add_up<K: Ord>(mut all: Vec<Troubled>, key: impl Fn(&Troubled) -> K) -> Vec<Troubled> {
-    all.sort_by_key(|of| Reverse(of.streak.last));
+fn sum_by_key<K: Ord>(mut all: Vec<Troubled>, key: impl Fn(&Troubled) -> K) -> Vec<Troubled> {
+    all.sort_by_key(|entry| Reverse(entry.streak.last));
     let mut sums: BTreeMap<K, Troubled> = BTreeMap::new();
     for one in all {
         match sums.get_mut(&key(&one)) {
-            // Each node has the queues of the store, and has counted the same.
+            // Stored queues are replicated, so every node has counted the same drops.
             Some(sum) if one.trouble == Trouble::QueueFull => sum.streak.count = sum.streak.count.max(one.streak.count),
             Some(sum) => sum.streak.join(one.streak),
             None => drop(sums.insert(key(&one), one)),
@@ -255,7 +264,7 @@ fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
     };
     let (head, tail) = who.split_at(if matches!(subject, Subject::Named(name) if who == named(name)) { 0 } else { 1 });
     let text = format!("{}{tail} {what} at {last}: {reason}.", head.to_uppercase());
-    Some(subject.fill_in(alert(kind, text, next).since(streak.since), others.iter().map(Subject::of).collect()))
+    Some(subject.apply_to(alert(kind, text, next).since(streak.since), others.iter().map(Subject::of).collect()))
 }
 
 /// The subject of an alert.
@@ -265,7 +274,7 @@ enum Subject<'a> {
     Named(&'a str),
     /// The clients at an address, optionally of one user.
     From(&'a str, Option<&'a str>),
-    /// Known only from the counters.
+    /// An unidentified subscriber, whose losses were only counted.
     Unknown,
 }
 
@@ -291,9 +300,9 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Its name and its dashboard page.
-    fn other(self) -> Option<Other> {
-        let (name, screen) = match self {
+    /// The subject's name and the link to its dashboard page.
+    fn name_and_link(self) -> Option<Other> {
+        let (name, page) = match self {
             Self::Named(name) => match name.strip_prefix(BRIDGE_PREFIX) {
                 Some(bridge) => (bridge, "#/bridges/"),
                 None if is_shared(name) => (name, "#/explain?about="),
@@ -302,35 +311,37 @@ impl<'a> Subject<'a> {
             Self::From(address, _) => (address, "#/explain?about="),
             Self::Unknown => return None,
         };
-        Some(Other { name: name.to_owned(), link: format!("{screen}{}", percent_encode(name)) })
+        Some(Other { name: name.to_owned(), link: format!("{page}{}", percent_encode(name)) })
     }
 
-    /// The same in a list of subjects, which may share its address.
-    fn among_others(self) -> Option<Other> {
+    /// Like [`Self::name_and_link`], but prefers the user name, because several listed subjects may share an address.
+    fn list_entry(self) -> Option<Other> {
         match self {
-            Self::From(_, Some(user)) => Self::From(user, None).other(),
-            _ => self.other(),
+            Self::From(_, Some(user)) => Self::From(user, None).name_and_link(),
+            _ => self.name_and_link(),
         }
     }
 
-    /// Makes it the subject of an alert, and lists the other affected subjects.
-    fn fill_in(self, mut alert: Alert, others: Vec<Self>) -> Alert {
-        alert.others = others.iter().filter_map(|other| other.among_others()).take(LISTED).collect();
-        let mut names: Vec<String> = alert.others.iter().take(NAMED).map(|other| named(&other.name)).collect();
+    /// Sets the alert's subject, command and link, and lists the other affected subjects.
+    fn apply_to(self, mut alert: Alert, others: Vec<Self>) -> Alert {
+        alert.others = others.iter().filter_map(|other| other.list_entry()).take(MAX_LISTED).collect();
+        let mut names: Vec<String> = alert.others.iter().take(MAX_NAMED).map(|other| named(&other.name)).collect();
         match others.len() - names.len() {
             0 => {}
-            more if others.len() + 1 >= REPORTED => names.push(format!("and at least {more} more")),
+            more if others.len() + 1 >= MAX_REPORTED => names.push(format!("and at least {more} more")),
             more => names.push(format!("and {more} more")),
         }
         if !alert.others.is_empty() {
             alert.text += &format!(" Also affected: {}.", names.join(", "));
         }
-        let Some(Other { name, link }) = self.other() else { return alert.command("nightjar ctl status --figures") };
+        let Some(Other { name, link }) = self.name_and_link() else {
+            return alert.command("nightjar ctl status --figures");
+        };
         if link.starts_with("#/bridges/") {
-            return alert.of_bridge(&name);
+            return alert.for_bridge(&name);
         }
         let end_of_options = if name.starts_with('-') { "-- " } else { "" };
-        alert.command(format!("nightjar ctl explain {end_of_options}{}", word(&name))).subject(name).link(link)
+        alert.command(format!("nightjar ctl explain {end_of_options}{}", shell_quote(&name))).subject(name).link(link)
     }
 }
 
@@ -352,15 +363,15 @@ mod tests {
         }
     }
 
-    fn texts(of_nodes: Vec<Vec<Troubled>>, now: u64) -> Vec<String> {
+    fn texts(by_node: Vec<Vec<Troubled>>, now: u64) -> Vec<String> {
         let reports: Vec<Report> =
-            of_nodes.into_iter().map(|troubled| Report { troubled, ..Report::default() }).collect();
+            by_node.into_iter().map(|troubled| Report { troubled, ..Report::default() }).collect();
         let found = alerts(&reports, &[], Wall(now));
         found.into_iter().map(|alert| alert.text.replace("1970-01-01T00:00:00.000Z", "T")).collect()
     }
 
     #[test]
-    fn what_happens_to_a_client_is_added_up_over_the_nodes_and_ends() {
+    fn client_incidents_are_summed_over_nodes_and_expire() {
         let twin = || vec![vec![troubled(Trouble::TakenOver, Some("twin"), 2)]; 3];
         assert_eq!(texts(twin(), 0), ["twin was disconnected 6 times, most recently at T: why."]);
         assert_eq!(texts(twin(), 120_000), [""; 0]);
@@ -372,13 +383,17 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_new_identifier_each_time_is_known_by_its_address() {
+    fn clients_with_changing_ids_are_grouped_by_address() {
         let each = |trouble| vec![(0..5).map(|id| troubled(trouble, Some(&id.to_string()), 1)).collect()];
         assert_eq!(
             texts(each(Trouble::Connect), 0),
             ["A client at 10.0.0.1 failed to connect 5 times, most recently at T: why."]
         );
-        assert_eq!(texts(each(Trouble::TakenOver), 0), [""; 0], "devices behind one address come back now and then");
+        assert_eq!(
+            texts(each(Trouble::TakenOver), 0),
+            [""; 0],
+            "devices behind one address may reconnect occasionally"
+        );
     }
 
     #[test]
@@ -396,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn each_subject_leads_to_its_own_screen() {
+    fn each_subject_links_to_its_own_page() {
         let queue =
             |name: &str, messages| FullQueue { name: name.into(), messages, consequence: "c".into(), is_stored: true };
         let full_queues = vec![queue("$bridge/cloud", 9), queue("archiver", 5), queue("$share/g/a", 2)];
@@ -414,12 +429,12 @@ mod tests {
             assert!(alert.next.contains(setting), "{}", alert.next);
         }
         let links: Vec<&str> =
-            alert.link.iter().chain(alert.others.iter().map(|of| &of.link)).map(String::as_str).collect();
+            alert.link.iter().chain(alert.others.iter().map(|entry| &entry.link)).map(String::as_str).collect();
         assert_eq!(links, ["#/bridges/cloud", "#/clients/archiver", "#/explain?about=%24share%2Fg%2Fa"]);
     }
 
     #[test]
-    fn what_only_all_nodes_together_know_is_told() {
+    fn cluster_wide_alerts_combine_the_reports_of_all_nodes() {
         let report = |node: &str, publishes_presence| Report {
             node: Some(node.into()),
             alerts: vec![

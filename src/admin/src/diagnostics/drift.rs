@@ -6,9 +6,9 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A difference or an edit raises an alert after this many milliseconds, so that a reload in progress raises none.
-const LASTING_MS: u64 = 10_000;
+const ALERT_AFTER_MS: u64 = 10_000;
 /// How many settings an alert names.
-const NAMED: usize = 5;
+const MAX_NAMED: usize = 5;
 const COMMAND: &str = "nightjar ctl config diff";
 
 /// The reports by node name, which is empty on a standalone broker.
@@ -64,7 +64,7 @@ pub(super) fn alerts(reports: &Reports<'_>) -> impl Iterator<Item = Alert> {
         alert("reload_failed", format!("A reload failed{text}"), "Fix the error, and run nightjar ctl reload.")
     });
     let edited = first_with_nodes(reports, |report| {
-        report.not_applied.as_ref().filter(|_| report.error.is_none() && report.not_applied_ms >= LASTING_MS)
+        report.not_applied.as_ref().filter(|_| report.error.is_none() && report.not_applied_ms >= ALERT_AFTER_MS)
     });
     let edited = edited.map(|text| {
         let next =
@@ -74,7 +74,7 @@ pub(super) fn alerts(reports: &Reports<'_>) -> impl Iterator<Item = Alert> {
     [failed, drift(reports), edited].into_iter().flatten().map(|alert| alert.command(COMMAND).link("#/config"))
 }
 
-/// Names the nodes that have a problem, and quotes the first one's.
+/// Formats the names of the nodes that have a problem, followed by the first node's problem.
 fn first_with_nodes(reports: &Reports<'_>, problem: impl Fn(&ConfigReport) -> Option<&String>) -> Option<String> {
     let (nodes, problems): (Vec<&str>, Vec<_>) =
         reports.iter().filter_map(|(name, report)| Some((*name, problem(report)?))).unzip();
@@ -85,17 +85,18 @@ fn first_with_nodes(reports: &Reports<'_>, problem: impl Fn(&ConfigReport) -> Op
 
 fn drift(reports: &Reports<'_>) -> Option<Alert> {
     let mut stable = reports.clone();
-    stable.retain(|_, report| report.stable_ms >= LASTING_MS);
-    let lasting = differences(&stable);
+    stable.retain(|_, report| report.stable_ms >= ALERT_AFTER_MS);
+    let persistent = differences(&stable);
     let mut found = differences(reports);
-    found
-        .retain(|difference| !difference.deliberate && lasting.iter().any(|other| other.setting == difference.setting));
+    found.retain(|difference| {
+        !difference.deliberate && persistent.iter().any(|other| other.setting == difference.setting)
+    });
     let describe = |difference: &ConfigDifference| {
         let groups: Vec<String> = difference.values.iter().map(|variant| variant.nodes.join(", ")).collect();
         format!("{} ({})", difference.setting, groups.join(" versus "))
     };
-    let mut named: Vec<String> = found.iter().take(NAMED).map(describe).collect();
-    named.extend((found.len() > NAMED).then(|| format!("{} more", found.len() - NAMED)));
+    let mut named: Vec<String> = found.iter().take(MAX_NAMED).map(describe).collect();
+    named.extend((found.len() > MAX_NAMED).then(|| format!("{} more", found.len() - MAX_NAMED)));
     let next =
         "Give all nodes the same files and run nightjar ctl reload. List deliberate differences in cluster.may_differ.";
     (!found.is_empty())
@@ -108,11 +109,11 @@ mod tests {
 
     fn report(keys: &[&str]) -> ConfigReport {
         let values = keys.iter().map(|key| ((*key).to_owned(), ComparedValue { shown: String::new(), digest: 0 }));
-        ConfigReport { values: Some(values.collect()), stable_ms: LASTING_MS, ..ConfigReport::default() }
+        ConfigReport { values: Some(values.collect()), stable_ms: ALERT_AFTER_MS, ..ConfigReport::default() }
     }
 
     #[test]
-    fn only_a_lasting_and_unintended_difference_raises_an_alert() {
+    fn only_a_persistent_and_unintended_difference_raises_an_alert() {
         let with_bridge = report(&["bridges.hub", "bridges.hub.address"]);
         let text = |other: ConfigReport| drift(&[("a", &with_bridge), ("b", &other)].into()).map(|alert| alert.text);
         let allowing = |entry: &str| ConfigReport { may_differ: vec![entry.to_owned()], ..report(&[]) };

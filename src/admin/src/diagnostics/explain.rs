@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 
-/// The verdict for a connected client mentions a longer silence, in milliseconds.
+/// The verdict mentions that a connected client is silent after this many milliseconds without a message.
 const SILENT_AFTER_MS: u64 = 120_000;
 
 /// The kind of subject.
@@ -108,7 +108,7 @@ impl Answer {
         Some(answer)
     }
 
-    /// Adds what follows from the reports of all nodes together.
+    /// Adds the findings about a topic that depend on the reports of all nodes.
     fn complete_topic(&mut self, others: OtherReceivers) {
         let last = self.latest(Category::Published).map(|published| published.at.clone());
         self.sentences.retain(|one| one.about != Category::Published || Some(&one.at) == last.as_ref());
@@ -173,7 +173,7 @@ impl Answer {
         }
     }
 
-    /// The bridge that is the subject.
+    /// The name of the bridge, if the subject is a bridge.
     fn bridge(&self) -> Option<&str> {
         self.name.strip_prefix(BRIDGE_PREFIX).filter(|_| self.kind == Kind::Client)
     }
@@ -202,8 +202,8 @@ impl Answer {
         Some(answer)
     }
 
-    /// Adds an alert of a bridge. A bridge queues messages even if its remote broker is down. `used` are the bridges that
-    /// forward a topic of the client.
+    /// Adds a bridge's alert, because a bridge accepts messages even if its remote broker is down. `used` lists the
+    /// bridges that forward a topic of the client.
     pub(crate) fn add_bridge_alert(&mut self, alert: &Alert, used: &[String]) {
         let Some(name) = alert.subject.as_deref() else { return };
         for statement in self.sentences.iter_mut().filter(|statement| receiving_bridge(statement) == Some(name)) {
@@ -243,7 +243,7 @@ impl Answer {
             }
             Some(false) => {
                 let [disconnect, session] = [Category::Disconnected, Category::Session].map(|about| self.latest(about));
-                // Only an administrative change to the session has a time.
+                // Among the session findings, only administrative changes have a time.
                 let later_change = session.filter(|change| change.at > disconnect.and_then(|event| event.at.clone()));
                 let known = later_change.or(disconnect).or(session);
                 Some(known.map_or("No client is connected.", |statement| &statement.text))
@@ -289,7 +289,7 @@ fn change_statement(kind: Kind, name: &str, change: &AuditEntry) -> Option<State
         }
         (Kind::User, "change user") if is_target => (Category::Session, "changed the user".to_owned()),
         (Kind::User, "remove user") if is_target => (Category::Session, "removed the user".to_owned()),
-        // The description of a dynamic security command.
+        // The target of a dynamic security command starts with `user NAME`.
         (Kind::User, _) if target.split(", ").next()?.strip_prefix("user ") == Some(name) => {
             (Category::Session, format!("ran {action} on the user"))
         }
@@ -351,7 +351,7 @@ impl Checklist {
     }
 
     /// The result for a client whose node did not respond.
-    pub(crate) fn of_unresponsive_node(Missing { node, why }: &Missing) -> Self {
+    pub(crate) fn for_unresponsive_node(Missing { node, why }: &Missing) -> Self {
         let mut checklist = Self::new(&Delivery::default(), &[]);
         checklist.fail_at_node(format!("the client is connected to node {node}, which {why}"));
         checklist
@@ -361,7 +361,7 @@ impl Checklist {
         self.fail_at_node(format!("node {node} has no quorum, so only its own QoS 0 messages are delivered"));
     }
 
-    /// Makes the node the verdict, unless another check has already failed.
+    /// Makes a node problem the verdict, unless another check has already failed.
     fn fail_at_node(&mut self, detail: String) {
         if std::mem::take(&mut self.receives) {
             self.summary.clone_from(&detail);
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn the_receivers_of_all_nodes_are_added_up_and_one_has_published_last() {
+    fn topic_sums_receivers_and_keeps_only_the_latest_publisher() {
         let of_node = |name: &str, ok, minute: u64| {
             let published = event(Category::Published, Some(true), &minute.to_string(), minute);
             let mut report = report(false, vec![Statement::new(Category::Receivers, ok, name)], vec![published]);

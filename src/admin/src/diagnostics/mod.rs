@@ -1,4 +1,4 @@
-//! Alerts and `explain`, as pure functions of what the nodes report.
+//! Alerts and `explain`, as pure functions of the nodes' reports.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -6,6 +6,8 @@
 //! | `trends` | whether a counter is still rising, and since when a bridge is down |
 //! | `node_alerts`, `cluster_alerts` | the alerts of one node, and of all nodes together |
 //! | `queue_alerts` | dead letters, nearly full queues, and queues without their bridge |
+//! | `stream_alerts`, `topic_alerts`, `drift` | streams; suspicious topics; configurations that differ |
+//! | `notices`, `webhook` | when alerts are announced, and the requests that announce them |
 //! | `explain` | merges the nodes' findings about a subject, and selects the verdict |
 
 pub(crate) mod alerts;

@@ -1,6 +1,6 @@
 //! The alerts that a node detects locally, as a pure function from [`Facts`] to [`Alert`]s.
 
-use crate::diagnostics::alerts::{Alert, alert, sort, word};
+use crate::diagnostics::alerts::{Alert, alert, shell_quote, sort};
 use crate::diagnostics::queue_alerts::{self, QueueFacts};
 use crate::diagnostics::stream_alerts;
 use crate::diagnostics::topic_alerts;
@@ -16,14 +16,14 @@ use nightjar_telemetry::{escape, plain};
 use std::collections::BTreeMap;
 
 /// Free space below which a large disk raises an alert. For a small disk the limit is a third of its capacity.
-const LITTLE_SPACE: u64 = 1 << 30;
+const LOW_DISK_BYTES: u64 = 1 << 30;
 /// Draining the queues is advised only if they hold at least this much.
 const SIGNIFICANT_QUEUED_BYTES: u64 = 1 << 20;
 /// An alert is raised if the disk will be full within this many hours at the current growth rate.
-const SOON_HOURS: f64 = 24.0;
+const DISK_FULL_WARNING_HOURS: f64 = 24.0;
 
-const FIGURES: &str = "nightjar ctl status --figures";
-const LONGEST_QUEUES: &str = "#/sessions?sort=queued&order=desc";
+const STATISTICS_COMMAND: &str = "nightjar ctl status --figures";
+const LONGEST_QUEUES_LINK: &str = "#/sessions?sort=queued&order=desc";
 
 /// The inputs from which a node's alerts are computed.
 #[derive(Debug)]
@@ -73,17 +73,18 @@ pub(crate) struct Facts {
 /// Returns the alerts of a node and of the cluster as that node sees it, most severe first.
 pub(crate) fn alerts(facts: &Facts) -> Vec<Alert> {
     let mut own = Vec::new();
-    for rule in [store, clients_served, disk, memory, own_limits, certificates, credentials, concerns, bridges, backups]
+    for rule in
+        [store, clients_served, disk, memory, node_limits, certificates, credentials, concerns, bridges, backups]
     {
         rule(facts, &mut own);
     }
-    own.extend(stream_alerts::of_node(&facts.stream_losses, facts.now));
+    own.extend(stream_alerts::node_alert(&facts.stream_losses, facts.now));
     topic_alerts::foreign_prefixes(facts, &mut own);
     topic_alerts::control_characters(facts, &mut own);
     let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
     found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit));
     found.extend(queue_alerts::alerts(&facts.queues));
-    found.extend(stream_alerts::of_cluster(&facts.streams, &facts.stream_losses));
+    found.extend(stream_alerts::cluster_alerts(&facts.streams, &facts.stream_losses));
     if let Some(status) = &facts.cluster {
         nodes(status, &mut found);
         shards(status, &mut found);
@@ -98,7 +99,7 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
             let text = format!("Messages are not acknowledged because a journal write failed ({}).", escape(why));
             let next =
                 "Repair the disk, then restart the broker. Publishers keep their unacknowledged QoS 1 and 2 messages.";
-            found.push(alert("not_durable", text, next).command(FIGURES));
+            found.push(alert("not_durable", text, next).command(STATISTICS_COMMAND));
         }
         Health::Stalled { why, .. } => {
             let text = format!(
@@ -106,7 +107,7 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
                 escape(why)
             );
             let next = "Free some disk space. The broker resumes automatically.";
-            found.push(alert("not_durable", text, next).command(FIGURES));
+            found.push(alert("not_durable", text, next).command(STATISTICS_COMMAND));
         }
         Health::Writable if facts.holds_publishers_back && facts.checkpoint_held => {
             let text = "Publishers are blocked: the remaining disk space is reserved for delivering stored messages.";
@@ -116,7 +117,7 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
         Health::Writable if facts.holds_publishers_back => {
             let text = "Publishers are under backpressure because storage cannot keep up.";
             let next = "Check the disk's sync latency and the busiest topics.";
-            found.push(alert("publishers_held_back", text, next).command(FIGURES).link("#/topics"));
+            found.push(alert("publishers_held_back", text, next).command(STATISTICS_COMMAND).link("#/topics"));
         }
         Health::Writable => {}
     }
@@ -145,12 +146,15 @@ fn clients_served(facts: &Facts, found: &mut Vec<Alert>) {
     if !facts.loops_run {
         let next = "Check the log. Restart the broker if it does not recover.";
         found.push(
-            alert("not_serving", "The node is not serving clients: an event loop is stalled.", next).command(FIGURES),
+            alert("not_serving", "The node is not serving clients: an event loop is stalled.", next)
+                .command(STATISTICS_COMMAND),
         );
     } else if facts.listeners.is_empty() && !facts.is_stopping && !is_draining {
         let next = "Check that a majority of the nodes is reachable and has free disk space. A cluster node opens its \
              listeners only after it has quorum and has caught up.";
-        found.push(alert("not_serving", "Clients cannot connect: no listener is open.", next).command(FIGURES));
+        found.push(
+            alert("not_serving", "Clients cannot connect: no listener is open.", next).command(STATISTICS_COMMAND),
+        );
     }
     if let Some(why) = facts.cluster.as_ref().filter(|_| !is_draining).and_then(Status::unready) {
         let text = format!("This node cannot acknowledge messages: {}.", plain(&why));
@@ -167,13 +171,13 @@ fn disk(facts: &Facts, found: &mut Vec<Alert>) {
             return alert("disk_filling", text, "Free some space, or enlarge the disk.").command("nightjar ctl store");
         }
         let next = "Free some space, or let offline clients connect and receive their queued messages.";
-        alert("disk_filling", text, next).command("nightjar ctl sessions list").link(LONGEST_QUEUES)
+        alert("disk_filling", text, next).command("nightjar ctl sessions list").link(LONGEST_QUEUES_LINK)
     };
     let megabytes = free >> 20;
-    let limit = facts.disk.capacity_bytes.map_or(LITTLE_SPACE, |capacity| LITTLE_SPACE.min(capacity / 3));
+    let limit = facts.disk.capacity_bytes.map_or(LOW_DISK_BYTES, |capacity| LOW_DISK_BYTES.min(capacity / 3));
     if free < limit || facts.checkpoint_held {
         found.push(alert(format!("The disk has {megabytes} MiB left.")));
-    } else if let Some(hours) = facts.full_in_hours.filter(|hours| *hours < SOON_HOURS) {
+    } else if let Some(hours) = facts.full_in_hours.filter(|hours| *hours < DISK_FULL_WARNING_HOURS) {
         found.push(alert(format!("The disk will be full in about {hours:.0} hours at the current growth rate.")));
     }
 }
@@ -196,7 +200,7 @@ fn limit(limit: &FullLimit) -> Alert {
         _ if setting.contains("retained") => ("retained", "#/retained"),
         _ if setting.contains("delayed") => ("delayed", "#/"),
         _ if setting.contains("subscriptions") => ("subscriptions", "#/subscriptions"),
-        _ => ("sessions", LONGEST_QUEUES),
+        _ => ("sessions", LONGEST_QUEUES_LINK),
     };
     let alert = alert(
         "limit_reached",
@@ -206,9 +210,9 @@ fn limit(limit: &FullLimit) -> Alert {
     alert.subject(setting).command(format!("nightjar ctl {list} list")).link(link)
 }
 
-fn own_limits(facts: &Facts, found: &mut Vec<Alert>) {
+fn node_limits(facts: &Facts, found: &mut Vec<Alert>) {
     found.extend(facts.full_limits.iter().filter(|limit| !limit.is_of_cluster).map(limit));
-    if let Some(closed) = facts.trends.closed_connections.going_on(facts.now) {
+    if let Some(closed) = facts.trends.closed_connections.active_streak(facts.now) {
         let text = format!(
             "{} connections were rejected by a connection limit or rate limit, most recently at {}.",
             closed.count, closed.last
@@ -237,7 +241,7 @@ fn certificates(facts: &Facts, found: &mut Vec<Alert>) {
     }
     for BridgeStatus { name, certificate_expires, .. } in &facts.bridges {
         let alert = check(&format!("bridges.{name}"), *certificate_expires, format!("the bridge {}", named(name)));
-        found.extend(alert.map(|alert| alert.of_bridge(name)));
+        found.extend(alert.map(|alert| alert.for_bridge(name)));
     }
     let admin = facts.validities.get("admin").map(|validity| Time(validity.until));
     let alert = check("admin", admin, "the dashboard (admin.certificate)".to_owned());
@@ -269,7 +273,7 @@ fn credentials(facts: &Facts, found: &mut Vec<Alert>) {
 }
 
 fn concerns(facts: &Facts, found: &mut Vec<Alert>) {
-    let of_list = |listener: &str, what: String, next: &str| {
+    let crl_alert = |listener: &str, what: String, next: &str| {
         let text = format!("A revocation list of the listener {} {what}.", named(listener));
         alert("revocation_list", text, next).subject(listener).command("nightjar ctl config").link("#/config")
     };
@@ -281,13 +285,13 @@ fn concerns(facts: &Facts, found: &mut Vec<Alert>) {
         }
         Concern::ListEnded { listener, at } => {
             let next = "Install a current CRL. The broker loads it automatically.";
-            of_list(listener, "has expired, so recently revoked certificates are still accepted".to_owned(), next)
+            crl_alert(listener, "has expired, so recently revoked certificates are still accepted".to_owned(), next)
                 .since(*at)
         }
         Concern::ForeignList { listener, issuer } => {
             let next = "Install the correct CRL. If its issuer is an intermediate CA of your clients, add that CA to \
                  intermediates.";
-            of_list(listener, format!("was issued by {}, which is not in client_ca", plain(issuer)), next)
+            crl_alert(listener, format!("was issued by {}, which is not in client_ca", plain(issuer)), next)
         }
         Concern::OtherShards { address, shards } => {
             let own = facts.cluster.as_ref().map_or(0, |cluster| cluster.shards);
@@ -302,10 +306,10 @@ fn nodes(cluster: &Status, found: &mut Vec<Alert>) {
     // `has_quorum` stays true for a moment after the other nodes fail.
     let can_replace = cluster.has_quorum && cluster.nodes_up() * 2 > cluster.nodes.len();
     for node in &cluster.nodes {
-        let (name, word) = (named(&node.name), word(&node.name));
+        let (name, quoted) = (named(&node.name), shell_quote(&node.name));
         let alert = if !node.up && !node.this {
             let next = if can_replace {
-                format!("Start the node. If it is permanently lost, run: nightjar ctl cluster replace {word}.")
+                format!("Start the node. If it is permanently lost, run: nightjar ctl cluster replace {quoted}.")
             } else {
                 "Start the node, or repair the network. If most nodes are permanently lost, see docs/cluster.md."
                     .to_owned()
@@ -317,8 +321,8 @@ fn nodes(cluster: &Status, found: &mut Vec<Alert>) {
                 text += " Each shard has a single voter, so an acknowledged message may be on only one disk.";
             }
             let next = format!(
-                "Return the node to service (nightjar ctl cluster resume {word}), \
-                 or remove it (nightjar ctl cluster leave {word})."
+                "Return the node to service (nightjar ctl cluster resume {quoted}), \
+                 or remove it (nightjar ctl cluster leave {quoted})."
             );
             alert("node_drained", text, next)
         } else {
@@ -331,16 +335,16 @@ fn nodes(cluster: &Status, found: &mut Vec<Alert>) {
 fn shards(cluster: &Status, found: &mut Vec<Alert>) {
     let mut add =
         |alert: Alert| found.push(alert.command("nightjar ctl cluster status").link("#/nodes").subject("shards"));
-    let (unled, thin) = (cluster.shards_without_leader.len(), cluster.shards_missing_replicas.len());
+    let (leaderless, under_replicated) = (cluster.shards_without_leader.len(), cluster.shards_missing_replicas.len());
     let shards = cluster.shards;
-    if unled > 0 {
-        let text = format!("{unled} of {shards} shards have no leader, so their messages are not acknowledged.");
+    if leaderless > 0 {
+        let text = format!("{leaderless} of {shards} shards have no leader, so their messages are not acknowledged.");
         let next =
             "An election takes about two seconds. If the alert persists, start the offline nodes to restore quorum.";
         add(alert("shard_without_leader", text, next));
     }
-    if thin > 0 {
-        let text = format!("{thin} of {shards} shards are under-replicated.");
+    if under_replicated > 0 {
+        let text = format!("{under_replicated} of {shards} shards are under-replicated.");
         let next = "Start any offline nodes. Do not stop another node until all replicas are restored.";
         add(alert("shard_without_replica", text, next));
     }
@@ -350,7 +354,7 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
     for bridge in &facts.bridges {
         let (name, trends) = (named(&bridge.name), facts.trends.bridges.get(&bridge.name));
         let is_sink = bridge.is_sink();
-        if bridge.is_late() {
+        if bridge.is_down() {
             let why = plain(bridge.last_error.as_deref().unwrap_or("no error was reported"));
             let advice = match bridge.state {
                 "ended" => "The bridge is configured to connect only once. To reconnect, pause it and then resume it.",
@@ -360,29 +364,32 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
             let next = format!("The bridge has {} queued. {advice}", messages(bridge.queue.messages));
             let problem = if is_sink { "cannot write to its sink" } else { "is not connected" };
             let alert = alert("bridge_down", format!("The bridge {name} {problem}: {why}."), next);
-            found
-                .push(alert.of_bridge(&bridge.name).since(trends.and_then(|of| of.down_since).unwrap_or(bridge.since)));
+            found.push(
+                alert
+                    .for_bridge(&bridge.name)
+                    .since(trends.and_then(|trends| trends.down_since).unwrap_or(bridge.since)),
+            );
         }
         let denied = facts.denied_bridges.get(&bridge.name);
         let misspelled = facts.filter_warnings.get(&bridge.name);
-        let mut wrongs = Vec::from_iter(denied.into_iter().chain(misspelled).map(|problem| plain(problem).to_string()));
+        let mut problems =
+            Vec::from_iter(denied.into_iter().chain(misspelled).map(|problem| plain(problem).to_string()));
         if bridge.suspect.is_some() && bridge.is_connected() {
-            wrongs.extend(bridge.last_error.as_deref().map(|error| plain(error).to_string()));
+            problems.extend(bridge.last_error.as_deref().map(|error| plain(error).to_string()));
         }
         if let Some(filter) = bridge.refused_filters.first().filter(|_| bridge.is_connected()) {
-            wrongs.push(format!("the remote broker rejected the subscription to {}", named(filter)));
+            problems.push(format!("the remote broker rejected the subscription to {}", named(filter)));
         }
-        for (counter, what) in trends
-            .iter()
-            .flat_map(|of| [(&of.set_aside, "it could not deliver"), (&of.not_taken, "the local broker rejected")])
-        {
-            let streak = counter.going_on(facts.now);
-            wrongs.extend(
+        for (counter, what) in trends.iter().flat_map(|trends| {
+            [(&trends.set_aside, "it could not deliver"), (&trends.not_taken, "the local broker rejected")]
+        }) {
+            let streak = counter.active_streak(facts.now);
+            problems.extend(
                 streak.map(|streak| format!("{what} {}, most recently at {}", messages(streak.count), streak.last)),
             );
         }
-        if !wrongs.is_empty() {
-            let text = format!("The bridge {name} is not forwarding all messages: {}.", wrongs.join("; "));
+        if !problems.is_empty() {
+            let text = format!("The bridge {name} is not forwarding all messages: {}.", problems.join("; "));
             let next = if denied.is_some() {
                 "Allow that user to subscribe to these topics, or change local_user."
             } else if misspelled.is_some() {
@@ -392,7 +399,7 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
             } else {
                 "The log lists the affected topics and reasons. Check any filter, and the access rules and limits on both brokers."
             };
-            found.push(alert("bridge_refused", text, next).of_bridge(&bridge.name));
+            found.push(alert("bridge_refused", text, next).for_bridge(&bridge.name));
         }
     }
 }
@@ -401,7 +408,7 @@ fn backups(facts: &Facts, found: &mut Vec<Alert>) {
     let Some((at, why)) = &facts.failed_backup else { return };
     let text = format!("The scheduled backup failed: {}.", plain(why));
     let next = "Fix the cause. The broker retries every minute.";
-    found.push(alert("backup_failed", text, next).command(FIGURES).since(*at));
+    found.push(alert("backup_failed", text, next).command(STATISTICS_COMMAND).since(*at));
 }
 
 #[cfg(test)]
@@ -412,7 +419,7 @@ mod tests {
     const DAY_MILLIS: u64 = 86_400_000;
 
     /// A healthy node.
-    fn well() -> Facts {
+    fn healthy_facts() -> Facts {
         let listener = ListenerStatus {
             name: "main".into(),
             address: "127.0.0.1:1883".into(),
@@ -509,7 +516,7 @@ mod tests {
         {
             let mut status = Status { has_quorum, shards_missing_replicas: vec![0], ..cluster(count) };
             status.nodes[up..].iter_mut().for_each(|node| node.up = false);
-            let found = alerts(&Facts { cluster: Some(status), ..well() });
+            let found = alerts(&Facts { cluster: Some(status), ..healthy_facts() });
             assert_eq!(found[0].kind, "node_missing");
             assert_eq!(found.iter().any(|alert| alert.next.contains("replace")), expected, "{found:#?}");
         }
@@ -520,16 +527,16 @@ mod tests {
         for (count, replicas, expected) in [(3, 1, true), (4, 3, false)] {
             let mut status = Status { replicas, ..cluster(count) };
             status.nodes[2].stage = "draining";
-            let found = alerts(&Facts { cluster: Some(status), ..well() });
+            let found = alerts(&Facts { cluster: Some(status), ..healthy_facts() });
             assert_eq!(found[0].kind, "node_drained");
             assert_eq!(found[0].text.contains("single voter"), expected, "{found:#?}");
         }
     }
 
     #[test]
-    fn the_worst_comes_first_and_each_has_its_next_step() {
-        assert_eq!(alerts(&well()), []);
-        let mut facts = well();
+    fn alerts_are_sorted_by_severity_and_have_commands() {
+        assert_eq!(alerts(&healthy_facts()), []);
+        let mut facts = healthy_facts();
         facts.health = Health::Failed { why: "No space\nleft".into() };
         facts.disk_free = Some(5 << 20);
         facts.durability = "interval";
@@ -555,7 +562,7 @@ mod tests {
 
     #[test]
     fn the_disk_alert_fits_the_capacity_and_the_queues() {
-        let mut facts = Facts { disk_free: Some(400 << 20), ..well() };
+        let mut facts = Facts { disk_free: Some(400 << 20), ..healthy_facts() };
         facts.disk.capacity_bytes = Some(1 << 30);
         assert_eq!(alerts(&facts), []);
         (facts.checkpoint_held, facts.holds_publishers_back) = (true, true);
@@ -566,14 +573,14 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_told_of_before_it_is_full() {
+    fn disk_alert_is_raised_before_the_disk_is_full() {
         for (free, hours, expected) in [
-            (LITTLE_SPACE - 1, None, 1),
-            (LITTLE_SPACE, None, 0),
-            (LITTLE_SPACE, Some(23.0), 1),
-            (LITTLE_SPACE, Some(25.0), 0),
+            (LOW_DISK_BYTES - 1, None, 1),
+            (LOW_DISK_BYTES, None, 0),
+            (LOW_DISK_BYTES, Some(23.0), 1),
+            (LOW_DISK_BYTES, Some(25.0), 0),
         ] {
-            let facts = Facts { disk_free: Some(free), full_in_hours: hours, ..well() };
+            let facts = Facts { disk_free: Some(free), full_in_hours: hours, ..healthy_facts() };
             assert_eq!(alerts(&facts).len(), expected, "{free} {hours:?}");
         }
     }

@@ -1,7 +1,8 @@
-//! Decides when an alert is announced as begun or cleared, and remembers which destinations still need the announcement.
+//! Decides when to announce that an alert has begun or cleared, and tracks which destinations still need each notice.
 //!
-//! The notices are not replicated through Raft, because the most important ones concern the loss of the quorum. Nodes merge
-//! each other's lists instead. Merging is idempotent and commutative, so both sides of a partition may add to theirs.
+//! The notices are not replicated through Raft, because the most important ones concern the loss of the quorum. Nodes
+//! merge each other's lists instead. Merging is idempotent and commutative, so both sides of a partition may add
+//! notices.
 
 use crate::diagnostics::alerts::Alert;
 use crate::model::Missing;
@@ -16,11 +17,11 @@ const BEGIN_AFTER_MS: u64 = 9_000;
 const CLEAR_AFTER_MS: u64 = 19_000;
 const MAX_CLEAR_AFTER_MS: u64 = 900_000;
 const HOUR_MS: u64 = 3_600_000;
-/// Notices are kept and retried for this long, and up to this number. Those of active alerts are always kept.
-const KEPT_MS: u64 = 24 * HOUR_MS;
+/// How long notices are kept and retried, and their maximum number. The notices of active alerts are always kept.
+const RETENTION_MS: u64 = 24 * HOUR_MS;
 const MAX_NOTICES: usize = 500;
 
-/// The announcement that an alert has begun or cleared. Nodes exchange the field names.
+/// The announcement that an alert has begun or cleared. Nodes exchange it, so the field names must not change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Notice {
     pub(crate) key: String,
@@ -29,7 +30,7 @@ pub(crate) struct Notice {
     pub(crate) at: Time,
     pub(crate) began_at: Time,
     pub(crate) alert: Alert,
-    /// The destinations that have not received it yet.
+    /// The destinations that have not received the notice yet.
     pub(crate) undelivered: BTreeSet<String>,
 }
 
@@ -43,7 +44,8 @@ impl Notice {
     }
 }
 
-/// Identifies an alert over time. An alert about clients or queues names the worst one, so its subject is not part of that.
+/// The key that identifies an alert over time. It omits the subject of alerts about clients or queues, because they
+/// name whichever one is currently the worst.
 fn key_of(alert: &Alert) -> String {
     let has_fixed_subject = ["bridge_", "node_", "certificate_"].iter().any(|start| alert.kind.starts_with(start));
     let subject = alert.subject.as_deref().filter(|_| has_fixed_subject).unwrap_or_default();
@@ -60,7 +62,7 @@ pub(crate) struct Debounce(BTreeMap<String, Tick>);
 pub(crate) struct Observation<'a> {
     pub(crate) alerts: &'a [Alert],
     pub(crate) missing: &'a [Missing],
-    /// False after a start, while alerts that need some time to appear may be missing.
+    /// False shortly after a start, when alerts that take time to detect may still be missing.
     pub(crate) may_clear: bool,
     pub(crate) tick: Tick,
     pub(crate) now: Time,
@@ -88,40 +90,45 @@ impl Notices {
         (CLEAR_AFTER_MS << recurrences.min(8)).min(MAX_CLEAR_AFTER_MS)
     }
 
-    /// Adds and returns the notices that are due. `destinations` selects who gets an alert.
+    /// Adds and returns the notices that are due. `destinations` selects the recipients of an alert.
     pub(crate) fn observe(
         &mut self,
         debounce: &mut Debounce,
-        seen: &Observation<'_>,
+        observation: &Observation<'_>,
         destinations: impl Fn(&Alert) -> BTreeSet<String>,
     ) -> Vec<Notice> {
         let latest = self.latest();
-        let current: BTreeMap<String, &Alert> = seen.alerts.iter().rev().map(|alert| (key_of(alert), alert)).collect();
+        let current: BTreeMap<String, &Alert> =
+            observation.alerts.iter().rev().map(|alert| (key_of(alert), alert)).collect();
         let is_active = |key: &str| latest.get(key).is_some_and(|notice| notice.has_begun());
         let begun = current.iter().filter(|(key, _)| !is_active(key));
         let begun = begun.map(|(key, alert)| (key.as_str(), *alert, BEGIN_AFTER_MS));
         // The problems of an unresponsive node are unknown, not solved.
         let is_unknown = |alert: &Alert| {
             !alert.kind.starts_with("bridge_")
-                && seen.missing.iter().any(|silent| alert.node.as_ref() == Some(&silent.node))
+                && observation.missing.iter().any(|silent| alert.node.as_ref() == Some(&silent.node))
         };
         let gone = latest.values().filter(|notice| {
-            seen.may_clear && notice.has_begun() && !current.contains_key(&notice.key) && !is_unknown(&notice.alert)
+            observation.may_clear
+                && notice.has_begun()
+                && !current.contains_key(&notice.key)
+                && !is_unknown(&notice.alert)
         });
-        let gone = gone.map(|notice| (notice.key.as_str(), &notice.alert, self.clear_after(&notice.key, seen.now)));
+        let gone =
+            gone.map(|notice| (notice.key.as_str(), &notice.alert, self.clear_after(&notice.key, observation.now)));
         let previous = std::mem::take(&mut debounce.0);
         let mut due = Vec::new();
         for (key, alert, delay) in begun.chain(gone) {
-            let since = previous.get(key).copied().unwrap_or(seen.tick);
-            let waited = seen.tick.since(since);
+            let since = previous.get(key).copied().unwrap_or(observation.tick);
+            let waited = observation.tick.since(since);
             if waited < delay {
                 debounce.0.insert(key.to_owned(), since);
                 continue;
             }
             let last = latest.get(key);
             // The list is sorted by time, and the last notice may come from a node with a faster clock.
-            let at = last.map_or(seen.now, |last| seen.now.max(Time(Wall(last.at.0.0 + 1))));
-            let first_seen = Time(Wall(seen.now.0.0.saturating_sub(waited)));
+            let at = last.map_or(observation.now, |last| observation.now.max(Time(Wall(last.at.0.0 + 1))));
+            let first_seen = Time(Wall(observation.now.0.0.saturating_sub(waited)));
             due.push(Notice {
                 key: key.to_owned(),
                 number: last.map_or(1, |last| last.number + 1),
@@ -152,7 +159,7 @@ impl Notices {
         let active: BTreeSet<(String, u64)> = active.map(|notice| (notice.key.clone(), notice.number)).collect();
         let mut surplus = self.0.len().saturating_sub(MAX_NOTICES);
         let removed = self.0.extract_if(.., |notice| {
-            let is_old = surplus > 0 || now.0.0.saturating_sub(notice.at.0.0) > KEPT_MS;
+            let is_old = surplus > 0 || now.0.0.saturating_sub(notice.at.0.0) > RETENTION_MS;
             let is_removed = is_old && !active.contains(&(notice.key.clone(), notice.number));
             surplus = surplus.saturating_sub(is_removed.into());
             is_removed
@@ -160,10 +167,11 @@ impl Notices {
         removed.filter(|notice| !notice.undelivered.is_empty()).count()
     }
 
-    /// Equal on nodes whose lists need no merge.
+    /// A hash that is equal on two nodes if their lists need no merge.
     pub(crate) fn digest(&self) -> u64 {
-        let of = |notice: &Notice| fnv1a(format!("{:?}", (&notice.key, notice.number, &notice.undelivered)).as_bytes());
-        self.0.iter().map(of).fold(0, u64::wrapping_add)
+        let hash =
+            |notice: &Notice| fnv1a(format!("{:?}", (&notice.key, notice.number, &notice.undelivered)).as_bytes());
+        self.0.iter().map(hash).fold(0, u64::wrapping_add)
     }
 
     /// The oldest notice that a destination has not received.
@@ -205,8 +213,9 @@ mod tests {
             let mut announced = Vec::new();
             for second in seconds.step_by(5) {
                 let (tick, now) = (Tick(second * 1000), Time(Wall(second * 1000)));
-                let seen = Observation { alerts: &alerts(second), missing: &self.missing, may_clear: true, tick, now };
-                let due = self.notices.observe(&mut self.debounce, &seen, |_| ["chat".to_owned()].into());
+                let observation =
+                    Observation { alerts: &alerts(second), missing: &self.missing, may_clear: true, tick, now };
+                let due = self.notices.observe(&mut self.debounce, &observation, |_| ["chat".to_owned()].into());
                 announced.extend(due.iter().map(|notice| (second, notice.state())));
                 self.notices.prune(now);
             }
@@ -215,11 +224,11 @@ mod tests {
     }
 
     fn down_if(is_down: bool) -> Vec<Alert> {
-        is_down.then(|| alert("bridge_down", "down", "").of_bridge("hub")).into_iter().collect()
+        is_down.then(|| alert("bridge_down", "down", "").for_bridge("hub")).into_iter().collect()
     }
 
     #[test]
-    fn a_lasting_alert_is_announced_once_and_a_brief_one_never() {
+    fn only_persistent_alerts_are_announced_and_only_once() {
         assert_eq!(Node::default().run(0..600, |second| down_if(second < 100)), [(10, "began"), (120, "cleared")]);
         assert_eq!(Node::default().run(0..600, |second| down_if(second % 30 < 10)), []);
     }
@@ -231,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn another_worst_client_is_the_same_alert() {
+    fn a_change_of_the_worst_client_keeps_the_same_alert() {
         let alerts = |second: u64| vec![alert("queue_full", "", "").subject((second / 15).to_string())];
         assert_eq!(Node::default().run(0..600, alerts), [(10, "began")]);
     }
@@ -260,10 +269,10 @@ mod tests {
     #[test]
     fn old_notices_are_removed_unless_their_alert_is_active() {
         let mut node = Node::default();
-        let bridges = |second: u64| vec![alert("bridge_down", "", "").of_bridge(&(second / 20).to_string())];
+        let bridges = |second: u64| vec![alert("bridge_down", "", "").for_bridge(&(second / 20).to_string())];
         node.run(0..8_000, |second| [bridges(second), vec![alert("disk_filling", "", "")]].concat());
         assert_eq!(node.notices.0.len(), MAX_NOTICES);
-        node.notices.prune(Time(Wall(3 * KEPT_MS)));
+        node.notices.prune(Time(Wall(3 * RETENTION_MS)));
         assert!(node.notices.0.iter().all(Notice::has_begun) && node.notices.0[0].alert.kind == "disk_filling");
     }
 }

@@ -1,6 +1,7 @@
-//! Alerts about stored messages that will be lost unless an operator acts. All nodes of a cluster report the same.
+//! Alerts about stored messages that will be lost unless an operator acts. All nodes of a cluster report the same
+//! alerts.
 
-use crate::diagnostics::alerts::{Alert, alert, word};
+use crate::diagnostics::alerts::{Alert, alert, shell_quote};
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::internal::{DeadLetterSummary, FillingQueue, is_incoming};
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 pub(crate) struct QueueFacts {
     pub(crate) dead_letters: DeadLetterSummary,
     pub(crate) filling: Option<FillingQueue>,
-    /// Queue lengths by name.
+    /// The queue length of each bridge that is no longer configured, by name.
     pub(crate) missing_bridges: BTreeMap<String, u64>,
 }
 
@@ -26,11 +27,11 @@ fn missing_bridge(name: &str, queued: u64) -> Alert {
     let next = format!(
         "Restore its configuration. If you have renamed it, run nightjar ctl bridge rename {0} NEW_NAME. \
          Otherwise run nightjar ctl bridge remove {0}.",
-        word(name)
+        shell_quote(name)
     );
     alert("bridge_missing", text, next)
         .subject(name)
-        .command(format!("nightjar ctl queue {}", word(&format!("{BRIDGE_PREFIX}{name}"))))
+        .command(format!("nightjar ctl queue {}", shell_quote(&format!("{BRIDGE_PREFIX}{name}"))))
         .link("#/config")
 }
 
@@ -68,6 +69,6 @@ fn filling(queue: &FillingQueue) -> Alert {
     let next = format!("Check whether the consumer is offline or too slow, or raise the limit ({settings}).");
     alert("queue_filling", text, next)
         .subject(&queue.name)
-        .command(format!("nightjar ctl queue -- {}", word(&queue.name)))
+        .command(format!("nightjar ctl queue -- {}", shell_quote(&queue.name)))
         .link("#/sessions?sort=queued&order=desc")
 }

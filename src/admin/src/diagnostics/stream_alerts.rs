@@ -1,24 +1,24 @@
 //! Alerts about streams that do not record, or that lose their history early.
 
-use crate::diagnostics::alerts::{Alert, alert, word};
+use crate::diagnostics::alerts::{Alert, alert, shell_quote};
 use nightjar_base::Wall;
 use nightjar_broker::internal::{StreamLosses, StreamState, StreamStatus};
 use nightjar_diagnostics::{messages, named};
 
 /// How long the alert about a trim lasts.
 const TRIM_ALERT_MS: u64 = 3_600_000;
-const LIST: &str = "nightjar ctl stream";
+const LIST_COMMAND: &str = "nightjar ctl stream";
 const PAGE: &str = "#/streams";
 
-/// The alerts that all nodes of a cluster report alike.
-pub(super) fn of_cluster(streams: &[StreamStatus], losses: &StreamLosses) -> Vec<Alert> {
+/// The alerts that are the same on all nodes of a cluster.
+pub(super) fn cluster_alerts(streams: &[StreamStatus], losses: &StreamLosses) -> Vec<Alert> {
     let unconfigured = |StreamStatus { name, offsets, .. }: &StreamStatus| {
         let kept = messages(offsets.end - offsets.start);
         let text =
             format!("The stream {} is no longer configured, so it records nothing. It keeps {kept}.", named(name));
         let next = format!(
             "Restore its configuration, or run nightjar ctl stream stop {0} to keep it as an archive.",
-            word(name)
+            shell_quote(name)
         );
         alert("stream_not_recording", text, next).subject(name)
     };
@@ -31,11 +31,11 @@ pub(super) fn of_cluster(streams: &[StreamStatus], losses: &StreamLosses) -> Vec
     };
     let streams = streams.iter().filter(|stream| stream.definition.state == StreamState::Unconfigured);
     let alerts = streams.map(unconfigured).chain(old_nodes).chain(losses.pending_trims.iter().map(lowered));
-    alerts.map(|alert| alert.command(LIST).link(PAGE)).collect()
+    alerts.map(|alert| alert.command(LIST_COMMAND).link(PAGE)).collect()
 }
 
 /// The alert about this node's disk.
-pub(super) fn of_node(losses: &StreamLosses, now: Wall) -> Option<Alert> {
+pub(super) fn node_alert(losses: &StreamLosses, now: Wall) -> Option<Alert> {
     let at = losses.trimmed_for_space_at.filter(|at| now.0.saturating_sub(at.0) < TRIM_ALERT_MS)?;
     let text = format!(
         "The oldest messages of all streams were deleted at {}, because the disk is nearly full.",
@@ -43,7 +43,7 @@ pub(super) fn of_node(losses: &StreamLosses, now: Wall) -> Option<Alert> {
     );
     Some(
         alert("stream_trimmed", text, "Free some space, enlarge the disk, or lower the streams' max_bytes.")
-            .command(LIST)
+            .command(LIST_COMMAND)
             .link(PAGE),
     )
 }

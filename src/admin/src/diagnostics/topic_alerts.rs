@@ -1,6 +1,6 @@
 //! Alerts about topics that the broker accepts, but that probably do not do what their clients expect.
 
-use crate::diagnostics::alerts::{Alert, Other, alert, word};
+use crate::diagnostics::alerts::{Alert, Other, alert, shell_quote};
 use crate::diagnostics::node_alerts::Facts;
 use nightjar_broker::inspect::{Notice, PrefixNotice};
 use nightjar_diagnostics::named;
@@ -20,7 +20,7 @@ pub(super) fn foreign_prefixes(facts: &Facts, found: &mut Vec<Alert>) {
         let level = prefix.split('/').next().unwrap_or(prefix);
         let next = format!("{advice} If the topic is intended, add \"{level}\" to mqtt.ordinary_prefixes.");
         let alert = alert("foreign_prefix", text, next).subject(&notice.topic).since(notice.streak.since);
-        alert.command(format!("nightjar ctl explain {}", word(&notice.client_id))).link(client_link(notice))
+        alert.command(format!("nightjar ctl explain {}", shell_quote(&notice.client_id))).link(client_link(notice))
     }));
 }
 
@@ -42,5 +42,7 @@ pub(super) fn control_characters(facts: &Facts, found: &mut Vec<Alert>) {
     let mut alert = alert("control_character", text, next).subject(&first.client_id).since(first.streak.since);
     let other = |notice: &Notice| Other { name: notice.client_id.clone(), link: client_link(notice) };
     alert.others = others.iter().take(MAX_OTHERS).map(other).collect();
-    found.push(alert.command(format!("nightjar ctl explain {}", word(&first.client_id))).link(client_link(first)));
+    found.push(
+        alert.command(format!("nightjar ctl explain {}", shell_quote(&first.client_id))).link(client_link(first)),
+    );
 }

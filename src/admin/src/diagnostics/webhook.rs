@@ -1,4 +1,4 @@
-//! The requests that tell a webhook about a notice.
+//! Builds the HTTP requests that send a notice to a webhook.
 
 use crate::diagnostics::alerts::Severity;
 use crate::diagnostics::notices::Notice;
@@ -45,7 +45,7 @@ fn lowest_severity() -> Severity {
 }
 
 impl Notice {
-    /// It contains no text from clients, so it is a valid HTTP header.
+    /// The title of the notification. It contains no text from clients, so it is a valid HTTP header value.
     fn title(&self) -> String {
         let severity = if self.alert.severity == Severity::Critical { "critical alert" } else { "warning" };
         format!("Nightjar: {severity} {} {}", self.alert.kind, self.state())
@@ -114,7 +114,7 @@ mod tests {
     use nightjar_broker::inspect::Time;
 
     #[test]
-    fn a_client_id_is_no_markup_and_no_header() {
+    fn client_id_cannot_inject_markup_or_headers() {
         let alert = alert("client_refused", "<!channel> & \r\nTitle: x", "");
         let at = Time(Wall(0));
         let notice = Notice { key: String::new(), number: 1, at, began_at: at, alert, undelivered: [].into() };

@@ -1,4 +1,4 @@
-//! Who sends a request, and what that caller may do.
+//! The identity and role of a request's caller.
 
 use crate::http::token::Token;
 use crate::model::Role;
@@ -15,7 +15,7 @@ pub(crate) const READ_TOKEN: &str = "admin.read_token";
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CallerAddress {
-    /// A TCP peer, or with port 0 the address that a trusted proxy has reported.
+    /// The address of a TCP peer. Port 0 marks a client address that a trusted proxy has reported.
     Address(SocketAddr),
     /// A process on this machine that runs as this user.
     User(u32),
@@ -44,7 +44,7 @@ impl fmt::Display for CallerAddress {
     }
 }
 
-/// What a request presents. An open stream checks it again until the stream ends.
+/// The credential that a request presents. A streamed response rechecks it periodically.
 #[derive(Clone)]
 pub(crate) enum Credential {
     /// The Unix socket or the cluster has identified the caller.
@@ -66,13 +66,13 @@ pub(crate) struct Principal {
     pub(crate) method: &'static str,
 }
 
-/// What a handler adds to the audit entry of its request.
+/// The details that a handler adds to the audit entry of its request.
 #[derive(Default)]
 pub(crate) struct AuditNotes {
-    /// Replaces the parameters of the path.
+    /// The target to record instead of the path parameter.
     pub(crate) target: Option<String>,
     pub(crate) detail: Option<String>,
-    /// The request failed, although its status says otherwise.
+    /// Whether the request failed although its HTTP status indicates success.
     pub(crate) has_failed: bool,
     /// The action, target and error of each part of the request. They replace the single entry.
     pub(crate) parts: Option<Vec<(&'static str, String, Option<String>)>>,
@@ -98,7 +98,8 @@ impl Caller {
         Self::new(CallerAddress::Node, principal, Credential::Connection)
     }
 
-    /// Whether another node, or this one for the whole cluster, asks only for this node's part.
+    /// Whether this is an internal query between nodes, which must return only this node's data. A node also queries
+    /// itself.
     pub(crate) fn is_peer(&self) -> bool {
         matches!(self.from, CallerAddress::Node)
     }
@@ -107,7 +108,7 @@ impl Caller {
         self.principal.role == Role::Administrator
     }
 
-    /// The kind of credential, as the log's field `who` has always named it.
+    /// The kind of credential, as the log field `who` names it.
     pub(crate) fn credential_name(&self) -> &'static str {
         match (&self.credential, self.principal.method) {
             (Credential::Cookie(_), _) => "login",
@@ -116,7 +117,7 @@ impl Caller {
         }
     }
 
-    /// The caller, for the log of changes to users.
+    /// Describes the caller for the log of dynamic security changes.
     pub(crate) fn origin(&self) -> Origin {
         let who = match self.principal.method {
             "token" | "socket" => format!("operator ({})", self.credential_name()),
@@ -172,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_node_is_no_administrator() {
+    fn a_peer_node_is_not_an_administrator() {
         assert!(Caller::peer().is_peer() && !Caller::peer().is_administrator());
     }
 

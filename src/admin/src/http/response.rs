@@ -63,8 +63,8 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, format!("no such {what}"))
     }
 
-    /// Adds that something may be at a node that has not answered.
-    pub(crate) fn without(mut self, missing: Vec<Missing>) -> Self {
+    /// Adds the unresponsive nodes that may have the requested item.
+    pub(crate) fn with_missing_nodes(mut self, missing: Vec<Missing>) -> Self {
         for Missing { node, why } in &missing {
             self.body.error += &format!("; it may be on {node}, which {why}");
         }
@@ -80,7 +80,8 @@ impl ApiError {
         Self::with_mistakes("the configuration is invalid", mistakes)
     }
 
-    /// An address that is taken, or a node that is not ready, is not an error in the file.
+    /// The error for a failed reload. Its text does not blame the file, because the cause may be an address in use or a
+    /// node that is not ready.
     pub(crate) fn not_reloaded(mistakes: Vec<String>) -> Self {
         Self::with_mistakes("the configuration is invalid or cannot be applied now", mistakes)
     }
@@ -130,12 +131,12 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         let body = axum::Json::<T>::from_request(request, state).await;
         body.map(|axum::Json(value)| Self(value))
-            .map_err(|rejection: JsonRejection| ApiError::new(rejection.status(), why_refused(&rejection)))
+            .map_err(|rejection: JsonRejection| ApiError::new(rejection.status(), rejection_message(&rejection)))
     }
 }
 
-/// What is wrong with a body, without any value of it: that may be a password.
-fn why_refused(rejection: &JsonRejection) -> String {
+/// Describes why a body was rejected. Values from the body are removed, because they may be passwords.
+fn rejection_message(rejection: &JsonRejection) -> String {
     if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
         return "the request is too large: see admin.max_body".to_owned();
     }
@@ -163,7 +164,8 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// The client identifier or topic at the end of a path. `?name=` takes its place: browsers send no path with `.` or `..`.
+/// The client ID or topic at the end of a path. `?name=` overrides it, because browsers normalize the segments `.` and
+/// `..`.
 #[derive(Debug)]
 pub(crate) struct Name(pub(crate) String);
 
@@ -219,7 +221,7 @@ pub(crate) fn encode_cursor<T>(page: Page<T>) -> Page<T> {
     Page { next: page.next.map(encode_text), ..page }
 }
 
-/// The same for a cursor alone.
+/// Encodes a single cursor as URL-safe base64.
 pub(crate) fn encode_text(cursor: String) -> String {
     URL_SAFE_NO_PAD.encode(cursor)
 }

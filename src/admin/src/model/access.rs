@@ -6,7 +6,7 @@ use nightjar_transport::Tls;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// How callers reach the admin API. A reload can change all of it.
+/// The settings that control how callers reach the admin API. All of them are reloadable.
 #[derive(Clone, Default)]
 pub struct AccessSettings {
     /// The certificates for HTTPS.

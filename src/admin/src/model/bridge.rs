@@ -83,7 +83,7 @@ impl BridgeStatus {
     }
 
     /// Whether the bridge should be connected but is not. The first connection attempt does not count until it fails.
-    pub(crate) fn is_late(&self) -> bool {
+    pub(crate) fn is_down(&self) -> bool {
         matches!(self.state, "waiting" | "ended") || (self.state == "connecting" && self.last_error.is_some())
     }
 

@@ -5,7 +5,7 @@ use nightjar_mqtt::Message;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-/// What to test.
+/// The parameters of a bridge test.
 pub struct BridgeTest {
     /// Changes to the bridge's settings, for this test only.
     pub settings: Map<String, Value>,

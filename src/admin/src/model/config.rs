@@ -1,4 +1,4 @@
-//! What a node reports about its configuration.
+//! A node's reports about its configuration and about a planned reload.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ pub struct ConfigReport {
     pub error: Option<String>,
     /// The settings whose edits are not in effect, or the error in the edited files.
     pub not_applied: Option<String>,
-    /// For how many milliseconds that has been so.
+    /// For how many milliseconds the edits have not been in effect.
     pub not_applied_ms: u64,
 }
 

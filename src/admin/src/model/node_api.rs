@@ -1,4 +1,4 @@
-//! What the admin API needs from the node that runs it.
+//! The interface between the admin API and the node that runs it.
 
 use super::bridge_test::{BridgeTest, BridgeTested};
 use super::config::{ConfigReport, ReloadPreview};
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// What the admin API needs from the node.
+/// The operations that the node provides to the admin API.
 pub trait NodeApi: Send + Sync {
     /// Reads the configuration again and applies it.
     ///
@@ -32,12 +32,12 @@ pub trait NodeApi: Send + Sync {
         Ok((self.reload()?, Vec::new()))
     }
 
-    /// Whether all event loops have run within the last seconds.
+    /// Whether all event loops have run within the last few seconds.
     fn loops_run(&self) -> bool {
         true
     }
 
-    /// The other nodes of the cluster. With `ask` each is told to reload as well.
+    /// Lists the other cluster nodes. If `ask` is set, each of them also reloads its configuration.
     fn reload_others(&self, _ask: bool) -> BoxFuture<Vec<NodeReload>> {
         Box::pin(future::ready(Vec::new()))
     }
@@ -54,7 +54,7 @@ pub trait NodeApi: Send + Sync {
     /// The log level.
     fn log_level(&self) -> &'static str;
 
-    /// Sets the log level. False if there is no such level.
+    /// Sets the log level. Returns false if the level is unknown.
     fn set_log_level(&self, level: &str) -> bool;
 
     /// The access rights of a client.
@@ -74,7 +74,7 @@ pub trait NodeApi: Send + Sync {
     /// All bridges, by name.
     fn bridges(&self) -> Vec<BridgeStatus>;
 
-    /// The bridge `name`.
+    /// The status of the bridge `name`.
     fn bridge(&self, name: &str) -> Option<BridgeStatus>;
 
     /// The settings of the bridge `name`, with secrets masked.
@@ -108,7 +108,7 @@ pub trait NodeApi: Send + Sync {
         BTreeMap::new()
     }
 
-    /// Gives a bridge another name at all nodes. Its old queue remains, as that of a missing bridge.
+    /// Renames a bridge on all nodes. The old queue remains, and is reported by [`Self::missing_bridges`].
     #[doc(hidden)]
     fn rename_bridge<'a>(
         &'a self,
@@ -118,7 +118,7 @@ pub trait NodeApi: Send + Sync {
         Box::pin(async { Err(BridgeChangeError::Unknown) })
     }
 
-    /// Changes a bridge permanently at all nodes. On an error nothing has changed.
+    /// Changes a bridge permanently on all nodes. On an error nothing has changed.
     fn change_bridge<'a>(
         &'a self,
         name: &'a str,
@@ -135,7 +135,7 @@ pub trait NodeApi: Send + Sync {
         self.backups().map(|backups| backups.status()).unwrap_or_default()
     }
 
-    /// The cluster's status at this node; `None` if it is standalone.
+    /// The cluster status as seen by this node, or `None` on a standalone node.
     fn cluster(&self) -> Option<Status>;
 
     /// The IDs of the cluster's witnesses.
@@ -143,7 +143,7 @@ pub trait NodeApi: Send + Sync {
         Vec::new()
     }
 
-    /// When the certificate expires by which other nodes know this one.
+    /// The expiry time of this node's cluster certificate.
     fn node_certificate_expires(&self) -> Option<Time> {
         None
     }
@@ -165,7 +165,7 @@ pub trait NodeApi: Send + Sync {
         ConfigReport::default()
     }
 
-    /// What a reload would do. It reads files and queues, so it may block.
+    /// Previews a reload. It reads files and queues, so it may block.
     #[doc(hidden)]
     fn preview_reload(&self) -> ReloadPreview {
         ReloadPreview { errors: vec!["this node cannot preview a reload".to_owned()], ..ReloadPreview::default() }
@@ -187,7 +187,7 @@ pub trait NodeApi: Send + Sync {
         Vec::new()
     }
 
-    /// Asks the admin API of another node, by its id. The error says why it has not answered.
+    /// Sends a query to the admin API of the node with this ID. The error says why the node did not respond.
     fn query(&self, _node: &str, _question: Bytes) -> BoxFuture<Result<Bytes, String>> {
         Box::pin(future::ready(Err("this node cannot query other nodes".to_owned())))
     }

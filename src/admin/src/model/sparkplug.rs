@@ -40,7 +40,7 @@ pub(crate) fn birth_topic(topic: &str) -> Option<String> {
     Some(levels.join("/"))
 }
 
-/// What a BIRTH says about one metric. Nodes exchange the field names.
+/// The definition of one metric in a BIRTH message. Nodes exchange it, so the field names must not change.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Definition {
     name: Option<String>,
@@ -51,7 +51,7 @@ pub(crate) struct Definition {
     members: Vec<Definition>,
 }
 
-/// The metrics of a BIRTH. A malformed one defines none.
+/// The metric definitions of a BIRTH payload. A malformed payload has none.
 pub(crate) fn definitions(birth: &[u8]) -> Vec<Definition> {
     fn define(Metric { name, alias, datatype, value, .. }: Metric) -> Definition {
         let members = if let Some(Datum::Template(template)) = value { template.metrics } else { Vec::new() };

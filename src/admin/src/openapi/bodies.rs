@@ -1,13 +1,13 @@
-//! Bodies as the document shows them, and those that the program passes on without a type of their own.
+//! The schemas of request and response bodies, including those that have no Rust type in the product.
 
 #![allow(dead_code, reason = "only the schemas of these types are used")]
 
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-/// The body of a request or an answer.
+/// The body of a request or a response.
 pub(crate) trait Body {
-    /// Its schemas, by media type.
+    /// The body's schemas, by media type.
     fn content(generator: &mut SchemaGenerator) -> Value;
 }
 
@@ -17,7 +17,7 @@ impl<T: JsonSchema> Body for T {
     }
 }
 
-/// A stream with one `T` a line.
+/// A stream with one `T` per line.
 pub(crate) struct Lines<T>(T);
 
 impl<T: JsonSchema> Body for Lines<T> {
@@ -26,7 +26,7 @@ impl<T: JsonSchema> Body for Lines<T> {
     }
 }
 
-/// A file.
+/// A binary file.
 pub(crate) struct Binary;
 
 impl Body for Binary {
@@ -84,6 +84,6 @@ pub(crate) struct TraceEvent {
 #[derive(JsonSchema)]
 #[schemars(inline)]
 pub(crate) struct Commands {
-    /// The commands, which are done in order, each for itself.
+    /// The commands. They run in order, and each one succeeds or fails independently.
     commands: Vec<Map<String, Value>>,
 }

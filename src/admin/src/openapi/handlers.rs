@@ -1,4 +1,4 @@
-//! What the signature of a handler tells about its operation.
+//! Derives an operation's parameters and bodies from the signature of its handler.
 
 use super::Operation;
 use super::bodies::Body;
@@ -66,14 +66,14 @@ impl<T> Argument for Option<Extension<T>> {}
 impl Argument for Uri {}
 impl Argument for HeaderMap {}
 
-/// What a handler returns.
+/// The return type of a handler.
 pub(crate) trait Returned {
     fn describe(_: &mut Operation<'_>) {}
 }
 
 impl<T: JsonSchema> Returned for Json<T> {
     fn describe(operation: &mut Operation<'_>) {
-        operation.returned = Some(T::content(&mut operation.document.schemas.answers));
+        operation.returned = Some(T::content(&mut operation.document.schemas.responses));
     }
 }
 

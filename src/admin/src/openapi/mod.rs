@@ -1,6 +1,7 @@
-//! Makes the OpenAPI document of the table in `operations`, the handlers' signatures and the types' doc comments.
+//! Generates the OpenAPI document from the tables in `operations`, the handlers' signatures and the types' doc
+//! comments.
 //!
-//! Only `make openapi` builds this. The program serves the file that it has written.
+//! Only `make openapi` builds this module. The product serves the generated file.
 
 mod bodies;
 mod handlers;
@@ -14,7 +15,7 @@ use crate::server::forward::NodeQuery;
 use crate::server::operations;
 use crate::server::operations::Requirement;
 use crate::server::operations::meanings::PATH_PARAMETERS;
-use crate::state::peers::is_answered;
+use crate::state::peers::is_forwardable;
 use crate::state::public_paths::PUBLIC_PATHS;
 use axum::http::Method;
 use bodies::Body;
@@ -31,7 +32,7 @@ const ABOUT: &str = "Health checks, metrics and broker administration. Errors ha
 /// An error that does not depend on the handler.
 struct CommonError {
     status: &'static str,
-    /// Its name among the document's components.
+    /// The name of the response in the document's components.
     name: &'static str,
     meaning: &'static str,
     applies: fn(&Operation<'_>) -> bool,
@@ -42,7 +43,9 @@ const COMMON_ERRORS: &[CommonError] = &[
         status: "400",
         name: "Unreadable",
         meaning: "A query parameter is missing, repeated or invalid, or the body is not valid JSON.",
-        applies: |operation| operation.request.is_some() || operation.parameters.iter().any(|of| of["in"] == "query"),
+        applies: |operation| {
+            operation.request.is_some() || operation.parameters.iter().any(|parameter| parameter["in"] == "query")
+        },
     },
     CommonError {
         status: "401",
@@ -96,16 +99,16 @@ const COMMON_ERRORS: &[CommonError] = &[
     },
 ];
 
-/// The OpenAPI 3.1 document, with `{version}` in the place of the program's version.
+/// Generates the OpenAPI 3.1 document, with the placeholder `{version}` for the program's version.
 ///
 /// # Panics
-/// If the table or a type leaves something undescribed.
+/// If a path parameter has no description, a sortable list has no `sort` parameter, or two schemas conflict.
 #[must_use]
 pub fn generate() -> Value {
     let mut document = Document { paths: json!({}), schemas: Schemas::new() };
     operations::describe(&mut document);
     let Document { paths, mut schemas } = document;
-    let content = ErrorBody::content(&mut schemas.answers);
+    let content = ErrorBody::content(&mut schemas.responses);
     let response =
         |error: &CommonError| (error.name.to_owned(), json!({"description": error.meaning, "content": content}));
     let responses: Map<String, Value> = COMMON_ERRORS.iter().map(response).collect();
@@ -122,14 +125,14 @@ pub fn generate() -> Value {
     })
 }
 
-/// The document, while operations are added.
+/// The document under construction.
 pub(crate) struct Document {
     paths: Value,
     schemas: Schemas,
 }
 
 impl Document {
-    /// Begins an operation with what its path and its handler tell.
+    /// Starts describing an operation, with the parameters and bodies that follow from its path and handler.
     pub(crate) fn operation<Arguments, H: Handler<Arguments>>(
         &mut self,
         method: &'static str,
@@ -155,7 +158,7 @@ fn path_parameter(name: &str) -> Value {
     json!({"name": name, "in": "path", "required": true, "description": about, "schema": {"type": "string"}})
 }
 
-/// One method of one path, while it is described.
+/// An operation under construction: one method of one path.
 pub(crate) struct Operation<'d> {
     document: &'d mut Document,
     method: &'static str,
@@ -163,15 +166,15 @@ pub(crate) struct Operation<'d> {
     parameters: Vec<Value>,
     /// The content of the request.
     request: Option<Value>,
-    /// The content that the handler returns, if its type tells.
+    /// The content of the 200 response, if the handler's return type determines it.
     returned: Option<Value>,
     responses: Value,
 }
 
 impl Operation<'_> {
-    /// Whether `?node=` has another node answer.
+    /// Whether `?node=` can forward the request to another node.
     fn is_forwarded(&self) -> bool {
-        self.method.to_uppercase().parse::<Method>().is_ok_and(|method| is_answered(&method, self.path))
+        self.method.to_uppercase().parse::<Method>().is_ok_and(|method| is_forwardable(&method, self.path))
     }
 
     fn role(&self) -> Option<Role> {
@@ -184,13 +187,13 @@ impl Operation<'_> {
         sort.unwrap_or_else(|| panic!("{} has no parameter `sort`", self.path))["schema"]["enum"] = json!(columns);
     }
 
-    /// Adds a status, with the usual body for it.
-    pub(crate) fn answers(&mut self, status: u16, meaning: &str) {
+    /// Adds a response with the default body for its status.
+    pub(crate) fn add_response(&mut self, status: u16, meaning: &str) {
         let response = &mut self.responses[status.to_string()];
         response["description"] = meaning.into();
         let content = match status {
             200 => self.returned.clone(),
-            400.. => Some(ErrorBody::content(&mut self.document.schemas.answers)),
+            400.. => Some(ErrorBody::content(&mut self.document.schemas.responses)),
             _ => None,
         };
         if let Some(content) = content {
@@ -198,9 +201,9 @@ impl Operation<'_> {
         }
     }
 
-    /// Names the body of a status.
+    /// Sets the body type of a response.
     pub(crate) fn with_body<T: Body>(&mut self, status: u16) {
-        self.responses[status.to_string()]["content"] = T::content(&mut self.document.schemas.answers);
+        self.responses[status.to_string()]["content"] = T::content(&mut self.document.schemas.responses);
     }
 
     fn add_common_errors(&mut self) {
@@ -216,7 +219,7 @@ impl Operation<'_> {
         }
     }
 
-    /// Puts the operation into the document. The first sentence of `about` is its summary.
+    /// Adds the operation to the document. The first sentence of `about` is its summary.
     pub(crate) fn finish(mut self, id: &str, tag: &str, about: &str) {
         self.add_common_errors();
         let role = self.role().map_or("anyone", Role::name);
@@ -230,7 +233,7 @@ impl Operation<'_> {
         if let Some(content) = self.request {
             operation["requestBody"] = json!({"required": true, "content": content});
         }
-        // A setting decides about the metrics.
+        // `admin.open_metrics` decides whether `/metrics` needs a token.
         if PUBLIC_PATHS.contains(&self.path) || self.path == "/metrics" {
             operation["security"] = json!([{}, {"token": []}]);
         }

@@ -1,14 +1,15 @@
-//! The schemas of types, in the form that tools for OpenAPI take best.
+//! Generates the JSON schemas of types, in the form that OpenAPI tools support best.
 
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-/// The schemas so far. An `Option` may be left out of a request, and is `null` in an answer: so there are two kinds.
+/// The schemas generated so far. Requests and responses have separate generators, because an `Option` may be omitted
+/// from a request but is `null` in a response.
 pub(super) struct Schemas {
     pub(super) requests: SchemaGenerator,
-    pub(super) answers: SchemaGenerator,
+    pub(super) responses: SchemaGenerator,
 }
 
 impl Schemas {
@@ -16,7 +17,7 @@ impl Schemas {
         let settings = SchemaSettings::draft2020_12()
             .with(|settings| settings.definitions_path = "/components/schemas".into())
             .with_transform(RecursiveTransform(tidy));
-        Self { requests: settings.clone().for_deserialize().into(), answers: settings.for_serialize().into() }
+        Self { requests: settings.clone().for_deserialize().into(), responses: settings.for_serialize().into() }
     }
 
     /// The fields of `T` as query parameters.
@@ -25,7 +26,7 @@ impl Schemas {
         let parameter = |(name, field): (&String, &Value)| {
             let mut schema = Schema::try_from(field.clone()).expect("the properties of a schema are schemas");
             tidy(&mut schema);
-            // A query has no `null`.
+            // A query parameter cannot be `null`.
             if let Some(kind) = field["type"].get(0) {
                 schema.insert("type".to_owned(), kind.clone());
             }
@@ -38,12 +39,12 @@ impl Schemas {
 
     /// All schemas that were referred to, by name.
     pub(super) fn into_components(mut self) -> Map<String, Value> {
-        let mut all = self.answers.take_definitions(true);
+        let mut all = self.responses.take_definitions(true);
         for (name, schema) in self.requests.take_definitions(true) {
             let known = all.entry(&name).or_insert_with(|| schema.clone());
             assert!(*known == schema, "{name} is not the same in a request and in an answer: make two types of it");
         }
-        // That is how schemars tells types of one name apart.
+        // schemars appends a number to distinguish types with the same name.
         let numbered = all.keys().find(|name| name.ends_with(|last: char| last.is_ascii_digit()));
         assert!(numbered.is_none(), "{numbered:?}: two types have one name: give one `schemars(rename = …)`");
         all

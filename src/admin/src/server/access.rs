@@ -20,7 +20,7 @@ use nightjar_broker::internal::AuditLog;
 use nightjar_platform::task;
 use std::sync::Arc;
 
-/// The number of single sign-on tokens that a node remembers having recorded as logins.
+/// The number of single sign-on tokens that a node remembers, so that it audits each login only once.
 const MAX_SIGN_ONS: usize = 16 * MAX_LOGINS;
 
 /// Middleware that authorizes a request.
@@ -85,7 +85,8 @@ fn sign_on_token<'h>(state: &AdminState, headers: &'h HeaderMap) -> Option<&'h s
     bearer(value).or(value.to_str().ok()).filter(|token| is_token(token))
 }
 
-/// Authenticates the caller. Returns `None` if the request has no credentials, and the method with an error.
+/// Authenticates the caller. Returns `None` if the request has no credentials. An error includes the authentication
+/// method that failed.
 async fn identify(
     state: &Arc<AdminState>,
     from: CallerAddress,
@@ -98,7 +99,7 @@ async fn identify(
         match state.principal_of_bearer(text).await {
             Ok(principal) => return Ok(Some(Caller::new(from, principal, Credential::Bearer(text.into())))),
             Err(error) if sign_on.is_none() => return Err(("token", error)),
-            // The header is the proxy's.
+            // The single sign-on proxy may have set this header, so its token is checked below.
             Err(_) => {}
         }
     }
@@ -108,7 +109,7 @@ async fn identify(
         let principal = Principal { name: format!("uid {uid}").into(), role: Role::Administrator, method: "socket" };
         return Ok(Some(Caller::new(from, principal, Credential::Connection)));
     }
-    // Browsers send our cookie and the proxy's by themselves, so both count only on requests from our own pages.
+    // Browsers attach cookies automatically, so logins and single sign-on count only for same-origin requests (CSRF).
     if !origin::is_same_origin(headers) {
         return Ok(None);
     }

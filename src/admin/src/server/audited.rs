@@ -41,7 +41,7 @@ pub(super) async fn deny(
     error.into_response()
 }
 
-/// Runs a request, and returns its response when its entry is durable.
+/// Runs a request, and returns the response once the audit entry is durable.
 pub(super) async fn run(
     state: &Arc<AdminState>,
     caller: &Caller,
@@ -50,7 +50,7 @@ pub(super) async fn run(
     next: Next,
 ) -> Response {
     let (state, caller) = (Arc::clone(state), caller.clone());
-    // In its own task, because a caller could otherwise avoid the entry by disconnecting.
+    // Use a separate task, because a caller could otherwise avoid the audit entry by disconnecting.
     let recorded = task::spawn_isolated(async move {
         let (target, node) = (path_target(&mut request).await, named_node(request.uri()));
         let response = next.run(request).await;

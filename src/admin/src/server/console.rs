@@ -32,7 +32,7 @@ pub(crate) async fn mqtt(
     let (Some(ip), Some(Extension(PeerPort(port)))) = (caller.from.ip(), port) else {
         return Err(ApiError::invalid("WebSockets require admin.address and are not supported on the Unix socket"));
     };
-    // A proxy reports no port, so that of its own connection distinguishes the consoles of one host.
+    // A proxy reports no client port. The port of the proxy's connection distinguishes the consoles of one host.
     let address = SocketAddr::new(ip.to_canonical(), port);
     let key = websocket_key(request.headers()).ok_or_else(|| ApiError::invalid("expected a WebSocket handshake"))?;
     let Some(upgrade) = request.extensions_mut().remove::<OnUpgrade>() else {

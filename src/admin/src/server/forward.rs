@@ -2,7 +2,7 @@
 
 use crate::http::response::ApiError;
 use crate::state::AdminState;
-use crate::state::peers::is_answered;
+use crate::state::peers::is_forwardable;
 use axum::body::to_bytes;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, Uri};
@@ -24,7 +24,11 @@ pub(super) fn named_node(uri: &Uri) -> Option<String> {
 }
 
 /// Middleware that forwards a request with `?node=`.
-pub(crate) async fn to_named_node(State(state): State<Arc<AdminState>>, request: Request, next: Next) -> Response {
+pub(crate) async fn forward_to_named_node(
+    State(state): State<Arc<AdminState>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let Some(name) = named_node(request.uri()) else { return next.run(request).await };
     // A stream cannot be forwarded: the handler polls the named node instead.
     if request.uri().path() == "/api/v1/trace" {
@@ -32,7 +36,7 @@ pub(crate) async fn to_named_node(State(state): State<Arc<AdminState>>, request:
     }
     let method = request.method().clone();
     let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
-    if !is_answered(&method, &path) || path.starts_with("/peer/") {
+    if !is_forwardable(&method, &path) || path.starts_with("/peer/") {
         let text = format!("node: this request cannot be forwarded; omit the node, or send it directly to {name}");
         return ApiError::invalid(text).into_response();
     }

@@ -10,7 +10,7 @@ use crate::model::{AdminSettings, NodeApi, ReloadableSettings};
 use crate::server::origin::HEALTH_PATHS;
 use crate::server::revocable::is_trace;
 use crate::server::routes::{peer_router, router};
-use crate::state::peers::{self, Asked};
+use crate::state::peers::{self, PendingQuery};
 use crate::state::{AdminState, attention, audit, credentials, notifier};
 use axum::Router;
 use axum::http::{Method, StatusCode};
@@ -39,21 +39,22 @@ use tokio_rustls::TlsAcceptor;
 
 /// Maximum number of TCP connections, and of Unix socket connections. Others wait to be accepted.
 const MAX_CONNECTIONS: usize = 128;
-/// The last of them end after one request. Browsers keep connections open, and a probe must get through beside any number of
-/// pages.
-const BRIEF_CONNECTIONS: usize = 64;
-/// So many may have an answer that goes on, as a trace does. Some of the brief ones are left beside them.
-const MAX_STREAMS: usize = BRIEF_CONNECTIONS - 16;
+/// The last this many connection slots have keep-alive disabled. Browsers keep connections open, and health probes must
+/// get through however many dashboards are open.
+const NO_KEEP_ALIVE_CONNECTIONS: usize = 64;
+/// The maximum number of concurrent traces. It leaves some slots without keep-alive free for other requests.
+const MAX_STREAMS: usize = NO_KEEP_ALIVE_CONNECTIONS - 16;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// The time limit for a TLS handshake, and for saving the audit entries at shutdown.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Length of the system's queue for connections.
+/// The length of the kernel's accept queue.
 const BACKLOG: i32 = 64;
 /// Time limit for the head of a request, counted from the connection or the previous request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for a brief connection. Browsers open some before they have a request.
-const BRIEF_HEAD_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit for the head on a connection without keep-alive. It is short, because browsers open connections
+/// speculatively.
+const NO_KEEP_ALIVE_HEAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size limit for the head of a request, and for buffered parts of a body.
 const BUFFER_BYTES: usize = 64 * 1024;
 /// Delay after accepting has failed, usually for lack of file descriptors.
@@ -71,10 +72,10 @@ pub struct Server {
     thread: JoinHandle<()>,
 }
 
-/// Starts the admin API. `directory` is for the files that outlast a restart.
+/// Starts the admin API. `directory` holds the files that must survive a restart.
 ///
 /// # Errors
-/// When it cannot listen on the address or the socket. The error names it and the setting to change.
+/// Fails if the address or the socket cannot be bound. The error names the setting to change.
 pub fn start(
     settings: AdminSettings,
     access: AccessSettings,
@@ -106,10 +107,10 @@ pub fn start(
     let state = Arc::new(AdminState::new(handle, node, settings.reloadable, access, directory, loopback, peer_router));
     let (stop, stopped) = watch::channel(false);
     state.mark("started".to_owned());
-    let (queries, asked) = peers::channel();
+    let (queries, pending_queries) = peers::channel();
     let thread = {
         let state = Arc::clone(&state);
-        task::thread("admin", move || run(&state, tcp, unix, asked, stopped))?
+        task::thread("admin", move || run(&state, tcp, unix, pending_queries, stopped))?
     };
     if let Some(address) = address {
         tracing::info!(%address, "the admin API is listening");
@@ -124,12 +125,12 @@ impl Server {
         self.address
     }
 
-    /// What answers the questions of other nodes. There is one, for the first who asks.
+    /// Takes the handler for queries from other nodes. Only the first call returns it.
     pub fn take_query_handler(&self) -> Option<QueryHandler> {
         self.queries.lock().take()
     }
 
-    /// Marks the charts with something that explains why figures changed.
+    /// Adds an event to the dashboard's charts, to explain a change in the statistics.
     pub fn mark(&self, what: String) {
         self.state.mark(what);
     }
@@ -146,13 +147,13 @@ impl Server {
         self.state.access.load_full()
     }
 
-    /// Replaces those settings. Open connections keep their certificates.
+    /// Replaces the settings for HTTPS, proxies and single sign-on. Open connections keep their certificates.
     #[doc(hidden)]
     pub fn replace_access(&self, access: AccessSettings) {
         self.state.access.store(Arc::new(access));
     }
 
-    /// Records a reload that no request has caused, with the changed settings or the error.
+    /// Audits a reload that was not requested through the API. `outcome` has the changed settings or the error.
     #[doc(hidden)]
     pub fn audit_reload(&self, trigger: &str, outcome: Result<String, String>) {
         let result = if outcome.is_ok() { AuditResult::Ok } else { AuditResult::Failed };
@@ -176,7 +177,7 @@ fn run(
     state: &Arc<AdminState>,
     tcp: Option<std::net::TcpListener>,
     unix: Option<StdUnixListener>,
-    asked: mpsc::Receiver<Asked>,
+    pending_queries: mpsc::Receiver<PendingQuery>,
     mut stopped: watch::Receiver<bool>,
 ) {
     state.handle.enter_thread();
@@ -197,11 +198,11 @@ fn run(
         task::spawn(sample_rates(Arc::clone(state)));
         task::spawn(history::exchange(Arc::clone(state)));
         task::spawn(attention::record_history(Arc::clone(state)));
-        task::spawn(attention::end_presence(Arc::clone(state)));
+        task::spawn(attention::remove_presence_when_disabled(Arc::clone(state)));
         task::spawn(credentials::catch_up(Arc::clone(state)));
-        task::spawn(audit::empty_outbox(Arc::clone(state)));
+        task::spawn(audit::replicate_outbox(Arc::clone(state)));
         task::spawn(notifier::run(Arc::clone(state)));
-        task::spawn(peers::answer_all(Arc::clone(state), asked));
+        task::spawn(peers::serve_queries(Arc::clone(state), pending_queries));
         let _ = stopped.wait_for(|stopped| *stopped).await;
         let _ = task::timeout(STEP_TIMEOUT, state.outbox.save()).await;
     });
@@ -217,7 +218,7 @@ async fn sample_rates(state: Arc<AdminState>) {
             let snapshot = state.handle.snapshot();
             state.history.lock().add(&snapshot, state.handle.stored_drops(), clock::processor_time());
         }
-        state.look_at_counters();
+        state.sample_counters();
         state.traces.lock().expire(now);
         state.handle.rest_from_topics();
         seconds.tick().await;
@@ -263,12 +264,16 @@ async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphor
 }
 
 /// Rejects a trace if there are too many. Otherwise its connection holds a permit until it ends.
-fn limit_streams(answer: Response, streams: Arc<Semaphore>, place: &OnceLock<OwnedSemaphorePermit>) -> Response {
-    if !is_trace(&answer)
-        || place.get().is_some()
-        || streams.try_acquire_owned().is_ok_and(|free| place.set(free).is_ok())
+fn limit_streams(
+    response: Response,
+    streams: Arc<Semaphore>,
+    stream_permit: &OnceLock<OwnedSemaphorePermit>,
+) -> Response {
+    if !is_trace(&response)
+        || stream_permit.get().is_some()
+        || streams.try_acquire_owned().is_ok_and(|free| stream_permit.set(free).is_ok())
     {
-        return answer;
+        return response;
     }
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{MAX_STREAMS} traces are running: end one")).into_response()
 }
@@ -282,12 +287,12 @@ struct Connection {
 }
 
 impl Connection {
-    fn is_brief(&self) -> bool {
-        self.permit.semaphore().available_permits() < BRIEF_CONNECTIONS
+    fn is_single_request(&self) -> bool {
+        self.permit.semaphore().available_permits() < NO_KEEP_ALIVE_CONNECTIONS
     }
 
     fn head_timeout(&self) -> Duration {
-        if self.is_brief() { BRIEF_HEAD_TIMEOUT } else { HEAD_TIMEOUT }
+        if self.is_single_request() { NO_KEEP_ALIVE_HEAD_TIMEOUT } else { HEAD_TIMEOUT }
     }
 }
 
@@ -314,9 +319,9 @@ async fn serve<I>(io: I, encrypted: Encrypted, connection: Connection)
 where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
-    let (is_brief, head_timeout) = (connection.is_brief(), connection.head_timeout());
+    let (is_single_request, head_timeout) = (connection.is_single_request(), connection.head_timeout());
     let Connection { from, router, permit, streams } = connection;
-    let (inner, place) = (TowerToHyperService::new(router), Arc::new(OnceLock::new()));
+    let (inner, stream_permit) = (TowerToHyperService::new(router), Arc::new(OnceLock::new()));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(from);
         request.extensions_mut().insert(encrypted);
@@ -327,11 +332,16 @@ where
         if request.method() == Method::OPTIONS && HEALTH_PATHS.contains(&request.uri().path()) {
             *request.method_mut() = Method::GET;
         }
-        let (answer, streams, place) = (inner.call(request), Arc::clone(&streams), Arc::clone(&place));
-        async move { answer.await.map(|answer| limit_streams(answer, streams, &place)) }
+        let (response, streams, stream_permit) =
+            (inner.call(request), Arc::clone(&streams), Arc::clone(&stream_permit));
+        async move { response.await.map(|response| limit_streams(response, streams, &stream_permit)) }
     });
     let mut server = http1::Builder::new();
-    server.timer(TokioTimer::new()).header_read_timeout(head_timeout).max_buf_size(BUFFER_BYTES).keep_alive(!is_brief);
+    server
+        .timer(TokioTimer::new())
+        .header_read_timeout(head_timeout)
+        .max_buf_size(BUFFER_BYTES)
+        .keep_alive(!is_single_request);
     if let Err(error) = server.serve_connection(TimedWriter::new(io), service).with_upgrades().await {
         tracing::debug!(%error, %from, "an admin connection ended");
     }

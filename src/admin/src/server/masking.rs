@@ -28,7 +28,7 @@ fn mask(key: &str, value: &mut Value) {
     let mask_line = |line: &str| if line.starts_with("address = ") { mask_http_paths(line) } else { line.to_owned() };
     match (key, value) {
         (_, Value::Array(items)) => items.iter_mut().for_each(|item| mask(key, item)),
-        // A setting of a bridge.
+        // A bridge setting has the form `{"key": …, "value": …}`.
         (_, Value::Object(members)) if members.get("key").is_some_and(|key| key == "address") => {
             members.get_mut("value").into_iter().for_each(|value| mask("address", value));
         }

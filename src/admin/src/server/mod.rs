@@ -2,11 +2,11 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `origin`, `access` | middleware: the client's address and page; authentication and roles |
-//! | `audited`, `revocable`, `masking` | what `access` adds: audit entries; the end of revoked streams; hidden URLs |
+//! | `origin`, `access` | middleware: the client's address and origin; authentication and roles |
+//! | `audited`, `revocable`, `masking` | helpers of `access`: write audit entries; end revoked streams; mask URLs |
 //! | `forward` | middleware: forwarding to another node |
 //! | `assets`, `console` | the dashboard's files and its MQTT connection |
-//! | `operations` | the table of API paths, with their handlers and status codes |
+//! | `operations` | the tables of API paths, with their handlers and status codes |
 //! | `routes` | the routers |
 //! | `listener` | the thread, the sockets and their limits |
 

@@ -100,7 +100,7 @@ macro_rules! operations {
         pub(crate) fn describe(document: &mut Document) {$($(
             let mut operation = document.operation(stringify!($method), $path, $handler);
             $(operation.sorts_by($columns);)?
-            $(operation.answers($status, $meaning); $(operation.with_body::<$body>($status);)?)+
+            $(operation.add_response($status, $meaning); $(operation.with_body::<$body>($status);)?)+
             operation.finish(stringify!($id), stringify!($tag), concat!($($about),+));
         )+)+}
     };
@@ -412,7 +412,7 @@ operations! {
     }
     "/api/v1/streams/{stream}" in streams {
         /// Returns the settings and the size of a stream.
-        get stream = streams::one {
+        get stream = streams::show {
             role = Viewer;
             200 => "The stream as this node has it.",
             404 => NO_STREAM,
@@ -812,7 +812,7 @@ operations! {
             200 => "Whether a backup is running, the schedule, and the result of the last backup.",
         }
         /// Creates and streams a full backup. The backup contains all stored messages and bridge passwords.
-        post backup = backup::make {
+        post backup = backup::create {
             role = Administrator, audit = "make a backup";
             200: Binary => "A backup file for `nightjar store restore`, which verifies that the file is complete. The \
                  `nightjar-expected-bytes` header gives the approximate size.",

@@ -1,4 +1,4 @@
-//! Checks where a request comes from: its transport, its host name, its page, and the client behind a proxy.
+//! Checks where a request comes from: its transport, its `Host` and `Origin` headers, and the client behind a proxy.
 
 use crate::http::caller::CallerAddress;
 use crate::http::cookie::Encrypted;
@@ -32,7 +32,7 @@ pub(super) fn check(state: &AdminState, request: &Request) -> Result<CallerAddre
     Ok(CallerAddress::Address(client_address(&access, peer, request.headers())))
 }
 
-/// The nearest address that is not a trusted proxy. The client may have forged everything before it.
+/// The last address in `X-Forwarded-For` that is not a trusted proxy. The client may have forged the earlier ones.
 fn client_address(access: &AccessSettings, peer: SocketAddr, headers: &HeaderMap) -> SocketAddr {
     let hops = headers.get_all("x-forwarded-for").iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let mut hops: Vec<_> = hops.collect();
@@ -45,7 +45,7 @@ fn client_address(access: &AccessSettings, peer: SocketAddr, headers: &HeaderMap
     address
 }
 
-/// Whether the request comes from a page at the address that it was sent to, or from no page.
+/// Whether the request's `Origin` header matches its `Host` header, or is absent.
 pub(super) fn is_same_origin(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else { return true };
     let host = headers.get(header::HOST).map(header::HeaderValue::as_bytes);
@@ -53,9 +53,9 @@ pub(super) fn is_same_origin(headers: &HeaderMap) -> bool {
     is_host("http://") || is_host("https://")
 }
 
-/// Accepts only host names of this machine. Any other name was made to resolve to a loopback address, so that a foreign page
-/// can send requests from the user's browser (DNS rebinding). With HTTPS, the certificate prevents that. Browsers always name
-/// a host; load balancers that probe with HTTP/1.0 do not.
+/// Accepts only this machine's host names, to prevent DNS rebinding: a foreign page could resolve its own name to a
+/// loopback address and send requests from the user's browser. With HTTPS, the certificate prevents that. A missing
+/// `Host` is accepted, because browsers always send one, but load balancers that probe with HTTP/1.0 do not.
 fn check_host(headers: &HeaderMap, names: &[String]) -> Result<(), ApiError> {
     if headers.get(header::HOST).is_none_or(|host| host.to_str().is_ok_and(|host| is_own_host(host, names))) {
         return Ok(());

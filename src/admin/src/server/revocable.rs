@@ -27,7 +27,8 @@ struct Revocable {
     body: Body,
     /// `None` after the revocation.
     revoked: Option<BoxFuture<()>>,
-    /// Otherwise the connection is aborted, so that the receiver cannot mistake a part for the whole.
+    /// Whether the body may end normally on revocation. Otherwise the connection is aborted, so that the receiver
+    /// cannot mistake a partial body for a complete one.
     may_end_early: bool,
 }
 

@@ -6,7 +6,7 @@ use crate::api::{
 };
 use crate::http::response::{ApiError, Json};
 use crate::server::access::authorize;
-use crate::server::forward::to_named_node;
+use crate::server::forward::forward_to_named_node;
 use crate::server::{assets, console, operations};
 use crate::state::AdminState;
 use crate::state::body_limits::{USERS_FILE, USERS_PREVIEW, max_body};
@@ -31,7 +31,7 @@ pub fn document() -> Value {
     serde_json::from_str(&text).expect("a test reads it")
 }
 
-/// The paths for other nodes of the cluster: the same, and what only they ask.
+/// The router for queries from other nodes: the public operations, plus the internal `/peer/` paths.
 pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
     operations::routes()
         .route("/peer/client-search", get(clients::clients))
@@ -39,8 +39,8 @@ pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
         .route("/peer/reload-preview", get(config::own_preview))
         .route("/peer/counts", get(counts::own_counts))
         .route("/peer/figures", get(nodes::figures))
-        .route("/peer/history", get(history::known_past))
-        .route("/peer/login", get(login::known_login))
+        .route("/peer/history", get(history::peer_history))
+        .route("/peer/login", get(login::local_login))
         .route("/peer/notifier", get(webhooks::own_report))
         .route("/peer/report", get(alerts::report))
         .route("/peer/story", get(explain::own_report))
@@ -56,9 +56,9 @@ pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
         .with_state(state)
 }
 
-/// All paths.
+/// The router for the admin API's sockets: the operations, the dashboard and the console.
 pub(crate) fn router(state: Arc<AdminState>) -> Router {
-    // Built on each request: kept in memory, it would be a quarter of what an idle broker uses.
+    // Parsed for each request, because keeping the document would take a quarter of an idle broker's memory.
     let description = || async { Json(document()).into_response() };
     operations::routes()
         .route("/api/openapi.json", get(description))
@@ -69,7 +69,7 @@ pub(crate) fn router(state: Arc<AdminState>) -> Router {
         .method_not_allowed_fallback(|| async {
             ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "this path does not support that method")
         })
-        .layer(from_fn_with_state(Arc::clone(&state), to_named_node))
+        .layer(from_fn_with_state(Arc::clone(&state), forward_to_named_node))
         .layer(from_fn(limit_time))
         .layer(from_fn_with_state(Arc::clone(&state), limit_body))
         .layer(from_fn_with_state(Arc::clone(&state), authorize))
@@ -83,13 +83,13 @@ async fn limit_body(State(state): State<Arc<AdminState>>, mut request: Request, 
 }
 
 async fn limit_time(request: Request, next: Next) -> Response {
-    // These take as long as they have passwords to hash and users to write.
+    // These requests have no time limit, because their duration grows with the number of users and passwords.
     if matches!(request.uri().path(), USERS_FILE | USERS_PREVIEW | "/api/v1/dynsec") && request.method() != Method::GET
     {
         return next.run(request).await;
     }
-    let answer = task::timeout(REQUEST_TIMEOUT, next.run(request)).await;
-    answer.unwrap_or_else(|_| {
+    let response = task::timeout(REQUEST_TIMEOUT, next.run(request)).await;
+    response.unwrap_or_else(|_| {
         let late = "timeout: the request may still be completed";
         ApiError::new(StatusCode::GATEWAY_TIMEOUT, late).into_response()
     })

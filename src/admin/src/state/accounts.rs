@@ -6,7 +6,7 @@ use crate::state::records::Stored;
 use nightjar_broker::inspect::Time;
 use serde::{Deserialize, Serialize};
 
-/// Begins every API key, so that secret scanners can recognize one.
+/// The prefix of every API key, so that secret scanners can recognize one.
 const KEY_PREFIX: &str = "njk_";
 
 /// A person's account. This is a stored format.
@@ -45,7 +45,7 @@ impl Stored for ApiKey {
 }
 
 impl ApiKey {
-    /// The text of a new key. It contains the name, by which the record is found.
+    /// Generates the text of a new key. It contains the key's name, which is used to look up the record.
     pub(crate) fn generate(name: &str) -> String {
         format!("{KEY_PREFIX}{}.{name}", random())
     }

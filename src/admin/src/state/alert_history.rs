@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn an_alert_keeps_its_start_while_its_text_changes() {
         let mut history = AlertHistory::default();
-        let down = |text: &str| [alert("bridge_down", text, "").of_bridge("hub")];
+        let down = |text: &str| [alert("bridge_down", text, "").for_bridge("hub")];
         history.observe(&down("refused"), &[], Time(Wall(10)));
         history.observe(&down("timed out"), &[], Time(Wall(20)));
         history.observe(&[], &[], Time(Wall(30)));

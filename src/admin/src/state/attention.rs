@@ -7,7 +7,7 @@ use crate::diagnostics::queue_alerts::QueueFacts;
 use crate::model::Missing;
 use crate::state::AdminState;
 use crate::state::alert_cache::PeerReports;
-use crate::state::peers::read_all;
+use crate::state::peers::parse_responses;
 use nightjar_broker::inspect::Trouble;
 use nightjar_platform::task;
 use serde::Serialize;
@@ -15,15 +15,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Reports are reused for this many milliseconds, because health probes ask often.
-const FRESH_MS: u64 = 1_000;
-/// For this many milliseconds, the other nodes' last reports stand in for a late response.
-const USABLE_MS: u64 = 30_000;
-/// Longer than the timeout of a query to another node.
+const REPORT_CACHE_MS: u64 = 1_000;
+/// For this many milliseconds, a node's previous report is used if its response is late.
+const MAX_REPORT_AGE_MS: u64 = 30_000;
+/// A timeout that lets every query to another node complete or time out.
 pub(crate) const FULL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the alerts are checked for their history, in milliseconds.
 const HISTORY_INTERVAL_MS: u64 = 10_000;
-/// How often a node without `sys.presence` asks whether the others still have it.
-const PRESENCE_PAUSE: Duration = Duration::from_secs(5);
+/// How often a node with `sys.presence` disabled checks whether other nodes still have it enabled.
+const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The active alerts.
 #[derive(Serialize)]
@@ -42,24 +42,24 @@ pub(crate) struct Attention {
 }
 
 impl AdminState {
-    /// Follows the counters and the bridges. Called each second.
-    pub(crate) fn look_at_counters(&self) {
+    /// Samples the counters and the bridge states. Called each second.
+    pub(crate) fn sample_counters(&self) {
         let (totals, bridges) = (self.handle.totals().1, self.node.bridges());
-        self.alerts.lock().trends.look(&totals, &bridges, self.handle.now().0);
+        self.alerts.lock().trends.sample(&totals, &bridges, self.handle.now().0);
     }
 
-    /// What this node knows.
+    /// This node's report, which is cached briefly.
     pub(crate) fn own_report(&self) -> Report {
         let now = self.handle.totals().0;
-        if let Some((_, report)) = self.alerts.lock().own.as_ref().filter(|(at, _)| now.since(*at) < FRESH_MS) {
+        if let Some((_, report)) = self.alerts.lock().own.as_ref().filter(|(at, _)| now.since(*at) < REPORT_CACHE_MS) {
             return report.clone();
         }
-        self.look_at_counters();
+        self.sample_counters();
         let facts = self.facts();
         let mut troubled: Vec<_> = self.handle.troubled_clients_with_causes().into_iter().map(Troubled::new).collect();
         let counters = [(Trouble::QueueFull, facts.trends.queue_full), (Trouble::Dropped, facts.trends.dropped)];
         for (trouble, counter) in counters {
-            troubled.extend(counter.going_on(facts.now).map(|streak| Troubled::unattributed(trouble, streak)));
+            troubled.extend(counter.active_streak(facts.now).map(|streak| Troubled::unattributed(trouble, streak)));
         }
         let running = facts.bridges.iter().filter(|bridge| bridge.mode == "running");
         let report = Report {
@@ -118,24 +118,25 @@ impl AdminState {
         }
     }
 
-    async fn ask_others(self: &Arc<Self>) -> (Vec<Report>, Vec<Missing>) {
+    async fn query_peer_reports(self: &Arc<Self>) -> (Vec<Report>, Vec<Missing>) {
         let (answers, missing) =
-            read_all(self.ask_each(|node| (!node.this).then(|| "/peer/report".into()), None).await);
+            parse_responses(self.query_each(|node| (!node.this).then(|| "/peer/report".into()), None).await);
         (answers.into_iter().map(|(_, report)| report).collect(), missing)
     }
 
     /// The other nodes' reports. If they do not arrive within `timeout`, recent ones are used.
     async fn peer_reports(self: &Arc<Self>, timeout: Duration) -> Option<(Vec<Report>, Vec<Missing>)> {
         let now = self.handle.totals().0;
-        let is_within =
-            |heard: &Option<PeerReports>, age| heard.as_ref().is_some_and(|heard| now.since(heard.at) < age);
-        let mut heard = {
+        let is_within = |received: &Option<PeerReports>, age| {
+            received.as_ref().is_some_and(|received| now.since(received.at) < age)
+        };
+        let mut received = {
             let mut last = self.alerts.lock();
-            if !is_within(&last.peers.borrow(), FRESH_MS) && !last.is_querying {
+            if !is_within(&last.peers.borrow(), REPORT_CACHE_MS) && !last.is_querying {
                 last.is_querying = true;
                 let state = Arc::clone(self);
                 task::spawn(async move {
-                    let (reports, missing) = state.ask_others().await;
+                    let (reports, missing) = state.query_peer_reports().await;
                     let mut last = state.alerts.lock();
                     last.is_querying = false;
                     last.peers.send_replace(Some(PeerReports { at: state.handle.totals().0, reports, missing }));
@@ -143,29 +144,32 @@ impl AdminState {
             }
             last.peers.subscribe()
         };
-        let _ =
-            task::timeout(timeout, async { heard.wait_for(|heard| is_within(heard, FRESH_MS)).await.is_ok() }).await;
-        let heard = heard.borrow();
-        heard
+        let _ = task::timeout(timeout, async {
+            received.wait_for(|received| is_within(received, REPORT_CACHE_MS)).await.is_ok()
+        })
+        .await;
+        let received = received.borrow();
+        received
             .as_ref()
-            .filter(|_| is_within(&heard, USABLE_MS))
-            .map(|heard| (heard.reports.clone(), heard.missing.clone()))
+            .filter(|_| is_within(&received, MAX_REPORT_AGE_MS))
+            .map(|received| (received.reports.clone(), received.missing.clone()))
     }
 
     /// The alerts of the whole cluster. Waits at most `timeout` for the other nodes.
     pub(crate) async fn attention(self: &Arc<Self>, timeout: Duration) -> Attention {
         let others =
             self.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default().into_iter().filter(|node| !node.this);
-        let silent: Vec<Missing> =
+        let pending: Vec<Missing> =
             others.map(|node| Missing { node: node.name, why: "has not answered yet".into() }).collect();
-        let nodes = silent.len() + 1;
-        let heard = if silent.is_empty() { None } else { self.peer_reports(timeout).await };
-        let (mut reports, missing) = heard.unwrap_or((Vec::new(), silent));
+        let nodes = pending.len() + 1;
+        let received = if pending.is_empty() { None } else { self.peer_reports(timeout).await };
+        let (mut reports, missing) = received.unwrap_or((Vec::new(), pending));
         reports.insert(0, self.own_report());
         Attention::new(cluster_alerts::alerts(&reports, &missing, self.handle.now().0), nodes, missing)
     }
 
-    /// The same with the full timeout, so that the result is reliable enough to be added to the history.
+    /// Collects the alerts of the whole cluster and adds them to the history. Uses the full timeout, so that a slow
+    /// node's alerts are not missed.
     pub(crate) async fn observe_alerts(self: &Arc<Self>) -> Attention {
         let attention = self.attention(FULL_TIMEOUT).await;
         self.alert_history.lock().observe(&attention.alerts, &attention.missing, self.handle.now());
@@ -192,13 +196,13 @@ impl Attention {
 }
 
 /// On a cluster node without `sys.presence`, removes the presence topics once no node has that setting.
-pub(crate) async fn end_presence(state: Arc<AdminState>) {
+pub(crate) async fn remove_presence_when_disabled(state: Arc<AdminState>) {
     while let Some(cluster) = state.node.cluster().filter(|_| !state.handle.publishes_presence()) {
         if cluster.unready().is_none() {
             if !state.handle.has_presence_topics() {
                 return;
             }
-            let (reports, missing) = state.ask_others().await;
+            let (reports, missing) = state.query_peer_reports().await;
             if missing.is_empty() && !reports.iter().any(|report| report.publishes_presence) {
                 let handle = state.handle.clone();
                 if let Err(error) = task::blocking("presence", move || handle.remove_presence_topics()).await {
@@ -206,6 +210,6 @@ pub(crate) async fn end_presence(state: Arc<AdminState>) {
                 }
             }
         }
-        task::sleep(PRESENCE_PAUSE).await;
+        task::sleep(PRESENCE_CHECK_INTERVAL).await;
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// How long a response waits for replication before its entry is written to the outbox file instead.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a blocked outbox is tried again and saved.
+/// How often replication of the outbox is retried, and the outbox is saved, while replication fails.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl AdminState {
@@ -57,7 +57,8 @@ impl AdminState {
         self.audit(AuditLog::Denials, AuditEntry { result: AuditResult::Denied, detail: Some(why), ..entry }, None);
     }
 
-    /// The same for failures that anyone can cause at any rate. It records one per second, with a count of the others.
+    /// Like [`Self::audit_failed_login`], for failures that anyone can cause at any rate. Records at most one per
+    /// second, with a count of the omitted ones.
     pub(crate) fn audit_rejection(&self, account: &str, method: &str, from: CallerAddress, why: &str) {
         match self.rejections.admit(self.handle.totals().0) {
             Some(0) => self.audit_failed_login(account, method, from, why.to_owned()),
@@ -81,7 +82,7 @@ impl AdminState {
 }
 
 /// Replicates the contents of the outbox.
-pub(crate) async fn empty_outbox(state: Arc<AdminState>) {
+pub(crate) async fn replicate_outbox(state: Arc<AdminState>) {
     let mut saved_version = 0;
     loop {
         let pending = state.outbox.contents();

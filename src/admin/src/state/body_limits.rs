@@ -5,7 +5,8 @@ use crate::state::public_paths::is_public;
 
 /// The largest body on a path that needs no token.
 const MAX_PUBLIC_BODY: usize = 8 << 10;
-/// The path of mosquitto's file of users, and the least that its body may be: half a million users.
+/// The path that imports mosquitto's `dynamic-security.json`, and its minimum body limit, which fits half a million
+/// users.
 pub(crate) const USERS_FILE: &str = "/api/v1/dynsec/file";
 const MAX_USERS_FILE: usize = 128 << 20;
 /// The preview of an import takes the same body.
@@ -13,10 +14,10 @@ pub(crate) const USERS_PREVIEW: &str = "/api/v1/dynsec/preview";
 
 /// The largest body of a request to `path`.
 pub(crate) fn max_body(state: &AdminState, path: &str) -> usize {
-    let most = state.settings.load().max_body;
+    let configured = state.settings.load().max_body;
     match path {
-        USERS_FILE | USERS_PREVIEW => most.max(MAX_USERS_FILE),
-        _ if is_public(state, path) => most.min(MAX_PUBLIC_BODY),
-        _ => most,
+        USERS_FILE | USERS_PREVIEW => configured.max(MAX_USERS_FILE),
+        _ if is_public(state, path) => configured.min(MAX_PUBLIC_BODY),
+        _ => configured,
     }
 }

@@ -76,7 +76,7 @@ pub(crate) async fn catch_up(state: Arc<AdminState>) {
             task::sleep(RECHECK_INTERVAL).await;
         }
     };
-    // Without a quorum, the node uses the accounts that it has.
+    // Without a quorum, the node uses its local copy of the accounts.
     let _ = task::timeout(CATCH_UP_TIMEOUT, caught_up).await;
     state.has_caught_up.send_replace(true);
 }

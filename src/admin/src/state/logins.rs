@@ -1,17 +1,18 @@
 //! The dashboard's logins.
 //!
 //! A cookie is `SECRET.OWNER`. Its record is named after a digest of the secret and the owner's credential. A backup
-//! therefore contains nothing that opens a login, and a changed password or token ends all logins of its owner.
+//! therefore contains nothing that can be used as a cookie, and a changed password or token ends all logins of its
+//! owner.
 //!
-//! A login must also begin and end without a quorum. So it first goes into the node's [`Outbox`](super::outbox), and nodes
-//! ask each other for logins that they do not know. A login only ever changes from active to ended, so the order in which a
-//! node hears of the two does not matter.
+//! Logging in and out must also work without a quorum. A login therefore first goes into the node's
+//! [`Outbox`](super::outbox), and nodes query each other for unknown logins. A login only ever changes from active to
+//! ended, so the order in which a node receives the two states does not matter.
 
 use crate::http::caller::Principal;
 use crate::http::token::{Token, random};
 use crate::state::AdminState;
 use crate::state::accounts::Account;
-use crate::state::peers::read_all;
+use crate::state::peers::parse_responses;
 use nightjar_base::Wall;
 use nightjar_broker::internal::{Expected, Record, RecordChange};
 use nightjar_platform::task;
@@ -31,7 +32,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const PREFIX: &str = "login/";
 const ENDED: &str = "ended";
 
-/// The state of one login. Nodes exchange the field names.
+/// The state of one login. Nodes exchange it, so the field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Login {
     /// `ended`, or the owner's `login_epoch`, which is empty for a token.
@@ -56,7 +57,7 @@ impl Login {
     }
 }
 
-/// The beginning of the keys of all logins with the same owner as `key`.
+/// The key prefix of all logins with the same owner as `key`.
 pub(crate) fn owner_prefix(key: &str) -> &str {
     key.rfind('/').map_or(key, |slash| &key[..=slash])
 }
@@ -77,32 +78,32 @@ impl AdminState {
         Some((format!("{PREFIX}{owner}/{digest}"), principal, epoch))
     }
 
-    /// What this node knows of a login.
-    pub(crate) fn known_login(&self, key: &str) -> Option<Login> {
-        // In this order, because a login leaves the outbox after it is stored.
+    /// This node's state of a login, from its outbox or the replicated record.
+    pub(crate) fn local_login(&self, key: &str) -> Option<Login> {
+        // Read the outbox first, because a login leaves the outbox only after it is stored.
         let pending = self.outbox.login(key).filter(|login| login.expires > self.handle.now().0);
         let stored = self.handle.record(key).filter(|_| key.starts_with(PREFIX)).and_then(Login::of);
         pending.into_iter().chain(stored).max_by_key(Login::has_ended)
     }
 
-    async fn ask_about_login(self: &Arc<Self>, query: LoginQuery) -> Option<Login> {
+    async fn query_peers_for_login(self: &Arc<Self>, query: LoginQuery) -> Option<Login> {
         let query = json!(query);
-        let asked =
-            self.ask_each(|node| (!node.this && !node.name.is_empty()).then(|| "/peer/login".into()), Some(&query));
-        let (answers, _) = read_all::<Option<Login>>(task::timeout(PEER_TIMEOUT, asked).await.ok()?);
+        let responses =
+            self.query_each(|node| (!node.this && !node.name.is_empty()).then(|| "/peer/login".into()), Some(&query));
+        let (answers, _) = parse_responses::<Option<Login>>(task::timeout(PEER_TIMEOUT, responses).await.ok()?);
         answers.into_iter().filter_map(|(_, login)| login).max_by_key(Login::has_ended)
     }
 
     /// The principal of a cookie, if its login is active.
     pub(crate) async fn principal_of_cookie(self: &Arc<Self>, cookie: &str) -> Option<Principal> {
         let (key, principal, _) = self.locate_login(cookie)?;
-        if self.known_login(&key).is_none() {
+        if self.local_login(&key).is_none() {
             // Anyone can send an unknown cookie, so these queries must not crowd out others.
             let _permit = self.login_lookups.acquire().await;
-            let login = self.ask_about_login(LoginQuery { key: key.clone(), ended: None }).await?;
+            let login = self.query_peers_for_login(LoginQuery { key: key.clone(), ended: None }).await?;
             self.outbox.add_login(key.clone(), login);
         }
-        self.known_login(&key).filter(|login| !login.has_ended()).map(|_| principal)
+        self.local_login(&key).filter(|login| !login.has_ended()).map(|_| principal)
     }
 
     /// Begins a login, and returns its cookie. `epoch` is that of the account whose password was verified.
@@ -117,10 +118,10 @@ impl AdminState {
     /// Ends a login on every node that responds. The others learn of it from the replicated record.
     pub(crate) async fn end_login(self: &Arc<Self>, cookie: &str) {
         let Some((key, ..)) = self.locate_login(cookie) else { return };
-        let Some(login) = self.known_login(&key) else { return };
+        let Some(login) = self.local_login(&key) else { return };
         let ended = Login { state: ENDED.to_owned(), ..login };
         self.outbox.add_login(key.clone(), ended.clone());
-        self.ask_about_login(LoginQuery { key, ended: Some(ended) }).await;
+        self.query_peers_for_login(LoginQuery { key, ended: Some(ended) }).await;
     }
 
     /// The number of an account's active logins.

@@ -7,7 +7,7 @@ use crate::diagnostics::alerts::Alert;
 use crate::diagnostics::notices::{Debounce, Notice, Notices, Observation};
 use crate::diagnostics::webhook::Webhook;
 use crate::state::AdminState;
-use crate::state::peers::read_all;
+use crate::state::peers::parse_responses;
 use crate::state::records::Stored;
 use futures_util::future::join_all;
 use nightjar_base::Tick;
@@ -27,8 +27,8 @@ const MAX_RETRY_MS: u64 = 60_000;
 const MAX_BURST: usize = 5;
 /// For this many milliseconds after a start, an absent alert may simply not have been detected again.
 const STARTUP_MS: u64 = 60_000;
-/// The destination that stands for the MQTT message. No webhook can have this name.
-const MQTT: &str = "$mqtt";
+/// The destination name of the MQTT message. No webhook can have this name.
+const MQTT_DESTINATION: &str = "$mqtt";
 
 impl Stored for Webhook {
     const PREFIX: &'static str = "alert-webhook/";
@@ -44,19 +44,19 @@ pub(crate) struct Attempt {
     pub(crate) error: Option<String>,
 }
 
-/// What a node knows of notifications.
+/// A node's notices, and its last request to each webhook.
 #[derive(Default)]
 pub(crate) struct Notifications {
     pub(crate) notices: Notices,
     pub(crate) attempts: BTreeMap<String, Attempt>,
 }
 
-/// One node's answer to another.
+/// A node's notification state, as it is sent to other nodes.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NotifierReport {
     /// The node with the lowest rank sends the notifications. Nodes with a quorum come first, because only they can publish.
     rank: (bool, String),
-    /// `None` if the asking node has the same.
+    /// `None` if the requesting node's digest shows that it has the same notices.
     notices: Option<Notices>,
     pub(crate) attempts: BTreeMap<String, Attempt>,
 }
@@ -75,7 +75,7 @@ impl AdminState {
     /// The reports of the other nodes that respond and send notifications.
     pub(crate) async fn other_notifiers(self: &Arc<Self>) -> Vec<NotifierReport> {
         let path = format!("/peer/notifier?digest={}", self.notifications.lock().notices.digest());
-        let (reports, _) = read_all(self.ask_each(|node| (!node.this).then(|| path.clone()), None).await);
+        let (reports, _) = parse_responses(self.query_each(|node| (!node.this).then(|| path.clone()), None).await);
         reports.into_iter().map(|(_, report)| report).collect()
     }
 
@@ -128,11 +128,11 @@ impl AdminState {
     async fn deliver_all(&self, webhooks: &[(String, Webhook)], backoffs: &mut Backoffs) {
         let sender = self.sender();
         loop {
-            let Some(notice) = self.notifications.lock().notices.next_for(MQTT) else { break };
+            let Some(notice) = self.notifications.lock().notices.next_for(MQTT_DESTINATION) else { break };
             if !self.handle.publish_alert(&notice.alert.kind, &notice.to_event(&sender).to_string()) {
                 break;
             }
-            self.notifications.lock().notices.mark_delivered(&notice, MQTT);
+            self.notifications.lock().notices.mark_delivered(&notice, MQTT_DESTINATION);
         }
         let now = self.handle.totals().0;
         backoffs
@@ -153,7 +153,7 @@ impl AdminState {
         let attention = self.observe_alerts().await;
         let tick = self.handle.totals().0;
         let may_clear = tick.since(self.started_tick) >= STARTUP_MS || !self.has_earlier_notices;
-        let seen = Observation {
+        let observation = Observation {
             alerts: &attention.alerts,
             missing: &attention.missing,
             may_clear,
@@ -162,9 +162,9 @@ impl AdminState {
         };
         let destinations = |alert: &Alert| -> BTreeSet<String> {
             let interested = webhooks.iter().filter(|(_, webhook)| alert.severity <= webhook.severity);
-            interested.map(|(name, _)| name.clone()).chain([MQTT.to_owned()]).collect()
+            interested.map(|(name, _)| name.clone()).chain([MQTT_DESTINATION.to_owned()]).collect()
         };
-        let added = self.notifications.lock().notices.observe(debounce, &seen, destinations);
+        let added = self.notifications.lock().notices.observe(debounce, &observation, destinations);
         for notice in added {
             let Alert { kind, node, text, severity, .. } = &notice.alert;
             let (severity, text) = (serde_json::json!(severity), escape_whole(text));
@@ -192,7 +192,7 @@ pub(crate) async fn run(state: Arc<AdminState>) {
             .flat_map(|other| other.notices)
             .for_each(|other| state.notifications.lock().notices.merge(other));
         let webhooks = state.list::<Webhook>();
-        let exists = |name: &str| name == MQTT || webhooks.iter().any(|(known, _)| known == name);
+        let exists = |name: &str| name == MQTT_DESTINATION || webhooks.iter().any(|(known, _)| known == name);
         if is_notifier {
             state.add_notices(&webhooks, &mut debounce).await;
             state.deliver_all(&webhooks, &mut backoffs).await;

@@ -19,7 +19,7 @@ const MAX_ENTRIES: usize = 2_000;
 pub(crate) struct Pending {
     pub(crate) audit: Vec<(AuditLog, AuditEntry)>,
     pub(crate) logins: BTreeMap<String, Login>,
-    /// Counts the additions.
+    /// Incremented by each addition.
     #[serde(skip)]
     pub(crate) version: u64,
 }
@@ -93,7 +93,7 @@ impl Outbox {
         });
     }
 
-    /// Removes what was replicated.
+    /// Removes the entries and logins that have been replicated.
     pub(crate) fn remove(&self, stored: &Pending) {
         let Pending { audit, logins, .. } = &mut *self.pending.lock();
         let ids: std::collections::HashSet<&str> = stored.audit.iter().map(|(_, entry)| entry.id.as_str()).collect();
@@ -102,7 +102,7 @@ impl Outbox {
         self.stored.send_replace(stored.version);
     }
 
-    /// Writes the file, or deletes it if nothing waits.
+    /// Writes the file, or deletes it if the outbox is empty.
     pub(crate) async fn save(&self) {
         self.file.write(|| Some(self.contents()).filter(|pending| !pending.is_empty())).await;
     }

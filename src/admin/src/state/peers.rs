@@ -1,8 +1,9 @@
-//! Queries between the nodes of a cluster. Each node answers for itself, and the node that the operator asked merges the
-//! answers. Nodes authenticate each other by their cluster certificates, so access to one node gives access to all.
+//! Queries between the nodes of a cluster. Each node returns its own data, and the node that received the operator's
+//! request merges the responses. Nodes authenticate each other by their cluster certificates, so access to one node
+//! gives access to all.
 //!
-//! A query is a request to the same API, answered on the admin thread. The number of queries and the size of an answer are
-//! bounded.
+//! A query is a request to the same API, handled on the admin thread. The number of queries and the size of a response
+//! are bounded.
 
 use crate::http::caller::Caller;
 use crate::http::response::ApiError;
@@ -23,58 +24,58 @@ use serde_json::Value;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// Questions of other nodes that may wait. Further ones are refused.
-const MAX_WAITING: usize = 64;
-/// Questions that are answered at a time.
-const MAX_AT_A_TIME: usize = 8;
-/// The largest answer to another node, in bytes.
-const MAX_ANSWER: usize = 4 << 20;
-/// The error for a larger answer. The protocol between nodes has no error codes, so this text must not change.
+/// The maximum number of queued queries from other nodes. Further queries are rejected.
+const MAX_PENDING_QUERIES: usize = 64;
+/// The maximum number of queries that are handled concurrently.
+const MAX_CONCURRENT_QUERIES: usize = 8;
+/// The maximum size of a response to another node, in bytes.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+/// The error for a larger response. The protocol between nodes has no error codes, so this text must not change.
 const TOO_LARGE: &str = "the answer is too large: ask for less at a time";
 
-const DOWN: &str = "does not answer";
+const NODE_DOWN: &str = "does not answer";
 
-/// A node that may be asked.
+/// A node that can be queried.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Peer<'a> {
     pub(crate) name: &'a str,
-    /// Whether it is the one that asks.
+    /// Whether this is the querying node itself.
     pub(crate) this: bool,
 }
 
-/// What one node asks another.
+/// An HTTP request from one node to another.
 #[derive(Debug, Serialize, Deserialize)]
-struct Question {
+struct PeerRequest {
     method: String,
     path: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     body: Option<String>,
 }
 
-/// A question that waits to be answered, and where its answer goes.
-pub(crate) struct Asked(Bytes, oneshot::Sender<Result<Bytes, String>>);
+/// An encoded query that waits to be handled, and the channel for its response.
+pub(crate) struct PendingQuery(Bytes, oneshot::Sender<Result<Bytes, String>>);
 
-/// What one node has answered, or why it has not.
+/// One node's response, or the reason why there is none.
 #[derive(Debug)]
-pub(crate) struct FromNode {
-    /// Its name; `None` on a standalone node.
+pub(crate) struct NodeResponse {
+    /// The node's name; `None` on a standalone node.
     pub(crate) name: Option<String>,
     pub(crate) answer: Result<Value, String>,
 }
 
-impl FromNode {
-    /// Whether the node would answer a query for fewer items.
+impl NodeResponse {
+    /// Whether the response exceeded the size limit, so that a smaller page might succeed.
     pub(crate) fn is_too_large(&self) -> bool {
         self.answer.as_ref().is_err_and(|error| error.ends_with(TOO_LARGE))
     }
 }
 
-/// The handler for the questions of other nodes, and where they come out.
-pub(crate) fn channel() -> (QueryHandler, mpsc::Receiver<Asked>) {
-    let (sender, receiver) = mpsc::channel(MAX_WAITING);
-    let handler = move |question: Bytes| {
+/// Creates the handler for queries from other nodes, and the channel into which it puts them.
+pub(crate) fn channel() -> (QueryHandler, mpsc::Receiver<PendingQuery>) {
+    let (sender, receiver) = mpsc::channel(MAX_PENDING_QUERIES);
+    let handler = move |query: Bytes| {
         let (reply, answer) = oneshot::channel();
-        let sent = sender.try_send(Asked(question, reply)).is_ok();
+        let sent = sender.try_send(PendingQuery(query, reply)).is_ok();
         let answer = async move {
             if !sent {
                 return Err("too many requests are pending".to_owned());
@@ -86,16 +87,16 @@ pub(crate) fn channel() -> (QueryHandler, mpsc::Receiver<Asked>) {
     (Box::new(handler), receiver)
 }
 
-/// Answers the questions of other nodes.
-pub(crate) async fn answer_all(state: Arc<AdminState>, mut asked: mpsc::Receiver<Asked>) {
-    let permits = Arc::new(Semaphore::new(MAX_AT_A_TIME));
-    while let Some(Asked(question, reply)) = asked.recv().await {
+/// Handles the queries from other nodes.
+pub(crate) async fn serve_queries(state: Arc<AdminState>, mut pending: mpsc::Receiver<PendingQuery>) {
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES));
+    while let Some(PendingQuery(query, reply)) = pending.recv().await {
         // The semaphore is never closed.
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let state = Arc::clone(&state);
         task::spawn_isolated(async move {
-            let answer = match serde_json::from_slice::<Question>(&question) {
-                Ok(question) => answer(&state, question, MAX_ANSWER).await,
+            let answer = match serde_json::from_slice::<PeerRequest>(&query) {
+                Ok(query) => handle_query(&state, query, MAX_RESPONSE_BYTES).await,
                 Err(error) => Err(format!("invalid request: {error}")),
             };
             // The querying node may have timed out.
@@ -109,58 +110,67 @@ pub(crate) async fn answer_all(state: Arc<AdminState>, mut asked: mpsc::Receiver
     }
 }
 
-/// Whether a node answers this for others. Other requests are local or streams. The OpenAPI document lists them.
-pub(crate) fn is_answered(method: &Method, path: &str) -> bool {
+/// Whether a request can be forwarded to another node. The others are local or streamed. The OpenAPI document depends
+/// on this.
+pub(crate) fn is_forwardable(method: &Method, path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default();
     if *method == Method::GET {
-        // A node of an older release would forward a viewer's request for the last two.
-        let own = ["/api/v1/trace", "/api/v1/login", "/api/v1/accounts", "/api/v1/api-keys"].contains(&path);
-        return (path.starts_with("/api/v1/") && !own) || path.starts_with("/peer/");
+        // Accounts and API keys are excluded, because an older node would forward a viewer's request for them.
+        let is_local = ["/api/v1/trace", "/api/v1/login", "/api/v1/accounts", "/api/v1/api-keys"].contains(&path);
+        return (path.starts_with("/api/v1/") && !is_local) || path.starts_with("/peer/");
     }
-    let of_client = ["/api/v1/clients/", "/api/v1/sessions/"].iter().any(|begin| path.starts_with(begin));
-    (*method == Method::DELETE && of_client)
+    let targets_client = ["/api/v1/clients/", "/api/v1/sessions/"].iter().any(|prefix| path.starts_with(prefix));
+    (*method == Method::DELETE && targets_client)
         || (*method == Method::PUT && path == "/api/v1/log")
         || (*method == Method::POST
             && ["/api/v1/store/compact", "/api/v1/reload", "/api/v1/reload/preview"].contains(&path))
 }
 
-/// This node's own answer.
-async fn answer(state: &Arc<AdminState>, question: Question, most_bytes: usize) -> Result<(StatusCode, Bytes), String> {
-    let method = Method::from_bytes(question.method.as_bytes()).map_err(|error| error.to_string())?;
-    if !is_answered(&method, &question.path) {
+/// Handles a query on this node.
+async fn handle_query(
+    state: &Arc<AdminState>,
+    query: PeerRequest,
+    max_bytes: usize,
+) -> Result<(StatusCode, Bytes), String> {
+    let method = Method::from_bytes(query.method.as_bytes()).map_err(|error| error.to_string())?;
+    if !is_forwardable(&method, &query.path) {
         return Err("this request must be sent directly to the node".to_owned());
     }
-    let mut request = Request::new(Body::from(question.body.unwrap_or_default()));
+    let mut request = Request::new(Body::from(query.body.unwrap_or_default()));
     *request.method_mut() = method;
-    *request.uri_mut() = question.path.parse().map_err(|_| "there is no such path".to_owned())?;
+    *request.uri_mut() = query.path.parse().map_err(|_| "there is no such path".to_owned())?;
     request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     request.extensions_mut().insert(Caller::peer());
-    // Built for each question: kept, it would keep the state alive that it belongs to.
+    // Built for each query, because storing the router in the state would create a reference cycle.
     let service = TowerToHyperService::new((state.peer_router)(Arc::clone(state)));
     let response = service.call(request).await.unwrap_or_else(|never| match never {});
     let status = response.status();
-    let body = to_bytes(response.into_body(), most_bytes).await;
+    let body = to_bytes(response.into_body(), max_bytes).await;
     body.map(|body| (status, body)).map_err(|_| TOO_LARGE.to_owned())
 }
 
 impl AdminState {
-    /// Asks one node of the cluster.
-    async fn ask_node(self: &Arc<Self>, node: &NodeStatus, question: Question) -> Result<(StatusCode, Bytes), String> {
+    /// Sends a query to one cluster node, which may be this node.
+    async fn query_node(
+        self: &Arc<Self>,
+        node: &NodeStatus,
+        query: PeerRequest,
+    ) -> Result<(StatusCode, Bytes), String> {
         if node.this {
-            return answer(self, question, usize::MAX).await;
+            return handle_query(self, query, usize::MAX).await;
         }
-        let question = serde_json::to_vec(&question).map_err(|error| error.to_string())?;
-        let answer = self.node.query(&node.id, question.into()).await?;
+        let query = serde_json::to_vec(&query).map_err(|error| error.to_string())?;
+        let answer = self.node.query(&node.id, query.into()).await?;
         let (status, body) = answer.split_at_checked(2).ok_or("sent an empty response")?;
         let status = StatusCode::from_u16(u16::from_le_bytes([status[0], status[1]])).map_err(|e| e.to_string())?;
         Ok((status, answer.slice_ref(body)))
     }
 
     /// Asks one node for the JSON at `path`. Returns `None` if the node's release does not have that path.
-    pub(crate) async fn ask_one(self: &Arc<Self>, node: &NodeStatus, path: String) -> Result<Option<Value>, String> {
-        match self.ask_node(node, Question { method: "GET".into(), path, body: None }).await {
+    pub(crate) async fn query_one(self: &Arc<Self>, node: &NodeStatus, path: String) -> Result<Option<Value>, String> {
+        match self.query_node(node, PeerRequest { method: "GET".into(), path, body: None }).await {
             Ok((StatusCode::NOT_FOUND, _)) => Ok(None),
-            answer => read(answer).map(Some),
+            answer => parse_response(answer).map(Some),
         }
     }
 
@@ -176,37 +186,42 @@ impl AdminState {
         })
     }
 
-    /// Asks every node for the JSON at `path`, this one too. Nodes that are known to be down are not waited for.
-    pub(crate) async fn ask_all(self: &Arc<Self>, path: &str) -> Vec<FromNode> {
-        self.ask_each(|_| Some(path.to_owned()), None).await
+    /// Requests the JSON at `path` from every node, including this one. Nodes that are known to be down get an error
+    /// immediately.
+    pub(crate) async fn query_all(self: &Arc<Self>, path: &str) -> Vec<NodeResponse> {
+        self.query_each(|_| Some(path.to_owned()), None).await
     }
 
-    /// The same with a path for each node that is to be asked, and a body for all.
-    pub(crate) async fn ask_each(
+    /// Like [`Self::query_all`], but `path` returns each node's path, or `None` to skip the node. All nodes get the same
+    /// `body`.
+    pub(crate) async fn query_each(
         self: &Arc<Self>,
         path: impl Fn(Peer<'_>) -> Option<String>,
         body: Option<&Value>,
-    ) -> Vec<FromNode> {
-        let question = |peer: Peer<'_>| {
-            Some(Question { method: "GET".into(), path: path(peer)?, body: body.map(Value::to_string) })
+    ) -> Vec<NodeResponse> {
+        let query = |peer: Peer<'_>| {
+            Some(PeerRequest { method: "GET".into(), path: path(peer)?, body: body.map(Value::to_string) })
         };
         let nodes = self.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
         if nodes.is_empty() {
-            let Some(question) = question(Peer { name: "", this: true }) else { return Vec::new() };
-            return vec![FromNode { name: None, answer: read(answer(self, question, usize::MAX).await) }];
+            let Some(query) = query(Peer { name: "", this: true }) else { return Vec::new() };
+            return vec![NodeResponse {
+                name: None,
+                answer: parse_response(handle_query(self, query, usize::MAX).await),
+            }];
         }
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for node in &nodes {
-            let Some(question) = question(Peer { name: &node.name, this: node.this }) else { continue };
-            asked.push(async move {
+            let Some(query) = query(Peer { name: &node.name, this: node.this }) else { continue };
+            pending.push(async move {
                 let answer = match node.up || node.this {
-                    true => read(self.ask_node(node, question).await),
-                    false => Err(DOWN.to_owned()),
+                    true => parse_response(self.query_node(node, query).await),
+                    false => Err(NODE_DOWN.to_owned()),
                 };
-                FromNode { name: Some(node.name.clone()), answer }
+                NodeResponse { name: Some(node.name.clone()), answer }
             });
         }
-        join_all(asked).await
+        join_all(pending).await
     }
 
     /// The nodes that are known to be down.
@@ -215,11 +230,11 @@ impl AdminState {
         nodes
             .into_iter()
             .filter(|node| !node.up && !node.this)
-            .map(|node| Missing { node: node.name, why: DOWN.into() })
+            .map(|node| Missing { node: node.name, why: NODE_DOWN.into() })
             .collect()
     }
 
-    /// The answer of the node called `name` to a request, as it gave it.
+    /// Forwards a request to the node called `name`, and returns its response unchanged.
     pub(crate) async fn forward(
         self: &Arc<Self>,
         name: &str,
@@ -228,8 +243,8 @@ impl AdminState {
         body: Option<String>,
     ) -> Result<Response, ApiError> {
         let node = &self.find_node(name)?;
-        let question = Question { method: method.to_string(), path: path.to_owned(), body };
-        let answer = self.ask_node(node, question).await;
+        let query = PeerRequest { method: method.to_string(), path: path.to_owned(), body };
+        let answer = self.query_node(node, query).await;
         let (status, body) =
             answer.map_err(|why| ApiError::new(StatusCode::BAD_GATEWAY, format!("the node {} {why}", node.name)))?;
         let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
@@ -237,8 +252,8 @@ impl AdminState {
     }
 }
 
-/// The JSON of an answer that is no error.
-fn read(answer: Result<(StatusCode, Bytes), String>) -> Result<Value, String> {
+/// Parses the JSON of a successful response, or returns the error.
+fn parse_response(answer: Result<(StatusCode, Bytes), String>) -> Result<Value, String> {
     let (status, body) = answer?;
     let value: Value = serde_json::from_slice(&body).map_err(|error| format!("sent an invalid response: {error}"))?;
     match status.is_success() {
@@ -247,10 +262,10 @@ fn read(answer: Result<(StatusCode, Bytes), String>) -> Result<Value, String> {
     }
 }
 
-/// Reads the answers. A node whose answer cannot be read is missing, as one that gave none.
-pub(crate) fn read_all<T: DeserializeOwned>(all: Vec<FromNode>) -> (Vec<(Option<String>, T)>, Vec<Missing>) {
+/// Parses the responses. A node whose response is an error or cannot be parsed is reported as missing.
+pub(crate) fn parse_responses<T: DeserializeOwned>(all: Vec<NodeResponse>) -> (Vec<(Option<String>, T)>, Vec<Missing>) {
     let (mut answers, mut missing) = (Vec::new(), Vec::new());
-    for FromNode { name, answer } in all {
+    for NodeResponse { name, answer } in all {
         match answer.and_then(|value| {
             serde_json::from_value(value).map_err(|error| format!("sent an invalid response: {error}"))
         }) {
@@ -261,9 +276,9 @@ pub(crate) fn read_all<T: DeserializeOwned>(all: Vec<FromNode>) -> (Vec<(Option<
     (answers, missing)
 }
 
-/// Separates answers from the nodes that gave none.
-pub(crate) fn split(all: Vec<FromNode>) -> (Vec<(Option<String>, Value)>, Vec<Missing>) {
-    read_all(all)
+/// Separates the responses from the nodes that did not respond.
+pub(crate) fn split(all: Vec<NodeResponse>) -> (Vec<(Option<String>, Value)>, Vec<Missing>) {
+    parse_responses(all)
 }
 
 #[cfg(test)]
@@ -271,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_answer_what_concerns_others_too() {
+    fn only_reads_and_node_specific_changes_are_forwardable() {
         for (method, path, expected) in [
             (Method::GET, "/api/v1/clients?limit=3", true),
             (Method::GET, "/peer/story?client=a", true),
@@ -283,7 +298,7 @@ mod tests {
             (Method::POST, "/api/v1/publish", false),
             (Method::POST, "/api/v1/cluster/form", false),
         ] {
-            assert_eq!(is_answered(&method, path), expected, "{method} {path}");
+            assert_eq!(is_forwardable(&method, path), expected, "{method} {path}");
         }
     }
 }

@@ -2,7 +2,8 @@
 
 use crate::state::AdminState;
 
-/// Paths without a token: what probes, browsers and API clients need before they have one. The OpenAPI document tells which.
+/// The paths that probes, browsers and API clients need before they have a token. The OpenAPI document marks them as
+/// public.
 pub(crate) const PUBLIC_PATHS: &[&str] = &["/", "/livez", "/readyz", "/startupz", "/api/openapi.json", "/api/v1/login"];
 
 pub(crate) fn is_public(state: &AdminState, path: &str) -> bool {

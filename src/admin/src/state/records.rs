@@ -17,7 +17,7 @@ const UNAVAILABLE: &str = "nothing was changed: this node has no quorum, its dis
 
 /// A kind of record. It is stored as JSON, so a later release can add optional fields.
 pub(crate) trait Stored: Serialize + DeserializeOwned {
-    /// Begins the keys of this kind.
+    /// The key prefix of this kind of record.
     const PREFIX: &'static str;
     /// The name of the kind in messages.
     const KIND: &'static str;
@@ -42,7 +42,7 @@ fn unavailable(why: impl Into<String>) -> ApiError {
 }
 
 impl AdminState {
-    /// This node's copy of a record. One that this release cannot read counts as absent, and so grants nothing.
+    /// This node's copy of a record. A record that this release cannot parse counts as absent, and so grants no access.
     pub(crate) fn get<T: Stored>(&self, name: &str) -> Option<T> {
         serde_json::from_str(&self.handle.record(&format!("{}{name}", T::PREFIX))?.value).ok()
     }

@@ -25,10 +25,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// The number of unknown logins that a node asks the others about at a time.
+/// The maximum number of concurrent queries to other nodes about unknown logins.
 const MAX_LOGIN_LOOKUPS: usize = 4;
 
-/// Builds the router that answers the queries of nodes.
+/// Builds the router for queries from other nodes.
 pub(crate) type PeerRouter = fn(Arc<AdminState>) -> Router;
 
 /// State shared by all requests.
@@ -39,7 +39,8 @@ pub(crate) struct AdminState {
     pub(crate) tokens: ArcSwap<Tokens>,
     pub(crate) access: ArcSwap<AccessSettings>,
     pub(crate) outbox: Outbox,
-    /// Whether the node has the accounts that changed while it was offline, or has given up waiting for them.
+    /// Whether the node has received the account changes that it missed while offline, or has timed out waiting for
+    /// them.
     pub(crate) has_caught_up: watch::Sender<bool>,
     pub(crate) login_lookups: Semaphore,
     /// The single sign-on tokens that this node has recorded as logins, newest first.
@@ -48,7 +49,7 @@ pub(crate) struct AdminState {
     pub(crate) rejections: LogThrottle,
     pub(crate) notifications: Mutex<Notifications>,
     pub(crate) notices_file: LocalFile,
-    /// Whether notices from before the start may concern this node.
+    /// Whether this node had saved notices before it started.
     pub(crate) has_earlier_notices: bool,
     pub(crate) samples: Mutex<Samples>,
     pub(crate) history: Mutex<History>,
@@ -58,11 +59,11 @@ pub(crate) struct AdminState {
     /// When the node started.
     pub(crate) started_at: Time,
     pub(crate) started_tick: Tick,
-    /// Whether the address is a loopback address.
+    /// Whether the admin API listens on a loopback address.
     pub(crate) loopback: bool,
     /// The user id of this process.
     pub(crate) uid: u32,
-    /// Passed in, because the handlers behind it depend on this state.
+    /// Passed in to avoid a module cycle, because the router's handlers depend on this state.
     pub(crate) peer_router: PeerRouter,
 }
 

@@ -15,7 +15,8 @@ use tokio::sync::mpsc;
 
 /// Short enough for the output to appear live.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Lines that may wait for the reader. Beyond that, events wait at their nodes, which count those that they drop.
+/// The maximum number of lines buffered for the reader. Further events wait on their nodes, which count any that they
+/// drop.
 const MAX_WAITING_LINES: usize = 64;
 
 /// Starts a trace on `nodes` and returns its lines. The channel closes after every node has been polled a last time.
@@ -76,7 +77,7 @@ impl Collector {
     }
 
     async fn poll(&self, last: bool) -> Result<Batch, String> {
-        let batch = self.state.ask_one(&self.node, format!("{}&last={last}", self.path)).await?;
+        let batch = self.state.query_one(&self.node, format!("{}&last={last}", self.path)).await?;
         let batch = batch.ok_or("runs an older release: run the trace on that node")?;
         serde_json::from_value(batch).map_err(|error| format!("sent an invalid response: {error}"))
     }
@@ -88,7 +89,7 @@ impl Collector {
     async fn send(&self, event: Value) {
         let Value::Object(mut event) = event else { return };
         event.insert("node".to_owned(), self.node.name.as_str().into());
-        // If the reader has gone, the next poll ends the trace.
+        // If the reader has disconnected, the next poll ends the trace.
         let _ = self.lines.send(line(&event)).await;
     }
 }

@@ -68,10 +68,10 @@ pub(crate) async fn trace(
     Query(query): Query<TraceQuery>,
     Query(nodes): Query<NodesQuery>,
 ) -> Result<Response, ApiError> {
-    let (filter, of_all) = (query.filter()?, nodes.is_of_all()?);
+    let (filter, all_nodes) = (query.filter()?, nodes.covers_all_nodes()?);
     let nodes = match query.node.as_deref().filter(|name| !name.is_empty()) {
         Some(name) => vec![state.find_node(name)?],
-        None if of_all => state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default(),
+        None if all_nodes => state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default(),
         None => Vec::new(),
     };
     let seconds = query.seconds.unwrap_or(DEFAULT_SECONDS).clamp(1, MAX_SECONDS);
