@@ -8,29 +8,30 @@ use nightjar_platform::memory;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Up to here memory is scarcer than cores.
-const LITTLE_MEMORY: u64 = 1 << 30;
+/// Hosts with at most this much memory get the settings below.
+const SMALL_HOST_BYTES: u64 = 1 << 30;
 /// One arena. Large buffers are mapped separately, and return to the system when they are freed.
-const GLIBC: &[(&str, &str)] =
+const GLIBC_SETTINGS: &[(&str, &str)] =
     &[("MALLOC_ARENA_MAX", "1"), ("MALLOC_MMAP_THRESHOLD_", "1048576"), ("MALLOC_TRIM_THRESHOLD_", "2097152")];
 /// One arena, which returns freed pages at once. Transparent huge pages would keep them resident.
-const JEMALLOC: &[(&str, &str)] = &[("_RJEM_MALLOC_CONF", "narenas:1,dirty_decay_ms:0,thp:never")];
-/// Set for the second time. The settings cannot tell: glibc removes them for a program with capabilities.
-const IS_SET_UP: &str = "MALLOC_SET_BY_NIGHTJAR";
+const JEMALLOC_SETTINGS: &[(&str, &str)] = &[("_RJEM_MALLOC_CONF", "narenas:1,dirty_decay_ms:0,thp:never")];
+/// Marks the re-executed process. The settings cannot serve as the marker, because glibc removes them for a program
+/// with capabilities.
+const REEXEC_MARKER: &str = "MALLOC_SET_BY_NIGHTJAR";
 
-/// Where memory is little, executes the program once more in the same process, with the settings that the user has not made:
-/// without `unsafe` they can only be given before it begins. Must come before anything is read or opened.
-pub(super) fn set_up() {
+/// On a host with little memory, re-executes the program with the allocator settings that the user has not set. Without
+/// `unsafe`, they can only be passed in the environment at startup. Must run before anything is read or opened.
+pub(super) fn configure() {
     let is_unset = |name: &str| std::env::var_os(name).is_none();
     let is_configurable = memory::has_glibc_allocator() || memory::has_jemalloc();
-    if !is_configurable || !is_unset(IS_SET_UP) || memory::available_bytes() > LITTLE_MEMORY {
+    if !is_configurable || !is_unset(REEXEC_MARKER) || memory::available_bytes() > SMALL_HOST_BYTES {
         return;
     }
     let mut arguments = std::env::args_os();
     if let (Ok(program), Some(name)) = (std::env::current_exe(), arguments.next()) {
-        let settings = if memory::has_jemalloc() { JEMALLOC } else { GLIBC };
+        let settings = if memory::has_jemalloc() { JEMALLOC_SETTINGS } else { GLIBC_SETTINGS };
         let settings = settings.iter().copied().filter(|(name, _)| is_unset(name));
-        // If that fails, the broker works all the same.
-        let _ = Command::new(program).arg0(name).args(arguments).envs(settings).env(IS_SET_UP, "1").exec();
+        // If `exec` fails, the broker runs with the default settings.
+        let _ = Command::new(program).arg0(name).args(arguments).envs(settings).env(REEXEC_MARKER, "1").exec();
     }
 }

@@ -18,7 +18,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// What can be done with certificates.
+/// The subcommands of `nightjar cert`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Generate a certificate authority (CA), a server certificate and a client certificate. An existing CA is kept
@@ -67,32 +67,34 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
         Command::Dev { dir, name, client, node, force, new_authority, .. } if node.is_empty() => {
             let existing = if *new_authority { None } else { load_authority(dir, "ca", "crt")? };
             match (existing, client) {
-                (Some(authority), Some(client)) if name.is_empty() => add_device(dir, &authority, client, *force),
+                (Some(authority), Some(client)) if name.is_empty() => {
+                    issue_client_certificate(dir, &authority, client, *force)
+                }
                 (None, Some(client)) if !*new_authority => {
                     eprintln!(
                         "note: {} has no CA, so a new one signs client.crt for {}",
                         dir.display(),
                         escape(client)
                     );
-                    make_dev_certificates(dir, None, name, Some(client), *force)
+                    issue_dev_certificates(dir, None, name, Some(client), *force)
                 }
-                (existing, client) => make_dev_certificates(dir, existing, name, client.as_deref(), *force),
+                (existing, client) => issue_dev_certificates(dir, existing, name, client.as_deref(), *force),
             }
         }
         Command::Revoke { dir, file } => revoke(dir, file),
         Command::Dev { dir, node, dns, force, new_authority, .. } => {
-            make_node_certificates(dir, node, dns.as_deref(), *new_authority, *force)
+            issue_node_certificates(dir, node, dns.as_deref(), *new_authority, *force)
         }
         Command::Show { file } => show_certificates(file),
     }
 }
 
-/// The names and addresses by which a machine reaches itself.
+/// The loopback host name and addresses.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-/// The name of the files of a cluster's authority, without the extension.
+/// The file name of the cluster CA, without the extension.
 const CLUSTER_CA_NAME: &str = "cluster-ca";
 
-/// Parses a node's host, which is part of its file names too.
+/// Parses a node's host, which is also used in its file names.
 fn parse_host(text: &str) -> Result<String, String> {
     match text {
         CLUSTER_CA_NAME => Err("this name is reserved for the files of the cluster CA".to_owned()),
@@ -104,8 +106,9 @@ fn parse_host(text: &str) -> Result<String, String> {
 /// A file to write: its name, text and mode.
 type OutputFile = (String, String, u32);
 
-/// Issues a server and a client certificate. With an existing CA and new host names, it issues only the former.
-fn make_dev_certificates(
+/// Issues a server and a client certificate. With an existing CA, new host names and no `client`, issues only the
+/// server certificate.
+fn issue_dev_certificates(
     dir: &Path,
     existing: Option<Authority>,
     names: &[String],
@@ -140,8 +143,8 @@ fn make_dev_certificates(
     ))
 }
 
-/// Issues one more client certificate.
-fn add_device(dir: &Path, authority: &Authority, name: &str, force: bool) -> Result<(), Failure> {
+/// Issues an additional client certificate.
+fn issue_client_certificate(dir: &Path, authority: &Authority, name: &str, force: bool) -> Result<(), Failure> {
     let file = name.replace(|character: char| !character.is_alphanumeric() && !"-_.@".contains(character), "_");
     if ["", "ca", "server", CLUSTER_CA_NAME].contains(&&*file.to_ascii_lowercase()) {
         return Err(Failure::Other(format!("--client: the name {name:?} is reserved; choose another one").into()));
@@ -158,7 +161,7 @@ fn revoke(dir: &Path, file: &Path) -> Result<(), Failure> {
     let previous = path.exists().then(|| read_text(&path)).transpose()?;
     let list = authority.revoke(previous.as_deref(), &read_text(file)?);
     let list = list.map_err(|why| Failure::Other(format!("cannot revoke {}: {why}", file.display()).into()))?;
-    // A broker may be watching the file, and may run as another user.
+    // A broker may be watching the file, so write it atomically. It may run as another user, so make the file readable.
     let written = atomic_file::write_atomic(&path, list.as_bytes())
         .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o644)));
     written.map_err(|error| Failure::Other(format!("{}: {error}", path.display()).into()))?;
@@ -176,9 +179,8 @@ fn create_authority(
     Ok(authority)
 }
 
-/// Makes certificates for the nodes of a cluster. Their authority is not the one of servers and clients, since nodes
-/// trust every certificate of theirs.
-fn make_node_certificates(
+/// Issues certificates for cluster nodes. They have a separate CA, because nodes trust every certificate that it signs.
+fn issue_node_certificates(
     dir: &Path,
     nodes: &[String],
     dns: Option<&str>,
@@ -211,7 +213,7 @@ fn make_node_certificates(
     ))
 }
 
-/// Loads the authority in a directory, if there is one.
+/// Loads the CA from a directory, if the directory has one.
 fn load_authority(dir: &Path, name: &str, extension: &str) -> Result<Option<Authority>, Failure> {
     let [certificate, key] = [extension, "key"].map(|extension| dir.join(format!("{name}.{extension}")));
     if !certificate.exists() && !key.exists() {
@@ -230,15 +232,15 @@ fn generation_failure(error: rcgen::Error) -> Failure {
     Failure::Other(error.into())
 }
 
-/// The files of a certificate and its key. Only our own user can read the key.
+/// The files of a certificate and its key. Only the owner can read the key.
 fn certificate_files(name: &str, extension: &str, certificate: String, key: String) -> [OutputFile; 2] {
     [(format!("{name}.{extension}"), certificate, 0o644), (format!("{name}.key"), key, 0o600)]
 }
 
-/// Writes all files. Writes none if one of them exists and may not be replaced.
+/// Writes all files. Without `force`, writes none if one of them exists.
 fn write_files(dir: &Path, files: &[OutputFile], force: bool) -> Result<(), Failure> {
-    let at = |path: &Path, error: std::io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
-    fs::create_dir_all(dir).map_err(|error| at(dir, error))?;
+    let failure_at = |path: &Path, error: std::io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
+    fs::create_dir_all(dir).map_err(|error| failure_at(dir, error))?;
     if let Some((name, ..)) = files.iter().find(|(name, ..)| !force && dir.join(name).exists()) {
         let path = dir.join(name);
         return Err(Failure::Other(format!("{} already exists; use --force to overwrite it", path.display()).into()));
@@ -248,7 +250,7 @@ fn write_files(dir: &Path, files: &[OutputFile], force: bool) -> Result<(), Fail
         // An existing file would keep its mode.
         let _ = fs::remove_file(&path);
         let file = fs::OpenOptions::new().write(true).create_new(true).mode(*mode).open(&path);
-        file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(|error| at(&path, error))?;
+        file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(|error| failure_at(&path, error))?;
     }
     Ok(())
 }

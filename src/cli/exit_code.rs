@@ -1,11 +1,11 @@
-//! How a command can fail, as the process's exit code.
+//! Command failures and their exit codes.
 
 use crate::node;
 use nightjar_backup::BackupError;
 use nightjar_config::ConfigErrors;
 use nightjar_store::StoreError;
 
-const REMEDY: &str =
+const DAMAGE_ADVICE: &str =
     "`nightjar store export` exports the readable data, and `nightjar store set-aside` quarantines the directory";
 
 /// Why a command failed.
@@ -21,12 +21,12 @@ pub enum Failure {
     #[error("{0}")]
     Input(Box<dyn std::error::Error + Send + Sync>),
     /// The store is damaged; nothing was changed.
-    #[error("{0}; {REMEDY}")]
+    #[error("{0}; {DAMAGE_ADVICE}")]
     Damaged(Box<dyn std::error::Error + Send + Sync>),
     /// Another process uses the data directory.
     #[error("{0}")]
     Locked(Box<dyn std::error::Error + Send + Sync>),
-    /// The broker answered with an error or did not answer.
+    /// The broker returned an error or did not respond, or the command refused to continue.
     #[error("{text}")]
     Answered {
         /// The exit code.

@@ -22,9 +22,9 @@ pub(super) struct Health {
 pub(super) fn run(health: Health, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
     let path = if health.live { "/livez" } else { "/readyz" };
     let (status, body) = health.broker.connect(environment)?.exchange(Method::GET, path, None)?;
-    let answer: Value = serde_json::from_slice(&body).unwrap_or(Value::Null);
+    let response: Value = serde_json::from_slice(&body).unwrap_or(Value::Null);
     let mut text = String::new();
-    for check in answer["checks"].as_array().into_iter().flatten() {
+    for check in response["checks"].as_array().into_iter().flatten() {
         let mark = if check["ok"] == true { "ok" } else { "NO" };
         let _ = writeln!(
             text,
@@ -33,7 +33,7 @@ pub(super) fn run(health: Health, environment: Vec<(OsString, OsString)>) -> Res
             check["detail"].as_str().unwrap_or_default()
         );
     }
-    if let Some(attention) = answer["attention"].as_str().filter(|text| text.starts_with("needs")) {
+    if let Some(attention) = response["attention"].as_str().filter(|text| text.starts_with("needs")) {
         let _ = writeln!(text, "--  {attention} (nightjar ctl status)");
     }
     super::print(&text)?;

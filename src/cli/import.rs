@@ -1,4 +1,4 @@
-//! `nightjar import`: from another broker to this one.
+//! `nightjar import`: migrates the configuration and data of another broker.
 
 use super::{Failure, import_service, named_path, print};
 use crate::node;
@@ -36,7 +36,7 @@ mosquitto's files. The report marks each option as honoured, changed (with the r
 
 Exit codes: 0 success, 1 the import is blocked or the output cannot be written, 2 invalid mosquitto files.";
 
-/// Where Debian's package has it.
+/// The configuration file of Debian's mosquitto package.
 const DEBIAN_CONF: &str = "/etc/mosquitto/mosquitto.conf";
 
 #[derive(Debug, Args)]
@@ -94,7 +94,7 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
             &import_service::Options { dry_run, force, stop_mosquitto, accept_losses },
         );
     }
-    // Where an archive was unpacked, the program itself has the usual name.
+    // In an unpacked release archive, `nightjar` is the binary itself.
     let out =
         out.unwrap_or_else(|| if Path::new("nightjar").is_file() { "nightjar-imported" } else { "nightjar" }.into());
     let plan = ImportPlan::new(&Request { conf, db, out, data: None, force }, Clock::machine().now())?;
@@ -104,17 +104,17 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
     }
     print(&format!("{}{}{}", plan.report, summary(&plan), losses(&plan)))?;
     if dry_run {
-        print(&check_unwritten(&plan)?)?;
+        print(&validate_planned_config(&plan)?)?;
         let obstacles: String = obstacles.iter().map(|line| format!("conflict: {line}\n")).collect();
         return print(&format!("{obstacles}nothing was written (--dry-run)\n"));
     }
     plan.write()?;
     let data = plan.database.as_ref().map_or_else(String::new, |_| format!(", data in {}", plan.data_path().display()));
     print(&format!("written: {}{data}\n", plan.config_path().display()))?;
-    print(&check(&plan, &plan.config_path()))
+    print(&validate_config(&plan, &plan.config_path()))
 }
 
-/// What clients would notice, if anything.
+/// Lists the differences from mosquitto that affect clients or messages. Empty if there are none.
 pub(super) fn losses(plan: &ImportPlan) -> String {
     let lines: String = plan.report.losses.iter().map(|line| format!("- {line}\n")).collect();
     if lines.is_empty() {
@@ -124,16 +124,16 @@ pub(super) fn losses(plan: &ImportPlan) -> String {
     }
 }
 
-/// The mistakes that a start would report with a configuration that is not written.
-pub(super) fn check_unwritten(plan: &ImportPlan) -> Result<String, Failure> {
+/// Validates the planned configuration in a temporary file, and returns the errors that a start would report.
+pub(super) fn validate_planned_config(plan: &ImportPlan) -> Result<String, Failure> {
     let path = std::env::temp_dir().join(format!("nightjar-import-{:016x}.toml", entropy::u64()));
     let failed = |error: std::io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
-    // It may contain passwords.
+    // The file may contain passwords.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     let written = file.and_then(|mut file| file.write_all(plan.config().as_bytes()));
-    let found = written.map(|()| check(plan, &path));
+    let result = written.map(|()| validate_config(plan, &path));
     let _ = fs::remove_file(&path);
-    found.map_err(failed)
+    result.map_err(failed)
 }
 
 /// The numbers of imported items.
@@ -156,12 +156,12 @@ pub(super) fn summary(plan: &ImportPlan) -> String {
     text
 }
 
-/// The mistakes that a start with the new configuration would report.
-fn check(plan: &ImportPlan, path: &Path) -> String {
+/// Returns the errors that a start with the configuration at `path` would report.
+fn validate_config(plan: &ImportPlan, path: &Path) -> String {
     let (sources, clock) = (Sources { file: Some(path.to_owned()), ..Sources::default() }, Clock::machine());
-    let found = node::build::load(&sources, &clock)
+    let result = node::build::load(&sources, &clock)
         .and_then(|loaded| node::build::build_parts(&loaded, &clock, None).map(drop));
-    let Err(mut mistakes) = found else { return String::new() };
+    let Err(mut mistakes) = result else { return String::new() };
     let will_be_written = |problem: &str| {
         plan.new_files()
             .chain(plan.converted_files())

@@ -1,7 +1,8 @@
-//! `nightjar import mosquitto --service`: the service of the Debian package takes the place of mosquitto's.
+//! `nightjar import mosquitto --service`: replaces mosquitto's systemd service with that of the Debian package.
 //!
-//! Whatever can be checked is checked before anything is stopped, and `--dry-run` ends there. Each later step can be undone
-//! until the new broker serves, also after a signal. What starts at a boot changes last, so mosquitto is back after a power cut.
+//! All possible checks run before anything is stopped, and `--dry-run` ends after them. Until the new broker is
+//! running, an error or a signal rolls back every step. The services are enabled and disabled last, so mosquitto starts
+//! again after a power failure during the import.
 
 mod undo;
 mod user;
@@ -17,18 +18,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use undo::Undo;
 use user::{Copies, ServiceUser};
 
-/// Where the package has its files.
-const CONFIG_FOLDER: &str = "/etc/nightjar";
-const DATA_FOLDER: &str = "/var/lib/nightjar";
+/// The configuration and data directories of the package.
+const CONFIG_DIR: &str = "/etc/nightjar";
+const DATA_DIR: &str = "/var/lib/nightjar";
 /// Copies of mosquitto's files that the service could not read.
-const COPIES_FOLDER: &str = "/etc/nightjar/mosquitto";
-/// The only folder for sockets that the unit lets the broker write to.
-const SOCKET_FOLDER: &str = "/run/nightjar";
+const COPIES_DIR: &str = "/etc/nightjar/mosquitto";
+/// The only directory in which the systemd unit lets the broker create sockets.
+const SOCKET_DIR: &str = "/run/nightjar";
 const SERVICE: &str = "nightjar";
 
-const WAY_BACK: &str = "To go back: sudo systemctl disable --now nightjar && sudo systemctl enable --now mosquitto\n";
+const ROLLBACK_HINT: &str =
+    "To go back: sudo systemctl disable --now nightjar && sudo systemctl enable --now mosquitto\n";
 
-/// What the command line says.
+/// The command-line options.
 pub(super) struct Options {
     pub(super) dry_run: bool,
     pub(super) force: bool,
@@ -36,49 +38,54 @@ pub(super) struct Options {
     pub(super) accept_losses: bool,
 }
 
-/// An import for the service.
-struct Move<'a> {
+/// A migration from mosquitto's service to Nightjar's.
+struct Migration<'a> {
     request: Request,
-    /// The folder that mosquitto runs in. It is asked for once: afterwards the process is gone.
-    working_folder: PathBuf,
+    /// mosquitto's working directory. It is read once at the start, because the process is stopped later.
+    working_dir: PathBuf,
     options: &'a Options,
 }
 
-/// What is to be written.
+/// The files and data that the migration writes.
 struct ServicePlan {
     import: ImportPlan,
-    /// Files, and where the service finds them.
+    /// The files to copy, each with its source and destination.
     copies: Vec<(PathBuf, PathBuf)>,
-    /// The same for Unix sockets.
+    /// The Unix sockets to relocate, each with its old and new path.
     sockets: Vec<(PathBuf, PathBuf)>,
-    /// What would keep the service from starting; empty if nothing.
-    mistakes: String,
+    /// The configuration errors that would prevent the service from starting. Empty if there are none.
+    config_errors: String,
 }
 
 pub(super) fn run(conf: PathBuf, db: Option<PathBuf>, options: &Options) -> Result<(), Failure> {
-    let working_folder = nightjar_import::working_folder_of(&conf).unwrap_or_default();
-    // The configuration of the package is there already, and is kept beside the new one.
-    let request = Request { conf, db, out: CONFIG_FOLDER.into(), data: Some(DATA_FOLDER.into()), force: true };
-    let moving = Move { request, working_folder, options };
+    let working_dir = nightjar_import::working_folder_of(&conf).unwrap_or_default();
+    // Force is needed because the package has installed a configuration file. That file is kept under another name.
+    let request = Request { conf, db, out: CONFIG_DIR.into(), data: Some(DATA_DIR.into()), force: true };
+    let migration = Migration { request, working_dir, options };
     if options.dry_run {
-        return moving.dry_run();
+        return migration.dry_run();
     }
     let user = ServiceUser::find()?;
-    moving.check(&moving.plan(Some(&user))?)?;
-    if let Some(process) = process_of(&moving.request.conf).filter(|_| !options.stop_mosquitto) {
-        return Err(refusal(format!(
+    migration.check(&migration.plan(Some(&user))?)?;
+    if let Some(process) = process_of(&migration.request.conf).filter(|_| !options.stop_mosquitto) {
+        return Err(abort(format!(
             "mosquitto is running (process {process}) and saves its data at shutdown: use --stop-mosquitto to stop and disable it"
         )));
     }
-    let (interrupted, mut undo) = (interrupt::defer()?, Undo::default());
-    match moving.take_over(&user, &interrupted, &mut undo) {
+    let (interrupted, mut undo) = (interrupt::catch_signals()?, Undo::default());
+    match migration.replace_service(&user, &interrupted, &mut undo) {
         Ok(plan) => {
-            let at_boot = moving.change_boot();
+            let at_boot = migration.switch_boot_service();
             let runs = format!(
-                "The {SERVICE} service is running with configuration {} and data in {DATA_FOLDER}.",
+                "The {SERVICE} service is running with configuration {} and data in {DATA_DIR}.",
                 plan.import.config_path().display()
             );
-            print(&format!("{}\n{runs}\n{}{}{WAY_BACK}", plan.report(), undo.kept(), plan.left_to_do(at_boot)))
+            print(&format!(
+                "{}\n{runs}\n{}{}{ROLLBACK_HINT}",
+                plan.report(),
+                undo.describe_kept_files(),
+                plan.remaining_steps(at_boot)
+            ))
         }
         Err(failure) => {
             undo.run();
@@ -87,78 +94,84 @@ pub(super) fn run(conf: PathBuf, db: Option<PathBuf>, options: &Options) -> Resu
     }
 }
 
-impl Move<'_> {
-    /// Reads mosquitto's files as they are now. Without a `user` it is unknown which of them need copies.
+impl Migration<'_> {
+    /// Plans the import from mosquitto's current files. Without a `user`, no files are selected for copying.
     fn plan(&self, user: Option<&ServiceUser>) -> Result<ServicePlan, Failure> {
-        let mut import = ImportPlan::with_working_folder(&self.request, &self.working_folder, Clock::machine().now())?;
-        // While the configuration names the files themselves: their copies are not there yet.
-        let mistakes = import::check_unwritten(&import)?;
+        let mut import = ImportPlan::with_working_folder(&self.request, &self.working_dir, Clock::machine().now())?;
+        // Validate before replacing the paths, because the copies do not exist yet.
+        let config_errors = import::validate_planned_config(&import)?;
         let mut copies = Copies::default();
-        import.replace_paths(|path| copies.place(path, user?));
+        import.replace_paths(|path| copies.plan_copy(path, user?));
         let mut sockets = Vec::new();
         import.replace_sockets(|path| {
-            let to = Path::new(SOCKET_FOLDER).join(path.file_name().filter(|_| !path.starts_with(SOCKET_FOLDER))?);
+            let to = Path::new(SOCKET_DIR).join(path.file_name().filter(|_| !path.starts_with(SOCKET_DIR))?);
             sockets.push((path.to_owned(), to.clone()));
             Some(to)
         });
-        Ok(ServicePlan { import, copies: copies.0, sockets, mistakes })
+        Ok(ServicePlan { import, copies: copies.0, sockets, config_errors })
     }
 
-    /// Fails unless the service can take mosquitto's place by this plan.
+    /// Fails if the plan has configuration errors, or losses that the user has not accepted.
     fn check(&self, plan: &ServicePlan) -> Result<(), Failure> {
-        if !plan.mistakes.is_empty() {
-            return Err(Failure::Input(format!("{}nothing was imported", plan.mistakes).into()));
+        if !plan.config_errors.is_empty() {
+            return Err(Failure::Input(format!("{}nothing was imported", plan.config_errors).into()));
         }
         let losses = import::losses(&plan.import);
         if losses.is_empty() || self.options.accept_losses {
             return Ok(());
         }
-        Err(refusal(format!("{losses}nothing was imported: use --accept-losses to start the service anyway")))
+        Err(abort(format!("{losses}nothing was imported: use --accept-losses to start the service anyway")))
     }
 
     fn dry_run(&self) -> Result<(), Failure> {
         let user = ServiceUser::find();
         let plan = self.plan(user.as_ref().ok())?;
-        print(&format!("{}{}", plan.report(), plan.left_to_do(Vec::new())))?;
+        print(&format!("{}{}", plan.report(), plan.remaining_steps(Vec::new())))?;
         if let Err(why) = user {
             print(&format!("the service user's file access was not checked: {why}\n"))?;
         }
-        // Looking into it would change it, and the service may have it open.
+        // The store is not inspected, because opening it would modify it, and the service may have it open.
         if !self.options.force && has_store() {
             print(&format!(
-                "{DATA_FOLDER} already contains a store: if it holds client data, the import needs --force\n"
+                "{DATA_DIR} already contains a store: if it holds client data, the import needs --force\n"
             ))?;
         }
         self.check(&plan)?;
         print("nothing was written (--dry-run)\n")
     }
 
-    /// Does all up to the start of the service, and notes in `undo` what it has changed.
-    fn take_over(&self, user: &ServiceUser, interrupted: &AtomicBool, undo: &mut Undo) -> Result<ServicePlan, Failure> {
-        let go_on = || match interrupted.load(Ordering::Relaxed) {
-            true => Err(refusal("interrupted: nothing was imported".to_owned())),
+    /// Runs all steps up to and including the start of the service, and records the changes in `undo`.
+    fn replace_service(
+        &self,
+        user: &ServiceUser,
+        interrupted: &AtomicBool,
+        undo: &mut Undo,
+    ) -> Result<ServicePlan, Failure> {
+        let check_interrupt = || match interrupted.load(Ordering::Relaxed) {
+            true => Err(abort("interrupted: nothing was imported".to_owned())),
             false => Ok(()),
         };
-        // One that waits for mosquitto's port is not active, and would take it with the configuration of the package.
+        // Also stop a service that is restarting because mosquitto has its port. It is not `active`, but would bind the
+        // port with the package's configuration once mosquitto stops.
         let state = systemctl(&["show", "--property=ActiveState", "--value", SERVICE])?;
         if !matches!(&*state, "inactive" | "failed") {
             undo.commands.push(&["--no-block", "start", SERVICE]);
         }
         systemctl(&["stop", SERVICE])?;
-        if let Some(what) = if self.options.force { None } else { stored()? } {
-            let text = format!("{DATA_FOLDER} already contains {what}: use --force to move the existing data aside");
-            return Err(refusal(text));
+        if let Some(what) = if self.options.force { None } else { describe_existing_data()? } {
+            let text = format!("{DATA_DIR} already contains {what}: use --force to move the existing data aside");
+            return Err(abort(text));
         }
-        go_on()?;
+        check_interrupt()?;
         if self.options.stop_mosquitto {
             self.stop_mosquitto(undo)?;
         }
-        // Only now its database is whole.
+        // Plan again, because mosquitto saves its database at shutdown.
         let plan = self.plan(Some(user))?;
         self.check(&plan)?;
-        go_on()?;
+        check_interrupt()?;
         plan.write(user, undo)?;
-        go_on()?;
+        check_interrupt()?;
         systemctl(&["start", SERVICE])
             .map_err(|error| Failure::Other(format!("{error}: see `journalctl -u {SERVICE}`").into()))?;
         Ok(plan)
@@ -169,28 +182,29 @@ impl Move<'_> {
             undo.commands.push(&["start", "mosquitto"]);
         }
         let stopped = systemctl(&["stop", "mosquitto"]);
-        // Without systemd, or as another unit, it may go on.
+        // mosquitto may still be running if it was started without systemd, or by another unit.
         let Some(process) = process_of(&self.request.conf) else { return Ok(()) };
         let why = stopped.err().map_or_else(String::new, |error| format!(" ({error})"));
-        Err(refusal(format!("mosquitto is still running (process {process}){why}: stop it, and import again")))
+        Err(abort(format!("mosquitto is still running (process {process}){why}: stop it, and import again")))
     }
 
-    /// Has the service start at a boot in place of mosquitto. Clients are served already, so what fails is only told.
-    fn change_boot(&self) -> Vec<String> {
-        let mut left = Vec::new();
+    /// Makes the service start at boot instead of mosquitto. Clients are already being served, so failures are only
+    /// returned as remaining steps.
+    fn switch_boot_service(&self) -> Vec<String> {
+        let mut steps = Vec::new();
         if let Err(error) = systemctl(&["enable", SERVICE]) {
-            left.push(format!("the service will not start at the next boot: {error}"));
+            steps.push(format!("the service will not start at the next boot: {error}"));
         }
         if self.options.stop_mosquitto {
             let _ = systemctl(&["disable", "mosquitto"]);
         }
         if systemctl(&["is-enabled", "--quiet", "mosquitto"]).is_ok() {
-            left.push(
+            steps.push(
                 "mosquitto will start at the next boot and may occupy the ports: run `systemctl disable mosquitto`"
                     .to_owned(),
             );
         }
-        left
+        steps
     }
 }
 
@@ -199,31 +213,31 @@ impl ServicePlan {
         format!("{}{}", self.import.report, import::summary(&self.import))
     }
 
-    /// Writes configuration, copies and data, and gives these, and nothing else, to the service.
+    /// Writes the configuration, the copies and the data, and gives the service's user access to only these files.
     fn write(&self, user: &ServiceUser, undo: &mut Undo) -> Result<(), Failure> {
-        let (data, config) = (Path::new(DATA_FOLDER), self.import.config_path());
+        let (data, config) = (Path::new(DATA_DIR), self.import.config_path());
         undo.set_aside(&config)?;
-        undo.empty(data)?;
+        undo.empty_data_dir(data)?;
         let mut written: Vec<PathBuf> = self.import.new_files().filter(|file| !file.exists()).collect();
-        undo.made.extend(written.iter().cloned());
+        undo.created.extend(written.iter().cloned());
         for file in self.import.converted_files() {
             undo.set_aside(&file)?;
             written.push(file);
         }
         if !self.copies.is_empty() {
-            undo.set_aside(Path::new(COPIES_FOLDER))?;
-            written.push(COPIES_FOLDER.into());
+            undo.set_aside(Path::new(COPIES_DIR))?;
+            written.push(COPIES_DIR.into());
         }
         for (from, to) in &self.copies {
             user::copy(from, to).map_err(|error| failed("copy", from, &error))?;
         }
         self.import.write()?;
-        written.iter().chain([&config]).try_for_each(|path| user.let_read(path))?;
-        user.give_data(data)
+        written.iter().chain([&config]).try_for_each(|path| user.grant_read_access(path))?;
+        user.chown_data_dir(data)
     }
 
-    /// What the import cannot do for the owner: `first`, and then the worst first.
-    fn left_to_do(&self, first: Vec<String>) -> String {
+    /// Formats the steps that remain for the operator: those in `first`, then the others by severity.
+    fn remaining_steps(&self, first: Vec<String>) -> String {
         let (report, mut lines) = (&self.import.report, first);
         lines.extend(report.losses.iter().cloned());
         for (from, to) in &self.sockets {
@@ -251,7 +265,7 @@ impl ServicePlan {
     }
 }
 
-fn refusal(text: String) -> Failure {
+fn abort(text: String) -> Failure {
     Failure::Answered { code: 1, text }
 }
 
@@ -260,34 +274,34 @@ fn failed(action: &str, path: &Path, error: &std::io::Error) -> Failure {
 }
 
 fn has_store() -> bool {
-    Path::new(DATA_FOLDER).join("sled").exists()
+    Path::new(DATA_DIR).join("sled").exists()
 }
 
 /// Describes the client data in the data directory of the service, if there is any.
-fn stored() -> Result<Option<String>, Failure> {
+fn describe_existing_data() -> Result<Option<String>, Failure> {
     if !has_store() {
         return Ok(None);
     }
-    let folder = Path::new(DATA_FOLDER);
-    let held = Store::open(StoreConfig::new(folder)).map(|opened| {
+    let directory = Path::new(DATA_DIR);
+    let totals = Store::open(StoreConfig::new(directory)).map(|opened| {
         if opened.is_replicated() {
             return Some("the sessions and messages of a cluster node".to_owned());
         }
-        let held = opened.totals();
-        let ShardTotals { sessions, retained, users, .. } = held;
+        let totals = opened.totals();
+        let ShardTotals { sessions, retained, users, .. } = totals;
         let (sessions, retained) = (quantity(sessions, "session"), quantity(retained, "retained message"));
         let text = || format!("{sessions}, {retained}, and {users} users, groups and roles");
-        (held != ShardTotals::default()).then(text)
+        (totals != ShardTotals::default()).then(text)
     });
-    // Looking into it, root has made files that the service must be able to read.
-    Store::give_to_owner(folder).map_err(|error| failed("change the owner of", folder, &error))?;
-    Ok(held?)
+    // Opening the store as root has created files that the service must be able to read.
+    Store::give_to_owner(directory).map_err(|error| failed("change the owner of", directory, &error))?;
+    Ok(totals?)
 }
 
-/// Runs `systemctl`, and returns what it has printed.
+/// Runs `systemctl` and returns its output.
 fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
     let line = format!("systemctl {}", arguments.join(" "));
-    // In a group of its own Ctrl-C does not reach it: a step is done or not.
+    // A separate process group keeps Ctrl-C from interrupting a step halfway.
     let done = Command::new("systemctl").args(arguments).process_group(0).output();
     let done = done.map_err(|error| Failure::Other(format!("{line}: {error}; without systemd, use --out").into()))?;
     if done.status.success() {

@@ -1,4 +1,5 @@
-//! Ctrl-C and SIGTERM end a command at once, so nothing is dropped: what must not stay is seen to here.
+//! Signal handling for commands. Ctrl-C and SIGTERM end the process without running destructors, so cleanup needs a
+//! handler.
 
 use super::Failure;
 use nightjar_platform::signal::{Signal, Signals};
@@ -7,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::runtime::Builder;
 
-/// From now on SIGINT and SIGTERM have `clean_up` run, beside whatever the command does, and end the process as a shell reports
-/// these signals.
+/// On SIGINT or SIGTERM, runs `clean_up` concurrently with the command, and exits with the shell's code for that
+/// signal.
 pub(super) fn on_interrupt(clean_up: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
-    // Without its terminal the command is still worth finishing.
-    on_first(
+    // SIGHUP is ignored, so that the command finishes even if its terminal is closed.
+    on_first_signal(
         |signal| signal != Signal::Reload,
         move |signal| {
             clean_up();
@@ -20,22 +21,26 @@ pub(super) fn on_interrupt(clean_up: impl FnOnce() + Send + 'static) -> Result<(
     )
 }
 
-/// For a command that sees to it itself: from now on SIGINT, SIGTERM and SIGHUP end nothing, and set the flag.
-pub(super) fn defer() -> Result<Arc<AtomicBool>, Failure> {
+/// Makes SIGINT, SIGTERM and SIGHUP set the returned flag instead of ending the process. The command must check the
+/// flag.
+pub(super) fn catch_signals() -> Result<Arc<AtomicBool>, Failure> {
     let flag = Arc::new(AtomicBool::new(false));
     let set = Arc::clone(&flag);
-    on_first(|_| true, move |_| set.store(true, Ordering::Relaxed)).map(|()| flag)
+    on_first_signal(|_| true, move |_| set.store(true, Ordering::Relaxed)).map(|()| flag)
 }
 
-/// Calls `then` in a thread of its own with the first signal that `counts`. All others are ignored.
-fn on_first(counts: fn(Signal) -> bool, then: impl FnOnce(Signal) + Send + 'static) -> Result<(), Failure> {
+/// Calls `handler` on a separate thread for the first signal that `is_selected` accepts. All other signals are ignored.
+fn on_first_signal(
+    is_selected: fn(Signal) -> bool,
+    handler: impl FnOnce(Signal) + Send + 'static,
+) -> Result<(), Failure> {
     let watch = || {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let mut signals = runtime.block_on(async { Signals::new() })?;
         task::thread("signals", move || {
             let mut all = std::iter::repeat_with(|| runtime.block_on(signals.next()));
-            if let Some(signal) = all.find(|signal| counts(*signal)) {
-                then(signal);
+            if let Some(signal) = all.find(|signal| is_selected(*signal)) {
+                handler(signal);
             }
         })
     };

@@ -168,7 +168,7 @@ enum Command {
     },
 }
 
-/// Where the configuration comes from.
+/// The sources of the configuration.
 #[derive(Debug, Default, Args)]
 struct Settings {
     /// The TOML configuration file [default: $NIGHTJAR_CONFIG, or the built-in settings]
@@ -206,7 +206,7 @@ impl Settings {
     }
 }
 
-/// The path that the file name `-` stands for.
+/// The path that replaces the file name `-`.
 const STDIN_PATH: &str = "/dev/stdin";
 
 /// Parses the path of an input file. `-` selects standard input, which gets the same size and encoding checks as a file.
@@ -221,7 +221,7 @@ fn named_path() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-/// Runs the command of the command line and returns its exit code.
+/// Parses the command line, runs the command and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
@@ -229,7 +229,7 @@ pub fn main() -> ExitCode {
         Err(error) => return report_usage_error(&error),
     };
     let environment: Vec<_> = std::env::vars_os().collect();
-    let done = match cli.command.unwrap_or(Command::Serve(cli.serve)) {
+    let result = match cli.command.unwrap_or(Command::Serve(cli.serve)) {
         Command::Serve(settings) => {
             let log_packets = settings.verbose;
             serve::serve(&settings.into_sources(environment), log_packets)
@@ -253,13 +253,13 @@ pub fn main() -> ExitCode {
         Command::ConfigDocs { metrics: true, .. } => print(&nightjar_admin::manual()),
         Command::ConfigDocs { example, .. } => print(&if example { Config::example() } else { Config::manual() }),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => report(&failure),
+        Err(failure) => report_failure(&failure),
     }
 }
 
-fn report(failure: &Failure) -> ExitCode {
+fn report_failure(failure: &Failure) -> ExitCode {
     nightjar_telemetry::print_failure(&failure.to_string());
     ExitCode::from(failure.code())
 }
@@ -269,7 +269,7 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect();
     match usage_hints::for_error(error, &arguments) {
-        Some(hint) => report(&Failure::Input(hint.into())),
+        Some(hint) => report_failure(&Failure::Input(hint.into())),
         None => error.exit(),
     }
 }
@@ -288,7 +288,7 @@ fn check_config(sources: &Sources, effective: bool) -> Result<(), Failure> {
     }
 }
 
-/// Writes to the standard output. It is no failure if the reader has closed the pipe.
+/// Writes to standard output. A closed pipe is not a failure.
 fn print(text: &str) -> Result<(), Failure> {
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(Failure::Other(error.into())),
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_command_it_serves_with_the_same_flags() {
+    fn serve_is_the_default_command() {
         for line in [&["nightjar", "--listen", "[::1]:0"][..], &["nightjar", "serve", "--listen", "[::1]:0"][..]] {
             let cli = Cli::parse_from(line);
             let Command::Serve(settings) = cli.command.unwrap_or(Command::Serve(cli.serve)) else {

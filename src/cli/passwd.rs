@@ -1,4 +1,4 @@
-//! `nightjar passwd`: the users of a password file.
+//! `nightjar passwd`: manages the users in a password file.
 
 use super::{Failure, named_path};
 use clap::{Args, Subcommand};
@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// What can be done with a password file.
+/// The subcommands of `nightjar passwd`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Add a user, creating the file if necessary
@@ -71,8 +71,8 @@ pub(super) struct PasswordSource {
 }
 
 impl PasswordSource {
-    /// The password. One that is typed is asked for again if `twice`.
-    pub(super) fn read(&self, twice: bool) -> Result<String, Failure> {
+    /// Reads the password. If `confirm` is set, a password that is typed at the prompt must be repeated.
+    pub(super) fn read(&self, confirm: bool) -> Result<String, Failure> {
         let failed = |what: &str, error: std::io::Error| Failure::Other(format!("{what}: {error}").into());
         let password = if self.stdin || self.password_file.as_deref() == Some(Path::new("-")) {
             access::read_password_line(io::stdin().lock())
@@ -84,7 +84,7 @@ impl PasswordSource {
         } else {
             let password = rpassword::prompt_password("Password: ")
                 .map_err(|error| failed("cannot prompt for the password (without a terminal, use --stdin)", error))?;
-            if twice {
+            if confirm {
                 let repeated =
                     rpassword::prompt_password("Repeat password: ").map_err(|error| failed("terminal", error))?;
                 if repeated != password {
@@ -98,13 +98,13 @@ impl PasswordSource {
                 "expected a password, found none: the first line is empty; nothing was changed".into(),
             ));
         }
-        warn_of_whitespace(&password);
+        warn_about_whitespace(&password);
         Ok(password)
     }
 }
 
 /// Warns about whitespace that was probably pasted with a password.
-pub(super) fn warn_of_whitespace(password: &str) {
+pub(super) fn warn_about_whitespace(password: &str) {
     if let Some(warning) = access::whitespace_warning("the password", password) {
         let _ = writeln!(io::stderr(), "warning: {warning}");
     }
@@ -113,19 +113,19 @@ pub(super) fn warn_of_whitespace(password: &str) {
 /// Runs the command.
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
     match command {
-        Command::Add(set) => {
-            let lines = read_lines(&set.file, true)?;
-            if user_names(&lines).any(|name| name == set.user) {
+        Command::Add(args) => {
+            let lines = read_lines(&args.file, true)?;
+            if user_names(&lines).any(|name| name == args.user) {
                 return Err(Failure::Other(
-                    format!("user {:?} already exists; use `nightjar passwd change` to set a new password", set.user)
+                    format!("user {:?} already exists; use `nightjar passwd change` to set a new password", args.user)
                         .into(),
                 ));
             }
-            save_user(set, lines)
+            save_user(args, lines)
         }
-        Command::Change(set) => {
-            let lines = remove_user(read_lines(&set.file, false)?, &set.user, &set.file)?;
-            save_user(set, lines)
+        Command::Change(args) => {
+            let lines = remove_user(read_lines(&args.file, false)?, &args.user, &args.file)?;
+            save_user(args, lines)
         }
         Command::Remove { file, user } => {
             let lines = remove_user(read_lines(file, false)?, user, file)?;
@@ -137,7 +137,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             let hashes = lines.iter().filter_map(|line| parse_line(line)).filter(|(name, _)| name == user);
             let mut hashes = hashes.filter_map(|(_, hash)| StoredHash::parse(hash).ok()).peekable();
             if hashes.peek().is_none() {
-                return Err(no_user(user, file));
+                return Err(unknown_user(user, file));
             }
             if hashes.all(|hash| hash.verify(password.as_bytes())) {
                 // Scripts may compare this word.
@@ -183,29 +183,29 @@ fn user_names(lines: &[String]) -> impl Iterator<Item = &str> {
     lines.iter().filter_map(|line| parse_line(line)).map(|(name, _)| name)
 }
 
-fn no_user(user: &str, path: &Path) -> Failure {
+fn unknown_user(user: &str, path: &Path) -> Failure {
     Failure::Other(format!("{} has no user {user:?}", path.display()).into())
 }
 
 fn remove_user(mut lines: Vec<String>, user: &str, path: &Path) -> Result<Vec<String>, Failure> {
     let count = lines.len();
     lines.retain(|line| parse_line(line).is_none_or(|(name, _)| name != user));
-    if lines.len() == count { Err(no_user(user, path)) } else { Ok(lines) }
+    if lines.len() == count { Err(unknown_user(user, path)) } else { Ok(lines) }
 }
 
-fn save_user(set: &UserArgs, mut lines: Vec<String>) -> Result<(), Failure> {
-    let name = &set.user;
+fn save_user(args: &UserArgs, mut lines: Vec<String>) -> Result<(), Failure> {
+    let name = &args.user;
     if name.is_empty() || name.trim() != name || name.contains([':', '\n', '\r']) || name.starts_with(['#', '\u{feff}'])
     {
         let expected = "expected a user name with no colon, no leading or trailing whitespace and no leading #";
         return Err(Failure::Other(expected.into()));
     }
-    let password = zeroize::Zeroizing::new(set.from.read(true)?);
+    let password = zeroize::Zeroizing::new(args.from.read(true)?);
     lines.push(format!("{name}:{}", Hash::make(password.as_bytes()).to_text()));
-    if set.scram {
+    if args.scram {
         lines.push(format!("{name}:{}", Hash::make_scram(password.as_bytes()).to_text()));
     }
-    save(&set.file, &lines)
+    save(&args.file, &lines)
 }
 
 fn save(path: &Path, lines: &[String]) -> Result<(), Failure> {
@@ -230,7 +230,7 @@ fn save(path: &Path, lines: &[String]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Replaces the file atomically, so that a reader never gets half of it. Keeps its owner and mode.
+/// Replaces the file atomically, so that a reader never sees a partial file. Keeps its owner and mode.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let new_path = path.with_added_extension("new");
     let old = fs::metadata(path).ok();
@@ -238,7 +238,7 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     let mode = old.as_ref().map_or(0o640, |found| found.mode() & 0o777);
     let mut file = atomic_file::create_private(&new_path)?;
     if let Some(old) = old {
-        // This fails unless we are root. Other users own the file already.
+        // Only root can change the owner. Any other user who edits the file normally owns it already.
         let _ = std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()));
     }
     file.set_permissions(fs::Permissions::from_mode(mode))
@@ -262,28 +262,28 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn set(folder: &Path, user: &str, password: &str, scram: bool) -> UserArgs {
-        let source = folder.join("password");
+    fn args(directory: &Path, user: &str, password: &str, scram: bool) -> UserArgs {
+        let source = directory.join("password");
         fs::write(&source, format!("{password}\n")).unwrap();
         let from = PasswordSource { stdin: false, password_file: Some(source) };
-        UserArgs { file: folder.join("users"), user: user.to_owned(), scram, from }
+        UserArgs { file: directory.join("users"), user: user.to_owned(), scram, from }
     }
 
     #[test]
     fn users_can_be_added_changed_and_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, file) = (folder.path(), folder.path().join("users"));
-        run(&Command::Add(set(path, "ann", "one", true))).unwrap();
-        run(&Command::Add(set(path, "bob", "two", false))).unwrap();
-        assert!(run(&Command::Add(set(path, "ann", "x", false))).is_err());
-        assert!(run(&Command::Add(set(path, "a:b", "x", false))).is_err());
+        let directory = tempfile::tempdir().unwrap();
+        let (path, file) = (directory.path(), directory.path().join("users"));
+        run(&Command::Add(args(path, "ann", "one", true))).unwrap();
+        run(&Command::Add(args(path, "bob", "two", false))).unwrap();
+        assert!(run(&Command::Add(args(path, "ann", "x", false))).is_err());
+        assert!(run(&Command::Add(args(path, "a:b", "x", false))).is_err());
         assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o640);
         let check = |user: &str, password: &str| {
-            let UserArgs { file, user, from, .. } = set(path, user, password, false);
+            let UserArgs { file, user, from, .. } = args(path, user, password, false);
             run(&Command::Check { file, user, from }).is_ok()
         };
         assert!(check("ann", "one") && !check("ann", "two") && check("bob", "two") && !check("eve", "one"));
-        run(&Command::Change(set(path, "ann", "three", false))).unwrap();
+        run(&Command::Change(args(path, "ann", "three", false))).unwrap();
         assert!(check("ann", "three") && !check("ann", "one"));
         run(&Command::Remove { file: file.clone(), user: "bob".into() }).unwrap();
         assert!(run(&Command::Remove { file: file.clone(), user: "bob".into() }).is_err());
@@ -294,10 +294,10 @@ mod tests {
 
     #[test]
     fn an_invalid_file_is_not_changed() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("users");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("users");
         fs::write(&file, "ann:nonsense\n").unwrap();
-        assert!(run(&Command::Add(set(folder.path(), "bob", "two", false))).is_err());
+        assert!(run(&Command::Add(args(directory.path(), "bob", "two", false))).is_err());
         assert_eq!(fs::read_to_string(&file).unwrap(), "ann:nonsense\n");
     }
 }

@@ -1,4 +1,4 @@
-//! `nightjar serve`.
+//! `nightjar serve`: runs the broker.
 
 use super::{Failure, allocator};
 use crate::node;
@@ -9,7 +9,7 @@ use tracing::{error, info, warn};
 
 /// Runs the broker until it is stopped.
 pub(super) fn serve(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
-    allocator::set_up();
+    allocator::configure();
     run(sources, log_packets).inspect_err(|failure| node::notify_failed(&failure.to_string()))
 }
 
@@ -19,12 +19,12 @@ fn run(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
     let has_file = log.file.is_some();
     let log = nightjar_telemetry::install(log, Some(&node.data));
     let _log = log.map_err(|error| Failure::Other(error.into()))?;
-    announce(sources, &loaded.config);
+    log_startup(sources, &loaded.config);
     if log_packets {
         super::packet_log::start().map_err(|error| Failure::Other(format!("cannot log packets: {error}").into()))?;
     }
     let outcome = node::process::run(sources, loaded).map_err(Failure::from);
-    // The standard error gets it in any case.
+    // The caller prints the failure to standard error, so it is logged only if the log goes to a file.
     if let (Err(failure), true) = (&outcome, has_file) {
         error!(%failure, "exiting after a fatal error");
     }
@@ -32,7 +32,7 @@ fn run(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
 }
 
 /// Logs which configuration was read, where the data is, and which clients each listener accepts.
-fn announce(sources: &Sources, config: &Config) {
+fn log_startup(sources: &Sources, config: &Config) {
     let version = env!("CARGO_PKG_VERSION");
     match sources.file() {
         Some(path) => info!(version, config = %path.display(), "starting nightjar"),

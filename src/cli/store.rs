@@ -1,4 +1,4 @@
-//! `nightjar store`: work on a data directory that no broker uses.
+//! `nightjar store`: commands for the data directory of a stopped broker.
 
 mod input;
 mod lines;
@@ -63,7 +63,7 @@ pub(super) enum Command {
 
 impl Command {
     /// The data directory that the command opens.
-    fn folder(&self) -> Option<&Path> {
+    fn directory(&self) -> Option<&Path> {
         match self {
             Self::Export(lines::Export { data, .. })
             | Self::Import(lines::Import { data, .. })
@@ -73,15 +73,16 @@ impl Command {
     }
 }
 
-/// Runs a command. However it ends, the folder stays one that its owner's broker starts with, also if root runs it.
+/// Runs a command. Afterwards, also on an error or interrupt, new files are given to the directory's owner, so that the
+/// broker can start even if root ran the command.
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
-    let Some(folder) = command.folder() else { return dispatch(command) };
-    let interrupted = folder.to_owned();
+    let Some(directory) = command.directory() else { return dispatch(command) };
+    let interrupted = directory.to_owned();
     on_interrupt(move || drop(Store::give_to_owner(&interrupted)))?;
     let done = dispatch(command);
-    let given = Store::give_to_owner(folder);
+    let restored = Store::give_to_owner(directory);
     done?;
-    given.map_err(|source| StoreError::io("cannot restore the ownership of the files in", folder, source).into())
+    restored.map_err(|source| StoreError::io("cannot restore the ownership of the files in", directory, source).into())
 }
 
 fn dispatch(command: &Command) -> Result<(), Failure> {
@@ -94,45 +95,46 @@ fn dispatch(command: &Command) -> Result<(), Failure> {
     }
 }
 
-/// Says something on the standard error: the standard output may be in a file that nobody looks into.
+/// Prints a note to standard error, because standard output may be redirected to a file.
 fn note(text: &str) {
-    // There is no other place to say it.
+    // A write error cannot be reported anywhere.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-fn set_aside(folder: &Path, although_whole: bool) -> Result<(), Failure> {
-    // To open any other folder would make it a data directory.
-    if !although_whole && folder.join("lock").exists() && Store::open(StoreConfig::new(folder)).is_ok() {
-        let folder = folder.display();
-        let text = format!("{folder} is not damaged, and the broker can use it. Use --yes to quarantine it anyway.");
+fn set_aside(directory: &Path, even_if_undamaged: bool) -> Result<(), Failure> {
+    // Check for the lock file first, because opening any other directory would create a store in it.
+    if !even_if_undamaged && directory.join("lock").exists() && Store::open(StoreConfig::new(directory)).is_ok() {
+        let directory = directory.display();
+        let text = format!("{directory} is not damaged, and the broker can use it. Use --yes to quarantine it anyway.");
         return Err(Failure::Answered { code: 1, text });
     }
-    let failed = |source| StoreError::io("cannot quarantine", folder, source);
-    let (place, before) = (folder.canonicalize().map_err(failed)?, folder.metadata().map_err(failed)?);
-    Store::give_to_owner(folder).map_err(failed)?;
-    let aside = nightjar_store::set_aside(folder)?;
-    super::print(&format!("{} is now {}\n", folder.display(), aside.display()))?;
-    leave_empty_folder(&place, &before, &aside).map_err(|source| StoreError::io("cannot create", folder, source).into())
+    let failed = |source| StoreError::io("cannot quarantine", directory, source);
+    let (canonical, before) = (directory.canonicalize().map_err(failed)?, directory.metadata().map_err(failed)?);
+    Store::give_to_owner(directory).map_err(failed)?;
+    let quarantine = nightjar_store::set_aside(directory)?;
+    super::print(&format!("{} is now {}\n", directory.display(), quarantine.display()))?;
+    recreate_directory(&canonical, &before, &quarantine)
+        .map_err(|source| StoreError::io("cannot create", directory, source).into())
 }
 
 /// Recreates the directory if it belongs to another user or contained backups, which a restore now needs.
-fn leave_empty_folder(folder: &Path, before: &Metadata, aside: &Path) -> io::Result<()> {
-    if folder.exists() {
+fn recreate_directory(directory: &Path, before: &Metadata, quarantine: &Path) -> io::Result<()> {
+    if directory.exists() {
         return Ok(());
     }
-    fs::create_dir(folder)?;
-    let (is_own, backups) = (folder.metadata()?.uid() == before.uid(), aside.join(Schedule::FOLDER));
-    if is_own && !backups.exists() {
-        return fs::remove_dir(folder);
+    fs::create_dir(directory)?;
+    let (has_same_owner, backups) = (directory.metadata()?.uid() == before.uid(), quarantine.join(Schedule::FOLDER));
+    if has_same_owner && !backups.exists() {
+        return fs::remove_dir(directory);
     }
-    fs::set_permissions(folder, before.permissions())?;
-    if !is_own {
-        chown(folder, Some(before.uid()), Some(before.gid()))?;
+    fs::set_permissions(directory, before.permissions())?;
+    if !has_same_owner {
+        chown(directory, Some(before.uid()), Some(before.gid()))?;
     }
-    if backups.exists() { fs::rename(backups, folder.join(Schedule::FOLDER)) } else { Ok(()) }
+    if backups.exists() { fs::rename(backups, directory.join(Schedule::FOLDER)) } else { Ok(()) }
 }
 
-/// The term and index of the log of each group, by which nodes are compared.
+/// Formats the term and index of each Raft group's log, so that the operator can compare nodes.
 fn format_log_positions(opened: &RecoveredStore) -> String {
     let groups = opened.reach();
     let mut text = format!("{:<9} {:>6} {:>12} {:>15}\n", "GROUP", "TERM", "LAST INDEX", "COMMITTED");
@@ -143,9 +145,9 @@ fn format_log_positions(opened: &RecoveredStore) -> String {
     text
 }
 
-fn recover(folder: &Path, may_lose: bool) -> Result<(), Failure> {
-    let opened = Store::open(StoreConfig::new(folder))?;
-    if !may_lose {
+fn recover(directory: &Path, is_confirmed: bool) -> Result<(), Failure> {
+    let opened = Store::open(StoreConfig::new(directory))?;
+    if !is_confirmed {
         if opened.is_replicated() {
             super::print(&format_log_positions(&opened))?;
         }
@@ -153,7 +155,7 @@ fn recover(folder: &Path, may_lose: bool) -> Result<(), Failure> {
             format!("{RECOVER_NOTES}\n\nNothing was changed. To proceed, add --i-may-lose-acknowledged-messages.");
         return Err(Failure::Answered { code: 1, text });
     }
-    let recovered = nightjar_cluster::recover(opened, folder, &Clock::machine()).map_err(|error| match error {
+    let recovered = nightjar_cluster::recover(opened, directory, &Clock::machine()).map_err(|error| match error {
         RecoverError::Store(error) => error.into(),
         error => Failure::Other(error.into()),
     })?;

@@ -1,4 +1,4 @@
-//! `nightjar ctl account` and `nightjar ctl api-key`: who may use the dashboard and the API.
+//! `nightjar ctl account` and `nightjar ctl api-key`: manage the credentials for the dashboard and the API.
 
 use super::watch::parse_duration;
 use super::{AdminSession, table};
@@ -140,12 +140,12 @@ impl AdminSession {
             Account::Enable { name } => change(&name, json!({"disabled": false})),
             Account::Logout { name } => self.delete(&(account_path(&name) + "/logins"), "logged out"),
             Account::Remove { name } => {
-                let answer = self.client.call(Method::DELETE, &account_path(&name), None)?;
-                self.print(&answer, |answer| match answer["api_keys"][0].is_null() {
+                let response = self.client.call(Method::DELETE, &account_path(&name), None)?;
+                self.print(&response, |response| match response["api_keys"][0].is_null() {
                     true => "removed\n".to_owned(),
                     false => format!(
                         "removed; the API keys that it created remain valid: {}\n",
-                        table::cell(&answer["api_keys"])
+                        table::cell(&response["api_keys"])
                     ),
                 })
             }

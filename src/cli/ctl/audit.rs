@@ -1,4 +1,4 @@
-//! `nightjar ctl audit`: who changed what.
+//! `nightjar ctl audit`: shows the audit log.
 
 use super::{AdminSession, table};
 use crate::cli::Failure;

@@ -1,4 +1,4 @@
-//! `nightjar ctl backup`: the whole state in one file.
+//! `nightjar ctl backup`: downloads a full backup to one file.
 
 use super::super::interrupt::on_interrupt;
 use super::super::progress::Progress;
@@ -25,7 +25,7 @@ impl AdminSession {
             return self.stream_backup(&mut io::stdout().lock(), &failed);
         }
         if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-            // A pipe or a device takes it as it comes: a file in its place would break whatever else uses it.
+            // Write directly to a pipe or device. Replacing it with a file would break its other users.
             let mut out = fs::OpenOptions::new().write(true).open(path).map_err(failed)?;
             return self.stream_backup(&mut out, &failed);
         }
@@ -51,8 +51,8 @@ impl AdminSession {
             error => error.into(),
         })?;
         file.finish().map_err(failed)?;
-        let answer = to_json(path, &summary);
-        self.print(&answer, |_| format!("{}: a backup {summary}\n", path.display()))
+        let response = to_json(path, &summary);
+        self.print(&response, |_| format!("{}: a backup {summary}\n", path.display()))
     }
 
     fn stream_backup(&self, out: &mut dyn Write, failed: &dyn Fn(io::Error) -> Failure) -> Result<(), Failure> {

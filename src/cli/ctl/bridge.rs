@@ -1,4 +1,4 @@
-//! `nightjar ctl bridge`: bridges to other brokers, seen and changed.
+//! `nightjar ctl bridge`: shows and changes bridges and sinks.
 
 use super::client::NOT_FOUND;
 use super::dead_letters::bridge_destination;
@@ -40,7 +40,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("DROPPED", "/queue/dropped"),
 ];
 
-/// A table of bridges. The long texts follow it, so that it fits a terminal.
+/// Formats a table of bridges. Long texts are printed below the table, so that it fits a terminal.
 fn format_bridges(bridges: &Value) -> String {
     let mut text = table::table_with_nodes(COLUMNS, bridges);
     for bridge in bridges.as_array().into_iter().flatten() {
@@ -204,10 +204,10 @@ impl AdminSession {
             Bridge::Reset { name, keys } if keys.is_empty() => {
                 self.change_bridge(Method::DELETE, &name, "/settings", None)
             }
-            // In one request, since some settings can only be reset together.
+            // Use one request, because some settings can only be reset together.
             Bridge::Reset { name, keys } => {
-                let nothing = Map::from_iter(keys.into_iter().map(|key| (key, Value::Null)));
-                self.change_bridge(Method::PATCH, &name, "", Some(&Value::Object(nothing)))
+                let null_settings = Map::from_iter(keys.into_iter().map(|key| (key, Value::Null)));
+                self.change_bridge(Method::PATCH, &name, "", Some(&Value::Object(null_settings)))
             }
             Bridge::Pause { name } => self.change_bridge(Method::POST, &name, "/pause", None),
             Bridge::Resume { name } => self.change_bridge(Method::POST, &name, "/resume", None),
@@ -223,16 +223,16 @@ impl AdminSession {
         let bridges = self.node_items("/api/v1/bridges", all)?;
         self.print(&bridges, format_bridges)?;
         bridges.as_array().into_iter().flatten().for_each(|bridge| self.note_bridge_owner(bridge));
-        self.report_silent_nodes(all)
+        self.report_unresponsive_nodes(all)
     }
 
     fn show_bridge(&self, name: &str, all: bool) -> Result<(), Failure> {
-        let asks_owner = (all || !self.json) && self.client.node.is_none();
-        if asks_owner && let Some(status) = self.bridge_at_owner(name) {
+        let queries_owner = (all || !self.json) && self.client.node.is_none();
+        if queries_owner && let Some(status) = self.bridge_at_owner(name) {
             return self.print(&self.with_details(status), table::lines);
         }
-        // The owner may be among the nodes that do not answer.
-        self.report_silent_nodes(all)?;
+        // The node that runs the bridge may be unreachable.
+        self.report_unresponsive_nodes(all)?;
         let status = self.call_bridge(Method::GET, name, "", None)?;
         self.print(&status, table::lines)?;
         self.note_bridge_owner(&status);
@@ -252,13 +252,13 @@ impl AdminSession {
 
     fn map_topic(&self, name: &str, topic: &str) -> Result<(), Failure> {
         let path = format!("{}/map?topic={}", bridge_path(name), percent_encode(topic));
-        let answer = match self.client.call(Method::GET, &path, None) {
+        let response = match self.client.call(Method::GET, &path, None) {
             Err(unknown) if unknown.code() == NOT_FOUND && self.client.node.is_none() => {
                 self.client.get_at(self.bridge_at_owner(name).ok_or(unknown)?["node"].as_str(), &path)?
             }
-            answer => answer?,
+            response => response?,
         };
-        self.print(&answer, format_mapping)
+        self.print(&response, format_mapping)
     }
 
     pub(super) fn call_bridge(
@@ -268,8 +268,8 @@ impl AdminSession {
         suffix: &str,
         body: Option<&Value>,
     ) -> Result<Value, Failure> {
-        let answer = self.client.call(method, &(bridge_path(name) + suffix), body);
-        answer.map_err(|failure| self.refer_to_bridge_owner(name, failure))
+        let response = self.client.call(method, &(bridge_path(name) + suffix), body);
+        response.map_err(|failure| self.refer_to_bridge_owner(name, failure))
     }
 
     fn change_bridge(&self, method: Method, name: &str, suffix: &str, body: Option<&Value>) -> Result<(), Failure> {
@@ -295,19 +295,18 @@ impl AdminSession {
     }
 
     fn remove_bridge(&self, name: &str, yes: bool) -> Result<(), Failure> {
-        let (waiting, fate) = match self.queue_length(&bridge_destination(name)) {
-            Some(waiting) => (waiting, "kept as dead letters"),
+        let (queued, fate) = match self.queue_length(&bridge_destination(name)) {
+            Some(queued) => (queued, "kept as dead letters"),
             None => (self.call_bridge(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0), "lost"),
         };
-        if waiting > 0 && !yes {
+        if queued > 0 && !yes {
             let text =
-                format!("the backlog would be {fate} (messages: {waiting}): use `drain` to forward it first, or --yes");
+                format!("the backlog would be {fate} (messages: {queued}): use `drain` to forward it first, or --yes");
             return Err(Failure::Answered { code: 1, text });
         }
-        let answer = self.call_bridge(Method::DELETE, name, "", None)?;
-        let backlog =
-            if waiting > 0 { format!("; the backlog is {fate} (messages: {waiting})") } else { String::new() };
-        self.print(&answer, |_| format!("removed{backlog}\n"))
+        let response = self.call_bridge(Method::DELETE, name, "", None)?;
+        let backlog = if queued > 0 { format!("; the backlog is {fate} (messages: {queued})") } else { String::new() };
+        self.print(&response, |_| format!("removed{backlog}\n"))
     }
 
     /// The old queue is removed last, so an interrupted command loses nothing and can be repeated.
@@ -322,12 +321,12 @@ fn bridge_path(name: &str) -> String {
 }
 
 /// Shows how a topic is mapped in both directions.
-fn format_mapping(answer: &Value) -> String {
-    let mapping = |key: &str, leads: &str, none: &str| match &answer[key] {
+fn format_mapping(response: &Value) -> String {
+    let mapping = |key: &str, label: &str, none: &str| match &response[key] {
         Value::Null => format!("{key:<4} {none}\n"),
         mapping => {
             let name = table::cell(&mapping["topic"]);
-            format!("{key:<4} {leads} {name}, by rule {}: {}\n", mapping["rule"], table::cell(&mapping["line"]))
+            format!("{key:<4} {label} {name}, by rule {}: {}\n", mapping["rule"], table::cell(&mapping["line"]))
         }
     };
     mapping("out", "remote topic:", "no rule forwards this topic to the remote broker")
@@ -347,8 +346,8 @@ mod tests {
 
     #[test]
     fn both_directions_are_shown() {
-        let answer = json!({"topic": "a", "out": {"topic": "x/a", "rule": 2, "line": "a"}, "in": null});
-        let text = format_mapping(&answer);
+        let response = json!({"topic": "a", "out": {"topic": "x/a", "rule": 2, "line": "a"}, "in": null});
+        let text = format_mapping(&response);
         assert!(text.starts_with("out  remote topic: x/a, by rule 2: a\nin   no rule"), "{text}");
     }
 }

@@ -18,7 +18,8 @@ impl AdminSession {
         all.as_array()?.iter().find(|bridge| bridge["name"] == name && bridge["node"].is_string()).cloned()
     }
 
-    /// The owner's status after a change that another node has answered with `changed`.
+    /// Waits until the owner has applied a change, and returns the owner's status. `changed` is the status that another
+    /// node returned for the change.
     pub(super) fn bridge_after_change(&self, name: &str, changed: &Value) -> Option<Value> {
         let clock = Clock::machine();
         let start = clock.tick();
@@ -31,7 +32,7 @@ impl AdminSession {
         self.bridge_at_owner(name)
     }
 
-    /// Explains the state `elsewhere`.
+    /// Prints which node runs a bridge whose state is `elsewhere`.
     pub(super) fn note_bridge_owner(&self, bridge: &Value) {
         let Some(name) = bridge["name"].as_str().filter(|_| !self.json && bridge["state"] == "elsewhere") else {
             return;
@@ -42,7 +43,7 @@ impl AdminSession {
         }
     }
 
-    /// Adds the node to ask to the error for a bridge that only other nodes have in their configuration.
+    /// If only other nodes have the bridge in their configuration, adds the owner's name to the "not found" error.
     pub(super) fn refer_to_bridge_owner(&self, name: &str, failure: Failure) -> Failure {
         let Failure::Answered { code: NOT_FOUND, text } = &failure else { return failure };
         let Some(status) = self.bridge_at_owner(name) else { return failure };

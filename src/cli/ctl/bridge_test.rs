@@ -1,4 +1,4 @@
-//! `nightjar ctl bridge test`.
+//! `nightjar ctl bridge test`: checks a bridge's connection and previews its output.
 
 use super::AdminSession;
 use super::bridge::{Secrets, parse_setting};
@@ -87,9 +87,14 @@ fn describe(result: &Value) -> String {
     message + connection
 }
 
-/// A device's text must not control the terminal.
+/// Escapes control characters, so that a device's payload cannot control the terminal.
 fn printable(text: &str) -> String {
-    let escape =
-        |one: char| if one.is_control() && one != '\n' { one.escape_default().to_string() } else { one.into() };
+    let escape = |character: char| {
+        if character.is_control() && character != '\n' {
+            character.escape_default().to_string()
+        } else {
+            character.into()
+        }
+    };
     text.chars().map(escape).collect()
 }

@@ -1,4 +1,4 @@
-//! The other end of the admin API: HTTP over its Unix socket, or over TCP or TLS with a token.
+//! The HTTP client of the admin API. It connects to the Unix socket, or over TCP or TLS with a token.
 
 use super::super::Failure;
 use http_body_util::{BodyExt as _, Full};
@@ -25,15 +25,16 @@ pub(super) const NOT_FOUND: u8 = 5;
 pub(super) const REFUSED: u8 = 6;
 pub(super) const UNREACHABLE: u8 = 7;
 
-/// How long a whole answer may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for changes of users, where each new password takes its time.
+/// The timeout for a complete response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for changes to users, which is longer because each new password must be hashed.
 const USERS_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a streamed answer may pause. A backup waits for checkpoints, and they for slow disks.
+/// The idle timeout of a streamed response. A backup waits for checkpoints, which may wait for a slow disk.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum length of a line in a streamed answer.
+/// The maximum length of a line in a streamed response.
 const MAX_LINE_BYTES: usize = 1 << 20;
-/// The configuration of a packaged broker, and its admin socket. That is tried unless another broker is named.
+/// The configuration file and admin socket of the Debian package. The socket is tried unless the arguments name another
+/// broker.
 const PACKAGE_CONFIG: &str = "/etc/nightjar/nightjar.toml";
 const PACKAGE_SOCKET: &str = "/var/lib/nightjar/admin.sock";
 
@@ -90,11 +91,11 @@ impl Url {
 pub(crate) struct Client {
     address: AdminAddress,
     runtime: Runtime,
-    /// The node of the cluster that is to answer, if it is not the one at the address.
+    /// The cluster node to which requests are forwarded (`--node`), if any.
     pub(super) node: Option<String>,
 }
 
-/// What the command line says about the address of the admin API.
+/// The command-line arguments that locate the admin API.
 pub(crate) struct AdminEndpoint<'a> {
     pub(crate) sources: &'a Sources,
     pub(crate) url: Option<&'a str>,
@@ -107,53 +108,59 @@ fn failure(code: u8, text: impl Into<String>) -> Failure {
 }
 
 impl Client {
-    /// Makes a client for the broker at `endpoint`. Does not connect yet.
+    /// Creates a client for the broker at `endpoint`. Each request opens its own connection.
     pub(crate) fn new(endpoint: AdminEndpoint<'_>) -> Result<Self, Failure> {
         let runtime =
             Builder::new_current_thread().enable_all().build().map_err(|error| Failure::Other(error.into()))?;
         Ok(Self { address: resolve_address(endpoint, &runtime)?, runtime, node: None })
     }
 
-    /// Sends a request and returns the answer's JSON.
+    /// Sends a request and returns the JSON body of the response.
     pub(crate) fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
         self.call_raw(method, path, body.map(|body| body.to_string().into()))
     }
 
     /// Like [`call`](Self::call), with a body that is already JSON text.
     pub(super) fn call_raw(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<Value, Failure> {
-        read_json(self.exchange_raw(method, &at_node(self.node.as_deref(), path), body)?)
+        read_json(self.exchange_raw(method, &with_node_parameter(self.node.as_deref(), path), body)?)
     }
 
     /// Fetches JSON from `node`, or from the node at the address, regardless of `--node`.
     pub(super) fn get_at(&self, node: Option<&str>, path: &str) -> Result<Value, Failure> {
-        read_json(self.exchange_raw(Method::GET, &at_node(node, path), None)?)
+        read_json(self.exchange_raw(Method::GET, &with_node_parameter(node, path), None)?)
     }
 
-    /// Sends a request and returns the answer's status and body, even if it is an error.
+    /// Sends a request and returns the status and body of the response, even for an error status.
     pub(crate) fn exchange(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Bytes), Failure> {
-        self.exchange_raw(method, &at_node(self.node.as_deref(), path), body.map(|body| body.to_string().into()))
+        self.exchange_raw(
+            method,
+            &with_node_parameter(self.node.as_deref(), path),
+            body.map(|body| body.to_string().into()),
+        )
     }
 
     fn exchange_raw(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<(StatusCode, Bytes), Failure> {
-        let is_about_users = path.starts_with("/api/v1/dynsec") && body.is_some();
-        let limit = if is_about_users { USERS_TIMEOUT } else { ANSWER_TIMEOUT };
+        let changes_users = path.starts_with("/api/v1/dynsec") && body.is_some();
+        let limit = if changes_users { USERS_TIMEOUT } else { RESPONSE_TIMEOUT };
         self.runtime.block_on(async {
-            let whole = async {
+            let round_trip = async {
                 let response = self.send(method, path, body).await?;
                 let status = response.status();
-                let bytes = response.into_body().collect().await.map_err(|error| self.incomplete_answer(&error))?;
+                let bytes = response.into_body().collect().await.map_err(|error| self.incomplete_response(&error))?;
                 Ok((status, bytes.to_bytes()))
             };
-            task::timeout(limit, whole).await.unwrap_or_else(|_| Err(failure(UNREACHABLE, "the request timed out")))
+            task::timeout(limit, round_trip)
+                .await
+                .unwrap_or_else(|_| Err(failure(UNREACHABLE, "the request timed out")))
         })
     }
 
-    /// Sends a request and calls `each` with every line of the answer as it arrives, until the answer ends or `each`
+    /// Sends a request and calls `each` for every line of the response as it arrives, until the response ends or `each`
     /// fails.
     pub(crate) fn read_lines(
         &self,
@@ -164,7 +171,7 @@ impl Client {
             let mut response = self.begin_stream(Method::GET, path).await?;
             let mut pending = Vec::new();
             while let Some(frame) = response.body_mut().frame().await {
-                let frame = frame.map_err(|error| self.incomplete_answer(&error))?;
+                let frame = frame.map_err(|error| self.incomplete_response(&error))?;
                 pending.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
                 if pending.len() > MAX_LINE_BYTES {
                     return Err(failure(1, "the broker's response contains an unterminated line"));
@@ -178,17 +185,17 @@ impl Client {
         })
     }
 
-    /// Sends a request that changes something, and passes the bytes of the answer to `each` as they arrive, with the number that
-    /// the header `expected` has.
+    /// Sends a POST request, and passes each chunk of the response to `each`, with the total size from the header
+    /// `size_header`.
     pub(crate) fn download(
         &self,
         path: &str,
-        expected: &str,
+        size_header: &str,
         mut each: impl FnMut(&[u8], u64) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         self.runtime.block_on(async {
             let mut response = self.begin_stream(Method::POST, path).await?;
-            let expected = response.headers().get(expected).and_then(|number| number.to_str().ok()?.parse().ok());
+            let expected = response.headers().get(size_header).and_then(|number| number.to_str().ok()?.parse().ok());
             let expected = expected.unwrap_or_default();
             loop {
                 let frame = task::timeout(STREAM_TIMEOUT, response.body_mut().frame()).await;
@@ -197,21 +204,21 @@ impl Client {
                 else {
                     return Ok(());
                 };
-                let frame = frame.map_err(|error| self.incomplete_answer(&error))?;
+                let frame = frame.map_err(|error| self.incomplete_response(&error))?;
                 each(frame.data_ref().map_or(&[][..], |data| data), expected)?;
             }
         })
     }
 
-    /// Sends a request and returns the answer if it is no error.
+    /// Sends a request and returns the response with its body unread. Fails for an error status.
     async fn begin_stream(&self, method: Method, path: &str) -> Result<Response<Incoming>, Failure> {
-        let response = self.send(method, &at_node(self.node.as_deref(), path), None).await?;
+        let response = self.send(method, &with_node_parameter(self.node.as_deref(), path), None).await?;
         if response.status().is_success() {
             return Ok(response);
         }
         let status = response.status();
-        let bytes = response.into_body().collect().await.map_err(|error| self.incomplete_answer(&error))?.to_bytes();
-        Err(error_answer(status, &serde_json::from_slice(&bytes).unwrap_or(Value::Null)))
+        let bytes = response.into_body().collect().await.map_err(|error| self.incomplete_response(&error))?.to_bytes();
+        Err(error_response(status, &serde_json::from_slice(&bytes).unwrap_or(Value::Null)))
     }
 
     async fn send(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<Response<Incoming>, Failure> {
@@ -251,10 +258,10 @@ impl Client {
     where
         I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
     {
-        let (mut sender, connection) = http1::handshake(io).await.map_err(|error| self.incomplete_answer(&error))?;
+        let (mut sender, connection) = http1::handshake(io).await.map_err(|error| self.incomplete_response(&error))?;
         // The task ends with the request.
         task::spawn(connection);
-        sender.send_request(request).await.map_err(|error| self.incomplete_answer(&error))
+        sender.send_request(request).await.map_err(|error| self.incomplete_response(&error))
     }
 
     fn connect_failure(&self, error: &io::Error) -> Failure {
@@ -273,7 +280,7 @@ impl Client {
         failure(UNREACHABLE, format!("cannot reach the broker at {address}: {error}; {hint}"))
     }
 
-    fn incomplete_answer(&self, error: &dyn std::error::Error) -> Failure {
+    fn incomplete_response(&self, error: &dyn std::error::Error) -> Failure {
         failure(UNREACHABLE, format!("the broker's response is incomplete: {error}"))
     }
 }
@@ -286,19 +293,19 @@ fn tls_failure(authority: &str, error: &io::Error) -> Failure {
     failure(UNREACHABLE, format!("the TLS handshake with {authority} failed: {error}; {hint}"))
 }
 
-/// Adds the parameter that makes `node` answer.
-fn at_node(node: Option<&str>, path: &str) -> String {
-    let joint = if path.contains('?') { '&' } else { '?' };
-    node.map_or_else(|| path.to_owned(), |node| format!("{path}{joint}node={}", percent_encode(node)))
+/// Adds the query parameter that forwards the request to `node`.
+fn with_node_parameter(node: Option<&str>, path: &str) -> String {
+    let separator = if path.contains('?') { '&' } else { '?' };
+    node.map_or_else(|| path.to_owned(), |node| format!("{path}{separator}node={}", percent_encode(node)))
 }
 
 fn read_json((status, bytes): (StatusCode, Bytes)) -> Result<Value, Failure> {
     let value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
-    if status.is_success() { Ok(value) } else { Err(error_answer(status, &value)) }
+    if status.is_success() { Ok(value) } else { Err(error_response(status, &value)) }
 }
 
-/// The failure for an answer that is an error.
-fn error_answer(status: StatusCode, value: &Value) -> Failure {
+/// Converts an error response to a failure with its exit code.
+fn error_response(status: StatusCode, value: &Value) -> Failure {
     let mut text = value.get("error").and_then(Value::as_str).unwrap_or_default().to_owned();
     for mistake in value.get("mistakes").and_then(Value::as_array).into_iter().flatten() {
         text += &format!("\n{}", mistake.as_str().unwrap_or_default());
@@ -322,7 +329,7 @@ fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<Adm
     if let Some(url) = url {
         return Ok(AdminAddress::Tcp(Url::parse(url, ca)?, token));
     }
-    // A broker goes on with what it has read, whatever has become of the file since.
+    // The file may have become invalid since the broker loaded it, so tolerate errors.
     let (config, mistakes) = match Config::load_partly(sources) {
         Ok((loaded, mistakes)) => (Some(loaded.config), mistakes),
         Err(mistakes) => (None, mistakes),
@@ -331,7 +338,7 @@ fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<Adm
     let mut forbidden = None;
     for socket in &sockets {
         match runtime.block_on(net::connect_unix(socket)).map_err(|error| error.kind()) {
-            // One whose queue is full is there too.
+            // `WouldBlock` means that a broker is listening, but its accept backlog is full.
             Ok(_) | Err(io::ErrorKind::WouldBlock) => return Ok(AdminAddress::Unix(socket.clone())),
             Err(io::ErrorKind::PermissionDenied) => forbidden = forbidden.or(Some(socket)),
             Err(_) => {}
@@ -343,14 +350,14 @@ fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<Adm
         let scheme = if admin.certificate.is_empty() { "http" } else { "https" };
         return Ok(AdminAddress::Tcp(Url::parse(&format!("{scheme}://{address}"), ca)?, Some(token)));
     }
-    // The connection fails, and says why.
-    let told = forbidden.or(sockets.first().filter(|_| mistakes.0.is_empty()));
-    let unreached =
+    // Return an unreachable socket, so that the first request fails with a specific error.
+    let fallback_socket = forbidden.or(sockets.first().filter(|_| mistakes.0.is_empty()));
+    let invalid_config =
         || Failure::Input(format!("{mistakes}\nthe configuration is invalid, and no running broker was found").into());
-    told.map(|socket| AdminAddress::Unix(socket.clone())).ok_or_else(unreached)
+    fallback_socket.map(|socket| AdminAddress::Unix(socket.clone())).ok_or_else(invalid_config)
 }
 
-/// Where the admin socket of the broker that is meant may be, the most likely place first.
+/// The possible paths of the broker's admin socket, most likely first.
 fn possible_sockets(sources: &Sources, config: Option<&Config>) -> Vec<PathBuf> {
     let configured = config.and_then(|config| config.admin.socket.as_deref()).filter(|path| *path != "off");
     let data = config.map(|config| &config.node.data).or(sources.data.as_ref());

@@ -1,7 +1,7 @@
 //! `nightjar ctl clients`: connected, silent and disconnected clients.
 
 use super::watch::parse_duration;
-use super::{AdminSession, query, table, tell_missing};
+use super::{AdminSession, query, report_missing_nodes, table};
 use crate::cli::Failure;
 use clap::{Args, Subcommand};
 use nightjar_telemetry::percent_encode;
@@ -103,9 +103,9 @@ impl AdminSession {
             Clients::List(list) => self.connected_clients(list),
             Clients::Disconnected { within, search } => {
                 let parameters = [("within_seconds", seconds(within)), ("search", search)];
-                let answer = self.all_pages(&query("/api/v1/disconnected-clients", &parameters))?;
-                self.print(&answer["items"], |items| table::table_with_nodes(DISCONNECTED_COLUMNS, items))?;
-                tell_missing(&answer, false)
+                let response = self.all_pages(&query("/api/v1/disconnected-clients", &parameters))?;
+                self.print(&response["items"], |items| table::table_with_nodes(DISCONNECTED_COLUMNS, items))?;
+                report_missing_nodes(&response, false)
             }
             Clients::Show { client } => self.show(&path(&client)),
             Clients::Kick { client } => self.delete(&path(&client), "disconnected"),
@@ -123,14 +123,14 @@ impl AdminSession {
             ("match", part),
             ("search", search),
             ("silent_seconds", seconds(silent)),
-            self.of_nodes(all || is_search),
+            self.nodes_parameter(all || is_search),
         ];
-        let mut answer = self.all_pages(&query("/api/v1/clients", &parameters))?;
-        if let Some((order, clients)) = sort.zip(answer["items"].as_array_mut()) {
+        let mut response = self.all_pages(&query("/api/v1/clients", &parameters))?;
+        if let Some((order, clients)) = sort.zip(response["items"].as_array_mut()) {
             sort_clients(clients, &order);
         }
-        self.print(&answer["items"], format_clients)?;
-        tell_missing(&answer, all)
+        self.print(&response["items"], format_clients)?;
+        report_missing_nodes(&response, all)
     }
 }
 

@@ -1,4 +1,4 @@
-//! `nightjar ctl cluster`: the nodes that are one broker, seen and changed.
+//! `nightjar ctl cluster`: shows the cluster status and changes the membership.
 
 use super::watch::printable;
 use super::{AdminSession, shrink, table};
@@ -99,8 +99,8 @@ impl AdminSession {
     pub(super) fn cluster(&self, command: Cluster) -> Result<(), Failure> {
         match command {
             Cluster::Status => {
-                let answer = self.client.call(Method::GET, "/api/v1/cluster", None)?;
-                self.print(&answer, format_status)
+                let response = self.client.call(Method::GET, "/api/v1/cluster", None)?;
+                self.print(&response, format_status)
             }
             Cluster::Join { address } => self.post_cluster_command(
                 "/api/v1/cluster/join",
@@ -109,7 +109,7 @@ impl AdminSession {
             ),
             Cluster::Form => self.post_cluster_command("/api/v1/cluster/form", None, "cluster formed"),
             Cluster::Drain { node, wait: false } => {
-                self.print(&self.start_drain(&node)?, |answer| format!("draining\n{}", node_table(answer)))
+                self.print(&self.start_drain(&node)?, |response| format!("draining\n{}", node_table(response)))
             }
             Cluster::Drain { node, wait: true } => self.drain_and_wait(&node),
             Cluster::Resume { node } => self.post_cluster_command(&node_path(&node, "resume"), None, "drain cancelled"),
@@ -132,27 +132,27 @@ impl AdminSession {
     }
 
     fn post_cluster_command(&self, path: &str, body: Option<&Value>, done: &str) -> Result<(), Failure> {
-        let answer = self.client.call(Method::POST, path, body)?;
-        self.print(&answer, |answer| format!("{done}\n{}", node_table(answer)))
+        let response = self.client.call(Method::POST, path, body)?;
+        self.print(&response, |response| format!("{done}\n{}", node_table(response)))
     }
 
-    /// Tells the advice of the cluster at once: the drain may leave one voter.
+    /// Starts a drain and prints the cluster's advice immediately, because the drain may leave a single voter.
     fn start_drain(&self, node: &str) -> Result<Value, Failure> {
-        let answer = self.client.call(Method::POST, &node_path(node, "drain"), None)?;
-        for advice in answer["advice"].as_array().into_iter().flatten().filter(|_| !self.json) {
+        let response = self.client.call(Method::POST, &node_path(node, "drain"), None)?;
+        for advice in response["advice"].as_array().into_iter().flatten().filter(|_| !self.json) {
             eprintln!("note: {}", printable(advice));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn drain_and_wait(&self, node: &str) -> Result<(), Failure> {
-        let mut answer = self.start_drain(node)?;
+        let mut response = self.start_drain(node)?;
         let failed = |what: &str| Failure::Answered { code: 1, text: format!("{node} {what}") };
         let gone = || failed("is no longer a cluster member; see `nightjar ctl cluster status`");
-        // Names can change.
-        let id = table::cell(&find(&answer, node).ok_or_else(gone)?["id"]);
+        // Track the node by ID, because its name can change.
+        let id = table::cell(&find_node(&response, node).ok_or_else(gone)?["id"]);
         loop {
-            let found = find(&answer, &id).ok_or_else(gone)?;
+            let found = find_node(&response, &id).ok_or_else(gone)?;
             if found["drained"] == true {
                 break;
             }
@@ -160,9 +160,9 @@ impl AdminSession {
                 return Err(failed("was resumed, so the drain is cancelled"));
             }
             std::thread::sleep(POLL_INTERVAL);
-            answer = self.client.call(Method::GET, "/api/v1/cluster", None)?;
+            response = self.client.call(Method::GET, "/api/v1/cluster", None)?;
         }
-        self.print(&answer, |answer| format!("drained\n{}", node_table(answer)))
+        self.print(&response, |response| format!("drained\n{}", node_table(response)))
     }
 }
 
@@ -170,18 +170,18 @@ pub(super) fn node_path(node: &str, what: &str) -> String {
     format!("/api/v1/cluster/nodes/{}/{what}", percent_encode(node))
 }
 
-/// The node that the broker takes `text` for: by its id, or else by its name or address, of which the host is enough.
-fn find<'a>(answer: &'a Value, text: &str) -> Option<&'a Value> {
-    let is_it = |known: &str| known == text || known.rsplit_once(':').is_some_and(|(host, _)| host == text);
-    let is_named = |of: &&Value| ["name", "address"].iter().any(|key| of[*key].as_str().is_some_and(is_it));
-    let nodes = answer["nodes"].as_array()?;
-    nodes.iter().find(|of| of["id"] == text).or_else(|| nodes.iter().find(is_named))
+/// Finds a node as the broker does: by ID, or else by name or address. The port may be omitted.
+fn find_node<'a>(response: &'a Value, text: &str) -> Option<&'a Value> {
+    let matches = |known: &str| known == text || known.rsplit_once(':').is_some_and(|(host, _)| host == text);
+    let is_named = |node: &&Value| ["name", "address"].iter().any(|key| node[*key].as_str().is_some_and(matches));
+    let nodes = response["nodes"].as_array()?;
+    nodes.iter().find(|node| node["id"] == text).or_else(|| nodes.iter().find(is_named))
 }
 
-pub(super) fn node_table(answer: &Value) -> String {
-    let mut nodes = answer["nodes"].as_array().cloned().unwrap_or_default();
+pub(super) fn node_table(response: &Value) -> String {
+    let mut nodes = response["nodes"].as_array().cloned().unwrap_or_default();
     for node in &mut nodes {
-        node["witness"] = answer["witnesses"].as_array().is_some_and(|ids| ids.contains(&node["id"])).into();
+        node["witness"] = response["witnesses"].as_array().is_some_and(|ids| ids.contains(&node["id"])).into();
     }
     // Commands need the ID only to distinguish nodes with the same name.
     let id = nodes.iter().any(|node| !has_unique_name(&nodes, node)).then_some(("ID", "/id"));
@@ -206,8 +206,8 @@ fn has_unique_name(nodes: &[Value], node: &Value) -> bool {
 }
 
 /// The name of the node with this ID, or the ID if no name identifies the node.
-fn node_name<'a>(answer: &'a Value, id: &'a Value) -> &'a Value {
-    let nodes = answer["nodes"].as_array().map_or(&[][..], Vec::as_slice);
+fn node_name<'a>(response: &'a Value, id: &'a Value) -> &'a Value {
+    let nodes = response["nodes"].as_array().map_or(&[][..], Vec::as_slice);
     nodes.iter().find(|node| node["id"] == *id && has_unique_name(nodes, node)).map_or(id, |node| &node["name"])
 }
 
@@ -220,9 +220,9 @@ fn format_shards(shards: &Value, total: &Value) -> String {
     }
 }
 
-/// The state of the node that was asked, then a table of all nodes.
-fn format_status(answer: &Value) -> String {
-    let mut status = answer.clone();
+/// Formats the state of the queried node, followed by a table of all nodes.
+fn format_status(response: &Value) -> String {
+    let mut status = response.clone();
     if let Some(status) = status.as_object_mut() {
         status.remove("nodes");
         status.remove("witnesses");
@@ -231,13 +231,13 @@ fn format_status(answer: &Value) -> String {
             status.remove("in_touch");
         }
         for key in ["node", "control_leader"] {
-            status.insert(key.to_owned(), node_name(answer, &answer[key]).clone());
+            status.insert(key.to_owned(), node_name(response, &response[key]).clone());
         }
         for key in ["shards_missing_replicas", "shards_without_leader"] {
-            status.insert(key.to_owned(), format_shards(&answer[key], &answer["shards"]).into());
+            status.insert(key.to_owned(), format_shards(&response[key], &response["shards"]).into());
         }
     }
-    let (status, nodes) = (table::lines(&status), node_table(answer));
+    let (status, nodes) = (table::lines(&status), node_table(response));
     if nodes.is_empty() { status } else { format!("{status}\n{nodes}") }
 }
 
@@ -255,16 +255,16 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_found_by_whatever_the_broker_takes_for_it() {
+    fn nodes_are_found_by_id_name_or_address() {
         let with = |stage: &str, drained: bool| {
             json!({"nodes": [{"id": "1", "name": "a", "address": "a:1", "stage": "active", "drained": false},
                 {"id": "2", "name": "b", "address": "host:1", "stage": stage, "drained": drained}]})
         };
-        let answer = with("draining", false);
+        let response = with("draining", false);
         for text in ["2", "b", "host:1", "host"] {
-            assert_eq!(find(&answer, text), Some(&answer["nodes"][1]), "{text}");
+            assert_eq!(find_node(&response, text), Some(&response["nodes"][1]), "{text}");
         }
-        assert_eq!(find(&answer, "c"), None);
+        assert_eq!(find_node(&response, "c"), None);
         let text = format_status(&with("draining", false));
         assert!(text.contains("STAGE") && !text.contains("nodes."), "{text}");
     }

@@ -1,6 +1,6 @@
 //! `nightjar ctl reload` and `nightjar ctl config diff`.
 
-use super::{AdminSession, table, tell_missing, warning_line};
+use super::{AdminSession, report_missing_nodes, table, warning_line};
 use crate::cli::Failure;
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -30,7 +30,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn words(list: &Value) -> String {
+fn join_cells(list: &Value) -> String {
     items(list).map(table::cell).collect::<Vec<_>>().join(" ")
 }
 
@@ -45,36 +45,36 @@ impl AdminSession {
             return self.preview_reload(options);
         }
         let path = if options.local { "/api/v1/reload" } else { "/api/v1/reload?nodes=all" };
-        let answer = self.client.call(Method::POST, path, None)?;
-        self.print(&answer, |answer| describe_reload(answer, !options.local))?;
-        if options.all && items(&answer["others"]).any(|node| node["reloaded"] == false) {
+        let response = self.client.call(Method::POST, path, None)?;
+        self.print(&response, |response| describe_reload(response, !options.local))?;
+        if options.all && items(&response["others"]).any(|node| node["reloaded"] == false) {
             return Err(Failure::Other("some nodes did not reload their configuration".into()));
         }
         Ok(())
     }
 
     fn preview_reload(&self, options: &Reload) -> Result<(), Failure> {
-        let answer =
+        let response =
             self.client.call(Method::POST, &format!("/api/v1/reload/preview?local={}", options.local), None)?;
-        self.print(&answer, |answer| {
-            BTreeSet::from_iter(items(&answer["nodes"]).map(describe_preview)).into_iter().collect()
+        self.print(&response, |response| {
+            BTreeSet::from_iter(items(&response["nodes"]).map(describe_preview)).into_iter().collect()
         })?;
-        tell_missing(&answer, options.all || answer["nodes"][0].is_null())?;
-        if items(&answer["nodes"]).any(|node| !node["errors"][0].is_null()) {
+        report_missing_nodes(&response, options.all || response["nodes"][0].is_null())?;
+        if items(&response["nodes"]).any(|node| !node["errors"][0].is_null()) {
             return Err(Failure::Input("the reload would fail".into()));
         }
         Ok(())
     }
 
     pub(super) fn config_diff(&self) -> Result<(), Failure> {
-        let answer = self.client.call(Method::GET, "/api/v1/config/diff", None)?;
-        self.print(&answer, describe_diff)?;
-        tell_missing(&answer, false)
+        let response = self.client.call(Method::GET, "/api/v1/config/diff", None)?;
+        self.print(&response, describe_diff)?;
+        report_missing_nodes(&response, false)
     }
 }
 
-fn describe_reload(answer: &Value, all: bool) -> String {
-    let list = |key: &str| words(&answer[key]);
+fn describe_reload(response: &Value, all: bool) -> String {
+    let list = |key: &str| join_cells(&response[key]);
     let (applied, restart) = (list("applied"), list("needs_restart"));
     let mut text = if applied.is_empty() { "reloaded\n".to_owned() } else { format!("reloaded: {applied}\n") };
     if !restart.is_empty() {
@@ -86,9 +86,9 @@ fn describe_reload(answer: &Value, all: bool) -> String {
             "ignored, because these settings cannot change after the data directory or cluster is created: {fixed}\n"
         );
     }
-    text.extend(answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str).map(warning_line));
-    let others: Vec<&Value> = answer["others"].as_array().into_iter().flatten().collect();
-    let name = |of: &Value| of["node"].as_str().unwrap_or_default().to_owned();
+    text.extend(response["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str).map(warning_line));
+    let others: Vec<&Value> = response["others"].as_array().into_iter().flatten().collect();
+    let name = |node: &Value| node["node"].as_str().unwrap_or_default().to_owned();
     if !all && !others.is_empty() {
         let names = others.into_iter().map(name).collect::<Vec<_>>().join(" ");
         return text + &format!("other nodes were not reloaded: {names} (use nightjar ctl reload --all)\n");
@@ -107,7 +107,9 @@ fn describe_preview(node: &Value) -> String {
     for (key, label) in
         [("applied", "would change"), ("needs_restart", "needs a restart"), ("fixed", "cannot be changed")]
     {
-        lines.extend(Some(words(&node[key])).filter(|keys| !keys.is_empty()).map(|keys| format!("{label}: {keys}")));
+        lines.extend(
+            Some(join_cells(&node[key])).filter(|keys| !keys.is_empty()).map(|keys| format!("{label}: {keys}")),
+        );
     }
     let protections = node["protections"].as_object().into_iter().flatten();
     lines.extend(protections.map(|(key, what)| format!("would turn off {} ({key})", one_line(what))));
@@ -128,19 +130,19 @@ fn describe_preview(node: &Value) -> String {
     }
 }
 
-fn describe_diff(answer: &Value) -> String {
+fn describe_diff(response: &Value) -> String {
     let mut lines = Vec::new();
-    for difference in items(&answer["differences"]) {
+    for difference in items(&response["differences"]) {
         let note = if difference["deliberate"] == true { " (listed in cluster.may_differ)" } else { "" };
         lines.push(format!("{}{note}", one_line(&difference["setting"])));
         for (index, variant) in items(&difference["values"]).enumerate() {
             let looks_alike = items(&difference["values"]).take(index).any(|other| other["value"] == variant["value"]);
             let value = if variant["value"].is_null() { "not set".to_owned() } else { one_line(&variant["value"]) };
             let note = if looks_alike { " (different contents)" } else { "" };
-            lines.push(format!("  {}: {value}{note}", words(&variant["nodes"])));
+            lines.push(format!("  {}: {value}{note}", join_cells(&variant["nodes"])));
         }
     }
-    for node in items(&answer["nodes"]) {
+    for node in items(&response["nodes"]) {
         let place = node["node"].as_str().map(|name| format!("node {name}: ")).unwrap_or_default();
         let problems = [("error", "the last reload failed"), ("not_applied", "edited, but not in effect")];
         let first = problems.into_iter().find(|(key, _)| node[key].is_string());

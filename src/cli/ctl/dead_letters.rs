@@ -144,8 +144,8 @@ impl AdminSession {
             }
             DeadLetters::Discard(selection) => {
                 let mut discarded = 0;
-                self.for_each_response(&Method::DELETE, PATH, &self.existing_selection(selection)?, |answer| {
-                    discarded += answer["discarded"].as_u64().unwrap_or_default();
+                self.for_each_response(&Method::DELETE, PATH, &self.existing_selection(selection)?, |response| {
+                    discarded += response["discarded"].as_u64().unwrap_or_default();
                     Ok(true)
                 })?;
                 self.print(&json!({"discarded": discarded}), |_| format!("{discarded} discarded\n"))
@@ -153,7 +153,8 @@ impl AdminSession {
         }
     }
 
-    /// The parameters of a command that changes messages. It must not select all of them, or none, by accident.
+    /// Returns the parameters for a replay or discard. Fails if the selection has no condition or matches nothing,
+    /// unless `--all` is given.
     fn existing_selection(&self, selection: Selection) -> Result<Parameters, Failure> {
         let is_all = selection.all;
         let parameters = selection.parameters();
@@ -180,13 +181,13 @@ impl AdminSession {
         })
     }
 
-    /// Fails if a message that the destination needs is not moved.
+    /// Moves messages and prints the counts. Fails if any message stays behind, unless the destination already has it.
     pub(super) fn move_messages(&self, path: &str, parameters: &Parameters, verb: &str) -> Result<(), Failure> {
         let mut replayed = 0;
         let mut kept: BTreeMap<String, u64> = BTreeMap::new();
-        self.for_each_response(&Method::POST, path, parameters, |answer| {
-            replayed += answer["replayed"].as_u64().unwrap_or_default();
-            for (cause, count) in answer["kept"].as_object().into_iter().flatten() {
+        self.for_each_response(&Method::POST, path, parameters, |response| {
+            replayed += response["replayed"].as_u64().unwrap_or_default();
+            for (cause, count) in response["kept"].as_object().into_iter().flatten() {
                 *kept.entry(cause.clone()).or_default() += count.as_u64().unwrap_or_default();
             }
             Ok(true)

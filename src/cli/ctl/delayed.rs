@@ -46,9 +46,9 @@ impl AdminSession {
                 let (mut cancelled, mut after) = (0, None);
                 loop {
                     let path = query("/api/v1/delayed", &[("filter", Some(filter.clone())), ("after", after)]);
-                    let answer = self.client.call(Method::DELETE, &path, None)?;
-                    cancelled += answer["cancelled"].as_u64().unwrap_or_default();
-                    after = answer["next"].as_str().map(str::to_owned);
+                    let response = self.client.call(Method::DELETE, &path, None)?;
+                    cancelled += response["cancelled"].as_u64().unwrap_or_default();
+                    after = response["next"].as_str().map(str::to_owned);
                     if after.is_none() {
                         return self.print(&json!({"cancelled": cancelled}), |_| format!("{cancelled} cancelled\n"));
                     }

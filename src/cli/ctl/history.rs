@@ -134,15 +134,15 @@ impl AdminSession {
             return Ok(());
         }
         parameters.push(("limit", Some("1000".to_owned())));
-        let (mut left, mut skipped) = (limit.unwrap_or(usize::MAX), json!(0));
+        let (mut remaining, mut skipped) = (limit.unwrap_or(usize::MAX), json!(0));
         let mut text = if format == Format::Csv { csv_line(CSV_COLUMNS) } else { String::new() };
         self.for_each_response(&Method::GET, MESSAGES, &parameters, |page| {
-            for item in page["items"].as_array().into_iter().flatten().take(left) {
+            for item in page["items"].as_array().into_iter().flatten().take(remaining) {
                 text += &if format == Format::Csv { csv_row(item) } else { format!("{item}\n") };
-                left -= 1;
+                remaining -= 1;
             }
             skipped = page["skipped"].clone();
-            print(&std::mem::take(&mut text)).map(|()| left > 0)
+            print(&std::mem::take(&mut text)).map(|()| remaining > 0)
         })?;
         if skipped != 0 {
             eprintln!("warning: messages of the stream that were trimmed during the export: {skipped}");

@@ -1,4 +1,4 @@
-//! `nightjar ctl`: what operators ask of a broker that runs, and tell it. It speaks to the admin API.
+//! `nightjar ctl`: inspects and controls a running broker through the admin API.
 
 mod accounts;
 mod audit;
@@ -90,7 +90,7 @@ pub(super) struct Ctl {
     command: Command,
 }
 
-/// The arguments that say which broker is meant.
+/// The arguments that locate the broker and authenticate to it.
 #[derive(Debug, Args)]
 pub(super) struct BrokerArgs {
     /// The broker's configuration file
@@ -423,9 +423,9 @@ enum Log {
     },
 }
 
-/// Sends the requests of a command and prints the answers.
+/// Sends the requests of a command and prints the responses.
 pub(super) fn run(mut ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
-    // systemd names the process to the command that is to reload it.
+    // systemd passes the service's process ID to its reload command in `MAINPID`.
     let service = environment.iter().find(|(name, _)| name == "MAINPID").and_then(|(_, id)| id.to_str()?.parse().ok());
     if let Command::Reload(reload) = &mut ctl.command {
         // Programs that were written for earlier releases expect one node to reload.
@@ -434,17 +434,18 @@ pub(super) fn run(mut ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Resul
     let (Some(service), Command::Reload(config::Reload { all: false, dry_run: false, .. }), Some(_)) =
         (service, &ctl.command, &ctl.broker.config)
     else {
-        return ask(ctl, environment);
+        return connect_and_execute(ctl, environment);
     };
     let sources =
         Settings { config: ctl.broker.config.clone(), ..Settings::default() }.into_sources(environment.clone());
-    match ask(ctl, environment) {
+    match connect_and_execute(ctl, environment) {
         Err(failure) if failure.code() == client::UNREACHABLE => reload_by_signal(&sources, service),
         done => done,
     }
 }
 
-/// Reloads a broker that has no admin socket where its configuration says. It cannot answer, so mistakes are looked for here.
+/// Reloads a broker whose admin socket is unreachable. A signal has no response, so the configuration is validated here
+/// first.
 fn reload_by_signal(sources: &Sources, process: i32) -> Result<(), Failure> {
     let clock = Clock::machine();
     let checked = node::build::load(sources, &clock).and_then(|loaded| node::build::build_parts(&loaded, &clock, None));
@@ -456,13 +457,13 @@ fn reload_by_signal(sources: &Sources, process: i32) -> Result<(), Failure> {
     super::print(&format!("the broker was sent SIGHUP: see its log for the result\n{warnings}"))
 }
 
-fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
+fn connect_and_execute(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
     let mut session = AdminSession { client: ctl.broker.connect(environment)?, json: ctl.json };
     session.client.node = ctl.at_node;
     let scope = scope::Scope::of(&ctl.command).filter(|_| !ctl.json);
     let result = execute(&session, ctl.command);
-    let has_answered = !result.as_ref().is_err_and(|failure| failure.code() == client::UNREACHABLE);
-    if let Some(scope) = scope.filter(|_| has_answered) {
+    let was_reachable = !result.as_ref().is_err_and(|failure| failure.code() == client::UNREACHABLE);
+    if let Some(scope) = scope.filter(|_| was_reachable) {
         session.note_scope(scope);
     }
     result
@@ -489,8 +490,9 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
         Command::Sessions { command } => session.sessions(command.unwrap_or(Sessions::List)),
         Command::Subscriptions { command } => {
             let Subscriptions::List { client, topic, all } = command.unwrap_or_default();
-            let path = query("/api/v1/subscriptions", &[("client", client), ("topic", topic), session.of_nodes(all)]);
-            session.list_of_nodes(
+            let path =
+                query("/api/v1/subscriptions", &[("client", client), ("topic", topic), session.nodes_parameter(all)]);
+            session.list_across_nodes(
                 all,
                 &path,
                 &[
@@ -523,10 +525,10 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
         Command::Role { command } => session.role(command.unwrap_or(users::Role::List)),
         Command::Publish { topic, message, qos, retain } => {
             let body = json!({"topic": topic, "payload": message, "qos": qos, "retain": retain});
-            let answer = session.client.call(Method::POST, "/api/v1/publish", Some(&body))?;
-            session.print(&answer, |answer| format!("{}\n", table::cell(&answer["reason"])))?;
+            let response = session.client.call(Method::POST, "/api/v1/publish", Some(&body))?;
+            session.print(&response, |response| format!("{}\n", table::cell(&response["reason"])))?;
             // Reason codes from 0x80 are failures (MQTT 5, 2.4).
-            match answer["code"].as_u64() {
+            match response["code"].as_u64() {
                 Some(0x80..) => {
                     Err(Failure::Answered { code: client::REFUSED, text: "the broker rejected the message".into() })
                 }
@@ -537,21 +539,21 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
         Command::Trace(trace) => watch::trace(session, &trace),
         Command::Explain { about, topic: Some(topic) } => {
             let path = query("/api/v1/explain", &[("client", Some(about)), ("topic", Some(topic))]);
-            let answer = session.client.call(Method::GET, &path, None)?;
-            session.print(&answer, watch::format_explanation)
+            let response = session.client.call(Method::GET, &path, None)?;
+            session.print(&response, watch::format_explanation)
         }
         Command::Explain { about, topic: None } => {
-            let answer =
+            let response =
                 session.client.call(Method::GET, &query("/api/v1/explain", &[("about", Some(about))]), None)?;
-            session.print(&answer, watch::format_answers)
+            session.print(&response, watch::format_answers)
         }
         Command::Reload(reload) => session.reload(&reload),
         Command::Log(Log::Get) => session.log_level(Method::GET, None),
         Command::Log(Log::Set { level }) => session.log_level(Method::PUT, Some(&json!({"level": level}))),
         Command::Config { command: Some(config::Config::Diff) } => session.config_diff(),
         Command::Config { command: None } => {
-            let answer = session.client.call(Method::GET, "/api/v1/config", None)?;
-            session.print(&answer, |answer| answer["toml"].as_str().unwrap_or_default().to_owned())
+            let response = session.client.call(Method::GET, "/api/v1/config", None)?;
+            session.print(&response, |response| response["toml"].as_str().unwrap_or_default().to_owned())
         }
         Command::Store { command } => session.store(command.as_ref()),
         Command::Backup { file } => session.backup(&file),
@@ -564,7 +566,7 @@ fn warning_line(warning: &str) -> String {
 
 type Parameters = Vec<(&'static str, Option<String>)>;
 
-/// Adds the parameters that are set to a path.
+/// Appends the parameters that have a value to `path`, as a query string.
 fn query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
     let set = |(name, value): &(&str, Option<String>)| Some(format!("{name}={}", percent_encode(value.as_ref()?)));
     let set: Vec<String> = parameters.iter().filter_map(set).collect();
@@ -575,12 +577,13 @@ fn queue_path(name: &str) -> String {
     format!("/api/v1/queues/{}", percent_encode(name))
 }
 
-/// Says on the standard error which nodes are not in an answer. It is a failure if the answer has to be `whole`.
-fn tell_missing(answer: &Value, whole: bool) -> Result<(), Failure> {
-    let without =
-        |of: &Value| format!("the result excludes {}, which {}", table::cell(&of["node"]), table::cell(&of["why"]));
-    let text = answer["missing"].as_array().into_iter().flatten().map(without).collect::<Vec<_>>().join("\n");
-    match (text.is_empty(), whole) {
+/// Prints the nodes that are missing from a response to standard error. Fails instead if `must_be_complete` is set.
+fn report_missing_nodes(response: &Value, must_be_complete: bool) -> Result<(), Failure> {
+    let describe = |node: &Value| {
+        format!("the result excludes {}, which {}", table::cell(&node["node"]), table::cell(&node["why"]))
+    };
+    let text = response["missing"].as_array().into_iter().flatten().map(describe).collect::<Vec<_>>().join("\n");
+    match (text.is_empty(), must_be_complete) {
         (true, _) => {}
         (false, true) => return Err(Failure::Answered { code: client::UNREACHABLE, text }),
         (false, false) => eprintln!("{text}"),
@@ -594,45 +597,46 @@ struct AdminSession {
 }
 
 impl AdminSession {
-    fn print(&self, answer: &Value, to_text: impl Fn(&Value) -> String) -> Result<(), Failure> {
-        super::print(&if self.json { format!("{answer}\n") } else { to_text(answer) })
+    fn print(&self, response: &Value, to_text: impl Fn(&Value) -> String) -> Result<(), Failure> {
+        super::print(&if self.json { format!("{response}\n") } else { to_text(response) })
     }
 
     fn show(&self, path: &str) -> Result<(), Failure> {
-        let answer = self.client.call(Method::GET, path, None)?;
-        self.print(&answer, table::lines)
+        let response = self.client.call(Method::GET, path, None)?;
+        self.print(&response, table::lines)
     }
 
     fn delete(&self, path: &str, done: &str) -> Result<(), Failure> {
-        let answer = self.client.call(Method::DELETE, path, None)?;
-        self.print(&answer, |_| format!("{done}\n"))
+        let response = self.client.call(Method::DELETE, path, None)?;
+        self.print(&response, |_| format!("{done}\n"))
     }
 
-    /// `None` if there is no such queue, or a node is too old to keep dead letters.
+    /// Returns `None` if the queue does not exist, or if a node's release has no dead letters.
     fn queue_length(&self, name: &str) -> Option<u64> {
         self.client.call(Method::GET, &queue_path(name), None).ok()?["queued"].as_u64()
     }
 
-    /// Prints a list, from all its pages.
+    /// Fetches all pages of a list, and prints them as a table.
     fn list(&self, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
-        self.list_of_nodes(false, path, columns)
+        self.list_across_nodes(false, path, columns)
     }
 
-    /// The parameter for a list that each node has a part of. People see the whole cluster; scripts get the part of the node
-    /// that they ask, which they may add to those of the others, unless they want `all`.
-    fn of_nodes(&self, all: bool) -> (&'static str, Option<String>) {
+    /// The `nodes` parameter for a list that is spread over the nodes. Text output covers the whole cluster. Without
+    /// `all`, JSON output covers only the queried node, because scripts may combine the lists themselves.
+    fn nodes_parameter(&self, all: bool) -> (&'static str, Option<String>) {
         ("nodes", (all || !self.json).then(|| "all".to_owned()))
     }
 
-    /// The same as [`Self::list`]. Without a node it is printed all the same, and fails if it has to be `whole`.
-    fn list_of_nodes(&self, whole: bool, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
-        let mut answer = self.all_pages(path)?;
-        let items = answer["items"].take();
+    /// Like [`Self::list`], but if `must_be_complete` is set and a node is missing, fails after printing the partial
+    /// list.
+    fn list_across_nodes(&self, must_be_complete: bool, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
+        let mut response = self.all_pages(path)?;
+        let items = response["items"].take();
         self.print(&items, |items| table::table(columns, items.as_array().map_or(&[], Vec::as_slice)))?;
-        tell_missing(&answer, whole)
+        report_missing_nodes(&response, must_be_complete)
     }
 
-    /// Repeats a request with each cursor, while `handle` returns true.
+    /// Requests one page after another, while `handle` returns true.
     fn for_each_response(
         &self,
         method: &Method,
@@ -643,9 +647,9 @@ impl AdminSession {
         let mut cursor = None;
         loop {
             let path = query(path, &[&parameters[..], &[("cursor", cursor)]].concat());
-            let answer = self.client.call(method.clone(), &path, None)?;
-            cursor = answer["next"].as_str().map(str::to_owned);
-            if !handle(&answer)? || cursor.is_none() {
+            let response = self.client.call(method.clone(), &path, None)?;
+            cursor = response["next"].as_str().map(str::to_owned);
+            if !handle(&response)? || cursor.is_none() {
                 return Ok(());
             }
         }
@@ -664,27 +668,27 @@ impl AdminSession {
         Ok((items.into(), has_more))
     }
 
-    /// All pages of a list as one.
+    /// Fetches all pages of a list, and merges them into one response.
     fn all_pages(&self, path: &str) -> Result<Value, Failure> {
         let (mut items, mut missing) = (Vec::new(), Vec::new());
         let mut page = path.to_owned();
         loop {
-            let mut answer = self.client.call(Method::GET, &page, None)?;
-            if !answer.is_object() {
-                answer = json!({"items": answer});
+            let mut response = self.client.call(Method::GET, &page, None)?;
+            if !response.is_object() {
+                response = json!({"items": response});
             }
-            items.append(answer["items"].as_array_mut().unwrap_or(&mut Vec::new()));
-            for node in answer["missing"].as_array().into_iter().flatten() {
+            items.append(response["items"].as_array_mut().unwrap_or(&mut Vec::new()));
+            for node in response["missing"].as_array().into_iter().flatten() {
                 if !missing.contains(node) {
                     missing.push(node.clone());
                 }
             }
-            let Some(next) = answer["next"].as_str() else {
-                (answer["items"], answer["missing"]) = (items.into(), missing.into());
-                return Ok(answer);
+            let Some(next) = response["next"].as_str() else {
+                (response["items"], response["missing"]) = (items.into(), missing.into());
+                return Ok(response);
             };
-            let joint = if path.contains('?') { '&' } else { '?' };
-            page = format!("{path}{joint}cursor={}", percent_encode(next));
+            let separator = if path.contains('?') { '&' } else { '?' };
+            page = format!("{path}{separator}cursor={}", percent_encode(next));
         }
     }
 
@@ -699,7 +703,7 @@ impl AdminSession {
             ("CERTIFICATE EXPIRES", "/certificate_expires"),
         ];
         self.print(&self.node_items("/api/v1/listeners", all)?, |items| table::table_with_nodes(columns, items))?;
-        self.report_silent_nodes(all)
+        self.report_unresponsive_nodes(all)
     }
 
     fn sessions(&self, command: Sessions) -> Result<(), Failure> {
@@ -751,8 +755,8 @@ impl AdminSession {
             Retained::Show { topic } => self.show(&format!("/api/v1/retained/{}", percent_encode(&topic))),
             Retained::Edit { topic, message } => {
                 let path = format!("/api/v1/retained/{}", percent_encode(&topic));
-                let answer = self.client.call(Method::PUT, &path, Some(&json!({"payload": message})))?;
-                self.print(&answer, |answer| format!("{}\n", table::cell(&answer["reason"])))
+                let response = self.client.call(Method::PUT, &path, Some(&json!({"payload": message})))?;
+                self.print(&response, |response| format!("{}\n", table::cell(&response["reason"])))
             }
             Retained::Delete { topic, all: false, notify } => {
                 let path = format!("/api/v1/retained/{}?notify={notify}", percent_encode(&topic));
@@ -762,10 +766,10 @@ impl AdminSession {
                 let path = format!("/api/v1/retained?filter={}&notify={notify}", percent_encode(&filter));
                 let mut deleted = 0;
                 loop {
-                    // The broker answers before this command loses its patience.
-                    let answer = self.client.call(Method::DELETE, &path, None)?;
-                    deleted += answer["deleted"].as_u64().unwrap_or_default();
-                    if answer["more"] != true {
+                    // Each request has a time limit below the client's timeout, so a large deletion takes several.
+                    let response = self.client.call(Method::DELETE, &path, None)?;
+                    deleted += response["deleted"].as_u64().unwrap_or_default();
+                    if response["more"] != true {
                         return self.print(&json!({"deleted": deleted}), |_| format!("{deleted} removed\n"));
                     }
                 }
@@ -791,22 +795,22 @@ impl AdminSession {
                 ("address", from.map(|address| address.to_string())),
             ],
         );
-        let answer = self.client.call(Method::GET, &path, None)?;
-        self.print(&answer, |answer| {
-            let verdict = if answer["allowed"] == true { "allowed" } else { "denied" };
-            let rule = &answer["rule"];
+        let response = self.client.call(Method::GET, &path, None)?;
+        self.print(&response, |response| {
+            let verdict = if response["allowed"] == true { "allowed" } else { "denied" };
+            let rule = &response["rule"];
             let by = match rule["line"].as_u64() {
                 Some(0) if rule["file"] == "credentials" => format!(" {}:", table::cell(&rule["text"])),
                 Some(0) => format!(" {}: {}:", table::cell(&rule["file"]), table::cell(&rule["text"])),
                 Some(line) => format!(" {}:{line}: {}:", table::cell(&rule["file"]), table::cell(&rule["text"])),
                 None => String::new(),
             };
-            format!("{verdict}:{by} {}\n", table::cell(&answer["why"]))
+            format!("{verdict}:{by} {}\n", table::cell(&response["why"]))
         })
     }
 
     fn log_level(&self, method: Method, body: Option<&Value>) -> Result<(), Failure> {
-        let answer = self.client.call(method, "/api/v1/log", body)?;
-        self.print(&answer, |answer| format!("{}\n", table::cell(&answer["level"])))
+        let response = self.client.call(method, "/api/v1/log", body)?;
+        self.print(&response, |response| format!("{}\n", table::cell(&response["level"])))
     }
 }

@@ -3,7 +3,7 @@
 use crate::cli::Failure;
 use std::io::{self, IsTerminal as _};
 
-/// Whether a person can answer.
+/// Whether standard input and standard error are terminals.
 pub(super) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }

@@ -1,18 +1,19 @@
-//! Which nodes an answer covers. Notes about this go to standard error, so that standard output can still be piped.
+//! Reports which nodes a command's output covers. The notes go to standard error, so that standard output can still be
+//! piped.
 
-use super::{AdminSession, Command, query, table, tell_missing, users};
+use super::{AdminSession, Command, query, report_missing_nodes, table, users};
 use crate::cli::Failure;
 use hyper::Method;
 use serde_json::{Value, json};
 
-/// Where the answer to a command comes from.
+/// The source of the data that a command shows.
 #[derive(Clone, Copy)]
 pub(super) enum Scope {
-    /// One node. The text names what is specific to it.
+    /// The queried node only. The text names the node-specific data, such as "log level".
     Node(&'static str),
     /// The node's copy of replicated state.
     Replica,
-    /// The same, with connections from the nodes that are up.
+    /// Replicated state, plus the connections of the nodes that are up.
     ReplicaAndConnections,
 }
 
@@ -50,13 +51,13 @@ impl Scope {
 }
 
 impl AdminSession {
-    /// The cluster status of the node that answers, or `None` if there are no other nodes.
+    /// The cluster status of the queried node, or `None` if there are no other nodes.
     pub(super) fn cluster_status(&self) -> Option<Value> {
         let status = self.client.call(Method::GET, "/api/v1/cluster", None).ok()?;
         (status["nodes"].as_array()?.len() > 1).then_some(status)
     }
 
-    /// Names the node that answered, if another node might answer differently.
+    /// Prints a note if another node might return a different result.
     pub(super) fn note_scope(&self, scope: Scope) {
         let Some(status) = self.cluster_status() else { return };
         let name = table::cell(&status["name"]);
@@ -74,14 +75,14 @@ impl AdminSession {
         }
     }
 
-    /// Fetches the listeners or the bridges, from the nodes that [`Self::of_nodes`] selects.
+    /// Fetches the listeners or the bridges, from the nodes that [`Self::nodes_parameter`] selects.
     pub(super) fn node_items(&self, path: &str, all: bool) -> Result<Value, Failure> {
-        self.client.call(Method::GET, &query(path, &[self.of_nodes(all)]), None)
+        self.client.call(Method::GET, &query(path, &[self.nodes_parameter(all)]), None)
     }
 
-    /// Names the nodes that do not answer, and fails if `all` are required. The lists of [`Self::node_items`] are plain
-    /// arrays, which cannot carry this information.
-    pub(super) fn report_silent_nodes(&self, all: bool) -> Result<(), Failure> {
+    /// Prints the nodes that do not respond, and fails if `all` is set. [`Self::node_items`] returns plain arrays,
+    /// which cannot carry this information.
+    pub(super) fn report_unresponsive_nodes(&self, all: bool) -> Result<(), Failure> {
         if (self.json && !all) || self.cluster_status().is_none() {
             return Ok(());
         }
@@ -92,6 +93,6 @@ impl AdminSession {
         };
         let silent = nodes.as_array().into_iter().flatten().filter(|node| node["why"].is_string());
         let missing: Vec<Value> = silent.map(|node| json!({"node": node["name"], "why": node["why"]})).collect();
-        tell_missing(&json!({"missing": missing}), all)
+        report_missing_nodes(&json!({"missing": missing}), all)
     }
 }

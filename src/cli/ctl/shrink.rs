@@ -21,7 +21,7 @@ The command succeeds without a change if the cluster is small enough, or if the 
 const STATUS_PATH: &str = "/api/v1/cluster";
 /// How long a failed step is retried, in milliseconds. Leaders change during a drain, and so do the nodes behind a load balancer.
 const RETRY_MS: u64 = 30_000;
-/// The fewest nodes that tolerate a failure.
+/// The smallest cluster that tolerates a node failure.
 const FAULT_TOLERANT_NODES: usize = 3;
 
 /// The arguments of `nightjar ctl cluster shrink`.
@@ -89,7 +89,7 @@ impl AdminSession {
     /// Takes the next step towards removing a node, if one is due. Returns the status after it.
     fn advance_removal(&self, id: &str) -> Result<Value, Failure> {
         let status = self.client.call(Method::GET, STATUS_PATH, None)?;
-        // Behind a load balancer, the answer may come from a node that does not know the members.
+        // Behind a load balancer, the response may come from a node that does not know the members.
         if status["has_quorum"] != true {
             let text =
                 format!("node {} has no quorum: see `nightjar ctl cluster status`", table::cell(&status["name"]));

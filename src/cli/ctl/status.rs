@@ -1,13 +1,13 @@
 //! `nightjar ctl status`, `alerts`, `counts` and `nodes`: the health of the whole cluster.
 
 use super::watch::printable;
-use super::{AdminSession, table, tell_missing};
+use super::{AdminSession, report_missing_nodes, table};
 use crate::cli::Failure;
 use hyper::Method;
 use serde_json::Value;
 
 /// The number of alerts that `status` shows without `--figures`, so that its output has at most ten lines.
-const SHOWN: usize = 8;
+const MAX_STATUS_ALERTS: usize = 8;
 
 const NODE_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
@@ -29,11 +29,11 @@ impl AdminSession {
         }
         let attention = match self.client.call(Method::GET, "/api/v1/alerts", None) {
             Ok(attention) => attention,
-            // A broker of an earlier version.
+            // Older releases have no alerts endpoint.
             Err(Failure::Answered { code: super::client::NOT_FOUND, .. }) => return self.show("/api/v1/status"),
             Err(failure) => return Err(failure),
         };
-        super::super::print(&format_attention(&attention, if figures { usize::MAX } else { SHOWN }))?;
+        super::super::print(&format_alerts(&attention, if figures { usize::MAX } else { MAX_STATUS_ALERTS }))?;
         if figures {
             super::super::print("\n")?;
             self.show("/api/v1/status")?;
@@ -43,7 +43,7 @@ impl AdminSession {
 
     pub(super) fn alerts(&self) -> Result<(), Failure> {
         let attention = self.client.call(Method::GET, "/api/v1/alerts", None)?;
-        self.print(&attention, |attention| format_attention(attention, usize::MAX))
+        self.print(&attention, |attention| format_alerts(attention, usize::MAX))
     }
 
     pub(super) fn alert_history(&self) -> Result<(), Failure> {
@@ -68,13 +68,13 @@ impl AdminSession {
             ("QUEUED", "/queued"),
         ];
         self.print(&counts, |counts| table::table(&columns, std::slice::from_ref(counts)))?;
-        tell_missing(&counts, false)
+        report_missing_nodes(&counts, false)
     }
 
     pub(super) fn nodes(&self) -> Result<(), Failure> {
-        let answer = self.all_pages("/api/v1/nodes")?;
-        self.print(&answer["items"], format_nodes)?;
-        tell_missing(&answer, false)
+        let response = self.all_pages("/api/v1/nodes")?;
+        self.print(&response["items"], format_nodes)?;
+        report_missing_nodes(&response, false)
     }
 }
 
@@ -92,21 +92,21 @@ fn format_nodes(nodes: &Value) -> String {
     table::table(&[NODE_COLUMNS, role.as_slice()].concat(), &nodes)
 }
 
-/// The headline, and a line for each alert: at most `shown`.
-fn format_attention(attention: &Value, shown: usize) -> String {
+/// Formats the headline, and one line for each of the first `max_alerts` alerts.
+fn format_alerts(attention: &Value, max_alerts: usize) -> String {
     let alerts = attention["alerts"].as_array().map_or(&[][..], Vec::as_slice);
     let (nodes, missing) =
         (attention["nodes"].as_u64().unwrap_or(1), attention["missing"].as_array().map_or(0, Vec::len));
     if alerts.is_empty() {
         return format!("{}\n", printable(&attention["headline"]));
     }
-    let of_nodes =
+    let responded =
         if nodes > 1 { format!("; {} of {nodes} nodes responded", nodes - missing as u64) } else { String::new() };
     let mut text = match alerts.len() {
-        1 => format!("1 alert needs attention{of_nodes}\n"),
-        count => format!("{count} alerts need attention{of_nodes}\n"),
+        1 => format!("1 alert needs attention{responded}\n"),
+        count => format!("{count} alerts need attention{responded}\n"),
     };
-    for alert in alerts.iter().take(shown) {
+    for alert in alerts.iter().take(max_alerts) {
         let severity = if alert["severity"] == "critical" { "CRITICAL" } else { "warning " };
         let node = alert["node"].as_str().map(|node| format!("{node}: ")).unwrap_or_default();
         text += &format!("{severity}  {node}{} {}", printable(&alert["text"]), printable(&alert["next"]));
@@ -115,8 +115,8 @@ fn format_attention(attention: &Value, shown: usize) -> String {
         }
         text.push('\n');
     }
-    if alerts.len() > shown {
-        text += &format!("and {} more: nightjar ctl alerts\n", alerts.len() - shown);
+    if alerts.len() > max_alerts {
+        text += &format!("and {} more: nightjar ctl alerts\n", alerts.len() - max_alerts);
     }
     text
 }
@@ -135,13 +135,13 @@ mod tests {
     }
 
     #[test]
-    fn the_state_fits_into_one_look() {
-        let well = json!({"headline": "All is well.", "alerts": [], "nodes": 1, "missing": []});
-        assert_eq!(format_attention(&well, SHOWN), "All is well.\n");
+    fn status_output_has_at_most_ten_lines() {
+        let healthy = json!({"headline": "All is well.", "alerts": [], "nodes": 1, "missing": []});
+        assert_eq!(format_alerts(&healthy, MAX_STATUS_ALERTS), "All is well.\n");
         let alert = json!({"severity": "critical", "node": "n1", "text": "The disk\nis full.", "next": "Free some.", "command": "df"});
         let many =
             json!({"alerts": vec![alert; 20], "nodes": 3, "missing": [{"node": "n3", "why": "does not answer"}]});
-        let text = format_attention(&many, SHOWN);
+        let text = format_alerts(&many, MAX_STATUS_ALERTS);
         assert_eq!(text.lines().count(), 10, "{text}");
         assert!(text.starts_with(
             "20 alerts need attention; 2 of 3 nodes responded\nCRITICAL  n1: The diskis full. Free some. [df]\n"

@@ -1,4 +1,4 @@
-//! `nightjar ctl stream`: which topics are recorded, and for how long.
+//! `nightjar ctl stream`: manages the streams that record topics.
 
 use super::{AdminSession, prompt, table};
 use crate::cli::Failure;
@@ -78,7 +78,7 @@ fn path(name: &str) -> String {
 }
 
 /// A duration in its largest whole unit.
-fn age(seconds: &Value) -> String {
+fn format_age(seconds: &Value) -> String {
     let Some(seconds) = seconds.as_u64() else { return "unlimited".to_owned() };
     let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
     let (length, unit) = units.into_iter().find(|(length, _)| seconds % length == 0).unwrap_or((1, 's'));
@@ -88,7 +88,7 @@ fn age(seconds: &Value) -> String {
 fn stream_table(streams: &[Value]) -> String {
     let with_age = |stream: &Value| {
         let mut row = stream.clone();
-        row["max_age"] = age(&stream["max_age_seconds"]).into();
+        row["max_age"] = format_age(&stream["max_age_seconds"]).into();
         row
     };
     let note = |stream: &Value| {
@@ -138,7 +138,7 @@ impl AdminSession {
             Stream::Trim { name, yes } => {
                 let stream = self.client.call(Method::GET, &path(&name), None)?;
                 if !yes && stream["messages"] != 0 && !stream["limits_apply_at"].is_null() {
-                    let (age, bytes) = (age(&stream["max_age_seconds"]), &stream["max_bytes"]);
+                    let (age, bytes) = (format_age(&stream["max_age_seconds"]), &stream["max_bytes"]);
                     confirm_deletion(&format!("the messages beyond max_age = {age} or max_bytes = {bytes}"))?;
                 }
                 self.client.call(Method::POST, &(path(&name) + "/trim"), None)?

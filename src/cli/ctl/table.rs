@@ -1,4 +1,4 @@
-//! Answers for people: aligned tables, and names with their values.
+//! Formats responses for the terminal, as aligned tables or as lines of names and values.
 
 use nightjar_telemetry::escape;
 use serde_json::Value;
@@ -73,7 +73,7 @@ pub(super) fn lines(value: &Value) -> String {
     flat.iter().map(|(name, value)| format!("{name}{}  {value}\n", " ".repeat(width - name.chars().count()))).collect()
 }
 
-/// Like [`lines`], with `queue_messages` and `queue_bytes` labelled as the limits that they are.
+/// Like [`lines`], but labels `queue_messages` and `queue_bytes` as limits.
 pub(super) fn lines_with_limits(value: &Value) -> String {
     let label = |(name, value): (&String, &Value)| match name.as_str() {
         "queue_messages" | "queue_bytes" => (format!("{name} (limit)"), value.clone()),

@@ -1,6 +1,6 @@
 //! `nightjar ctl topics`: live traffic by topic level.
 
-use super::{AdminSession, table, tell_missing};
+use super::{AdminSession, report_missing_nodes, table};
 use crate::cli::Failure;
 use hyper::Method;
 use nightjar_telemetry::percent_encode;
@@ -8,31 +8,31 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// The sampling period. The broker collects topic statistics only while they are being requested.
-const WATCHED: Duration = Duration::from_secs(3);
+const SAMPLE_PERIOD: Duration = Duration::from_secs(3);
 
 impl AdminSession {
     pub(super) fn topics(&self, under: Option<String>) -> Result<(), Failure> {
         let under = under.map(|under| format!("&under={}", percent_encode(&under))).unwrap_or_default();
         let path = format!("/api/v1/topics?limit=1000{under}");
         self.client.call(Method::GET, &path, None)?;
-        std::thread::sleep(WATCHED);
-        let answer = self.all_pages(&path)?;
-        self.print(&answer, format_levels)?;
-        if answer["too_many"] == true {
+        std::thread::sleep(SAMPLE_PERIOD);
+        let response = self.all_pages(&path)?;
+        self.print(&response, format_levels)?;
+        if response["too_many"] == true {
             eprintln!("too many active topics to track: the least recently active topics are omitted");
         }
-        tell_missing(&answer, true)
+        report_missing_nodes(&response, true)
     }
 }
 
-fn format_levels(answer: &Value) -> String {
+fn format_levels(response: &Value) -> String {
     let rate = |level: &Value| {
         let (messages, millis) = (level["messages"].as_f64().unwrap_or(0.0), level["since_ms"].as_f64().unwrap_or(0.0));
         // One message on each topic does not show how often they are published.
         let is_known = level["topics"].as_f64().is_some_and(|topics| messages > topics);
-        is_known.then(|| format!("{:.1}/s", messages / (millis / 1_000.0).max(WATCHED.as_secs_f64())))
+        is_known.then(|| format!("{:.1}/s", messages / (millis / 1_000.0).max(SAMPLE_PERIOD.as_secs_f64())))
     };
-    let levels = answer["items"].as_array().into_iter().flatten();
+    let levels = response["items"].as_array().into_iter().flatten();
     let rows: Vec<Value> = levels
         .map(|level| {
             let mut row = level.clone();
@@ -45,7 +45,7 @@ fn format_levels(answer: &Value) -> String {
         })
         .collect();
     if rows.is_empty() {
-        return format!("no matching messages were published during the {}-second sample\n", WATCHED.as_secs());
+        return format!("no matching messages were published during the {}-second sample\n", SAMPLE_PERIOD.as_secs());
     }
     table::table(
         &[

@@ -1,4 +1,4 @@
-//! `nightjar ctl user`, `group` and `role`: what mosquitto's dynamic security has, by the admin API.
+//! `nightjar ctl user`, `group` and `role`: manage mosquitto-compatible dynamic security through the admin API.
 
 mod enable;
 
@@ -42,9 +42,9 @@ Examples:
 In a topic filter, %u is the user name and %c is the client identifier. Each must be a whole topic level.";
 
 /// A role or group assignment: `NAME` or `NAME:PRIORITY`.
-type Held = (String, Option<i32>);
+type Assignment = (String, Option<i32>);
 
-fn parse_held(text: &str) -> Result<Held, Infallible> {
+fn parse_assignment(text: &str) -> Result<Assignment, Infallible> {
     let parts = text.rsplit_once(':').filter(|(name, _)| !name.is_empty());
     let with_priority = parts.and_then(|(name, priority)| Some((name.to_owned(), Some(priority.parse().ok()?))));
     Ok(with_priority.unwrap_or_else(|| (text.to_owned(), None)))
@@ -152,11 +152,11 @@ pub(super) enum User {
 #[derive(Debug, Args)]
 pub(super) struct UserDetails {
     /// Grant this role, with an optional priority; can be repeated
-    #[arg(long, value_name = "NAME[:PRIORITY]", value_parser = parse_held)]
-    role: Vec<Held>,
+    #[arg(long, value_name = "NAME[:PRIORITY]", value_parser = parse_assignment)]
+    role: Vec<Assignment>,
     /// Add the user to this group, with an optional priority; can be repeated
-    #[arg(long, value_name = "NAME[:PRIORITY]", value_parser = parse_held)]
-    group: Vec<Held>,
+    #[arg(long, value_name = "NAME[:PRIORITY]", value_parser = parse_assignment)]
+    group: Vec<Assignment>,
     /// Restrict the user to this client identifier; "" allows any identifier
     #[arg(long, value_name = "ID")]
     client_id: Option<String>,
@@ -173,17 +173,17 @@ impl UserDetails {
         let texts = [("clientid", self.client_id), ("expires", self.until), ("textname", self.text)];
         let mut fields: Map<String, Value> =
             texts.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?.into()))).collect();
-        for (list, field, held) in [("roles", "rolename", self.role), ("groups", "groupname", self.group)] {
-            if !held.is_empty() {
-                fields.insert(list.to_owned(), held_to_json(field, held));
+        for (list, field, assigned) in [("roles", "rolename", self.role), ("groups", "groupname", self.group)] {
+            if !assigned.is_empty() {
+                fields.insert(list.to_owned(), assignments_to_json(field, assigned));
             }
         }
         fields
     }
 }
 
-fn held_to_json(field: &str, held: Vec<Held>) -> Value {
-    held.into_iter().map(|(name, priority)| with_priority(json!({field: name}), priority)).collect()
+fn assignments_to_json(field: &str, assigned: Vec<Assignment>) -> Value {
+    assigned.into_iter().map(|(name, priority)| with_priority(json!({field: name}), priority)).collect()
 }
 
 fn with_priority(mut object: Value, priority: Option<i32>) -> Value {
@@ -207,8 +207,8 @@ pub(super) enum Group {
         /// The group name
         name: String,
         /// Grant this role, with an optional priority; can be repeated
-        #[arg(long, value_name = "NAME[:PRIORITY]", value_parser = parse_held)]
-        role: Vec<Held>,
+        #[arg(long, value_name = "NAME[:PRIORITY]", value_parser = parse_assignment)]
+        role: Vec<Assignment>,
     },
     /// Remove a group without deleting its users
     Remove {
@@ -256,7 +256,7 @@ pub(super) enum Group {
     },
 }
 
-/// What a client does.
+/// A client action that an ACL controls.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum Action {
     Publish,
@@ -355,11 +355,11 @@ pub(super) enum Role {
 
 impl AdminSession {
     /// Sends commands and reports the outcome of each: `done`, why it had no effect, or its error.
-    fn change_users(&self, commands: Vec<Value>, done: &str) -> Result<(), Failure> {
+    fn run_dynsec_commands(&self, commands: Vec<Value>, done: &str) -> Result<(), Failure> {
         let request = json!({"commands": commands});
-        let mut answer = self.client.call(Method::POST, "/api/v1/dynsec?explain=true", Some(&request))?;
+        let mut response = self.client.call(Method::POST, "/api/v1/dynsec?explain=true", Some(&request))?;
         let (mut lines, mut warnings, mut has_failed, mut is_done) = (Vec::new(), Vec::new(), false, true);
-        for (command, entry) in commands.iter().zip(answer["responses"].as_array_mut().into_iter().flatten()) {
+        for (command, entry) in commands.iter().zip(response["responses"].as_array_mut().into_iter().flatten()) {
             // `--json` prints mosquitto's response format, so the explanation goes to standard error.
             let effect = entry.as_object_mut().and_then(|entry| entry.remove("effect")).unwrap_or_default();
             warnings.extend(labelled("warning", &effect["warnings"]));
@@ -377,7 +377,7 @@ impl AdminSession {
         if has_failed {
             return Err(Failure::Answered { code: 1, text: format!("{outcome}\n{warnings}").trim_end().to_owned() });
         }
-        self.print(&answer, |_| format!("{outcome}\n"))?;
+        self.print(&response, |_| format!("{outcome}\n"))?;
         if self.json && !is_done {
             eprintln!("{outcome}");
         }
@@ -387,7 +387,7 @@ impl AdminSession {
         Ok(())
     }
 
-    fn users_are_on(&self) -> Result<bool, Failure> {
+    fn is_dynsec_enabled(&self) -> Result<bool, Failure> {
         Ok(self.client.call(Method::GET, "/api/v1/dynsec", None)?["on"] == true)
     }
 
@@ -395,15 +395,15 @@ impl AdminSession {
     fn list_objects(&self, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
         self.print(&self.all_pages(path)?["items"], |items| {
             let mut items = items.as_array().cloned().unwrap_or_default();
-            items.iter_mut().for_each(for_people);
+            items.iter_mut().for_each(summarize_for_table);
             table::table(columns, &items)
         })
     }
 
-    fn change(&self, command: &str, fields: Value, done: &str) -> Result<(), Failure> {
+    fn run_dynsec_command(&self, command: &str, fields: Value, done: &str) -> Result<(), Failure> {
         let mut fields = fields;
         fields["command"] = command.into();
-        self.change_users(vec![fields], done)
+        self.run_dynsec_commands(vec![fields], done)
     }
 
     pub(super) fn user(&self, command: User) -> Result<(), Failure> {
@@ -420,19 +420,19 @@ impl AdminSession {
                     ("CONNECTIONS", "/connections"),
                 ],
             ),
-            User::Show { name } => self.show(&path("users", &name)),
+            User::Show { name } => self.show(&object_path("users", &name)),
             User::Init { name, from, options } => self.init_users(&name, &from, &options),
             User::On { options } => self.switch_users_on(&options),
             User::Off => {
-                let done = match self.users_are_on()? {
+                let done = match self.is_dynsec_enabled()? {
                     true => {
                         "off: users, groups and roles are kept, but no longer apply\n\
                          warning: only access rules restrict clients now, and disabled users can log in by other methods\n"
                     }
                     false => "no effect: dynamic security is already off\n",
                 };
-                let answer = self.client.call(Method::PATCH, "/api/v1/dynsec", Some(&json!({"on": false})))?;
-                self.print(&answer, |_| done.to_owned())
+                let response = self.client.call(Method::PATCH, "/api/v1/dynsec", Some(&json!({"on": false})))?;
+                self.print(&response, |_| done.to_owned())
             }
             User::Add { name, details, no_password, from } => {
                 let mut fields = details.into_fields();
@@ -440,34 +440,34 @@ impl AdminSession {
                 if !no_password {
                     fields.insert("password".to_owned(), from.read(true)?.into());
                 }
-                self.change("createClient", Value::Object(fields), "added")
+                self.run_dynsec_command("createClient", Value::Object(fields), "added")
             }
             User::Set { name, details } => {
                 let mut fields = details.into_fields();
                 fields.insert("username".to_owned(), name.into());
-                self.change("modifyClient", Value::Object(fields), "changed")
+                self.run_dynsec_command("modifyClient", Value::Object(fields), "changed")
             }
             User::Password { name, from } => {
                 let fields = json!({"username": name, "password": from.read(true)?});
-                self.change("setClientPassword", fields, "changed")
+                self.run_dynsec_command("setClientPassword", fields, "changed")
             }
-            User::Disable { name } => self.change("disableClient", json!({"username": name}), "disabled"),
-            User::Enable { name } => self.change("enableClient", json!({"username": name}), "enabled"),
+            User::Disable { name } => self.run_dynsec_command("disableClient", json!({"username": name}), "disabled"),
+            User::Enable { name } => self.run_dynsec_command("enableClient", json!({"username": name}), "enabled"),
             User::Grant { name, role, priority } => {
                 let fields = with_priority(json!({"username": name, "rolename": role}), priority);
-                self.change("addClientRole", fields, "granted")
+                self.run_dynsec_command("addClientRole", fields, "granted")
             }
             User::Revoke { name, role } => {
-                self.change("removeClientRole", json!({"username": name, "rolename": role}), "revoked")
+                self.run_dynsec_command("removeClientRole", json!({"username": name, "rolename": role}), "revoked")
             }
-            User::Remove { name } => self.change("deleteClient", json!({"username": name}), "removed"),
+            User::Remove { name } => self.run_dynsec_command("deleteClient", json!({"username": name}), "removed"),
             User::Import { file, options } => self.import_users(&file, &options),
             User::Export { mosquitto } => {
-                let answer =
+                let response =
                     self.client.call(Method::GET, &format!("/api/v1/dynsec/file?mosquitto={mosquitto}"), None)?;
-                // The file is what is printed, so that it can be kept as it is.
-                eprint!("{}", labelled("note", &answer["notes"]).collect::<String>());
-                crate::cli::print(&format!("{:#}\n", answer["file"]))
+                // Standard output gets only the file, so that it can be redirected.
+                eprint!("{}", labelled("note", &response["notes"]).collect::<String>());
+                crate::cli::print(&format!("{:#}\n", response["file"]))
             }
         }
     }
@@ -478,28 +478,30 @@ impl AdminSession {
                 let columns = [("GROUP", "/groupname"), ("ROLES", "/roles"), ("MEMBERS", "/clients")];
                 self.list_objects("/api/v1/groups", &columns)
             }
-            Group::Show { name } => self.show(&path("groups", &name)),
+            Group::Show { name } => self.show(&object_path("groups", &name)),
             Group::Add { name, role } => {
-                let fields = json!({"groupname": name, "roles": held_to_json("rolename", role)});
-                self.change("createGroup", fields, "added")
+                let fields = json!({"groupname": name, "roles": assignments_to_json("rolename", role)});
+                self.run_dynsec_command("createGroup", fields, "added")
             }
-            Group::Remove { name } => self.change("deleteGroup", json!({"groupname": name}), "removed"),
+            Group::Remove { name } => self.run_dynsec_command("deleteGroup", json!({"groupname": name}), "removed"),
             Group::Join { name, user, priority } => {
                 let fields = with_priority(json!({"groupname": name, "username": user}), priority);
-                self.change("addGroupClient", fields, "added to the group")
+                self.run_dynsec_command("addGroupClient", fields, "added to the group")
             }
-            Group::Leave { name, user } => {
-                self.change("removeGroupClient", json!({"groupname": name, "username": user}), "removed from the group")
-            }
+            Group::Leave { name, user } => self.run_dynsec_command(
+                "removeGroupClient",
+                json!({"groupname": name, "username": user}),
+                "removed from the group",
+            ),
             Group::Grant { name, role, priority } => {
                 let fields = with_priority(json!({"groupname": name, "rolename": role}), priority);
-                self.change("addGroupRole", fields, "granted")
+                self.run_dynsec_command("addGroupRole", fields, "granted")
             }
             Group::Revoke { name, role } => {
-                self.change("removeGroupRole", json!({"groupname": name, "rolename": role}), "revoked")
+                self.run_dynsec_command("removeGroupRole", json!({"groupname": name, "rolename": role}), "revoked")
             }
             Group::Anonymous { name } => {
-                self.change("setAnonymousGroup", json!({"groupname": name.unwrap_or_default()}), "set")
+                self.run_dynsec_command("setAnonymousGroup", json!({"groupname": name.unwrap_or_default()}), "set")
             }
         }
     }
@@ -513,7 +515,7 @@ impl AdminSession {
                 command["allow"] = allow.into();
                 with_priority(command, priority)
             });
-            self.change_users(commands.collect(), done)
+            self.run_dynsec_commands(commands.collect(), done)
         };
         match command {
             Role::List => {
@@ -521,29 +523,29 @@ impl AdminSession {
                 self.list_objects("/api/v1/roles", &columns)
             }
             Role::Show { name } => {
-                let answer = self.client.call(Method::GET, &path("roles", &name), None)?;
-                self.print(&answer, |answer| {
-                    let acls = answer["acls"].as_array().map_or(&[][..], Vec::as_slice);
+                let response = self.client.call(Method::GET, &object_path("roles", &name), None)?;
+                self.print(&response, |response| {
+                    let acls = response["acls"].as_array().map_or(&[][..], Vec::as_slice);
                     table::table(
                         &[("TYPE", "/acltype"), ("ALLOW", "/allow"), ("TOPIC", "/topic"), ("PRIORITY", "/priority")],
                         acls,
                     )
                 })
             }
-            Role::Add { name } => self.change("createRole", json!({"rolename": name}), "added"),
-            Role::Remove { name } => self.change("deleteRole", json!({"rolename": name}), "removed"),
+            Role::Add { name } => self.run_dynsec_command("createRole", json!({"rolename": name}), "added"),
+            Role::Remove { name } => self.run_dynsec_command("deleteRole", json!({"rolename": name}), "removed"),
             Role::Allow { acl, priority } => add(acl, true, priority, "allowed"),
             Role::Deny { acl, priority } => add(acl, false, priority, "denied"),
-            Role::Forget { acl } => self.change_users(acl.commands("removeRoleACL"), "removed"),
+            Role::Forget { acl } => self.run_dynsec_commands(acl.commands("removeRoleACL"), "removed"),
             Role::Default { action: Some(action), access } => {
                 let allow = access.as_deref() == Some("allow");
                 let acls = json!([{"acltype": action.default_type(), "allow": allow}]);
-                self.change("setDefaultACLAccess", json!({"acls": acls}), "set")
+                self.run_dynsec_command("setDefaultACLAccess", json!({"acls": acls}), "set")
             }
             Role::Default { .. } => {
                 let request = json!({"commands": [{"command": "getDefaultACLAccess"}]});
-                let answer = self.client.call(Method::POST, "/api/v1/dynsec", Some(&request))?;
-                self.print(&answer["responses"][0]["data"]["acls"], |acls| {
+                let response = self.client.call(Method::POST, "/api/v1/dynsec", Some(&request))?;
+                self.print(&response["responses"][0]["data"]["acls"], |acls| {
                     table::table(
                         &[("TYPE", "/acltype"), ("ALLOW", "/allow")],
                         acls.as_array().map_or(&[], Vec::as_slice),
@@ -555,9 +557,9 @@ impl AdminSession {
 }
 
 impl Acl {
-    /// A command for each action.
+    /// Builds one dynamic security command for each action.
     fn commands(&self, command: &str) -> Vec<Value> {
-        let one = |action: &Action| {
+        let command_for = |action: &Action| {
             json!({
                 "command": command,
                 "rolename": self.role,
@@ -565,20 +567,23 @@ impl Acl {
                 "topic": self.topic,
             })
         };
-        self.action.iter().map(one).collect()
+        self.action.iter().map(command_for).collect()
     }
 }
 
-fn path(kind: &str, name: &str) -> String {
+fn object_path(kind: &str, name: &str) -> String {
     format!("/api/v1/{kind}/{}", percent_encode(name))
 }
 
-/// Lists of names as they are typed, and the number of whatever else there are many of.
-fn for_people(object: &mut Value) {
+/// Prepares an object for a table: assignments become `NAME[:PRIORITY]`, and ACLs and connections become counts.
+fn summarize_for_table(object: &mut Value) {
     for (list, field) in [("roles", "rolename"), ("groups", "groupname"), ("clients", "username")] {
-        for held in object.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
-            let name = held[field].as_str().unwrap_or_default();
-            *held = held["priority"].as_i64().map_or_else(|| name.to_owned(), |of| format!("{name}:{of}")).into();
+        for assigned in object.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+            let name = assigned[field].as_str().unwrap_or_default();
+            *assigned = assigned["priority"]
+                .as_i64()
+                .map_or_else(|| name.to_owned(), |priority| format!("{name}:{priority}"))
+                .into();
         }
     }
     for list in ["acls", "connections"] {
@@ -588,7 +593,7 @@ fn for_people(object: &mut Value) {
     }
 }
 
-/// Says why users do not do what one may expect, if the summary has a reason.
+/// Prints the summary's note, if any, such as a warning that dynamic security is disabled.
 fn print_note(summary: &Value) {
     if let Some(note) = summary["note"].as_str() {
         eprintln!("note: {note}");
@@ -607,11 +612,12 @@ fn labelled(label: &str, sentences: &Value) -> impl Iterator<Item = String> {
     sentences.map(move |sentence| format!("{label}: {}\n", printable(sentence)))
 }
 
-/// The error in an entry of an answer. Tools know mosquitto's texts; one of them helps nobody.
+/// The error of one command's response. The broker keeps mosquitto's error texts for compatibility, so the misleading
+/// one is replaced here.
 fn explain_error(entry: &Value) -> Option<String> {
     let error = entry["error"].as_str()?;
-    let is_double = error == "Internal error" && entry["command"] == "addClientRole";
-    Some(if is_double { "the user already has this role".to_owned() } else { error.to_owned() })
+    let is_duplicate_role = error == "Internal error" && entry["command"] == "addClientRole";
+    Some(if is_duplicate_role { "the user already has this role".to_owned() } else { error.to_owned() })
 }
 
 #[cfg(test)]
@@ -620,13 +626,13 @@ mod tests {
 
     #[test]
     fn a_name_may_have_a_priority() {
-        assert_eq!(parse_held("a"), Ok(("a".to_owned(), None)));
-        assert_eq!(parse_held("a:b:-5"), Ok(("a:b".to_owned(), Some(-5))));
-        assert_eq!(parse_held("a:b"), Ok(("a:b".to_owned(), None)));
+        assert_eq!(parse_assignment("a"), Ok(("a".to_owned(), None)));
+        assert_eq!(parse_assignment("a:b:-5"), Ok(("a:b".to_owned(), Some(-5))));
+        assert_eq!(parse_assignment("a:b"), Ok(("a:b".to_owned(), None)));
     }
 
     #[test]
-    fn a_double_role_is_told_in_plain_words() {
+    fn duplicate_role_error_is_explained() {
         let entry = json!({"command": "addClientRole", "error": "Internal error"});
         assert_eq!(explain_error(&entry).as_deref(), Some("the user already has this role"));
         assert_eq!(explain_error(&json!({"command": "addClientRole"})), None);

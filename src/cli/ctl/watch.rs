@@ -1,4 +1,4 @@
-//! Looking at what happens: `trace` as it happens, `explain` before it does.
+//! `nightjar ctl trace` and `explain`: show live events, and diagnose a client or topic.
 
 use super::AdminSession;
 use super::client::UNREACHABLE;
@@ -54,17 +54,17 @@ pub(super) fn trace(session: &AdminSession, trace: &Trace) -> Result<(), Failure
     }
     let has_named_node = session.client.node.is_some();
     let cluster = if has_named_node { None } else { session.cluster_status() };
-    let mut asked_node = cluster.map(|status| cell(&status["name"]));
-    if let Some(name) = asked_node.take_if(|_| session.json && !trace.all) {
+    let mut queried_node = cluster.map(|status| cell(&status["name"]));
+    if let Some(name) = queried_node.take_if(|_| session.json && !trace.all) {
         eprintln!("note: tracing on node {name} only; use --all for all nodes");
-    } else if asked_node.is_some() {
+    } else if queried_node.is_some() {
         path += "&nodes=all";
     }
     let mut is_complete = true;
     session.client.read_lines(&path, |line| {
         let event: Value = serde_json::from_str(line).unwrap_or_default();
-        // An older release ignores `nodes=all`, which shows in the first line.
-        if let Some(name) = asked_node.take().filter(|_| event["node"].is_null()) {
+        // An older release ignores `nodes=all`. Its first line then has no `node`.
+        if let Some(name) = queried_node.take().filter(|_| event["node"].is_null()) {
             eprintln!("warning: node {name} runs an older release and traces only its own clients");
             is_complete = false;
         }
@@ -104,11 +104,11 @@ fn format_event(event: &Value) -> String {
     line + "\n"
 }
 
-/// Shows the steps between a message and a client.
-pub(super) fn format_explanation(answer: &Value) -> String {
-    let verdict = if answer["receives"] == true { "yes" } else { "no" };
-    let mut text = format!("{verdict}: {}\n", cell(&answer["summary"]));
-    for step in answer["steps"].as_array().into_iter().flatten() {
+/// Formats the delivery checks between a topic and a client.
+pub(super) fn format_explanation(response: &Value) -> String {
+    let verdict = if response["receives"] == true { "yes" } else { "no" };
+    let mut text = format!("{verdict}: {}\n", cell(&response["summary"]));
+    for step in response["steps"].as_array().into_iter().flatten() {
         let mark = match step["ok"].as_bool() {
             Some(true) => "ok",
             Some(false) => "NO",
@@ -116,7 +116,7 @@ pub(super) fn format_explanation(answer: &Value) -> String {
         };
         text += &format!("  {mark}  {:<14} {}\n", cell(&step["what"]), cell(&step["detail"]));
     }
-    for drop in answer["drops"].as_array().into_iter().flatten() {
+    for drop in response["drops"].as_array().into_iter().flatten() {
         text += &format!(
             "  dropped {} on {} at {}: {}\n",
             cell(&drop["count"]),
@@ -129,9 +129,9 @@ pub(super) fn format_explanation(answer: &Value) -> String {
 }
 
 /// Shows the verdict for each subject, followed by its findings.
-pub(super) fn format_answers(answer: &Value) -> String {
+pub(super) fn format_answers(response: &Value) -> String {
     let mut text = String::new();
-    for subject in answer["answers"].as_array().into_iter().flatten() {
+    for subject in response["answers"].as_array().into_iter().flatten() {
         let state = match (subject["connected"].as_bool(), subject["node"].as_str()) {
             (Some(true), Some(node)) => format!(", connected to {node}"),
             (Some(true), None) => ", connected".to_owned(),
@@ -158,13 +158,13 @@ pub(super) fn format_answers(answer: &Value) -> String {
             text += &format!("  {mark}  {at}{node}{statement}\n");
         }
     }
-    for node in answer["missing"].as_array().into_iter().flatten() {
+    for node in response["missing"].as_array().into_iter().flatten() {
         text += &format!("incomplete result: node {} {}\n", cell(&node["node"]), cell(&node["why"]));
     }
     text
 }
 
-/// Text from the broker, in which names are already escaped.
+/// Removes control characters from a text in which the broker has already escaped the names.
 pub(super) fn printable(text: &Value) -> String {
     text.as_str().unwrap_or_default().chars().filter(|character| !character.is_control()).collect()
 }

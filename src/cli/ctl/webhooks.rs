@@ -1,4 +1,4 @@
-//! `nightjar ctl alerts webhook`: where alert notifications go.
+//! `nightjar ctl alerts webhook`: manages the destinations of alert notifications.
 
 use super::{AdminSession, table};
 use crate::cli::{Failure, input_path};
@@ -95,17 +95,17 @@ impl AdminSession {
                 self.print(&webhook, |_| "stored; a test notification was sent\n".to_owned())
             }
             Webhook::Test { name } => {
-                let answer = self.test_webhook(&name, "the test failed")?;
-                self.print(&answer, |_| "a test notification was sent\n".to_owned())
+                let response = self.test_webhook(&name, "the test failed")?;
+                self.print(&response, |_| "a test notification was sent\n".to_owned())
             }
             Webhook::Remove { name } => self.delete(&path(&name), "removed"),
         }
     }
 
     fn test_webhook(&self, name: &str, failure: &str) -> Result<Value, Failure> {
-        let answer = self.client.call(Method::POST, &(path(name) + "/test"), None)?;
-        match &answer["error"] {
-            Value::Null => Ok(answer),
+        let response = self.client.call(Method::POST, &(path(name) + "/test"), None)?;
+        match &response["error"] {
+            Value::Null => Ok(response),
             error => Err(Failure::Answered { code: 1, text: format!("{failure}: {}", table::cell(error)) }),
         }
     }

@@ -1,7 +1,7 @@
-//! `nightjar store export` and `import`: what is stored, as lines that people read and edit.
+//! `nightjar store export` and `import`: convert between the store and editable JSON Lines.
 
 use super::super::interrupt::on_interrupt;
-use super::super::passwd::warn_of_whitespace;
+use super::super::passwd::warn_about_whitespace;
 use super::super::progress::Progress;
 use super::super::{Failure, STDIN_PATH, input_path, named_path, print};
 use super::{input, note};
@@ -40,9 +40,9 @@ Imported sessions replace those with the same client identifier.
 
 Piped input is first copied to a temporary file on the file system of the data directory, or in $TMPDIR with --to.";
 
-/// The parts of the state that are meant.
+/// The arguments that select a part of the stored data.
 #[derive(Debug, Args)]
-struct Parts {
+struct SelectionArgs {
     /// Select the retained messages that match this topic filter; can be repeated
     #[arg(long, value_name = "FILTER")]
     retained: Vec<String>,
@@ -51,7 +51,7 @@ struct Parts {
     client: Vec<String>,
 }
 
-impl Parts {
+impl SelectionArgs {
     fn selection(&self) -> Result<Selection, Failure> {
         let selection = Selection { retained: self.retained.clone(), clients: self.client.clone() };
         selection.validate().map_err(|what| Failure::Input(format!("--retained {what}").into()))?;
@@ -68,7 +68,7 @@ pub(in crate::cli) struct Export {
     #[arg(long, value_name = "FILE", conflicts_with = "data", value_parser = input_path())]
     backup: Option<PathBuf>,
     #[command(flatten)]
-    parts: Parts,
+    parts: SelectionArgs,
     /// Write database rows and journal entries in hexadecimal with checksums, for debugging the store
     #[arg(long, conflicts_with_all = ["backup", "retained", "client"])]
     raw: bool,
@@ -104,10 +104,10 @@ pub(in crate::cli) struct Import {
     #[arg(long, value_name = "FILE", requires = "to", value_parser = named_path())]
     ca: Option<PathBuf>,
     #[command(flatten)]
-    parts: Parts,
+    parts: SelectionArgs,
 }
 
-fn other(error: impl std::fmt::Display) -> Failure {
+fn other_failure(error: impl std::fmt::Display) -> Failure {
     Failure::Other(error.to_string().into())
 }
 
@@ -115,30 +115,30 @@ pub(super) fn export(export: &Export) -> Result<(), Failure> {
     let selection = export.parts.selection()?;
     let mut out = BufWriter::new(std::io::stdout().lock());
     match (&export.data, &export.backup) {
-        (Some(folder), _) if export.raw => {
-            nightjar_store::export(folder, &mut out)?;
-            out.flush().map_err(other)
+        (Some(directory), _) if export.raw => {
+            nightjar_store::export(directory, &mut out)?;
+            out.flush().map_err(other_failure)
         }
-        (Some(folder), _) => write_lines(folder, &selection, &mut out),
+        (Some(directory), _) => write_lines(directory, &selection, &mut out),
         (None, Some(backup)) => {
-            let _unpacked = Unpacked::new(backup)?;
+            let _unpacked = UnpackedBackup::new(backup)?;
             write_lines(Path::new(UNPACKED_DATA), &selection, &mut out)
         }
         (None, None) => Err(Failure::Input("expected --data or --backup".into())),
     }
 }
 
-fn write_lines(folder: &Path, selection: &Selection, out: &mut dyn std::io::Write) -> Result<(), Failure> {
-    let contents = Contents::read(folder)?;
-    // Lines on a terminal are progress enough.
+fn write_lines(directory: &Path, selection: &Selection, out: &mut dyn std::io::Write) -> Result<(), Failure> {
+    let contents = Contents::read(directory)?;
+    // A progress bar would mix with the exported lines on a terminal.
     let progress = (!std::io::stdout().is_terminal()).then(|| Progress::count("export"));
     let mut step = |done, all| progress.iter().for_each(|progress| progress.set(done, all));
     let exported = nightjar_backup::export(&contents, selection, Clock::machine().now(), out, &mut step);
     drop(progress);
     let Exported { counts, lacks_users, lacks_bridges, unmatched } = match exported {
-        // It is no failure if the reader has closed the pipe.
+        // A closed pipe is not a failure.
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
-        exported => exported.map_err(other)?,
+        exported => exported.map_err(other_failure)?,
     };
     note_damage(counts.damaged);
     if lacks_users {
@@ -163,31 +163,31 @@ fn note_damage(places: u64) {
     }
 }
 
-/// The data directory of an [`Unpacked`] backup.
+/// The data directory of an [`UnpackedBackup`] backup.
 const UNPACKED_DATA: &str = "./unpacked-backup";
 
 /// A temporary directory that holds an unpacked backup. It becomes the working directory of the process.
-struct Unpacked {
-    folder: PathBuf,
+struct UnpackedBackup {
+    directory: PathBuf,
 }
 
-impl Unpacked {
+impl UnpackedBackup {
     fn new(backup: &Path) -> Result<Self, Failure> {
         let mut backup = input::open(backup, None)?;
         // A relative path would be invalid in the new working directory.
         backup.keep_open()?;
-        let parent = std::path::absolute(Path::new(".").join(std::env::temp_dir())).map_err(other)?;
+        let parent = std::path::absolute(Path::new(".").join(std::env::temp_dir())).map_err(other_failure)?;
         // Others may write to the parent directory, so the name is unpredictable and must not exist yet.
-        let folder = parent.join(format!("nightjar-export-{:016x}", entropy::u64()));
-        let failed = |error| other(format!("cannot create {}: {error}", folder.display()));
-        DirBuilder::new().mode(0o700).create(&folder).map_err(failed)?;
-        let unpacked = Self { folder: folder.clone() };
+        let directory = parent.join(format!("nightjar-export-{:016x}", entropy::u64()));
+        let failed = |error| other_failure(format!("cannot create {}: {error}", directory.display()));
+        DirBuilder::new().mode(0o700).create(&directory).map_err(failed)?;
+        let unpacked = Self { directory: directory.clone() };
         // The store creates missing parent directories. With an absolute path, it could recreate this one after an
         // interrupt has removed it. Nothing can be created in a removed working directory.
-        std::env::set_current_dir(&folder).map_err(failed)?;
+        std::env::set_current_dir(&directory).map_err(failed)?;
         on_interrupt(move || {
-            // Files appear in it meanwhile.
-            while fs::remove_dir_all(&folder).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
+            // Retry, because the main thread may still be creating files.
+            while fs::remove_dir_all(&directory).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
         })?;
         let progress = Progress::bytes("unpack");
         restore_from(&mut backup, Path::new(UNPACKED_DATA), None, &mut |done, all| progress.set(done, all))?;
@@ -195,10 +195,10 @@ impl Unpacked {
     }
 }
 
-impl Drop for Unpacked {
+impl Drop for UnpackedBackup {
     fn drop(&mut self) {
-        // What stays is in the folder for temporary files, readable for its owner alone.
-        let _ = fs::remove_dir_all(&self.folder);
+        // Ignore errors: any leftovers are in the temporary directory, and only their owner can read them.
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
@@ -245,7 +245,7 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
         Some(path) => {
             let text = access::read_password(path);
             let text = text.map_err(|why| Failure::Input(format!("{}: {why}", path.display()).into()))?;
-            warn_of_whitespace(&text);
+            warn_about_whitespace(&text);
             Some(text.into_bytes())
         }
         None => None,
@@ -254,7 +254,7 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
     let mut source = input::open(&import.file, None)?;
     let progress = Progress::count("publish");
     let mut step = |done, all| progress.set(done, all);
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(other)?;
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(other_failure)?;
     let now = Clock::machine().now();
     let published = runtime.block_on(nightjar_backup::publish_from(&mut source, selection, &server, now, &mut step))?;
     drop(progress);
@@ -275,7 +275,7 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
     note_damage(damaged);
     print(&text)?;
     if refused > 0 {
-        return Err(other(format!("{refused} were refused:\n{}", reasons.join("\n"))));
+        return Err(other_failure(format!("{refused} were refused:\n{}", reasons.join("\n"))));
     }
     Ok(())
 }

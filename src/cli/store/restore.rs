@@ -1,4 +1,4 @@
-//! `nightjar store restore`: a backup in an empty data directory.
+//! `nightjar store restore`: restores a backup into an empty data directory.
 
 use super::super::progress::Progress;
 use super::super::{Failure, STDIN_PATH, input_path, print};

@@ -7,11 +7,11 @@ use nightjar_policy::Verdict;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Presence {
-    /// To this node.
+    /// The client is connected to this node.
     Here,
-    /// To the named node.
+    /// The client is connected to the named node.
     Node(String),
-    /// To no node.
+    /// The client is not connected.
     Offline,
 }
 
@@ -47,11 +47,11 @@ pub enum Check {
     Qos0NotQueued,
     /// The queue of an offline client.
     OfflineQueue {
-        /// Its state.
+        /// The state of the queue.
         queue: Queue,
         /// All stored messages, including those in flight.
         messages: u64,
-        /// Their size.
+        /// The total size of the stored messages.
         bytes: u64,
     },
     /// The broker has reached its total queue limit or is low on disk space.
@@ -67,7 +67,7 @@ pub enum Check {
     Window {
         /// Unacknowledged messages.
         in_flight: usize,
-        /// Their limit.
+        /// The maximum number of unacknowledged messages.
         size: usize,
     },
     /// The queue of a connected client is full.
@@ -137,7 +137,7 @@ impl Check {
     }
 }
 
-/// All checks between a topic and a subscriber, in the order in which a message meets them.
+/// All checks between a topic and a subscriber, in the order in which the broker applies them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Delivery {

@@ -8,7 +8,7 @@ use nightjar_mqtt::QoS;
 use nightjar_policy::Verdict;
 use serde::{Deserialize, Serialize};
 
-/// From this many similar disconnections on, they count as a problem.
+/// At least this many similar disconnections count as a problem.
 const REPEATED_DISCONNECTS: u64 = 3;
 
 /// The category of a finding. Findings are sorted in this order.
@@ -38,7 +38,7 @@ pub enum Category {
     Other,
 }
 
-/// What the access rules say about a subscription.
+/// The result of checking a subscription against the access rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Permission {
@@ -56,11 +56,11 @@ pub enum Permission {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Login {
-    /// With any client ID.
+    /// The user can log in with any client ID.
     Allowed,
-    /// Only with this client ID.
+    /// The user can log in only with this client ID.
     OnlyAs(String),
-    /// No. Contains the authentication error.
+    /// The user cannot log in. Contains the authentication error.
     Refused(String),
     /// Dynamic security is disabled.
     Inactive,
@@ -104,15 +104,15 @@ impl Denial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum IncidentKind {
-    /// Its connection was refused.
+    /// The client's connection was refused.
     ConnectRefused,
-    /// Its connection ended.
+    /// The client's connection ended.
     Disconnected,
-    /// Its PUBLISH was refused.
+    /// The client's PUBLISH was refused.
     PublishRefused,
-    /// Its SUBSCRIBE was refused.
+    /// The client's SUBSCRIBE was refused.
     SubscribeRefused,
-    /// A message for it was dropped.
+    /// A message for the client was dropped.
     Dropped,
     /// A publisher was refused because this client's queue was full.
     QueueRefused,
@@ -122,13 +122,13 @@ pub enum IncidentKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Incident {
-    /// What happened.
+    /// The kind of incident.
     pub kind: IncidentKind,
-    /// Why it happened.
+    /// The reason for the incident.
     pub reason: Reason,
-    /// How often it happened.
+    /// The number of occurrences.
     pub count: u64,
-    /// When it first happened.
+    /// The time of the first occurrence.
     pub since: Wall,
     /// The client ID or the filter of a shared subscription.
     pub client: Option<String>,
@@ -158,7 +158,7 @@ impl Incident {
     }
 }
 
-/// One fact.
+/// One observation about a client, user, address or topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fact {
@@ -205,9 +205,9 @@ pub enum Fact {
     WindowFull {
         /// Unacknowledged messages.
         in_flight: usize,
-        /// Their limit.
+        /// The maximum number of unacknowledged messages.
         size: usize,
-        /// Messages queued behind them.
+        /// The number of messages that wait for a free slot in the window.
         queued: u64,
     },
     /// The queue of the shared subscription with this filter.
@@ -216,13 +216,13 @@ pub enum Fact {
     MemberQueue(String, u64),
     /// A connected client of the user or address in question.
     Client {
-        /// Its client ID.
+        /// The client ID.
         client_id: String,
         /// The authenticated user.
         user: Option<String>,
-        /// Its address.
+        /// The client's address.
         address: String,
-        /// The start of its connection.
+        /// The start of the connection.
         since: Wall,
     },
     /// More clients match than are listed.
@@ -242,7 +242,7 @@ pub enum Fact {
 }
 
 impl Fact {
-    /// The subject of this fact.
+    /// The category of this fact.
     #[must_use]
     pub fn category(&self) -> Category {
         match self {
@@ -309,14 +309,14 @@ impl Fact {
 pub struct Finding {
     /// The fact.
     pub fact: Fact,
-    /// When it last happened; `None` for current state.
+    /// The time of the last occurrence; `None` for current state.
     pub at: Option<Wall>,
     /// The client to link to.
     pub client_id: Option<String>,
 }
 
 impl Finding {
-    /// A finding with a time or a client. [`From<Fact>`] makes one with neither.
+    /// Creates a finding with a time or a client. [`From<Fact>`] creates one with neither.
     #[must_use]
     pub fn new(fact: Fact, at: Option<Wall>, client_id: Option<String>) -> Self {
         Self { fact, at, client_id }

@@ -1,6 +1,6 @@
-//! Diagnostics as data: what the broker has found out about a client or a topic, and the wording of each finding.
+//! Diagnostics as data: the broker's findings about a client or a topic, and the text of each finding.
 //!
-//! The broker builds the types, and the admin API words and merges them. All decisions use the types, so a change of
+//! The broker builds the types, and the admin API formats and merges them. All decisions use the types, so a change of
 //! wording changes no behaviour. This crate is below the broker because the broker's released API also returns text.
 //!
 //! | module | contents |
@@ -11,7 +11,7 @@
 //! | `delivery` | the checks between a topic and a subscriber |
 //! | `finding` | the facts about a client, user, address or topic |
 //! | `wording` | the text of each check and fact |
-//! | `report` | worded findings, as nodes exchange them and the admin API returns them |
+//! | `report` | findings as text, as nodes exchange them and the admin API returns them |
 
 mod cause;
 mod delivery;

@@ -1,4 +1,4 @@
-//! Client-chosen names and counts in a sentence.
+//! Formats client-chosen names and counts for use in a sentence.
 
 use nightjar_telemetry::escape;
 
@@ -10,7 +10,7 @@ pub fn named(name: &str) -> String {
     if is_word { name.to_owned() } else { escaped }
 }
 
-/// `1 message`, `2 messages`.
+/// Formats a count as `1 message` or `2 messages`.
 #[must_use]
 pub fn messages(count: u64) -> String {
     if count == 1 { "1 message".to_owned() } else { format!("{count} messages") }

@@ -1,7 +1,7 @@
-//! Worded findings.
+//! Findings as text.
 //!
-//! Each node words its own findings before it sends them, so nodes of different releases can merge each other's reports.
-//! The field names are therefore part of the protocol between nodes.
+//! Each node formats its own findings before it sends them, so nodes of different releases can merge each other's
+//! reports. The field names are therefore part of the protocol between nodes.
 
 use crate::finding::{Category, Fact, Finding, Findings, OtherReceivers};
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ impl Statement {
         Self { about, text: text.into(), ok: ok.into(), at: None, node: None, client_id: None }
     }
 
-    /// Words a finding of `node`.
+    /// Formats a finding of `node`.
     #[must_use]
     pub fn of(Finding { fact, at, client_id }: Finding, node: Option<&str>) -> Self {
         let (at, node) = (at.map(|at| at.to_date_time()), node.map(str::to_owned));
@@ -45,7 +45,7 @@ impl Statement {
     }
 }
 
-/// The worded [`Findings`] of one node.
+/// The [`Findings`] of one node, as text.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Report {
@@ -67,12 +67,14 @@ pub struct Report {
 }
 
 impl Report {
-    /// Words the findings of `node`.
+    /// Formats the findings of `node`.
     #[must_use]
     pub fn of(findings: Findings, node: Option<&str>) -> Self {
         let Findings { is_here, is_known, state, events, replicated, filters, other_receivers } = findings;
-        let word = |all: Vec<Finding>, node| all.into_iter().map(|finding| Statement::of(finding, node)).collect();
-        let (state, events, replicated) = (word(state, node), word(events, node), word(replicated, None));
+        let to_statements =
+            |all: Vec<Finding>, node| all.into_iter().map(|finding| Statement::of(finding, node)).collect();
+        let (state, events, replicated) =
+            (to_statements(state, node), to_statements(events, node), to_statements(replicated, None));
         Self { is_here, is_known, state, events, replicated, filters, other_receivers }
     }
 }

@@ -261,7 +261,7 @@ fn receiver(f: &mut Formatter<'_>, client_id: &str, delivery: &Delivery) -> Resu
     }
 }
 
-/// ` PREPOSITION NAME`, or nothing without a name.
+/// Returns ` PREPOSITION NAME`, or an empty string if there is no name.
 fn optional(preposition: &str, name: &Option<String>) -> String {
     name.as_deref().map_or_else(String::new, |name| format!(" {preposition} {}", named(name)))
 }

@@ -36,8 +36,8 @@ pub(in crate::cli::ctl) struct EnableOptions {
 
 impl EnableOptions {
     fn url(&self, path: &str) -> String {
-        let joint = if path.contains('?') { '&' } else { '?' };
-        if self.keep.is_empty() { path.to_owned() } else { format!("{path}{joint}keep={}", self.keep.join(",")) }
+        let separator = if path.contains('?') { '&' } else { '?' };
+        if self.keep.is_empty() { path.to_owned() } else { format!("{path}{separator}keep={}", self.keep.join(",")) }
     }
 }
 
@@ -53,7 +53,7 @@ impl AdminSession {
     }
 
     pub(super) fn switch_users_on(&self, options: &EnableOptions) -> Result<(), Failure> {
-        let is_unchanged = options.keep.is_empty() && self.users_are_on()?;
+        let is_unchanged = options.keep.is_empty() && self.is_dynsec_enabled()?;
         self.enable(
             options,
             || self.client.call(Method::GET, &options.url(PREVIEW), None),
@@ -94,14 +94,15 @@ impl AdminSession {
         done: &str,
     ) -> Result<(), Failure> {
         if options.dry_run {
-            return self
-                .print(&preview()?, |answer| file_notes(answer) + &impact(answer) + "dry run: nothing changed\n");
+            return self.print(&preview()?, |response| {
+                file_notes(response) + &impact(response) + "dry run: nothing changed\n"
+            });
         }
         let mut shown = String::new();
         if !options.yes && !self.json && prompt::is_interactive() {
             match preview() {
-                Ok(answer) if answer["loses_access"].is_array() => {
-                    shown = impact(&answer);
+                Ok(response) if response["loses_access"].is_array() => {
+                    shown = impact(&response);
                     prompt::confirm(&shown)?;
                 }
                 // An older broker has no preview.
@@ -109,21 +110,21 @@ impl AdminSession {
                 Err(failure) => return Err(failure),
             }
         }
-        let answer = enable()?;
-        if impact(&answer) != shown {
-            eprint!("{}", impact(&answer));
+        let response = enable()?;
+        if impact(&response) != shown {
+            eprint!("{}", impact(&response));
         }
-        print_note(&answer);
-        self.print(&answer, |answer| format!("{}{done}\n", file_notes(answer)))
+        print_note(&response);
+        self.print(&response, |response| format!("{}{done}\n", file_notes(response)))
     }
 }
 
-fn impact(answer: &Value) -> String {
-    labelled("note", &answer["keeps_access"]).chain(labelled("warning", &answer["loses_access"])).collect()
+fn impact(response: &Value) -> String {
+    labelled("note", &response["keeps_access"]).chain(labelled("warning", &response["loses_access"])).collect()
 }
 
-fn file_notes(answer: &Value) -> String {
-    let mut notes = labelled("note", &answer["notes"]);
+fn file_notes(response: &Value) -> String {
+    let mut notes = labelled("note", &response["notes"]);
     let first: String = notes.by_ref().take(MAX_NOTES).collect();
     match notes.count() {
         0 => first,
