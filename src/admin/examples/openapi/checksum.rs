@@ -10,7 +10,7 @@ pub(crate) const DOCUMENT: &str = "src/admin/src/openapi.json";
 pub(crate) const FILE: &str = "src/admin/src/openapi.sum";
 
 /// The operation tables and the generator. Their whole source text is included.
-const GENERATOR: [&str; 2] = ["src/admin/src/server/operations.rs", "src/admin/src/openapi"];
+const GENERATOR: [&str; 2] = ["src/admin/src/server/operations", "src/admin/src/openapi"];
 /// In other files, only items that contain one of these markers are included: schema types, and items whose comment
 /// says that the document depends on them.
 const MARKERS: [&str; 2] = ["JsonSchema", "The OpenAPI document"];

@@ -1,0 +1,80 @@
+//! Clients, sessions and subscriptions.
+
+use crate::api::{clients, subscriptions};
+#[cfg(feature = "openapi")]
+use {
+    super::meanings::*,
+    crate::api::sorting::Listed,
+    nightjar_broker::Handle,
+    nightjar_broker::inspect::{ClientDetail, ClientSummary, DisconnectedClient, SubscriptionSummary, WithActivity},
+};
+
+operations! {
+    "/api/v1/clients" in clients {
+        /// Lists connected clients.
+        get clients = clients::clients {
+            role = Viewer;
+            sort = Handle::CLIENT_COLUMNS;
+            200: Listed<WithActivity<ClientSummary>> => "A page of matching clients, sorted by client ID unless `sort` is given.",
+            422 => "`sort`, `order` or `nodes` has an unknown value.",
+        }
+    }
+    "/api/v1/clients/{client_id}" in clients {
+        /// Returns the details of a client that is connected to any node.
+        get client = clients::client {
+            role = Viewer;
+            200: WithActivity<ClientDetail> => "The client's connection, session, limits and subscriptions.",
+            404 => NO_CLIENT,
+        }
+        /// Disconnects a client from any node. MQTT 5 clients receive reason code 0x98 (administrative action).
+        delete kick = clients::kick {
+            role = Operator, audit = "disconnect client";
+            204 => "The connection is being closed. The session is kept, and the last will is published.",
+            404 => NO_CLIENT,
+        }
+    }
+    "/api/v1/disconnected-clients" in clients {
+        /// Lists the clients that have disconnected from any node and not returned. Each node keeps its last 16,384
+        /// disconnections in memory.
+        get disconnected_clients = clients::disconnected {
+            role = Viewer;
+            sort = Handle::DISCONNECTED_COLUMNS;
+            200: Listed<DisconnectedClient> => "A page of matching clients, most recent first unless `sort` is given.",
+            422 => "`sort` or `order` has an unknown value.",
+        }
+    }
+    "/api/v1/sessions" in sessions {
+        /// Lists online and offline persistent sessions. Every node has the complete list.
+        get sessions = clients::sessions {
+            role = Viewer;
+            sort = Handle::SESSION_COLUMNS;
+            200 => "A page of matching sessions, sorted by client ID unless `sort` is given.",
+            422 => "`sort` or `order` has an unknown value.",
+        }
+    }
+    "/api/v1/sessions/{client_id}" in sessions {
+        /// Returns the details of a persistent session.
+        get session = clients::session {
+            role = Viewer;
+            200 => "The session's queue, subscriptions and last will.",
+            404 => NO_SESSION,
+        }
+        /// Deletes a session permanently. A connected client is disconnected.
+        delete end_session = clients::end_session {
+            role = Operator, audit = "end session";
+            204 => "The session was deleted. Its queued messages are dead letters.",
+            404 => NO_SESSION,
+            409 => "The session belongs to a bridge. Remove the bridge instead.",
+        }
+    }
+    "/api/v1/subscriptions" in subscriptions {
+        /// Lists the subscriptions of persistent sessions and of this node's clients.
+        get subscriptions = subscriptions::subscriptions {
+            role = Viewer;
+            sort = Handle::SUBSCRIPTION_COLUMNS;
+            200: Listed<SubscriptionSummary> =>
+                "A page of matching subscriptions, sorted by client ID and filter unless `sort` is given.",
+            422 => "`topic` is not a valid topic name, or `sort`, `order` or `nodes` has an unknown value.",
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Descriptions shared by several operations.
+
+/// Descriptions of the path parameters.
+pub(crate) const PATH_PARAMETERS: &[(&str, &str)] = &[
+    ("client_id", "The client ID."),
+    ("topic", "The topic, with `/` written as `%2F`."),
+    ("id", "The ID of the delayed message, from the list."),
+    ("queue", "A client ID, `$bridge/NAME` or `$share/GROUP/FILTER`, with `/` written as `%2F`."),
+    ("bridge", "The name of the bridge."),
+    ("setting", "The key of the setting, such as `keep_alive`."),
+    ("node", "The ID, name or address of the node."),
+    ("account", "The name of the account."),
+    ("key", "The name of the API key."),
+    ("webhook", "The name of the webhook."),
+    ("stream", "The name of the stream."),
+    ("replay", "The ID of the replay."),
+    ("user", "The name of the user."),
+    ("group", "The name of the group."),
+    ("role", "The name of the role."),
+];
+
+pub(crate) const NO_CLIENT: &str =
+    "No such client is connected. `missing` lists unreachable nodes that the client may be connected to.";
+pub(crate) const NO_SESSION: &str = "No session exists for this client ID.";
+pub(crate) const NO_RETAINED: &str = "The topic has no retained message.";
+pub(crate) const NO_BRIDGE: &str = "There is no such bridge.";
+pub(crate) const NO_NODE: &str = "The cluster has no such node, or this is a standalone node.";
+pub(crate) const NO_ACCOUNT: &str = "There is no such account.";
+pub(crate) const NO_STREAM: &str = "There is no such stream.";
+pub(crate) const CONFIGURED_STREAM: &str = "The stream is in the configuration of a node.";
+pub(crate) const NOT_RECORDED: &str = "No stream records these topics, or the named stream does not exist.";
+pub(crate) const NOTHING_TO_REPLAY: &str = "There is no such bridge, or no stream records these topics.";
+pub(crate) const INVALID_PERIOD: &str = "The filter or a time is invalid, or several streams record these topics.";
+pub(crate) const UNREADABLE_STREAM: &str = "This node cannot read the stream.";
+pub(crate) const NO_WEBHOOK: &str = "There is no such webhook.";
+pub(crate) const THROTTLED: &str = "There were too many wrong passwords. The error says how long to wait.";
+pub(crate) const NOT_STORED: &str = "The node has no quorum, its disk is full, or a node runs an older release.";
+pub(crate) const NO_USER: &str = "There is no such user.";
+pub(crate) const NO_GROUP: &str = "There is no such group.";
+pub(crate) const NO_ROLE: &str = "There is no such role.";
+pub(crate) const STANDALONE: &str = "This is a standalone node: `cluster.listen` is not set.";
+pub(crate) const BAD_NODES: &str = "`nodes` is not `all`.";
+pub(crate) const BAD_BRIDGE: &str =
+    "The resulting configuration is invalid, so nothing was changed. `mistakes` lists the errors.";
+pub(crate) const BAD_FIELDS: &str = "A field is unknown, is invalid or refers to an object that does not exist, or the change \
+     cannot be committed now.";
+pub(crate) const CHANGE_REFUSED: &str =
+    "The cluster rejected the change, for example because this node has not joined yet.";
+pub(crate) const NOT_COMMITTED: &str = "The change cannot be committed now.";
+pub(crate) const NOT_AGREED: &str = "The cluster did not commit the change in time. The change may still be applied.";
+pub(crate) const LOST_TOUCH: &str =
+    "The node lost contact with the cluster during the request. The change may not have been applied.";

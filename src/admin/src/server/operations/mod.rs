@@ -1,0 +1,117 @@
+//! The public API operations, in one table per resource. The router, the role checks and the OpenAPI document are
+//! generated from these tables.
+//!
+//! ```text
+//! "/path/{parameter}" in tag {
+//!     /// The summary. Further sentences are the description.
+//!     method operation_id = handler {
+//!         role = the lowest role that may call it, audit = "its action in the audit log, if it changes anything";
+//!         sort = the columns that `?sort=` takes, if it does;
+//!         status => what it means,
+//!         status: type of the body => what it means,
+//!     }
+//! }
+//! ```
+//!
+//! Query parameters and the request body are derived from the handler's arguments. The body of a 200 response is the
+//! handler's return type, and is named here only if that type is a bare `Response`. Errors use `ErrorBody`. `openapi`
+//! adds the responses common to all operations, such as 401. After a change, run `make openapi`.
+
+#[macro_use]
+mod table;
+
+mod accounts;
+mod bridges;
+mod clients;
+mod cluster;
+mod diagnostics;
+#[cfg(feature = "openapi")]
+pub(crate) mod meanings;
+mod messages;
+mod monitoring;
+mod node;
+mod queues;
+mod streams;
+mod users;
+
+use crate::model::Role;
+use crate::state::AdminState;
+use axum::Router;
+use axum::http::Method;
+use std::sync::Arc;
+use table::Table;
+
+const TABLES: &[Table] = &[
+    accounts::TABLE,
+    bridges::TABLE,
+    clients::TABLE,
+    cluster::TABLE,
+    diagnostics::TABLE,
+    messages::TABLE,
+    monitoring::TABLE,
+    node::TABLE,
+    queues::TABLE,
+    streams::TABLE,
+    users::TABLE,
+];
+
+/// The path of the console's WebSocket, which is in no table.
+pub(crate) const CONSOLE: &str = "/mqtt";
+
+/// Who may call an operation, and how it is recorded.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Requirement {
+    /// `None` if the operation is public.
+    pub(crate) role: Option<Role>,
+    /// The action in the audit log.
+    pub(crate) action: Option<&'static str>,
+}
+
+impl Requirement {
+    /// The requirement for a method and the pattern of a route. It fails closed for a change that no table lists.
+    pub(crate) fn of(method: &Method, route: &str) -> Self {
+        let method = if method == Method::HEAD { &Method::GET } else { method };
+        let matches =
+            |(name, path, _): &&(&str, &str, Self)| *path == route && method.as_str().eq_ignore_ascii_case(name);
+        match requirements().find(matches) {
+            Some((.., requirement)) => *requirement,
+            None if route == CONSOLE => Self { role: Some(Role::Operator), action: Some("console") },
+            None if method == Method::GET => Self { role: Some(Role::Viewer), action: None },
+            None => Self { role: Some(Role::Administrator), action: None },
+        }
+    }
+}
+
+/// The method, route and requirement of each operation.
+fn requirements() -> impl Iterator<Item = &'static (&'static str, &'static str, Requirement)> {
+    TABLES.iter().flat_map(|table| table.requirements)
+}
+
+/// Builds the router for all operations.
+pub(crate) fn routes() -> Router<Arc<AdminState>> {
+    TABLES.iter().fold(Router::new(), |router, table| (table.add_routes)(router))
+}
+
+/// Adds all operations to the OpenAPI document.
+#[cfg(feature = "openapi")]
+pub(crate) fn describe(document: &mut crate::openapi::Document) {
+    TABLES.iter().for_each(|table| (table.describe)(document));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::public_paths::PUBLIC_PATHS;
+
+    #[test]
+    fn every_change_needs_an_operator_and_is_audited() {
+        for (method, path, Requirement { role, action }) in requirements() {
+            assert_eq!(role.is_none(), PUBLIC_PATHS.contains(path), "{method} {path}");
+            // Logins write their own entries.
+            if *method != "get" && role.is_some() {
+                assert!(action.is_some() || path.ends_with("/preview"), "{method} {path} needs an audit action");
+                assert!(*role > Some(Role::Viewer) || *path == "/api/v1/login/password", "{method} {path}");
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! A node's listeners, store, backups, configuration and log level.
+
+use crate::api::{backup, config, node, status, store};
+#[cfg(feature = "openapi")]
+use {
+    super::meanings::*,
+    crate::model::ListenerStatus,
+    crate::openapi::{AtNode, Binary},
+};
+
+operations! {
+    "/api/v1/listeners" in status {
+        /// Lists the open listeners.
+        get listeners = status::listeners {
+            role = Viewer;
+            200: Vec<AtNode<ListenerStatus>> => "The listeners of this node, or of every reachable node with `nodes=all`.",
+            422 => BAD_NODES,
+        }
+    }
+    "/api/v1/store" in operate {
+        /// Returns the disk usage of this node.
+        get store_status = store::status {
+            role = Viewer;
+            200 => "Live and allocated bytes, and the state of the compaction.",
+        }
+    }
+    "/api/v1/store/compact" in operate {
+        /// Starts a compaction of this node's database, unless one is running. Clients are served meanwhile.
+        post compact_store = store::compact {
+            role = Operator, audit = "compact store";
+            200 => "The compaction was requested. Poll `GET /api/v1/store` until `compacting` is false.",
+        }
+    }
+    "/api/v1/backup" in operate {
+        /// Returns the backup status of this node.
+        get backup_status = backup::status {
+            role = Viewer;
+            200 => "Whether a backup is running, the schedule, and the result of the last backup.",
+        }
+        /// Creates and streams a full backup. The backup contains all stored messages and bridge passwords.
+        post backup = backup::create {
+            role = Administrator, audit = "make a backup";
+            200: Binary => "A backup file for `nightjar store restore`, which verifies that the file is complete. The \
+                 `nightjar-expected-bytes` header gives the approximate size.",
+            409 => "Another backup is in progress.",
+            503 => "This cluster node may be missing data that other nodes have acknowledged.",
+        }
+    }
+    "/api/v1/config" in operate {
+        /// Returns the active configuration.
+        get config = node::effective_config {
+            role = Viewer;
+            200 => "The settings of this node, in configuration file format.",
+        }
+    }
+    "/api/v1/config/diff" in operate {
+        /// Compares the configurations of the nodes with each other and with their files.
+        get config_diff = config::diff {
+            role = Viewer;
+            200 => "The differences. Secrets and the contents of files are never included.",
+        }
+    }
+    "/api/v1/reload/preview" in operate {
+        /// Reports what a reload would do, without changing anything.
+        post preview_reload = config::preview {
+            role = Operator;
+            200 => "The changes or errors of each node.",
+        }
+    }
+    "/api/v1/reload" in operate {
+        /// Reloads the configuration and the files that it references. A failed reload changes nothing.
+        post reload = node::reload {
+            role = Operator, audit = "reload";
+            200 => "This node reloaded its configuration. The lists name the changed settings, and `others` \
+                 gives the result for each other node.",
+            422 => "Nothing was changed. Either `nodes` is not `all`, or `mistakes` gives the cause: a \
+                 configuration error, an address in use, or a node that is not ready.",
+        }
+    }
+    "/api/v1/log" in operate {
+        /// Returns the log level.
+        get level = node::log_level {
+            role = Viewer;
+            200 => "The current log level of this node.",
+        }
+        /// Sets the log level until the next reload or restart.
+        put set_level = node::set_level {
+            role = Operator, audit = "set log level";
+            200 => "The new log level was applied.",
+            422 => "The log level is unknown.",
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Dynamic security: MQTT users, groups and roles.
+
+use crate::api::users;
+#[cfg(feature = "openapi")]
+use {
+    super::meanings::*,
+    nightjar_dynsec::{GroupView, RoleView, UserView},
+};
+
+operations! {
+    "/api/v1/dynsec" in users {
+        /// Returns the status of dynamic security.
+        get dynsec = users::summary {
+            role = Viewer;
+            200 => "Whether dynamic security is enabled, and the number of users, groups and roles.",
+        }
+        /// Runs `$CONTROL/dynamic-security/v1` commands.
+        post dynsec_request = users::request {
+            role = Administrator, audit = "change users";
+            200 => "One entry per command, in order. The entry of a failed command contains `error`.",
+        }
+        /// Enables or disables dynamic security. Existing users, groups and roles are kept.
+        patch dynsec_switch = users::switch {
+            role = Administrator, audit = "switch dynamic security";
+            200 => "The setting was applied on all nodes.",
+            422 => "No user exists yet, or the change cannot be committed now.",
+        }
+    }
+    "/api/v1/dynsec/init" in users {
+        /// Enables dynamic security and creates the initial administrator with the role `admin`.
+        post dynsec_init = users::initialize {
+            role = Administrator, audit = "initialize dynamic security";
+            200 => "Dynamic security is enabled, and the administrator can log in.",
+            409 => "Dynamic security is already enabled, or the user already exists.",
+            422 => "The name or password is invalid, an existing `admin` role lacks administrative permissions, \
+                 or the change cannot be committed now.",
+        }
+    }
+    "/api/v1/dynsec/preview" in users {
+        /// Shows who would keep or lose access if dynamic security were enabled.
+        get dynsec_preview = users::preview {
+            role = Viewer;
+            200 => "The clients that would be affected.",
+            409 => "`username` is given, but dynamic security is already on or the user exists.",
+            422 => "A parameter is invalid, or dynamic security cannot be enabled this way.",
+        }
+        /// Checks a `dynamic-security.json` and shows who would keep or lose access, without importing it.
+        post dynsec_preview_import = users::preview_import {
+            role = Administrator;
+            200 => "The clients that would be affected, and notes on the file.",
+            422 => "The file or `keep` is invalid.",
+        }
+    }
+    "/api/v1/dynsec/limits" in users {
+        /// Returns the size limit for imports.
+        get dynsec_limits = users::limits {
+            role = Viewer;
+            200 => "The limit on this node.",
+        }
+    }
+    "/api/v1/dynsec/file" in users {
+        /// Exports all users, groups and roles as mosquitto's `dynamic-security.json`.
+        get dynsec_export = users::export {
+            role = Administrator, audit = "export users";
+            200 => "The exported file, with notes on anything that mosquitto would interpret differently.",
+            422 => "`mosquitto` is neither `2.0` nor `2.1`.",
+        }
+        /// Imports a `dynamic-security.json`. Atomically replaces all users, groups and roles, and enables them.
+        put dynsec_import = users::import {
+            role = Administrator, audit = "import users";
+            200 => "The file was imported. The notes list entries that were skipped or are interpreted differently.",
+            422 => "The file is invalid and nothing was changed, or the change cannot be committed now.",
+        }
+    }
+    "/api/v1/users" in users {
+        /// Lists users.
+        get users = users::users {
+            role = Viewer;
+            200 => "A page of the users, sorted by name.",
+        }
+    }
+    "/api/v1/users/{user}" in users {
+        /// Returns the details of a user.
+        get user = users::user {
+            role = Viewer;
+            200: UserView => "The user, with its roles, groups and connections.",
+            404 => NO_USER,
+        }
+        /// Creates a user, or updates the given fields of an existing user.
+        put put_user = users::put_user {
+            role = Administrator, audit = "change user";
+            200: UserView => "The created or updated user.",
+            422 => BAD_FIELDS,
+        }
+        /// Removes a user.
+        delete delete_user = users::delete_user {
+            role = Administrator, audit = "remove user";
+            200 => "The user was removed on all nodes.",
+            404 => NO_USER,
+            422 => NOT_COMMITTED,
+        }
+    }
+    "/api/v1/groups" in users {
+        /// Lists groups.
+        get groups = users::groups {
+            role = Viewer;
+            200 => "A page of the groups, sorted by name.",
+        }
+    }
+    "/api/v1/groups/{group}" in users {
+        /// Returns the details of a group.
+        get group = users::group {
+            role = Viewer;
+            200: GroupView => "The group, with its members and roles.",
+            404 => NO_GROUP,
+        }
+        /// Creates a group, or updates the given fields of an existing group.
+        put put_group = users::put_group {
+            role = Administrator, audit = "change group";
+            200: GroupView => "The created or updated group.",
+            422 => BAD_FIELDS,
+        }
+        /// Removes a group.
+        delete delete_group = users::delete_group {
+            role = Administrator, audit = "remove group";
+            200 => "The group was removed on all nodes. Its users were kept.",
+            404 => NO_GROUP,
+            422 => "The group is assigned to anonymous clients, or the change cannot be committed now.",
+        }
+    }
+    "/api/v1/roles" in users {
+        /// Lists roles.
+        get roles = users::roles {
+            role = Viewer;
+            200 => "A page of the roles, sorted by name.",
+        }
+    }
+    "/api/v1/roles/{role}" in users {
+        /// Returns the details of a role.
+        get role = users::role {
+            role = Viewer;
+            200: RoleView => "The role, with its rules.",
+            404 => NO_ROLE,
+        }
+        /// Creates a role, or updates the given fields of an existing role.
+        put put_role = users::put_role {
+            role = Administrator, audit = "change role";
+            200: RoleView => "The created or updated role.",
+            422 => BAD_FIELDS,
+        }
+        /// Removes a role.
+        delete delete_role = users::delete_role {
+            role = Administrator, audit = "remove role";
+            200 => "The role was removed on all nodes, and from every user and group.",
+            404 => NO_ROLE,
+            422 => NOT_COMMITTED,
+        }
+    }
+}
