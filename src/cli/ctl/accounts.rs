@@ -1,6 +1,6 @@
 //! `nightjar ctl account` and `nightjar ctl api-key`: manage the credentials for the dashboard and the API.
 
-use super::watch::parse_duration;
+use super::duration::parse_duration;
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use crate::cli::passwd::PasswordSource;

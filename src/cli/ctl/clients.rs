@@ -1,6 +1,6 @@
 //! `nightjar ctl clients`: connected, silent and disconnected clients.
 
-use super::watch::parse_duration;
+use super::duration::parse_duration;
 use super::{AdminSession, query, report_missing_nodes, table};
 use crate::cli::Failure;
 use clap::{Args, Subcommand};

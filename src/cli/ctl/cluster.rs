@@ -1,6 +1,6 @@
 //! `nightjar ctl cluster`: shows the cluster status and changes the membership.
 
-use super::watch::printable;
+use super::table::printable;
 use super::{AdminSession, shrink, table};
 use crate::cli::Failure;
 use clap::Subcommand;

@@ -1,6 +1,6 @@
 //! `nightjar ctl reload` and `nightjar ctl config diff`.
 
-use super::{AdminSession, report_missing_nodes, table, warning_line};
+use super::{AdminSession, report_missing_nodes, table};
 use crate::cli::Failure;
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -71,6 +71,10 @@ impl AdminSession {
         self.print(&response, describe_diff)?;
         report_missing_nodes(&response, false)
     }
+}
+
+pub(super) fn warning_line(warning: &str) -> String {
+    format!("warning: {}\n", warning.replace(char::is_control, " "))
 }
 
 fn describe_reload(response: &Value, all: bool) -> String {

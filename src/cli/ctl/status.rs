@@ -1,6 +1,6 @@
 //! `nightjar ctl status`, `alerts`, `counts` and `nodes`: the health of the whole cluster.
 
-use super::watch::printable;
+use super::table::printable;
 use super::{AdminSession, report_missing_nodes, table};
 use crate::cli::Failure;
 use hyper::Method;

@@ -29,6 +29,11 @@ pub(super) fn cell(value: &Value) -> String {
     }
 }
 
+/// Removes control characters from a text in which the broker has already escaped the names.
+pub(super) fn printable(text: &Value) -> String {
+    text.as_str().unwrap_or_default().chars().filter(|character| !character.is_control()).collect()
+}
+
 fn shorten(text: String) -> String {
     if text.chars().count() <= MAX_CELL_CHARS {
         return text;

@@ -1,8 +1,9 @@
-//! `nightjar ctl trace` and `explain`: show live events, and diagnose a client or topic.
+//! `nightjar ctl trace`: streams live events.
 
 use super::AdminSession;
 use super::client::UNREACHABLE;
-use super::table::cell;
+use super::duration::parse_duration;
+use super::table::{cell, printable};
 use crate::cli::Failure;
 use clap::{ArgGroup, Args};
 use nightjar_telemetry::percent_encode;
@@ -28,20 +29,6 @@ pub(super) struct Trace {
     /// Trace all nodes, even with --json; fail if a node does not respond
     #[arg(long)]
     all: bool,
-}
-
-pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let expected = || "expected a duration such as 30s, 10m or 2h".to_owned();
-    let unit = text.chars().last().ok_or_else(expected)?;
-    let factor = match unit {
-        's' => 1,
-        'm' => 60,
-        'h' => 3_600,
-        'd' => 86_400,
-        _ => return Err(expected()),
-    };
-    let number: u64 = text[..text.len() - 1].parse().map_err(|_| expected())?;
-    number.checked_mul(factor).filter(|seconds| *seconds > 0).map(Duration::from_secs).ok_or_else(expected)
 }
 
 /// Prints events as they happen.
@@ -104,83 +91,10 @@ fn format_event(event: &Value) -> String {
     line + "\n"
 }
 
-/// Formats the delivery checks between a topic and a client.
-pub(super) fn format_explanation(response: &Value) -> String {
-    let verdict = if response["receives"] == true { "yes" } else { "no" };
-    let mut text = format!("{verdict}: {}\n", cell(&response["summary"]));
-    for step in response["steps"].as_array().into_iter().flatten() {
-        let mark = match step["ok"].as_bool() {
-            Some(true) => "ok",
-            Some(false) => "NO",
-            None => "--",
-        };
-        text += &format!("  {mark}  {:<14} {}\n", cell(&step["what"]), cell(&step["detail"]));
-    }
-    for drop in response["drops"].as_array().into_iter().flatten() {
-        text += &format!(
-            "  dropped {} on {} at {}: {}\n",
-            cell(&drop["count"]),
-            cell(&drop["topic"]),
-            cell(&drop["at"]),
-            cell(&drop["reason"])
-        );
-    }
-    text
-}
-
-/// Shows the verdict for each subject, followed by its findings.
-pub(super) fn format_answers(response: &Value) -> String {
-    let mut text = String::new();
-    for subject in response["answers"].as_array().into_iter().flatten() {
-        let state = match (subject["connected"].as_bool(), subject["node"].as_str()) {
-            (Some(true), Some(node)) => format!(", connected to {node}"),
-            (Some(true), None) => ", connected".to_owned(),
-            (Some(false), _) => ", not connected".to_owned(),
-            (None, _) => String::new(),
-        };
-        // Earlier releases send no summary.
-        let verdict = subject.get("summary").map(|summary| format!(": {}", printable(summary))).unwrap_or_default();
-        text += &format!("{} {}{state}{verdict}\n", cell(&subject["kind"]), cell(&subject["name"]));
-        for sentence in subject["sentences"].as_array().into_iter().flatten() {
-            let mark = match sentence["ok"].as_bool() {
-                Some(true) => "ok",
-                Some(false) => "NO",
-                None => "--",
-            };
-            let statement = printable(&sentence["text"]);
-            let at = sentence["at"].as_str().filter(|at| !statement.contains(at));
-            let at = at.map(|at| format!("{at}  ")).unwrap_or_default();
-            let node = sentence["node"]
-                .as_str()
-                .filter(|_| sentence["at"].is_string())
-                .map(|node| format!("{node}: "))
-                .unwrap_or_default();
-            text += &format!("  {mark}  {at}{node}{statement}\n");
-        }
-    }
-    for node in response["missing"].as_array().into_iter().flatten() {
-        text += &format!("incomplete result: node {} {}\n", cell(&node["node"]), cell(&node["why"]));
-    }
-    text
-}
-
-/// Removes control characters from a text in which the broker has already escaped the names.
-pub(super) fn printable(text: &Value) -> String {
-    text.as_str().unwrap_or_default().chars().filter(|character| !character.is_control()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
-
-    #[test]
-    fn durations_need_a_unit() {
-        assert_eq!(parse_duration("10m"), Ok(Duration::from_secs(600)));
-        for wrong in ["", "10", "s", "0s", "-1s", "1y"] {
-            assert!(parse_duration(wrong).is_err(), "{wrong}");
-        }
-    }
 
     #[test]
     fn an_event_is_one_line() {

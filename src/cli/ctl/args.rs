@@ -1,0 +1,281 @@
+//! The arguments and subcommands of `nightjar ctl`.
+
+use super::client::{AdminEndpoint, Client};
+use super::{
+    accounts, acl, audit, bridge, clients, cluster, config, dead_letters, delayed, history, log_level, queue, retained,
+    sessions, store, streams, subscriptions, trace, users, webhooks,
+};
+use crate::cli::{Failure, Settings, input_path, named_path};
+use clap::{Args, Parser, Subcommand};
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+const BRIDGE_EXAMPLES: &str = "\
+Examples:
+  nightjar ctl bridge list
+  nightjar ctl bridge add hub --address mqtts://hub.example --topic 'sensors/# out 1'
+  nightjar ctl bridge pause hub
+  nightjar ctl bridge map hub sensors/7
+
+Changes are saved to bridges.toml in the data directory. They override the configuration file and
+persist across restarts.";
+
+const BACKUP_EXAMPLES: &str = "\
+Examples:
+  nightjar ctl backup nightjar.backup
+  nightjar ctl backup - | ssh other 'umask 077; cat > nightjar.backup'
+  nightjar store restore nightjar.backup --data /var/lib/nightjar
+
+The backup contains everything that was acknowledged before the command started. In a cluster, it covers
+all nodes. The file is created or replaced only after the backup is complete.";
+
+const EXPLAIN_EXAMPLES: &str = "\
+Examples:
+  nightjar ctl explain gateway-01               show a client's activity, backlog and rejected requests
+  nightjar ctl explain hall/press/temp          show a topic's last publisher, rejections and subscribers
+  nightjar ctl explain gateway-01 sensors/7     check each step of delivery from the topic to the client";
+
+const CLUSTER_EXAMPLES: &str = "\
+Examples:
+  nightjar ctl cluster status
+  nightjar ctl cluster drain node3 --wait
+  nightjar ctl cluster leave node3
+  nightjar ctl cluster replace node2
+
+Identify a node by its ID, name or address. Run join and form on the node that they should change.
+The other commands work on any node.
+If a majority of the nodes is permanently lost, see `nightjar store recover --help`.";
+
+/// The arguments of `nightjar ctl`.
+#[derive(Debug, Parser)]
+pub(in crate::cli) struct Ctl {
+    #[command(flatten)]
+    pub(super) broker: BrokerArgs,
+    /// Print the output as JSON
+    #[arg(long, global = true)]
+    pub(super) json: bool,
+    /// Send the request to this cluster node, and show only its response
+    #[arg(long = "node", value_name = "NAME", global = true)]
+    pub(super) at_node: Option<String>,
+    #[command(subcommand)]
+    pub(super) command: Command,
+}
+
+/// The arguments that locate the broker and authenticate to it.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct BrokerArgs {
+    /// The broker's configuration file
+    #[arg(short, long, value_name = "FILE", global = true, value_parser = named_path())]
+    pub(super) config: Option<PathBuf>,
+    /// The broker's data directory, which contains the admin socket
+    #[arg(long, value_name = "DIR", global = true)]
+    data: Option<PathBuf>,
+    /// Connect to this admin API URL instead of the admin socket
+    #[arg(long, value_name = "http[s]://HOST:PORT", global = true)]
+    url: Option<String>,
+    /// Verify an https:// URL with the CA certificates in this file instead of the system's
+    #[arg(long, value_name = "FILE", global = true, value_parser = named_path())]
+    ca: Option<PathBuf>,
+    /// Read the admin token or API key from this file instead of $NIGHTJAR_ADMIN_TOKEN; - for standard input
+    #[arg(long, value_name = "FILE", global = true, value_parser = input_path())]
+    token_file: Option<PathBuf>,
+}
+
+impl BrokerArgs {
+    pub(in crate::cli) fn connect(self, environment: Vec<(OsString, OsString)>) -> Result<Client, Failure> {
+        let token = match &self.token_file {
+            Some(path) => Some(
+                nightjar_platform::access::read_secret(path)
+                    .map_err(|why| Failure::Other(format!("{}: {why}", path.display()).into()))?,
+            ),
+            None => environment
+                .iter()
+                .find(|(name, _)| name == "NIGHTJAR_ADMIN_TOKEN")
+                .and_then(|(_, token)| token.to_str().map(|token| token.trim().to_owned())),
+        };
+        let settings = Settings { config: self.config, data: self.data, ..Settings::default() };
+        let sources = settings.into_sources(environment);
+        Client::new(AdminEndpoint { sources: &sources, url: self.url.as_deref(), ca: self.ca.as_deref(), token })
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Show the health of all nodes and the most severe alerts, with suggested actions
+    Status {
+        /// Show every alert, and the statistics of the queried node
+        #[arg(long)]
+        figures: bool,
+    },
+    /// Show all active alerts, most severe first, or manage their notifications
+    #[command(visible_alias = "alert")]
+    Alerts {
+        /// Show when active and recent alerts began and cleared
+        #[arg(long)]
+        history: bool,
+        #[command(subcommand)]
+        command: Option<webhooks::Alerts>,
+    },
+    /// Count the clients, sessions, subscriptions, and retained and queued messages of the whole cluster
+    Counts,
+    /// List the cluster nodes and their statistics
+    #[command(visible_alias = "node")]
+    Nodes,
+    /// Sample live traffic and show message rates by topic level
+    #[command(visible_alias = "topic")]
+    Topics {
+        /// The parent topic; omit it to show the top level
+        under: Option<String>,
+    },
+    /// List, inspect or disconnect clients
+    #[command(after_help = clients::EXAMPLES, visible_alias = "client")]
+    Clients {
+        #[command(subcommand)]
+        command: Option<clients::Clients>,
+        #[command(flatten)]
+        list: clients::List,
+    },
+    /// List, inspect or delete persistent sessions
+    #[command(visible_alias = "session")]
+    Sessions {
+        #[command(subcommand)]
+        command: Option<sessions::Sessions>,
+    },
+    /// List subscriptions
+    #[command(visible_alias = "subscription")]
+    Subscriptions {
+        #[command(subcommand)]
+        command: Option<subscriptions::Subscriptions>,
+    },
+    /// List, inspect, edit or delete retained messages
+    Retained {
+        #[command(subcommand)]
+        command: Option<retained::Retained>,
+        /// List only messages that match this topic filter
+        filter: Option<String>,
+    },
+    /// Show how many messages a queue has accepted, delivered and lost, or list its messages
+    Queue(queue::Queue),
+    /// List, export, replay or discard messages that could not be delivered
+    DeadLetters {
+        #[command(subcommand)]
+        command: Option<dead_letters::DeadLetters>,
+    },
+    /// List or cancel delayed messages
+    Delayed {
+        #[command(subcommand)]
+        command: Option<delayed::Delayed>,
+    },
+    /// List the listeners
+    #[command(visible_alias = "listener")]
+    Listeners {
+        /// Query all nodes, even with --json; fail if a node does not respond
+        #[arg(long)]
+        all: bool,
+    },
+    /// List and manage bridges to other brokers, HTTP endpoints and databases
+    #[command(after_help = BRIDGE_EXAMPLES, visible_alias = "bridges")]
+    Bridge {
+        #[command(subcommand)]
+        command: Option<bridge::Bridge>,
+    },
+    /// Show the cluster status and manage membership
+    #[command(subcommand, after_help = CLUSTER_EXAMPLES, alias = "clusters")]
+    Cluster(cluster::Cluster),
+    /// List and manage dynamic security users
+    #[command(after_help = users::USER_EXAMPLES, visible_alias = "users")]
+    User {
+        #[command(subcommand)]
+        command: Option<users::User>,
+    },
+    /// List and manage dynamic security groups
+    #[command(after_help = users::GROUP_EXAMPLES, visible_alias = "groups")]
+    Group {
+        #[command(subcommand)]
+        command: Option<users::Group>,
+    },
+    /// List and manage dynamic security roles and their ACLs
+    #[command(after_help = users::ROLE_EXAMPLES, visible_alias = "roles")]
+    Role {
+        #[command(subcommand)]
+        command: Option<users::Role>,
+    },
+    /// List and manage the personal accounts of the dashboard
+    #[command(after_help = accounts::ACCOUNT_EXAMPLES, visible_alias = "accounts")]
+    Account {
+        #[command(subcommand)]
+        command: Option<accounts::Account>,
+    },
+    /// List and manage the API keys of programs
+    #[command(after_help = accounts::KEY_EXAMPLES, visible_alias = "api-keys")]
+    ApiKey {
+        #[command(subcommand)]
+        command: Option<accounts::ApiKey>,
+    },
+    /// Show administrative changes and logins, newest first
+    Audit(audit::Audit),
+    /// List and manage the streams that record the history of topics
+    #[command(after_help = streams::EXAMPLES, visible_alias = "streams")]
+    Stream {
+        #[command(subcommand)]
+        command: Option<streams::Stream>,
+    },
+    /// Show the recorded messages of topics
+    #[command(after_help = history::HISTORY_EXAMPLES)]
+    History(history::History),
+    /// Send recorded messages to a bridge or sink
+    #[command(after_help = history::REPLAY_EXAMPLES, visible_alias = "replays")]
+    Replay {
+        #[command(subcommand)]
+        command: Option<history::Replay>,
+    },
+    /// Publish a message
+    Publish {
+        /// The topic
+        topic: String,
+        /// The payload
+        message: String,
+        /// The QoS level
+        #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
+        qos: u8,
+        /// Publish as a retained message
+        #[arg(long)]
+        retain: bool,
+    },
+    /// Test authorization rules
+    #[command(subcommand, visible_alias = "acls")]
+    Acl(acl::Acl),
+    /// Stream live events for a client, topic or address
+    Trace(trace::Trace),
+    /// Diagnose why a client cannot connect, publish or receive messages
+    #[command(after_help = EXPLAIN_EXAMPLES)]
+    Explain {
+        /// A client identifier, user name, address or topic
+        about: String,
+        /// Check whether the client would receive a message on this topic
+        topic: Option<String>,
+    },
+    /// Reload the configuration of all nodes without a restart
+    Reload(config::Reload),
+    /// Show or change the log level
+    #[command(subcommand, alias = "logs")]
+    Log(log_level::Log),
+    /// Show the effective configuration and the source of each value
+    #[command(alias = "configs")]
+    Config {
+        #[command(subcommand)]
+        command: Option<config::Config>,
+    },
+    /// Show disk usage or compact the database
+    #[command(alias = "stores")]
+    Store {
+        #[command(subcommand)]
+        command: Option<store::Store>,
+    },
+    /// Back up a running broker or cluster to a file
+    #[command(after_help = BACKUP_EXAMPLES)]
+    Backup {
+        /// The backup file, which only its owner can read; - for standard output
+        file: PathBuf,
+    },
+}

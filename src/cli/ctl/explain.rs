@@ -1,0 +1,77 @@
+//! `nightjar ctl explain`: diagnoses a client, user, address or topic.
+
+use super::table::{cell, printable};
+use super::{AdminSession, query};
+use crate::cli::Failure;
+use hyper::Method;
+use serde_json::Value;
+
+impl AdminSession {
+    pub(super) fn explain(&self, about: String, topic: Option<String>) -> Result<(), Failure> {
+        let get = |parameters: &[_]| self.client.call(Method::GET, &query("/api/v1/explain", parameters), None);
+        match topic {
+            Some(topic) => self.print(&get(&[("client", Some(about)), ("topic", Some(topic))])?, format_explanation),
+            None => self.print(&get(&[("about", Some(about))])?, format_answers),
+        }
+    }
+}
+
+/// Formats the delivery checks between a topic and a client.
+fn format_explanation(response: &Value) -> String {
+    let verdict = if response["receives"] == true { "yes" } else { "no" };
+    let mut text = format!("{verdict}: {}\n", cell(&response["summary"]));
+    for step in response["steps"].as_array().into_iter().flatten() {
+        let mark = match step["ok"].as_bool() {
+            Some(true) => "ok",
+            Some(false) => "NO",
+            None => "--",
+        };
+        text += &format!("  {mark}  {:<14} {}\n", cell(&step["what"]), cell(&step["detail"]));
+    }
+    for drop in response["drops"].as_array().into_iter().flatten() {
+        text += &format!(
+            "  dropped {} on {} at {}: {}\n",
+            cell(&drop["count"]),
+            cell(&drop["topic"]),
+            cell(&drop["at"]),
+            cell(&drop["reason"])
+        );
+    }
+    text
+}
+
+/// Shows the verdict for each subject, followed by its findings.
+fn format_answers(response: &Value) -> String {
+    let mut text = String::new();
+    for subject in response["answers"].as_array().into_iter().flatten() {
+        let state = match (subject["connected"].as_bool(), subject["node"].as_str()) {
+            (Some(true), Some(node)) => format!(", connected to {node}"),
+            (Some(true), None) => ", connected".to_owned(),
+            (Some(false), _) => ", not connected".to_owned(),
+            (None, _) => String::new(),
+        };
+        // Earlier releases send no summary.
+        let verdict = subject.get("summary").map(|summary| format!(": {}", printable(summary))).unwrap_or_default();
+        text += &format!("{} {}{state}{verdict}\n", cell(&subject["kind"]), cell(&subject["name"]));
+        for sentence in subject["sentences"].as_array().into_iter().flatten() {
+            let mark = match sentence["ok"].as_bool() {
+                Some(true) => "ok",
+                Some(false) => "NO",
+                None => "--",
+            };
+            let statement = printable(&sentence["text"]);
+            let at = sentence["at"].as_str().filter(|at| !statement.contains(at));
+            let at = at.map(|at| format!("{at}  ")).unwrap_or_default();
+            let node = sentence["node"]
+                .as_str()
+                .filter(|_| sentence["at"].is_string())
+                .map(|node| format!("{node}: "))
+                .unwrap_or_default();
+            text += &format!("  {mark}  {at}{node}{statement}\n");
+        }
+    }
+    for node in response["missing"].as_array().into_iter().flatten() {
+        text += &format!("incomplete result: node {} {}\n", cell(&node["node"]), cell(&node["why"]));
+    }
+    text
+}

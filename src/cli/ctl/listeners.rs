@@ -1,0 +1,20 @@
+//! `nightjar ctl listeners`: lists the open listeners.
+
+use super::{AdminSession, table};
+use crate::cli::Failure;
+
+impl AdminSession {
+    pub(super) fn listeners(&self, all: bool) -> Result<(), Failure> {
+        let columns = &[
+            ("NAME", "/name"),
+            ("ADDRESS", "/address"),
+            ("TRANSPORTS", "/transports"),
+            ("TLS", "/tls"),
+            ("ANONYMOUS", "/anonymous"),
+            ("CONNECTIONS", "/connections"),
+            ("CERTIFICATE EXPIRES", "/certificate_expires"),
+        ];
+        self.print(&self.node_items("/api/v1/listeners", all)?, |items| table::table_with_nodes(columns, items))?;
+        self.report_unresponsive_nodes(all)
+    }
+}

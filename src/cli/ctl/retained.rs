@@ -1,0 +1,81 @@
+//! `nightjar ctl retained`: lists, shows, edits and deletes retained messages.
+
+use super::{AdminSession, query, table};
+use crate::cli::Failure;
+use clap::Subcommand;
+use hyper::Method;
+use nightjar_telemetry::percent_encode;
+use serde_json::json;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Retained {
+    /// List retained messages (the default command)
+    List {
+        /// Show only messages that match this topic filter
+        #[arg(default_value = "#")]
+        filter: String,
+    },
+    /// Show a retained message
+    Show {
+        /// The topic
+        topic: String,
+    },
+    /// Replace the payload of a retained message and publish it to subscribers
+    Edit {
+        /// The topic
+        topic: String,
+        /// The new payload
+        message: String,
+    },
+    /// Delete a retained message, or all retained messages that match a filter
+    Delete {
+        /// The topic, or a topic filter with --all
+        topic: String,
+        /// Delete every retained message that matches the filter
+        #[arg(long)]
+        all: bool,
+        /// Send subscribers an empty message, as if a client had deleted the retained message
+        #[arg(long)]
+        notify: bool,
+    },
+}
+
+impl AdminSession {
+    pub(super) fn retained(&self, command: Retained) -> Result<(), Failure> {
+        match command {
+            Retained::List { filter } => self.list(
+                &query("/api/v1/retained", &[("filter", Some(filter))]),
+                &[
+                    ("TOPIC", "/topic"),
+                    ("BYTES", "/bytes"),
+                    ("QOS", "/qos"),
+                    ("RETAINED AT", "/retained_at"),
+                    ("EXPIRES", "/expires_at"),
+                    ("PAYLOAD", "/payload_preview"),
+                ],
+            ),
+            Retained::Show { topic } => self.show(&format!("/api/v1/retained/{}", percent_encode(&topic))),
+            Retained::Edit { topic, message } => {
+                let path = format!("/api/v1/retained/{}", percent_encode(&topic));
+                let response = self.client.call(Method::PUT, &path, Some(&json!({"payload": message})))?;
+                self.print(&response, |response| format!("{}\n", table::cell(&response["reason"])))
+            }
+            Retained::Delete { topic, all: false, notify } => {
+                let path = format!("/api/v1/retained/{}?notify={notify}", percent_encode(&topic));
+                self.delete(&path, "removed")
+            }
+            Retained::Delete { topic: filter, all: true, notify } => {
+                let path = format!("/api/v1/retained?filter={}&notify={notify}", percent_encode(&filter));
+                let mut deleted = 0;
+                loop {
+                    // Each request has a time limit below the client's timeout, so a large deletion takes several.
+                    let response = self.client.call(Method::DELETE, &path, None)?;
+                    deleted += response["deleted"].as_u64().unwrap_or_default();
+                    if response["more"] != true {
+                        return self.print(&json!({"deleted": deleted}), |_| format!("{deleted} removed\n"));
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! `nightjar ctl sessions`: lists, shows and deletes persistent sessions.
+
+use super::{AdminSession, table};
+use crate::cli::Failure;
+use clap::Subcommand;
+use hyper::Method;
+use nightjar_telemetry::percent_encode;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Sessions {
+    /// List persistent sessions, online and offline (the default command)
+    List,
+    /// Show a session's details
+    Show {
+        /// The client identifier
+        client: String,
+    },
+    /// Delete a session and disconnect its client. Its queued messages become dead letters
+    Delete {
+        /// The client identifier
+        client: String,
+    },
+}
+
+impl AdminSession {
+    pub(super) fn sessions(&self, command: Sessions) -> Result<(), Failure> {
+        match command {
+            Sessions::List => self.list(
+                "/api/v1/sessions",
+                &[
+                    ("CLIENT", "/client_id"),
+                    ("USER", "/user"),
+                    ("CONNECTED", "/connected"),
+                    ("EXPIRES", "/expires_at"),
+                    ("QUEUED", "/queued"),
+                    ("QUEUED BYTES", "/queued_bytes"),
+                    ("SUBSCRIPTIONS", "/subscriptions"),
+                    ("NODE", "/node"),
+                ],
+            ),
+            Sessions::Show { client } => {
+                let session =
+                    self.client.call(Method::GET, &format!("/api/v1/sessions/{}", percent_encode(&client)), None)?;
+                self.print(&session, table::lines_with_limits)
+            }
+            Sessions::Delete { client } => {
+                let path = format!("/api/v1/sessions/{}", percent_encode(&client));
+                let (queued, fate) = match self.queue_length(&client) {
+                    Some(queued) => (queued, "kept as dead letters, unless the disk is nearly full"),
+                    None => (self.client.call(Method::GET, &path, None)?["queued"].as_u64().unwrap_or(0), "lost"),
+                };
+                let backlog =
+                    if queued > 0 { format!("; the backlog is {fate} (messages: {queued})") } else { String::new() };
+                self.delete(&path, &format!("deleted{backlog}"))
+            }
+        }
+    }
+}
