@@ -2,7 +2,8 @@
 
 use crate::api::audit::recent_changes;
 use crate::api::clients::not_on_this_node;
-use crate::diagnostics::explain::{Answer, Checklist, Kind};
+use crate::diagnostics::checklist::Checklist;
+use crate::diagnostics::explain::{Answer, Kind};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Query};
 use crate::model::Missing;

@@ -4,11 +4,9 @@ use crate::diagnostics::alerts::Alert;
 use crate::model::Missing;
 use nightjar_base::Wall;
 use nightjar_broker::BRIDGE_PREFIX;
-use nightjar_broker::inspect::DroppedRun;
 use nightjar_broker::internal::{AuditEntry, AuditResult};
-use nightjar_diagnostics::{Category, Check, Delivery, OtherReceivers, Report, Statement, caveat_summary, named};
+use nightjar_diagnostics::{Category, OtherReceivers, Report, Statement, named};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use std::cmp::Reverse;
 
 /// The verdict mentions that a connected client is silent after this many milliseconds without a message.
@@ -142,12 +140,12 @@ impl Answer {
         self.sentences.push(Statement::new(category, ok, text));
     }
 
-    fn latest(&self, category: Category) -> Option<&Statement> {
+    pub(super) fn latest(&self, category: Category) -> Option<&Statement> {
         self.sentences.iter().filter(|statement| statement.about == category).max_by_key(|statement| &statement.at)
     }
 
     /// The last refused publish on the topic, unless a later one was accepted.
-    fn refused_publisher(&self) -> Option<&Statement> {
+    pub(super) fn refused_publisher(&self) -> Option<&Statement> {
         let published = self.latest(Category::Published).and_then(|published| published.at.as_ref());
         self.latest(Category::RefusedPublish).filter(|refused| refused.at.as_ref() > published)
     }
@@ -310,92 +308,12 @@ fn receiving_bridge(statement: &Statement) -> Option<&str> {
     statement.client_id.as_deref().filter(|_| statement.about == Category::Receivers)?.strip_prefix(BRIDGE_PREFIX)
 }
 
-/// Whether a client would receive a message on a topic.
-#[derive(Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Explanation"))]
-pub(crate) struct Checklist {
-    /// Whether the client would receive the message, immediately or after it reconnects.
-    receives: bool,
-    /// The verdict in one line.
-    summary: String,
-    /// The checks, in the order in which a message meets them.
-    steps: Vec<Step>,
-    /// Messages for the client that were dropped recently.
-    #[cfg_attr(feature = "openapi", schemars(with = "Vec<DroppedRun>"))]
-    drops: Value,
-}
-
-/// One check between a topic and a client.
-#[derive(Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-struct Step {
-    /// The name of the check.
-    what: String,
-    /// Whether a message passes; `null` if that depends on the message.
-    ok: Option<bool>,
-    /// The result in English.
-    detail: String,
-}
-
-impl Step {
-    fn of_node(ok: Option<bool>, detail: String) -> Self {
-        Self { what: "node".into(), ok, detail }
-    }
-}
-
-impl Checklist {
-    pub(crate) fn new(delivery: &Delivery, drops: &[DroppedRun]) -> Self {
-        let step = |check: &Check| Step { what: check.name().into(), ok: check.passes(), detail: check.to_string() };
-        let steps = delivery.checks.iter().map(step).collect();
-        Self { receives: delivery.failure().is_none(), summary: delivery.summary(), steps, drops: json!(drops) }
-    }
-
-    /// The result for a client whose node did not respond.
-    pub(crate) fn for_unresponsive_node(Missing { node, why }: &Missing) -> Self {
-        let mut checklist = Self::new(&Delivery::default(), &[]);
-        checklist.fail_at_node(format!("the client is connected to node {node}, which {why}"));
-        checklist
-    }
-
-    pub(crate) fn add_lost_quorum(&mut self, node: &str) {
-        self.fail_at_node(format!("node {node} has no quorum, so only its own QoS 0 messages are delivered"));
-    }
-
-    /// Makes a node problem the verdict, unless another check has already failed.
-    fn fail_at_node(&mut self, detail: String) {
-        if std::mem::take(&mut self.receives) {
-            self.summary.clone_from(&detail);
-            self.steps.push(Step::of_node(Some(false), detail));
-        }
-    }
-
-    /// Adds that the checks ran on another node.
-    pub(crate) fn add_remote_node(&mut self, node: &str) {
-        self.steps.insert(0, Step::of_node(Some(true), format!("connected to node {node}")));
-    }
-
-    pub(crate) fn add_missing_node(&mut self, Missing { node, why }: &Missing) {
-        self.steps.push(Step::of_node(None, format!("{node} {why}, so this result may be incomplete")));
-    }
-
-    /// Adds the topic's last publisher. A subscriber also receives nothing if the publisher is refused.
-    pub(crate) fn add_publisher(&mut self, topic: &Answer) {
-        let published = topic.latest(Category::Published).and_then(|last| Some((&last.text, last.at.as_ref()?)));
-        let (ok, detail) = match (topic.refused_publisher(), published) {
-            (Some(refused), _) => (None, refused.text.clone()),
-            (None, Some((text, at))) => (Some(true), format!("{text} (at {at})")),
-            (None, None) => return,
-        };
-        if ok.is_none() && self.receives {
-            self.summary = caveat_summary("publishers", &detail);
-        }
-        self.steps.push(Step { what: "publishers".into(), ok, detail });
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::diagnostics::checklist::Checklist;
+    use nightjar_diagnostics::Delivery;
+    use serde_json::json;
 
     const MINUTE: u64 = 60_000;
 
@@ -504,7 +422,8 @@ mod tests {
             let topic = conclude(Kind::Topic, vec![(None, report(false, state, events))], 600);
             let mut checklist = Checklist::new(&Delivery::default(), &[]);
             checklist.add_publisher(&topic);
-            (topic.summary, checklist.summary, checklist.steps[0].ok)
+            let checklist = json!(checklist);
+            (topic.summary, checklist["summary"].clone(), checklist["steps"][0]["ok"].as_bool())
         };
         let caveat = "deliverable with a caveat (publishers): press-1 was refused";
         assert_eq!(check(vec![refused.clone()]), (refused.text.clone(), caveat.into(), None));

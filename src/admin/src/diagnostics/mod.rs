@@ -9,8 +9,10 @@
 //! | `stream_alerts`, `topic_alerts`, `drift` | streams; suspicious topics; configurations that differ |
 //! | `notices`, `webhook` | when alerts are announced, and the requests that announce them |
 //! | `explain` | merges the nodes' findings about a subject, and selects the verdict |
+//! | `checklist` | whether a client would receive a message on a topic |
 
 pub(crate) mod alerts;
+pub(crate) mod checklist;
 pub(crate) mod cluster_alerts;
 pub(crate) mod drift;
 pub(crate) mod explain;

@@ -1,0 +1,91 @@
+//! The result of `explain` for a client and a topic: the checks that decide whether a message is delivered.
+
+use crate::diagnostics::explain::Answer;
+use crate::model::Missing;
+use nightjar_broker::inspect::DroppedRun;
+use nightjar_diagnostics::{Category, Check, Delivery, caveat_summary};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// Whether a client would receive a message on a topic.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Explanation"))]
+pub(crate) struct Checklist {
+    /// Whether the client would receive the message, immediately or after it reconnects.
+    receives: bool,
+    /// The verdict in one line.
+    summary: String,
+    /// The checks, in the order in which a message meets them.
+    steps: Vec<Step>,
+    /// Messages for the client that were dropped recently.
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<DroppedRun>"))]
+    drops: Value,
+}
+
+/// One check between a topic and a client.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+struct Step {
+    /// The name of the check.
+    what: String,
+    /// Whether a message passes; `null` if that depends on the message.
+    ok: Option<bool>,
+    /// The result in English.
+    detail: String,
+}
+
+impl Step {
+    fn of_node(ok: Option<bool>, detail: String) -> Self {
+        Self { what: "node".into(), ok, detail }
+    }
+}
+
+impl Checklist {
+    pub(crate) fn new(delivery: &Delivery, drops: &[DroppedRun]) -> Self {
+        let step = |check: &Check| Step { what: check.name().into(), ok: check.passes(), detail: check.to_string() };
+        let steps = delivery.checks.iter().map(step).collect();
+        Self { receives: delivery.failure().is_none(), summary: delivery.summary(), steps, drops: json!(drops) }
+    }
+
+    /// The result for a client whose node did not respond.
+    pub(crate) fn for_unresponsive_node(Missing { node, why }: &Missing) -> Self {
+        let mut checklist = Self::new(&Delivery::default(), &[]);
+        checklist.fail_at_node(format!("the client is connected to node {node}, which {why}"));
+        checklist
+    }
+
+    pub(crate) fn add_lost_quorum(&mut self, node: &str) {
+        self.fail_at_node(format!("node {node} has no quorum, so only its own QoS 0 messages are delivered"));
+    }
+
+    /// Makes a node problem the verdict, unless another check has already failed.
+    fn fail_at_node(&mut self, detail: String) {
+        if std::mem::take(&mut self.receives) {
+            self.summary.clone_from(&detail);
+            self.steps.push(Step::of_node(Some(false), detail));
+        }
+    }
+
+    /// Adds that the checks ran on another node.
+    pub(crate) fn add_remote_node(&mut self, node: &str) {
+        self.steps.insert(0, Step::of_node(Some(true), format!("connected to node {node}")));
+    }
+
+    pub(crate) fn add_missing_node(&mut self, Missing { node, why }: &Missing) {
+        self.steps.push(Step::of_node(None, format!("{node} {why}, so this result may be incomplete")));
+    }
+
+    /// Adds the topic's last publisher. A subscriber also receives nothing if the publisher is refused.
+    pub(crate) fn add_publisher(&mut self, topic: &Answer) {
+        let published = topic.latest(Category::Published).and_then(|last| Some((&last.text, last.at.as_ref()?)));
+        let (ok, detail) = match (topic.refused_publisher(), published) {
+            (Some(refused), _) => (None, refused.text.clone()),
+            (None, Some((text, at))) => (Some(true), format!("{text} (at {at})")),
+            (None, None) => return,
+        };
+        if ok.is_none() && self.receives {
+            self.summary = caveat_summary("publishers", &detail);
+        }
+        self.steps.push(Step { what: "publishers".into(), ok, detail });
+    }
+}
