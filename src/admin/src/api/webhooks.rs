@@ -1,6 +1,6 @@
 //! Endpoints for the webhooks that receive alert notifications.
 
-use crate::diagnostics::alerts::{Alert, Severity};
+use crate::diagnostics::alerts::{Severity, test_alert};
 use crate::diagnostics::notices::Notice;
 use crate::diagnostics::webhook::{Format, Webhook};
 use crate::http::caller::Caller;
@@ -112,19 +112,7 @@ pub(crate) async fn test(
     Path(name): Path<String>,
 ) -> ApiResult<WebhookTested> {
     let webhook: Webhook = state.get(&name).ok_or_else(|| ApiError::not_found("webhook"))?;
-    let alert = Alert {
-        kind: "test".to_owned(),
-        severity: Severity::Warning,
-        text: format!("This is a test of the webhook {name}."),
-        next: "No action is needed.".to_owned(),
-        command: None,
-        link: None,
-        subject: None,
-        others: Vec::new(),
-        node: None,
-        since: None,
-        manual: "docs/alerts.md#notifications".to_owned(),
-    };
+    let alert = test_alert(&name);
     let now = state.handle.now();
     let notice = Notice { key: "test".to_owned(), number: 1, at: now, began_at: now, alert, undelivered: [].into() };
     let error = state.call_webhook(&name, &webhook, &notice).await.err();

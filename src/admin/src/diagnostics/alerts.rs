@@ -164,11 +164,22 @@ pub(crate) fn public_headline(alerts: &[Alert]) -> String {
 pub(crate) fn alert(kind: &'static str, text: impl Into<String>, next: impl Into<String>) -> Alert {
     let known = KINDS.iter().find(|known| known.name == kind);
     debug_assert!(known.is_some(), "{kind} is no kind of alert");
+    new_alert(kind, known.map_or(Severity::Warning, |known| known.severity), text.into(), next.into())
+}
+
+/// Creates the alert for a test notification. Its kind is not in [`KINDS`], because it never becomes active.
+pub(crate) fn test_alert(webhook: &str) -> Alert {
+    let text = format!("This is a test of the webhook {webhook}.");
+    let alert = new_alert("test", Severity::Warning, text, "No action is needed.".to_owned());
+    Alert { manual: "docs/alerts.md#notifications".to_owned(), ..alert }
+}
+
+fn new_alert(kind: &str, severity: Severity, text: String, next: String) -> Alert {
     Alert {
         kind: kind.to_owned(),
-        severity: known.map_or(Severity::Warning, |known| known.severity),
-        text: text.into(),
-        next: next.into(),
+        severity,
+        text,
+        next,
         command: None,
         link: None,
         subject: None,
