@@ -125,6 +125,23 @@ fn files_are_only_replaced_with_force() {
 }
 
 #[test]
+fn new_authority_with_force_replaces_the_server_ca() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path();
+    let read = || ["ca.crt", "ca.key", "server.crt", "client.crt"].map(|name| fs::read(dir.join(name)).unwrap());
+    assert!(dev(dir, &[]).status.success());
+    let before = read();
+
+    let refused = dev(dir, &["--new-authority"]);
+    assert!(output_text(&refused).contains("ca.crt already exists"), "{}", output_text(&refused));
+    assert_eq!((refused.status.code(), read()), (Some(1), before.clone()));
+
+    let replaced = dev(dir, &["--new-authority", "--force"]);
+    assert!(replaced.status.success(), "{}", output_text(&replaced));
+    assert!(read().iter().zip(&before).all(|(new, old)| new != old), "every file is replaced");
+}
+
+#[test]
 fn another_nodes_certificate_has_the_same_authority() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path();
