@@ -46,7 +46,7 @@ impl BridgeConfig {
 pub struct BridgeSnapshot {
     /// Its configuration.
     pub config: BridgeConfig,
-    /// What it is doing.
+    /// The bridge's current activity.
     pub activity: BridgeActivity,
     /// Its counters.
     pub counts: Arc<Counts>,
@@ -54,7 +54,7 @@ pub struct BridgeSnapshot {
     pub queue: BridgeQueue,
     /// Age of the oldest queued message, in milliseconds.
     pub oldest_ms: Option<u64>,
-    /// What was dropped of the remote's messages because they had come by another way.
+    /// The remote's messages that were dropped because they had already arrived over another path.
     pub loop_drops: LoopDrops,
 }
 

@@ -7,9 +7,8 @@ use std::io;
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 64 * 1024;
-/// Bytes of small messages written at a time to a remote, less than fits into a TCP segment. A broker that reads
-/// messages field by field, as mosquitto does, is faster with less data in its buffer: measured, 5.4 us a message
-/// instead of 6.3.
+/// The size of one write of small messages to a remote, which is less than a TCP segment. A broker that reads messages
+/// field by field, as mosquitto does, is faster with less data in its buffer: 5.4 us per message instead of 6.3.
 const SEGMENT_BYTES: usize = 1000;
 
 /// One of the two connections of a bridge.
@@ -17,10 +16,10 @@ pub(super) struct MqttConnection {
     pub(super) socket: Socket,
     /// The read buffer. Reading directly into the caller's input would require zeroing its spare capacity each time.
     chunk: Vec<u8>,
-    /// Output; bytes before `sent` are written already.
+    /// The output. Bytes before `sent` are already written.
     pub(super) output: Vec<u8>,
     sent: usize,
-    /// How many bytes were written since the beginning.
+    /// How many bytes were written since the connection began.
     written: u64,
     in_segments: bool,
     /// Plain TCP, without TLS or WebSocket.

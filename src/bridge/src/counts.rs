@@ -1,4 +1,4 @@
-//! Counters of a bridge: messages relayed, and what happened to the others.
+//! Counters of the messages that a bridge has forwarded, and of those that it could not forward.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -47,7 +47,7 @@ pub struct RuleCounts {
 /// Counters of one bridge since it was started.
 #[derive(Debug, Default)]
 pub struct Counts {
-    /// By rule, in the order of the rules.
+    /// The counters of each rule, in the order of the rules.
     pub rules: Vec<RuleCounts>,
     /// Messages of QoS 1 and 2 that the remote has acknowledged.
     pub acknowledged: Count,
@@ -55,11 +55,11 @@ pub struct Counts {
     pub too_large: Count,
     /// Messages that the remote refused with a reason code.
     pub refused: Count,
-    /// Messages skipped because the remote closed the connection at them repeatedly.
+    /// Messages skipped because the remote repeatedly closed the connection after receiving them.
     pub closed_at: Count,
-    /// Messages of the remote that were too large for this broker.
+    /// Incoming messages that were too large for this broker.
     pub too_large_here: Count,
-    /// Messages of the remote that this broker refused.
+    /// Incoming messages that this broker refused.
     pub refused_here: Count,
     /// Messages that match no rule any more.
     pub unmatched: Count,

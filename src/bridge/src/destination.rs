@@ -11,7 +11,7 @@ use nightjar_broker::{BridgeQueue, BridgeSessionState};
 pub(crate) struct Outcome {
     /// How long the connection lasted. `None` if it was not established.
     pub(crate) uptime_ms: Option<u64>,
-    /// Why it failed. Without an error, the task may connect again immediately.
+    /// Why the connection failed. Without an error, the task may connect again immediately.
     pub(crate) error: Option<String>,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct RetryHint {
 pub(crate) enum Destination {
     /// Another MQTT broker.
     Mqtt(Box<MqttRemote>),
-    /// An HTTP endpoint or a database.
+    /// An HTTP endpoint, a database or Kafka.
     Sink(Box<SinkRemote>),
 }
 
@@ -59,7 +59,7 @@ impl Destination {
         }
     }
 
-    /// What the last call of [`Self::run`] has shown.
+    /// The retry hint from the last call of [`Self::run`].
     pub(crate) fn retry_hint(&self) -> RetryHint {
         match self {
             Self::Mqtt(_) => RetryHint::default(),

@@ -16,7 +16,7 @@
 //! | `sink` | Remotes that are HTTP endpoints, databases or Kafka |
 //! | `trial` | Tests settings without enabling them |
 //! | `look_ahead` | Tests whether failing messages or their remote are at fault |
-//! | `ways` | Selects one of several bridges to the same remote |
+//! | `parallel` | Selects one of several bridges to the same remote |
 //! | `connection` | A buffered socket |
 //! | `status`, `counts` | State and statistics for the API |
 
@@ -61,7 +61,7 @@ pub mod internal {
 /// Size limit for a response to one of the bridge's own packets.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
 
-/// What bridges need from the node.
+/// The services that bridges need from the node.
 pub trait BridgeHost: Send + Sync {
     /// Handles `pair` as a new connection that `listener` accepted.
     fn adopt(&self, pair: UnixStream, listener: &Arc<Listener>);
@@ -76,7 +76,8 @@ pub trait BridgeHost: Send + Sync {
         None
     }
 
-    /// What tells the data folder from its copies. `None` in a cluster, whose bridges move between its folders.
+    /// Distinguishes the data directory from its copies. `None` in a cluster, where bridges move between data
+    /// directories.
     fn place(&self) -> Option<u32> {
         None
     }

@@ -9,7 +9,7 @@ use std::collections::{HashSet, VecDeque};
 
 /// The search ends when this many topics have failed.
 const MAX_TOPICS: usize = 65_536;
-/// One search reads at most this many pages, and the next one continues behind them.
+/// One search reads at most this many pages. The next search continues after them.
 const MAX_PAGES: usize = 256;
 
 /// The state of the search since the remote last accepted a message.
@@ -19,7 +19,7 @@ pub(crate) struct LookAhead {
     next: u64,
     /// The sequences of the control messages so far.
     controls: VecDeque<u64>,
-    /// How many of them are due again.
+    /// How many of those control messages are due to be repeated.
     repeats: usize,
 }
 
@@ -40,7 +40,8 @@ impl LookAhead {
         self.tried.contains(&topic)
     }
 
-    /// Returns the next control message. `read` returns a page from a sequence on, and the sequence behind that page.
+    /// Returns the next control message. `read` returns the page that starts at a sequence, and the sequence after that
+    /// page.
     pub(crate) fn find(&mut self, read: impl Fn(u64) -> Option<(Vec<StoredEntry>, u64)>) -> Option<StoredEntry> {
         for _ in 0..MAX_PAGES {
             let Some((page, end)) = read(self.next).filter(|_| self.tried.len() < MAX_TOPICS) else { break };

@@ -32,7 +32,7 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often [`Bridges::stop`] checks whether a thread has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How many queued messages a changed filter is tried on.
+/// The number of queued messages on which a changed filter is tested.
 const BACKLOG_SAMPLE: usize = 100;
 
 /// The bridges of a node.
@@ -82,17 +82,17 @@ impl BridgeEntry {
 /// A copy of a bridge's state, for the API.
 #[derive(Clone)]
 pub struct BridgeSnapshot {
-    /// Its configuration.
+    /// The bridge's configuration.
     pub config: BridgeConfig,
-    /// What it is doing.
+    /// The bridge's current activity.
     pub activity: BridgeActivity,
-    /// Its counters.
+    /// The bridge's counters.
     pub counts: Arc<Counts>,
-    /// Its queue at this broker.
+    /// The bridge's queue at this broker.
     pub queue: BridgeQueue,
     /// Age of the oldest queued message, in milliseconds.
     pub oldest_ms: Option<u64>,
-    /// What was dropped of the remote's messages because they had come by another way.
+    /// The remote's messages that were dropped because they had already arrived over another path.
     pub loop_drops: LoopDrops,
 }
 
@@ -181,7 +181,7 @@ impl Bridges {
                         (one.config.bridge == plan.bridge, one.config.limits == plan.limits);
                     let (old, new) = (&one.config.bridge, &plan.bridge);
                     if (&old.filter, &old.exclude) == (&new.filter, &new.exclude) {
-                        // It knows which fields the messages have had.
+                        // The existing selector remembers which fields it has seen in messages.
                         plan.selector.clone_from(&one.config.selector);
                     } else if one.runs_here {
                         self.sample_backlog(&plan);
@@ -190,7 +190,7 @@ impl Bridges {
                     if !is_same && one.runs_here {
                         let _ = one.commands.send(BridgeCommand::Run(Box::new(plan)));
                     } else if !has_same_limits && one.runs_here {
-                        // Other limits need no new connection.
+                        // Changed limits need no new connection.
                         self.node.handle.set_queue_limits(&client_id(&plan.bridge.name), plan.limits.queue());
                         one.listener.replace(queue::listener_settings(&plan));
                     }
@@ -290,7 +290,8 @@ impl Bridges {
         handle.bridge_sessions().iter().filter_map(describe).collect()
     }
 
-    /// Whether this node queues messages for all outgoing rules of the bridge, or need not.
+    /// Whether this node queues messages for all outgoing rules of the bridge. Also true if the bridge needs no
+    /// subscriptions.
     #[doc(hidden)]
     pub fn is_subscribed(&self, name: &str) -> bool {
         let Some(config) = self.state.lock().bridges.get(name).map(|one| one.config.clone()) else { return true };

@@ -1,4 +1,4 @@
-//! What a bridge is doing, for the API.
+//! The state and activity of a bridge, for the API.
 
 use super::counts::{Count, Counts};
 use nightjar_base::{Tick, Wall};
@@ -10,29 +10,29 @@ use std::sync::Arc;
 /// The state of a bridge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BridgeState {
-    /// It connects to the remote.
+    /// The bridge is connecting to the remote.
     #[default]
     Connecting,
-    /// It is connected and relays messages.
+    /// The bridge is connected and relays messages.
     Connected,
-    /// The remote could not be reached, or the connection was lost. It will try again.
+    /// The remote was unreachable, or the connection was lost. The bridge will try again.
     Waiting,
     /// A lazy bridge that has nothing to do.
     Idle,
-    /// Somebody paused it.
+    /// An operator has paused the bridge.
     Paused,
-    /// Messages flow out, nothing new is taken.
+    /// The bridge forwards its backlog, and queues no new messages.
     Draining,
-    /// Everything was sent.
+    /// A draining bridge has forwarded its whole backlog.
     Drained,
-    /// It was to connect only once, and the connection has ended.
+    /// The bridge is configured to connect only once, and that connection has ended.
     Ended,
-    /// Another node of the cluster runs it, or no node yet.
+    /// The bridge is assigned to another node of the cluster, or to no node yet.
     Elsewhere,
 }
 
 impl BridgeState {
-    /// Its name in the API and in metrics.
+    /// The state's name in the API and in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -65,41 +65,41 @@ impl BridgeState {
 /// A message at which connections have failed more than once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Suspect {
-    /// Its topic, if the message is still in the queue.
+    /// The message's topic, if the message is still in the queue.
     pub topic: Option<String>,
-    /// How many connections have failed at it.
+    /// How many connections have failed at this message.
     pub failures: u32,
 }
 
-/// What a bridge is doing now.
+/// The current activity of a bridge.
 #[derive(Clone, Debug, Default)]
 pub struct BridgeActivity {
-    /// Its state.
+    /// The bridge's state.
     pub state: BridgeState,
-    /// When it entered that state. Repeated connection attempts do not reset it.
+    /// When the bridge entered that state. Repeated connection attempts do not reset this time.
     pub since: Wall,
-    /// The address that it is connected to, or tried last.
+    /// The address of the current connection, or of the last attempt.
     pub address: Option<String>,
     /// The protocol variant in use.
     pub protocol: Option<String>,
     /// Why the last connection failed or was lost.
     pub last_error: Option<String>,
-    /// When that was.
+    /// When `last_error` occurred.
     pub last_error_at: Option<Wall>,
-    /// When it will connect again.
+    /// When the bridge will connect again.
     pub retry_at: Option<Wall>,
     /// Filters that the remote has refused.
     pub refused_filters: Vec<String>,
-    /// What the remote cannot do, or does not allow, and the bridge does without.
+    /// The features that the bridge does not use, because the remote lacks or forbids them.
     pub limitations: Vec<String>,
     /// Messages that the remote has not acknowledged.
     pub in_flight: usize,
-    /// The message that seems to be the reason why connections fail.
+    /// The message that seems to cause the connection failures.
     pub suspect: Option<Suspect>,
 }
 
 impl BridgeActivity {
-    /// Adds something that the remote cannot do.
+    /// Records a feature that the remote lacks.
     pub(super) fn add_limitation(&mut self, limitation: &str) {
         if !self.limitations.iter().any(|known| known == limitation) {
             self.limitations.push(limitation.to_owned());
@@ -107,7 +107,7 @@ impl BridgeActivity {
     }
 }
 
-/// The status of a bridge: its task writes it, the API reads it.
+/// The status of a bridge, which its task writes and the API reads.
 pub(super) struct BridgeStatus {
     activity: Mutex<BridgeActivity>,
     counts: Mutex<Arc<Counts>>,
@@ -126,17 +126,16 @@ impl BridgeStatus {
         }
     }
 
-    /// What the bridge is doing.
     pub(super) fn activity(&self) -> BridgeActivity {
         self.activity.lock().clone()
     }
 
-    /// Its counters since it was started or its rules were changed.
+    /// The counters since the bridge was started or its rules were changed.
     pub(super) fn counts(&self) -> Arc<Counts> {
         Arc::clone(&self.counts.lock())
     }
 
-    /// Starts new counters, since the rules have changed.
+    /// Starts new counters after a change of rules.
     pub(super) fn reset_counts(&self, rules: usize) {
         *self.counts.lock() = Arc::new(Counts::new(rules));
     }
@@ -173,7 +172,7 @@ impl BridgeStatus {
     }
 }
 
-/// Samples kept at a time.
+/// The maximum number of samples in [`QueueAges`].
 const MAX_SAMPLES: usize = 1024;
 
 /// The end of the queue at several points in time. The age of a queued message follows from the first sample that

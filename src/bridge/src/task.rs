@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Held by a bridge until its session at this broker exists. The node's start waits until all are dropped.
 pub(crate) type StartupGuard = std::sync::mpsc::SyncSender<()>;
 
-/// What the manager wants from a bridge task.
+/// A command from the manager to a bridge task.
 #[derive(Clone)]
 pub(crate) enum BridgeCommand {
     /// Run with this configuration.

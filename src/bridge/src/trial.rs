@@ -17,9 +17,9 @@ const TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The message of a test.
 pub enum Sample {
-    /// One that the operator has supplied.
+    /// A message that the operator has supplied.
     Given(Message),
-    /// One from the queue or the dead letters.
+    /// A message from the queue or the dead letters.
     Stored(StoredEntry),
 }
 
@@ -27,7 +27,7 @@ pub enum Sample {
 pub struct Preview {
     /// `written`, or the reason with which the message would leave the queue.
     pub outcome: &'static str,
-    /// What would be written, or why nothing would.
+    /// The output that would be written, or why there would be none.
     pub text: String,
 }
 

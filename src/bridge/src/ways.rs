@@ -1,5 +1,7 @@
-//! Several bridges of this broker to one remote. Where one carries a topic at QoS 0 and another one better, and no worse
-//! in the retain flag, the copy at QoS 0 is left out: it could only repeat what the other brings in any case.
+//! Suppresses duplicates between parallel bridges to one remote.
+//!
+//! If one bridge forwards a topic at QoS 0 and another at a higher QoS, the QoS 0 copy is dropped, because it could
+//! only duplicate the other. This does not apply if only the QoS 0 copy would keep the retain flag.
 
 use nightjar_mqtt::QoS;
 use nightjar_policy::{Direction, TopicRules};
@@ -13,7 +15,7 @@ struct Way {
     bridge: String,
     remote: String,
     rules: Arc<TopicRules>,
-    /// Whether it sends retain flags.
+    /// Whether the bridge sends retain flags.
     sends_retain: bool,
 }
 
@@ -21,7 +23,7 @@ struct Way {
 #[derive(Debug, Default)]
 pub(crate) struct Ways {
     all: Mutex<Vec<Way>>,
-    /// How many there are, to be asked without a lock.
+    /// The number of connected bridges, readable without the lock.
     count: AtomicUsize,
 }
 
@@ -40,7 +42,7 @@ impl Ways {
     }
 }
 
-/// The way of one bridge among the others.
+/// One bridge's view of the bridges that run in parallel to it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnWay {
     pub(crate) ways: Arc<Ways>,
@@ -49,8 +51,8 @@ pub(crate) struct OwnWay {
 }
 
 impl OwnWay {
-    /// Whether a message from topic `from` to topic `to`, which the `rules` of this bridge carry at QoS 0, is carried better by
-    /// another bridge. `retain`: this one carries it with the retain flag.
+    /// Whether these `rules` forward a message at QoS 0, while another bridge forwards it at a higher QoS. `topics` are
+    /// its source and destination. `retain`: this bridge would keep the retain flag.
     #[inline]
     pub(crate) fn has_better(
         &self,

@@ -10,8 +10,8 @@ const MIN_DELAY: Duration = Duration::from_micros(250);
 /// Acknowledgements in one read below which the pause grows, and above which it shrinks.
 const FEW_ACKS: usize = 32;
 const MANY_ACKS: usize = 128;
-/// How many milliseconds acknowledgements for this broker may wait for more of them. The delay only affects its send
-/// window, of which at most an eighth is held back.
+/// How long acknowledgements for this broker may wait to be batched. The delay affects only the broker's send window,
+/// of which at most an eighth is held back.
 const MAX_HOLD_MS: u64 = 1;
 
 /// Decides how long to pause reading and how long to hold back acknowledgements.
@@ -22,7 +22,7 @@ pub(super) struct AckCoalescer {
     pause: Duration,
     /// Deadline for acknowledgements that are held back for this broker.
     hold_until: Option<Tick>,
-    /// Their size.
+    /// The size of the held acknowledgements.
     held_bytes: usize,
 }
 
@@ -33,7 +33,7 @@ impl Default for AckCoalescer {
 }
 
 impl AckCoalescer {
-    /// Schedules a pause after a read that brought so many acknowledgements.
+    /// Schedules a pause after a read that returned this many acknowledgements.
     pub(super) fn schedule_pause(&mut self, acknowledgements: usize) {
         self.pause_due = true;
         if acknowledgements > MANY_ACKS {

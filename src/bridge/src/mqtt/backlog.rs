@@ -1,42 +1,43 @@
-//! Whether messages still wait for the bridge at the remote.
+//! Detects whether the remote still has queued messages for the bridge.
 //!
-//! No remote says so. But it sends what waits as fast as it is acknowledged: if everything is acknowledged, and the answer to a
-//! PINGREQ comes before another message, there was none. That holds on a slow line too, where silence alone says nothing.
+//! No remote reports this. But a remote sends its backlog as fast as the bridge acknowledges it. If everything is
+//! acknowledged and PINGRESP arrives before another message, the backlog is empty. This also holds on a slow network,
+//! where silence alone proves nothing.
 
 use nightjar_base::Tick;
 use std::collections::HashSet;
 
-/// After so many milliseconds without a message the backlog is through, also at a remote that reads it from a disk.
+/// The backlog has ended after this long without a message, even if the remote reads it from disk.
 const QUIET_MS: u64 = 500;
-/// The least time between two questions, in milliseconds.
+/// The minimum interval between two PINGREQ packets.
 const PING_INTERVAL_MS: u64 = 50;
-/// A remote's queue that has held so many messages may have been full: the default of mosquitto 1.
+/// A remote queue that has held this many messages may have been full. This is the default limit of mosquitto 1.
 pub(crate) const MAY_BE_FULL: usize = 100;
 
-/// The remote's messages of QoS 1 and 2 at the beginning of a connection.
+/// The QoS 1 and 2 messages that the remote delivers at the start of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     is_watched: bool,
-    /// Messages have come one after the other since the connection began.
+    /// Messages have arrived without a gap since the connection began.
     is_running: bool,
     /// Packet identifiers of the exchanges that are not complete.
     open: HashSet<u16>,
-    /// How many packets have come while it was running.
+    /// How many packets arrived while `is_running` was set.
     length: usize,
     moved_at: Tick,
-    /// When the last PINGREQ was sent, and whether nothing has moved since.
+    /// When the last PINGREQ was sent, and whether there has been no activity since.
     pinged: (Tick, bool),
     /// For how many milliseconds the remote is known to have had nothing to send.
     quiet: Option<u64>,
 }
 
 impl Backlog {
-    /// That of a new connection. `may_wait`: the remote has kept the session.
+    /// Starts watching a new connection. `may_wait`: the remote has kept the session.
     pub(crate) fn new(may_wait: bool, now: Tick) -> Self {
         Self { is_watched: true, is_running: may_wait, moved_at: now, ..Self::default() }
     }
 
-    /// An exchange with this packet identifier has begun, or goes on.
+    /// Records that the exchange with this packet identifier has begun or continues.
     #[inline]
     pub(crate) fn opened(&mut self, packet_id: u16, now: Tick) {
         if self.is_watched {
@@ -46,7 +47,7 @@ impl Backlog {
         }
     }
 
-    /// It is complete.
+    /// Records that the exchange with this packet identifier is complete.
     #[inline]
     pub(crate) fn completed(&mut self, packet_id: u16, now: Tick) {
         if self.is_watched {
@@ -55,12 +56,12 @@ impl Backlog {
         }
     }
 
-    /// The remote may have more to send than before.
+    /// Records activity, after which the remote may have more to send.
     pub(crate) fn moved(&mut self, now: Tick) {
         (self.moved_at, self.pinged.1, self.quiet) = (now, false, None);
     }
 
-    /// Whether the answer to a PINGREQ would say something new.
+    /// Whether a PINGRESP would provide new information.
     #[inline]
     pub(crate) fn wants_ping(&self, now: Tick) -> bool {
         let is_due = || match self.is_running {
@@ -80,12 +81,12 @@ impl Backlog {
         }
     }
 
-    /// A message has come that was queued behind all that had waited.
+    /// Records a message that was queued behind the whole backlog.
     pub(crate) fn end_seen(&mut self) {
         self.is_running = false;
     }
 
-    /// Nobody asks any more.
+    /// Stops watching the backlog.
     pub(crate) fn stop(&mut self) {
         *self = Self::default();
     }
@@ -94,7 +95,7 @@ impl Backlog {
         self.is_watched
     }
 
-    /// Whether a message that comes now has probably waited.
+    /// Whether a message that arrives now probably belongs to the backlog.
     pub(crate) fn is_running(&self) -> bool {
         self.is_running
     }
@@ -107,12 +108,12 @@ impl Backlog {
         self.length
     }
 
-    /// Whether all has arrived that had waited.
+    /// Whether the whole backlog has arrived.
     pub(crate) fn is_through(&self) -> bool {
         self.was_quiet_for(QUIET_MS)
     }
 
-    /// Whether the remote has had nothing to send for so many milliseconds.
+    /// Whether the remote has had nothing to send for `time` milliseconds.
     pub(crate) fn was_quiet_for(&self, time: u64) -> bool {
         self.quiet.is_some_and(|quiet| quiet >= time)
     }

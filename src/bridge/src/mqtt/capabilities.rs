@@ -55,7 +55,8 @@ pub(super) enum Stage {
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) stage: Stage,
-    /// What failed within the stage. Only consecutive failures of one subject add up.
+    /// Identifies what failed within the stage, such as a message's sequence. Only consecutive failures of one subject
+    /// add up.
     pub(super) subject: u64,
     /// The features that may have caused the failure, in the order in which to omit them.
     pub(super) suspects: Vec<Feature>,

@@ -28,7 +28,7 @@ use std::time::Duration;
 const HIGH_WATERMARK: usize = 256 * 1024;
 /// The limit if both sides are at [`HIGH_WATERMARK`]. Each may be waiting for the other, so the remote is still read.
 const MAX_BUFFERED: usize = 16 * HIGH_WATERMARK;
-/// In-flight messages from which acknowledgements are read in batches. The remote has enough to work on, and the
+/// With this many messages in flight, acknowledgements are read in batches. The remote has enough work, and the
 /// bridge's thread wakes up less often.
 const BUSY_IN_FLIGHT: usize = 128;
 /// Average size below which messages are written in small segments, see [`MqttConnection::set_in_segments`].
@@ -270,7 +270,7 @@ impl MqttRemote {
             self.link.io.actions.pop_front_if(|action| matches!(action, Action::DeadLetter { .. }))
         {
             let reason = why.stored();
-            // The splice passes on no text, so the filter runs again for its error.
+            // The splice does not report the error text, so the filter runs again to produce it.
             let (selector, now) = (queue.config.selector.as_deref(), queue.node.clock.now());
             let failed = message.as_ref().filter(|_| reason == Reason::Expression);
             let error =
@@ -338,7 +338,7 @@ impl MqttRemote {
                 Action::DeadLetter { .. } => {
                     self.link.io.actions.push_front(action);
                     if let Err(error) = self.store_dead_letters(queue).await {
-                        // The others stay in the queue too, which keeps their order.
+                        // The remaining messages also stay in the queue, which preserves their order.
                         self.link.io.actions.retain(|action| !matches!(action, Action::DeadLetter { .. }));
                         return Err(End::Lost(error));
                     }

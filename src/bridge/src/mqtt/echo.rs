@@ -1,10 +1,10 @@
-//! Recognises messages that a remote sends back because it does not know the option No Local.
+//! Recognizes messages that a remote sends back because it does not support No Local.
 
 use nightjar_base::Tick;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 
-/// Messages remembered at a time. Beyond it the oldest are forgotten early.
+/// How many messages are remembered. Beyond that, the oldest are forgotten early.
 const MAX_ECHOES: usize = 65_536;
 
 /// Remembers topic and payload of sent messages for some time. A message that comes back within this time is dropped,
@@ -53,7 +53,7 @@ impl Echoes {
                 break;
             }
             self.order.pop_front();
-            // The entry is gone already if its echo was received.
+            // The entry has already been removed if its echo was received.
             if self.pending.get(&key).and_then(VecDeque::front) == Some(&at) {
                 self.remove_oldest(key);
             }

@@ -1,11 +1,12 @@
-//! Which copy of a message counts where the filters overlap that the remote was asked for.
+//! Selects one copy of a message that matches several of the bridge's subscriptions at the remote.
 //!
-//! A server of MQTT 5 may send a message once for each subscription that matches it, each time with the identifier of that
-//! subscription [MQTT-3.3.4-4]. So each of these filters has an identifier of its own, which stands for *it and all
-//! before it*: a copy that carries it was made when all of them were subscribed to, so that there is another copy by the
-//! first of them that matches, and that is the one that counts. A copy of an earlier time, when other rules held, carries
-//! an identifier of that time, so the lists of earlier times are remembered. While its retained messages are asked for, a filter
-//! has a second identifier, which stands for the same.
+//! An MQTT 5 server may send one copy for each matching subscription, with that subscription's identifier
+//! [MQTT-3.3.4-4]. The bridge orders the overlapping filters, and derives each identifier from *the filter and all
+//! filters before it*. An identifier thus proves that those subscriptions existed when the copy was created. If an
+//! earlier filter also matches, that filter has produced the preferred copy.
+//!
+//! Queued copies may carry the identifiers of earlier rules, so earlier filter lists are remembered. During a replay,
+//! each filter has a second identifier with the same meaning.
 
 use crate::mqtt::memory::FilterList;
 use nightjar_base::fnv1a;
@@ -17,20 +18,20 @@ pub(crate) const REPLAY_IDENTIFIER: u32 = 268_435_455;
 /// The highest subscription identifier that a filter may have [MQTT5 3.8.2.1.2]; the last one marks replays.
 const MAX_IDENTIFIER: u64 = REPLAY_IDENTIFIER as u64 - 1;
 
-/// An identifier that stands for no list.
+/// An identifier that belongs to no filter list.
 const PLAIN_IDENTIFIER: u32 = 1;
 
-/// The identifier that a filter with this one has while its retained messages are asked for.
+/// The identifier that replaces `identifier` during a replay.
 pub(crate) fn of_replay(identifier: u32) -> u32 {
     identifier % (REPLAY_IDENTIFIER - 1) + 1
 }
 
-/// Overlapping filters. The remote is subscribed to them one after the other, each after it has granted the one before.
+/// Overlapping filters. The bridge subscribes to each one after the remote has granted the previous one.
 #[derive(Debug, Default)]
 pub(crate) struct Overlaps {
     filters: Vec<OverlappingFilter>,
     granted: usize,
-    /// The lists of earlier times, newest first.
+    /// The filter lists of earlier rules, newest first.
     earlier: Vec<FilterList>,
 }
 
@@ -48,7 +49,7 @@ impl Overlaps {
         let (mut overlapping, others): (Vec<_>, Vec<_>) =
             filters.iter().cloned().partition(|(filter, _)| overlaps_other(filter));
         *filters = others;
-        // The copy that counts has the highest QoS.
+        // The preferred copy has the highest QoS.
         overlapping.sort_by_key(|(_, options)| std::cmp::Reverse(options.qos));
         let asked = |(filter, options)| OverlappingFilter { filter, options, identifier: 0 };
         let filters = overlapping.into_iter().map(asked).collect();
@@ -57,12 +58,12 @@ impl Overlaps {
         found
     }
 
-    /// The filters with their identifiers, to be remembered.
+    /// The filters with their identifiers, for the saved state.
     pub(crate) fn list(&self) -> FilterList {
         self.filters.iter().map(|asked| (asked.filter.clone(), asked.identifier)).collect()
     }
 
-    /// Messages may wait at the remote since it was subscribed to other lists.
+    /// Adds earlier filter lists, for which the remote may still have queued messages.
     pub(crate) fn remember(&mut self, earlier: impl Iterator<Item = FilterList>) {
         self.earlier = earlier.collect();
     }
@@ -83,8 +84,9 @@ impl Overlaps {
         Some(((asked.filter.clone(), asked.options), asked.identifier))
     }
 
-    /// The identifier for filters that overlap no others, while those of an earlier list may still be there. A remote may send one
-    /// copy for both, and with nothing but the identifier of the old filter it would not count.
+    /// The identifier for filters that overlap no others, while subscriptions of an earlier list may still exist. A
+    /// remote may send one copy for an old and a new filter. With only the old filter's identifier, that copy would be
+    /// discarded.
     pub(crate) fn plain_identifier(&self) -> Option<u32> {
         self.earlier.iter().skip(1).any(|list| !list.is_empty()).then_some(PLAIN_IDENTIFIER)
     }
@@ -107,7 +109,7 @@ impl Overlaps {
         all.map(|asked| ((asked.filter.clone(), asked.options), asked.identifier)).collect()
     }
 
-    /// Records the remote's answer for `filter`. False if this is not the filter that was requested last.
+    /// Records the SUBACK for `filter`. Returns false if this is not the filter that was requested last.
     pub(crate) fn on_answer(&mut self, filter: &str, granted: bool) -> bool {
         if self.filters.get(self.granted).is_none_or(|asked| asked.filter != filter) {
             return false;
@@ -121,8 +123,7 @@ impl Overlaps {
         true
     }
 
-    /// Whether the remote sends a preferred copy of the message on topic `name` besides this one, which has
-    /// `identifiers`.
+    /// Whether the remote also sends a preferred copy of the message with this topic `name` and these `identifiers`.
     pub(crate) fn has_better(&self, name: &str, identifiers: impl Iterator<Item = u32>) -> bool {
         if self.filters.is_empty() && self.earlier.is_empty() {
             return false;
@@ -137,7 +138,7 @@ impl Overlaps {
         some
     }
 
-    /// Whether a filter before the one with this identifier matches `name`, in the list that it belongs to.
+    /// Whether `name` matches a filter that precedes the filter with this identifier in its list.
     fn comes_by_earlier_filter(&self, name: &str, identifier: u32) -> bool {
         let is_it = |known: u32| known == identifier || of_replay(known) == identifier;
         if let Some(place) = self.filters.iter().position(|asked| is_it(asked.identifier)) {

@@ -1,21 +1,23 @@
-//! Whether the remote takes too long. As for clients, time counts only from the last byte that the system has taken: a packet
-//! that is still being sent cannot be answered, however slow the line is. Nor does it count while the answer may be behind what
-//! the remote is still sending.
+//! Detects an unresponsive remote without penalizing slow networks.
+//!
+//! As for clients, a timeout starts only when the operating system has accepted the packet's last byte, because the
+//! remote cannot answer a packet that is still being sent. A timeout is also suspended while the answer may be queued
+//! behind other incoming data.
 
 use nightjar_base::Tick;
 
-/// A line on which so many bytes a second arrive is busy.
+/// A connection that receives more than this is busy.
 const BUSY_BYTES_PER_SECOND: u64 = 256;
-/// Bytes that the system and the line may hold after they were written, and how many a millisecond a slow line carries: 8 kbit/s.
+/// How many written bytes the operating system and the network may buffer, and the speed of a slow network (8 kbit/s).
 const MAX_HELD_BYTES: usize = 128 * 1024;
 const SLOW_BYTES_PER_MS: u64 = 1;
 
-/// For how many milliseconds a message of this size may still be on its way when the system has taken its last byte.
+/// For how many milliseconds a message of this size may be in transit after its last byte was written.
 pub(super) fn time_in_system(size: usize) -> u64 {
     size.min(MAX_HELD_BYTES) as u64 / SLOW_BYTES_PER_MS
 }
 
-/// Positions in the stream of bytes to the remote: how much was written, and how much there is to write.
+/// Positions in the byte stream to the remote: the bytes written so far, and the end of the queued output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) written: u64,
@@ -25,7 +27,7 @@ pub(super) struct Position {
 /// How fast bytes arrive from the remote.
 #[derive(Debug, Default)]
 pub(super) struct Inflow {
-    /// Those since the last check.
+    /// The bytes received since the last check.
     bytes: u64,
     checked_at: Tick,
     busy_at: Option<Tick>,
@@ -40,7 +42,7 @@ impl Inflow {
         self.bytes += bytes as u64;
     }
 
-    /// Called now and then.
+    /// Evaluates the rate since the last call. The relay calls this periodically.
     pub(super) fn check(&mut self, now: Tick) {
         if std::mem::take(&mut self.bytes) * 1_000 > now.since(self.checked_at) * BUSY_BYTES_PER_SECOND {
             self.busy_at = Some(now);
@@ -48,7 +50,7 @@ impl Inflow {
         self.checked_at = now;
     }
 
-    /// Whether the line was busy within the last `time` milliseconds.
+    /// Whether the connection was busy within the last `time` milliseconds.
     pub(super) fn was_busy(&self, now: Tick, time: u64) -> bool {
         self.busy_at.is_some_and(|at| now.since(at) < time)
     }
@@ -57,7 +59,7 @@ impl Inflow {
 /// A packet that waits for an answer.
 #[derive(Clone, Copy, Debug, Default)]
 struct Awaited {
-    /// The position behind its last byte.
+    /// The stream position after the packet's last byte.
     end: u64,
     /// When that byte was written.
     written_at: Option<Tick>,
@@ -71,8 +73,8 @@ impl Awaited {
     }
 }
 
-/// The oldest message that the remote has not acknowledged. Acknowledgements come in order [MQTT-4.6.0-2], so a remote that
-/// leaves one message unacknowledged has lost it, as some do under load.
+/// The oldest message that the remote has not acknowledged. Acknowledgements arrive in order [MQTT-4.6.0-2], so a
+/// remote that skips one has lost that message, as some do under load.
 #[derive(Debug, Default)]
 pub(super) struct Oldest {
     packet_id: Option<u16>,
@@ -83,14 +85,15 @@ impl Oldest {
     /// Whether the `oldest` message has waited for its acknowledgement for `timeout` milliseconds.
     pub(super) fn is_overdue(&mut self, oldest: Option<u16>, position: Position, now: Tick, timeout: u64) -> bool {
         if oldest != self.packet_id {
-            // It was sent before now, so it ends here at the latest.
+            // The message is already queued, so it ends at this position at the latest.
             *self = Self { packet_id: oldest, awaited: Awaited { end: position.queued, written_at: None } };
         }
         self.awaited.update(position, now);
         oldest.is_some() && self.awaited.written_at.is_some_and(|at| now.since(at) >= timeout)
     }
 
-    /// Whether the remote has answered a PINGREQ that was sent after the message: then its acknowledgement is behind nothing.
+    /// Whether the remote has answered a PINGREQ that was sent after the message. Other data then cannot be delaying
+    /// the acknowledgement.
     pub(super) fn is_passed_by(&self, ping: &Ping) -> bool {
         ping.answered_end > self.awaited.end
     }
@@ -100,7 +103,7 @@ impl Oldest {
 #[derive(Debug)]
 pub(super) struct Ping {
     awaited: Option<Awaited>,
-    /// The position behind the last one that was answered.
+    /// The stream position after the last PINGREQ that was answered.
     answered_end: u64,
     written: u64,
     /// When bytes were written last.
@@ -112,7 +115,7 @@ impl Ping {
         Self { awaited: None, answered_end: 0, written: 0, progress_at: now }
     }
 
-    /// PINGREQ was queued; it ends at this position.
+    /// Records a queued PINGREQ that ends at this stream position.
     pub(super) fn sent(&mut self, end: u64) {
         self.awaited = Some(Awaited { end, written_at: None });
     }
@@ -125,8 +128,8 @@ impl Ping {
         self.awaited.is_some()
     }
 
-    /// Whether the remote is silent: nothing came for one and a half `keep_alive`, and not in the last half of one since it
-    /// could answer, which is `behind` milliseconds after PINGREQ was written.
+    /// Whether the remote is unresponsive. Nothing has arrived for 1.5 times `keep_alive`, and the remote has had half
+    /// of `keep_alive` to answer. PINGREQ may reach it up to `behind` milliseconds after being written.
     pub(super) fn is_overdue(
         &mut self,
         position: Position,

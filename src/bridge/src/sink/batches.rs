@@ -18,15 +18,15 @@ const SPARE_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) record: Record,
-    /// `None` if it has bypassed the queue.
+    /// `None` if the message has bypassed the queue.
     pub(super) entry: Option<StoredEntry>,
-    /// The index of its topic rule.
+    /// The index of the message's topic rule.
     pub(super) rule: usize,
-    /// Whether it is held after an ambiguous rejection.
+    /// Whether the message is held after an ambiguous rejection.
     pub(super) may_hold: bool,
-    /// The sink has accepted a later message, so any error response now makes it a dead letter.
+    /// The sink has accepted a later message, so any error response turns this one into a dead letter.
     pub(super) is_last_attempt: bool,
-    /// It has failed alone during a search.
+    /// The message has failed alone during a search.
     pub(super) has_failed: bool,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Batches {
     max_bytes: usize,
     /// Held messages with the reasons for their rejection, in order.
     held: Vec<(Item, String)>,
-    /// How many of them have failed with an error that blames no message.
+    /// How many held messages have failed with an error that blames no message.
     failed: usize,
     /// All messages on these topics are held, while other topics are tried.
     blocked: HashSet<String>,
@@ -71,7 +71,7 @@ pub(super) struct Batches {
     /// The number of messages and their memory, including batches in flight.
     count: usize,
     memory: usize,
-    /// How many of them have bypassed the queue.
+    /// How many of the messages have bypassed the queue.
     pub(super) unqueued: u64,
 }
 
@@ -131,7 +131,7 @@ impl Batches {
     pub(super) fn accepted(&mut self, batch: &[Item]) {
         batch.iter().for_each(|item| self.forget(item));
         if batch.iter().any(|item| item.is_last_attempt) {
-            // Its topic works, so the other messages are no longer suspects.
+            // The suspect's topic works, so the other messages are no longer suspects.
             self.lanes.iter_mut().flat_map(|lane| &mut lane.items).for_each(|item| item.is_last_attempt = false);
         }
         self.release_held();
@@ -256,7 +256,7 @@ impl Batches {
         !self.held.is_empty()
     }
 
-    /// Makes dead letters of the held messages.
+    /// Turns the held messages into dead letters.
     pub(super) fn give_up_held(&mut self) {
         self.dead.extend(self.held.drain(..).map(|(item, why)| DeadLetter { item, why, reason: Reason::Rejected }));
     }

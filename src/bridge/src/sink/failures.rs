@@ -5,7 +5,7 @@ use nightjar_base::Tick;
 /// The search begins when the same batch has failed this often, and for this long.
 const MIN_FAILURES: usize = 3;
 const MIN_DURATION_MS: u64 = 3_000;
-/// The most messages that one connection tries in vain.
+/// The maximum number of messages that may fail on one connection.
 const MAX_ATTEMPTS: usize = 64;
 
 /// The connections in a row that have ended with an error for the same first message.

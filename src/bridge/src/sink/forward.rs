@@ -29,7 +29,7 @@ const HOLD_MS: u64 = 2_000;
 /// How long the search for failing messages continues after it has begun or has found one.
 const SEARCH_MS: u64 = 10_000;
 const CONTROLS_PER_CONNECTION: usize = 16;
-/// A rate limit allows a burst of a second's worth divided by this.
+/// The burst size of a rate limit is the rate per second divided by this number.
 const BURST_DIVISOR: u64 = 10;
 
 /// A finished write.
@@ -323,7 +323,7 @@ impl<'a> Forwarder<'a> {
         None
     }
 
-    /// Tries messages from behind the window. Returns whether the sink accepts one.
+    /// Tries control messages from beyond the window. Returns whether the sink accepts one.
     async fn look_ahead(&mut self) -> Result<bool, String> {
         self.batches.topics().for_each(|topic| self.remote.look_ahead.record(topic));
         self.remote.look_ahead.repeat(CONTROLS_PER_CONNECTION);

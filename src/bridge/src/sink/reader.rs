@@ -29,7 +29,7 @@ pub(super) struct Reader {
     consumer: Consumer,
     connection: MqttConnection,
     input: Vec<u8>,
-    /// The broker and the session.
+    /// The IDs of the broker and the session.
     queue_id: (u64, u64),
     /// The sink's progress, if the queue has confirmed it.
     stored: Option<Progress>,

@@ -21,7 +21,7 @@ pub(crate) struct Now {
     pub(crate) wall: Wall,
 }
 
-/// What a link exchanges with its driver.
+/// The bytes and actions that a link exchanges with its driver.
 #[derive(Debug, Default)]
 pub(crate) struct Io {
     pub(crate) input: Buffers,
@@ -57,12 +57,12 @@ pub(super) fn consume(input: &mut Vec<u8>, count: usize) {
     }
 }
 
-/// A piece of state that outlives the process.
+/// A piece of the link's state that is saved durably.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Note {
     Session,
     Subscriptions,
-    /// A part of the remote's retained values. The driver need not wait until it is durable.
+    /// A part of the remote's retained values. The driver need not wait until this note is durable.
     Values(usize),
 }
 
@@ -72,7 +72,7 @@ impl Note {
     }
 }
 
-/// What the driver must do at this broker.
+/// An operation that the driver must perform at this broker.
 #[derive(Debug)]
 pub(crate) enum Action {
     /// Create the bridge's session if it is missing, then call [`Link::resume`](super::Link::resume).
@@ -100,10 +100,10 @@ pub(crate) enum Action {
     RecordReverseBridge { client_id: String, is_connected: bool },
 }
 
-/// What identifies this broker.
+/// The identity of this broker.
 #[derive(Clone, Debug)]
 pub(crate) struct BrokerIdentity {
-    /// The ID in its stamps.
+    /// The ID in this broker's stamps.
     pub(crate) id: u64,
     /// That ID as other Nightjar brokers see it.
     pub(crate) name: String,
@@ -124,7 +124,7 @@ pub(crate) trait LocalBroker: Send + Sync {
     /// The queued message with this packet identifier.
     fn message(&self, packet_id: u16) -> Option<Message>;
 
-    /// A page of deliverable messages from the sequence `from` on, and the sequence behind it.
+    /// A page of deliverable messages from the sequence `from` on, and the sequence after that page.
     fn peek(&self, from: u64) -> Option<(Vec<StoredEntry>, u64)>;
     /// The packet identifiers of incoming QoS 2 messages that await PUBREL.
     fn unreleased(&self) -> Vec<u16>;

@@ -56,7 +56,7 @@ impl Leave {
 }
 
 impl Link {
-    /// Whether the next connection only ends a session. The driver makes it even if the bridge was removed.
+    /// Whether the next connection only ends a session. The driver opens it even if the bridge was removed.
     pub(crate) fn must_end_session(&self) -> bool {
         self.run.leave.ends_session
     }
@@ -109,7 +109,8 @@ impl Link {
             Role::Subscribe if is_finished => {
                 self.run.leave.old_id = self.memory.session.as_ref().map(|session| session.client_id.clone());
             }
-            // Also after a failure: what this broker did not accept comes again on the next connection.
+            // This also applies after a failure, because the next connection redelivers what this broker did not
+            // accept.
             Role::DrainOld => self.handover.extend(received),
             _ => {}
         }
@@ -121,7 +122,7 @@ impl Link {
         }
     }
 
-    /// The remote has been told to end a session.
+    /// Records that the bridge has asked the remote to end a session.
     pub(super) fn session_ended(&mut self) {
         let leave = std::mem::take(&mut self.run.leave);
         if leave.old_id.is_some() {
@@ -129,7 +130,7 @@ impl Link {
         }
     }
 
-    /// Handles a failed attempt with the old client ID. Returns whether the link has given up that session.
+    /// Handles a failed attempt with the old client ID. Returns whether the link has abandoned that session.
     pub(super) fn old_session_unreachable(&mut self, end: &End) -> bool {
         use ReasonCode::{ConnectionRateExceeded, QuotaExceeded, ServerBusy, ServerUnavailable};
         match end {

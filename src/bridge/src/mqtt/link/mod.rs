@@ -1,4 +1,4 @@
-//! The MQTT link: one state machine for everything that a bridge says to a remote broker.
+//! The MQTT link: one state machine for the whole conversation between a bridge and a remote broker.
 //!
 //! ```text
 //!            connect            CONNACK              resume
@@ -75,7 +75,7 @@ enum Phase {
     Relay(Box<Relay>),
 }
 
-/// What every phase needs.
+/// The state that all phases share.
 struct Context {
     config: BridgeConfig,
     status: Arc<BridgeStatus>,

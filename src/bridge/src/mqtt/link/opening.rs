@@ -79,7 +79,7 @@ pub(super) struct Opening {
 }
 
 impl Opening {
-    /// What the remote has not responded to. `None` once the opening is complete.
+    /// The features to which the remote has not responded. `None` once the opening is complete.
     pub(super) fn unanswered(&self) -> Option<&[Feature]> {
         self.deadline.map(|_| &self.features[self.features.len() - self.unanswered..])
     }
@@ -116,7 +116,8 @@ impl Link {
         }
         if relay.remote.has_identifiers() {
             relay.splice.overlaps = Overlaps::take_from(&mut wanted);
-            // Messages that the remote queues carry these identifiers, so they are saved before it has them.
+            // The remote's queued messages will carry these identifiers, so the list is saved before the bridge
+            // subscribes.
             if self.memory.note_list(relay.splice.overlaps.list()) {
                 self.save_session();
             }
@@ -141,7 +142,7 @@ impl Link {
         relay.send_opening(&self.cx, &mut self.io);
     }
 
-    /// Whether to subscribe to `filter`. Reports it if not.
+    /// Whether to subscribe to `filter`. Reports a filter that the remote does not support.
     fn is_usable(&self, filter: &str, relay: &mut Relay) -> bool {
         let feature = Feature::Filter(filter.to_owned());
         if relay.remote.connack.properties.wildcard_available == Some(false) && topic::has_wildcard(filter) {
@@ -167,7 +168,7 @@ impl Link {
             requested.entry(filter.clone()).or_insert(false);
         }
         requested.extend(obsolete.iter().map(|filter| (filter.clone(), false)));
-        // The note precedes the subscriptions, so that none is forgotten at the remote.
+        // The note is saved before subscribing, so that a crash leaves no unknown subscription at the remote.
         self.cx.save_subscriptions(requested, &mut self.io);
         if !obsolete.is_empty() {
             let (bridge, filters) = (&self.cx.config.bridge.name, Vec::from_iter(obsolete.iter().cloned()).join(", "));

@@ -42,7 +42,7 @@ pub(super) struct Relay {
     pub(super) is_announced: bool,
     /// This broker was asked to replay its retained messages and has not responded yet.
     pub(super) awaits_replay: bool,
-    /// Until when this broker has the retained messages of a remote that can send only later changes.
+    /// Until when this broker has all retained messages of the remote, if that remote can replay only later changes.
     pub(super) synced_at: Option<Tick>,
     /// Whether the remote tolerates subscriptions to outgoing topics.
     pub(super) may_read_back: bool,
@@ -249,7 +249,7 @@ impl Relay {
         self.splice.reconciler.backlog.ping_sent(cx.now.tick);
     }
 
-    /// From now on, each message is checked against the copy that the remote's own bridge may forward.
+    /// Starts checking each message against the copy that the remote's own bridge may forward.
     pub(super) fn watch_reverse_bridge(&mut self, cx: &Context) {
         let (broker, timeout) =
             (Arc::clone(&cx.broker), REVERSE_WAIT_MS + REVERSE_ROUND_TRIPS * self.remote.round_trip_ms);
@@ -322,7 +322,7 @@ impl Relay {
     fn look_ahead(&mut self, cx: &Context, io: &mut Io) -> Result<(), End> {
         let is_idle = self.splice.in_flight() == 0 && io.input.local.is_empty();
         let rejections = &mut self.splice.rejections;
-        // A newer message may be on its way from this broker, and would be sent twice.
+        // A newer message may be in transit from this broker, and would be sent twice.
         let limit = self.queue_ends[0];
         let settled = |(mut page, end): (Vec<StoredEntry>, u64)| {
             page.retain(|entry| entry.sequence < limit);
@@ -337,7 +337,7 @@ impl Relay {
         Ok(())
     }
 
-    /// Retries rejected messages, or gives them up.
+    /// Retries rejected messages, or turns them into dead letters.
     fn check_rejections(&mut self, cx: &Context, io: &mut Io) {
         let is_idle = self.splice.in_flight() == 0;
         let rejections = &mut self.splice.rejections;
@@ -361,7 +361,7 @@ impl Relay {
         self.handle_events(cx, io);
     }
 
-    /// Names the message that the remote keeps refusing on this connection, until its topic flows again.
+    /// Reports in the status the message that the remote keeps refusing, until its topic flows again.
     fn report_paced(&mut self, cx: &Context) {
         let refused = self.splice.pacer.most_refused().filter(|(_, refusals)| *refusals >= ISOLATION_THRESHOLD);
         if std::mem::replace(&mut self.names_paced, refused.is_some()) || refused.is_some() {

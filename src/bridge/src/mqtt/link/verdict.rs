@@ -11,13 +11,13 @@ use nightjar_mqtt::QoS;
 use nightjar_telemetry::escape;
 use std::collections::HashSet;
 
-/// The failures from which a suspect is omitted, for the bridge's own packets. One failure may be chance.
+/// After this many failures at one of the bridge's own packets, a suspect is omitted. One failure may be chance.
 const OWN_PACKET_THRESHOLD: u32 = 2;
-/// The same for a message, if the remote blames a packet or does not respond.
+/// The threshold for a message, if the remote blames a packet or does not respond.
 const EVIDENT_THRESHOLD: u32 = 3;
-/// The same for a message, if the failure could equally be the remote's own.
+/// The threshold for a message, if the remote itself could equally be at fault.
 const AMBIGUOUS_THRESHOLD: u32 = 5;
-/// The failures from which a message is sent alone, so that no other message is blamed, and is named in the status.
+/// After this many failures, a message is named in the status and sent alone, so that no other message is blamed.
 pub(super) const ISOLATION_THRESHOLD: u32 = 2;
 /// How many failed topics are remembered. Beyond that, all are tried again.
 const MAX_FAILED_TOPICS: usize = 4_096;
@@ -26,9 +26,9 @@ const MAX_FAILED_TOPICS: usize = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Probe {
     None,
-    /// It sends one message, and ends when the remote has acknowledged that.
+    /// The connection sends one message, and ends when the remote has acknowledged it.
     Alone,
-    /// It skips the suspect and sends another message.
+    /// The connection skips the suspect and sends another message.
     Others,
 }
 
@@ -71,7 +71,7 @@ impl Link {
         if failures >= ISOLATION_THRESHOLD || is_unconfirmed { Probe::Alone } else { Probe::None }
     }
 
-    /// Learns from the end of a connection.
+    /// Updates the remote's capabilities from the outcome of a connection.
     pub(super) fn judge(&mut self, relay: &Relay, end: &End) {
         self.prove_connect(&relay.remote);
         self.record_successes(relay, end);

@@ -1,9 +1,10 @@
-//! Packet identifiers that the remote may hold.
+//! Tracks the packet identifiers that the remote may hold.
 //!
-//! A remote remembers the identifier of a message of QoS 2 from PUBLISH to PUBREL, and takes a new message with it for a
-//! repetition. Within one session both ends know the same, and what is given up here is released at once. In a session that
-//! this queue did not talk to before, any identifier may be held. So there each is released just before its first use:
-//! nothing has to be sent ahead, however slow the line is.
+//! A remote remembers the identifier of a QoS 2 message from PUBLISH to PUBREL, and treats a new message with that
+//! identifier as a duplicate. Within one session both sides agree, and the bridge releases the identifier of an
+//! abandoned message immediately. A session that this queue has not used before may hold any identifier. The bridge
+//! then releases each identifier just before its first use, so a slow network need not carry 65,535 releases in
+//! advance.
 
 use nightjar_flow::packet_id;
 use std::collections::HashSet;
@@ -15,17 +16,17 @@ const ALL: usize = 65_535;
 /// Which identifiers the remote may hold for messages that will not be sent again.
 #[derive(Debug, Default)]
 pub(crate) struct Identifiers {
-    /// The sequence of this broker's queue from which on messages went to this session.
+    /// The first queue sequence that was sent to this session. `None` if the remote holds no stale identifier.
     since: Option<u64>,
-    /// Those that were used since.
+    /// The identifiers that have been used since then.
     used: HashSet<u16>,
     /// The remote has answered a release.
     is_confirmed: bool,
 }
 
 impl Identifiers {
-    /// The same as [`Self::doubt`], when the messages before `in_flight` have been acknowledged since. If there are such, those
-    /// in flight have been released too, and would arrive twice if that were done again.
+    /// Restores the state of [`Self::doubt`] after the messages before `in_flight` were acknowledged. If any were, the
+    /// in-flight identifiers have been released too, and releasing them again would duplicate their messages.
     pub(crate) fn unsure_since(since: u64, in_flight: Range<u64>) -> Self {
         let (mut identifiers, is_confirmed) = (Self::default(), in_flight.start > since);
         let end = if is_confirmed { in_flight.end.max(in_flight.start) } else { since };
@@ -35,29 +36,29 @@ impl Identifiers {
         identifiers
     }
 
-    /// From now on any identifier may be held. Messages from the sequence `since` on are new to the remote.
+    /// Assumes that the remote may hold any identifier. Messages from the sequence `since` on are new to the remote.
     pub(crate) fn doubt(&mut self, since: u64) {
         *self = Self { since: Some(since), ..Self::default() };
     }
 
-    /// The remote has answered a release.
+    /// Records that the remote has answered a release.
     pub(crate) fn confirm(&mut self) {
         self.is_confirmed = true;
     }
 
-    /// A connection has ended. If the remote has answered no release so far, it may have got none.
+    /// Records the end of a connection. If the remote has answered no release so far, it may have received none.
     pub(crate) fn connection_ended(&mut self) {
         if !self.is_confirmed {
             self.used.clear();
         }
     }
 
-    /// The remote holds none.
+    /// Records that the remote holds no stale identifier.
     pub(crate) fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// The sequence since when they are in doubt, if they are.
+    /// The sequence from which identifiers must be released before their first use, if any.
     pub(crate) fn since(&self) -> Option<u64> {
         self.since
     }

@@ -1,14 +1,14 @@
-//! What a bridge knows of its session at the remote, from one connection to the next and through restarts.
+//! The bridge's knowledge of its remote session, which outlives connections and restarts.
 //!
-//! | part | what follows from it |
+//! | Part | What it determines |
 //! | --- | --- |
-//! | [`RemoteSession`] | which session that is: packet identifiers mean something only within one |
-//! | [`Identifiers`] | which of them the remote may hold for messages that are given up |
-//! | [`RemoteValues`] | whether a retained message of the remote is news |
-//! | [`Gaps`] | whether it needs retained messages of ours again |
-//! | [`FilterList`] | which copy counts of a message that waited there while other rules held |
+//! | [`RemoteSession`] | Which session the bridge uses. Packet identifiers are valid only within one session |
+//! | [`Identifiers`] | Which packet identifiers the remote may hold for abandoned messages |
+//! | [`RemoteValues`] | Whether a retained message from the remote is new |
+//! | [`Gaps`] | Whether the remote needs the local retained messages again |
+//! | [`FilterList`] | Which copy to keep of a message that was queued under earlier rules |
 //!
-//! The link saves this state in its notes.
+//! The link saves this state in *notes*, which are retained messages on internal topics.
 
 mod identifiers;
 mod values;
@@ -21,13 +21,13 @@ use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Lists of overlapping filters that are remembered. Messages wait at the remote from the times of several only if the rules
-/// change again and again while the bridge is away.
+/// How many lists of overlapping filters are remembered. The remote has messages for several lists only if the rules
+/// change repeatedly while the bridge is offline.
 const MAX_LISTS: usize = 8;
-/// Sessions at other brokers whose open exchanges are remembered.
+/// For how many sessions at other brokers the open exchanges are remembered.
 const MAX_UNFINISHED: usize = 8;
 
-/// Overlapping filters, in the order in which the remote was subscribed to them, with their subscription identifiers.
+/// Overlapping filters with their subscription identifiers, in the order in which the bridge subscribed to them.
 pub(crate) type FilterList = Vec<(String, u32)>;
 
 /// A session at a remote.
@@ -35,16 +35,16 @@ pub(crate) type FilterList = Vec<(String, u32)>;
 pub(crate) struct RemoteSession {
     /// Host and port.
     pub(crate) address: String,
-    /// The node id, if the remote is a Nightjar: all nodes of a cluster have one, and share their sessions.
+    /// The broker ID, if the remote is Nightjar. All nodes of a cluster have the same ID, and share their sessions.
     pub(crate) node: Option<String>,
     pub(crate) client_id: String,
     pub(crate) user: Option<String>,
-    /// Where the data folder was that has used it: [`BridgeHost::place`](crate::BridgeHost::place).
+    /// Identifies the data directory that has used the session. See [`BridgeHost::place`](crate::BridgeHost::place).
     pub(crate) place: Option<u32>,
 }
 
 impl RemoteSession {
-    /// Whether both are at one broker.
+    /// Whether both sessions are at the same broker.
     pub(crate) fn is_at_same_broker(&self, other: &Self) -> bool {
         match (&self.node, &other.node) {
             (Some(node), Some(other)) => node == other,
@@ -52,7 +52,8 @@ impl RemoteSession {
         }
     }
 
-    /// The same, or the broker was restored or has become a cluster: it has its sessions still, and the first half of its id.
+    /// Whether `other` is at the same broker, even if that was restored or has become a cluster. Such a broker keeps
+    /// its sessions and the first half of its ID.
     fn goes_on_as(&self, other: &Self) -> bool {
         let lasting =
             |session: &Self| Some(u64::from_str_radix(session.node.as_deref()?, 16).ok()? & nightjar_broker::LASTING);
@@ -80,53 +81,55 @@ impl RemoteSession {
     }
 }
 
-/// Why the remote may lack retained messages of ours. Its replay does not show those that it lacks altogether.
+/// Why the remote may lack local retained messages. Its replay does not show topics that it lacks entirely.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gaps {
-    /// It has lost its session or has older data, and has not got what it lacks since.
+    /// The remote has lost its session or reverted to older data, and the missing values have not been resent yet.
     pub(crate) has_lost: bool,
-    /// The queue here has dropped messages.
+    /// The local queue has dropped messages.
     pub(crate) has_dropped: bool,
-    /// How many it had dropped when that was last looked at.
+    /// The queue's count of dropped messages at the last check.
     pub(crate) overflowed: u64,
 }
 
 impl Gaps {
-    /// The queue has dropped so many messages in this process.
+    /// Records how many messages the queue has dropped since the process started.
     pub(crate) fn record_overflow(&mut self, overflowed: u64) {
         self.has_dropped |= overflowed > std::mem::replace(&mut self.overflowed, overflowed);
     }
 }
 
-/// What is known of the session that the remote has for the bridge.
+/// The known state of the bridge's session at the remote.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteMemory {
     /// The session of the last connection.
     pub(crate) session: Option<RemoteSession>,
     pub(crate) identifiers: Identifiers,
     pub(crate) values: RemoteValues,
-    /// Overlapping filters of the present rules and of earlier ones, newest first.
+    /// The overlapping filters of the current and earlier rules, newest first.
     pub(crate) lists: VecDeque<FilterList>,
     /// The queue of this broker was deleted since the last connection.
     pub(crate) is_queue_new: bool,
-    /// The next session is known to hold no packet identifiers: it has only subscribed so far.
+    /// The next session is known to hold no packet identifiers, because it has only subscribed so far.
     pub(crate) is_next_unused: bool,
     pub(crate) gaps: Gaps,
-    /// Sessions at other brokers, with the sequences of the messages that were in flight when the bridge went on elsewhere.
+    /// Sessions at other brokers, with the sequences of the messages that were in flight when the bridge switched
+    /// brokers.
     unfinished: VecDeque<(RemoteSession, Range<u64>)>,
 }
 
 /// What a new connection means for the session at this broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Continuation {
-    /// Messages of QoS 2 that were received in part belong to another session: their identifiers are free.
+    /// The incomplete incoming QoS 2 exchanges belong to another session, so their identifiers must be released.
     pub(crate) releases_inbound: bool,
-    /// What is known has changed, and has to be noted.
+    /// The state has changed, and must be saved.
     pub(crate) has_changed: bool,
 }
 
 impl RemoteMemory {
-    /// Begins a connection to `session`. `is_present`: the remote has kept it. `several`: the bridge has several addresses.
+    /// Records a connection to `session`. `is_present`: the remote has kept it. `several`: the bridge has several
+    /// addresses.
     pub(crate) fn connected(
         &mut self,
         session: RemoteSession,
@@ -134,16 +137,16 @@ impl RemoteMemory {
         several: bool,
         queue: BridgeSessionState,
     ) -> Continuation {
-        // Without a note, this broker may have lost all that it had. If not, it was upgraded.
+        // Without a note, this broker has either lost all its data or, if its queue has been used, was upgraded.
         let is_new_here = std::mem::take(&mut self.is_queue_new) || (self.session.is_none() && queue.first_unsent <= 1);
-        // Of an older version nothing is noted. There, one address is as much as one session.
+        // Older releases saved no note. A bridge with one address is then assumed to resume the same session.
         let is_same = self.session.as_ref().map_or(!several, |last| last.is_same(&session));
         match self.session.clone() {
             Some(last) if !last.goes_on_as(&session) => {
                 self.values.clear();
                 self.keep_unfinished(last, queue.head..queue.first_unsent);
             }
-            // It may have been restored.
+            // The remote may have been restored from a backup.
             Some(last) if !last.is_at_same_broker(&session) => self.gaps.has_lost = true,
             _ => {}
         }
@@ -161,16 +164,16 @@ impl RemoteMemory {
             self.identifiers.clear();
             return Continuation { releases_inbound: true, has_changed: true };
         }
-        // If the queue of this broker is new, and the session there is not, that may hold identifiers of an older queue.
+        // If the local queue is new and the remote session is not, that session may hold identifiers of an older queue.
         if !is_same || is_new_here {
-            // What is in flight to another session is new to this one.
+            // Messages that were in flight to another session are new to this one.
             self.identifiers.doubt(if is_same { queue.first_unsent } else { queue.head });
             return Continuation { releases_inbound: !is_same, has_changed: true };
         }
         Continuation { releases_inbound: false, has_changed }
     }
 
-    /// `session` may hold the identifiers of the messages with these sequences.
+    /// Records that `session` may hold the identifiers of the messages with these sequences.
     pub(crate) fn keep_unfinished(&mut self, session: RemoteSession, sequences: Range<u64>) {
         if !sequences.is_empty() && !session.client_id.is_empty() {
             let end = sequences.end.min(sequences.start + u64::from(u16::MAX));
@@ -179,7 +182,7 @@ impl RemoteMemory {
         }
     }
 
-    /// Those of the present session.
+    /// Takes the sequences whose exchanges may still be open in the current session.
     pub(crate) fn take_unfinished(&mut self) -> Vec<Range<u64>> {
         let is_present =
             |(of, _): &(RemoteSession, _)| self.session.as_ref().is_some_and(|session| of.is_same(session));
@@ -188,16 +191,18 @@ impl RemoteMemory {
         found.into_iter().rev().map(|(_, sequences)| sequences).collect()
     }
 
-    /// The session of an old client identifier was left. `is_next_unused`: that of the new one has only subscribed so far.
+    /// Records that the session of an old client ID has ended. `is_next_unused`: the new session has only subscribed so
+    /// far.
     pub(crate) fn left(&mut self, is_next_unused: bool) {
-        // The packet identifiers of both directions belonged to that session, so it is not forgotten: the next one is another.
+        // The packet identifiers of both directions belonged to that session. Keeping its record makes the next session
+        // count as a different one.
         if let Some(session) = &mut self.session {
             session.client_id.clear();
         }
         self.is_next_unused = is_next_unused;
     }
 
-    /// The remote is subscribed to these overlapping filters from now on. Returns whether that is new.
+    /// Records the current list of overlapping filters. Returns whether it has changed.
     pub(crate) fn note_list(&mut self, list: FilterList) -> bool {
         if self.lists.front().map_or(list.is_empty(), |last| *last == list) {
             return false;
@@ -208,7 +213,7 @@ impl RemoteMemory {
         true
     }
 
-    /// All but the values, as text.
+    /// Serializes everything except the values.
     pub(crate) fn to_text(&self) -> String {
         let unfinished = self.unfinished.iter().map(|(session, open)| json!([session.to_json(), open.start, open.end]));
         json!({

@@ -1,7 +1,7 @@
-//! What the remote last had on each topic: a hash of the retained message that it has acknowledged or sent.
+//! The remote's last known value on each topic: a hash of the retained message that it last acknowledged or sent.
 //!
-//! A remote that sends it once more tells nothing new: if this broker has another value by now, or none, ours is the newer
-//! one, whatever became of it on its way.
+//! A replay of that value carries no new information. If this broker has a different value by then, or none, the local
+//! state is newer, even if its message was lost in transit.
 //!
 //! The values are saved in [`VALUE_PARTS`] base notes and a few change notes of growing capacity. A save rewrites only the
 //! smallest change note. A change note that overflows is merged into the next larger one, and the largest into the base. The
@@ -20,26 +20,26 @@ pub(crate) const VALUE_NOTES: usize = VALUE_PARTS + CHANGE_CAPACITIES.len();
 const DELETION_SWEEP_MS: u64 = 12 * 3_600_000;
 /// The interval while a part is full, because deletions then displace live topics.
 const URGENT_SWEEP_MS: u64 = 60_000;
-/// Topics remembered in a part. Of further ones nothing is known.
+/// How many topics one part holds. Further topics are not tracked.
 const MAX_TOPICS: usize = 16_384;
 /// The hash of a deleted value.
 const DELETED: u32 = 0;
-/// The bit beside the hash of a value that has come from the remote, and of a deletion that a replay has followed.
+/// Flags a value that came from the remote, or a deletion that a replay has followed.
 const THEIRS: u32 = 1 << 31;
-/// The bit beside the hash of a value that expires.
+/// Flags a value that expires.
 const EXPIRES: u32 = 1 << 30;
 const HASH: u32 = !(THEIRS | EXPIRES);
-/// The bit in the hash of a topic that no rule brings in, so that no replay shows it.
+/// Flags the hash of a topic that no incoming rule covers, so that no replay contains it.
 pub(crate) const OUT_ONLY: u64 = 1 << 63;
-/// Bytes of a topic's hash, and with those of two values.
+/// The encoded size of a topic's hash, and of an entry, which adds two values.
 const TOPIC_BYTES: usize = 8;
 const ENTRY_BYTES: usize = TOPIC_BYTES + 8;
 
-/// What is known of a topic.
+/// The known state of one topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Entry {
     value: u32,
-    /// The last value of the remote's own, if one from here has replaced it.
+    /// The last value that was published on the remote, if a local value has replaced it.
     replaced: u32,
 }
 
@@ -52,12 +52,12 @@ impl Entry {
     }
 }
 
-/// The value that the remote last had on each topic, by the topic's names there and here: after a change of rules nothing is
-/// known.
+/// The remote's last known value on each topic. The key covers the remote and the local name, so a changed mapping
+/// starts without known values.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteValues {
     parts: [HashMap<u64, Entry>; VALUE_PARTS],
-    /// Values with an expiry that are on their way, by the hash of the topic.
+    /// Values with an expiry that are in transit, by the hash of the topic.
     expiring: HashMap<u64, u32>,
     /// The topics that have changed since the last save, and those in each change note.
     changed: HashSet<u64>,
@@ -65,11 +65,11 @@ pub(crate) struct RemoteValues {
     /// The deletions that the last sweep found and that have not changed since, and the time of that sweep.
     old_deletions: HashSet<u64>,
     swept_at: Option<Tick>,
-    /// The topics that the remote has been seen to have on this connection, until its replay is over.
+    /// The topics on which the remote has had a value during this connection. `None` once its replay has ended.
     shown: Option<HashSet<u64>>,
 }
 
-/// The hash of a payload. An empty one deletes the value.
+/// The hash of a payload. An empty payload is a deletion.
 pub(crate) fn hash_value(payload: &[u8]) -> u32 {
     if payload.is_empty() {
         return DELETED;
@@ -78,7 +78,7 @@ pub(crate) fn hash_value(payload: &[u8]) -> u32 {
     ((hash >> 32 ^ hash) as u32 & HASH).max(DELETED + 1)
 }
 
-/// The hash of a topic by its names there and here.
+/// The hash of a topic's remote and local names.
 pub(crate) fn hash_topic((there, here): (&str, &str)) -> u64 {
     fnv1a(there.as_bytes().iter().chain(b"\0").chain(here.as_bytes())) & !OUT_ONLY
 }
@@ -93,23 +93,23 @@ impl RemoteValues {
         self.get_entry(hash_topic(topic))
     }
 
-    /// The same for the hash of a topic.
+    /// Like [`Self::get`], but takes the hash of the topic.
     pub(crate) fn get_entry(&self, topic: u64) -> Option<u32> {
         self.parts[Self::part_of(topic)].get(&topic).map(|entry| entry.value & HASH)
     }
 
-    /// Whether the remote has this value, also on a topic that no rule brings in.
+    /// Whether the remote has this value, including on a topic that no incoming rule covers.
     pub(crate) fn has(&self, topic: (&str, &str), value: u32) -> bool {
         let topic = hash_topic(topic);
         [topic, topic | OUT_ONLY].into_iter().any(|topic| self.get_entry(topic) == Some(value))
     }
 
-    /// Whether the value that the remote last had expires, so that it may be missing here for no other reason.
+    /// Whether the remote's last value has an expiry, which may explain its absence at this broker.
     pub(crate) fn expires(&self, topic: u64) -> bool {
         self.entry(topic).value & EXPIRES != 0
     }
 
-    /// Whether this is the last value of the remote's own, and one from here has replaced it.
+    /// Whether this is the last value that was published on the remote, and a local value has replaced it.
     pub(crate) fn was_replaced(&self, (topic, value): (u64, u32)) -> bool {
         let entry = self.entry(topic);
         value != DELETED && entry.replaced == value && entry.value & HASH != value
@@ -119,7 +119,7 @@ impl RemoteValues {
         self.parts[Self::part_of(topic)].get(&topic).copied().unwrap_or_default()
     }
 
-    /// A value with an expiry is on its way, in either direction.
+    /// Records that a value with an expiry is in transit, in either direction.
     pub(crate) fn expect_expiring(&mut self, (topic, value): (u64, u32)) {
         if self.expiring.len() >= VALUE_PARTS * MAX_TOPICS {
             self.expiring.clear();
@@ -127,13 +127,13 @@ impl RemoteValues {
         self.expiring.insert(topic, value);
     }
 
-    /// The remote has this value from now on.
+    /// Records that the remote has this value.
     #[cfg(test)]
     pub(crate) fn record(&mut self, topic: (&str, &str), value: u32) {
         self.record_entry((hash_topic(topic), value));
     }
 
-    /// The remote has sent this value, by the hash of the topic. If it has got it from here, it stays ours.
+    /// Records a value that the remote has sent. A value that the bridge had sent there still counts as local.
     pub(crate) fn record_theirs(&mut self, (topic, value): (u64, u32)) {
         let entry = match self.get_entry(topic) == Some(value) {
             true => self.entry(topic),
@@ -143,7 +143,7 @@ impl RemoteValues {
         self.set(topic, entry);
     }
 
-    /// The remote has this value of ours from now on, by the hash of the topic.
+    /// Records that the remote has received this local value.
     pub(crate) fn record_entry(&mut self, (topic, value): (u64, u32)) {
         let before = self.entry(topic);
         let was_theirs = before.value & THEIRS != 0 && before.value & HASH != DELETED;
@@ -192,27 +192,28 @@ impl RemoteValues {
         self.entries().any(|(topic, _)| topic & OUT_ONLY != 0)
     }
 
-    /// A connection begins, on which the remote shows what it has.
+    /// Starts recording which topics the remote has, for [`Self::end_replay`].
     pub(crate) fn expect_replay(&mut self) {
         self.shown = Some(HashSet::new());
     }
 
-    /// The remote has something on this topic.
+    /// Records that the remote has a value on this topic.
     pub(crate) fn record_shown(&mut self, topic: u64) {
         if let Some(shown) = self.shown.as_mut().filter(|shown| shown.len() < 2 * VALUE_PARTS * MAX_TOPICS) {
             shown.insert(topic);
         }
     }
 
-    /// The replay is over. Forgets the values that it has not shown, so that they are sent again; returns whether there were any.
-    /// Unless the remote `has_lost` data, these are only ours, and only after a replay that `is_whole`: its own it may have deleted.
+    /// Forgets the values that the replay omitted, so that they are resent. Returns whether there were any. Unless the
+    /// remote `has_lost` data, this applies only to local values, and only if the replay `is_whole`, because the remote
+    /// may have deleted its own values.
     pub(crate) fn end_replay(&mut self, has_lost: bool, is_whole: bool) -> bool {
         let is_gone = |topic: u64, value: u32| has_lost || (is_whole && topic & OUT_ONLY == 0 && value & THEIRS == 0);
         let Some(shown) = self.shown.take() else { return false };
         let mut lacks_values = false;
         for part in &mut self.parts {
             part.retain(|topic, entry| {
-                // A deletion may have come late, and deleted a newer value.
+                // A deletion may have arrived late, and removed a newer value.
                 let is_new_deletion = entry.value & !EXPIRES == DELETED && is_gone(*topic, entry.value);
                 let is_lost = !entry.is_deletion() && !shown.contains(topic) && is_gone(*topic, entry.value);
                 if is_new_deletion {
@@ -232,14 +233,14 @@ impl RemoteValues {
         self.parts.iter().all(HashMap::is_empty)
     }
 
-    /// Nothing is known of this topic any more.
+    /// Forgets the value of this topic.
     pub(crate) fn forget(&mut self, topic: u64) {
         if self.parts[Self::part_of(topic)].remove(&topic).is_some() {
             self.changed.insert(topic);
         }
     }
 
-    /// Nothing is known any more.
+    /// Forgets all values.
     pub(crate) fn clear(&mut self) {
         self.changed.extend(self.parts.iter_mut().flat_map(HashMap::drain).map(|(topic, _)| topic));
     }

@@ -1,4 +1,5 @@
-//! The model's driver for a [`Link`]. It replaces the sockets with lossy, slow lines, and the local broker with a model.
+//! The model's driver for a [`Link`]. It replaces the sockets with a lossy, slow network, and the local broker with a
+//! model.
 
 use super::broker::{Broker, Retained, published};
 use super::{Fault, Random, Time};
@@ -17,10 +18,10 @@ use parking_lot::Mutex;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-/// Shorter than a large message takes on a slow line.
+/// Shorter than the transfer of a large message on a slow network.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the link reads of its broker. The driver refreshes `session` before each call.
+/// The link's view of its broker. The driver refreshes `session` before each call.
 struct View {
     id: u64,
     fault: Fault,
@@ -90,16 +91,16 @@ struct Connection {
 }
 
 pub(super) struct Bridge {
-    /// Its broker, and the remote.
+    /// The indexes of the local and the remote broker.
     pub(super) ends: [usize; 2],
     /// The remote closes the connection at a CONNECT of MQTT 5, so the link has to detect that.
     pub(super) is_before_5: bool,
     /// Bytes per millisecond.
     pub(super) rate: usize,
     pub(super) is_up: bool,
-    /// The subscriptions at the remote are not yet those of its rules and its client ID alone.
+    /// The remote still has subscriptions or a session of earlier rules or an earlier client ID.
     pub(super) is_switching: bool,
-    /// Its client ID at its own broker.
+    /// The bridge's client ID at its own broker.
     own: String,
     config: BridgeConfig,
     fault: Fault,
@@ -194,7 +195,7 @@ impl Bridge {
         }
         let [here, there] = brokers.get_disjoint_mut(self.ends).expect("two brokers");
         let connected = if self.connection.is_some() { Ok(()) } else { self.connect(there, time) };
-        // Now and then nothing moves, or a packet is split.
+        // Occasionally no bytes are transferred, or a packet is split.
         let mut limit = || [0, 1 + random.below(60), usize::MAX, usize::MAX][random.below(4)].min(self.rate * passed);
         let (limits, is_local_ready) = ([limit(), limit()], random.below(4) > 0);
         let result = connected.and_then(|()| {
@@ -248,7 +249,7 @@ impl Bridge {
         Ok(())
     }
 
-    /// Makes the link forget what a fault would not have kept.
+    /// Erases the part of the link's state that the injected fault would lose.
     fn inject_faults(&mut self) {
         let (memory, handover) = self.link.memory_mut();
         let name = self.config.bridge.client_id.as_ref();

@@ -1,6 +1,8 @@
-//! A broker of the model: sessions, queues and retained messages behind real packets. Ours has the real guard against loops. The
-//! other kind is like mosquitto: it gives no stamps and has no guard, sends a copy for each subscription, passes a message of QoS 2
-//! on at PUBREL, keeps no QoS 0 for a session that is away, and comes back from a power cut with what it has saved.
+//! A model broker with sessions, queues and retained messages, driven by real packets.
+//!
+//! A Nightjar model uses the real loop guard. A mosquitto model adds no stamps and has no guard. It sends one copy for
+//! each subscription, delivers a QoS 2 message at PUBREL, queues no QoS 0 messages for an offline session, and restarts
+//! from its saved state after a power cut.
 
 use super::{Fault, Time};
 use nightjar_base::Wall;
@@ -20,13 +22,13 @@ use std::sync::Arc;
 const WINDOW: u64 = 10_000;
 const MAX_HOPS: u8 = 8;
 const MAX_IN_FLIGHT: usize = 4;
-/// So few stamps are known one by one that the ranges matter.
+/// The guard remembers so few stamps individually that its ranges are exercised.
 const RECENT_STAMPS: usize = 4;
 
 #[derive(Clone, Debug)]
 pub(super) struct Message {
     pub(super) topic: String,
-    /// The number of the publication, and perhaps spaces. Empty for a deletion.
+    /// The message's number, optionally padded with spaces. Empty for a deletion.
     pub(super) payload: Arc<str>,
     pub(super) qos: QoS,
     pub(super) retain: bool,
@@ -53,29 +55,29 @@ struct Entry {
     message: Message,
     identifiers: Vec<u32>,
     stage: Stage,
-    /// It was sent on the present connection.
+    /// The entry was sent on the current connection.
     is_out: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Session {
-    /// What tells it from others, for the guard.
+    /// Identifies the session for the loop guard.
     number: u64,
     pub(super) filters: BTreeMap<String, SubscriptionOptions>,
     queue: VecDeque<Entry>,
     last_sequence: u64,
     overflowed: u64,
-    /// Messages of QoS 2 that are not released.
+    /// Incoming QoS 2 messages that await PUBREL.
     pub(super) inbound: BTreeMap<u16, Message>,
-    /// When the present connection began, and its version.
+    /// When the current connection began, and its version.
     connection: Option<(u64, Version)>,
     input: Vec<u8>,
     output: Vec<u8>,
-    /// DISCONNECT has set its expiry interval to 0.
+    /// DISCONNECT has set the session's expiry interval to 0.
     is_ending: bool,
 }
 
-/// Whether it is the session of a bridge at its own broker.
+/// Whether `name` is the session of a bridge at its own broker.
 fn is_own(name: &str) -> bool {
     name.starts_with('$')
 }
@@ -118,31 +120,31 @@ fn write(
     encode_publish(version, &PublishParts { topic, properties: &properties, payload, expiry }, &delivery, out);
 }
 
-/// What is retained on each topic, and since when.
+/// The retained message on each topic, and when it was stored.
 pub(super) type Retained = BTreeMap<String, (Message, Wall)>;
 
 pub(super) struct Broker {
-    /// 0 for one like mosquitto.
+    /// 0 for a mosquitto model.
     pub(super) id: u64,
     fault: Fault,
     guard: LoopGuard,
     last_number: u64,
-    /// When the last message came by a bridge.
+    /// When the last message arrived.
     seen_at: u64,
     pub(super) retained: Arc<Mutex<Retained>>,
     pub(super) sessions: BTreeMap<String, Session>,
     saved: (Retained, BTreeMap<String, Session>),
-    /// How many messages wait in a queue at most.
+    /// The maximum number of unsent messages in a queue.
     pub(super) limit: usize,
-    /// How many bridges lead to it or from it.
+    /// How many bridges connect to or from this broker.
     pub(super) ways: usize,
-    /// The messages that a client with a lasting session gets.
+    /// The messages that a subscriber with a persistent session would receive.
     pub(super) received: Vec<Message>,
-    /// Those that a queue has dropped or that have expired there, and whether a bridge makes up for that.
+    /// The messages that a queue has dropped or expired, and whether a bridge compensates for each.
     pub(super) dropped: Vec<(Message, bool)>,
 }
 
-/// When a value was published, as a broker of ours tells it.
+/// When a value was published, as a Nightjar broker reports it.
 pub(super) fn published((message, at): &(Message, Wall), own: u64, now: Wall) -> Option<Published> {
     let of_client = || Stamp::of_retained(own, *at, &message.topic, message.payload.as_bytes());
     message.stamp.unwrap_or_else(of_client).published(now)
@@ -219,7 +221,7 @@ impl Broker {
         }
     }
 
-    /// What the broker sends on a connection now.
+    /// Takes the bytes that the broker sends on a connection now.
     pub(super) fn send(&mut self, name: &str, time: Time) -> Vec<u8> {
         let session = self.session(name);
         let (_, version) = session.connection.expect("it is connected");
@@ -236,7 +238,7 @@ impl Broker {
         std::mem::take(&mut session.output)
     }
 
-    /// Handles bytes of a connection.
+    /// Handles input from a connection.
     pub(super) fn receive(&mut self, name: &str, bytes: &[u8], time: Time) {
         let session = self.session(name);
         let (_, version) = session.connection.expect("it is connected");
@@ -250,7 +252,7 @@ impl Broker {
             } else {
                 self.handle_packet(name, decode(&frame, version).expect("a packet"), version, time, &mut answer);
             }
-            // Messages that the packet has made room for come before the answer to the next one.
+            // Messages for which this packet has freed the window precede the response to the next packet.
             self.session(name).output.append(&mut answer);
             self.session(name).output = self.send(name, time);
         }
@@ -277,7 +279,7 @@ impl Broker {
         };
         let mut is_new = true;
         if publish.qos == QoS::ExactlyOnce {
-            // Ours tells by a digest that an identifier is used for another message.
+            // Nightjar detects by a digest that an identifier is reused for another message.
             let has_digests = self.id != 0 && self.fault != Fault::SessionsShareIdentifiers;
             let before = self.session(name).inbound.insert(publish.packet_id, message.clone());
             is_new = self.id != 0 && before.is_none_or(|before| has_digests && before.payload != message.payload);
@@ -361,7 +363,7 @@ impl Broker {
         }
     }
 
-    /// Queues what is retained on `topic` for a bridge of this broker once more, or its deletion.
+    /// Queues the retained message of `topic`, or its deletion, again for a bridge of this broker.
     pub(super) fn send_again(&mut self, name: &str, topic: String, older: Option<Stamp>, time: Time) {
         let older = older.filter(|older| older.is_timed);
         let stamp = Some(older.map_or(self.stamp("", true, time), |older| older.of_deletion(self.id)));
@@ -382,7 +384,7 @@ impl Broker {
         self.arrive("", message, false, time);
     }
 
-    /// A message arrives by the session `from`, or from a client if that is empty.
+    /// Handles a message from the session `from`, or from a client if `from` is empty.
     fn arrive(&mut self, from: &str, mut message: Message, is_repeated: bool, time: Time) {
         if self.id == 0 {
             return self.route(from, &message, true, time);
@@ -403,7 +405,7 @@ impl Broker {
         self.route(from, &message, !is_outdated || self.fault == Fault::LastValueCounts, time);
     }
 
-    /// Asks the guard against loops.
+    /// Asks the loop guard whether the message is a duplicate.
     fn has_seen(&mut self, from: &str, message: &Message, is_repeated: bool, time: Time) -> bool {
         let quality = match self.fault {
             Fault::FirstCopyCounts => Quality::default(),
@@ -420,7 +422,7 @@ impl Broker {
                 return true;
             }
         }
-        // The fault: a lap is measured from the first time, and not from when the content was last passed on.
+        // This fault measures the loop window from the content's first arrival instead of its last forwarding.
         let first = self.received.iter().position(|first| first.payload == message.payload);
         if self.fault == Fault::ContentAges && first.is_some_and(|first| first + 5 < self.received.len()) {
             return false;
@@ -436,7 +438,7 @@ impl Broker {
         }
     }
 
-    /// Passes a message on to all other sessions. `is_newest`: it replaces the retained value.
+    /// Routes a message to all other sessions. `is_newest`: it replaces the retained value.
     fn route(&mut self, from: &str, message: &Message, is_newest: bool, time: Time) {
         let (id, number, Message { topic, retain, .. }) = (self.id, message.number(), message);
         time.tell(format_args!(
@@ -452,7 +454,8 @@ impl Broker {
         }
         for (name, session) in self.sessions.iter_mut().filter(|(name, _)| *name != from) {
             let matching = session.filters.iter().filter(|(filter, _)| topic::matches(filter, &message.topic));
-            // While a replay is asked for, a retained message looks like part of it, and is left out if there is a newer one.
+            // While a replay is requested, a retained message looks like part of it, and is dropped if there is a newer
+            // value.
             let is_asked = |options: &SubscriptionOptions| options.retain_handling == RetainHandling::Always;
             if message.retain && matching.clone().any(|(_, options)| options.identifier.is_some() && is_asked(options))
             {

@@ -1,11 +1,11 @@
-//! Three to five brokers in chains, rings, stars and pairs, on a clock of their own. One of them may be like mosquitto. Links fail
-//! for seconds and for minutes, lines are slow, rules and client identifiers change, queues overflow, messages expire, and the
-//! mosquitto loses power.
+//! Simulates three to five brokers in chains, rings, stars and pairs, on a virtual clock. One broker may behave like
+//! mosquitto. Links fail for seconds or minutes, networks are slow, rules and client IDs change, queues overflow,
+//! messages expire, and mosquitto loses power.
 //!
-//! After some quiet every message has come to every broker, retained values are the newest everywhere, and nothing circles. Each
-//! [`Fault`] can be switched on, and then a seed finds it.
+//! Once the network has settled, every broker must have received every message and have the newest retained values, and
+//! no message may circulate. Each [`Fault`] can be injected, and some seed must then detect it.
 //!
-//! `NIGHTJAR_MODEL_SEEDS=FIRST..END` tries other seeds. With a single one, all that happens is printed.
+//! `NIGHTJAR_MODEL_SEEDS=FIRST..END` selects other seeds. With a single seed, the test prints every event.
 
 mod bridge;
 mod broker;
@@ -19,10 +19,10 @@ use std::sync::LazyLock;
 
 /// More steps than any world needs to become quiet.
 const MAX_STEPS: usize = 20_000;
-/// Bytes a millisecond of a slow line, which is 40 kbit/s, and of a large message.
+/// The bytes per millisecond of a slow network (40 kbit/s), and the size of a large message.
 const SLOW: usize = 5;
 const LARGE: usize = 40_000;
-/// Each of these carries every topic both ways at QoS 2.
+/// Each rule set forwards every topic in both directions at QoS 2.
 const RULES: [&[&str]; 5] = [
     &["# both 2"],
     &["a/# both 2", "b/# both 2"],
@@ -34,39 +34,39 @@ const RULES: [&[&str]; 5] = [
 /// The length of the longest of [`RULES`].
 const MAX_RULES: usize = 3;
 
-/// What bridges once did wrong.
+/// A bug that can be injected, to show that the model detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     None,
     /// Stamps are forgotten after the window.
     StampsAge,
-    /// A message without a stamp that has waited for its link is not taken for one that comes back.
+    /// An unstamped message that was delayed by an outage is not recognized when it returns.
     ContentAges,
-    /// The first copy counts, however bad it is.
+    /// The first copy wins, even if a better one follows.
     FirstCopyCounts,
-    /// What the remote has replaces what is here.
+    /// The remote's value always replaces the local one.
     RemoteIsRight,
-    /// What the remote last had is not kept, so a value that was deleted here or has expired comes back.
+    /// The remote's last values are not kept, so a value that was deleted locally or has expired reappears.
     ValuesAreForgotten,
     /// An older value replaces a newer one.
     LastValueCounts,
-    /// A value that the remote lacks altogether is not sent again.
+    /// A value that the remote lacks entirely is not resent.
     MissingValuesStayAway,
-    /// After a change of rules all packet identifiers are released ahead.
+    /// After a change of rules, all packet identifiers are released in advance.
     AllIdentifiersAreReleased,
-    /// Packet identifiers of one session are held against another.
+    /// Packet identifiers of one session make messages of another look like duplicates.
     SessionsShareIdentifiers,
     /// The acknowledgement timeout runs while the acknowledgement is behind a large message of the remote.
     AnswersOvertake,
-    /// The session of an old name is not ended.
+    /// The session of an old client ID is not ended.
     OldSessionStays,
-    /// It is ended while messages wait there, or before PUBCOMP.
+    /// The old session is ended while it has queued messages, or before PUBCOMP.
     OldSessionEndsEarly,
-    /// What both sessions have got arrives twice.
+    /// A message that both sessions have received arrives twice.
     BothSessionsDeliver,
-    /// Filters are unsubscribed before those that replace them are there.
+    /// Old filters are unsubscribed before their replacements are in place.
     OldFiltersGoFirst,
-    /// Copies that have waited since other rules held all count.
+    /// All copies that were queued under earlier rules are delivered.
     OldListsAreForgotten,
 }
 
@@ -90,7 +90,7 @@ impl Random {
 struct Time(u64);
 
 impl Time {
-    /// Prints what happens now, if a single seed is tried.
+    /// Prints an event, if only one seed is run.
     fn tell(self, what: std::fmt::Arguments<'_>) {
         static IS_WANTED: LazyLock<bool> = LazyLock::new(|| seeds().count() == 1);
         if *IS_WANTED {
@@ -107,15 +107,15 @@ impl Time {
     }
 }
 
-/// What a world is like, and what happens in it besides links that fail.
+/// The topology of a world, and the events that occur in it besides link failures.
 #[derive(Clone, Copy, Debug)]
 struct Kind {
     has_circle: bool,
-    /// The last broker is one.
+    /// The last broker behaves like mosquitto.
     has_mosquitto: bool,
-    /// Bridges to it speak MQTT 3.1.1, which has no stamps.
+    /// Bridges to mosquitto use MQTT 3.1.1, which has no stamps.
     is_before_5: bool,
-    /// The last bridge carries everything at QoS 0, beside another one.
+    /// The last bridge forwards everything at QoS 0, in parallel to another bridge.
     has_worse_way: bool,
     is_slow: bool,
     changes_rules: bool,
@@ -131,12 +131,13 @@ struct World {
     bridges: Vec<Bridge>,
     time: Time,
     random: Random,
-    /// By their numbers.
+    /// The published messages, indexed by their numbers.
     published: Vec<Message>,
-    /// So many were published before the mosquitto had its subscriptions again after a power cut: it may have lost them.
+    /// How many messages were published before mosquitto regained its subscriptions after a power cut. It may have lost
+    /// those.
     lost_with_power: usize,
     is_recovering: bool,
-    /// Those that the mosquitto has got while a bridge had two sessions there, or subscriptions of two kinds.
+    /// The messages that mosquitto received while a bridge had two sessions there, or both old and new subscriptions.
     may_repeat: BTreeSet<usize>,
 }
 
@@ -157,7 +158,7 @@ impl World {
             has_mosquitto,
             is_before_5: has_mosquitto && random.one_in(3),
             has_worse_way: shape == 3 && !has_mosquitto && random.one_in(2),
-            // Without stamps a lap has to be shorter than the window.
+            // Without stamps, a trip around the cycle must be shorter than the loop window.
             is_slow: !(has_circle && has_mosquitto) && random.one_in(5),
             changes_rules: random.one_in(2),
             changes_names: random.one_in(2),
@@ -213,7 +214,7 @@ impl World {
         self.bridges.iter().any(|bridge| bridge.is_switching && self.brokers[bridge.ends[1]].id == 0)
     }
 
-    /// Runs until nothing is left to do for the links that are there.
+    /// Runs until the connected bridges have nothing left to do.
     fn settle(&mut self) -> Result<(), String> {
         for _ in 0..MAX_STEPS {
             self.step();
@@ -228,7 +229,7 @@ impl World {
     fn publish(&mut self) {
         let (kind, number, random) = (self.kind, self.published.len(), &mut self.random);
         let (node, retain) = (random.below(self.brokers.len()), random.one_in(2));
-        // A mosquitto takes the last value that comes, so with one each topic has its clients at one broker.
+        // mosquitto keeps the last value to arrive, so in its worlds each topic is published on only one broker.
         let topic = format!("{}/{}", ["a", "b"][random.below(2)], if kind.has_mosquitto { node } else { node % 2 });
         let spaces = if kind.is_slow && random.one_in(15) { LARGE } else { 0 };
         let payload =
@@ -255,7 +256,7 @@ impl World {
         (self.is_recovering, self.lost_with_power) = (true, self.published.len());
     }
 
-    /// Something happens.
+    /// Performs one random event.
     fn happen(&mut self) -> Result<(), String> {
         let (kind, last) = (self.kind, self.brokers.len() - 1);
         let number = self.random.below(self.bridges.len());
@@ -271,7 +272,7 @@ impl World {
             }
             6 if kind.changes_names => bridge.rename(&mut self.brokers, self.time),
             12 if kind.loses_power && self.random.one_in(3) => {
-                // As without persistence.
+                // This simulates a broker without persistence.
                 self.brokers[last].forget();
                 self.lose_power();
             }
@@ -294,7 +295,7 @@ impl World {
         self.bridges.iter_mut().for_each(|bridge| bridge.is_up = true);
         self.settle()?;
         self.check_messages()?;
-        // What a remote has lost or dropped while it was connected is mended at the next connection, a bridge further each time.
+        // Values that a connected remote has lost or dropped are repaired at the next connection, one hop per round.
         let Kind { has_mosquitto, has_limits, has_expiry, .. } = self.kind;
         for _ in 0..if has_mosquitto || has_limits || has_expiry { self.brokers.len() } else { 0 } {
             self.time.0 += 60_000;
@@ -310,14 +311,14 @@ impl World {
         let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped);
         let dropped: BTreeSet<usize> = dropped.filter_map(|(message, _)| message.number()).collect();
         let is_exact = !kind.has_mosquitto || !(kind.has_circle || kind.loses_power);
-        // Otherwise retained messages are sent again, or cannot be told from a replay.
+        // Otherwise retained messages are resent, or cannot be distinguished from a replay.
         let is_calm =
             !(kind.changes_rules || kind.has_limits || kind.has_expiry || kind.has_worse_way || kind.is_before_5);
         for (node, broker) in self.brokers.iter().enumerate() {
             for message in &self.published[self.lost_with_power..] {
                 let Some(number) = message.number() else { continue };
                 let times = broker.received.iter().filter(|other| other.number() == Some(number)).count();
-                // Of two retained copies the first one counts, at any QoS.
+                // Of two retained copies the first one wins, at any QoS.
                 let may_be_missed = dropped.contains(&number) || (message.retain && kind.has_worse_way);
                 // If a cut has left the old session with the identifier of a replay, its copy is not recognized.
                 let is_unrecognized = kind.changes_names && dropped.contains(&number);
@@ -336,19 +337,20 @@ impl World {
         let (kind, retained) = (self.kind, self.published.iter().filter(|message| message.retain));
         let mut newest: BTreeMap<&str, Option<usize>> =
             retained.map(|message| (&*message.topic, message.number().filter(|_| message.expires.is_none()))).collect();
-        // A replay does not show what a remote has not any more: if it drops the deletion too, nothing tells.
+        // A replay does not show deletions, so the bridge cannot notice one that the remote has dropped.
         let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped);
         for (message, _) in dropped.filter(|(message, is_ours)| message.retain && !is_ours) {
             newest.retain(|topic, value| *topic != message.topic || value.is_some());
-            // Before MQTT 5 a change of rules may take the older value back there, if the newest one has not fit into its queue.
+            // Before MQTT 5, a change of rules may restore an older value if the newest one overflowed the remote's
+            // queue.
             let may_go_back = kind.is_before_5 && kind.changes_rules;
             newest.retain(|_, value| !may_go_back || value.is_none() || *value != message.number());
         }
-        // Nor if it has lost the deletion with its power.
+        // The bridge also cannot notice a deletion that the remote has lost in a power cut.
         let since = &self.published[self.lost_with_power..];
         let has_changed = |topic: &str| since.iter().any(|message| message.retain && message.topic == topic);
         newest.retain(|topic, value| value.is_some() || !kind.loses_power || has_changed(topic));
-        // Of values without a time the newest is not known if they come by two ways, or from the past.
+        // Values without a timestamp cannot be ordered if they arrive over two paths, or from restored data.
         if kind.has_mosquitto && (kind.has_circle || kind.loses_power) {
             let of_mosquitto = (self.brokers.len() - 1).to_string();
             newest.retain(|topic, _| !kind.is_before_5 && !topic.ends_with(&of_mosquitto));
@@ -364,7 +366,7 @@ impl World {
         Ok(())
     }
 
-    /// No session of an old name is left, unless a power cut has brought it back.
+    /// Checks that no session of an old client ID remains, unless a power cut has restored it.
     fn check_sessions(&self) -> Result<(), String> {
         let names = self.brokers.iter().flat_map(|broker| broker.sessions.keys()).filter(|name| !name.starts_with('$'));
         let mut old = names.filter(|name| !self.bridges.iter().any(|bridge| bridge.name() == *name));

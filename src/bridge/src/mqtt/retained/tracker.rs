@@ -1,12 +1,12 @@
-//! Makes retained messages the same on both sides.
+//! Tracks the retained values of both brokers, and decides which of two values is newer.
 //!
-//! What was published while the connection was down is in the two sessions, but not everything: a remote keeps no messages
-//! of QoS 0, and what was on its way is lost. So the remote is asked for its retained messages at each connection (`replay`).
-//! What still waits there may be older than its answer, or than ours: it arrives, but not as the retained value.
+//! The remote's value is not always the newer one. A remote that has lost power restarts with older values, and a local
+//! message may have expired, or been dropped or refused in transit. Two values are compared by their publication times
+//! if both have one. Otherwise the tracker uses the value that the remote was last known to have. If the local value is
+//! newer, the bridge resends it.
 //!
-//! Its values are not always the newer ones: a remote that lost power has older ones again, and a message of ours may have
-//! expired, or was dropped or refused on its way. So each is judged by the time of publishing, if both have one, else by
-//! what the remote had before. Where ours is the newer one, it is sent again.
+//! A message in the remote's backlog may be older than the replay, or than the local value. Such a message is forwarded
+//! without its retain flag.
 
 use crate::mqtt::memory::{RemoteValues, hash_topic, hash_value};
 use nightjar_base::{Tick, Wall, fnv1a};
@@ -14,27 +14,27 @@ use nightjar_broker::RetainedValue;
 use nightjar_policy::Stamp;
 use std::collections::{HashMap, HashSet};
 
-/// For how many milliseconds a message counts that may not be retained here yet.
+/// How long a forwarded value is assumed to be pending, although this broker has not retained it yet.
 const PENDING_MS: u64 = 10_000;
-/// Beyond so many they are forgotten early.
+/// Beyond this number, pending values are forgotten early.
 const MAX_PENDING: usize = 16_384;
-/// How many topics are remembered that the remote has sent, and values that it has refused.
+/// Limits of the remembered topics, and of the remembered values that the remote has refused.
 const MAX_TOPICS: usize = 1_000_000;
 const MAX_REFUSED: usize = 4_096;
 
-/// What this broker has retained on a topic.
+/// Looks up this broker's retained value on a topic.
 type Lookup = Box<dyn Fn(&str) -> Option<RetainedValue> + Send>;
 
-/// What to do with a retained message that the remote sends once more.
+/// How a replayed value compares with the local one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Replayed {
-    /// It is newer than what is here.
+    /// The replayed value is newer.
     News,
-    /// It is here, or ours is on its way.
+    /// This broker already knows the replayed value, so nothing has to be done.
     Known,
-    /// It has not been here, but ours is on its way, and will replace it.
+    /// The replayed value is unknown here, but a local value is in transit and will replace it.
     Overtaken,
-    /// Ours is newer: the remote gets it again.
+    /// The local value is newer, and must be resent.
     Outdated,
 }
 
@@ -43,73 +43,75 @@ pub(crate) enum Replayed {
 struct Pending {
     value: u32,
     at: (Tick, Wall),
-    /// Whether it says when it was published.
+    /// Whether the message has a publication time.
     is_timed: bool,
 }
 
-/// A value that has come with QoS 0, so that nobody says whether this broker has taken it.
+/// A value that arrived with QoS 0, so no acknowledgement shows whether this broker has accepted it.
 #[derive(Clone, Copy, Debug)]
 struct Unconfirmed {
-    /// Hashes of the topic and of the value, and what the remote was known to have before.
+    /// Hashes of the topic and the value. `before` is the remote's previously known value.
     entry: (u64, u32),
     before: Option<u32>,
     at: Wall,
 }
 
-/// A value that this broker has not answered yet.
+/// A value from the remote that this broker has not acknowledged yet.
 #[derive(Clone, Debug)]
 struct Unanswered {
-    /// Its topic here.
+    /// The local topic.
     topic: String,
     /// Hashes of the topic and of the value.
     entry: (u64, u32),
-    /// It was published here, and another bridge has taken it to the remote.
+    /// The value was published locally, and another bridge has carried it to the remote.
     is_own: bool,
-    /// This broker may have had it before, and a later one since.
+    /// The message has the DUP flag, so this broker may have received it before, and a later value since.
     is_repeated: bool,
 }
 
-/// What messages that wait at the remote may be older than.
+/// The values that may be newer than the messages in the remote's backlog.
 #[derive(Debug, Default)]
 struct Newer {
-    /// What was retained here since this time may be on its way to the remote.
+    /// Local values retained since this time may be in transit to the remote.
     queued_since: Wall,
-    /// Hashes of the topics whose value was sent to the remote, or has come from it with QoS 0, which overtakes.
+    /// Hashes of the topics whose value was sent to the remote. `overtaken` has those whose value arrived with QoS 0,
+    /// which overtakes the backlog.
     sent: HashSet<u64>,
     overtaken: HashSet<u64>,
 }
 
-/// Tells which of the remote's retained messages are news here.
+/// Decides which of the remote's retained messages are new to this broker.
 pub(crate) struct RetainedHere {
     lookup: Lookup,
-    /// The node id in our own stamps.
+    /// The node ID in this broker's stamps.
     node: u64,
-    /// What the remote has.
+    /// The values that the remote is known to have.
     pub(crate) values: RemoteValues,
     /// Hashes of the topics that the remote has sent on this connection, and of their last values.
     of_remote: HashMap<u64, u32>,
-    /// By the hash of the topic.
+    /// The last forwarded value of each local topic, by the topic's hash.
     pending: HashMap<u64, Pending>,
-    /// Retained messages of the remote that this broker has not answered yet, by packet identifier.
+    /// The remote's retained messages that this broker has not acknowledged yet, by packet identifier.
     unanswered: HashMap<u16, Unanswered>,
-    /// Hashes of the topics of our values of QoS 2 without PUBCOMP, by packet identifier: the remote may retain them only then.
+    /// Topic hashes of outgoing QoS 2 values that await PUBCOMP, by packet identifier. The remote may not retain a
+    /// value before its exchange is complete.
     incomplete: HashMap<u16, u64>,
-    /// By the topic here.
+    /// The unconfirmed QoS 0 values, by local topic.
     unconfirmed: HashMap<String, Unconfirmed>,
-    /// Values of ours that the remote has refused: hashes of topic and payload.
+    /// Local values that the remote has refused, as hashes of topic and payload.
     refused: HashSet<u64>,
-    /// Hashes of the topics that the remote gets again because of this replay.
+    /// Hashes of the topics that were resent because of the current replay.
     sent_again: HashSet<u64>,
-    /// Since when this broker has messages that the remote does not have yet.
+    /// Local values retained at or after this time may not have reached the remote before its replay.
     asked_at: Wall,
-    /// `None` if nothing waits at the remote.
+    /// `None` if the remote has no backlog.
     newer: Option<Newer>,
-    /// Hashes of the topics on which a message of QoS 0 has come since the remote was asked. It did not wait, and may have
-    /// overtaken the replay.
+    /// Hashes of the topics on which a QoS 0 message has arrived since the replay was requested. Such a message is not
+    /// queued, and may have overtaken the replay.
     just_published: HashSet<u64>,
-    /// A message has come of which it is not known whether it is the remote's newest.
+    /// A value has arrived that may not be the remote's newest, so the replay must be repeated.
     has_doubt: bool,
-    /// The remote has an older value again than it had.
+    /// The remote has reverted to an older value.
     has_gone_back: bool,
     /// This broker has other bridges.
     pub(crate) has_other_ways: bool,
@@ -137,18 +139,19 @@ impl RetainedHere {
         }
     }
 
-    /// The remote has kept the session, and may have messages that wait there. What was retained here before `queued_since` does
-    /// not wait here. `sent`: topics whose values it has got on an earlier connection, after something that still waits.
+    /// Records that the remote has kept the session, and may have a backlog. Local values retained before
+    /// `queued_since` have left the local queue. `sent` has the topics whose values an earlier connection sent after
+    /// part of that backlog was queued.
     pub(crate) fn expect_backlog(&mut self, queued_since: Wall, sent: HashSet<u64>) {
         self.newer = Some(Newer { queued_since, sent, ..Newer::default() });
     }
 
-    /// Those topics, at the end of a connection.
+    /// Takes the topics whose values were sent during the backlog, for the next connection.
     pub(crate) fn take_sent(&mut self) -> HashSet<u64> {
         self.newer.take().map(|newer| newer.sent).unwrap_or_default()
     }
 
-    /// A value of `topic` is sent with QoS 2.
+    /// Records that a value of `topic` was sent with QoS 2.
     pub(crate) fn record_incomplete(&mut self, packet_id: u16, topic: &str) {
         self.incomplete.insert(packet_id, hash(topic));
     }
@@ -160,37 +163,40 @@ impl RetainedHere {
         }
     }
 
-    /// The topics of those that are not complete at the end of a connection: the next one completes them.
+    /// Takes the topics of the incomplete QoS 2 exchanges. The next connection completes them.
     pub(crate) fn take_incomplete(&mut self) -> impl Iterator<Item = u64> {
         self.incomplete.drain().map(|(_, topic)| topic)
     }
 
-    /// Whether a value that has crossed another one is passed on without the retain flag. Where it may come by another way too, it
-    /// would arrive twice for that: there it is left to the next replay, except just after an outage.
+    /// Whether a value that has crossed a local one in transit loses its retain flag. If it can also arrive over
+    /// another bridge, it would then be delivered twice. The next replay resolves such a crossing instead, except just
+    /// after an outage.
     pub(crate) fn minds_crossings(&self) -> bool {
         !self.has_other_ways || self.newer.is_some()
     }
 
-    /// The remote is asked when it has what was retained here until `now`: what is retained later is newer than its answer.
+    /// Records that the replay will follow all local values retained before `now`. Later values are newer than the
+    /// replay.
     pub(crate) fn record_queued_until(&mut self, now: Wall) {
         self.asked_at = now;
     }
 
-    /// The remote is asked for its retained messages.
+    /// Records that a replay was requested.
     pub(crate) fn begin_replay(&mut self) {
         self.just_published.clear();
         self.sent_again.clear();
-        // The rest of an earlier connection's replay is old for a harmless reason.
+        // The remainder of an earlier connection's replay is old, which does not show that the remote has reverted.
         (self.has_doubt, self.has_gone_back) = (false, false);
     }
 
-    /// Nothing waits at the remote any more. Returns whether it has to be asked again, and whether it has older data than it had.
+    /// Records the end of the remote's backlog. Returns whether the replay must be repeated, and whether the remote has
+    /// reverted to older data.
     pub(crate) fn end_backlog(&mut self) -> (bool, bool) {
         self.newer = None;
         (std::mem::take(&mut self.has_doubt), std::mem::take(&mut self.has_gone_back))
     }
 
-    /// What this broker has retained on `topic`.
+    /// This broker's retained value on `topic`.
     pub(crate) fn local_value(&self, topic: &str) -> Option<RetainedValue> {
         (self.lookup)(topic)
     }
@@ -205,8 +211,8 @@ impl RetainedHere {
         stamp.node == self.node
     }
 
-    /// Records a retained message for this broker: its topic at the remote, and here. The value counts as known when
-    /// this broker has answered. `packet_id` is `None` at QoS 0: then only when it is found here later.
+    /// Records a retained message that is forwarded to this broker. The value counts as known once this broker has
+    /// acknowledged it. At QoS 0, `packet_id` is `None`, and a later lookup must confirm the value.
     pub(crate) fn record(
         &mut self,
         (there, here): (&str, &str),
@@ -236,15 +242,15 @@ impl RetainedHere {
         }
     }
 
-    /// More about the message that was just recorded: whether it has been published here, and whether it has the DUP flag.
+    /// Adds to the message that was just recorded whether it was published locally, and whether it has the DUP flag.
     pub(crate) fn record_origin(&mut self, packet_id: u16, is_own: bool, is_repeated: bool) {
         if let Some(unanswered) = self.unanswered.get_mut(&packet_id) {
             (unanswered.is_own, unanswered.is_repeated) = (is_own, is_repeated);
         }
     }
 
-    /// The connection has ended: looks which values this broker has taken without saying so. Otherwise they would count as ours,
-    /// and go back over newer ones.
+    /// Looks up which values this broker has accepted without acknowledging them. Otherwise they would count as local
+    /// values, and overwrite newer ones at the remote.
     pub(crate) fn end_connection(&mut self) {
         self.confirm_values();
         for (_, Unanswered { topic, entry, is_own, .. }) in self.unanswered.drain() {
@@ -254,12 +260,12 @@ impl RetainedHere {
         }
     }
 
-    /// Looks which of the values of QoS 0 this broker has taken: it has them, or later ones.
+    /// Confirms each QoS 0 value if this broker has that value or a later one.
     pub(crate) fn confirm_values(&mut self) {
         for (here, Unconfirmed { entry: (topic, value), before, at }) in self.unconfirmed.drain() {
             let is_unchanged = self.values.get_entry(topic) == before;
             let is_known = match (self.lookup)(&here) {
-                // An older one may have been answered since.
+                // An older value may have been acknowledged in the meantime.
                 Some(ours) if hash_value(ours.message.payload()) == value => true,
                 Some(ours) => ours.at > at && is_unchanged,
                 None => value == hash_value(b"") && is_unchanged,
@@ -270,11 +276,11 @@ impl RetainedHere {
         }
     }
 
-    /// This broker has answered a message of the remote. What it has refused was never here, so that it is missing here later
-    /// says nothing.
+    /// Records this broker's acknowledgement of a message from the remote. A refused value is forgotten, so that its
+    /// absence is not mistaken for a local deletion.
     pub(crate) fn record_answer(&mut self, packet_id: u16, is_taken: bool) {
         let Some(Unanswered { topic, entry, is_own, is_repeated }) = self.unanswered.remove(&packet_id) else { return };
-        // This broker answers the repetition of a message of QoS 2 without taking it again.
+        // This broker acknowledges a retransmitted QoS 2 message without retaining it again.
         let is_unchanged = || {
             (self.lookup)(&topic)
                 .is_some_and(|ours| Some(hash_value(ours.message.payload())) == self.values.get_entry(entry.0))
@@ -287,7 +293,7 @@ impl RetainedHere {
         }
     }
 
-    /// A value of `topic` has come with QoS 0, in a replay or not.
+    /// Records that a value of `topic` has arrived with QoS 0, which overtakes queued messages.
     pub(crate) fn record_overtaking(&mut self, topic: &str, is_replay: bool) {
         if !is_replay {
             remember(&mut self.just_published, hash(topic));
@@ -297,7 +303,7 @@ impl RetainedHere {
         }
     }
 
-    /// A value of `topic` was sent to the remote.
+    /// Records that a value of `topic` was sent to the remote.
     #[inline]
     pub(crate) fn record_sent(&mut self, topic: &str) {
         if let Some(newer) = &mut self.newer {
@@ -305,8 +311,9 @@ impl RetainedHere {
         }
     }
 
-    /// Looks whether a value without a time is one that the remote had before ours. If a client there had published it once more,
-    /// and it `would_have_waited` for the bridge, it would have come before the replay: so the remote has older data.
+    /// Detects a revert from a value without a timestamp that a local value had replaced. If a remote client had
+    /// republished the value, and the message `would_have_waited` for the bridge, it would have arrived before the
+    /// replay. The remote must therefore have older data.
     pub(crate) fn recognize_older(&mut self, (there, here): (&str, &str), payload: &[u8], would_have_waited: bool) {
         let (entry, here) = ((hash_topic((there, here)), hash_value(payload)), hash(here));
         let is_untouched =
@@ -317,7 +324,7 @@ impl RetainedHere {
         }
     }
 
-    /// Judges a message of a replay by its topic at the remote, and here. News are passed on, and recorded then.
+    /// Compares a replayed message with the local value. The caller records a newer value when it forwards the message.
     pub(crate) fn judge(
         &mut self,
         (there, here): (&str, &str),
@@ -328,7 +335,7 @@ impl RetainedHere {
         let judged = self.compare((there, here), payload, stamp, times);
         let topic = hash_topic((there, here));
         self.values.record_shown(topic);
-        // What is pending may not be taken.
+        // This broker may still refuse a pending value.
         if matches!(judged, Replayed::Known | Replayed::Outdated)
             && !(self.pending.contains_key(&hash(here)) && self.is_unanswered(hash_value(payload)))
         {
@@ -354,18 +361,20 @@ impl RetainedHere {
             return Replayed::Known;
         }
         let is_own = stamp.is_some_and(|stamp| self.is_own(stamp));
-        // A message of ours that it had replaced before.
+        // The remote shows a locally published value that it had already replaced.
         let has_changed = is_own && before.is_some_and(|before| before != value);
         let Some(ours) = (self.lookup)(here) else {
             let is_deleted_since = self.newer.as_ref().is_some_and(|newer| newer.sent.contains(&hash(here)));
-            // A Nightjar keeps its value when it acknowledges an older one, and the deletion may be queued behind that.
+            // A Nightjar broker keeps its value when it acknowledges an older one, and the deletion may be queued
+            // behind that older one.
             let was_here = self.values.was_replaced((hash_topic((there, here)), value));
             if is_deleted_since && (before == Some(hash_value(b"")) || was_here) && stamp.is_some() {
-                // The deletion has crossed it. What was published after that arrives by itself.
+                // The local deletion has crossed this value. Any later value arrives as a normal message.
                 return Replayed::Overtaken;
             }
-            // It was deleted here, or what has replaced it has expired. A data folder that was restored knows of neither. But
-            // if it has expired itself, the remote still has it only because somebody has renewed it.
+            // The value was deleted locally, or its replacement has expired. A restored data directory has no record of
+            // either. But if the value itself has expired, the remote still has it only because a client has renewed
+            // it.
             let is_renewed = self.values.expires(hash_topic((there, here)));
             let is_old = (before == Some(value) && !is_renewed) || (is_own && before.is_some());
             self.has_gone_back |= is_old && has_changed;
@@ -380,7 +389,7 @@ impl RetainedHere {
             (Some(theirs), Some(ours)) if theirs > ours => Replayed::News,
             _ if is_queued && before == Some(value) => Replayed::Known,
             _ if is_queued => Replayed::Overtaken,
-            // Ours came without a time, from a broker that gives none: it was published before it was retained here.
+            // The local value came from a broker without timestamps, so it was published before it was retained here.
             (Some(theirs), None) if theirs.is_after(ours.at) => Replayed::News,
             (theirs, ours_at) if is_own || before == Some(value) || (theirs.is_some() && ours_at.is_some()) => {
                 self.has_gone_back |= has_changed;
@@ -390,8 +399,9 @@ impl RetainedHere {
         }
     }
 
-    /// Whether the message with this stamp would replace a later one at the remote. One of the remote that tells no time is as new
-    /// as its arrival: since it has replaced ours here, ours must not replace it there.
+    /// Whether the outgoing message with this stamp would replace a later value at the remote. A remote value without a
+    /// timestamp is dated by its arrival. It has replaced the local value here, so the local value must not replace it
+    /// there.
     pub(crate) fn has_newer(&self, (there, here): (&str, &str), stamp: Option<Stamp>, now: Wall) -> bool {
         let Some((stamp, published)) = stamp.and_then(|stamp| Some((stamp, stamp.published(now)?))) else {
             return false;
@@ -401,17 +411,18 @@ impl RetainedHere {
             return true;
         }
         let Some(ours) = (self.lookup)(here).filter(|ours| ours.published > Some(published)) else { return false };
-        // What has replaced a message of a client here follows it in the queue, unless the remote has it already.
+        // The successor of a locally published message follows it in the queue, unless the remote already has the
+        // successor.
         let value = hash_value(ours.message.payload());
         !self.is_own(&stamp) || self.values.has((there, here), value) || last.is_some_and(|last| last.value == value)
     }
 
-    /// Whether the remote was last known to have this value, and another one is here.
+    /// Whether the remote was last known to have this value, while this broker has a different one.
     pub(crate) fn is_old(&self, (there, here): (&str, &str), payload: &[u8]) -> bool {
         self.values.get((there, here)) == Some(hash_value(payload)) && self.is_replaced(here, payload)
     }
 
-    /// Whether `payload` is not the value of `topic` any more.
+    /// Whether `payload` is no longer the local value of `topic`.
     pub(crate) fn is_replaced(&self, topic: &str, payload: &[u8]) -> bool {
         let is_coming = |last: &Pending| last.value != hash_value(payload) && self.is_unanswered(last.value);
         self.pending.get(&hash(topic)).is_some_and(is_coming)
@@ -423,7 +434,7 @@ impl RetainedHere {
     }
 
     fn outdated(&mut self, topic: &str, ours: &[u8]) -> Replayed {
-        // Overlapping filters bring a topic more than once.
+        // Overlapping filters replay a topic more than once.
         if self.refused.contains(&hash_message(topic, ours)) || self.sent_again.contains(&hash(topic)) {
             return Replayed::Known;
         }
@@ -431,16 +442,16 @@ impl RetainedHere {
         Replayed::Outdated
     }
 
-    /// The remote never accepts this value of ours: it is not sent again.
+    /// Records that the remote permanently refuses this local value, so that it is not resent.
     pub(crate) fn record_refused(&mut self, topic: &str, payload: &[u8]) {
         if self.refused.len() < MAX_REFUSED {
             self.refused.insert(hash_message(topic, payload));
         }
     }
 
-    /// Whether a retained message without a time is older than the value that the remote has by now, or gets from here.
-    /// `has_waited`: it has probably waited at the remote. `is_value`: it is no deletion. `goes_out`: whether a rule
-    /// carries the topic there.
+    /// Whether a retained message without a timestamp may be older than the value that the remote has, or is about to
+    /// receive. `has_waited`: the message probably comes from the backlog. `is_value`: it is not a deletion.
+    /// `goes_out`: whether an outgoing rule covers the topic.
     pub(crate) fn is_doubtful(
         &mut self,
         (there, here): (&str, &str),
@@ -454,7 +465,7 @@ impl RetainedHere {
             ours.is_some_and(|ours| self.values.get((there, here)) != Some(hash_value(ours.message.payload())))
         };
         let is_overtaken = newer.overtaken.contains(&topic);
-        // The next replay can bring a value back, but cannot tell of a deletion.
+        // The next replay can restore a value, but cannot report a deletion.
         let is_known = (is_overtaken && is_value) || newer.sent.contains(&topic);
         let is_doubtful =
             has_waited && (is_known || (!self.of_remote.contains_key(&topic) && goes_out() && is_on_its_way()));

@@ -29,7 +29,7 @@ impl AckOrder {
         self.flush(version, out);
     }
 
-    /// Passes on this broker's PUBACK or PUBREC.
+    /// Forwards this broker's PUBACK or PUBREC.
     #[inline]
     pub(super) fn acknowledged(&mut self, kind: PacketType, packet_id: u16, version: Version, out: &mut Vec<u8>) {
         match self.0.iter_mut().find(|entry| **entry == (packet_id, None)) {

@@ -4,7 +4,7 @@ use super::{Buffers, Forwarding, Splice, SpliceError, SpliceEvent};
 use nightjar_broker::OtherWay;
 use nightjar_mqtt::{Packet, PacketType, ReasonCode, Version, decode, decode_publish_from_server, encode_ack, frame};
 
-/// How many milliseconds a message waits before that is asked again.
+/// How long a message waits before the splice checks again whether the remote's own bridge forwards it.
 const OTHER_WAY_WAIT_MS: u64 = 5;
 
 impl Splice {

@@ -4,13 +4,14 @@ use nightjar_broker::internal::Reason;
 use nightjar_mqtt::{DecodeError, Disconnect, Message, PacketType, QoS, ReasonCode, SubAck};
 use nightjar_policy::Stamp;
 
-/// What the relay has to do besides passing bytes on.
+/// An event that the relay must handle, besides forwarding bytes.
 #[derive(Debug)]
 pub(crate) enum SpliceEvent {
-    /// The remote will never accept a message of this broker's queue. Call [`Splice::ack_dropped`] when it is stored as
-    /// a dead letter. `message` is `None` if it is still in the queue.
+    /// The remote will never accept a queued message. Call [`Splice::ack_dropped`](super::Splice::ack_dropped) once it
+    /// is stored as a dead letter. `message` is `None` if it must be read from the queue.
     DeadLetter { packet_id: u16, qos: QoS, why: DeadLetterReason, message: Option<Message> },
-    /// No rule matches a message of the remote. Call [`Splice::ack_unmatched`] when it is stored.
+    /// No rule matches a message from the remote. Call [`Splice::ack_unmatched`](super::Splice::ack_unmatched) once it
+    /// is stored.
     Unmatched { packet_id: u16, message: Message },
     /// The remote has accepted the control message with this sequence.
     ControlAccepted { sequence: u64 },
@@ -24,32 +25,32 @@ pub(crate) enum SpliceEvent {
     RemoteBridge { client_id: String, connected: bool },
     /// The remote answered PINGREQ.
     Pong,
-    /// The remote turned out not to know QoS 2: messages are sent with QoS 1 from now on.
+    /// The remote lacks QoS 2, so further messages are sent with QoS 1.
     WithoutQos2,
     /// The remote has temporarily refused a message, which will be retried.
     Throttled { packet_id: u16, reason: ReasonCode },
     /// The remote has an older retained message than this broker on this topic.
     Outdated { topic: String, stamp: Option<Stamp> },
-    /// A message of the remote was too large for this broker, or refused by it.
+    /// A message from the remote was too large for this broker, or this broker has refused it.
     Rejected { topic: String, why: String },
 }
 
 /// Why the remote will never accept a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeadLetterReason {
-    /// Its packet or its topic is too large, or its topic has too many levels.
+    /// The packet or the topic is too large, or the topic has too many levels.
     TooLarge,
-    /// The remote refused it with this reason code.
+    /// The remote refused the message with this reason code.
     Refused(ReasonCode),
-    /// The remote has repeatedly closed the connection at it.
+    /// The remote has repeatedly closed the connection after receiving the message.
     ClosedAt,
-    /// No rule matches it any more.
+    /// No rule matches the message any more.
     Unmatched,
-    /// It expired while it waited for a retry.
+    /// The message expired while it waited for a retry.
     Expired,
-    /// `exclude` or `filter` has removed it.
+    /// `exclude` or `filter` has removed the message.
     Filtered,
-    /// The filter has failed on it.
+    /// Evaluating `filter` for the message has failed.
     Expression,
 }
 

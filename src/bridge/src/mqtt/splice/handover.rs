@@ -1,8 +1,10 @@
-//! From the session of an old client identifier to that of the new one.
+//! Hands messages over from the session of an old client ID to the session of the new one.
 //!
-//! What is in flight to the old session is completed there: it alone knows the packet identifiers, and some remotes pass a message
-//! of QoS 2 on only at PUBREL. All later messages are held back for the new session. For a moment both sessions are subscribed, so
-//! the new one may bring again what the old one has brought last. That is known by its stamp; without one it arrives twice.
+//! In-flight messages are completed in the old session. Only that session knows their packet identifiers, and some
+//! remotes deliver a QoS 2 message only at PUBREL. All later messages wait for the new session.
+//!
+//! Both sessions are briefly subscribed, so the new one may repeat the last messages of the old one. The bridge
+//! recognizes those by their stamps. An unstamped message arrives twice.
 
 use crate::mqtt::retained::stamp_of;
 use crate::mqtt::splice::Splice;
@@ -12,23 +14,23 @@ use std::collections::{HashSet, VecDeque};
 
 /// How many of the old session's last messages are remembered.
 const MAX_TAKEN: usize = 65_536;
-/// For how many milliseconds the old session has had nothing to send before it is ended.
+/// How long the old session must have nothing to send before the bridge ends it.
 const QUIET_MS: u64 = 1_000;
 
-/// The connection to the old session.
+/// The state of a connection that empties a session for a change of the client ID.
 #[derive(Debug, Default)]
 pub(crate) struct Leaving {
-    /// A message of this broker has come that the old session does not know.
+    /// This broker has delivered a message that the old session does not know, so all further messages wait.
     is_holding: bool,
-    /// Messages of QoS 2 that it has received and not completed.
+    /// The packet identifiers of outgoing QoS 2 messages that await PUBCOMP.
     pub(super) incomplete: HashSet<u16>,
-    /// What it has brought, oldest first.
+    /// The keys of the messages that have passed through this session, oldest first.
     taken: VecDeque<u64>,
     /// The messages that the session of the new client ID has already delivered.
     delivered: Handover,
 }
 
-/// The last messages that the old session has brought.
+/// The keys of the last messages that have passed through the other session.
 pub(crate) type Handover = HashSet<u64>;
 
 impl Leaving {
@@ -36,14 +38,15 @@ impl Leaving {
         Self { delivered, ..Self::default() }
     }
 
-    /// Whether a PUBLISH of this broker with this first byte waits for the new session.
+    /// Whether an outgoing PUBLISH with this first byte must wait for the new session.
     pub(super) fn holds_back(&mut self, first: u8) -> bool {
         let (is_acknowledged, is_repeated) = (first & 0b110 != 0, first & 0b1000 != 0);
         self.is_holding |= is_acknowledged && !is_repeated;
         self.is_holding && is_acknowledged
     }
 
-    /// Records a message for the old session. No Local does not keep it from the new session, which is another subscriber.
+    /// Records a message that was sent in the old session. The new session is another subscriber, so it receives the
+    /// message despite No Local.
     pub(super) fn record_sent(&mut self, publish: &PublishRef<'_>, remote_topic: &str) {
         if let Some(key) = handover_key(publish, remote_topic.as_bytes()) {
             self.remember(key);
@@ -63,7 +66,8 @@ impl Leaving {
 }
 
 impl Splice {
-    /// Whether a message of the remote has already passed through the other session. A session that is being left records it.
+    /// Whether an incoming message has already passed through the other session. Records it if this session is being
+    /// emptied.
     pub(super) fn came_by_old_session(&mut self, publish: &PublishRef<'_>) -> bool {
         if self.leaving.is_none() && self.handover.is_empty() {
             return false;
@@ -74,8 +78,8 @@ impl Splice {
         leaving.delivered.contains(&key)
     }
 
-    /// Whether the old session can be ended. `is_queue_empty`: that of this broker. `timeout`: for how many milliseconds a remote
-    /// is waited for that does not complete an exchange of QoS 2.
+    /// Whether the old session can be ended. `is_queue_empty` refers to this broker's queue. `timeout` limits the wait,
+    /// in milliseconds, for a remote that does not complete a QoS 2 exchange.
     pub(crate) fn has_left(&self, is_queue_empty: bool, now: Tick, timeout: u64) -> bool {
         let (Some(leaving), backlog) = (&self.leaving, &self.reconciler.backlog) else { return false };
         let is_complete =

@@ -1,4 +1,4 @@
-//! From the remote to this broker.
+//! Forwards messages from the remote to this broker.
 
 use crate::mqtt::memory::hash_topic;
 use crate::mqtt::retained::Decision;
@@ -13,7 +13,7 @@ use nightjar_mqtt::{
 use nightjar_policy::Direction;
 
 impl Splice {
-    /// Handles a PUBLISH of the remote.
+    /// Handles a PUBLISH from the remote.
     pub(super) fn publish_in(&mut self, frame: &Frame<'_>, out: &mut Buffers) -> Result<(), SpliceError> {
         let publish = decode_publish_from_server(frame, self.remote.version).map_err(SpliceError::Remote)?;
         let name = topic::validate_name(publish.topic).map_err(SpliceError::Remote)?;
@@ -31,7 +31,7 @@ impl Splice {
                     self.events.push(SpliceEvent::RemoteBridge { client_id, connected: there });
                 }
                 None if self.reconciler.on_unmatched(name, &publish, self.wall) => {}
-                // The remote queued it for a rule that has changed since.
+                // The remote queued the message for a rule that has since changed.
                 None => {
                     self.counts.unmatched.add(1);
                     self.keep_unmatched(&publish, name);
@@ -69,7 +69,7 @@ impl Splice {
         let properties = self.forwarded_properties(Direction::In, &publish, &mut scratch);
         let mut unstamped = Vec::new();
         if strips_stamp {
-            // The message may have been published here, and comes back as the value that counts.
+            // The winning value may have been published locally, and loop detection would drop it for its stamp.
             without_user(properties, STAMP_PROPERTY, &mut unstamped);
         }
         let parts = PublishParts {
@@ -109,7 +109,7 @@ impl Splice {
         Ok(())
     }
 
-    /// Makes a dead letter of a message with QoS 1 or 2, which returns when the settings are corrected.
+    /// Stores a QoS 1 or 2 message as a dead letter, which is published once the settings are corrected.
     fn keep_unmatched(&mut self, publish: &PublishRef<'_>, remote_topic: &str) {
         if publish.qos > QoS::AtMostOnce {
             let mut message = original_message(publish, remote_topic);
@@ -165,7 +165,7 @@ impl Splice {
         self.reconciler.on_retained(publish, names, is_marked, (self.now, self.wall), is_sent_back, is_in_flight)
     }
 
-    /// Handles a PUBACK, PUBREC or PUBCOMP of this broker, which confirms that the message is durable.
+    /// Handles a PUBACK, PUBREC or PUBCOMP from this broker, which confirms that the message is durable.
     pub(super) fn handle_local_ack(
         &mut self,
         kind: PacketType,
@@ -178,7 +178,7 @@ impl Splice {
         answers.close_reason.map_or(Ok(()), |reason| Err(SpliceError::LocalBusy(reason)))
     }
 
-    /// Passes a final answer of this broker to the remote.
+    /// Forwards a final acknowledgement from this broker to the remote.
     fn finish_incoming(&mut self, (kind, packet_id, reason): Answer, out: &mut Buffers) {
         self.reconciler.tracker.record_answer(packet_id, !reason.is_error());
         if reason.is_error() {
@@ -200,8 +200,7 @@ impl Splice {
     /// 0 if more input is needed, or `None` if the packet is not too large.
     pub(super) fn skip_oversized(&mut self, rest: &[u8], out: &mut Buffers) -> Result<Option<usize>, SpliceError> {
         let Some(size) = frame::needed(rest) else { return Ok(None) };
-        // Renaming topics and removing properties change the size, so the decision is left to [`Self::publish_in`] if
-        // it is close.
+        // Mapping topics and removing properties change the size, so [`Self::publish_in`] decides near the limit.
         if size <= self.local.max_packet.saturating_add(OVERSIZE_SLACK_BYTES) {
             return Ok(None);
         }
@@ -239,7 +238,7 @@ impl Splice {
         self.ack_order.acknowledged(kind, packet_id, self.remote.version, &mut out.remote);
     }
 
-    /// Acknowledges a message to the remote that this broker does not get. At QoS 2 the remote's PUBREL is passed on,
+    /// Acknowledges a message that is not forwarded to this broker. At QoS 2, the remote's PUBREL is still forwarded,
     /// and this broker answers that it does not know the identifier.
     fn ack_remote(&mut self, packet_id: u16, qos: QoS, out: &mut Buffers) {
         let kind = match qos {

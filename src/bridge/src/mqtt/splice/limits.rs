@@ -2,7 +2,7 @@
 
 use nightjar_mqtt::{QoS, Version};
 
-/// What the remote accepts.
+/// The limits and features of the remote.
 #[derive(Clone, Debug)]
 pub(crate) struct RemoteLimits {
     pub(crate) version: Version,
@@ -11,7 +11,7 @@ pub(crate) struct RemoteLimits {
     pub(crate) max_qos: QoS,
     /// Whether retain flags are sent: the remote supports retained messages, and no setting forbids it.
     pub(crate) retain: bool,
-    /// Whether it keeps the newest retained message, not the last one that comes: a Nightjar does.
+    /// Whether the remote keeps the newest retained message rather than the last to arrive, as Nightjar does.
     pub(crate) knows_order: bool,
     pub(crate) max_topic_length: usize,
     pub(crate) max_topic_levels: usize,
@@ -26,11 +26,11 @@ impl RemoteLimits {
     }
 }
 
-/// What this broker accepts.
+/// The limits and features of this broker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LocalLimits {
     /// The largest packet, in bytes.
     pub(crate) max_packet: usize,
-    /// Whether it supports retained messages.
+    /// Whether this broker supports retained messages.
     pub(crate) retain: bool,
 }

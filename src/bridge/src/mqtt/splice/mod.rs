@@ -1,5 +1,5 @@
-//! Two MQTT connections spliced into one: what one side sends is passed on to the other under *the same packet
-//! identifier*, acknowledgements too.
+//! Splices two MQTT connections: each packet, including acknowledgements, is forwarded to the other side with *the same
+//! packet identifier*.
 //!
 //! ```text
 //! this broker ─ PUBLISH 7 ─> bridge ─ PUBLISH 7 ─> remote        (out)
@@ -10,9 +10,9 @@
 //!              ─ PUBCOMP 9 ─>        ─ PUBCOMP 9 ─>
 //! ```
 //!
-//! So nothing needs to outlive a connection here. What must outlive a crash is in the two sessions, this broker's and the
-//! remote's, and each end repeats what it has to under the identifier it had: a message of QoS 2 is exactly once from end
-//! to end because each half of the way is. Pure: bytes in, bytes and events out.
+//! The splice therefore needs no durable state. The local and the remote session survive a crash, and each broker
+//! retransmits with the original identifier. A QoS 2 message is delivered exactly once from end to end, because each
+//! hop guarantees that. The splice does no I/O: it consumes bytes, and produces bytes and events.
 
 mod ack_order;
 mod dispatch;
@@ -68,11 +68,11 @@ pub(super) struct Proven {
     pub(super) retain: bool,
 }
 
-/// Asks what the remote's own bridge does with a message of this topic and payload. The last argument says whether the rules
-/// would bring it back.
+/// Asks whether the remote's own bridge forwards the message with this topic and payload. The last argument says
+/// whether an incoming rule would bring the message back.
 pub(super) type ReverseBridge = Box<dyn Fn(&str, &[u8], bool) -> OtherWay + Send>;
 
-/// Output for both sides.
+/// One byte buffer for each side.
 #[derive(Debug, Default)]
 pub(crate) struct Buffers {
     pub(super) local: Vec<u8>,
@@ -83,11 +83,11 @@ pub(crate) struct Buffers {
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     message: Outgoing,
-    /// The QoS that it was sent with.
+    /// The QoS with which the message was sent.
     qos: QoS,
-    /// Hashes of topic and value, if it is retained there.
+    /// Hashes of the topic and the payload, if the message was sent with the retain flag.
     value: Option<(u64, u32)>,
-    /// Its bytes.
+    /// The packet size in bytes.
     size: usize,
 }
 
@@ -103,9 +103,9 @@ pub(super) struct Splice {
     echoes: Option<Echoes>,
     /// Messages that the remote has not acknowledged, in sending order.
     unacknowledged: VecDeque<Sent>,
-    /// The remote has acknowledged messages behind the first of them.
+    /// The remote has acknowledged a message that was sent after the oldest unacknowledged one.
     is_overtaken: bool,
-    /// The message that becomes a dead letter when it arrives.
+    /// The packet identifier of the message that becomes a dead letter when this broker delivers it, and the reason.
     given_up: Option<(u16, DeadLetterReason)>,
     /// Counts the outgoing messages.
     last_order: u64,
@@ -116,44 +116,43 @@ pub(super) struct Splice {
     pub(super) forwarding: Forwarding,
     pub(super) pacer: Pacer,
     pub(super) rejections: rejections::Rejections,
-    /// Whether the remote takes others than the suspect.
+    /// Set while the connection tests whether the remote accepts messages other than the suspect.
     pub(super) trial: Option<Trial>,
-    /// This bridge among others to the same remote.
+    /// This bridge's view of the other bridges to the same remote.
     pub(super) way: OwnWay,
     pub(super) selector: Option<Arc<Selector>>,
     pub(super) filtered: Arc<Count>,
     /// Packet identifiers that the remote may hold.
     pub(super) identifiers: Identifiers,
-    /// Those that it was told to release: its PUBCOMP for them is not passed on.
+    /// Identifiers for which the bridge has sent its own PUBREL to the remote. Their PUBCOMP is not forwarded.
     released_ids: HashSet<u16>,
-    /// How many PUBRELs of this broker are still to come.
+    /// How many PUBREL packets this broker has yet to send.
     unreleased: usize,
-    /// How many were passed on and have no PUBCOMP.
+    /// How many forwarded PUBREL packets await PUBCOMP.
     uncompleted: usize,
     /// The bridge's own packets await their responses, so outgoing messages wait. Acknowledgements still pass.
     pub(super) is_opening: bool,
     /// The input from this broker starts with a packet that has to wait.
     pub(super) is_blocked: bool,
-    /// The connection is about to end: messages that it would have to acknowledge wait for the next one.
+    /// The connection is about to end, so QoS 1 and 2 messages wait for the next one.
     pub(super) is_finishing: bool,
-    /// QoS 2 messages of this broker that were sent with QoS 1, because the remote supports no more.
+    /// Outgoing QoS 2 messages that were sent with QoS 1, because the remote lacks QoS 2.
     downgraded_ids: HashSet<u16>,
-    /// Limits what is sent to the remote.
     pub(super) rate_limit: SendRateLimit,
-    /// Until when messages of this broker are held back: by the rate limit, or for the remote's own bridge.
+    /// Until when outgoing messages wait, either for the rate limit or for the remote's own bridge.
     pub(super) paused_until: Option<Tick>,
     /// Messages of the remote that this broker refuses temporarily.
     pub(super) refusals: RefusalTracker,
-    /// Overlapping filters that the remote was subscribed to.
+    /// The overlapping subscriptions at the remote.
     pub(super) overlaps: Overlaps,
     pub(super) reconciler: Reconciler,
-    /// Set if this is the session of an old client identifier.
+    /// Set while the connection empties a session for a change of the client ID.
     pub(super) leaving: Option<Leaving>,
-    /// What such a session has brought last.
+    /// The last messages that such a session has delivered.
     pub(super) handover: Handover,
-    /// Set if the remote has a bridge to here.
+    /// Set if the remote has its own bridge to this broker.
     pub(super) reverse_bridge: Option<ReverseBridge>,
-    /// Packet identifiers that [`Self::release_inbound`] has released: this broker's PUBCOMP for them is not passed on.
+    /// Packet identifiers that [`Self::release_inbound`] has released. This broker's PUBCOMP for them is not forwarded.
     unsolicited_ids: HashSet<u16>,
     /// Remaining bytes of an oversized packet of the remote.
     bytes_to_skip: usize,
@@ -238,7 +237,7 @@ impl Splice {
         self.remote.max_packet
     }
 
-    /// Makes the first message a dead letter if it has this packet identifier.
+    /// Turns the first outgoing message into a dead letter if it has this packet identifier.
     pub(super) fn give_up(&mut self, packet_id: u16, why: DeadLetterReason) {
         self.given_up = Some((packet_id, why));
     }
@@ -248,17 +247,17 @@ impl Splice {
         self.unacknowledged.front().map(|sent| sent.message.packet_id)
     }
 
-    /// The QoS and retain flag that it was sent with.
+    /// The QoS and retain flag of the oldest unacknowledged message.
     pub(super) fn oldest_delivery(&self) -> Option<(QoS, bool)> {
         self.unacknowledged.front().map(|sent| (sent.qos, sent.message.retain))
     }
 
-    /// Its size in bytes; 0 if there is none.
+    /// The size of the oldest unacknowledged message in bytes, or 0 if there is none.
     pub(super) fn oldest_size(&self) -> usize {
         self.unacknowledged.front().map_or(0, |sent| sent.size)
     }
 
-    /// Whether the remote has acknowledged all messages, and those of QoS 2 are released.
+    /// Whether the remote has acknowledged all messages, and all QoS 2 messages are released.
     pub(super) fn is_finished(&self) -> bool {
         self.unacknowledged.is_empty() && self.is_released()
     }
@@ -268,12 +267,12 @@ impl Splice {
         self.unreleased == 0
     }
 
-    /// Whether a remote that is not known to have QoS 2 has not answered a PUBREL.
+    /// Whether a PUBREL is unanswered, and the remote is not known to support QoS 2.
     pub(super) fn may_lack_pubrel(&self) -> bool {
         self.uncompleted > 0 && !self.proven.qos2
     }
 
-    /// Whether the remote has not answered all that it was told to release.
+    /// Whether one of the bridge's own PUBREL packets still awaits PUBCOMP.
     pub(super) fn is_releasing(&self) -> bool {
         !self.released_ids.is_empty()
     }
@@ -283,7 +282,7 @@ impl Splice {
         self.remote.retain
     }
 
-    /// Whether the remote has acknowledged others that were sent after it.
+    /// Whether the remote has acknowledged a message that was sent after the oldest unacknowledged one.
     pub(super) fn has_overtaken_oldest(&self) -> bool {
         self.is_overtaken
     }
@@ -293,7 +292,7 @@ impl Splice {
         self.acknowledged
     }
 
-    /// What the remote has acknowledged on this connection.
+    /// The features that have worked on this connection.
     pub(super) fn proven(&self) -> Proven {
         self.proven
     }
@@ -302,8 +301,8 @@ impl Splice {
         self.lacks_qos2
     }
 
-    /// The remote has come back with older data. It may hold any packet identifier,
-    /// except those of messages in flight, which it knows. Messages from the sequence `next` on are new to it.
+    /// Records that the remote has restarted with older data. It may hold any packet identifier from an old exchange,
+    /// except those of in-flight messages. Messages from the sequence `next` on are new to the remote.
     pub(super) fn remote_has_gone_back(&mut self, next: u64) {
         self.identifiers.doubt(next);
         for sent in &self.unacknowledged {
@@ -352,8 +351,8 @@ impl Splice {
         }
     }
 
-    /// The properties of a message that is passed on in this `direction`. The response topic is renamed by the rules of
-    /// the opposite direction, since the response comes back that way.
+    /// The properties of a message that is forwarded in this `direction`. The rules of the opposite direction map the
+    /// response topic, because the response travels in that direction.
     fn forwarded_properties<'b>(
         &self,
         direction: Direction,

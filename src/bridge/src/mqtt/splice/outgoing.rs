@@ -1,4 +1,4 @@
-//! From this broker to the remote.
+//! Forwards messages from this broker to the remote.
 
 use crate::mqtt::memory::hash_value;
 use crate::mqtt::retained::{stamp_of, value_entry};
@@ -18,7 +18,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 impl Splice {
-    /// What the remote's own bridge does with a PUBLISH of this broker.
+    /// Whether the remote's own bridge also forwards this outgoing PUBLISH.
     #[inline]
     pub(super) fn other_way(&self, frame: &Frame<'_>) -> Result<OtherWay, SpliceError> {
         let Some(ask) = &self.reverse_bridge else { return Ok(OtherWay::None) };
@@ -33,7 +33,7 @@ impl Splice {
         self.release_given_up(publish, out);
     }
 
-    /// Sets a message aside without sending it. A copy of a retained message needs no dead letter.
+    /// Turns a message into a dead letter without sending it. QoS 0 messages and replayed values are only discarded.
     fn skip(&mut self, publish: &PublishRef<'_>, name: &str, why: DeadLetterReason, out: &mut Buffers) {
         if publish.qos == QoS::AtMostOnce || publish.properties.identifiers > 0 {
             return self.leave_out(publish, out);
@@ -49,12 +49,12 @@ impl Splice {
         self.reconciler.is_needed(publish, names.1, entry, retain, is_in_flight)
     }
 
-    /// Handles a PUBLISH of this broker.
+    /// Handles a PUBLISH from this broker.
     pub(super) fn publish_out(&mut self, frame: &Frame<'_>, out: &mut Buffers) -> Result<(), SpliceError> {
         let publish = decode_publish_from_server(frame, Version::V5).map_err(SpliceError::Local)?;
         let name = String::from_utf8_lossy(publish.topic);
         let Some((number, renamed)) = self.rules.map(Direction::Out, &name) else {
-            // It was queued for a rule that was deleted since.
+            // The message was queued for a rule that has since been deleted.
             self.counts.unmatched.add(1);
             self.skip(&publish, &name, DeadLetterReason::Unmatched, out);
             return Ok(());
@@ -79,7 +79,7 @@ impl Splice {
             return Ok(());
         }
         if publish.qos > QoS::AtMostOnce
-            // A message that was given up comes first, unless it is no longer in the queue.
+            // The pending dead letter is the first message, unless it has left the queue.
             && let Some((_, why)) = self.given_up.take().filter(|(packet_id, _)| *packet_id == publish.packet_id)
         {
             let count = if why == DeadLetterReason::ClosedAt { &self.counts.closed_at } else { &self.counts.refused };
@@ -164,7 +164,7 @@ impl Splice {
         let retain = entry.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
         let events = self.events.len();
         self.send_paced(Outgoing { topic: fnv1a(stored.topic_bytes()), retain, ..held }, &stored, out)?;
-        // A message that cannot be sent becomes a dead letter in its turn, under its own identifier.
+        // A message that cannot be sent becomes a dead letter later, under its own identifier.
         self.events.truncate(events);
         self.rejections.control = (self.in_flight() > 0).then_some((held.packet_id, entry.sequence));
         Ok(())
@@ -261,14 +261,14 @@ impl Splice {
         self.timed_message.get_or_insert((publish.packet_id, self.now));
     }
 
-    /// Whether the remote gets messages of QoS 2 from this bridge. If not, it holds no identifiers, and may not know PUBREL.
+    /// Whether this bridge sends QoS 2 messages. If not, the remote holds no identifiers, and may not support PUBREL.
     fn uses_qos2(&self) -> bool {
         let has_qos2 = |rule: &TopicRule| rule.carries(Direction::Out) && rule.qos() == QoS::ExactlyOnce;
         self.remote.takes_pubrel() && self.rules.rules().iter().any(has_qos2)
     }
 
-    /// Completes the exchanges that were open when this session was left for that at another broker: some pass a message of
-    /// QoS 2 on only at PUBREL.
+    /// Completes the exchanges that were open when the bridge switched from this session to another broker. Some
+    /// brokers deliver a QoS 2 message only at PUBREL.
     pub(crate) fn release_unfinished(&mut self, sequences: Range<u64>, out: &mut Buffers) {
         if self.uses_qos2() {
             for packet_id in sequences.map(nightjar_flow::packet_id) {
@@ -278,8 +278,8 @@ impl Splice {
         }
     }
 
-    /// Tells the remote that a message of QoS 2 will not come again. If it has received it, it would take the next one with
-    /// this identifier for a repetition.
+    /// Sends PUBREL for a QoS 2 message that will not be retransmitted. If the remote has received the message, it
+    /// would otherwise treat the next one with this identifier as a duplicate.
     fn release_given_up(&mut self, publish: &PublishRef<'_>, out: &mut Buffers) {
         if publish.dup && publish.qos == QoS::ExactlyOnce && self.remote.takes_pubrel() {
             release(self.remote.version, publish.packet_id, &mut self.released_ids, out);
@@ -298,7 +298,7 @@ fn release(version: Version, packet_id: u16, released: &mut HashSet<u16>, out: &
     released.insert(packet_id);
 }
 
-/// The part of a topic to which the remote's limits apply: AWS does not count what stands before the topic in Basic Ingest.
+/// The part of a topic to which the remote's limits apply. AWS does not count the Basic Ingest prefix.
 fn counted_topic(topic: &str) -> &str {
     let rule = topic.strip_prefix("$aws/rules/").and_then(|rest| rest.split_once('/'));
     rule.map_or(topic, |(_, rest)| rest)

@@ -6,7 +6,7 @@ use super::{Buffers, DeadLetterReason, Sent, Splice, SpliceError, SpliceEvent};
 use nightjar_mqtt::{PacketType, QoS, ReasonCode, Version, encode_ack};
 
 impl Splice {
-    /// Handles a PUBREL of this broker.
+    /// Handles a PUBREL from this broker.
     pub(super) fn forward_pubrel(&mut self, packet_id: u16, out: &mut Buffers) {
         self.unreleased = self.unreleased.saturating_sub(1);
         if self.remote.takes_pubrel() {
@@ -25,7 +25,7 @@ impl Splice {
         }
     }
 
-    /// Handles a PUBACK or PUBREC of the remote.
+    /// Handles a PUBACK or PUBREC from the remote.
     pub(super) fn handle_remote_ack(
         &mut self,
         kind: PacketType,
@@ -41,7 +41,7 @@ impl Splice {
             self.finish_outgoing((kind, packet_id, reason), out);
             return Ok(());
         }
-        // The refusal is not passed on, so this broker keeps the message.
+        // The refusal is not forwarded, so this broker keeps the message.
         let busy = SpliceError::RemoteBusy { reason, packet_id };
         // Only a new connection resolves a disagreement about a packet identifier.
         let may_retry = reason != ReasonCode::PacketIdentifierInUse && self.trial.is_none();
@@ -62,14 +62,14 @@ impl Splice {
         self.unacknowledged.remove(index)
     }
 
-    /// Passes a final answer of the remote to this broker.
+    /// Forwards a final acknowledgement from the remote to this broker.
     fn finish_outgoing(&mut self, (kind, packet_id, reason): Answer, out: &mut Buffers) {
         let sent = self.take_sent(packet_id);
         if let Some(sent) = sent {
             self.pacer.finished(sent.message);
         }
         if kind == PacketType::PubAck && sent.is_some_and(|sent| sent.qos == QoS::ExactlyOnce) {
-            // The remote has taken a message of QoS 2 as one of QoS 1, as RabbitMQ 3 does.
+            // The remote has treated a QoS 2 message as QoS 1, as RabbitMQ 3 does.
             self.lower_qos();
             self.downgraded_ids.insert(packet_id);
         }
@@ -108,7 +108,7 @@ impl Splice {
         encode_ack(kind, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
     }
 
-    /// Sends with QoS 1 what would have QoS 2. This broker's PUBREL is then answered here.
+    /// Downgrades further QoS 2 messages to QoS 1. The splice then answers this broker's PUBREL itself.
     fn lower_qos(&mut self) {
         if self.remote.max_qos == QoS::ExactlyOnce {
             (self.remote.max_qos, self.lacks_qos2) = (QoS::AtLeastOnce, true);
@@ -128,7 +128,7 @@ impl Splice {
         }
     }
 
-    /// Makes dead letters of the rejected messages that are to blame.
+    /// Reports as dead letters the rejected messages that are at fault.
     pub(crate) fn collect_rejected(&mut self) {
         for Held { message, qos, reason } in self.rejections.dead.drain(..) {
             self.counts.refused.add(1);

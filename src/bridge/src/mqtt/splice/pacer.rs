@@ -15,9 +15,9 @@ const MAX_REFUSALS: u32 = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Outgoing {
     pub(crate) packet_id: u16,
-    /// The hash of its local topic.
+    /// The hash of the local topic.
     pub(super) topic: u64,
-    /// Its position among the messages of this connection.
+    /// The message's position among the outgoing messages of this connection.
     pub(super) order: u64,
     pub(super) retain: bool,
 }
@@ -31,11 +31,11 @@ struct Throttled {
     /// How many messages may be in flight.
     window: usize,
     resume_at: Tick,
-    /// Its entry in the schedule.
+    /// The topic's entry in the schedule.
     due_at: Option<Tick>,
     /// Refused attempts since the remote last accepted a message of this topic.
     refusals: u32,
-    /// When the first of them was refused, and how many messages the remote had accepted by then.
+    /// When the first of these attempts was refused, and how many messages the remote had accepted by then.
     first_refusal: (Tick, u64),
     /// The `order` of the newest retained message.
     newest_retained: u64,
@@ -57,7 +57,8 @@ impl Throttled {
 /// The pacing of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Pacer {
-    /// The message that an earlier connection failed at. Its refusal ends the connection, so that it counts as evidence.
+    /// The message at which an earlier connection failed. Its refusal ends the connection, so that it counts as
+    /// evidence.
     pub(crate) suspect: Option<u16>,
     base_ms: u64,
     cap_ms: u64,
@@ -84,7 +85,7 @@ impl Pacer {
         }
     }
 
-    /// Holds a new message if it has to wait. Returns whether it does.
+    /// Holds a new message if it must wait. Returns whether the message is held.
     #[inline]
     pub(super) fn holds(&mut self, message: Outgoing, now: Tick) -> bool {
         if self.topics.is_empty() && self.retained_until.is_empty() {

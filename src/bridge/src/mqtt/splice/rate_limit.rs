@@ -3,7 +3,7 @@
 use nightjar_base::Tick;
 use nightjar_broker::{RateLimit, Rates};
 
-/// The burst is a second's worth divided by this.
+/// The burst size is the rate per second divided by this number.
 const BURST_DIVISOR: u64 = 10;
 
 /// The rate limit of one connection.
@@ -15,17 +15,17 @@ pub(crate) struct SendRateLimit {
 }
 
 impl SendRateLimit {
-    /// Limits messages and bytes a second; 0 is unlimited.
+    /// Limits messages and bytes per second. 0 is unlimited.
     pub(crate) fn new(messages: u64, bytes: u64) -> Self {
         Self { rates: Rates::with_burst(RateLimit { messages, bytes }, BURST_DIVISOR), next_at: Tick::default() }
     }
 
-    /// Until when the next message has to wait, if it has to.
+    /// Until when the next message must wait, or `None` if it may be sent now.
     pub(super) fn wait_until(&self, now: Tick) -> Option<Tick> {
         Some(self.next_at).filter(|until| now < *until)
     }
 
-    /// Records a message of so many bytes; 0 if nothing was sent.
+    /// Records a sent message of this size. A size of 0 means that nothing was sent.
     pub(super) fn record_sent(&mut self, bytes: usize, now: Tick) {
         if bytes > 0 {
             self.next_at = now.plus_millis(self.rates.take(1, bytes as u64, now));

@@ -1,17 +1,17 @@
-//! A message of the remote that this broker refuses "at present", again and again. Unlike ours (`poison_message`), it cannot be
-//! set aside: the remote decides what it sends.
+//! Handles an incoming message that this broker keeps refusing with a temporary reason code. Unlike an outgoing
+//! message, it cannot be skipped, because the remote decides what to send.
 //!
-//! A broker that has no space for anything refuses every message, and none of them is to blame. One that refuses this
-//! message each time, and takes others, will never take it; and as long as each connection ends at it, nothing behind it
-//! arrives. So once enough connections have ended, its refusal waits to see whether another message is taken, on two
-//! connections in a row: the space might have come between the two.
+//! A full broker refuses every message, and none of them is at fault. A broker that always refuses one message while it
+//! accepts others will never accept that message. Each refusal ends the connection, so no later message arrives. After
+//! enough connections, the refusal is therefore held until another message is accepted. That must happen on two
+//! consecutive connections, because space may have become free between the two messages.
 
 use nightjar_base::Tick;
 use nightjar_mqtt::{PacketType, ReasonCode};
 
 /// Connections ended by one message before its refusal is compared with other messages.
 const MAX_REFUSALS: u32 = 5;
-/// How many milliseconds a refusal waits for the answer to another message.
+/// How long a held refusal waits for the acknowledgement of another message.
 const RETRY_AFTER_MS: u64 = 5_000;
 
 /// An acknowledgement: packet type, packet identifier and reason.
@@ -29,16 +29,16 @@ pub(crate) struct RefusalTracker {
     held_refusal: Option<(Answer, Tick)>,
 }
 
-/// What follows from an answer.
+/// The consequences of an acknowledgement.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
-    /// Final answers to pass on: this one, and possibly a refusal that had waited.
+    /// The final acknowledgements to forward: the current one, and possibly a held refusal.
     pub(super) answers: [Option<Answer>; 2],
-    /// If set, the connection has to end after that, for this reason.
+    /// If set, the connection must then end for this reason.
     pub(super) close_reason: Option<ReasonCode>,
 }
 
-/// What follows when another message was accepted.
+/// The consequence for the refused message when another message is accepted.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     /// Offer the refused message once more, on another connection.
@@ -52,7 +52,7 @@ impl RefusalTracker {
     pub(super) fn handle_answer(&mut self, answer: Answer, is_temporary: bool, now: Tick) -> Answers {
         let (kind, packet_id, reason) = answer;
         if is_temporary {
-            // The refusal is not passed on, so the sender keeps the message and sends it again.
+            // The refusal is not forwarded, so the sender keeps the message and sends it again.
             let close_reason = (!self.record_refusal(answer, now)).then_some(reason);
             return Answers { close_reason, ..Answers::default() };
         }
@@ -113,7 +113,7 @@ mod tests {
         (PacketType::PubAck, packet_id, ReasonCode::QuotaExceeded)
     }
 
-    /// A tracker after so many connections that ended at message 7.
+    /// A tracker after this many connections have ended at message 7.
     fn after(connections: u32) -> RefusalTracker {
         let mut tracker = RefusalTracker::default();
         for _ in 0..connections {

@@ -20,7 +20,7 @@ const MAX_TOPICS: usize = 65_536;
 pub(super) struct Held {
     pub(super) message: Outgoing,
     pub(super) qos: QoS,
-    /// `None` if it waits behind older messages of its topic, and has not been sent.
+    /// `None` if the message has not been sent, because it waits behind older messages of its topic.
     pub(super) reason: Option<ReasonCode>,
 }
 
@@ -30,7 +30,7 @@ pub(crate) struct Rejections {
     held: Vec<Held>,
     /// The messages to send again.
     pub(super) due: VecDeque<Outgoing>,
-    /// The messages that are to blame.
+    /// The messages that are at fault, and become dead letters.
     pub(super) dead: Vec<Held>,
     /// Another rejection of these packet identifiers is final.
     last_attempts: HashSet<u16>,
@@ -112,8 +112,8 @@ impl Rejections {
         !self.held.is_empty() && self.due.is_empty()
     }
 
-    /// Acts on stalled messages when their time has come. If it retries them, it returns the first one's packet
-    /// identifier and reason code.
+    /// Retries the stalled messages when that is due, and returns the packet identifier and reason code of the first
+    /// one. After only one rejection, the message becomes a dead letter instead.
     pub(crate) fn poll(&mut self, now: Tick, max_delay_ms: u64) -> Option<(u16, ReasonCode)> {
         self.retry_at.take_if(|at| *at <= now)?;
         if self.count == 1 {

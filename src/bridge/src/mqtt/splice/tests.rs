@@ -79,7 +79,7 @@ fn words(mut bytes: &[u8], version: Version) -> Vec<String> {
     all
 }
 
-/// What both sides receive after this broker, or the remote, sent `bytes`.
+/// The packets that this broker and the remote receive after one of them has sent `bytes`.
 fn pass(splice: &mut Splice, from_local: bool, bytes: &[u8]) -> (Vec<String>, Vec<String>) {
     let mut out = Buffers::default();
     let consumed =
@@ -140,7 +140,7 @@ fn a_message_that_was_given_up_becomes_a_dead_letter_only_if_it_comes_first() {
     }
 }
 
-/// As [`publish`], sent again.
+/// A QoS 2 PUBLISH with the DUP flag.
 fn republish(topic: &str, packet_id: u16) -> Vec<u8> {
     let mut bytes = publish(V5, topic, QoS::ExactlyOnce, packet_id, b"");
     bytes[0] |= 8;
@@ -178,7 +178,7 @@ fn a_suspect_is_held_back_with_its_topic_while_another_message_is_offered() {
     assert_eq!(pass(&mut splice, true, &bytes).1, ["PUBLISH 5 q1 b"]);
     pass(&mut splice, false, &taken);
     assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_taken));
-    // If there is no other topic, a later message of the same one has to do.
+    // If there is no other topic, a later message of the same topic is used.
     splice.trial = Some(Trial::new(3, HashSet::new()));
     assert_eq!(pass(&mut splice, true, &[message("a", 3), message("a", 5)].concat()).1, [""; 0]);
     let mut out = Buffers::default();
@@ -265,7 +265,7 @@ fn messages_that_cannot_be_sent_become_dead_letters() {
         SpliceEvent::DeadLetter { packet_id: 1, why: DeadLetterReason::TooLarge, message: Some(_), .. }
     ));
     assert!(matches!(deep, SpliceEvent::DeadLetter { packet_id: 2, why: DeadLetterReason::TooLarge, .. }));
-    // This one is still in the queue, so the event does not carry it.
+    // The refused message is still in the queue, so the event does not carry it.
     assert!(matches!(
         refused,
         SpliceEvent::DeadLetter { packet_id: 3, why: DeadLetterReason::Refused(_), message: None, .. }
@@ -375,7 +375,7 @@ fn messages_above_the_rate_limit_wait() {
     assert_eq!(splice.handle_local(&bytes, &mut out).expect("spliced"), 2 * one);
     assert_eq!(splice.handle_local(&bytes[2 * one..], &mut out).expect("spliced"), 0);
     splice.now = splice.paused_until.expect("a time to wait for");
-    // After the pause it is sent.
+    // The third message is sent after the pause.
     assert_eq!(splice.handle_local(&bytes[2 * one..], &mut out).expect("spliced"), one);
     assert_eq!(splice.paused_until, None);
     assert_eq!(splice.in_flight(), 3);

@@ -1,27 +1,28 @@
-//! Whether the remote takes other messages than the one under suspicion.
+//! Tests whether the remote accepts messages other than the suspect.
 //!
-//! The suspect is held back, with the later messages of its topic, so that their order stays. One other message is offered:
-//! of a topic that has not failed in this way before, since the remote may refuse more than one.
-//! What is held back was neither sent nor acknowledged: this broker sends it again on the next connection.
+//! The suspect is held back together with the later messages of its topic, which preserves their order. One other
+//! message is sent. Its topic must not have failed such a test before, because the remote may refuse several topics.
+//! Held messages are neither sent nor acknowledged, so this broker delivers them again on the next connection.
 
 use crate::mqtt::splice::{Buffers, Splice, SpliceError};
 use nightjar_base::fnv1a;
 use nightjar_mqtt::{Frame, MAX_PACKET_SIZE, QoS, Version, decode_publish_from_server, frame};
 use std::collections::HashSet;
 
-/// The comparison on one connection.
+/// The test on one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Trial {
     suspect: u16,
-    /// Its topic, when it has come.
+    /// The suspect's topic, once this broker has delivered the suspect.
     topic: Vec<u8>,
-    /// Hashes of the topics that were offered in vain.
+    /// Hashes of the topics that have failed earlier tests.
     failed_topics: HashSet<u64>,
-    /// The message that the remote was offered, and the hash of its topic.
+    /// The packet identifier of the test message, and the hash of its topic.
     offered: Option<(u16, u64)>,
-    /// For a queue that has no other topic: the next message of those topics, or a later one that is less than half as large.
+    /// The fallback if the queue has no untried topic: the first held message, or one of a failed topic that is less
+    /// than half as large.
     spare: Option<Vec<u8>>,
-    /// The remote has acknowledged the other message.
+    /// The remote has acknowledged the test message.
     pub(crate) is_taken: bool,
 }
 
@@ -30,12 +31,12 @@ impl Trial {
         Self { suspect, failed_topics, ..Self::default() }
     }
 
-    /// The hash of the topic that the remote was offered.
+    /// The hash of the test message's topic.
     pub(crate) fn offered_topic(&self) -> Option<u64> {
         self.offered.map(|(_, topic)| topic)
     }
 
-    /// Whether there is nothing to compare with.
+    /// Whether no test message is available.
     pub(crate) fn lacks_others(&self) -> bool {
         self.offered.is_none() && self.spare.is_none()
     }
@@ -46,7 +47,7 @@ impl Trial {
 }
 
 impl Splice {
-    /// Whether a message of this broker is held back on this connection.
+    /// Whether an outgoing message is held back on this connection.
     pub(super) fn holds_back(&mut self, frame: &Frame<'_>, bytes: &[u8]) -> Result<bool, SpliceError> {
         let Some(trial) = &mut self.trial else { return Ok(false) };
         let publish = decode_publish_from_server(frame, Version::V5).map_err(SpliceError::Local)?;
@@ -69,7 +70,7 @@ impl Splice {
         Ok(true)
     }
 
-    /// Offers the spare message, since no other has come.
+    /// Sends the fallback message if no other test message was sent.
     pub(crate) fn offer_spare(&mut self, out: &mut Buffers) -> Result<(), SpliceError> {
         let Some(trial) = self.trial.as_mut().filter(|trial| trial.offered.is_none()) else { return Ok(()) };
         let Some(bytes) = trial.spare.take() else { return Ok(()) };

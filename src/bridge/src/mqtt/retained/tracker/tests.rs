@@ -1,14 +1,14 @@
-//! Which of the remote's retained messages are news.
+//! Tests of the comparison between local and remote values.
 
 use super::*;
 use nightjar_mqtt::Message;
 use std::sync::Arc;
 
 const NOW: Wall = Wall(1_800_000_000_000);
-/// This broker's node id, and another one.
+/// The node IDs of this broker and of another one.
 const OURS: u64 = 1;
 const THEIRS: u64 = 2;
-/// A topic there, and here.
+/// A remote topic and its local name.
 const T: (&str, &str) = ("there/t", "t");
 
 /// The stamp of a message that `node` has published `age` milliseconds ago.
@@ -16,7 +16,7 @@ fn stamp(node: u64, age: u64) -> Stamp {
     Stamp::of_retained(node, Wall(NOW.0 - age), "t", b"")
 }
 
-/// This broker has `payload` since `age` milliseconds; if it is `None`, nothing.
+/// A tracker for a broker that retained `payload`, if any, `age` milliseconds ago.
 fn here(payload: Option<&'static [u8]>, age: u64) -> RetainedHere {
     let lookup = move |topic: &str| {
         let at = Wall(NOW.0 - age);
@@ -26,7 +26,7 @@ fn here(payload: Option<&'static [u8]>, age: u64) -> RetainedHere {
     RetainedHere::new(Box::new(lookup), OURS, RemoteValues::default())
 }
 
-/// Judges a replay of `payload`, when the remote had `before` at last.
+/// Compares a replay of `payload` with the local value. `before` is the remote's last known value.
 fn judge(here: &mut RetainedHere, before: Option<&[u8]>, payload: &[u8], stamp: Option<Stamp>) -> Replayed {
     here.sent_again.clear();
     before.into_iter().for_each(|value| here.values.record(("there/t", "t"), hash_value(value)));
