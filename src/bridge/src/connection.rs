@@ -1,6 +1,6 @@
 //! A buffered MQTT connection.
 
-use crate::MAX_ANSWER_BYTES;
+use crate::MAX_RESPONSE_BYTES;
 use nightjar_mqtt::{DecodeError, Packet, Version, decode, frame};
 use nightjar_transport::Socket;
 use std::io;
@@ -131,10 +131,10 @@ impl MqttConnection {
         }
     }
 
-    /// Waits for the next packet, which must be smaller than [`MAX_ANSWER_BYTES`], and removes it from `input`.
+    /// Waits for the next packet, which must be smaller than [`MAX_RESPONSE_BYTES`], and removes it from `input`.
     pub(super) async fn receive(&mut self, version: Version, input: &mut Vec<u8>) -> Result<Packet, ConnectionError> {
         loop {
-            if let Some(frame) = frame::peek(input, MAX_ANSWER_BYTES, version)? {
+            if let Some(frame) = frame::peek(input, MAX_RESPONSE_BYTES, version)? {
                 let (packet, size) = (decode(&frame, version)?, frame.size);
                 input.drain(..size);
                 return Ok(packet);

@@ -29,12 +29,12 @@ mod destination;
 mod look_ahead;
 mod manager;
 mod mqtt;
+mod parallel;
 mod queue;
 mod sink;
 mod status;
 mod task;
 mod trial;
-mod ways;
 
 #[allow(deprecated)]
 pub use compat::{BridgeConfig, BridgeSnapshot, check_sink, tls_settings};
@@ -59,7 +59,7 @@ pub mod internal {
 }
 
 /// Size limit for a response to one of the bridge's own packets.
-const MAX_ANSWER_BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// The services that bridges need from the node.
 pub trait BridgeHost: Send + Sync {
@@ -70,8 +70,8 @@ pub trait BridgeHost: Send + Sync {
     /// cannot know.
     fn runs_bridge(&self, bridge: &str) -> Option<bool>;
 
-    /// The TLS configuration that was last loaded successfully from these settings. A bridge uses it while its files are
-    /// invalid, for example halfway through a renewal.
+    /// The TLS configuration that was last loaded successfully from these settings. A bridge uses it while its files
+    /// are invalid, for example halfway through a renewal.
     fn last_valid_tls(&self, _settings: &DialTlsSettings) -> Option<DialTls> {
         None
     }

@@ -1,7 +1,7 @@
 //! Finds a *control message* when everything in a bridge's window fails.
 //!
-//! That is the first queued message of a topic that has not been tried, so sending it early reorders no topic. If the remote
-//! accepts it, the failing messages are at fault. Otherwise the bridge waits, and every message stays queued.
+//! That is the first queued message of a topic that has not been tried, so sending it early reorders no topic. If the
+//! remote accepts it, the failing messages are at fault. Otherwise the bridge waits, and every message stays queued.
 
 use nightjar_base::fnv1a;
 use nightjar_broker::internal::StoredEntry;

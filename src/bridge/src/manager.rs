@@ -5,7 +5,7 @@ use super::internal::BridgeConfig;
 use super::status::{BridgeActivity, BridgeState, BridgeStatus};
 use super::{BridgeHost, Counts};
 use crate::mqtt::MqttRemote;
-use crate::mqtt::selection::objection;
+use crate::mqtt::selection::exclusion_reason;
 use crate::queue::{self, Node, Queue, client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use crate::trial::{self, Sample, Trial};
@@ -100,7 +100,7 @@ impl Bridges {
     /// A manager without bridges.
     #[must_use]
     pub fn new(host: Arc<dyn BridgeHost>, handle: Handle, clock: Clock) -> Self {
-        Self { node: Node { host, handle, clock, ways: Arc::default() }, state: Mutex::default() }
+        Self { node: Node { host, handle, clock, parallel_bridges: Arc::default() }, state: Mutex::default() }
     }
 
     /// Replaces all bridges: starts new ones, reconfigures changed ones, and stops those that `configs` does not name.
@@ -114,8 +114,8 @@ impl Bridges {
         self.replace_guarded(configs, removed, &startup_guard)
     }
 
-    /// Like [`Self::reconfigure`], for the start of the node: returns when every bridge has its session, so that no message
-    /// published after that is missed.
+    /// Like [`Self::reconfigure`], for the start of the node: returns when every bridge has its session, so that no
+    /// message published after that is missed.
     ///
     /// # Errors
     /// When a thread for a bridge cannot be started.
@@ -147,10 +147,10 @@ impl Bridges {
             self.node.handle.expect_session(&session, config.bridge.sink.is_some());
         }
         let mut state = self.state.lock();
-        let named = |name: &String| configs.iter().any(|plan| plan.bridge.name == *name);
-        let missing: Vec<String> = state.bridges.keys().filter(|name| !named(name)).cloned().collect();
+        let is_configured = |name: &String| configs.iter().any(|config| config.bridge.name == *name);
+        let missing: Vec<String> = state.bridges.keys().filter(|name| !is_configured(name)).cloned().collect();
         for name in missing {
-            if let Some(one) = state.bridges.remove(&name) {
+            if let Some(entry) = state.bridges.remove(&name) {
                 let queued = self.node.handle.bridge_queue(&client_id(&name)).messages;
                 // In a cluster another node may still run the bridge and need its session.
                 let command = if state.assigned.is_none() && removed.contains(&name) {
@@ -167,52 +167,52 @@ impl Bridges {
                     );
                     BridgeCommand::Stop
                 };
-                state.stopping.retain(|_, over| !over.is_closed());
-                state.stopping.insert(name, one.finished);
+                state.stopping.retain(|_, finished| !finished.is_closed());
+                state.stopping.insert(name, entry.finished);
                 // Fails only if the thread has ended.
-                let _ = one.commands.send(command);
+                let _ = entry.commands.send(command);
             }
         }
-        for mut plan in configs {
-            let owns = state.is_assigned(&plan.bridge.name);
-            match state.bridges.get_mut(&plan.bridge.name) {
-                Some(one) => {
+        for mut config in configs {
+            let is_assigned = state.is_assigned(&config.bridge.name);
+            match state.bridges.get_mut(&config.bridge.name) {
+                Some(entry) => {
                     let (is_same, has_same_limits) =
-                        (one.config.bridge == plan.bridge, one.config.limits == plan.limits);
-                    let (old, new) = (&one.config.bridge, &plan.bridge);
+                        (entry.config.bridge == config.bridge, entry.config.limits == config.limits);
+                    let (old, new) = (&entry.config.bridge, &config.bridge);
                     if (&old.filter, &old.exclude) == (&new.filter, &new.exclude) {
                         // The existing selector remembers which fields it has seen in messages.
-                        plan.selector.clone_from(&one.config.selector);
-                    } else if one.runs_here {
-                        self.sample_backlog(&plan);
+                        config.selector.clone_from(&entry.config.selector);
+                    } else if entry.runs_here {
+                        self.sample_backlog(&config);
                     }
-                    one.config = plan.clone();
-                    if !is_same && one.runs_here {
-                        let _ = one.commands.send(BridgeCommand::Run(Box::new(plan)));
-                    } else if !has_same_limits && one.runs_here {
+                    entry.config = config.clone();
+                    if !is_same && entry.runs_here {
+                        let _ = entry.commands.send(BridgeCommand::Run(Box::new(config)));
+                    } else if !has_same_limits && entry.runs_here {
                         // Changed limits need no new connection.
-                        self.node.handle.set_queue_limits(&client_id(&plan.bridge.name), plan.limits.queue());
-                        one.listener.replace(queue::listener_settings(&plan));
+                        self.node.handle.set_queue_limits(&client_id(&config.bridge.name), config.limits.queue());
+                        entry.listener.replace(queue::listener_settings(&config));
                     }
                 }
-                None if owns => self.start_bridge(&mut state, plan, startup_guard.clone())?,
+                None if is_assigned => self.start_bridge(&mut state, config, startup_guard.clone())?,
                 None => {
-                    let (name, one) =
-                        (plan.bridge.name.clone(), BridgeEntry::on_other_node(plan, self.node.clock.now()));
-                    state.bridges.insert(name, one);
+                    let (name, entry) =
+                        (config.bridge.name.clone(), BridgeEntry::on_other_node(config, self.node.clock.now()));
+                    state.bridges.insert(name, entry);
                 }
             }
         }
         Ok(())
     }
 
-    /// Evaluates a new filter for the oldest queued messages, so that a misspelled field is reported before the backlog is
-    /// discarded.
+    /// Evaluates a new filter for the oldest queued messages, so that a misspelled field is reported before the backlog
+    /// is discarded.
     fn sample_backlog(&self, config: &BridgeConfig) {
         let Some(selector) = config.selector.as_deref() else { return };
         let page = self.node.handle.browse(&client_id(&config.bridge.name), Start::Sequence(0), BACKLOG_SAMPLE);
         for message in page.iter().flatten().map(|entry| &entry.message) {
-            let _ = objection(Some(selector), Direction::Out, message.topic(), message, self.node.clock.now());
+            let _ = exclusion_reason(Some(selector), Direction::Out, message.topic(), message, self.node.clock.now());
         }
     }
 
@@ -261,16 +261,16 @@ impl Bridges {
         state.assigned = Some(run);
         let names: Vec<String> = state.bridges.keys().cloned().collect();
         for name in names {
-            let owns = state.is_assigned(&name);
-            let Some(one) = state.bridges.remove(&name) else { continue };
-            if owns && !one.runs_here {
-                self.start_bridge(&mut state, one.config, startup_guard.clone())?;
-            } else if !owns && one.runs_here {
-                let _ = one.commands.send(BridgeCommand::Stop);
-                state.stopping.insert(name.clone(), one.finished);
-                state.bridges.insert(name, BridgeEntry::on_other_node(one.config, self.node.clock.now()));
+            let is_assigned = state.is_assigned(&name);
+            let Some(entry) = state.bridges.remove(&name) else { continue };
+            if is_assigned && !entry.runs_here {
+                self.start_bridge(&mut state, entry.config, startup_guard.clone())?;
+            } else if !is_assigned && entry.runs_here {
+                let _ = entry.commands.send(BridgeCommand::Stop);
+                state.stopping.insert(name.clone(), entry.finished);
+                state.bridges.insert(name, BridgeEntry::on_other_node(entry.config, self.node.clock.now()));
             } else {
-                state.bridges.insert(name, one);
+                state.bridges.insert(name, entry);
             }
         }
         // A bridge that is not in this map has stopped already, or never ran here.
@@ -294,7 +294,7 @@ impl Bridges {
     /// subscriptions.
     #[doc(hidden)]
     pub fn is_subscribed(&self, name: &str) -> bool {
-        let Some(config) = self.state.lock().bridges.get(name).map(|one| one.config.clone()) else { return true };
+        let Some(config) = self.state.lock().bridges.get(name).map(|entry| entry.config.clone()) else { return true };
         let id = client_id(name);
         config.bridge.mode == Mode::Draining
             || config.bridge.clean_local
@@ -332,21 +332,21 @@ impl Bridges {
     #[must_use]
     #[doc(hidden)]
     pub fn inspect_all(&self) -> Vec<BridgeSnapshot> {
-        self.state.lock().bridges.values().map(|one| self.take_snapshot(one)).collect()
+        self.state.lock().bridges.values().map(|entry| self.take_snapshot(entry)).collect()
     }
 
     /// The state of the bridge `name`.
     #[must_use]
     #[doc(hidden)]
     pub fn inspect(&self, name: &str) -> Option<BridgeSnapshot> {
-        self.state.lock().bridges.get(name).map(|one| self.take_snapshot(one))
+        self.state.lock().bridges.get(name).map(|entry| self.take_snapshot(entry))
     }
 
     /// How many messages each bridge has filtered on this node.
     #[must_use]
     #[doc(hidden)]
     pub fn filtered(&self) -> BTreeMap<String, u64> {
-        self.state.lock().bridges.iter().map(|(name, one)| (name.clone(), one.status.filtered.get())).collect()
+        self.state.lock().bridges.iter().map(|(name, entry)| (name.clone(), entry.status.filtered.get())).collect()
     }
 
     /// The bridges on this node whose filter probably has a misspelled field, each with a description.
@@ -354,8 +354,8 @@ impl Bridges {
     #[doc(hidden)]
     pub fn filter_warnings(&self) -> BTreeMap<String, String> {
         let state = self.state.lock();
-        let running = state.bridges.iter().filter(|(_, one)| one.runs_here);
-        running.filter_map(|(name, one)| Some((name.clone(), one.config.selector.as_ref()?.warning()?))).collect()
+        let running = state.bridges.iter().filter(|(_, entry)| entry.runs_here);
+        running.filter_map(|(name, entry)| Some((name.clone(), entry.config.selector.as_ref()?.warning()?))).collect()
     }
 
     /// Tests a configuration on its own thread, without affecting the bridge of that name.
@@ -375,14 +375,14 @@ impl Bridges {
         task::blocking("bridge test", run).await?
     }
 
-    fn take_snapshot(&self, one: &BridgeEntry) -> BridgeSnapshot {
-        let client_id = client_id(&one.config.bridge.name);
+    fn take_snapshot(&self, entry: &BridgeEntry) -> BridgeSnapshot {
+        let client_id = client_id(&entry.config.bridge.name);
         let queue = self.node.handle.bridge_queue(&client_id);
         BridgeSnapshot {
-            config: one.config.clone(),
-            activity: one.status.activity(),
-            counts: one.status.counts(),
-            oldest_ms: one.status.oldest_ms(&queue, self.node.clock.tick()),
+            config: entry.config.clone(),
+            activity: entry.status.activity(),
+            counts: entry.status.counts(),
+            oldest_ms: entry.status.oldest_ms(&queue, self.node.clock.tick()),
             queue,
             loop_drops: self.node.handle.loop_drops(&client_id),
         }
@@ -392,8 +392,8 @@ impl Bridges {
     pub fn stop(&self) {
         let begin = self.node.clock.tick();
         let mut state = self.state.lock();
-        for one in std::mem::take(&mut state.bridges).into_values() {
-            let _ = one.commands.send(BridgeCommand::Stop);
+        for entry in std::mem::take(&mut state.bridges).into_values() {
+            let _ = entry.commands.send(BridgeCommand::Stop);
         }
         let threads = std::mem::take(&mut state.threads);
         // Requests for the bridges' state are not blocked meanwhile.

@@ -5,8 +5,8 @@
 use crate::BridgeHost;
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::internal::BridgeConfig;
+use crate::parallel::ParallelBridges;
 use crate::status::{BridgeState, BridgeStatus};
-use crate::ways::Ways;
 use nightjar_auth::Identity;
 use nightjar_base::millis;
 use nightjar_broker::internal::Reason;
@@ -37,7 +37,7 @@ pub(crate) struct Node {
     pub(crate) host: Arc<dyn BridgeHost>,
     pub(crate) handle: Handle,
     pub(crate) clock: Clock,
-    pub(crate) ways: Arc<Ways>,
+    pub(crate) parallel_bridges: Arc<ParallelBridges>,
 }
 
 /// The session of one bridge at this broker.

@@ -1,6 +1,6 @@
 //! Tests the settings of a bridge without enabling them, and without changing its queue.
 
-use crate::mqtt::selection::objection;
+use crate::mqtt::selection::exclusion_reason;
 use crate::mqtt::test_connection;
 use crate::queue::Queue;
 use crate::sink::{load_tls, sample_record};
@@ -75,7 +75,7 @@ fn prepare(queue: &Queue, sink: Option<&Sink>, sample: &Sample) -> Result<(Recor
         return Ok((record, text));
     }
     let message = &mut record.message;
-    if let Some(why) = objection(config.selector.as_deref(), Direction::Out, message.topic(), message, now)
+    if let Some(why) = exclusion_reason(config.selector.as_deref(), Direction::Out, message.topic(), message, now)
         .map_err(NotWritten::Expression)?
     {
         return Err(NotWritten::Filtered(why).into());

@@ -12,7 +12,7 @@ const QUIET_MS: u64 = 500;
 /// The minimum interval between two PINGREQ packets.
 const PING_INTERVAL_MS: u64 = 50;
 /// A remote queue that has held this many messages may have been full. This is the default limit of mosquitto 1.
-pub(crate) const MAY_BE_FULL: usize = 100;
+pub(crate) const POSSIBLY_FULL_LENGTH: usize = 100;
 
 /// The QoS 1 and 2 messages that the remote delivers at the start of a connection.
 #[derive(Debug, Default)]
@@ -24,17 +24,17 @@ pub(crate) struct Backlog {
     open: HashSet<u16>,
     /// How many packets arrived while `is_running` was set.
     length: usize,
-    moved_at: Tick,
+    active_at: Tick,
     /// When the last PINGREQ was sent, and whether there has been no activity since.
-    pinged: (Tick, bool),
+    last_ping: (Tick, bool),
     /// For how many milliseconds the remote is known to have had nothing to send.
-    quiet: Option<u64>,
+    quiet_ms: Option<u64>,
 }
 
 impl Backlog {
-    /// Starts watching a new connection. `may_wait`: the remote has kept the session.
-    pub(crate) fn new(may_wait: bool, now: Tick) -> Self {
-        Self { is_watched: true, is_running: may_wait, moved_at: now, ..Self::default() }
+    /// Starts watching a new connection. `session_present`: the remote has kept the session.
+    pub(crate) fn new(session_present: bool, now: Tick) -> Self {
+        Self { is_watched: true, is_running: session_present, active_at: now, ..Self::default() }
     }
 
     /// Records that the exchange with this packet identifier has begun or continues.
@@ -43,7 +43,7 @@ impl Backlog {
         if self.is_watched {
             self.open.insert(packet_id);
             self.length += usize::from(self.is_running);
-            self.moved(now);
+            self.record_activity(now);
         }
     }
 
@@ -52,37 +52,37 @@ impl Backlog {
     pub(crate) fn completed(&mut self, packet_id: u16, now: Tick) {
         if self.is_watched {
             self.open.remove(&packet_id);
-            self.moved(now);
+            self.record_activity(now);
         }
     }
 
     /// Records activity, after which the remote may have more to send.
-    pub(crate) fn moved(&mut self, now: Tick) {
-        (self.moved_at, self.pinged.1, self.quiet) = (now, false, None);
+    pub(crate) fn record_activity(&mut self, now: Tick) {
+        (self.active_at, self.last_ping.1, self.quiet_ms) = (now, false, None);
     }
 
     /// Whether a PINGRESP would provide new information.
     #[inline]
     pub(crate) fn wants_ping(&self, now: Tick) -> bool {
         let is_due = || match self.is_running {
-            true => now.since(self.pinged.0) >= PING_INTERVAL_MS,
-            false => now.since(self.moved_at.max(self.pinged.0)) >= QUIET_MS,
+            true => now.since(self.last_ping.0) >= PING_INTERVAL_MS,
+            false => now.since(self.active_at.max(self.last_ping.0)) >= QUIET_MS,
         };
         self.is_watched && self.open.is_empty() && is_due()
     }
 
     pub(crate) fn ping_sent(&mut self, now: Tick) {
-        self.pinged = (now, self.open.is_empty());
+        self.last_ping = (now, self.open.is_empty());
     }
 
     pub(crate) fn ping_answered(&mut self) {
-        if std::mem::take(&mut self.pinged.1) {
-            (self.is_running, self.quiet) = (false, Some(self.pinged.0.since(self.moved_at)));
+        if std::mem::take(&mut self.last_ping.1) {
+            (self.is_running, self.quiet_ms) = (false, Some(self.last_ping.0.since(self.active_at)));
         }
     }
 
     /// Records a message that was queued behind the whole backlog.
-    pub(crate) fn end_seen(&mut self) {
+    pub(crate) fn record_end(&mut self) {
         self.is_running = false;
     }
 
@@ -109,17 +109,17 @@ impl Backlog {
     }
 
     /// Whether the whole backlog has arrived.
-    pub(crate) fn is_through(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.was_quiet_for(QUIET_MS)
     }
 
     /// Whether the remote has had nothing to send for `time` milliseconds.
     pub(crate) fn was_quiet_for(&self, time: u64) -> bool {
-        self.quiet.is_some_and(|quiet| quiet >= time)
+        self.quiet_ms.is_some_and(|quiet_ms| quiet_ms >= time)
     }
 
-    pub(crate) fn moved_at(&self) -> Tick {
-        self.moved_at
+    pub(crate) fn active_at(&self) -> Tick {
+        self.active_at
     }
 }
 
@@ -144,11 +144,11 @@ mod tests {
         backlog.completed(1, Tick(9_100));
         assert!(backlog.wants_ping(Tick(9_100)));
         ping(&mut backlog, 9_100);
-        assert!(!backlog.is_running() && !backlog.is_through());
+        assert!(!backlog.is_running() && !backlog.has_ended());
         assert!(!backlog.wants_ping(Tick(9_599)) && backlog.wants_ping(Tick(9_600)));
         ping(&mut backlog, 9_600);
-        assert!(backlog.is_through());
+        assert!(backlog.has_ended());
         backlog.opened(2, Tick(9_700));
-        assert!(!backlog.is_running() && !backlog.is_through());
+        assert!(!backlog.is_running() && !backlog.has_ended());
     }
 }

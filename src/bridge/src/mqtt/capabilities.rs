@@ -1,7 +1,7 @@
 //! Detects which features a remote lacks.
 //!
-//! Many remotes close the connection, or stop responding, when they receive something that they do not support. A network
-//! failure looks the same, so one procedure tests every such guess:
+//! Many remotes close the connection, or stop responding, when they receive something that they do not support. A
+//! network failure looks the same, so one procedure tests every such guess:
 //!
 //! 1. **Suspect.** A connection fails repeatedly at the same point. The features in use there are the suspects.
 //! 2. **Retry without.** Each further failure omits one more suspect. If none is left, the remote itself is at fault.
@@ -34,7 +34,7 @@ pub(super) enum Feature {
     /// The subscription of an incoming rule.
     Filter(String),
     /// Subscribing to outgoing topics to verify their retained messages.
-    ReadBack,
+    Verification,
     Qos2,
     Retain,
     /// The queued message with this sequence.
@@ -48,7 +48,7 @@ pub(super) enum Stage {
     /// The packets that the bridge sends after CONNACK.
     Opening,
     Publish,
-    ReadBack,
+    Verification,
 }
 
 /// A failed connection.
@@ -84,7 +84,7 @@ pub(super) enum Verdict {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Status {
+enum FeatureStatus {
     /// The next connection does not use the feature.
     Omitted,
     /// The stage succeeded without the feature. The feature is in use again.
@@ -95,17 +95,17 @@ enum Status {
 }
 
 #[derive(Debug)]
-struct Finding {
+struct FeatureFinding {
     feature: Feature,
     stage: Stage,
-    status: Status,
+    status: FeatureStatus,
     /// How often the feature has failed while it was unconfirmed.
     confirmations: u32,
 }
 
 /// Consecutive failures of one stage.
 #[derive(Clone, Copy, Debug, Default)]
-struct Streak {
+struct FailureStreak {
     subject: u64,
     failures: u32,
 }
@@ -113,38 +113,38 @@ struct Streak {
 /// What is known about the remote at one address.
 #[derive(Debug, Default)]
 pub(super) struct Capabilities {
-    findings: Vec<Finding>,
+    findings: Vec<FeatureFinding>,
     /// Indexed by [`Stage`].
-    streaks: [Streak; 4],
+    streaks: [FailureStreak; 4],
 }
 
 impl Capabilities {
     /// Whether the next connection uses `feature`.
     pub(super) fn uses(&self, feature: &Feature) -> bool {
-        !self.has(feature, |status| matches!(status, Status::Omitted | Status::Missing(_)))
+        !self.has(feature, |status| matches!(status, FeatureStatus::Omitted | FeatureStatus::Missing(_)))
     }
 
     pub(super) fn is_missing(&self, feature: &Feature) -> bool {
-        self.has(feature, |status| matches!(status, Status::Missing(_)))
+        self.has(feature, |status| matches!(status, FeatureStatus::Missing(_)))
     }
 
     /// Whether the next failure of `feature` counts as a confirmation.
     pub(super) fn is_unconfirmed(&self, feature: &Feature) -> bool {
-        self.has(feature, |status| status == Status::Unconfirmed)
+        self.has(feature, |status| status == FeatureStatus::Unconfirmed)
     }
 
-    fn has(&self, feature: &Feature, is_match: impl Fn(Status) -> bool) -> bool {
+    fn has(&self, feature: &Feature, is_match: impl Fn(FeatureStatus) -> bool) -> bool {
         self.findings.iter().any(|finding| finding.feature == *feature && is_match(finding.status))
     }
 
     /// Whether the next connection omits a suspect at `stage`.
     pub(super) fn is_retrying(&self, stage: Stage) -> bool {
-        self.findings.iter().any(|finding| finding.stage == stage && finding.status == Status::Omitted)
+        self.findings.iter().any(|finding| finding.stage == stage && finding.status == FeatureStatus::Omitted)
     }
 
     /// The subject of the last failure at `stage`, and the number of its consecutive failures.
     pub(super) fn failures(&self, stage: Stage) -> (u64, u32) {
-        let Streak { subject, failures } = self.streaks[stage as usize];
+        let FailureStreak { subject, failures } = self.streaks[stage as usize];
         (subject, failures)
     }
 
@@ -155,17 +155,17 @@ impl Capabilities {
             self.restart(stage);
         }
         let streak = &mut self.streaks[stage as usize];
-        *streak = Streak { subject, failures: streak.failures.saturating_add(1) };
+        *streak = FailureStreak { subject, failures: streak.failures.saturating_add(1) };
         let is_persistent = streak.failures >= threshold;
         // The last suspect that was omitted made the difference.
-        let is_unconfirmed = |feature: &&Feature| self.status(stage, feature) == Some(Status::Unconfirmed);
+        let is_unconfirmed = |feature: &&Feature| self.status(stage, feature) == Some(FeatureStatus::Unconfirmed);
         if let Some(feature) = suspects.iter().rfind(is_unconfirmed) {
-            let finding = self.set(stage, feature, Status::Missing(now));
+            let finding = self.set(stage, feature, FeatureStatus::Missing(now));
             finding.confirmations += 1;
             if finding.confirmations >= confirmations {
                 return Verdict::Missing(feature.clone());
             }
-            finding.status = Status::Omitted;
+            finding.status = FeatureStatus::Omitted;
             return Verdict::Omit;
         }
         if !is_persistent {
@@ -175,15 +175,16 @@ impl Capabilities {
             self.restart(stage);
             if suspects.is_empty() {
                 // The stage fails without every optional feature, so earlier findings may have had the same cause.
-                self.findings.retain(|finding| finding.stage != stage || !matches!(finding.status, Status::Missing(_)));
+                self.findings
+                    .retain(|finding| finding.stage != stage || !matches!(finding.status, FeatureStatus::Missing(_)));
             }
             return Verdict::Inconclusive;
         };
         if matches!(feature, Feature::Message(_)) {
             // A simpler form did not help this message, and must not be applied to the others.
-            self.findings.retain(|finding| finding.stage != stage || finding.status != Status::Omitted);
+            self.findings.retain(|finding| finding.stage != stage || finding.status != FeatureStatus::Omitted);
         }
-        self.set(stage, feature, Status::Omitted);
+        self.set(stage, feature, FeatureStatus::Omitted);
         Verdict::Omit
     }
 
@@ -191,25 +192,25 @@ impl Capabilities {
     pub(super) fn passed(&mut self, stage: Stage) {
         self.streaks[stage as usize].failures = 0;
         for finding in self.findings.iter_mut().filter(|finding| finding.stage == stage) {
-            if finding.status == Status::Omitted {
-                finding.status = Status::Unconfirmed;
+            if finding.status == FeatureStatus::Omitted {
+                finding.status = FeatureStatus::Unconfirmed;
             }
         }
     }
 
     /// Records that `feature` has worked.
     pub(super) fn prove(&mut self, stage: Stage, feature: &Feature, now: Tick) {
-        self.set(stage, feature, Status::Proven(now));
+        self.set(stage, feature, FeatureStatus::Proven(now));
     }
 
     /// Records that `stage` is known to succeed without `feature`, so no retry is needed to show that.
-    pub(super) fn doubt(&mut self, stage: Stage, feature: &Feature) {
-        self.set(stage, feature, Status::Unconfirmed);
+    pub(super) fn mark_unconfirmed(&mut self, stage: Stage, feature: &Feature) {
+        self.set(stage, feature, FeatureStatus::Unconfirmed);
     }
 
     /// Records that the remote has explicitly rejected `feature`.
     pub(super) fn reject(&mut self, stage: Stage, feature: &Feature, now: Tick) {
-        self.set(stage, feature, Status::Missing(now));
+        self.set(stage, feature, FeatureStatus::Missing(now));
     }
 
     /// Abandons the suspicion about the current subject of `stage`.
@@ -217,7 +218,7 @@ impl Capabilities {
         self.streaks[stage as usize].failures = 0;
         self.findings.retain(|finding| {
             finding.stage != stage
-                || !(finding.status == Status::Omitted || matches!(finding.feature, Feature::Message(_)))
+                || !(finding.status == FeatureStatus::Omitted || matches!(finding.feature, Feature::Message(_)))
         });
     }
 
@@ -226,8 +227,8 @@ impl Capabilities {
     pub(super) fn expire(&mut self, has_worked: bool, now: Tick) {
         for finding in &mut self.findings {
             let is_urgent = has_worked && matches!(finding.feature, Feature::Filter(_) | Feature::RetainedWill);
-            if matches!(finding.status, Status::Missing(since) if is_urgent || now.since(since) >= EXPIRY_MS) {
-                finding.status = Status::Unconfirmed;
+            if matches!(finding.status, FeatureStatus::Missing(since) if is_urgent || now.since(since) >= EXPIRY_MS) {
+                finding.status = FeatureStatus::Unconfirmed;
             }
         }
     }
@@ -239,20 +240,20 @@ impl Capabilities {
             // Permissions can change at any time.
             _ => 0,
         };
-        matches!(self.status(stage, feature), Some(Status::Proven(at)) if now.since(at) < valid_ms)
+        matches!(self.status(stage, feature), Some(FeatureStatus::Proven(at)) if now.since(at) < valid_ms)
     }
 
     fn position(&self, stage: Stage, feature: &Feature) -> Option<usize> {
         self.findings.iter().position(|finding| finding.stage == stage && finding.feature == *feature)
     }
 
-    fn status(&self, stage: Stage, feature: &Feature) -> Option<Status> {
+    fn status(&self, stage: Stage, feature: &Feature) -> Option<FeatureStatus> {
         self.position(stage, feature).map(|index| self.findings[index].status)
     }
 
-    fn set(&mut self, stage: Stage, feature: &Feature, status: Status) -> &mut Finding {
+    fn set(&mut self, stage: Stage, feature: &Feature, status: FeatureStatus) -> &mut FeatureFinding {
         let index = self.position(stage, feature).unwrap_or_else(|| {
-            self.findings.push(Finding { feature: feature.clone(), stage, status, confirmations: 0 });
+            self.findings.push(FeatureFinding { feature: feature.clone(), stage, status, confirmations: 0 });
             self.findings.len() - 1
         });
         self.findings[index].status = status;
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_features_that_the_remote_lacks_are_given_up() {
+    fn only_the_features_that_the_remote_lacks_are_disabled() {
         for (lacks, expected) in [
             (&[][..], &[Mqtt5, RetainedWill, Will, Identity][..]),
             (&[Mqtt5], &[BridgeFlag, RetainedWill, Will]),
@@ -347,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_given_up_only_after_others_have_succeeded_in_each_round() {
+    fn a_message_is_blamed_only_after_others_have_succeeded_in_each_round() {
         let mut capabilities = Capabilities::default();
         assert_eq!(fail(&mut capabilities, 7, 2), Verdict::Inconclusive);
         for omitted in [Qos2, Retain, Message(7)] {

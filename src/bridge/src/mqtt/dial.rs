@@ -2,7 +2,7 @@
 
 use crate::connection::MqttConnection;
 use crate::queue::Queue;
-use crate::{BridgeHost, MAX_ANSWER_BYTES};
+use crate::{BridgeHost, MAX_RESPONSE_BYTES};
 use nightjar_config::Remote;
 use nightjar_config::internal::Bridge;
 use nightjar_mqtt::Version;
@@ -37,7 +37,7 @@ impl Dialer {
             subprotocol: if version == Version::V31 { "mqttv3.1" } else { "mqtt" },
             // A remote may put several packets into one frame. A frame is not buffered as a whole, so the limit may be
             // generous.
-            max_frame: self.max_packet.saturating_mul(2).saturating_add(MAX_ANSWER_BYTES),
+            max_frame: self.max_packet.saturating_mul(2).saturating_add(MAX_RESPONSE_BYTES),
         };
         let dialed = task::timeout(self.bridge.connect_timeout, nightjar_transport::dial(&target)).await;
         let socket = dialed.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;

@@ -4,8 +4,8 @@ use crate::connection::{ConnectionError, MqttConnection};
 use crate::destination::Outcome;
 use crate::mqtt::ack_coalescer::AckCoalescer;
 use crate::mqtt::dial::{self, Dialer};
-use crate::mqtt::link::{Action, BrokerIdentity, End, Link, LocalBroker, Note, Now};
-use crate::mqtt::selection::objection;
+use crate::mqtt::link::{Action, BrokerIdentity, EndReason, Link, LocalBroker, Note, Now};
+use crate::mqtt::selection::exclusion_reason;
 use crate::mqtt::splice::LocalLimits;
 use crate::queue::{Node, Queue};
 use crate::task::{BridgeCommand, Commands};
@@ -58,7 +58,12 @@ impl MqttRemote {
     pub(crate) fn restore(queue: &Queue, session: &BridgeSessionState) -> Self {
         let (node, listener) = (queue.node.clone(), Arc::clone(&queue.listener));
         let broker = Arc::new(ThisBroker { node, listener, client_id: queue.client_id.clone() });
-        let mut link = Link::new(queue.config.clone(), Arc::clone(&queue.status), broker, Arc::clone(&queue.node.ways));
+        let mut link = Link::new(
+            queue.config.clone(),
+            Arc::clone(&queue.status),
+            broker,
+            Arc::clone(&queue.node.parallel_bridges),
+        );
         for note in Note::all() {
             if let Some(payload) = queue.retained(&topic_of(queue, note)) {
                 link.restore(note, &payload, session);
@@ -103,7 +108,7 @@ impl MqttRemote {
     pub(crate) async fn run(&mut self, queue: &mut Queue, mut commands: Commands) -> Outcome {
         let interrupted = async {
             let _ = commands.changed().await;
-            if matches!(*commands.borrow(), BridgeCommand::Remove) { End::Removed } else { End::Stopped }
+            if matches!(*commands.borrow(), BridgeCommand::Remove) { EndReason::Removed } else { EndReason::Stopped }
         };
         let outcome = self.connect(queue, interrupted).await;
         if self.link.must_end_session() {
@@ -111,14 +116,14 @@ impl MqttRemote {
             let timeout = if is_removed { DISCONNECT_TIMEOUT } else { queue.config.bridge.connect_timeout };
             let timed_out = async {
                 task::sleep(timeout).await;
-                End::Stopped
+                EndReason::Stopped
             };
             self.connect(queue, timed_out).await;
         }
         outcome
     }
 
-    async fn connect(&mut self, queue: &mut Queue, interrupted: impl Future<Output = End>) -> Outcome {
+    async fn connect(&mut self, queue: &mut Queue, interrupted: impl Future<Output = EndReason>) -> Outcome {
         let mut sockets = Sockets::default();
         let Err(end) = self.drive(queue, &mut sockets, interrupted).await;
         // Acknowledgements and dead letters that preceded the end are still valid.
@@ -148,15 +153,15 @@ impl MqttRemote {
         &mut self,
         queue: &mut Queue,
         sockets: &mut Sockets,
-        interrupted: impl Future<Output = End>,
-    ) -> Result<std::convert::Infallible, End> {
+        interrupted: impl Future<Output = EndReason>,
+    ) -> Result<std::convert::Infallible, EndReason> {
         let password = dial::password(&queue.config.bridge);
         let (address, version) = self.link.connect(password.clone().unwrap_or_default(), now(queue));
-        password.map_err(End::Lost)?;
+        password.map_err(EndReason::Lost)?;
         let (dialer, mut interrupted) = (Dialer::new(queue), pin!(interrupted));
         sockets.remote = Some(tokio::select! {
             end = &mut interrupted => return Err(end),
-            dialed = dialer.dial(&address, version) => dialed.map_err(End::Lost)?,
+            dialed = dialer.dial(&address, version) => dialed.map_err(EndReason::Lost)?,
         });
         let primary = self.link.primary_probe();
         let mut primary_is_back = pin!(async {
@@ -189,10 +194,12 @@ impl MqttRemote {
                 end = &mut interrupted => return Err(end),
                 () = &mut primary_is_back, if probes_primary => probes_primary = false,
                 () = task::sleep_until(tick, wake_at) => {}
-                ready = readable(remote.filter(|_| reads_remote)) => ready.map_err(|error| End::of_socket(&error))?,
+                ready = readable(remote.filter(|_| reads_remote)) => {
+                    ready.map_err(|error| EndReason::from_socket_error(&error))?;
+                }
                 ready = readable(local.filter(|_| reads_local)) => ready.map_err(|error| local_error(&error))?,
                 ready = writable(remote.filter(|remote| remote.wants_write())) => {
-                    ready.map_err(|error| End::of_socket(&error))?;
+                    ready.map_err(|error| EndReason::from_socket_error(&error))?;
                 }
                 ready = writable(writes_local) => ready.map_err(|error| local_error(&error))?,
             }
@@ -217,15 +224,15 @@ impl MqttRemote {
     }
 
     /// Reads the available input. Returns whether the remote has sent any.
-    fn read(&mut self, sockets: &mut Sockets, (reads_local, reads_remote): (bool, bool)) -> Result<bool, End> {
+    fn read(&mut self, sockets: &mut Sockets, (reads_local, reads_remote): (bool, bool)) -> Result<bool, EndReason> {
         let input = &mut self.link.io.input;
         if let Some(local) = sockets.local.as_mut().filter(|_| reads_local) {
             local.read(&mut input.local).map_err(|error| local_error(&error))?;
         }
         let before = input.remote.len();
         match sockets.remote.as_mut().filter(|_| reads_remote).map(|remote| remote.read(&mut input.remote)) {
-            Some(Err(ConnectionError::Io(error))) => Err(End::of_socket(&error)),
-            Some(Err(_)) => Err(End::closed()),
+            Some(Err(ConnectionError::Io(error))) => Err(EndReason::from_socket_error(&error)),
+            Some(Err(_)) => Err(EndReason::closed()),
             _ => Ok(input.remote.len() > before),
         }
     }
@@ -240,7 +247,7 @@ impl MqttRemote {
         }
     }
 
-    fn flush(&mut self, queue: &Queue, sockets: &mut Sockets) -> Result<(), End> {
+    fn flush(&mut self, queue: &Queue, sockets: &mut Sockets) -> Result<(), EndReason> {
         let (tick, bytes) = (queue.node.clock.tick(), self.link.io.output.local.len());
         if bytes > 0 {
             sockets.acks.add(bytes, !self.link.take_has_messages(), tick);
@@ -251,7 +258,7 @@ impl MqttRemote {
             sockets.local.as_mut().map_or(Ok(()), MqttConnection::flush).map_err(|error| local_error(&error))?;
         }
         if let Some(remote) = &mut sockets.remote {
-            remote.flush().map_err(|error| End::of_socket(&error))?;
+            remote.flush().map_err(|error| EndReason::from_socket_error(&error))?;
             self.link.io.written = remote.written();
         }
         Ok(())
@@ -273,8 +280,8 @@ impl MqttRemote {
             // The splice does not report the error text, so the filter runs again to produce it.
             let (selector, now) = (queue.config.selector.as_deref(), queue.node.clock.now());
             let failed = message.as_ref().filter(|_| reason == Reason::Expression);
-            let error =
-                failed.and_then(|message| objection(selector, Direction::Out, message.topic(), message, now).err());
+            let error = failed
+                .and_then(|message| exclusion_reason(selector, Direction::Out, message.topic(), message, now).err());
             let detail = error.unwrap_or_else(|| why.describe());
             if why.is_rejection() || failed.is_some() {
                 queue.announce_dead_letter(reason, &detail, message.as_ref()).await?;
@@ -310,7 +317,7 @@ impl MqttRemote {
     }
 
     /// Performs the pending actions. After an error, the remaining ones stay pending.
-    async fn perform(&mut self, queue: &mut Queue, sockets: &mut Sockets) -> Result<(), End> {
+    async fn perform(&mut self, queue: &mut Queue, sockets: &mut Sockets) -> Result<(), EndReason> {
         let handle = queue.node.handle.clone();
         while let Some(action) = self.link.io.actions.pop_front() {
             match action {
@@ -320,14 +327,14 @@ impl MqttRemote {
                 }
                 Action::Attach { window, nightjar } => {
                     let connected = queue.connect(window, nightjar, &mut self.link.io.input.local).await;
-                    (sockets.local, sockets.window) = (Some(connected.map_err(End::Lost)?), window.into());
+                    (sockets.local, sockets.window) = (Some(connected.map_err(EndReason::Lost)?), window.into());
                     let (config, now) = (&queue.config, queue.node.clock.now());
                     let local_topic = |message: &nightjar_mqtt::Message| {
                         let (_, local) = config.rules.map(Direction::In, message.topic())?;
-                        (objection(config.selector.as_deref(), Direction::In, &local, message, now) == Ok(None))
+                        (exclusion_reason(config.selector.as_deref(), Direction::In, &local, message, now) == Ok(None))
                             .then_some(local)
                     };
-                    handle.publish_unmatched(&queue.client_id, local_topic).await.map_err(End::Lost)?;
+                    handle.publish_unmatched(&queue.client_id, local_topic).await.map_err(EndReason::Lost)?;
                 }
                 Action::Save(note @ Note::Values(_), payload) => handle.note(&topic_of(queue, note), &payload),
                 Action::Save(note, payload) => queue.retain(&topic_of(queue, note), &payload).await,
@@ -340,18 +347,18 @@ impl MqttRemote {
                     if let Err(error) = self.store_dead_letters(queue).await {
                         // The remaining messages also stay in the queue, which preserves their order.
                         self.link.io.actions.retain(|action| !matches!(action, Action::DeadLetter { .. }));
-                        return Err(End::Lost(error));
+                        return Err(EndReason::Lost(error));
                     }
                 }
                 Action::KeepUnmatched { .. } => {
                     self.link.io.actions.push_front(action);
-                    self.store_unmatched(queue).await.map_err(End::Lost)?;
+                    self.store_unmatched(queue).await.map_err(EndReason::Lost)?;
                 }
                 Action::ResendRetained { topic, qos, older } => {
                     handle.send_retained_again(&queue.client_id, &topic, qos, older);
                 }
                 Action::Acknowledge { sequence } => {
-                    handle.acknowledge_peeked(&queue.client_id, sequence).await.map_err(End::Lost)?
+                    handle.acknowledge_peeked(&queue.client_id, sequence).await.map_err(EndReason::Lost)?
                 }
                 Action::ObserveClock(clock) => handle.observe_clock(&clock),
                 Action::RecordRoundTrip(time) => handle.record_round_trip(time),
@@ -372,8 +379,8 @@ fn now(queue: &Queue) -> Now {
     Now { tick: queue.node.clock.tick(), wall: queue.node.clock.now() }
 }
 
-fn local_error(error: &impl std::fmt::Display) -> End {
-    End::Lost(format!("local broker error: {error}"))
+fn local_error(error: &impl std::fmt::Display) -> EndReason {
+    EndReason::Lost(format!("local broker error: {error}"))
 }
 
 async fn readable(connection: Option<&MqttConnection>) -> io::Result<()> {
@@ -420,7 +427,7 @@ impl LocalBroker for ThisBroker {
         BrokerIdentity {
             id: handle.broker_id(),
             name: handle.broker_id_hex().to_string(),
-            lasting_name: handle.lasting_id().to_string(),
+            stable_name: handle.lasting_id().to_string(),
             place: self.node.host.place(),
         }
     }

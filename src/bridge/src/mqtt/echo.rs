@@ -80,7 +80,7 @@ mod tests {
         echoes.record_sent("a", b"1", Tick(400));
         assert!(echoes.is_echo("a", b"1", Tick(410)));
         echoes.record_sent("a", b"1", Tick(450));
-        assert!(echoes.is_echo("a", b"1", Tick(505)), "the one that came back takes no other along");
+        assert!(echoes.is_echo("a", b"1", Tick(505)), "expiry of an echoed message keeps the later one");
     }
 
     #[test]

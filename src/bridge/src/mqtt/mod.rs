@@ -1,7 +1,7 @@
 //! Bridges to other MQTT brokers.
 //!
-//! [`link::Link`] is a state machine without I/O or a clock. `driver` runs it on sockets, and `model` runs it in simulated
-//! networks of brokers.
+//! [`link::Link`] is a state machine without I/O or a clock. `driver` runs it on sockets, and `model` runs it in
+//! simulated networks of brokers.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |

@@ -22,7 +22,7 @@ const MAX_IDENTIFIER: u64 = REPLAY_IDENTIFIER as u64 - 1;
 const PLAIN_IDENTIFIER: u32 = 1;
 
 /// The identifier that replaces `identifier` during a replay.
-pub(crate) fn of_replay(identifier: u32) -> u32 {
+pub(crate) fn replay_identifier(identifier: u32) -> u32 {
     identifier % (REPLAY_IDENTIFIER - 1) + 1
 }
 
@@ -51,8 +51,8 @@ impl Overlaps {
         *filters = others;
         // The preferred copy has the highest QoS.
         overlapping.sort_by_key(|(_, options)| std::cmp::Reverse(options.qos));
-        let asked = |(filter, options)| OverlappingFilter { filter, options, identifier: 0 };
-        let filters = overlapping.into_iter().map(asked).collect();
+        let to_entry = |(filter, options)| OverlappingFilter { filter, options, identifier: 0 };
+        let filters = overlapping.into_iter().map(to_entry).collect();
         let mut found = Self { filters, granted: 0, earlier: Vec::new() };
         found.assign_identifiers();
         found
@@ -60,7 +60,7 @@ impl Overlaps {
 
     /// The filters with their identifiers, for the saved state.
     pub(crate) fn list(&self) -> FilterList {
-        self.filters.iter().map(|asked| (asked.filter.clone(), asked.identifier)).collect()
+        self.filters.iter().map(|entry| (entry.filter.clone(), entry.identifier)).collect()
     }
 
     /// Adds earlier filter lists, for which the remote may still have queued messages.
@@ -71,17 +71,17 @@ impl Overlaps {
     /// Derives each identifier from the list of filters up to this one.
     fn assign_identifiers(&mut self) {
         let mut list = Vec::new();
-        for asked in &mut self.filters {
-            list.extend_from_slice(asked.filter.as_bytes());
+        for entry in &mut self.filters {
+            list.extend_from_slice(entry.filter.as_bytes());
             list.push(0);
-            asked.identifier = u32::try_from(fnv1a(&list) % MAX_IDENTIFIER + 1).expect("HIGHEST fits 32 bits");
+            entry.identifier = u32::try_from(fnv1a(&list) % MAX_IDENTIFIER + 1).expect("MAX_IDENTIFIER fits 32 bits");
         }
     }
 
     /// The next filter to subscribe to, with its subscription identifier. `None` after the last one.
     pub(crate) fn next(&self) -> Option<((String, SubscriptionOptions), u32)> {
-        let asked = self.filters.get(self.granted)?;
-        Some(((asked.filter.clone(), asked.options), asked.identifier))
+        let entry = self.filters.get(self.granted)?;
+        Some(((entry.filter.clone(), entry.options), entry.identifier))
     }
 
     /// The identifier for filters that overlap no others, while subscriptions of an earlier list may still exist. A
@@ -99,19 +99,19 @@ impl Overlaps {
     /// Whether a retained message with this subscription identifier belongs to a replay.
     pub(crate) fn is_replay(&self, identifier: u32) -> bool {
         let earlier = self.earlier.iter().flatten().map(|(_, known)| *known);
-        let mut known = self.filters.iter().map(|asked| asked.identifier).chain(earlier);
-        identifier == REPLAY_IDENTIFIER || known.any(|known| of_replay(known) == identifier)
+        let mut known = self.filters.iter().map(|entry| entry.identifier).chain(earlier);
+        identifier == REPLAY_IDENTIFIER || known.any(|known| replay_identifier(known) == identifier)
     }
 
     /// All filters that the remote has granted, with their subscription identifiers.
     pub(crate) fn granted(&self) -> Vec<((String, SubscriptionOptions), u32)> {
         let all = self.filters[..self.granted].iter();
-        all.map(|asked| ((asked.filter.clone(), asked.options), asked.identifier)).collect()
+        all.map(|entry| ((entry.filter.clone(), entry.options), entry.identifier)).collect()
     }
 
     /// Records the SUBACK for `filter`. Returns false if this is not the filter that was requested last.
-    pub(crate) fn on_answer(&mut self, filter: &str, granted: bool) -> bool {
-        if self.filters.get(self.granted).is_none_or(|asked| asked.filter != filter) {
+    pub(crate) fn on_suback(&mut self, filter: &str, granted: bool) -> bool {
+        if self.filters.get(self.granted).is_none_or(|entry| entry.filter != filter) {
             return false;
         }
         if granted {
@@ -124,31 +124,31 @@ impl Overlaps {
     }
 
     /// Whether the remote also sends a preferred copy of the message with this topic `name` and these `identifiers`.
-    pub(crate) fn has_better(&self, name: &str, identifiers: impl Iterator<Item = u32>) -> bool {
+    pub(crate) fn has_preferred_copy(&self, name: &str, identifiers: impl Iterator<Item = u32>) -> bool {
         if self.filters.is_empty() && self.earlier.is_empty() {
             return false;
         }
-        let mut some = false;
+        let mut has_identifier = false;
         for identifier in identifiers {
-            some = true;
-            if !self.comes_by_earlier_filter(name, identifier) {
+            has_identifier = true;
+            if !self.matches_preceding_filter(name, identifier) {
                 return false;
             }
         }
-        some
+        has_identifier
     }
 
     /// Whether `name` matches a filter that precedes the filter with this identifier in its list.
-    fn comes_by_earlier_filter(&self, name: &str, identifier: u32) -> bool {
-        let is_it = |known: u32| known == identifier || of_replay(known) == identifier;
-        if let Some(place) = self.filters.iter().position(|asked| is_it(asked.identifier)) {
-            return self.filters[..place].iter().any(|asked| topic::matches(&asked.filter, name));
+    fn matches_preceding_filter(&self, name: &str, identifier: u32) -> bool {
+        let is_match = |known: u32| known == identifier || replay_identifier(known) == identifier;
+        if let Some(position) = self.filters.iter().position(|entry| is_match(entry.identifier)) {
+            return self.filters[..position].iter().any(|entry| topic::matches(&entry.filter, name));
         }
-        let mut places = self.earlier.iter().filter_map(|list| {
-            let place = list.iter().position(|(_, known)| is_it(*known))?;
-            Some(&list[..place])
+        let mut preceding_lists = self.earlier.iter().filter_map(|list| {
+            let position = list.iter().position(|(_, known)| is_match(*known))?;
+            Some(&list[..position])
         });
-        places.next().is_some_and(|before| before.iter().any(|(filter, _)| topic::matches(filter, name)))
+        preceding_lists.next().is_some_and(|before| before.iter().any(|(filter, _)| topic::matches(filter, name)))
     }
 }
 
@@ -164,10 +164,10 @@ mod tests {
     }
 
     /// Grants all filters except `refused`. Returns the identifier that each one was requested with.
-    fn ask(overlaps: &mut Overlaps, refused: &[&str]) -> Vec<(String, u32)> {
+    fn subscribe_all(overlaps: &mut Overlaps, refused: &[&str]) -> Vec<(String, u32)> {
         let mut all = Vec::new();
         while let Some(((filter, _), identifier)) = overlaps.next() {
-            overlaps.on_answer(&filter, !refused.contains(&filter.as_str()));
+            overlaps.on_suback(&filter, !refused.contains(&filter.as_str()));
             all.push((filter, identifier));
         }
         all
@@ -179,29 +179,40 @@ mod tests {
     #[test]
     fn the_copy_with_the_highest_qos_is_preferred() {
         let (mut overlaps, rest) = overlaps_of(&FILTERS);
-        assert_eq!(rest.len(), 1, "what overlaps nothing is asked for as ever");
-        let asked = ask(&mut overlaps, &[]);
-        let [(b, of_b), (a, of_a), (all, of_all)] = &asked[..] else { panic!("{asked:?}") };
+        assert_eq!(rest.len(), 1, "a filter without overlap is subscribed normally");
+        let subscribed = subscribe_all(&mut overlaps, &[]);
+        let [(b, id_b), (a, id_a), (all, id_all)] = &subscribed[..] else { panic!("{subscribed:?}") };
         assert_eq!([b, a, all], ["a/b", "a/#", "#"]);
-        let has_better = |name, identifiers: &[&u32]| overlaps.has_better(name, identifiers.iter().map(|id| **id));
-        assert!(!has_better("a/b", &[of_b]) && has_better("a/b", &[of_a]) && has_better("a/b", &[of_all]));
-        assert!(!has_better("a/c", &[of_a]) && has_better("a/c", &[of_all]));
-        assert!(!has_better("c", &[of_all]));
-        assert!(!has_better("a/c", &[&of_replay(*of_a)]) && has_better("a/c", &[&of_replay(*of_all)]));
-        assert!(overlaps.is_replay(of_replay(*of_a)) && !overlaps.is_replay(*of_a));
-        assert!(!has_better("a/b", &[of_all, of_b]), "one copy for all of them");
-        assert!(!has_better("a/b", &[]) && !has_better("a/b", &[&7]), "of a time when other rules held");
+        let has_preferred_copy =
+            |name, identifiers: &[&u32]| overlaps.has_preferred_copy(name, identifiers.iter().map(|id| **id));
+        assert!(
+            !has_preferred_copy("a/b", &[id_b])
+                && has_preferred_copy("a/b", &[id_a])
+                && has_preferred_copy("a/b", &[id_all])
+        );
+        assert!(!has_preferred_copy("a/c", &[id_a]) && has_preferred_copy("a/c", &[id_all]));
+        assert!(!has_preferred_copy("c", &[id_all]));
+        assert!(
+            !has_preferred_copy("a/c", &[&replay_identifier(*id_a)])
+                && has_preferred_copy("a/c", &[&replay_identifier(*id_all)])
+        );
+        assert!(overlaps.is_replay(replay_identifier(*id_a)) && !overlaps.is_replay(*id_a));
+        assert!(!has_preferred_copy("a/b", &[id_all, id_b]), "one copy for all of them");
+        assert!(!has_preferred_copy("a/b", &[]) && !has_preferred_copy("a/b", &[&7]), "identifiers of earlier rules");
     }
 
     #[test]
     fn a_refused_filter_produces_no_copy() {
         let (mut overlaps, _) = overlaps_of(&FILTERS);
-        let asked = ask(&mut overlaps, &["a/b"]);
-        let [_, (a, of_a), (_, of_all)] = &asked[..] else { panic!("{asked:?}") };
+        let subscribed = subscribe_all(&mut overlaps, &["a/b"]);
+        let [_, (a, id_a), (_, id_all)] = &subscribed[..] else { panic!("{subscribed:?}") };
         assert_eq!(a, "a/#");
-        assert!(!overlaps.has_better("a/b", [*of_a].into_iter()));
-        assert!(overlaps.has_better("a/b", [*of_all].into_iter()));
+        assert!(!overlaps.has_preferred_copy("a/b", [*id_a].into_iter()));
+        assert!(overlaps.has_preferred_copy("a/b", [*id_all].into_iter()));
         let (mut full, _) = overlaps_of(&FILTERS);
-        assert!(ask(&mut full, &[]).iter().all(|(_, identifier)| identifier != of_a), "that one stands for a/b too");
+        assert!(
+            subscribe_all(&mut full, &[]).iter().all(|(_, identifier)| identifier != id_a),
+            "the identifier also depends on a/b"
+        );
     }
 }

@@ -13,7 +13,7 @@ const MAX_HELD_BYTES: usize = 128 * 1024;
 const SLOW_BYTES_PER_MS: u64 = 1;
 
 /// For how many milliseconds a message of this size may be in transit after its last byte was written.
-pub(super) fn time_in_system(size: usize) -> u64 {
+pub(super) fn max_transit_ms(size: usize) -> u64 {
     size.min(MAX_HELD_BYTES) as u64 / SLOW_BYTES_PER_MS
 }
 
@@ -58,14 +58,14 @@ impl Inflow {
 
 /// A packet that waits for an answer.
 #[derive(Clone, Copy, Debug, Default)]
-struct Awaited {
+struct AwaitedPacket {
     /// The stream position after the packet's last byte.
     end: u64,
     /// When that byte was written.
     written_at: Option<Tick>,
 }
 
-impl Awaited {
+impl AwaitedPacket {
     fn update(&mut self, position: Position, now: Tick) {
         if self.written_at.is_none() && position.written >= self.end {
             self.written_at = Some(now);
@@ -76,17 +76,17 @@ impl Awaited {
 /// The oldest message that the remote has not acknowledged. Acknowledgements arrive in order [MQTT-4.6.0-2], so a
 /// remote that skips one has lost that message, as some do under load.
 #[derive(Debug, Default)]
-pub(super) struct Oldest {
+pub(super) struct OldestUnacked {
     packet_id: Option<u16>,
-    awaited: Awaited,
+    awaited: AwaitedPacket,
 }
 
-impl Oldest {
+impl OldestUnacked {
     /// Whether the `oldest` message has waited for its acknowledgement for `timeout` milliseconds.
     pub(super) fn is_overdue(&mut self, oldest: Option<u16>, position: Position, now: Tick, timeout: u64) -> bool {
         if oldest != self.packet_id {
             // The message is already queued, so it ends at this position at the latest.
-            *self = Self { packet_id: oldest, awaited: Awaited { end: position.queued, written_at: None } };
+            *self = Self { packet_id: oldest, awaited: AwaitedPacket { end: position.queued, written_at: None } };
         }
         self.awaited.update(position, now);
         oldest.is_some() && self.awaited.written_at.is_some_and(|at| now.since(at) >= timeout)
@@ -94,7 +94,7 @@ impl Oldest {
 
     /// Whether the remote has answered a PINGREQ that was sent after the message. Other data then cannot be delaying
     /// the acknowledgement.
-    pub(super) fn is_passed_by(&self, ping: &Ping) -> bool {
+    pub(super) fn is_overtaken_by(&self, ping: &Ping) -> bool {
         ping.answered_end > self.awaited.end
     }
 }
@@ -102,7 +102,7 @@ impl Oldest {
 /// The PINGREQ that waits for an answer.
 #[derive(Debug)]
 pub(super) struct Ping {
-    awaited: Option<Awaited>,
+    awaited: Option<AwaitedPacket>,
     /// The stream position after the last PINGREQ that was answered.
     answered_end: u64,
     written: u64,
@@ -117,7 +117,7 @@ impl Ping {
 
     /// Records a queued PINGREQ that ends at this stream position.
     pub(super) fn sent(&mut self, end: u64) {
-        self.awaited = Some(Awaited { end, written_at: None });
+        self.awaited = Some(AwaitedPacket { end, written_at: None });
     }
 
     pub(super) fn answered(&mut self) {
@@ -129,13 +129,13 @@ impl Ping {
     }
 
     /// Whether the remote is unresponsive. Nothing has arrived for 1.5 times `keep_alive`, and the remote has had half
-    /// of `keep_alive` to answer. PINGREQ may reach it up to `behind` milliseconds after being written.
+    /// of `keep_alive` to answer. PINGREQ may reach it up to `transit_ms` milliseconds after being written.
     pub(super) fn is_overdue(
         &mut self,
         position: Position,
         received_at: Tick,
         now: Tick,
-        (keep_alive, behind): (u64, u64),
+        (keep_alive, transit_ms): (u64, u64),
     ) -> bool {
         if position.written != self.written {
             (self.written, self.progress_at) = (position.written, now);
@@ -143,8 +143,8 @@ impl Ping {
         let Some(awaited) = &mut self.awaited else { return false };
         awaited.update(position, now);
         let may_answer = match awaited.written_at {
-            Some(at) => now.since(at) >= keep_alive / 2 + behind,
-            None => now.since(self.progress_at) >= keep_alive + keep_alive / 2 + behind,
+            Some(at) => now.since(at) >= keep_alive / 2 + transit_ms,
+            None => now.since(self.progress_at) >= keep_alive + keep_alive / 2 + transit_ms,
         };
         may_answer && now.since(received_at) >= keep_alive + keep_alive / 2
     }
@@ -160,25 +160,25 @@ mod tests {
 
     #[test]
     fn a_message_is_overdue_only_after_it_was_written() {
-        let mut oldest = Oldest::default();
+        let mut oldest = OldestUnacked::default();
         assert!(!oldest.is_overdue(Some(1), at(0, 100), Tick(0), 10));
-        assert!(!oldest.is_overdue(Some(1), at(50, 300), Tick(1_000), 10), "it is being sent");
+        assert!(!oldest.is_overdue(Some(1), at(50, 300), Tick(1_000), 10), "the message is still being written");
         assert!(!oldest.is_overdue(Some(1), at(100, 300), Tick(1_001), 10));
-        assert!(oldest.is_overdue(Some(1), at(200, 900), Tick(1_011), 10), "what is sent behind it does not matter");
+        assert!(oldest.is_overdue(Some(1), at(200, 900), Tick(1_011), 10), "later output does not matter");
         assert!(!oldest.is_overdue(Some(2), at(200, 900), Tick(1_011), 10));
         assert!(!oldest.is_overdue(None, at(900, 900), Tick(9_000), 10));
     }
 
     #[test]
-    fn an_acknowledgement_may_be_behind_what_arrives_until_a_later_ping_is_answered() {
-        let (mut oldest, mut ping, mut inflow) = (Oldest::default(), Ping::new(Tick(0)), Inflow::new(Tick(0)));
+    fn incoming_data_may_delay_an_acknowledgement_until_a_later_ping_is_answered() {
+        let (mut oldest, mut ping, mut inflow) = (OldestUnacked::default(), Ping::new(Tick(0)), Inflow::new(Tick(0)));
         ping.sent(50);
         oldest.is_overdue(Some(1), at(100, 100), Tick(0), 10);
         ping.answered();
-        assert!(!oldest.is_passed_by(&ping));
+        assert!(!oldest.is_overtaken_by(&ping));
         ping.sent(102);
         ping.answered();
-        assert!(oldest.is_passed_by(&ping));
+        assert!(oldest.is_overtaken_by(&ping));
         for (bytes, now, is_busy) in [(100, 1_000, false), (5_000, 2_000, true), (0, 3_000, true), (9, 4_000, false)] {
             inflow.add(bytes);
             inflow.check(Tick(now));
@@ -187,17 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn a_remote_is_silent_if_it_could_have_answered() {
+    fn a_ping_is_overdue_only_if_the_remote_could_have_answered() {
         let mut ping = Ping::new(Tick(0));
         assert!(!ping.is_overdue(at(0, 0), Tick(0), Tick(900), (100, 0)));
         ping.sent(500);
-        assert!(
-            !ping.is_overdue(at(100, 500), Tick(0), Tick(1_000), (100, 0)),
-            "a large message is on its way before it"
-        );
-        assert!(ping.is_overdue(at(100, 500), Tick(0), Tick(1_150), (100, 0)), "nothing moves");
+        assert!(!ping.is_overdue(at(100, 500), Tick(0), Tick(1_000), (100, 0)), "a large message precedes PINGREQ");
+        assert!(ping.is_overdue(at(100, 500), Tick(0), Tick(1_150), (100, 0)), "no bytes are written");
         assert!(!ping.is_overdue(at(500, 500), Tick(0), Tick(1_200), (100, 0)));
-        assert!(!ping.is_overdue(at(900, 900), Tick(1_220), Tick(1_250), (100, 0)), "something came");
+        assert!(!ping.is_overdue(at(900, 900), Tick(1_220), Tick(1_250), (100, 0)), "data has arrived");
         assert!(ping.is_overdue(at(900, 900), Tick(0), Tick(1_250), (100, 0)));
         assert!(!ping.is_overdue(at(900, 900), Tick(0), Tick(1_250), (100, 1)), "the system still holds a message");
         ping.answered();

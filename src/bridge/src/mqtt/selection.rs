@@ -8,7 +8,7 @@ use nightjar_sink::Origin;
 use nightjar_sink::internal::{Input, Selector};
 
 /// Why the bridge does not forward a message that has the local topic `topic`. `None` if it does.
-pub(crate) fn objection(
+pub(crate) fn exclusion_reason(
     selector: Option<&Selector>,
     direction: Direction,
     topic: &str,

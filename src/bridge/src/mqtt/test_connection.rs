@@ -1,7 +1,7 @@
 //! Logs in to a remote broker with a separate client ID, and optionally publishes one message.
 //!
-//! Some brokers replace the client ID with the user name. The test therefore never starts with a clean session, and removes
-//! only a session that it has created.
+//! Some brokers replace the client ID with the user name. The test therefore never starts with a clean session, and
+//! removes only a session that it has created.
 
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::mqtt::dial::{Dialer, password};

@@ -16,7 +16,7 @@ const SPARE_BYTES: usize = 4 << 20;
 
 /// A message that is not acknowledged yet.
 #[derive(Debug)]
-pub(super) struct Item {
+pub(super) struct PendingMessage {
     pub(super) record: Record,
     /// `None` if the message has bypassed the queue.
     pub(super) entry: Option<StoredEntry>,
@@ -30,7 +30,7 @@ pub(super) struct Item {
     pub(super) has_failed: bool,
 }
 
-impl Item {
+impl PendingMessage {
     pub(super) fn sequence(&self) -> Option<u64> {
         self.record.origin.sequence
     }
@@ -43,14 +43,14 @@ impl Item {
 /// A message that the sink will never accept.
 #[derive(Debug)]
 pub(super) struct DeadLetter {
-    pub(super) item: Item,
+    pub(super) item: PendingMessage,
     pub(super) why: String,
     pub(super) reason: Reason,
 }
 
 #[derive(Default)]
 struct Lane {
-    items: VecDeque<Item>,
+    items: VecDeque<PendingMessage>,
     /// The sizes of the next batches while a rejected batch is halved, last one first.
     sizes: Vec<usize>,
 }
@@ -62,7 +62,7 @@ pub(super) struct Batches {
     max_messages: usize,
     max_bytes: usize,
     /// Held messages with the reasons for their rejection, in order.
-    held: Vec<(Item, String)>,
+    held: Vec<(PendingMessage, String)>,
     /// How many held messages have failed with an error that blames no message.
     failed: usize,
     /// All messages on these topics are held, while other topics are tried.
@@ -95,7 +95,7 @@ impl Batches {
     }
 
     /// Adds a message. `encoded` is the result of encoding it for the sink.
-    pub(super) fn push(&mut self, item: Item, encoded: Result<(), (Reason, String)>) {
+    pub(super) fn push(&mut self, item: PendingMessage, encoded: Result<(), (Reason, String)>) {
         self.count += 1;
         self.memory += item.memory();
         self.unqueued += u64::from(item.entry.is_none());
@@ -106,19 +106,19 @@ impl Batches {
         }
     }
 
-    fn lane_of(&mut self, item: &Item) -> &mut Lane {
+    fn lane_of(&mut self, item: &PendingMessage) -> &mut Lane {
         let count = self.lanes.len() as u64;
         let index = if count == 1 { 0 } else { fnv1a(item.record.topic.as_bytes()) % count };
         &mut self.lanes[index as usize]
     }
 
     /// Takes a batch from the idle lane with the oldest message.
-    pub(super) fn next(&mut self, is_idle: impl Fn(usize) -> bool) -> Option<(usize, Vec<Item>)> {
+    pub(super) fn next(&mut self, is_idle: impl Fn(usize) -> bool) -> Option<(usize, Vec<PendingMessage>)> {
         let ready = self.lanes.iter_mut().enumerate().filter(|(index, lane)| is_idle(*index) && !lane.items.is_empty());
-        let (index, lane) = ready.min_by_key(|(_, lane)| lane.items.front().map(Item::sequence))?;
+        let (index, lane) = ready.min_by_key(|(_, lane)| lane.items.front().map(PendingMessage::sequence))?;
         let size = lane.sizes.pop().unwrap_or_else(|| {
             let mut bytes = 0;
-            let fits = |item: &&Item| {
+            let fits = |item: &&PendingMessage| {
                 bytes += item.record.size() + 1;
                 bytes < self.max_bytes
             };
@@ -128,7 +128,7 @@ impl Batches {
     }
 
     /// Records that the sink has committed a batch, which also shows that the endpoint works.
-    pub(super) fn accepted(&mut self, batch: &[Item]) {
+    pub(super) fn accepted(&mut self, batch: &[PendingMessage]) {
         batch.iter().for_each(|item| self.forget(item));
         if batch.iter().any(|item| item.is_last_attempt) {
             // The suspect's topic works, so the other messages are no longer suspects.
@@ -138,7 +138,7 @@ impl Batches {
     }
 
     /// Records that the sink would accept a batch. It is written after the held messages are resolved.
-    pub(super) fn probed(&mut self, lane: usize, batch: Vec<Item>) {
+    pub(super) fn probed(&mut self, lane: usize, batch: Vec<PendingMessage>) {
         self.lanes[lane].sizes.push(batch.len());
         self.put_back(lane, batch);
         self.release_held();
@@ -163,28 +163,28 @@ impl Batches {
         self.blocked.clear();
         let has_failures = std::mem::take(&mut self.failed) > 0;
         if self.held.len() == 1 && !has_failures {
-            return self.give_up_held();
+            return self.dead_letter_held();
         }
         // The endpoint may have rejected everything until just now, so each of these gets a last attempt.
         while let Some((item, _)) = self.held.pop() {
             let lane = self.lane_of(&item);
-            lane.items.push_front(Item { may_hold: false, is_last_attempt: has_failures, ..item });
+            lane.items.push_front(PendingMessage { may_hold: false, is_last_attempt: has_failures, ..item });
             lane.sizes.push(1);
         }
         if has_failures {
-            self.lanes.iter_mut().for_each(|lane| lane.items.make_contiguous().sort_by_key(Item::sequence));
+            self.lanes.iter_mut().for_each(|lane| lane.items.make_contiguous().sort_by_key(PendingMessage::sequence));
         }
     }
 
-    /// Records that a batch keeps failing, although the error blames no message. `may_reorder` allows the next message of
-    /// the same topic as a test.
-    pub(super) fn failed(&mut self, lane: usize, mut batch: Vec<Item>, why: String, may_reorder: bool) {
+    /// Records that a batch keeps failing, although the error blames no message. `may_reorder` allows the next message
+    /// of the same topic as a test.
+    pub(super) fn failed(&mut self, lane: usize, mut batch: Vec<PendingMessage>, why: String, may_reorder: bool) {
         let is_alone = batch.len() == 1;
         let Some(item) = batch.pop_if(|item| is_alone && !item.is_last_attempt) else {
             return self.rejected(lane, batch, Rejection::Invalid, why);
         };
         let topic = item.record.topic.clone();
-        self.held.push((Item { has_failed: true, ..item }, why));
+        self.held.push((PendingMessage { has_failed: true, ..item }, why));
         self.failed += 1;
         // Another topic is the better test, and trying it first cannot reorder this topic.
         if !may_reorder || self.lanes.iter().flat_map(|lane| &lane.items).any(|item| item.record.topic != topic) {
@@ -198,7 +198,7 @@ impl Batches {
     }
 
     /// Whether a search for failing messages is unfinished, or `batch` is its last step.
-    pub(super) fn is_searching(&self, batch: &[Item]) -> bool {
+    pub(super) fn is_searching(&self, batch: &[PendingMessage]) -> bool {
         self.failed > 0 || batch.iter().any(|item| item.is_last_attempt)
     }
 
@@ -209,8 +209,8 @@ impl Batches {
     }
 
     /// Records that the sink has rejected a batch of `lane`.
-    pub(super) fn rejected(&mut self, lane: usize, batch: Vec<Item>, rejection: Rejection, why: String) {
-        match <[Item; 1]>::try_from(batch) {
+    pub(super) fn rejected(&mut self, lane: usize, batch: Vec<PendingMessage>, rejection: Rejection, why: String) {
+        match <[PendingMessage; 1]>::try_from(batch) {
             Ok([item]) if rejection == Rejection::Ambiguous && item.may_hold => self.held.push((item, why)),
             Ok([item]) => {
                 let reason = if rejection == Rejection::TooLarge { Reason::TooLarge } else { Reason::Rejected };
@@ -227,7 +227,7 @@ impl Batches {
     pub(super) fn blamed(
         &mut self,
         lane: usize,
-        batch: Vec<Item>,
+        batch: Vec<PendingMessage>,
         rejection: Rejection,
         mut blamed: BTreeMap<usize, String>,
     ) {
@@ -243,7 +243,7 @@ impl Batches {
     }
 
     /// Returns a batch to the front of its lane.
-    fn put_back(&mut self, lane: usize, batch: Vec<Item>) {
+    fn put_back(&mut self, lane: usize, batch: Vec<PendingMessage>) {
         batch.into_iter().rev().for_each(|item| self.lanes[lane].items.push_front(item));
     }
 
@@ -257,7 +257,7 @@ impl Batches {
     }
 
     /// Turns the held messages into dead letters.
-    pub(super) fn give_up_held(&mut self) {
+    pub(super) fn dead_letter_held(&mut self) {
         self.dead.extend(self.held.drain(..).map(|(item, why)| DeadLetter { item, why, reason: Reason::Rejected }));
     }
 
@@ -267,7 +267,7 @@ impl Batches {
         Some(letter)
     }
 
-    fn forget(&mut self, item: &Item) {
+    fn forget(&mut self, item: &PendingMessage) {
         self.count -= 1;
         self.unqueued -= u64::from(item.entry.is_none());
         self.memory -= item.memory();
@@ -281,7 +281,7 @@ mod tests {
     use nightjar_mqtt::Message;
     use nightjar_sink::Origin;
 
-    fn filled(count: u64, max_bytes: usize) -> Batches {
+    fn batches_with(count: u64, max_bytes: usize) -> Batches {
         let mut batches = Batches::new(1, 8, max_bytes);
         for sequence in 0..count {
             let record = Record::new(
@@ -291,7 +291,14 @@ mod tests {
                 Wall(0),
             );
             batches.push(
-                Item { record, entry: None, rule: 0, may_hold: true, is_last_attempt: false, has_failed: false },
+                PendingMessage {
+                    record,
+                    entry: None,
+                    rule: 0,
+                    may_hold: true,
+                    is_last_attempt: false,
+                    has_failed: false,
+                },
                 Ok(()),
             );
         }
@@ -320,7 +327,7 @@ mod tests {
     #[test]
     fn any_set_of_bad_messages_is_isolated_and_the_rest_keeps_its_order() {
         for bad in 0..1 << 10 {
-            let mut batches = filled(11, 1 << 20);
+            let mut batches = batches_with(11, 1 << 20);
             let is_bad = |id: u64| bad & (1 << id) != 0;
             assert_eq!(write(&mut batches, is_bad), (0..11).partition(|id| !is_bad(*id)));
             assert_eq!((batches.len(), batches.memory), (0, 0));
@@ -329,11 +336,11 @@ mod tests {
 
     #[test]
     fn an_endpoint_that_rejects_everything_for_a_while_causes_no_dead_letters() {
-        let mut batches = filled(20, 1 << 20);
+        let mut batches = batches_with(20, 1 << 20);
         assert_eq!(write(&mut batches, |_| true), (vec![], vec![]));
         assert_eq!(batches.only_held(), Some((20, "")));
         let mut requests = 0;
-        let (stored, dead) = write(&mut filled(20, 1 << 20), |_| {
+        let (stored, dead) = write(&mut batches_with(20, 1 << 20), |_| {
             requests += 1;
             requests < 20
         });
@@ -343,7 +350,7 @@ mod tests {
     #[test]
     fn a_batch_is_limited_by_bytes_but_never_empty() {
         for (max_bytes, size) in [(350, 3), (10, 1), (10_000, 8)] {
-            assert_eq!(filled(20, max_bytes).next(|_| true).map(|(_, batch)| batch.len()), Some(size));
+            assert_eq!(batches_with(20, max_bytes).next(|_| true).map(|(_, batch)| batch.len()), Some(size));
         }
     }
 }

@@ -10,13 +10,13 @@ const MAX_ATTEMPTS: usize = 64;
 
 /// The connections in a row that have ended with an error for the same first message.
 #[derive(Debug, Default)]
-pub(super) struct Failures {
+pub(super) struct RepeatedFailures {
     sequence: Option<u64>,
     count: usize,
     since: Tick,
 }
 
-impl Failures {
+impl RepeatedFailures {
     /// Records an error of the batch that begins with `sequence`. Returns whether to search.
     pub(super) fn record(&mut self, sequence: Option<u64>, now: Tick) -> bool {
         if sequence != self.sequence {

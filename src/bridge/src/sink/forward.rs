@@ -3,7 +3,7 @@
 use crate::destination::Outcome;
 use crate::queue::Queue;
 use crate::sink::SinkRemote;
-use crate::sink::batches::{Batches, DeadLetter, Item};
+use crate::sink::batches::{Batches, DeadLetter, PendingMessage};
 use crate::sink::reader::Reader;
 use crate::status::BridgeState;
 use crate::task::Commands;
@@ -33,10 +33,10 @@ const CONTROLS_PER_CONNECTION: usize = 16;
 const BURST_DIVISOR: u64 = 10;
 
 /// A finished write.
-struct Written {
+struct WriteOutcome {
     lane: usize,
     writer: Writer,
-    batch: Vec<Item>,
+    batch: Vec<PendingMessage>,
     /// The batch was only tested.
     is_probe: bool,
     result: Result<(), WriteError>,
@@ -48,7 +48,7 @@ pub(super) struct Forwarder<'a> {
     connection: Connection,
     /// The writer of each lane, unless it is busy.
     idle: Vec<Option<Writer>>,
-    writes: FuturesUnordered<LocalBoxFuture<'static, Written>>,
+    writes: FuturesUnordered<LocalBoxFuture<'static, WriteOutcome>>,
     batches: Batches,
     reader: Reader,
     rates: Rates,
@@ -118,7 +118,8 @@ impl<'a> Forwarder<'a> {
         let mut poll = task::interval(POLL_INTERVAL);
         let mut has_written = false;
         loop {
-            // The settings may have changed while the session was opened, and an outdated filter would discard messages.
+            // The settings may have changed while the session was opened, and an outdated filter would discard
+            // messages.
             if commands.has_changed().unwrap_or(true) {
                 return Ok(());
             }
@@ -229,12 +230,12 @@ impl<'a> Forwarder<'a> {
             let is_probe = writer.is_ordered() && self.batches.has_held();
             self.writes.push(Box::pin(async move {
                 let result = write(&mut writer, &batch, is_probe, timeout).await;
-                Written { lane, writer, batch, is_probe, result }
+                WriteOutcome { lane, writer, batch, is_probe, result }
             }));
         }
     }
 
-    fn on_stored(&mut self, batch: &[Item]) {
+    fn on_stored(&mut self, batch: &[PendingMessage]) {
         let acknowledged = self.reader.acknowledge(batch);
         self.queue.status.counts().acknowledged.add(acknowledged as u64);
         if batch.iter().any(|item| item.has_failed) {
@@ -245,7 +246,10 @@ impl<'a> Forwarder<'a> {
         self.record_success();
     }
 
-    fn on_written(&mut self, Written { lane, writer, mut batch, is_probe, result }: Written) -> Result<(), String> {
+    fn on_written(
+        &mut self,
+        WriteOutcome { lane, writer, mut batch, is_probe, result }: WriteOutcome,
+    ) -> Result<(), String> {
         self.last_activity = self.now();
         if let Err(WriteError { is_stored, .. }) = &result
             && is_stored.contains(&true)
@@ -263,10 +267,10 @@ impl<'a> Forwarder<'a> {
             Err(WriteError { why, rejection: Some(rejection), .. }) => {
                 self.batches.rejected(lane, batch, rejection, why)
             }
-            // Only an HTTP writer is usable without a response. Timeouts make the search slow, so an outage may well end
-            // during it, and must not reorder a topic.
+            // Only an HTTP writer is usable without a response. Timeouts make the search slow, so an outage may well
+            // end during it, and must not reorder a topic.
             Err(WriteError { why, is_response, retry_after: None, .. })
-                if (is_response || is_http) && self.suspects(&batch) =>
+                if (is_response || is_http) && self.may_blame_batch(&batch) =>
             {
                 self.batches.failed(lane, batch, why, is_response);
             }
@@ -283,12 +287,14 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Records an error. Returns whether a message of the batch may be its cause.
-    fn suspects(&mut self, batch: &[Item]) -> bool {
+    fn may_blame_batch(&mut self, batch: &[PendingMessage]) -> bool {
         let now = self.now();
         if self.batches.is_searching(batch) {
             return true;
         }
-        if now >= self.search_until && self.remote.failures.record(batch.first().and_then(Item::sequence), now) {
+        if now >= self.search_until
+            && self.remote.failures.record(batch.first().and_then(PendingMessage::sequence), now)
+        {
             self.search_until = now.plus_millis(SEARCH_MS);
         }
         now < self.search_until
@@ -307,8 +313,8 @@ impl<'a> Forwarder<'a> {
         is_idle || bridge.mode == Mode::Draining
     }
 
-    /// Decides about held messages when no other message has followed. One rejection is blamed on the message. Several in
-    /// a row are blamed on the endpoint, and its error is returned.
+    /// Decides about held messages when no other message has followed. One rejection is blamed on the message. Several
+    /// in a row are blamed on the endpoint, and its error is returned.
     fn resolve_held(&mut self) -> Option<String> {
         self.held_since.filter(|since| self.now().since(*since) >= HOLD_MS)?;
         let (count, why) = self.batches.only_held()?;
@@ -318,7 +324,7 @@ impl<'a> Forwarder<'a> {
                  hold_rejected = false to make them dead letters): {why}"
             ));
         }
-        self.batches.give_up_held();
+        self.batches.dead_letter_held();
         self.held_since = None;
         None
     }
@@ -385,7 +391,12 @@ impl<'a> Forwarder<'a> {
 }
 
 /// Writes a batch, or only tests it.
-async fn write(writer: &mut Writer, batch: &[Item], is_probe: bool, timeout: Duration) -> Result<(), WriteError> {
+async fn write(
+    writer: &mut Writer,
+    batch: &[PendingMessage],
+    is_probe: bool,
+    timeout: Duration,
+) -> Result<(), WriteError> {
     let records: Vec<&Record> = batch.iter().map(|item| &item.record).collect();
     let write = async { if is_probe { writer.probe(&records).await } else { writer.write(&records).await } };
     task::timeout(timeout, write).await.unwrap_or_else(|_| Err(WriteError::retry("no response within ack_timeout")))

@@ -42,7 +42,7 @@ pub(crate) struct SinkRemote {
     is_failing: bool,
     /// The sink has rejected a message, and has accepted none since.
     is_rejecting: bool,
-    failures: failures::Failures,
+    failures: failures::RepeatedFailures,
     look_ahead: LookAhead,
     retry_hint: RetryHint,
 }
@@ -54,7 +54,7 @@ impl SinkRemote {
             sink,
             is_failing: false,
             is_rejecting: false,
-            failures: failures::Failures::default(),
+            failures: failures::RepeatedFailures::default(),
             look_ahead: LookAhead::default(),
             retry_hint,
         }

@@ -1,11 +1,11 @@
 //! Reads the messages of a sink as records, and acknowledges them.
 //!
-//! A [`Consumer`] reads the queue. The MQTT connection only holds the session, and receives the QoS 0 messages that bypass
-//! the queue.
+//! A [`Consumer`] reads the queue. The MQTT connection only holds the session, and receives the QoS 0 messages that
+//! bypass the queue.
 
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::queue::Queue;
-use crate::sink::batches::Item;
+use crate::sink::batches::PendingMessage;
 use crate::sink::broker_id;
 use nightjar_broker::internal::{Consumer, Reason, Start, StoredEntry};
 use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, STAMP_PROPERTY};
@@ -40,11 +40,11 @@ impl Reader {
     /// even on a node that was frozen in between.
     pub(super) async fn open(queue: &Queue, progress: Option<Progress>) -> Result<Self, String> {
         // Acknowledgements of an earlier connection can remove the message before or after the session is attached.
-        let was_confirmed = progress.as_ref().is_some_and(|progress| confirms(queue, progress));
+        let was_confirmed = progress.as_ref().is_some_and(|progress| queue_confirms(queue, progress));
         let mut input = Vec::new();
         let connection = queue.connect(queue.config.bridge.max_inflight, None, &mut input).await?;
         let consumer = queue.node.handle.consumer(&queue.client_id).ok_or("the bridge has lost its local session")?;
-        let stored = progress.filter(|progress| was_confirmed || confirms(queue, progress));
+        let stored = progress.filter(|progress| was_confirmed || queue_confirms(queue, progress));
         Ok(Self { queue_id: (broker_id(queue), consumer.session().0), consumer, connection, input, stored })
     }
 
@@ -60,13 +60,14 @@ impl Reader {
     }
 
     /// Returns up to `limit` queued messages and those that have bypassed the queue, without waiting for new ones.
-    pub(super) async fn read(&mut self, queue: &Queue, limit: usize) -> Result<Vec<Item>, String> {
+    pub(super) async fn read(&mut self, queue: &Queue, limit: usize) -> Result<Vec<PendingMessage>, String> {
         let mut items = Vec::new();
         let mut skipped = Vec::new();
         let mut unmatched = Vec::new();
         for entry in self.consumer.read(limit).await? {
             let origin = origin(self.queue_id, &entry);
-            // An MQTT bridge queues copies of retained messages, which the sink may have stored when they were published.
+            // An MQTT bridge queues copies of retained messages, which the sink may have stored when they were
+            // published.
             if entry.identifiers.is_some() || self.stored.as_ref().is_some_and(|stored| stored.covers(&origin)) {
                 skipped.push(entry.sequence);
             } else if let Some(item) = item(queue, &entry.message, Some(&entry), origin) {
@@ -88,11 +89,11 @@ impl Reader {
     }
 
     /// Converts a control message.
-    pub(super) fn control(&self, queue: &Queue, entry: &StoredEntry) -> Option<Item> {
+    pub(super) fn control(&self, queue: &Queue, entry: &StoredEntry) -> Option<PendingMessage> {
         item(queue, &entry.message, Some(entry), origin(self.queue_id, entry))
     }
 
-    fn read_unqueued(&mut self, queue: &Queue, items: &mut Vec<Item>) -> Result<(), ConnectionError> {
+    fn read_unqueued(&mut self, queue: &Queue, items: &mut Vec<PendingMessage>) -> Result<(), ConnectionError> {
         self.connection.read(&mut self.input)?;
         let mut length = 0;
         while let Some(frame) = frame::peek(&self.input[length..], MAX_PACKET_SIZE, Version::V5)? {
@@ -121,8 +122,8 @@ impl Reader {
     }
 
     /// Removes the messages from the queue. Returns how many of them were queued.
-    pub(super) fn acknowledge(&self, batch: &[Item]) -> usize {
-        let sequences: Vec<u64> = batch.iter().filter_map(Item::sequence).collect();
+    pub(super) fn acknowledge(&self, batch: &[PendingMessage]) -> usize {
+        let sequences: Vec<u64> = batch.iter().filter_map(PendingMessage::sequence).collect();
         let count = sequences.len();
         self.consumer.acknowledge(sequences);
         count
@@ -145,7 +146,7 @@ impl Reader {
 }
 
 /// Returns `None` if no rule matches the message.
-fn item(queue: &Queue, source: &Message, entry: Option<&StoredEntry>, origin: Origin) -> Option<Item> {
+fn item(queue: &Queue, source: &Message, entry: Option<&StoredEntry>, origin: Origin) -> Option<PendingMessage> {
     let (name, rules) = (source.topic(), &queue.config.rules);
     let Some((rule, topic)) = rules.map(Direction::Out, name) else {
         queue.status.counts().unmatched.add(1);
@@ -164,7 +165,7 @@ fn item(queue: &Queue, source: &Message, entry: Option<&StoredEntry>, origin: Or
         && bridge.sink.as_ref().is_some_and(|sink| sink.hold_rejected)
         && !bridge.dead_letter.as_ref().is_some_and(|prefix| name.starts_with(prefix.as_str()));
     let record = Record::new(message, topic, origin, queue.node.clock.now());
-    Some(Item { record, entry: entry.cloned(), rule, may_hold, is_last_attempt: false, has_failed: false })
+    Some(PendingMessage { record, entry: entry.cloned(), rule, may_hold, is_last_attempt: false, has_failed: false })
 }
 
 /// The record for a test. A queued message has the ID and time with which the bridge will send it.
@@ -188,7 +189,7 @@ fn origin(queue_id: (u64, u64), entry: &StoredEntry) -> Origin {
 
 /// Whether the queue still has the message that `progress` names. Messages are acknowledged in order, so there is
 /// nothing to skip once that message is gone.
-fn confirms(queue: &Queue, progress: &Progress) -> bool {
+fn queue_confirms(queue: &Queue, progress: &Progress) -> bool {
     let handle = &queue.node.handle;
     let queue_id = queue_id(queue);
     let page = handle.browse(&queue.client_id, Start::Sequence(progress.upto), 1).unwrap_or_default();

@@ -6,14 +6,15 @@ use std::io;
 
 /// Why a connection has ended.
 #[derive(Debug)]
-pub(crate) enum End {
+pub(crate) enum EndReason {
     /// The connection failed for a reason that no packet caused.
     Lost(String),
     /// The remote does not respond.
     Silent(String),
     /// The remote closed the connection. `is_explained`: its DISCONNECT blames a packet.
     Closed { why: String, is_explained: bool },
-    /// The remote refused CONNECT, or temporarily refused a message. `packet_id` identifies the message, if the remote did.
+    /// The remote refused CONNECT, or temporarily refused a message. `packet_id` identifies the message, if the remote
+    /// did.
     Refused { why: String, reason: ReasonCode, packet_id: Option<u16> },
     /// Another client has the same client ID.
     TakenOver(String),
@@ -22,7 +23,7 @@ pub(crate) enum End {
     /// The bridge was removed.
     Removed,
     /// The first address accepts connections again.
-    PrimaryBack,
+    PrimaryRecovered,
     /// A lazy bridge was idle for `idle_timeout`.
     Idle,
     /// A draining bridge has forwarded everything.
@@ -35,14 +36,14 @@ pub(crate) enum End {
     NothingToProbe,
 }
 
-impl End {
+impl EndReason {
     /// The remote closed the connection without DISCONNECT.
     pub(crate) fn closed() -> Self {
         Self::Closed { why: "the remote closed the connection".to_owned(), is_explained: false }
     }
 
     /// A remote that closes with unread data in its buffer causes a reset, so a reset counts as a close.
-    pub(crate) fn of_socket(error: &io::Error) -> Self {
+    pub(crate) fn from_socket_error(error: &io::Error) -> Self {
         let why = error.to_string();
         match error.kind() {
             io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => Self::Closed { why, is_explained: false },
@@ -69,7 +70,7 @@ impl End {
     }
 }
 
-impl From<SpliceError> for End {
+impl From<SpliceError> for EndReason {
     fn from(error: SpliceError) -> Self {
         let why = error.to_string();
         match error {

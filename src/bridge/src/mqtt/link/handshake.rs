@@ -1,8 +1,8 @@
 //! CONNECT and CONNACK.
 
 use super::leave::Role;
-use super::{Action, End, Io, Link, Now, Phase, io};
-use crate::MAX_ANSWER_BYTES;
+use super::{Action, EndReason, Io, Link, Now, Phase, io};
+use crate::MAX_RESPONSE_BYTES;
 use crate::mqtt::capabilities::{Failure, Feature, Stage, Verdict};
 use nightjar_base::{Tick, millis};
 use nightjar_broker::{BRIDGE_PROPERTY, CLOCK_PROPERTY, bridge_state_topic};
@@ -42,23 +42,25 @@ impl Attempt {
         format!("MQTT {version}{}", if self.has(&Feature::BridgeFlag) { " with the bridge flag" } else { "" })
     }
 
-    fn unsupported(&self) -> End {
+    fn unsupported(&self) -> EndReason {
         let why = format!("the remote does not support {}", self.describe());
-        End::Refused { why, reason: ReasonCode::UnsupportedProtocolVersion, packet_id: None }
+        EndReason::Refused { why, reason: ReasonCode::UnsupportedProtocolVersion, packet_id: None }
     }
 
     /// Takes CONNACK from `input` if it is complete, and checks its reason code.
-    fn take_connack(&self, input: &mut Vec<u8>) -> Result<Option<ConnAck>, End> {
+    fn take_connack(&self, input: &mut Vec<u8>) -> Result<Option<ConnAck>, EndReason> {
         // A server without MQTT 5 responds with a CONNACK of its own version, which has no properties.
         if self.version == Version::V5 && matches!(input[..], [0x20, 2, _, _, ..]) {
             return Err(self.unsupported());
         }
-        let invalid = |error: DecodeError| End::Lost(format!("invalid MQTT: {error}"));
-        let Some(frame) = frame::peek(input, MAX_ANSWER_BYTES, self.version).map_err(invalid)? else { return Ok(None) };
+        let invalid = |error: DecodeError| EndReason::Lost(format!("invalid MQTT: {error}"));
+        let Some(frame) = frame::peek(input, MAX_RESPONSE_BYTES, self.version).map_err(invalid)? else {
+            return Ok(None);
+        };
         let (packet, size) = (decode(&frame, self.version).map_err(invalid)?, frame.size);
         io::consume(input, size);
         let Packet::ConnAck(connack) = packet else {
-            return Err(End::Lost(format!("expected CONNACK, but the remote sent {}", packet.kind().name())));
+            return Err(EndReason::Lost(format!("expected CONNACK, but the remote sent {}", packet.kind().name())));
         };
         let detail = match connack.reason {
             ReasonCode::Success => return Ok(Some(*connack)),
@@ -80,7 +82,7 @@ impl Attempt {
             },
         };
         let reason = connack.reason;
-        Err(End::Refused { why: format!("refused: {reason}{detail}"), reason, packet_id: None })
+        Err(EndReason::Refused { why: format!("refused: {reason}{detail}"), reason, packet_id: None })
     }
 }
 
@@ -139,7 +141,7 @@ impl Link {
         ];
         let features = candidates.into_iter().filter(|(feature, applies)| *applies && capabilities.uses(feature));
         Attempt {
-            client_id: self.run.leave.old_id().map_or_else(|| self.configured_id(), str::to_owned),
+            client_id: self.transient.id_change.old_id().map_or_else(|| self.configured_id(), str::to_owned),
             version,
             features: features.map(|(feature, _)| feature).collect(),
             began_at: now,
@@ -174,10 +176,7 @@ impl Link {
     /// The client ID at the remote, according to the settings.
     pub(super) fn configured_id(&self) -> String {
         let bridge = &self.cx.config.bridge;
-        bridge
-            .client_id
-            .clone()
-            .unwrap_or_else(|| format!("{}.{}", bridge.name, self.cx.broker.identity().lasting_name))
+        bridge.client_id.clone().unwrap_or_else(|| format!("{}.{}", bridge.name, self.cx.broker.identity().stable_name))
     }
 
     /// Whether the settings ask for a state topic at the remote.
@@ -189,25 +188,25 @@ impl Link {
         self.cx.config.bridge.notification_topic.clone().unwrap_or_else(|| bridge_state_topic(client_id))
     }
 
-    pub(super) fn poll_handshake(&mut self) -> Result<(), End> {
+    pub(super) fn poll_handshake(&mut self) -> Result<(), EndReason> {
         let Phase::Handshake(attempt) = &self.phase else { return Ok(()) };
         match attempt.take_connack(&mut self.io.input.remote)? {
             Some(connack) => self.accept(attempt.clone(), connack),
             None if self.cx.now.tick < attempt.deadline => Ok(()),
-            None => Err(End::Silent("timed out waiting for CONNACK".to_owned())),
+            None => Err(EndReason::Silent("timed out waiting for CONNACK".to_owned())),
         }
     }
 
-    fn accept(&mut self, attempt: Attempt, mut connack: ConnAck) -> Result<(), End> {
+    fn accept(&mut self, attempt: Attempt, mut connack: ConnAck) -> Result<(), EndReason> {
         let property = |wanted| {
             let mut properties = connack.properties.user_properties.iter();
             properties.find(|(name, _)| name == wanted).map(|(_, value)| value.clone())
         };
         let (nightjar, clock) = (property(BRIDGE_PROPERTY), property(CLOCK_PROPERTY));
-        let session = (self.run.address_index, attempt.client_id.clone());
-        connack.session_present &= self.run.probed_session.as_ref() != Some(&session);
-        if self.run.address_index == 0 {
-            self.run.primary_returns = 0;
+        let session = (self.transient.address_index, attempt.client_id.clone());
+        connack.session_present &= self.transient.probed_session.as_ref() != Some(&session);
+        if self.transient.address_index == 0 {
+            self.transient.primary_returns = 0;
         }
         let is_probe = self.capabilities().is_retrying(Stage::Connect);
         self.capabilities_mut().passed(Stage::Connect);
@@ -215,16 +214,16 @@ impl Link {
         self.io.actions.push_back(Action::RecordRoundTrip(round_trip_ms));
         let mut remote = RemoteInfo { attempt, connack, role: Role::Forward, nightjar, round_trip_ms };
         let result = if self.must_end_session() {
-            Err(End::Finished)
+            Err(EndReason::Finished)
         } else if is_probe {
             if !remote.connack.session_present {
-                self.run.probed_session = Some(session);
+                self.transient.probed_session = Some(session);
             }
-            Err(End::ProbePassed)
+            Err(EndReason::ProbePassed)
         } else if remote.nightjar == Some(self.cx.broker.identity().name) {
             let why = "the remote is this broker, or uses a copy of its data directory: loop detection would drop all \
                        messages";
-            Err(End::Lost(why.to_owned()))
+            Err(EndReason::Lost(why.to_owned()))
         } else {
             remote.role = self.choose_role(&remote);
             self.report_connection(&remote);
@@ -257,7 +256,7 @@ impl Link {
     }
 
     /// Ends a connection that the remote has accepted, before any message was forwarded.
-    pub(super) fn close_accepted(&mut self, remote: &RemoteInfo, end: &End) {
+    pub(super) fn close_accepted(&mut self, remote: &RemoteInfo, end: &EndReason) {
         self.prove_connect(remote);
         if self.must_end_session() {
             self.session_ended();
@@ -279,18 +278,18 @@ impl Link {
     }
 
     /// Ends an attempt that the remote has not accepted. Returns the error, or `None` to retry immediately.
-    pub(super) fn close_handshake(&mut self, attempt: &Attempt, end: &End) -> Option<String> {
+    pub(super) fn close_handshake(&mut self, attempt: &Attempt, end: &EndReason) -> Option<String> {
         if self.must_end_session() {
             self.session_ended();
             return None;
         }
         let error = match end {
-            End::Closed { .. } => "the connection was closed before CONNACK",
+            EndReason::Closed { .. } => "the connection was closed before CONNACK",
             _ => end.error()?,
         };
-        let retries = match self.run.leave.old_id() {
+        let retries = match self.transient.id_change.old_id() {
             Some(_) => self.old_session_unreachable(end),
-            None => self.judge_connect(attempt, end),
+            None => self.evaluate_connect_failure(attempt, end),
         };
         if retries {
             return None;
@@ -300,14 +299,14 @@ impl Link {
     }
 
     /// Learns from a failed attempt. Returns whether a different CONNECT is worth trying immediately.
-    fn judge_connect(&mut self, attempt: &Attempt, end: &End) -> bool {
+    fn evaluate_connect_failure(&mut self, attempt: &Attempt, end: &EndReason) -> bool {
         use Feature::{BridgeFlag, Identity, Mqtt5, RetainedWill, Will};
         use ReasonCode::{
             ImplementationSpecificError, NotAuthorized, PacketTooLarge, TopicNameInvalid, UnspecifiedError,
         };
         let (candidates, is_explicit): (&[Feature], bool) = match end {
-            End::Closed { .. } | End::Silent(_) => (&attempt.features, false),
-            End::Refused { reason, .. } => match reason {
+            EndReason::Closed { .. } | EndReason::Silent(_) => (&attempt.features, false),
+            EndReason::Refused { reason, .. } => match reason {
                 ReasonCode::UnsupportedProtocolVersion => (&[Mqtt5, BridgeFlag], true),
                 ReasonCode::RetainNotSupported => (&[RetainedWill, Will], true),
                 ReasonCode::QoSNotSupported => (&[Will], true),
@@ -327,7 +326,7 @@ impl Link {
         match self.capabilities_mut().failed(&Failure::new(Stage::Connect, suspects, 1), now) {
             Verdict::Missing(_) => true,
             // A refusal more likely means wrong credentials, and repeated attempts can get the bridge banned.
-            Verdict::Omit => matches!(end, End::Closed { .. }),
+            Verdict::Omit => matches!(end, EndReason::Closed { .. }),
             Verdict::Inconclusive => false,
         }
     }

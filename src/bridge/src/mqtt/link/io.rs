@@ -108,7 +108,7 @@ pub(crate) struct BrokerIdentity {
     /// That ID as other Nightjar brokers see it.
     pub(crate) name: String,
     /// The part of the ID that survives a restore, for the automatic client ID.
-    pub(crate) lasting_name: String,
+    pub(crate) stable_name: String,
     /// See [`BridgeHost::place`](crate::BridgeHost::place).
     pub(crate) place: Option<u32>,
 }

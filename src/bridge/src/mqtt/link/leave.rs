@@ -1,11 +1,12 @@
 //! Ends the remote session of a previous client ID without losing its messages.
 //!
 //! Messages may be queued in the old session, and more arrive until the new session has its own subscriptions. The link
-//! therefore uses one connection for each [`Role`], in order. `splice::handover` handles the messages on these connections.
+//! therefore uses one connection for each [`Role`], in order. `splice::handover` handles the messages on these
+//! connections.
 
 use super::handshake::RemoteInfo;
-use super::{End, Link};
-use crate::mqtt::splice::{Handover, Leaving};
+use super::{EndReason, Link};
+use crate::mqtt::splice::{Handover, SessionDrain};
 use nightjar_config::Mode;
 use nightjar_mqtt::{ReasonCode, Version};
 use nightjar_telemetry::escape;
@@ -36,7 +37,7 @@ impl Role {
 
 /// The progress of a client ID change.
 #[derive(Debug, Default)]
-pub(super) struct Leave {
+pub(super) struct ClientIdChange {
     /// The client ID of the next connection, if it is the old one.
     old_id: Option<String>,
     /// The next connection only ends a session. Before MQTT 5, that requires a clean session in its place.
@@ -49,7 +50,7 @@ pub(super) struct Leave {
     pub(super) received: Handover,
 }
 
-impl Leave {
+impl ClientIdChange {
     pub(super) fn old_id(&self) -> Option<&str> {
         self.old_id.as_deref()
     }
@@ -58,11 +59,11 @@ impl Leave {
 impl Link {
     /// Whether the next connection only ends a session. The driver opens it even if the bridge was removed.
     pub(crate) fn must_end_session(&self) -> bool {
-        self.run.leave.ends_session
+        self.transient.id_change.ends_session
     }
 
     pub(super) fn choose_role(&mut self, remote: &RemoteInfo) -> Role {
-        if self.run.leave.old_id.is_some() {
+        if self.transient.id_change.old_id.is_some() {
             return Role::DrainOld;
         }
         let Some(old) = self.abandoned_id(remote) else { return Role::Forward };
@@ -72,14 +73,14 @@ impl Link {
             tracing::warn!(bridge, %client_id, "this data directory is a copy: the original broker's session is left unchanged");
             return Role::Forward;
         }
-        if self.run.leave.attempts >= MAX_ATTEMPTS {
+        if self.transient.id_change.attempts >= MAX_ATTEMPTS {
             self.abandon_old_session();
             return Role::Forward;
         }
         tracing::info!(bridge, %client_id, "removing the session of the previous client ID");
-        self.run.leave.attempts += 1;
+        self.transient.id_change.attempts += 1;
         if !remote.connack.session_present {
-            (self.prepared_id, self.run.leave.is_new_unused) = (Some(remote.attempt.client_id.clone()), true);
+            (self.prepared_id, self.transient.id_change.is_new_unused) = (Some(remote.attempt.client_id.clone()), true);
         }
         if self.prepared_id.as_ref() == Some(&remote.attempt.client_id) {
             Role::Subscribe
@@ -97,25 +98,31 @@ impl Link {
         (is_here && has_changed && !bridge.clean_start && bridge.mode == Mode::Running).then_some(&last.client_id)
     }
 
-    /// Moves to the next step after a connection has ended. `leaving` has the messages that it received.
-    pub(super) fn advance_leave(&mut self, remote: &RemoteInfo, end: &End, leaving: Option<Leaving>) {
-        let received = leaving.map(Leaving::into_handover).unwrap_or_default();
-        let is_finished = matches!(end, End::Finished);
+    /// Moves to the next step after a connection has ended. `session_drain` has the messages that it received.
+    pub(super) fn advance_id_change(
+        &mut self,
+        remote: &RemoteInfo,
+        end: &EndReason,
+        session_drain: Option<SessionDrain>,
+    ) {
+        let received = session_drain.map(SessionDrain::into_handover).unwrap_or_default();
+        let is_finished = matches!(end, EndReason::Finished);
         match remote.role {
             Role::ReceiveBacklog if is_finished => {
                 self.handover.extend(&received);
-                (self.prepared_id, self.run.leave.received) = (Some(remote.attempt.client_id.clone()), received);
+                (self.prepared_id, self.transient.id_change.received) =
+                    (Some(remote.attempt.client_id.clone()), received);
             }
             Role::Subscribe if is_finished => {
-                self.run.leave.old_id = self.memory.session.as_ref().map(|session| session.client_id.clone());
+                self.transient.id_change.old_id = self.memory.session.as_ref().map(|session| session.client_id.clone());
             }
             // This also applies after a failure, because the next connection redelivers what this broker did not
             // accept.
             Role::DrainOld => self.handover.extend(received),
             _ => {}
         }
-        if is_finished && remote.role == Role::DrainOld || matches!(end, End::Removed) {
-            self.run.leave.ends_session = true;
+        if is_finished && remote.role == Role::DrainOld || matches!(end, EndReason::Removed) {
+            self.transient.id_change.ends_session = true;
             if remote.version() == Version::V5 {
                 self.session_ended();
             }
@@ -124,25 +131,26 @@ impl Link {
 
     /// Records that the bridge has asked the remote to end a session.
     pub(super) fn session_ended(&mut self) {
-        let leave = std::mem::take(&mut self.run.leave);
-        if leave.old_id.is_some() {
-            self.forget_old_session(leave.is_new_unused);
+        let id_change = std::mem::take(&mut self.transient.id_change);
+        if id_change.old_id.is_some() {
+            self.forget_old_session(id_change.is_new_unused);
         }
     }
 
     /// Handles a failed attempt with the old client ID. Returns whether the link has abandoned that session.
-    pub(super) fn old_session_unreachable(&mut self, end: &End) -> bool {
+    pub(super) fn old_session_unreachable(&mut self, end: &EndReason) -> bool {
         use ReasonCode::{ConnectionRateExceeded, QuotaExceeded, ServerBusy, ServerUnavailable};
         match end {
-            End::Refused {
-                reason: ServerUnavailable | ServerBusy | QuotaExceeded | ConnectionRateExceeded, ..
+            EndReason::Refused {
+                reason: ServerUnavailable | ServerBusy | QuotaExceeded | ConnectionRateExceeded,
+                ..
             } => {}
-            End::Refused { reason, .. } if *reason != ReasonCode::UnsupportedProtocolVersion => {
+            EndReason::Refused { reason, .. } if *reason != ReasonCode::UnsupportedProtocolVersion => {
                 self.abandon_old_session();
                 return true;
             }
             // An attempt with the new ID shows whether the network is the cause.
-            _ => self.run.leave.old_id = None,
+            _ => self.transient.id_change.old_id = None,
         }
         false
     }
@@ -153,13 +161,13 @@ impl Link {
         tracing::warn!(bridge, %client_id, "cannot remove the previous session: its messages remain queued");
         // This broker may not have accepted every message of that session.
         self.handover.clear();
-        let leave = std::mem::take(&mut self.run.leave);
-        self.forget_old_session(leave.is_new_unused);
+        let id_change = std::mem::take(&mut self.transient.id_change);
+        self.forget_old_session(id_change.is_new_unused);
     }
 
     fn forget_old_session(&mut self, is_new_unused: bool) {
         self.prepared_id = None;
-        self.memory.left(is_new_unused);
+        self.memory.record_session_ended(is_new_unused);
         self.save_session();
     }
 }

@@ -33,20 +33,20 @@ mod resume;
 mod retained;
 mod verdict;
 
-pub(super) use end::End;
+pub(super) use end::EndReason;
 pub(super) use io::{Action, BrokerIdentity, Io, LocalBroker, Note, Now};
 
 use crate::destination::Outcome;
 use crate::internal::BridgeConfig;
 use crate::mqtt::capabilities::Capabilities;
 use crate::mqtt::memory::RemoteMemory;
-use crate::mqtt::retained::Unmarked;
+use crate::mqtt::retained::UnmarkedReplays;
 use crate::mqtt::splice::{Handover, RefusalTracker, Splice};
+use crate::parallel::ParallelBridges;
 use crate::status::BridgeStatus;
-use crate::ways::Ways;
 pub(super) use handshake::session_expiry;
 use handshake::{Attempt, RemoteInfo};
-use leave::Leave;
+use leave::ClientIdChange;
 use nightjar_base::{Tick, millis};
 use nightjar_broker::{BridgeQueue, BridgeSessionState};
 use nightjar_config::Remote;
@@ -89,7 +89,7 @@ pub(super) struct Link {
     pub(super) io: Io,
     cx: Context,
     phase: Phase,
-    ways: Arc<Ways>,
+    parallel_bridges: Arc<ParallelBridges>,
     /// The persisted state of the remote session.
     memory: RemoteMemory,
     /// Incoming messages that this broker refuses temporarily.
@@ -97,19 +97,19 @@ pub(super) struct Link {
     /// The last messages from the session of a previous client ID.
     handover: Handover,
     /// Replays that were requested on an earlier connection and may still be queued at the remote.
-    unmarked: Unmarked,
+    unmarked: UnmarkedReplays,
     /// The client ID whose session this link has created or emptied in preparation for a change.
     prepared_id: Option<String>,
-    run: Run,
+    transient: TransientState,
 }
 
 /// The state that a change of settings resets.
 #[derive(Default)]
-struct Run {
+struct TransientState {
     /// One entry for each address.
     capabilities: Vec<Capabilities>,
     suspicion: Suspicion,
-    leave: Leave,
+    id_change: ClientIdChange,
     address_index: usize,
     /// How often the bridge has left a working connection for the first address, which then rejected it.
     primary_returns: u32,
@@ -127,19 +127,19 @@ impl Link {
         config: BridgeConfig,
         status: Arc<BridgeStatus>,
         broker: Arc<dyn LocalBroker>,
-        ways: Arc<Ways>,
+        parallel_bridges: Arc<ParallelBridges>,
     ) -> Self {
         let mut link = Self {
             io: Io::default(),
             cx: Context { config: config.clone(), status, broker, subscriptions: BTreeMap::new(), now: Now::default() },
             phase: Phase::Offline,
-            ways,
+            parallel_bridges,
             memory: RemoteMemory::default(),
             refusals: RefusalTracker::default(),
             handover: Handover::new(),
-            unmarked: Unmarked::default(),
+            unmarked: UnmarkedReplays::default(),
             prepared_id: None,
-            run: Run::default(),
+            transient: TransientState::default(),
         };
         link.reconfigure(config);
         link
@@ -148,7 +148,7 @@ impl Link {
     /// Applies new settings between two connections.
     pub(super) fn reconfigure(&mut self, config: BridgeConfig) {
         let capabilities = config.bridge.address.iter().map(|_| Capabilities::default()).collect();
-        (self.cx.config, self.run) = (config, Run { capabilities, ..Run::default() });
+        (self.cx.config, self.transient) = (config, TransientState { capabilities, ..TransientState::default() });
     }
 
     /// Restores a note that [`Action::Save`] has stored. Call it in the order of [`Note::all`].
@@ -167,15 +167,15 @@ impl Link {
 
     /// Reports the state of the queue while the link is offline.
     pub(super) fn observe(&mut self, queue: &BridgeQueue) {
-        let had_dropped = self.memory.gaps.has_dropped;
+        let had_dropped = self.memory.gaps.has_dropped_messages;
         self.memory.gaps.record_overflow(queue.overflowed);
-        if self.memory.gaps.has_dropped && !had_dropped {
+        if self.memory.gaps.has_dropped_messages && !had_dropped {
             self.save_session();
         }
     }
 
     /// Handles the pending input and expired timers. After an error, the driver calls [`Self::close`].
-    pub(super) fn poll(&mut self, now: Now) -> Result<(), End> {
+    pub(super) fn poll(&mut self, now: Now) -> Result<(), EndReason> {
         self.cx.now = now;
         match &mut self.phase {
             Phase::Offline | Phase::Accepted(_) => Ok(()),
@@ -193,8 +193,9 @@ impl Link {
         }
     }
 
-    /// Ends the connection. If the remote has accepted it and `end` is not a failure, the output ends with DISCONNECT for both sides.
-    pub(super) fn close(&mut self, end: End, now: Now) -> Outcome {
+    /// Ends the connection. If the remote has accepted it and `end` is not a failure, the output ends with DISCONNECT
+    /// for both sides.
+    pub(super) fn close(&mut self, end: EndReason, now: Now) -> Outcome {
         self.cx.now = now;
         let address = self.address().to_string();
         let mut outcome = match std::mem::take(&mut self.phase) {
@@ -237,12 +238,14 @@ impl Link {
     /// The first address and the interval at which to probe it, while the link uses a fallback address.
     pub(super) fn primary_probe(&self) -> Option<(Remote, Duration)> {
         let bridge = &self.cx.config.bridge;
-        // Each return ends a working connection, so an address that accepts TCP but not the bridge is probed less often.
-        let interval = bridge.home_interval * (1 << self.run.primary_returns.min(MAX_INTERVAL_DOUBLINGS));
-        (!bridge.round_robin && self.run.address_index != 0).then(|| (bridge.address[0].clone(), interval))
+        // Each return ends a working connection, so an address that accepts TCP but not the bridge is probed less
+        // often.
+        let interval = bridge.home_interval * (1 << self.transient.primary_returns.min(MAX_INTERVAL_DOUBLINGS));
+        (!bridge.round_robin && self.transient.address_index != 0).then(|| (bridge.address[0].clone(), interval))
     }
 
-    /// Reports that the first address is reachable. It may be another broker, so in-flight messages are completed first.
+    /// Reports that the first address is reachable. It may be another broker, so in-flight messages are completed
+    /// first.
     pub(super) fn return_to_primary(&mut self, now: Now) {
         if let Phase::Relay(relay) = &mut self.phase {
             relay.finish_by.get_or_insert(now.tick.plus_millis(millis(self.cx.config.bridge.ack_timeout)));
@@ -252,7 +255,7 @@ impl Link {
 
     /// Whether the remote has nothing more to deliver to a draining bridge.
     pub(super) fn is_drained(&self) -> bool {
-        self.run.has_unsubscribed || !self.cx.config.rules.rules().iter().any(|rule| rule.carries(Direction::In))
+        self.transient.has_unsubscribed || !self.cx.config.rules.rules().iter().any(|rule| rule.carries(Direction::In))
     }
 
     pub(super) fn has_actions(&self) -> bool {
@@ -281,19 +284,19 @@ impl Link {
 
     /// The address of the current connection, or of the next attempt.
     fn address(&self) -> &Remote {
-        &self.cx.config.bridge.address[self.run.address_index]
+        &self.cx.config.bridge.address[self.transient.address_index]
     }
 
     fn next_address(&mut self) {
-        self.run.address_index = (self.run.address_index + 1) % self.cx.config.bridge.address.len();
+        self.transient.address_index = (self.transient.address_index + 1) % self.cx.config.bridge.address.len();
     }
 
     fn capabilities(&self) -> &Capabilities {
-        &self.run.capabilities[self.run.address_index]
+        &self.transient.capabilities[self.transient.address_index]
     }
 
     fn capabilities_mut(&mut self) -> &mut Capabilities {
-        &mut self.run.capabilities[self.run.address_index]
+        &mut self.transient.capabilities[self.transient.address_index]
     }
 
     fn save_session(&mut self) {

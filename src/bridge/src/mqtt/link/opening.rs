@@ -1,11 +1,11 @@
 //! The start of the relay phase: the bridge publishes its state at the remote and subscribes to the incoming rules.
 //!
-//! Queued messages wait until the remote has responded. A remote that closes the connection because of these packets then
-//! causes no message to be blamed.
+//! Queued messages wait until the remote has responded. A remote that closes the connection because of these packets
+//! then causes no message to be blamed.
 
 use super::leave::Role;
 use super::relay::Relay;
-use super::{Action, Context, End, Io, Link, Note, Subscriptions};
+use super::{Action, Context, EndReason, Io, Link, Note, Subscriptions};
 use crate::mqtt::Filters;
 use crate::mqtt::capabilities::{Feature, Stage};
 use crate::mqtt::overlap::Overlaps;
@@ -38,8 +38,8 @@ pub(super) struct RemoteState {
 }
 
 impl RemoteState {
-    /// Appends a PUBLISH with the bridge's state to `out`. It has QoS 0, because packet identifiers belong to the forwarded
-    /// messages. If it is lost, so is the connection, and the remote publishes the will.
+    /// Appends a PUBLISH with the bridge's state to `out`. It has QoS 0, because packet identifiers belong to the
+    /// forwarded messages. If it is lost, so is the connection, and the remote publishes the will.
     pub(super) fn publish(&self, is_connected: bool, version: Version, out: &mut Vec<u8>) {
         let payload: &[u8] = if is_connected { b"1" } else { b"0" };
         let parts = PublishParts { topic: self.topic.as_bytes(), properties: &[], payload, expiry: None };
@@ -74,7 +74,8 @@ pub(super) struct Opening {
     /// When the connection times out. Some remotes stop at a packet that they reject, and leave the connection open.
     /// `None` once the remote has responded to everything.
     deadline: Option<Tick>,
-    /// Filters of earlier rules that overlap the current ones. They remain until those are in place, so no message is lost.
+    /// Filters of earlier rules that overlap the current ones. They remain until those are in place, so no message is
+    /// lost.
     replaced: Vec<String>,
 }
 
@@ -107,8 +108,8 @@ impl Link {
         wanted.retain(|(filter, _)| self.is_usable(filter, relay));
         relay.opening.filters.clone_from(&wanted);
         if relay.remote.version() != Version::V5 {
-            // Before MQTT 5, each SUBSCRIBE requests all retained messages, and it is too early for that. But a filter that
-            // replaces another may still have the lower QoS of its earlier rule.
+            // Before MQTT 5, each SUBSCRIBE requests all retained messages, and it is too early for that. But a filter
+            // that replaces another may still have the lower QoS of its earlier rule.
             if relay.role != Role::Subscribe && relay.opening.replaced.is_empty() {
                 wanted.retain(|(filter, _)| self.cx.subscriptions.get(filter) != Some(&true));
             }
@@ -118,7 +119,7 @@ impl Link {
             relay.splice.overlaps = Overlaps::take_from(&mut wanted);
             // The remote's queued messages will carry these identifiers, so the list is saved before the bridge
             // subscribes.
-            if self.memory.note_list(relay.splice.overlaps.list()) {
+            if self.memory.record_filter_list(relay.splice.overlaps.list()) {
                 self.save_session();
             }
             relay.splice.overlaps.remember(self.memory.lists.iter().cloned());
@@ -183,9 +184,9 @@ impl Link {
     /// Whether a bridge of the remote to this broker would give messages a second path.
     fn may_have_reverse_bridge(&self) -> bool {
         let rules = self.cx.config.rules.rules();
-        let with = |direction| rules.iter().filter(move |rule| rule.carries(direction));
-        let is_two_way = with(Direction::Out)
-            .any(|out| with(Direction::In).any(|back| overlaps(out.local_filter(), back.local_filter())));
+        let rules_for = |direction| rules.iter().filter(move |rule| rule.carries(direction));
+        let is_two_way = rules_for(Direction::Out)
+            .any(|out| rules_for(Direction::In).any(|back| overlaps(out.local_filter(), back.local_filter())));
         let keeps_topics = rules.iter().all(|rule| rule.local_filter() == rule.remote_filter());
         is_two_way && keeps_topics && self.cx.config.bridge.loop_window.is_some() && self.publishes_state()
     }
@@ -226,7 +227,7 @@ impl Relay {
         if has_state {
             self.send_state(cx, io);
         }
-        for filters in self.in_packets(plain, |(filter, _)| filter, cx) {
+        for filters in self.split_into_packets(plain, |(filter, _)| filter, cx) {
             self.request(filters, self.splice.overlaps.plain_identifier(), Vec::new(), cx, io);
         }
         if is_last {
@@ -253,13 +254,13 @@ impl Relay {
     }
 
     /// Continues the opening if the remote has responded to everything so far, and checks its timeouts.
-    pub(super) fn poll_opening(&mut self, cx: &Context, io: &mut Io) -> Result<(), End> {
+    pub(super) fn poll_opening(&mut self, cx: &Context, io: &mut Io) -> Result<(), EndReason> {
         let (now, Some(deadline)) = (cx.now.tick, self.opening.deadline) else { return Ok(()) };
         let timeout = millis(cx.config.bridge.connect_timeout);
         if !self.ping.is_pending() && self.opening.state_check.is_none() && self.pending_subscribes.is_empty() {
             if self.opening.unsent.is_empty() && self.splice.overlaps.next().is_none() {
                 (self.opening.until, self.opening.deadline) = (None, None);
-                return if self.opening.is_probe { Err(End::ProbePassed) } else { Ok(()) };
+                return if self.opening.is_probe { Err(EndReason::ProbePassed) } else { Ok(()) };
             }
             self.opening.deadline = Some(now.plus_millis(timeout));
             self.send_opening(cx, io);
@@ -277,7 +278,7 @@ impl Relay {
             self.opening.deadline = Some(extended);
             return Ok(());
         }
-        Err(End::Silent("the remote did not respond to the packets sent after CONNECT".to_owned()))
+        Err(EndReason::Silent("the remote did not respond to the packets sent after CONNECT".to_owned()))
     }
 
     /// Sends a SUBSCRIBE for filters of the rules, and expects its response.
@@ -313,7 +314,7 @@ impl Relay {
     /// Unsubscribes at the remote. Returns the identifier of the last packet.
     pub(super) fn unsubscribe(&mut self, filters: Vec<String>, cx: &Context, io: &mut Io) -> Option<u16> {
         let mut last = None;
-        for filters in self.in_packets(filters, |filter| filter, cx) {
+        for filters in self.split_into_packets(filters, |filter| filter, cx) {
             let packet_id = *last.insert(self.own_packet_id(cx));
             let unsubscribe = Unsubscribe { packet_id, user_properties: Vec::new(), filters };
             encode(&Packet::Unsubscribe(unsubscribe), self.splice.version(), &mut io.output.remote);
@@ -322,7 +323,12 @@ impl Relay {
     }
 
     /// Splits `filters` into as many packets as the remote's limits require.
-    pub(super) fn in_packets<T>(&self, filters: Vec<T>, text: impl Fn(&T) -> &String, cx: &Context) -> Vec<Vec<T>> {
+    pub(super) fn split_into_packets<T>(
+        &self,
+        filters: Vec<T>,
+        text: impl Fn(&T) -> &String,
+        cx: &Context,
+    ) -> Vec<Vec<T>> {
         let (max_filters, max_packet) = (cx.config.bridge.max_filters, self.splice.max_packet());
         let (mut packets, mut bytes): (Vec<Vec<T>>, usize) = (Vec::new(), 0);
         for filter in filters {
@@ -360,7 +366,7 @@ impl Relay {
                 self.report_refused(filter, &code.to_string(), cx);
                 self.opening.filters.retain(|(wanted, _)| wanted != filter);
             }
-            self.splice.overlaps.on_answer(filter, !code.is_error());
+            self.splice.overlaps.on_suback(filter, !code.is_error());
         }
     }
 
@@ -379,11 +385,16 @@ impl Relay {
             return;
         }
         self.is_announced = true;
-        let (bridge, way) = (&cx.config.bridge, &self.splice.way);
+        let (bridge, parallel) = (&cx.config.bridge, &self.splice.parallel);
         let is_draining = bridge.mode == Mode::Draining;
         // Another bridge may rely on this one only if this one receives every message.
         if !self.opening.has_refused && !is_draining && !bridge.clean_start && cx.config.selector.is_none() {
-            way.ways.connected(&way.bridge, &way.remote, &cx.config.rules, self.splice.sends_retain());
+            parallel.parallel_bridges.connected(
+                &parallel.bridge,
+                &parallel.remote,
+                &cx.config.rules,
+                self.splice.sends_retain(),
+            );
         }
         cx.save_subscriptions(self.opening.filters.iter().map(|(filter, _)| (filter.clone(), true)).collect(), io);
         io.actions.push_back(Action::Announce(if is_draining {

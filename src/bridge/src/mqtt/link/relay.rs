@@ -5,8 +5,8 @@ use super::io::consume;
 use super::leave::Role;
 use super::opening::{Opening, RemoteState};
 use super::verdict::{ISOLATION_THRESHOLD, Probe};
-use super::{Action, Context, End, Io};
-use crate::mqtt::progress::{Inflow, Oldest, Ping, time_in_system};
+use super::{Action, Context, EndReason, Io};
+use crate::mqtt::progress::{Inflow, OldestUnacked, Ping, max_transit_ms};
 use crate::mqtt::splice::{Splice, SpliceEvent};
 use crate::queue::LOG_INTERVAL;
 use nightjar_base::{Tick, millis};
@@ -45,7 +45,7 @@ pub(super) struct Relay {
     /// Until when this broker has all retained messages of the remote, if that remote can replay only later changes.
     pub(super) synced_at: Option<Tick>,
     /// Whether the remote tolerates subscriptions to outgoing topics.
-    pub(super) may_read_back: bool,
+    pub(super) may_verify: bool,
     /// The sequences of messages whose exchanges were open when the bridge last used this session.
     pub(super) unfinished: Vec<Range<u64>>,
     /// The bridge returns to its first address when the open exchanges are complete, or at this time.
@@ -57,9 +57,9 @@ pub(super) struct Relay {
     pub(super) received_at: Tick,
     pub(super) ping: Ping,
     pub(super) inflow: Inflow,
-    oldest: Oldest,
+    oldest: OldestUnacked,
     /// The status names a paced message as the suspect.
-    names_paced: bool,
+    reports_paced_suspect: bool,
     /// The status says that the remote rejects every message.
     reports_rejections: bool,
     /// The next sequence of the queue at the last two checks, older one first.
@@ -90,7 +90,7 @@ impl Relay {
             is_announced: false,
             awaits_replay: false,
             synced_at: None,
-            may_read_back: false,
+            may_verify: false,
             unfinished: Vec::new(),
             finish_by: None,
             save_values_at: now,
@@ -99,8 +99,8 @@ impl Relay {
             received_at: now,
             ping: Ping::new(now),
             inflow: Inflow::new(now),
-            oldest: Oldest::default(),
-            names_paced: false,
+            oldest: OldestUnacked::default(),
+            reports_paced_suspect: false,
             reports_rejections: false,
             queue_ends: [0; 2],
             keep_alive_ms: u64::from(keep_alive) * 1_000,
@@ -112,7 +112,7 @@ impl Relay {
         }
     }
 
-    pub(super) fn poll(&mut self, cx: &mut Context, io: &mut Io) -> Result<(), End> {
+    pub(super) fn poll(&mut self, cx: &mut Context, io: &mut Io) -> Result<(), EndReason> {
         let now = cx.now.tick;
         (self.splice.now, self.splice.wall) = (now, cx.now.wall);
         // Events that precede an error are still valid.
@@ -152,7 +152,7 @@ impl Relay {
         Ok(())
     }
 
-    fn handle_remote(&mut self, now: Tick, io: &mut Io) -> Result<(), End> {
+    fn handle_remote(&mut self, now: Tick, io: &mut Io) -> Result<(), EndReason> {
         let new_bytes = io.input.remote.len() - self.partial_bytes;
         if new_bytes == 0 {
             return Ok(());
@@ -175,11 +175,11 @@ impl Relay {
     }
 
     /// Retries paced messages, then handles the packets of this broker.
-    fn handle_local(&mut self, cx: &Context, io: &mut Io) -> Result<(), End> {
+    fn handle_local(&mut self, cx: &Context, io: &mut Io) -> Result<(), EndReason> {
         self.splice.is_opening = self.opening.is_pending();
         while let Some(due) = self.splice.next_paced() {
             let Some(message) = cx.broker.message(due.packet_id) else {
-                return Err(End::Lost("cannot read a queued message from this broker".to_owned()));
+                return Err(EndReason::Lost("cannot read a queued message from this broker".to_owned()));
             };
             self.splice.send_paced(due, &message, &mut io.output)?;
         }
@@ -195,10 +195,10 @@ impl Relay {
     fn handle_events(&mut self, cx: &Context, io: &mut Io) -> bool {
         let (bridge, mut has_response) = (&cx.config.bridge.name, false);
         for event in std::mem::take(&mut self.splice.events) {
-            has_response |= matches!(event, SpliceEvent::Pong | SpliceEvent::Subscribed(_));
+            has_response |= matches!(event, SpliceEvent::PingResponse | SpliceEvent::Subscribed(_));
             match event {
                 SpliceEvent::ControlAccepted { sequence } => io.actions.push_back(Action::Acknowledge { sequence }),
-                SpliceEvent::Pong => self.ping.answered(),
+                SpliceEvent::PingResponse => self.ping.answered(),
                 SpliceEvent::Subscribed(response) => self.on_suback(&response, cx),
                 SpliceEvent::Unsubscribed(packet_id) => {
                     self.on_unsuback(packet_id);
@@ -208,7 +208,7 @@ impl Relay {
                 SpliceEvent::RemoteBridge { client_id, connected } => {
                     io.actions.push_back(Action::RecordReverseBridge { client_id, is_connected: connected });
                 }
-                SpliceEvent::Outdated { topic, stamp } => cx.resend_retained(topic, stamp, io),
+                SpliceEvent::RemoteValueOutdated { topic, stamp } => cx.resend_retained(topic, stamp, io),
                 SpliceEvent::DeadLetter { packet_id, qos, why, message } => {
                     let message = message.or_else(|| cx.broker.message(packet_id));
                     if let Some(message) = message.as_ref().filter(|_| why.is_rejection()) {
@@ -219,7 +219,7 @@ impl Relay {
                 SpliceEvent::Unmatched { packet_id, message } => {
                     io.actions.push_back(Action::KeepUnmatched { packet_id, message })
                 }
-                SpliceEvent::WithoutQos2 => {
+                SpliceEvent::Qos2Unsupported => {
                     tracing::warn!(bridge, "the remote does not support QoS 2: messages are sent with QoS 1");
                     cx.status.update(|status| status.add_limitation("QoS 2 (messages are sent with QoS 1)"));
                 }
@@ -273,23 +273,23 @@ impl Relay {
     }
 
     /// Ends the connection if it has fulfilled its purpose.
-    fn check_completion(&self, now: Tick) -> Result<(), End> {
+    fn check_completion(&self, now: Tick) -> Result<(), EndReason> {
         let splice = &self.splice;
         // A QoS 2 message that was sent with QoS 1 must be released first, because only this connection knows that.
-        let has_passed = self.probe == Probe::Alone && splice.has_acknowledged() && splice.is_released();
-        if has_passed || splice.trial.as_ref().is_some_and(|trial| trial.is_taken) {
-            return Err(End::ProbePassed);
+        let has_passed = self.probe == Probe::SuspectAlone && splice.has_acknowledged() && splice.is_released();
+        if has_passed || splice.trial.as_ref().is_some_and(|trial| trial.is_accepted) {
+            return Err(EndReason::ProbePassed);
         }
         if self.finish_by.is_some_and(|at| splice.is_finished() || now >= at) {
-            return Err(End::PrimaryBack);
+            return Err(EndReason::PrimaryRecovered);
         }
         if self.role == Role::Subscribe && self.opening.unanswered().is_none() {
-            return Err(End::Finished);
+            return Err(EndReason::Finished);
         }
         Ok(())
     }
 
-    fn run_checks(&mut self, cx: &Context, io: &mut Io) -> Result<(), End> {
+    fn run_checks(&mut self, cx: &Context, io: &mut Io) -> Result<(), EndReason> {
         let (now, bridge, queue) = (cx.now.tick, &cx.config.bridge, cx.broker.queue());
         cx.status.record_queue(&queue, now);
         cx.status.update(|status| status.in_flight = self.splice.in_flight());
@@ -301,7 +301,7 @@ impl Relay {
         self.maintain_values(cx, io);
         self.check_trial(cx, io)?;
         if self.has_emptied_session(queue.messages == 0, cx) {
-            return Err(End::Finished);
+            return Err(EndReason::Finished);
         }
         self.check_acknowledgements(cx, io)?;
         if queue.messages > 0 || self.splice.in_flight() > 0 {
@@ -309,17 +309,17 @@ impl Relay {
         }
         let (backlog, idle_ms) = (&self.splice.reconciler.backlog, now.since(self.traffic_at));
         let is_quiet = self.partial_bytes == 0 && idle_ms >= CHECK_INTERVAL_MS;
-        if bridge.mode == Mode::Draining && is_quiet && (backlog.is_through() || !backlog.is_watched()) {
-            return Err(End::Drained);
+        if bridge.mode == Mode::Draining && is_quiet && (backlog.has_ended() || !backlog.is_watched()) {
+            return Err(EndReason::Drained);
         }
         if bridge.start == Start::Lazy && idle_ms >= millis(bridge.idle_timeout) {
-            return Err(End::Idle);
+            return Err(EndReason::Idle);
         }
         Ok(())
     }
 
     /// Sends a control message if only rejected messages remain in the window.
-    fn look_ahead(&mut self, cx: &Context, io: &mut Io) -> Result<(), End> {
+    fn look_ahead(&mut self, cx: &Context, io: &mut Io) -> Result<(), EndReason> {
         let is_idle = self.splice.in_flight() == 0 && io.input.local.is_empty();
         let rejections = &mut self.splice.rejections;
         // A newer message may be in transit from this broker, and would be sent twice.
@@ -328,7 +328,7 @@ impl Relay {
             page.retain(|entry| entry.sequence < limit);
             (page, end.min(limit))
         };
-        if let Some(held) = rejections.blocking().filter(|_| is_idle)
+        if let Some(held) = rejections.blocking_message().filter(|_| is_idle)
             && let Some(entry) =
                 rejections.look_ahead.find(|from| cx.broker.peek(from).filter(|_| from < limit).map(settled))
         {
@@ -364,20 +364,20 @@ impl Relay {
     /// Reports in the status the message that the remote keeps refusing, until its topic flows again.
     fn report_paced(&mut self, cx: &Context) {
         let refused = self.splice.pacer.most_refused().filter(|(_, refusals)| *refusals >= ISOLATION_THRESHOLD);
-        if std::mem::replace(&mut self.names_paced, refused.is_some()) || refused.is_some() {
+        if std::mem::replace(&mut self.reports_paced_suspect, refused.is_some()) || refused.is_some() {
             let suspect = refused.map(|(packet_id, failures)| cx.suspect(packet_id, failures));
             cx.status.update(|status| status.suspect = suspect);
         }
     }
 
-    fn check_keep_alive(&mut self, cx: &Context, io: &mut Io) -> Result<(), End> {
+    fn check_keep_alive(&mut self, cx: &Context, io: &mut Io) -> Result<(), EndReason> {
         let (now, keep_alive) = (cx.now.tick, self.keep_alive_ms);
         if keep_alive == 0 {
             return Ok(());
         }
-        let behind = time_in_system(self.splice.oldest_size());
-        if self.ping.is_overdue(io.position(), self.received_at, now, (keep_alive, behind)) {
-            return Err(End::Silent("the remote stopped responding".to_owned()));
+        let transit_ms = max_transit_ms(self.splice.oldest_size());
+        if self.ping.is_overdue(io.position(), self.received_at, now, (keep_alive, transit_ms)) {
+            return Err(EndReason::Silent("the remote stopped responding".to_owned()));
         }
         if !self.ping.is_pending() && now.since(self.sent_at.min(self.received_at)) >= keep_alive {
             self.ping(cx, io);
@@ -394,7 +394,7 @@ impl Relay {
         }
         match self.role {
             // On a slow network, a message may be half received.
-            Role::DrainOld => self.partial_bytes == 0 && self.splice.has_left(is_queue_empty, now, timeout),
+            Role::DrainOld => self.partial_bytes == 0 && self.splice.can_end_old_session(is_queue_empty, now, timeout),
             // That session may still be subscribed, so it need not become idle.
             Role::ReceiveBacklog => {
                 let is_complete = !backlog.is_running() && !backlog.has_open_exchanges();
@@ -405,17 +405,17 @@ impl Relay {
     }
 
     /// Ends the connection if an acknowledgement is overdue. MQTT allows a resend only on a new connection.
-    fn check_acknowledgements(&mut self, cx: &Context, io: &mut Io) -> Result<(), End> {
+    fn check_acknowledgements(&mut self, cx: &Context, io: &mut Io) -> Result<(), EndReason> {
         let (now, timeout) = (cx.now.tick, millis(cx.config.bridge.ack_timeout));
         if let Some(reason) = self.splice.refusals.timed_out(now) {
-            return Err(End::Lost(format!("this broker temporarily refuses a message: {reason}")));
+            return Err(EndReason::Lost(format!("this broker temporarily refuses a message: {reason}")));
         }
-        let (oldest, transit) = (self.splice.oldest_unacknowledged(), time_in_system(self.splice.oldest_size()));
+        let (oldest, transit) = (self.splice.oldest_unacknowledged(), max_transit_ms(self.splice.oldest_size()));
         if !self.oldest.is_overdue(oldest, io.position(), now, timeout + transit) {
             return Ok(());
         }
-        if !self.inflow.was_busy(now, timeout) || self.oldest.is_passed_by(&self.ping) {
-            return Err(End::Silent("the remote does not acknowledge a message".to_owned()));
+        if !self.inflow.was_busy(now, timeout) || self.oldest.is_overtaken_by(&self.ping) {
+            return Err(EndReason::Silent("the remote does not acknowledge a message".to_owned()));
         }
         if !self.ping.is_pending() {
             self.ping(cx, io);
@@ -424,12 +424,12 @@ impl Relay {
     }
 
     /// While the suspect is skipped: sends a message of its own topic if there is no other, or waits for one.
-    fn check_trial(&mut self, cx: &Context, io: &mut Io) -> Result<(), End> {
+    fn check_trial(&mut self, cx: &Context, io: &mut Io) -> Result<(), EndReason> {
         let Some(trial) = &self.splice.trial else { return Ok(()) };
-        if !trial.lacks_others() {
-            return Ok(self.splice.offer_spare(&mut io.output)?);
+        if !trial.lacks_test_message() {
+            return Ok(self.splice.send_fallback(&mut io.output)?);
         }
         let has_timed_out = cx.now.tick.since(self.began_at) >= millis(cx.config.bridge.retry_cap);
-        if has_timed_out { Err(End::NothingToProbe) } else { Ok(()) }
+        if has_timed_out { Err(EndReason::NothingToProbe) } else { Ok(()) }
     }
 }

@@ -1,16 +1,17 @@
-//! Makes the local and the remote session consistent before messages flow, and saves their state when the connection ends.
+//! Makes the local and the remote session consistent before messages flow, and saves their state when the connection
+//! ends.
 
 use super::handshake::RemoteInfo;
 use super::leave::Role;
 use super::opening::RemoteState;
 use super::relay::Relay;
 use super::verdict::Probe;
-use super::{Action, End, Link, Now, Phase};
+use super::{Action, EndReason, Link, Now, Phase};
 use crate::mqtt::capabilities::Feature;
 use crate::mqtt::memory::RemoteSession;
-use crate::mqtt::retained::{Reconciler, RetainedHere};
-use crate::mqtt::splice::{Forwarding, Leaving, Pacer, RemoteLimits, SendRateLimit, Splice};
-use crate::ways::OwnWay;
+use crate::mqtt::retained::{Reconciler, ValueTracker};
+use crate::mqtt::splice::{Forwarding, Pacer, RemoteLimits, SendRateLimit, SessionDrain, Splice};
+use crate::parallel::ParallelView;
 use nightjar_base::{Wall, fnv1a, millis};
 use nightjar_broker::BridgeSessionState;
 use nightjar_config::Mode;
@@ -49,18 +50,18 @@ impl Link {
         if role != Role::Subscribe {
             let window = match probe {
                 Probe::None => self.window(&remote),
-                Probe::Alone => 1,
+                Probe::SuspectAlone => 1,
                 // Only one message is sent, but it may be far behind the suspect.
-                Probe::Others => u16::MAX,
+                Probe::OtherMessage => u16::MAX,
             };
             self.io.actions.push_back(Action::Attach { window, nightjar: remote.nightjar.clone() });
         }
-        let is_synced = is_present && remote.nightjar.is_some() && !self.memory.gaps.has_lost;
+        let is_synced = is_present && remote.nightjar.is_some() && !self.memory.gaps.has_lost_data;
         let state = self.remote_state(&remote).filter(|_| role.uses_queue());
         let mut relay = Relay::new(remote, splice, &self.cx);
         (relay.probe, relay.unfinished, relay.state) = (probe, unfinished, state);
-        relay.synced_at = self.run.synced_at.filter(|_| is_synced);
-        relay.may_read_back = self.capabilities().uses(&Feature::ReadBack);
+        relay.synced_at = self.transient.synced_at.filter(|_| is_synced);
+        relay.may_verify = self.capabilities().uses(&Feature::Verification);
         // A remote with a new session may not have this broker's retained messages either.
         if !is_present && role.uses_queue() && self.cx.config.bridge.mode != Mode::Draining {
             let pending = self.cx.broker.pending_replays();
@@ -70,8 +71,8 @@ impl Link {
         self.phase = Phase::Relay(Box::new(relay));
     }
 
-    /// Records which session the remote has resumed. Returns whether the incoming QoS 2 exchanges at this broker belong to
-    /// another session, and the sequences of outgoing messages whose exchanges the remote may still have open.
+    /// Records which session the remote has resumed. Returns whether the incoming QoS 2 exchanges at this broker belong
+    /// to another session, and the sequences of outgoing messages whose exchanges the remote may still have open.
     fn switch_session(&mut self, remote: &RemoteInfo, queue: BridgeSessionState) -> (bool, Vec<Range<u64>>) {
         let (bridge, is_present) = (&self.cx.config.bridge, remote.connack.session_present);
         let session = RemoteSession {
@@ -90,23 +91,23 @@ impl Link {
         (continuation.releases_inbound, unfinished)
     }
 
-    /// Creates the splice, which owns the state of the remote session until [`Self::take_back`].
+    /// Creates the splice, which owns the state of the remote session until [`Self::reclaim_state`].
     fn new_splice(&mut self, remote: &RemoteInfo) -> Splice {
-        let (limits, way) = (self.remote_limits(remote), self.own_way(remote));
+        let (limits, parallel) = (self.remote_limits(remote), self.parallel_view(remote));
         let reconciler = self.new_reconciler(remote, limits.retain);
         let (cx, bridge) = (&self.cx, &self.cx.config.bridge);
         let mut splice =
             Splice::new(Arc::clone(&cx.config.rules), cx.status.counts(), limits, cx.broker.limits(), reconciler);
         splice.rate_limit = SendRateLimit::new(bridge.publish_rate, bridge.publish_bytes);
-        (splice.pacer, splice.way) = (Pacer::new(bridge), way);
+        (splice.pacer, splice.parallel) = (Pacer::new(bridge), parallel);
         (splice.selector, splice.filtered) = (cx.config.selector.clone(), Arc::clone(&cx.status.filtered));
         (splice.refusals, splice.handover) = (take(&mut self.refusals), take(&mut self.handover));
         splice.identifiers = take(&mut self.memory.identifiers);
         splice.refusals.start_connection();
-        (splice.forwarding, splice.leaving) = match remote.role {
-            Role::ReceiveBacklog => (Forwarding::Incoming, Some(Leaving::default())),
+        (splice.forwarding, splice.session_drain) = match remote.role {
+            Role::ReceiveBacklog => (Forwarding::Incoming, Some(SessionDrain::default())),
             Role::Subscribe => (Forwarding::Nothing, None),
-            Role::DrainOld => (Forwarding::Both, Some(Leaving::after(self.run.leave.received.clone()))),
+            Role::DrainOld => (Forwarding::Both, Some(SessionDrain::after(self.transient.id_change.received.clone()))),
             Role::Forward => (Forwarding::Both, None),
         };
         splice
@@ -115,11 +116,11 @@ impl Link {
     fn new_reconciler(&mut self, remote: &RemoteInfo, sends_retain: bool) -> Reconciler {
         let (cx, bridge, broker) = (&self.cx, &self.cx.config.bridge, Arc::clone(&self.cx.broker));
         let lookup = Box::new(move |topic: &str| broker.retained(topic));
-        let mut tracker = RetainedHere::new(lookup, cx.broker.identity().id, take(&mut self.memory.values));
-        tracker.has_other_ways = cx.broker.has_several_bridges();
+        let mut tracker = ValueTracker::new(lookup, cx.broker.identity().id, take(&mut self.memory.values));
+        tracker.has_other_bridges = cx.broker.has_several_bridges();
         let mut reconciler = Reconciler::new(tracker, self.memory.gaps, remote.version() != Version::V5, cx.now.tick);
         // The queue does not count the messages that it drops for their age.
-        reconciler.gaps.has_dropped |= bridge.queue_age.is_some();
+        reconciler.gaps.has_dropped_messages |= bridge.queue_age.is_some();
         if remote.connack.session_present {
             let queued_since = if cx.broker.queue().messages == 0 { cx.now.wall } else { Wall(0) };
             // A Nightjar broker stores what it acknowledges, so it needs no verification.
@@ -143,11 +144,11 @@ impl Link {
     }
 
     /// Identifies the bridges that lead to the same remote as the same users. Other users may have fewer permissions.
-    fn own_way(&self, remote: &RemoteInfo) -> OwnWay {
+    fn parallel_view(&self, remote: &RemoteInfo) -> ParallelView {
         let bridge = &self.cx.config.bridge;
         let remote = remote.nightjar.clone().unwrap_or_else(|| self.address().authority());
         let remote = format!("{remote} {:?} {:?}", bridge.username, bridge.local_user);
-        OwnWay { ways: Arc::clone(&self.ways), bridge: bridge.name.clone(), remote }
+        ParallelView { parallel_bridges: Arc::clone(&self.parallel_bridges), bridge: bridge.name.clone(), remote }
     }
 
     /// The highest QoS that the remote accepts and the settings allow.
@@ -197,7 +198,7 @@ impl Link {
             max_packet: sizes.filter_map(|size| usize::try_from(size).ok()).fold(MAX_PACKET_SIZE, usize::min),
             max_qos,
             retain: bridge.outgoing_retain && self.supports_retain(remote),
-            knows_order: remote.nightjar.is_some(),
+            keeps_newest_value: remote.nightjar.is_some(),
             max_topic_length: bridge.max_topic_length,
             max_topic_levels: bridge.max_topic_levels,
             echo_window_ms: bridge.loop_window.filter(|_| may_echo).map(millis),
@@ -205,30 +206,32 @@ impl Link {
     }
 
     /// Ends a connection in the relay phase.
-    pub(super) fn close_relay(&mut self, mut relay: Relay, end: &End) {
-        self.ways.disconnected(&self.cx.config.bridge.name);
+    pub(super) fn close_relay(&mut self, mut relay: Relay, end: &EndReason) {
+        self.parallel_bridges.disconnected(&self.cx.config.bridge.name);
         if !end.is_failure() {
-            let ends_session = matches!(end, End::Removed | End::Drained)
-                || (matches!(end, End::Finished) && relay.role == Role::DrainOld);
+            let ends_session = matches!(end, EndReason::Removed | EndReason::Drained)
+                || (matches!(end, EndReason::Finished) && relay.role == Role::DrainOld);
             self.disconnect(&mut relay, ends_session);
         }
         // If the retain flag was cleared by mistake, the next connection resends the values.
-        relay.splice.reconciler.gaps.has_dropped |= !self.may_retain();
-        self.run.synced_at = relay.synced_until().filter(|_| !relay.opening.has_refused);
-        self.run.has_unsubscribed = matches!(end, End::Drained);
-        self.judge(&relay, end);
-        self.run.probed_session = None;
-        self.take_back(&mut relay);
-        self.advance_leave(&relay.remote, end, relay.splice.leaving.take());
+        relay.splice.reconciler.gaps.has_dropped_messages |= !self.may_retain();
+        self.transient.synced_at = relay.synced_until().filter(|_| !relay.opening.has_refused);
+        self.transient.has_unsubscribed = matches!(end, EndReason::Drained);
+        self.evaluate_connection(&relay, end);
+        self.transient.probed_session = None;
+        self.reclaim_state(&mut relay);
+        self.advance_id_change(&relay.remote, end, relay.splice.session_drain.take());
         let bridge = &self.cx.config.bridge;
         self.memory.is_queue_new |= bridge.clean_local && relay.role.uses_queue();
         match end {
-            End::PrimaryBack => (self.run.address_index, self.run.primary_returns) = (0, self.run.primary_returns + 1),
+            EndReason::PrimaryRecovered => {
+                (self.transient.address_index, self.transient.primary_returns) = (0, self.transient.primary_returns + 1)
+            }
             _ if !end.is_failure() => {}
             _ if bridge.round_robin => self.next_address(),
-            _ => self.run.address_index = 0,
+            _ => self.transient.address_index = 0,
         }
-        if matches!(end, End::TakenOver(_)) && relay.role.uses_queue() {
+        if matches!(end, EndReason::TakenOver(_)) && relay.role.uses_queue() {
             // Another client shares the session, so a later change of the client ID must not end it.
             self.memory.session = None;
             self.save_session();
@@ -236,7 +239,7 @@ impl Link {
     }
 
     /// Takes back the state of the remote session from the splice, and saves what has changed.
-    fn take_back(&mut self, relay: &mut Relay) {
+    fn reclaim_state(&mut self, relay: &mut Relay) {
         let splice = &mut relay.splice;
         (self.refusals, self.handover) = (take(&mut splice.refusals), take(&mut splice.handover));
         self.memory.identifiers = take(&mut splice.identifiers);
@@ -252,7 +255,7 @@ impl Link {
         self.io.save_values(self.memory.values.take_changed());
         // A rejected filter changes the subscription identifiers of the others.
         let list = splice.overlaps.list();
-        let has_other_list = !list.is_empty() && self.memory.note_list(list);
+        let has_other_list = !list.is_empty() && self.memory.record_filter_list(list);
         if std::mem::replace(&mut self.memory.gaps, splice.reconciler.gaps) != splice.reconciler.gaps || has_other_list
         {
             self.save_session();

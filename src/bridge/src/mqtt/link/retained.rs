@@ -6,7 +6,7 @@ use super::leave::Role;
 use super::relay::Relay;
 use super::{Action, Context, Io};
 use crate::mqtt::Filters;
-use crate::mqtt::retained::{Conditions, Expected, Request, Task};
+use crate::mqtt::retained::{Conditions, ExpectedValue, Request, Task};
 use nightjar_base::Tick;
 use nightjar_broker::RETAINED_WITHIN_PROPERTY;
 use nightjar_config::Mode;
@@ -77,7 +77,7 @@ impl Relay {
                     bridge = bridge.name,
                     "the remote has reverted to older data: resending retained messages"
                 );
-                self.splice.remote_has_gone_back(cx.broker.queue().next);
+                self.splice.on_remote_reverted(cx.broker.queue().next);
             }
             Task::EndBacklog => self.splice.handover.clear(),
             Task::Fill if bridge.mode == Mode::Draining => {}
@@ -106,7 +106,8 @@ impl Relay {
             false => self.splice.reconciler.unmarked_requests(&filters, self.remote.version(), cx.now.tick),
         };
         for Request { filters, identifier, is_atomic } in requests {
-            let packets = if is_atomic { vec![filters] } else { self.in_packets(filters, |(filter, _)| filter, cx) };
+            let packets =
+                if is_atomic { vec![filters] } else { self.split_into_packets(filters, |(filter, _)| filter, cx) };
             for filters in packets {
                 if filters.iter().all(|(_, options)| options.retain_handling == RetainHandling::Never) {
                     self.subscribe(filters, identifier, Vec::new(), cx, io);
@@ -121,12 +122,12 @@ impl Relay {
     fn subscribe_page(&mut self, filter: &str, cursor: Option<&str>, cx: &Context, io: &mut Io) {
         let (topics, next) = cx.broker.retained_topics(filter, cursor, cx.config.bridge.max_filters);
         let expected_value = |topic| self.splice.reconciler.expected_value(&cx.config.rules, topic, filter);
-        let mut expected: Vec<Expected> = topics.into_iter().filter_map(expected_value).collect();
-        if !self.may_read_back {
+        let mut expected: Vec<ExpectedValue> = topics.into_iter().filter_map(expected_value).collect();
+        if !self.may_verify {
             expected.drain(..).for_each(|value| cx.resend_retained(value.local_topic, None, io));
         }
         let filters = expected.iter().map(|value| (value.remote_topic.clone(), SubscriptionOptions::default()));
-        for filters in self.in_packets(filters.collect(), |(filter, _)| filter, cx) {
+        for filters in self.split_into_packets(filters.collect(), |(filter, _)| filter, cx) {
             self.subscribe(filters, None, Vec::new(), cx, io);
         }
         self.splice.reconciler.on_page_subscribed(expected, next, cx.now.tick);
@@ -145,7 +146,7 @@ impl Relay {
     /// Confirms, expires and saves what is known about the remote's values.
     pub(super) fn maintain_values(&mut self, cx: &Context, io: &mut Io) {
         let (now, retained) = (cx.now.tick, &mut self.splice.reconciler.tracker);
-        retained.has_other_ways = cx.broker.has_several_bridges();
+        retained.has_other_bridges = cx.broker.has_several_bridges();
         if now >= self.confirm_values_at {
             self.confirm_values_at = now.plus_millis(CONFIRM_INTERVAL_MS);
             retained.confirm_values();

@@ -1,10 +1,10 @@
-//! Applies the procedure of [`capabilities`](crate::mqtt::capabilities) to a connection in the relay phase: plans what the
-//! connection tests, and evaluates how it ended.
+//! Applies the procedure of [`capabilities`](crate::mqtt::capabilities) to a connection in the relay phase: plans what
+//! the connection tests, and evaluates how it ended.
 
 use super::relay::Relay;
-use super::{Context, End, Link};
+use super::{Context, EndReason, Link};
 use crate::mqtt::capabilities::{Failure, Feature, Stage, Verdict};
-use crate::mqtt::splice::{DeadLetterReason, Splice, Trial};
+use crate::mqtt::splice::{DeadLetterReason, Splice, SuspectTrial};
 use crate::status::Suspect;
 use nightjar_flow::{packet_id, sequence_of};
 use nightjar_mqtt::QoS;
@@ -27,9 +27,9 @@ const MAX_FAILED_TOPICS: usize = 4_096;
 pub(super) enum Probe {
     None,
     /// The connection sends one message, and ends when the remote has acknowledged it.
-    Alone,
+    SuspectAlone,
     /// The connection skips the suspect and sends another message.
-    Others,
+    OtherMessage,
 }
 
 /// What the link knows about a suspected message besides its [`Feature`].
@@ -59,20 +59,23 @@ impl Link {
         }
         let (capabilities, message, id) = (self.capabilities(), Feature::Message(sequence), packet_id(sequence));
         if capabilities.is_missing(&message) {
-            splice.give_up(id, self.run.suspicion.reason.unwrap_or(DeadLetterReason::ClosedAt));
+            splice.schedule_dead_letter(
+                id,
+                self.transient.suspicion.reason.unwrap_or(DeadLetterReason::CausedDisconnect),
+            );
             return Probe::None;
         }
         if !capabilities.uses(&message) {
-            splice.trial = Some(Trial::new(id, self.run.suspicion.failed_topics.clone()));
-            return Probe::Others;
+            splice.trial = Some(SuspectTrial::new(id, self.transient.suspicion.failed_topics.clone()));
+            return Probe::OtherMessage;
         }
         let is_unconfirmed = capabilities.is_unconfirmed(&message);
         splice.pacer.suspect = (failures > 0 || is_unconfirmed).then_some(id);
-        if failures >= ISOLATION_THRESHOLD || is_unconfirmed { Probe::Alone } else { Probe::None }
+        if failures >= ISOLATION_THRESHOLD || is_unconfirmed { Probe::SuspectAlone } else { Probe::None }
     }
 
     /// Updates the remote's capabilities from the outcome of a connection.
-    pub(super) fn judge(&mut self, relay: &Relay, end: &End) {
+    pub(super) fn evaluate_connection(&mut self, relay: &Relay, end: &EndReason) {
         self.prove_connect(&relay.remote);
         self.record_successes(relay, end);
         if !end.is_suspicious() {
@@ -83,26 +86,26 @@ impl Link {
             Some([feature]) => Failure::new(Stage::Opening, vec![feature.clone()], OWN_PACKET_THRESHOLD),
             Some(_) => Failure::new(Stage::Opening, Vec::new(), OWN_PACKET_THRESHOLD),
             None if relay.splice.reconciler.is_verifying() => {
-                Failure::new(Stage::ReadBack, vec![Feature::ReadBack], OWN_PACKET_THRESHOLD)
+                Failure::new(Stage::Verification, vec![Feature::Verification], OWN_PACKET_THRESHOLD)
             }
-            None => return self.judge_message(relay, end),
+            None => return self.evaluate_message_failure(relay, end),
         };
         self.record_failure(&failure);
     }
 
-    fn record_successes(&mut self, relay: &Relay, end: &End) {
+    fn record_successes(&mut self, relay: &Relay, end: &EndReason) {
         let (now, splice) = (self.cx.now.tick, &relay.splice);
         if relay.opening.unanswered().is_some() {
             return;
         }
-        let capabilities = &mut self.run.capabilities[self.run.address_index];
+        let capabilities = &mut self.transient.capabilities[self.transient.address_index];
         capabilities.passed(Stage::Opening);
         relay.opening.features.iter().for_each(|feature| capabilities.prove(Stage::Opening, feature, now));
         if splice.reconciler.has_verified() {
-            capabilities.passed(Stage::ReadBack);
+            capabilities.passed(Stage::Verification);
         }
         for (stage, feature, has_worked) in [
-            (Stage::ReadBack, Feature::ReadBack, splice.reconciler.has_verified() && relay.may_read_back),
+            (Stage::Verification, Feature::Verification, splice.reconciler.has_verified() && relay.may_verify),
             (Stage::Publish, Feature::Qos2, splice.proven().qos2),
             (Stage::Publish, Feature::Retain, splice.proven().retain),
             (Stage::Publish, Feature::StateTopic, splice.has_acknowledged() && relay.state.is_some()),
@@ -119,23 +122,23 @@ impl Link {
         }
         capabilities.expire(true, now);
         match (end, relay.probe) {
-            (End::ProbePassed, Probe::Others) => capabilities.passed(Stage::Publish),
-            (End::ProbePassed, Probe::Alone) => {
+            (EndReason::ProbePassed, Probe::OtherMessage) => capabilities.passed(Stage::Publish),
+            (EndReason::ProbePassed, Probe::SuspectAlone) => {
                 capabilities.passed(Stage::Publish);
                 capabilities.restart(Stage::Publish);
-                self.run.suspicion = Suspicion::default();
+                self.transient.suspicion = Suspicion::default();
                 self.cx.status.update(|status| status.suspect = None);
             }
-            (End::NothingToProbe, _) => capabilities.restart(Stage::Publish),
+            (EndReason::NothingToProbe, _) => capabilities.restart(Stage::Publish),
             _ => {}
         }
     }
 
-    fn judge_message(&mut self, relay: &Relay, end: &End) {
+    fn evaluate_message_failure(&mut self, relay: &Relay, end: &EndReason) {
         let (splice, head) = (&relay.splice, self.cx.broker.queue().head);
         if let Some(trial) = &splice.trial {
             // The remote accepts no other message either, so the suspect is not to blame.
-            let topics = &mut self.run.suspicion.failed_topics;
+            let topics = &mut self.transient.suspicion.failed_topics;
             if topics.len() >= MAX_FAILED_TOPICS {
                 topics.clear();
             }
@@ -143,19 +146,19 @@ impl Link {
             return self.capabilities_mut().restart(Stage::Publish);
         }
         // The CONNACK of a Nightjar broker lists everything that it lacks.
-        let may_lack_features = matches!(end, End::Closed { .. }) && relay.remote.nightjar.is_none();
+        let may_lack_features = matches!(end, EndReason::Closed { .. }) && relay.remote.nightjar.is_none();
         if may_lack_features && splice.may_lack_pubrel() {
             // The message was sent with QoS 1 before a restart, and this broker now completes it as QoS 2.
             let failure = Failure::new(Stage::Publish, vec![Feature::Qos2], AMBIGUOUS_THRESHOLD);
             self.record_failure(&Failure { subject: head, ..failure });
             return;
         }
-        let refused = if let End::Refused { packet_id, .. } = end { *packet_id } else { None };
+        let refused = if let EndReason::Refused { packet_id, .. } = end { *packet_id } else { None };
         let Some(id) = refused.or(splice.oldest_unacknowledged()) else { return };
         let Some(subject) = sequence_of(id, head) else { return };
         let (qos, is_retained) = splice.oldest_delivery().unwrap_or_default();
         // Some remotes stop processing messages after the state topic, although they still answer PINGREQ.
-        let is_stalled = matches!(end, End::Silent(_)) && !splice.has_acknowledged() && relay.state.is_some();
+        let is_stalled = matches!(end, EndReason::Silent(_)) && !splice.has_acknowledged() && relay.state.is_some();
         let suspects = [
             (Feature::StateTopic, is_stalled),
             (Feature::Qos2, may_lack_features && qos == QoS::ExactlyOnce),
@@ -165,16 +168,18 @@ impl Link {
         let suspects = suspects.into_iter().filter_map(|(feature, applies)| applies.then_some(feature)).collect();
         let (threshold, confirmations, reason) = match end {
             // The remote may have had room only for a moment, so one comparison is not enough.
-            End::Refused { reason, .. } => (AMBIGUOUS_THRESHOLD, 2, DeadLetterReason::Refused(*reason)),
-            End::Closed { is_explained: false, .. } => (AMBIGUOUS_THRESHOLD, 1, DeadLetterReason::ClosedAt),
-            _ => (EVIDENT_THRESHOLD, 1, DeadLetterReason::ClosedAt),
+            EndReason::Refused { reason, .. } => (AMBIGUOUS_THRESHOLD, 2, DeadLetterReason::Refused(*reason)),
+            EndReason::Closed { is_explained: false, .. } => {
+                (AMBIGUOUS_THRESHOLD, 1, DeadLetterReason::CausedDisconnect)
+            }
+            _ => (EVIDENT_THRESHOLD, 1, DeadLetterReason::CausedDisconnect),
         };
         let is_new = self.capabilities().failures(Stage::Publish).0 != subject;
-        self.run.suspicion.reason = Some(reason);
+        self.transient.suspicion.reason = Some(reason);
         self.record_failure(&Failure { stage: Stage::Publish, subject, suspects, threshold, confirmations });
-        if matches!(end, End::Silent(_)) && splice.has_overtaken_oldest() {
+        if matches!(end, EndReason::Silent(_)) && splice.has_overtaken_oldest() {
             // The remote has acknowledged later messages, which no network failure explains.
-            self.capabilities_mut().doubt(Stage::Publish, &Feature::Message(subject));
+            self.capabilities_mut().mark_unconfirmed(Stage::Publish, &Feature::Message(subject));
         }
         let (_, failures) = self.capabilities().failures(Stage::Publish);
         if is_new || failures >= ISOLATION_THRESHOLD {
@@ -188,7 +193,7 @@ impl Link {
         let what = match self.capabilities_mut().failed(failure, now) {
             Verdict::Missing(Feature::StateTopic) => "the bridge's state".to_owned(),
             Verdict::Missing(Feature::Filter(filter)) => format!("the subscription to {filter}"),
-            Verdict::Missing(Feature::ReadBack) => "the subscription that verifies retained messages".to_owned(),
+            Verdict::Missing(Feature::Verification) => "the subscription that verifies retained messages".to_owned(),
             Verdict::Missing(Feature::Retain) => {
                 let bridge = &self.cx.config.bridge.name;
                 tracing::warn!(

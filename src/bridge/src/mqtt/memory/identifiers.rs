@@ -11,34 +11,39 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 /// How many packet identifiers there are.
-const ALL: usize = 65_535;
+const IDENTIFIER_COUNT: usize = 65_535;
 
 /// Which identifiers the remote may hold for messages that will not be sent again.
 #[derive(Debug, Default)]
-pub(crate) struct Identifiers {
+pub(crate) struct HeldIdentifiers {
     /// The first queue sequence that was sent to this session. `None` if the remote holds no stale identifier.
-    since: Option<u64>,
+    uncertain_since: Option<u64>,
     /// The identifiers that have been used since then.
     used: HashSet<u16>,
     /// The remote has answered a release.
     is_confirmed: bool,
 }
 
-impl Identifiers {
-    /// Restores the state of [`Self::doubt`] after the messages before `in_flight` were acknowledged. If any were, the
-    /// in-flight identifiers have been released too, and releasing them again would duplicate their messages.
-    pub(crate) fn unsure_since(since: u64, in_flight: Range<u64>) -> Self {
-        let (mut identifiers, is_confirmed) = (Self::default(), in_flight.start > since);
-        let end = if is_confirmed { in_flight.end.max(in_flight.start) } else { since };
-        if end - since < ALL as u64 {
-            identifiers = Self { since: Some(since), used: (since..end).map(packet_id).collect(), is_confirmed };
+impl HeldIdentifiers {
+    /// Restores the state of [`Self::mark_uncertain`] after the messages before `in_flight` were acknowledged. If any
+    /// were, the in-flight identifiers have been released too, and releasing them again would duplicate their messages.
+    pub(crate) fn restore_uncertain(uncertain_since: u64, in_flight: Range<u64>) -> Self {
+        let (mut identifiers, is_confirmed) = (Self::default(), in_flight.start > uncertain_since);
+        let end = if is_confirmed { in_flight.end.max(in_flight.start) } else { uncertain_since };
+        if end - uncertain_since < IDENTIFIER_COUNT as u64 {
+            identifiers = Self {
+                uncertain_since: Some(uncertain_since),
+                used: (uncertain_since..end).map(packet_id).collect(),
+                is_confirmed,
+            };
         }
         identifiers
     }
 
-    /// Assumes that the remote may hold any identifier. Messages from the sequence `since` on are new to the remote.
-    pub(crate) fn doubt(&mut self, since: u64) {
-        *self = Self { since: Some(since), ..Self::default() };
+    /// Assumes that the remote may hold any identifier. Messages from the sequence `uncertain_since` on are new to the
+    /// remote.
+    pub(crate) fn mark_uncertain(&mut self, uncertain_since: u64) {
+        *self = Self { uncertain_since: Some(uncertain_since), ..Self::default() };
     }
 
     /// Records that the remote has answered a release.
@@ -59,18 +64,18 @@ impl Identifiers {
     }
 
     /// The sequence from which identifiers must be released before their first use, if any.
-    pub(crate) fn since(&self) -> Option<u64> {
-        self.since
+    pub(crate) fn uncertain_since(&self) -> Option<u64> {
+        self.uncertain_since
     }
 
     /// Whether the identifier has to be released before it is used now.
     #[inline]
     pub(crate) fn needs_release(&mut self, packet_id: u16) -> bool {
-        if self.since.is_none() {
+        if self.uncertain_since.is_none() {
             return false;
         }
         let is_first = self.used.insert(packet_id);
-        if self.used.len() >= ALL {
+        if self.used.len() >= IDENTIFIER_COUNT {
             self.clear();
         }
         is_first
@@ -83,22 +88,22 @@ mod tests {
 
     #[test]
     fn each_identifier_is_released_once() {
-        let mut identifiers = Identifiers::default();
+        let mut identifiers = HeldIdentifiers::default();
         assert!(!identifiers.needs_release(1));
-        identifiers.doubt(1);
+        identifiers.mark_uncertain(1);
         assert!((1..=u16::MAX).all(|id| identifiers.needs_release(id)));
-        assert_eq!(identifiers.since(), None, "all were used");
+        assert_eq!(identifiers.uncertain_since(), None, "all were used");
         assert!((1..=u16::MAX).all(|id| !identifiers.needs_release(id)));
-        assert_eq!(Identifiers::unsure_since(5, 65_540..65_540).since(), None);
-        assert_eq!(Identifiers::unsure_since(5, 65_539..65_539).since(), Some(5));
+        assert_eq!(HeldIdentifiers::restore_uncertain(5, 65_540..65_540).uncertain_since(), None);
+        assert_eq!(HeldIdentifiers::restore_uncertain(5, 65_539..65_539).uncertain_since(), Some(5));
     }
 
     #[test]
-    fn what_is_in_flight_is_released_again_only_if_the_remote_may_have_got_nothing() {
-        assert!(Identifiers::unsure_since(5, 5..8).needs_release(7));
-        assert!(!Identifiers::unsure_since(5, 6..8).needs_release(7));
-        let mut identifiers = Identifiers::default();
-        identifiers.doubt(1);
+    fn in_flight_identifiers_are_released_again_only_if_no_release_was_confirmed() {
+        assert!(HeldIdentifiers::restore_uncertain(5, 5..8).needs_release(7));
+        assert!(!HeldIdentifiers::restore_uncertain(5, 6..8).needs_release(7));
+        let mut identifiers = HeldIdentifiers::default();
+        identifiers.mark_uncertain(1);
         for _ in 0..2 {
             identifiers.connection_ended();
             assert!(identifiers.needs_release(1));

@@ -3,9 +3,9 @@
 //! | Part | What it determines |
 //! | --- | --- |
 //! | [`RemoteSession`] | Which session the bridge uses. Packet identifiers are valid only within one session |
-//! | [`Identifiers`] | Which packet identifiers the remote may hold for abandoned messages |
+//! | [`HeldIdentifiers`] | Which packet identifiers the remote may hold for abandoned messages |
 //! | [`RemoteValues`] | Whether a retained message from the remote is new |
-//! | [`Gaps`] | Whether the remote needs the local retained messages again |
+//! | [`ValueGaps`] | Whether the remote needs the local retained messages again |
 //! | [`FilterList`] | Which copy to keep of a message that was queued under earlier rules |
 //!
 //! The link saves this state in *notes*, which are retained messages on internal topics.
@@ -13,7 +13,7 @@
 mod identifiers;
 mod values;
 
-pub(crate) use identifiers::Identifiers;
+pub(crate) use identifiers::HeldIdentifiers;
 pub(crate) use values::{OUT_ONLY, RemoteValues, VALUE_NOTES, hash_topic, hash_value};
 
 use nightjar_broker::BridgeSessionState;
@@ -54,14 +54,14 @@ impl RemoteSession {
 
     /// Whether `other` is at the same broker, even if that was restored or has become a cluster. Such a broker keeps
     /// its sessions and the first half of its ID.
-    fn goes_on_as(&self, other: &Self) -> bool {
-        let lasting =
+    fn continues_as(&self, other: &Self) -> bool {
+        let stable_id =
             |session: &Self| Some(u64::from_str_radix(session.node.as_deref()?, 16).ok()? & nightjar_broker::LASTING);
-        (lasting(self).is_some() && lasting(self) == lasting(other)) || self.is_at_same_broker(other)
+        (stable_id(self).is_some() && stable_id(self) == stable_id(other)) || self.is_at_same_broker(other)
     }
 
     fn is_same(&self, other: &Self) -> bool {
-        self.goes_on_as(other) && self.client_id == other.client_id && self.user == other.user
+        self.continues_as(other) && self.client_id == other.client_id && self.user == other.user
     }
 
     fn to_json(&self) -> Value {
@@ -70,12 +70,12 @@ impl RemoteSession {
     }
 
     fn from_json(session: &Value) -> Option<Self> {
-        let word = |key: &str| session[key].as_str().map(str::to_owned);
+        let text_field = |key: &str| session[key].as_str().map(str::to_owned);
         Some(Self {
-            address: word("address")?,
-            node: word("node"),
-            client_id: word("client_id")?,
-            user: word("user"),
+            address: text_field("address")?,
+            node: text_field("node"),
+            client_id: text_field("client_id")?,
+            user: text_field("user"),
             place: session["place"].as_u64().and_then(|place| place.try_into().ok()),
         })
     }
@@ -83,19 +83,19 @@ impl RemoteSession {
 
 /// Why the remote may lack local retained messages. Its replay does not show topics that it lacks entirely.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Gaps {
+pub(crate) struct ValueGaps {
     /// The remote has lost its session or reverted to older data, and the missing values have not been resent yet.
-    pub(crate) has_lost: bool,
+    pub(crate) has_lost_data: bool,
     /// The local queue has dropped messages.
-    pub(crate) has_dropped: bool,
+    pub(crate) has_dropped_messages: bool,
     /// The queue's count of dropped messages at the last check.
     pub(crate) overflowed: u64,
 }
 
-impl Gaps {
+impl ValueGaps {
     /// Records how many messages the queue has dropped since the process started.
     pub(crate) fn record_overflow(&mut self, overflowed: u64) {
-        self.has_dropped |= overflowed > std::mem::replace(&mut self.overflowed, overflowed);
+        self.has_dropped_messages |= overflowed > std::mem::replace(&mut self.overflowed, overflowed);
     }
 }
 
@@ -104,7 +104,7 @@ impl Gaps {
 pub(crate) struct RemoteMemory {
     /// The session of the last connection.
     pub(crate) session: Option<RemoteSession>,
-    pub(crate) identifiers: Identifiers,
+    pub(crate) identifiers: HeldIdentifiers,
     pub(crate) values: RemoteValues,
     /// The overlapping filters of the current and earlier rules, newest first.
     pub(crate) lists: VecDeque<FilterList>,
@@ -112,7 +112,7 @@ pub(crate) struct RemoteMemory {
     pub(crate) is_queue_new: bool,
     /// The next session is known to hold no packet identifiers, because it has only subscribed so far.
     pub(crate) is_next_unused: bool,
-    pub(crate) gaps: Gaps,
+    pub(crate) gaps: ValueGaps,
     /// Sessions at other brokers, with the sequences of the messages that were in flight when the bridge switched
     /// brokers.
     unfinished: VecDeque<(RemoteSession, Range<u64>)>,
@@ -120,7 +120,7 @@ pub(crate) struct RemoteMemory {
 
 /// What a new connection means for the session at this broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Continuation {
+pub(crate) struct ResumeOutcome {
     /// The incomplete incoming QoS 2 exchanges belong to another session, so their identifiers must be released.
     pub(crate) releases_inbound: bool,
     /// The state has changed, and must be saved.
@@ -128,49 +128,50 @@ pub(crate) struct Continuation {
 }
 
 impl RemoteMemory {
-    /// Records a connection to `session`. `is_present`: the remote has kept it. `several`: the bridge has several
-    /// addresses.
+    /// Records a connection to `session`. `is_present`: the remote has kept it. `has_several_addresses`: the bridge has
+    /// several addresses.
     pub(crate) fn connected(
         &mut self,
         session: RemoteSession,
         is_present: bool,
-        several: bool,
+        has_several_addresses: bool,
         queue: BridgeSessionState,
-    ) -> Continuation {
+    ) -> ResumeOutcome {
         // Without a note, this broker has either lost all its data or, if its queue has been used, was upgraded.
-        let is_new_here = std::mem::take(&mut self.is_queue_new) || (self.session.is_none() && queue.first_unsent <= 1);
+        let is_local_queue_new =
+            std::mem::take(&mut self.is_queue_new) || (self.session.is_none() && queue.first_unsent <= 1);
         // Older releases saved no note. A bridge with one address is then assumed to resume the same session.
-        let is_same = self.session.as_ref().map_or(!several, |last| last.is_same(&session));
+        let is_same = self.session.as_ref().map_or(!has_several_addresses, |last| last.is_same(&session));
         match self.session.clone() {
-            Some(last) if !last.goes_on_as(&session) => {
+            Some(last) if !last.continues_as(&session) => {
                 self.values.clear();
                 self.keep_unfinished(last, queue.head..queue.first_unsent);
             }
             // The remote may have been restored from a backup.
-            Some(last) if !last.is_at_same_broker(&session) => self.gaps.has_lost = true,
+            Some(last) if !last.is_at_same_broker(&session) => self.gaps.has_lost_data = true,
             _ => {}
         }
         let has_changed = self.session.as_ref() != Some(&session) || (!is_present && !self.lists.is_empty());
         self.session = Some(session);
         let is_unused = std::mem::take(&mut self.is_next_unused) && !is_same;
         if !is_present {
-            let had_values = !self.values.is_empty() && !std::mem::replace(&mut self.gaps.has_lost, true);
-            let was_unsure = self.identifiers.since().is_some();
+            let had_values = !self.values.is_empty() && !std::mem::replace(&mut self.gaps.has_lost_data, true);
+            let was_unsure = self.identifiers.uncertain_since().is_some();
             self.identifiers.clear();
             self.lists.clear();
-            return Continuation { releases_inbound: true, has_changed: has_changed || was_unsure || had_values };
+            return ResumeOutcome { releases_inbound: true, has_changed: has_changed || was_unsure || had_values };
         }
         if is_unused {
             self.identifiers.clear();
-            return Continuation { releases_inbound: true, has_changed: true };
+            return ResumeOutcome { releases_inbound: true, has_changed: true };
         }
         // If the local queue is new and the remote session is not, that session may hold identifiers of an older queue.
-        if !is_same || is_new_here {
+        if !is_same || is_local_queue_new {
             // Messages that were in flight to another session are new to this one.
-            self.identifiers.doubt(if is_same { queue.first_unsent } else { queue.head });
-            return Continuation { releases_inbound: !is_same, has_changed: true };
+            self.identifiers.mark_uncertain(if is_same { queue.first_unsent } else { queue.head });
+            return ResumeOutcome { releases_inbound: !is_same, has_changed: true };
         }
-        Continuation { releases_inbound: false, has_changed }
+        ResumeOutcome { releases_inbound: false, has_changed }
     }
 
     /// Records that `session` may hold the identifiers of the messages with these sequences.
@@ -185,7 +186,7 @@ impl RemoteMemory {
     /// Takes the sequences whose exchanges may still be open in the current session.
     pub(crate) fn take_unfinished(&mut self) -> Vec<Range<u64>> {
         let is_present =
-            |(of, _): &(RemoteSession, _)| self.session.as_ref().is_some_and(|session| of.is_same(session));
+            |(other, _): &(RemoteSession, _)| self.session.as_ref().is_some_and(|session| other.is_same(session));
         let (found, others): (VecDeque<_>, _) = std::mem::take(&mut self.unfinished).into_iter().partition(is_present);
         self.unfinished = others;
         found.into_iter().rev().map(|(_, sequences)| sequences).collect()
@@ -193,7 +194,7 @@ impl RemoteMemory {
 
     /// Records that the session of an old client ID has ended. `is_next_unused`: the new session has only subscribed so
     /// far.
-    pub(crate) fn left(&mut self, is_next_unused: bool) {
+    pub(crate) fn record_session_ended(&mut self, is_next_unused: bool) {
         // The packet identifiers of both directions belonged to that session. Keeping its record makes the next session
         // count as a different one.
         if let Some(session) = &mut self.session {
@@ -203,7 +204,7 @@ impl RemoteMemory {
     }
 
     /// Records the current list of overlapping filters. Returns whether it has changed.
-    pub(crate) fn note_list(&mut self, list: FilterList) -> bool {
+    pub(crate) fn record_filter_list(&mut self, list: FilterList) -> bool {
         if self.lists.front().map_or(list.is_empty(), |last| *last == list) {
             return false;
         }
@@ -219,25 +220,27 @@ impl RemoteMemory {
         json!({
             "session": self.session.as_ref().map(RemoteSession::to_json),
             "unfinished": unfinished.collect::<Vec<_>>(),
-            "unsure_since": self.identifiers.since(),
+            "unsure_since": self.identifiers.uncertain_since(),
             "lists": self.lists,
-            "has_lost": self.gaps.has_lost,
-            "has_dropped": self.gaps.has_dropped,
+            "has_lost": self.gaps.has_lost_data,
+            "has_dropped": self.gaps.has_dropped_messages,
         })
         .to_string()
     }
 
     /// Restores what [`Self::to_text`] has written.
     pub(crate) fn read(&mut self, text: &[u8], queue: &BridgeSessionState) {
-        let Ok(noted) = serde_json::from_slice::<Value>(text) else { return };
-        self.session = RemoteSession::from_json(&noted["session"]);
-        let unfinished = |of: &Value| Some((RemoteSession::from_json(&of[0])?, of[1].as_u64()?..of[2].as_u64()?));
-        self.unfinished = noted["unfinished"].as_array().into_iter().flatten().filter_map(unfinished).collect();
-        if let Some(since) = noted["unsure_since"].as_u64() {
-            self.identifiers = Identifiers::unsure_since(since, queue.head..queue.first_unsent);
+        let Ok(note) = serde_json::from_slice::<Value>(text) else { return };
+        self.session = RemoteSession::from_json(&note["session"]);
+        let unfinished =
+            |entry: &Value| Some((RemoteSession::from_json(&entry[0])?, entry[1].as_u64()?..entry[2].as_u64()?));
+        self.unfinished = note["unfinished"].as_array().into_iter().flatten().filter_map(unfinished).collect();
+        if let Some(uncertain_since) = note["unsure_since"].as_u64() {
+            self.identifiers = HeldIdentifiers::restore_uncertain(uncertain_since, queue.head..queue.first_unsent);
         }
-        (self.gaps.has_lost, self.gaps.has_dropped) = (noted["has_lost"] == true, noted["has_dropped"] == true);
-        self.lists = serde_json::from_value(noted["lists"].clone()).unwrap_or_default();
+        (self.gaps.has_lost_data, self.gaps.has_dropped_messages) =
+            (note["has_lost"] == true, note["has_dropped"] == true);
+        self.lists = serde_json::from_value(note["lists"].clone()).unwrap_or_default();
     }
 }
 
@@ -261,13 +264,13 @@ mod tests {
     fn identifiers_are_released_only_in_another_session() {
         let mut memory = RemoteMemory::default();
         let first = memory.connected(session("a:1", "x"), true, false, QUEUE);
-        assert_eq!(first, Continuation { releases_inbound: false, has_changed: true }, "after an upgrade");
+        assert_eq!(first, ResumeOutcome { releases_inbound: false, has_changed: true }, "after an upgrade");
         assert!(released(&mut memory).is_empty());
         let again = memory.connected(session("a:1", "x"), true, false, QUEUE);
-        assert_eq!(again, Continuation { releases_inbound: false, has_changed: false });
+        assert_eq!(again, ResumeOutcome { releases_inbound: false, has_changed: false });
         for other in [session("b:1", "x"), session("b:1", "y"), session("a:1", "y")] {
             assert!(memory.connected(other.clone(), true, false, QUEUE).releases_inbound, "{other:?}");
-            assert_eq!(released(&mut memory).len(), 20, "what is in flight is new there, too");
+            assert_eq!(released(&mut memory).len(), 20, "in-flight messages are new to that session too");
             assert!(released(&mut memory).is_empty(), "once is enough");
             assert!(!memory.connected(other, true, false, QUEUE).releases_inbound);
             assert!(released(&mut memory).is_empty());
@@ -283,18 +286,24 @@ mod tests {
         memory.connected(node("a:1", "700000001"), true, true, QUEUE);
         assert!(!memory.connected(node("b:1", "700000001"), true, true, QUEUE).releases_inbound);
         memory.values.record(("t", "t"), 7);
-        assert!(!memory.gaps.has_lost);
-        assert!(!memory.connected(node("b:1", "700000002"), true, true, QUEUE).releases_inbound, "it was restored");
-        assert!(memory.gaps.has_lost && !memory.values.is_empty(), "it may have older values");
+        assert!(!memory.gaps.has_lost_data);
+        assert!(
+            !memory.connected(node("b:1", "700000002"), true, true, QUEUE).releases_inbound,
+            "the remote was restored"
+        );
+        assert!(memory.gaps.has_lost_data && !memory.values.is_empty(), "the remote may have older values");
         assert!(memory.connected(node("b:1", "800000002"), true, true, QUEUE).releases_inbound);
     }
 
     #[test]
-    fn all_of_it_outlives_a_restart() {
+    fn the_session_state_survives_a_restart() {
         let mut memory = RemoteMemory::default();
         memory.connected(session("a:1", "x"), true, false, QUEUE);
         memory.connected(session("b:1", "x"), true, false, QUEUE);
-        assert!(memory.note_list(vec![("a/#".to_owned(), 5)]) && !memory.note_list(vec![("a/#".to_owned(), 5)]));
+        assert!(
+            memory.record_filter_list(vec![("a/#".to_owned(), 5)])
+                && !memory.record_filter_list(vec![("a/#".to_owned(), 5)])
+        );
         let mut restored = RemoteMemory::default();
         restored.read(memory.to_text().as_bytes(), &BridgeSessionState { head: 12, first_unsent: 13 });
         assert_eq!((&restored.session, &restored.lists), (&memory.session, &memory.lists));
@@ -303,6 +312,6 @@ mod tests {
         assert_eq!(restored.session, memory.session);
         assert_eq!(restored.take_unfinished(), []);
         restored.connected(session("a:1", "x"), true, false, BridgeSessionState { head: 20, first_unsent: 20 });
-        assert_eq!(restored.take_unfinished().pop(), Some(10..12), "they were in flight there");
+        assert_eq!(restored.take_unfinished().pop(), Some(10..12), "these were in flight in that session");
     }
 }

@@ -3,9 +3,9 @@
 //! A replay of that value carries no new information. If this broker has a different value by then, or none, the local
 //! state is newer, even if its message was lost in transit.
 //!
-//! The values are saved in [`VALUE_PARTS`] base notes and a few change notes of growing capacity. A save rewrites only the
-//! smallest change note. A change note that overflows is merged into the next larger one, and the largest into the base. The
-//! bytes written per change thus do not grow with the number of topics.
+//! The values are saved in [`VALUE_PARTS`] base notes and a few change notes of growing capacity. A save rewrites only
+//! the smallest change note. A change note that overflows is merged into the next larger one, and the largest into the
+//! base. The bytes written per change thus do not grow with the number of topics.
 
 use nightjar_base::{Tick, fnv1a};
 use std::collections::{HashMap, HashSet};
@@ -25,10 +25,10 @@ const MAX_TOPICS: usize = 16_384;
 /// The hash of a deleted value.
 const DELETED: u32 = 0;
 /// Flags a value that came from the remote, or a deletion that a replay has followed.
-const THEIRS: u32 = 1 << 31;
+const FROM_REMOTE: u32 = 1 << 31;
 /// Flags a value that expires.
 const EXPIRES: u32 = 1 << 30;
-const HASH: u32 = !(THEIRS | EXPIRES);
+const HASH_MASK: u32 = !(FROM_REMOTE | EXPIRES);
 /// Flags the hash of a topic that no incoming rule covers, so that no replay contains it.
 pub(crate) const OUT_ONLY: u64 = 1 << 63;
 /// The encoded size of a topic's hash, and of an entry, which adds two values.
@@ -48,7 +48,7 @@ const FORGOTTEN: Entry = Entry { value: 0, replaced: u32::MAX };
 
 impl Entry {
     fn is_deletion(self) -> bool {
-        self.value & HASH == DELETED
+        self.value & HASH_MASK == DELETED
     }
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct RemoteValues {
     old_deletions: HashSet<u64>,
     swept_at: Option<Tick>,
     /// The topics on which the remote has had a value during this connection. `None` once its replay has ended.
-    shown: Option<HashSet<u64>>,
+    seen_on_remote: Option<HashSet<u64>>,
 }
 
 /// The hash of a payload. An empty payload is a deletion.
@@ -75,12 +75,12 @@ pub(crate) fn hash_value(payload: &[u8]) -> u32 {
         return DELETED;
     }
     let hash = fnv1a(payload);
-    ((hash >> 32 ^ hash) as u32 & HASH).max(DELETED + 1)
+    ((hash >> 32 ^ hash) as u32 & HASH_MASK).max(DELETED + 1)
 }
 
 /// The hash of a topic's remote and local names.
-pub(crate) fn hash_topic((there, here): (&str, &str)) -> u64 {
-    fnv1a(there.as_bytes().iter().chain(b"\0").chain(here.as_bytes())) & !OUT_ONLY
+pub(crate) fn hash_topic((remote_topic, local_topic): (&str, &str)) -> u64 {
+    fnv1a(remote_topic.as_bytes().iter().chain(b"\0").chain(local_topic.as_bytes())) & !OUT_ONLY
 }
 
 impl RemoteValues {
@@ -95,7 +95,7 @@ impl RemoteValues {
 
     /// Like [`Self::get`], but takes the hash of the topic.
     pub(crate) fn get_entry(&self, topic: u64) -> Option<u32> {
-        self.parts[Self::part_of(topic)].get(&topic).map(|entry| entry.value & HASH)
+        self.parts[Self::part_of(topic)].get(&topic).map(|entry| entry.value & HASH_MASK)
     }
 
     /// Whether the remote has this value, including on a topic that no incoming rule covers.
@@ -112,7 +112,7 @@ impl RemoteValues {
     /// Whether this is the last value that was published on the remote, and a local value has replaced it.
     pub(crate) fn was_replaced(&self, (topic, value): (u64, u32)) -> bool {
         let entry = self.entry(topic);
-        value != DELETED && entry.replaced == value && entry.value & HASH != value
+        value != DELETED && entry.replaced == value && entry.value & HASH_MASK != value
     }
 
     fn entry(&self, topic: u64) -> Entry {
@@ -130,32 +130,32 @@ impl RemoteValues {
     /// Records that the remote has this value.
     #[cfg(test)]
     pub(crate) fn record(&mut self, topic: (&str, &str), value: u32) {
-        self.record_entry((hash_topic(topic), value));
+        self.record_delivered((hash_topic(topic), value));
     }
 
     /// Records a value that the remote has sent. A value that the bridge had sent there still counts as local.
-    pub(crate) fn record_theirs(&mut self, (topic, value): (u64, u32)) {
+    pub(crate) fn record_received(&mut self, (topic, value): (u64, u32)) {
         let entry = match self.get_entry(topic) == Some(value) {
             true => self.entry(topic),
             false if value == DELETED => Entry::default(),
-            false => Entry { value: value | THEIRS, replaced: DELETED },
+            false => Entry { value: value | FROM_REMOTE, replaced: DELETED },
         };
         self.set(topic, entry);
     }
 
     /// Records that the remote has received this local value.
-    pub(crate) fn record_entry(&mut self, (topic, value): (u64, u32)) {
+    pub(crate) fn record_delivered(&mut self, (topic, value): (u64, u32)) {
         let before = self.entry(topic);
-        let was_theirs = before.value & THEIRS != 0 && before.value & HASH != DELETED;
-        self.set(topic, Entry { value, replaced: if was_theirs { before.value & HASH } else { before.replaced } });
+        let was_theirs = before.value & FROM_REMOTE != 0 && before.value & HASH_MASK != DELETED;
+        self.set(topic, Entry { value, replaced: if was_theirs { before.value & HASH_MASK } else { before.replaced } });
     }
 
     fn set(&mut self, topic: u64, mut entry: Entry) {
-        if self.expiring.get(&topic) == Some(&(entry.value & HASH)) {
+        if self.expiring.get(&topic) == Some(&(entry.value & HASH_MASK)) {
             self.expiring.remove(&topic);
             entry.value |= EXPIRES;
         }
-        self.record_shown(topic);
+        self.record_seen_on_remote(topic);
         // No replay can bring back a value on an outgoing-only topic, so its deletion need not be remembered.
         if topic & OUT_ONLY != 0 && entry.is_deletion() {
             return self.forget(topic);
@@ -183,7 +183,7 @@ impl RemoteValues {
     }
 
     /// How many values a replay should contain.
-    pub(crate) fn incoming(&self) -> usize {
+    pub(crate) fn count_incoming(&self) -> usize {
         self.entries().filter(|(topic, entry)| topic & OUT_ONLY == 0 && !entry.is_deletion()).count()
     }
 
@@ -194,30 +194,34 @@ impl RemoteValues {
 
     /// Starts recording which topics the remote has, for [`Self::end_replay`].
     pub(crate) fn expect_replay(&mut self) {
-        self.shown = Some(HashSet::new());
+        self.seen_on_remote = Some(HashSet::new());
     }
 
     /// Records that the remote has a value on this topic.
-    pub(crate) fn record_shown(&mut self, topic: u64) {
-        if let Some(shown) = self.shown.as_mut().filter(|shown| shown.len() < 2 * VALUE_PARTS * MAX_TOPICS) {
-            shown.insert(topic);
+    pub(crate) fn record_seen_on_remote(&mut self, topic: u64) {
+        if let Some(seen_on_remote) =
+            self.seen_on_remote.as_mut().filter(|seen_on_remote| seen_on_remote.len() < 2 * VALUE_PARTS * MAX_TOPICS)
+        {
+            seen_on_remote.insert(topic);
         }
     }
 
     /// Forgets the values that the replay omitted, so that they are resent. Returns whether there were any. Unless the
-    /// remote `has_lost` data, this applies only to local values, and only if the replay `is_whole`, because the remote
-    /// may have deleted its own values.
-    pub(crate) fn end_replay(&mut self, has_lost: bool, is_whole: bool) -> bool {
-        let is_gone = |topic: u64, value: u32| has_lost || (is_whole && topic & OUT_ONLY == 0 && value & THEIRS == 0);
-        let Some(shown) = self.shown.take() else { return false };
+    /// remote `has_lost_data` data, this applies only to local values, and only if the replay `is_complete_replay`,
+    /// because the remote may have deleted its own values.
+    pub(crate) fn end_replay(&mut self, has_lost_data: bool, is_complete_replay: bool) -> bool {
+        let is_gone = |topic: u64, value: u32| {
+            has_lost_data || (is_complete_replay && topic & OUT_ONLY == 0 && value & FROM_REMOTE == 0)
+        };
+        let Some(seen_on_remote) = self.seen_on_remote.take() else { return false };
         let mut lacks_values = false;
         for part in &mut self.parts {
             part.retain(|topic, entry| {
                 // A deletion may have arrived late, and removed a newer value.
                 let is_new_deletion = entry.value & !EXPIRES == DELETED && is_gone(*topic, entry.value);
-                let is_lost = !entry.is_deletion() && !shown.contains(topic) && is_gone(*topic, entry.value);
+                let is_lost = !entry.is_deletion() && !seen_on_remote.contains(topic) && is_gone(*topic, entry.value);
                 if is_new_deletion {
-                    entry.value |= THEIRS;
+                    entry.value |= FROM_REMOTE;
                 }
                 if is_new_deletion || is_lost {
                     lacks_values = true;
@@ -310,23 +314,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_replay_does_not_show_is_forgotten_if_the_remote_should_have_it() {
-        let (shown, ours, theirs, deleted, out_only) = (1, 2, 3, 4, 5 | OUT_ONLY);
-        for (has_lost, is_whole, left) in [
-            (false, false, vec![shown, ours, theirs, deleted, out_only]),
-            (false, true, vec![shown, theirs, deleted, out_only]),
-            (true, true, vec![shown, deleted]),
+    fn values_missing_from_a_replay_are_forgotten_if_the_remote_should_have_them() {
+        let (seen_on_remote, ours, theirs, deleted, out_only) = (1, 2, 3, 4, 5 | OUT_ONLY);
+        for (has_lost_data, is_complete_replay, remaining) in [
+            (false, false, vec![seen_on_remote, ours, theirs, deleted, out_only]),
+            (false, true, vec![seen_on_remote, theirs, deleted, out_only]),
+            (true, true, vec![seen_on_remote, deleted]),
         ] {
             let mut values = RemoteValues::default();
-            [(shown, 7), (ours, 7), (deleted, DELETED), (out_only, 7)]
+            [(seen_on_remote, 7), (ours, 7), (deleted, DELETED), (out_only, 7)]
                 .into_iter()
-                .for_each(|of| values.record_entry(of));
-            [ours, theirs].into_iter().for_each(|topic| values.record_theirs((topic, 7)));
+                .for_each(|entry| values.record_delivered(entry));
+            [ours, theirs].into_iter().for_each(|topic| values.record_received((topic, 7)));
             values.expect_replay();
-            values.record_shown(shown);
-            assert_eq!(values.end_replay(has_lost, is_whole), left.len() < 5);
-            let all = [shown, ours, theirs, deleted, out_only].into_iter();
-            assert_eq!(all.filter(|topic| values.get_entry(*topic).is_some()).collect::<Vec<_>>(), left);
+            values.record_seen_on_remote(seen_on_remote);
+            assert_eq!(values.end_replay(has_lost_data, is_complete_replay), remaining.len() < 5);
+            let all = [seen_on_remote, ours, theirs, deleted, out_only].into_iter();
+            assert_eq!(all.filter(|topic| values.get_entry(*topic).is_some()).collect::<Vec<_>>(), remaining);
         }
     }
 
@@ -337,10 +341,10 @@ mod tests {
             values.record((&format!("t/{number}"), ""), hash_value(&[number as u8]));
         }
         let (gone, short) = (hash_topic(("gone", "")), 1);
-        values.record_theirs((gone, 7));
+        values.record_received((gone, 7));
         values.record(("gone", ""), hash_value(b""));
         values.expect_expiring((short, 7));
-        values.record_theirs((short, 7));
+        values.record_received((short, 7));
         let parts = values.take_compacted();
         assert_eq!(parts.len(), VALUE_PARTS);
         let mut restored = RemoteValues::default();
@@ -371,7 +375,7 @@ mod tests {
     fn the_bytes_per_change_do_not_grow_with_the_number_of_topics() {
         for topics in [3_000, 30_000] {
             let (mut values, mut notes, mut written) = (RemoteValues::default(), Default::default(), 0);
-            (0..topics).for_each(|topic| values.record_entry((topic, 1)));
+            (0..topics).for_each(|topic| values.record_delivered((topic, 1)));
             store(&mut notes, values.take_changed());
             let changes = 40_000;
             for change in 0..changes {
@@ -379,7 +383,7 @@ mod tests {
                 if change % 5 == 0 {
                     values.forget(topic)
                 } else {
-                    values.record_entry((topic, change as u32 + 1))
+                    values.record_delivered((topic, change as u32 + 1))
                 }
                 if change % 5 == 4 {
                     written += store(&mut notes, values.take_changed());
@@ -401,12 +405,14 @@ mod tests {
     fn deletions_expire_unless_the_topic_has_changed() {
         let (deleted, deleted_again, live, outgoing) = (1, 2, 3, 4 | OUT_ONLY);
         let mut values = RemoteValues::default();
-        [deleted, deleted_again, live, outgoing].into_iter().for_each(|topic| values.record_entry((topic, DELETED)));
+        [deleted, deleted_again, live, outgoing]
+            .into_iter()
+            .for_each(|topic| values.record_delivered((topic, DELETED)));
         assert_eq!(values.get_entry(outgoing), None);
         values.expire_deletions(Tick(0));
         [(live, 7), (deleted_again, 7), (deleted_again, DELETED)]
             .into_iter()
-            .for_each(|entry| values.record_entry(entry));
+            .for_each(|entry| values.record_delivered(entry));
         for (now, expected) in [
             (DELETION_SWEEP_MS - 1, [Some(DELETED), Some(DELETED), Some(7)]),
             (DELETION_SWEEP_MS, [None, Some(DELETED), Some(7)]),

@@ -4,7 +4,7 @@
 use super::broker::{Broker, Retained, published};
 use super::{Fault, Random, Time};
 use crate::internal::BridgeConfig;
-use crate::mqtt::link::{Action, BrokerIdentity, End, Link, LocalBroker, Now};
+use crate::mqtt::link::{Action, BrokerIdentity, EndReason, Link, LocalBroker, Now};
 use crate::mqtt::splice::LocalLimits;
 use crate::status::BridgeStatus;
 use nightjar_broker::internal::StoredEntry;
@@ -22,7 +22,7 @@ use std::time::Duration;
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The link's view of its broker. The driver refreshes `session` before each call.
-struct View {
+struct BrokerView {
     id: u64,
     fault: Fault,
     retained: Arc<Mutex<Retained>>,
@@ -30,9 +30,9 @@ struct View {
     session: Mutex<(BridgeQueue, Vec<u16>, bool)>,
 }
 
-impl LocalBroker for View {
+impl LocalBroker for BrokerView {
     fn identity(&self) -> BrokerIdentity {
-        BrokerIdentity { id: self.id, name: format!("{:x}", self.id), lasting_name: String::new(), place: None }
+        BrokerIdentity { id: self.id, name: format!("{:x}", self.id), stable_name: String::new(), place: None }
     }
 
     fn limits(&self) -> LocalLimits {
@@ -61,7 +61,7 @@ impl LocalBroker for View {
     }
 
     fn retained(&self, topic: &str) -> Option<RetainedValue> {
-        let value = self.retained.lock().get(topic).cloned().filter(|_| self.fault != Fault::RemoteIsRight)?;
+        let value = self.retained.lock().get(topic).cloned().filter(|_| self.fault != Fault::RemoteAlwaysWins)?;
         let message = Arc::new(Message::new(topic, &[], value.0.payload.as_bytes()));
         Some(RetainedValue { message, at: value.1, published: published(&value, self.id, value.1) })
     }
@@ -92,19 +92,19 @@ struct Connection {
 
 pub(super) struct Bridge {
     /// The indexes of the local and the remote broker.
-    pub(super) ends: [usize; 2],
+    pub(super) endpoints: [usize; 2],
     /// The remote closes the connection at a CONNECT of MQTT 5, so the link has to detect that.
-    pub(super) is_before_5: bool,
+    pub(super) is_mqtt3: bool,
     /// Bytes per millisecond.
     pub(super) rate: usize,
     pub(super) is_up: bool,
     /// The remote still has subscriptions or a session of earlier rules or an earlier client ID.
     pub(super) is_switching: bool,
     /// The bridge's client ID at its own broker.
-    own: String,
+    local_client_id: String,
     config: BridgeConfig,
     fault: Fault,
-    view: Arc<View>,
+    view: Arc<BrokerView>,
     link: Link,
     /// The incoming filters before the last change of rules.
     old_filters: Vec<String>,
@@ -112,7 +112,7 @@ pub(super) struct Bridge {
 }
 
 impl Bridge {
-    pub(super) fn new(number: usize, ends: [usize; 2], here: &Broker, fault: Fault) -> Self {
+    pub(super) fn new(number: usize, endpoints: [usize; 2], local: &Broker, fault: Fault) -> Self {
         static LIMITS: LazyLock<Arc<Limits>> = LazyLock::new(|| Limits::for_clients(&Config::default(), None).into());
         let bridge = nightjar_config::internal::Bridge {
             address: vec!["mqtt://remote".parse().expect("an address")],
@@ -121,19 +121,23 @@ impl Bridge {
             ack_timeout: ACK_TIMEOUT,
             ..nightjar_config::internal::Bridge::default()
         };
-        let rules = Arc::new(TopicRules::new(Vec::new()).expect("none make no loop"));
+        let rules = Arc::new(TopicRules::new(Vec::new()).expect("an empty rule set is valid"));
         let config = BridgeConfig { bridge, rules, selector: None, limits: Arc::clone(&LIMITS) };
-        let view =
-            Arc::new(View { id: here.id, fault, retained: Arc::clone(&here.retained), session: Mutex::default() });
+        let view = Arc::new(BrokerView {
+            id: local.id,
+            fault,
+            retained: Arc::clone(&local.retained),
+            session: Mutex::default(),
+        });
         let status = Arc::new(BridgeStatus::new(super::MAX_RULES));
-        let link = Link::new(config.clone(), status, Arc::<View>::clone(&view), Arc::default());
+        let link = Link::new(config.clone(), status, Arc::<BrokerView>::clone(&view), Arc::default());
         Self {
-            ends,
-            is_before_5: false,
+            endpoints,
+            is_mqtt3: false,
             rate: 1_000_000,
             is_up: true,
             is_switching: true,
-            own: format!("${number}"),
+            local_client_id: format!("${number}"),
             config,
             fault,
             view,
@@ -150,19 +154,20 @@ impl Bridge {
 
     pub(super) fn set_rules(&mut self, lines: &[&str], brokers: &mut [Broker], time: Time) {
         self.disconnect(brokers, time);
-        time.tell(format_args!("bridge {} has the rules {lines:?}", self.name()));
+        time.trace(format_args!("bridge {} has the rules {lines:?}", self.name()));
         self.old_filters = self.config.filters(Direction::In).into_iter().map(|(filter, _)| filter).collect();
         let rules = lines.iter().map(|line| line.parse().expect("a rule")).collect();
-        self.config.rules = Arc::new(TopicRules::new(rules).expect("they make no loop"));
+        self.config.rules = Arc::new(TopicRules::new(rules).expect("the rules are valid"));
         self.reconfigure();
-        let (here, wanted) = (&mut brokers[self.ends[0]], self.config.filters(Direction::Out));
-        let before = std::mem::replace(&mut here.session(&self.own).filters, wanted.iter().cloned().collect());
+        let (local, wanted) = (&mut brokers[self.endpoints[0]], self.config.filters(Direction::Out));
+        let before =
+            std::mem::replace(&mut local.session(&self.local_client_id).filters, wanted.iter().cloned().collect());
         let new = wanted.iter().filter(|(filter, _)| !before.contains_key(filter));
-        new.for_each(|(filter, _)| here.replay(&self.own, filter, time));
+        new.for_each(|(filter, _)| local.replay(&self.local_client_id, filter, time));
     }
 
     /// Changes the client ID, if the previous change is complete.
-    pub(super) fn rename(&mut self, brokers: &mut [Broker], time: Time) {
+    pub(super) fn change_client_id(&mut self, brokers: &mut [Broker], time: Time) {
         if !self.is_switching {
             self.disconnect(brokers, time);
             self.config.bridge.client_id = Some(format!("{}+", self.name()));
@@ -177,8 +182,8 @@ impl Bridge {
 
     /// Cuts the connection. Everything in transit is lost.
     pub(super) fn disconnect(&mut self, brokers: &mut [Broker], time: Time) {
-        let [here, there] = brokers.get_disjoint_mut(self.ends).expect("two brokers");
-        self.close(End::Lost("the line was cut".to_owned()), here, there, time);
+        let [local, remote] = brokers.get_disjoint_mut(self.endpoints).expect("two brokers");
+        self.close(EndReason::Lost("the line was cut".to_owned()), local, remote, time);
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -188,22 +193,22 @@ impl Bridge {
         is_empty == [true; 4] && splice.reconciler.is_idle()
     }
 
-    /// Advances by `passed` milliseconds.
-    pub(super) fn step(&mut self, brokers: &mut [Broker], (time, passed): (Time, usize), random: &mut Random) {
+    /// Advances by `elapsed` milliseconds.
+    pub(super) fn step(&mut self, brokers: &mut [Broker], (time, elapsed): (Time, usize), random: &mut Random) {
         if !self.is_up {
             return;
         }
-        let [here, there] = brokers.get_disjoint_mut(self.ends).expect("two brokers");
-        let connected = if self.connection.is_some() { Ok(()) } else { self.connect(there, time) };
+        let [local, remote] = brokers.get_disjoint_mut(self.endpoints).expect("two brokers");
+        let connected = if self.connection.is_some() { Ok(()) } else { self.connect(remote, time) };
         // Occasionally no bytes are transferred, or a packet is split.
-        let mut limit = || [0, 1 + random.below(60), usize::MAX, usize::MAX][random.below(4)].min(self.rate * passed);
+        let mut limit = || [0, 1 + random.below(60), usize::MAX, usize::MAX][random.below(4)].min(self.rate * elapsed);
         let (limits, is_local_ready) = ([limit(), limit()], random.below(4) > 0);
         let result = connected.and_then(|()| {
-            self.transfer(here, there, (limits, is_local_ready), time);
-            self.poll(here, time)
+            self.transfer(local, remote, (limits, is_local_ready), time);
+            self.poll(local, time)
         });
         if let Err(end) = result {
-            self.close(end, here, there, time);
+            self.close(end, local, remote, time);
         }
         self.is_switching &= !self.link.is_settled();
         if !self.is_switching {
@@ -211,27 +216,30 @@ impl Bridge {
         }
     }
 
-    fn connect(&mut self, there: &mut Broker, time: Time) -> Result<(), End> {
+    fn connect(&mut self, remote: &mut Broker, time: Time) -> Result<(), EndReason> {
         self.inject_faults();
         let (_, version) = self.link.connect(None, now(time));
         let (mut bytes, mut connection) = (Vec::new(), Connection::default());
         self.link.io.take_remote_output(&mut bytes);
         self.link.io.written = bytes.len() as u64;
-        let frame = frame::peek(&bytes, MAX_PACKET_SIZE, version).expect("a packet").expect("it is complete");
+        let frame = frame::peek(&bytes, MAX_PACKET_SIZE, version).expect("a packet").expect("the packet is complete");
         let Ok(Packet::Connect(connect)) = decode(&frame, version) else { panic!("expected CONNECT") };
         (connection.client_id, connection.is_clean) = (connect.client_id, connect.clean_start);
-        if self.is_before_5 && version == Version::V5 {
+        if self.is_mqtt3 && version == Version::V5 {
             self.connection = Some(Connection::default());
-            return Err(End::closed());
+            return Err(EndReason::closed());
         }
         if connection.is_clean {
-            there.sessions.remove(&connection.client_id);
+            remote.sessions.remove(&connection.client_id);
         }
-        let session_present = there.connect(&connection.client_id, version, time);
-        time.tell(format_args!("bridge {} connects to {}, present: {session_present}", connection.client_id, there.id));
+        let session_present = remote.connect(&connection.client_id, version, time);
+        time.trace(format_args!(
+            "bridge {} connects to {}, present: {session_present}",
+            connection.client_id, remote.id
+        ));
         let mut connack = ConnAck { session_present, reason: ReasonCode::Success, properties: Default::default() };
-        if there.id != 0 {
-            connack.properties.user_properties.push((BRIDGE_PROPERTY.to_owned(), format!("{:x}", there.id)));
+        if remote.id != 0 {
+            connack.properties.user_properties.push((BRIDGE_PROPERTY.to_owned(), format!("{:x}", remote.id)));
         }
         encode(&Packet::ConnAck(Box::new(connack)), version, &mut connection.incoming);
         let filters = match self.fault {
@@ -254,11 +262,11 @@ impl Bridge {
         let (memory, handover) = self.link.memory_mut();
         let name = self.config.bridge.client_id.as_ref();
         match self.fault {
-            Fault::ValuesAreForgotten | Fault::RemoteIsRight => memory.values.clear(),
+            Fault::ValuesAreForgotten | Fault::RemoteAlwaysWins => memory.values.clear(),
             Fault::OldListsAreForgotten => memory.lists.clear(),
             Fault::BothSessionsDeliver => handover.clear(),
             Fault::OldSessionStays if memory.session.as_ref().map(|session| &session.client_id) != name => {
-                memory.left(false)
+                memory.record_session_ended(false)
             }
             _ => {}
         }
@@ -267,8 +275,8 @@ impl Bridge {
     /// Moves at most `limits` bytes to and from the remote, and exchanges packets with the local broker.
     fn transfer(
         &mut self,
-        here: &mut Broker,
-        there: &mut Broker,
+        local: &mut Broker,
+        remote: &mut Broker,
         (limits, is_local_ready): ([usize; 2], bool),
         time: Time,
     ) {
@@ -276,57 +284,57 @@ impl Bridge {
         io.take_remote_output(&mut connection.outgoing);
         let count = limits[0].min(connection.outgoing.len());
         io.written += count as u64;
-        there.receive(&connection.client_id, connection.outgoing.drain(..count).as_slice(), time);
-        connection.incoming.append(&mut there.send(&connection.client_id, time));
+        remote.receive(&connection.client_id, connection.outgoing.drain(..count).as_slice(), time);
+        connection.incoming.append(&mut remote.send(&connection.client_id, time));
         io.input.remote.extend(connection.incoming.drain(..limits[1].min(connection.incoming.len())));
         if connection.is_attached {
             if is_local_ready {
-                here.receive(&self.own, &std::mem::take(&mut io.output.local), time);
+                local.receive(&self.local_client_id, &std::mem::take(&mut io.output.local), time);
             }
-            io.input.local.append(&mut here.send(&self.own, time));
+            io.input.local.append(&mut local.send(&self.local_client_id, time));
         }
     }
 
-    fn poll(&mut self, here: &mut Broker, time: Time) -> Result<(), End> {
-        if self.fault == Fault::AnswersOvertake {
+    fn poll(&mut self, local: &mut Broker, time: Time) -> Result<(), EndReason> {
+        if self.fault == Fault::TimeoutIgnoresInflow {
             self.link.forget_inflow();
         }
-        self.refresh_view(here);
+        self.refresh_view(local);
         self.link.poll(now(time))?;
-        self.perform(here, time);
-        let is_old = self.connection.as_ref().is_some_and(|connection| connection.client_id != self.name());
+        self.perform(local, time);
+        let is_known_stale = self.connection.as_ref().is_some_and(|connection| connection.client_id != self.name());
         let is_early = self.fault == Fault::OldSessionEndsEarly
-            && is_old
+            && is_known_stale
             && self.link.splice().is_some_and(|splice| !splice.is_opening);
-        if is_early && self.link.in_flight() == 0 { Err(End::Finished) } else { Ok(()) }
+        if is_early && self.link.in_flight() == 0 { Err(EndReason::Finished) } else { Ok(()) }
     }
 
-    fn refresh_view(&self, here: &mut Broker) {
-        let (has_several, session) = (here.ways > 1, here.session(&self.own));
+    fn refresh_view(&self, local: &mut Broker) {
+        let (has_several, session) = (local.bridge_count > 1, local.session(&self.local_client_id));
         *self.view.session.lock() = (session.queue(), session.inbound.keys().copied().collect(), has_several);
     }
 
-    fn perform(&mut self, here: &mut Broker, time: Time) {
+    fn perform(&mut self, local: &mut Broker, time: Time) {
         while let Some(action) = self.link.io.actions.pop_front() {
             match action {
                 Action::PrepareSession => {
-                    let session = here.session(&self.own);
+                    let session = local.session(&self.local_client_id);
                     let state = BridgeSessionState { head: session.queue().head, first_unsent: session.first_unsent() };
                     self.link.resume(state, now(time));
                 }
                 Action::Attach { .. } => {
-                    here.connect(&self.own, Version::V5, time);
+                    local.connect(&self.local_client_id, Version::V5, time);
                     self.connection.iter_mut().for_each(|connection| connection.is_attached = true);
                 }
                 Action::ResendRetained { topic, older, .. } => {
-                    time.tell(format_args!("bridge {} resends its value on {topic}", self.name()));
-                    here.send_again(&self.own, topic, older, time);
+                    time.trace(format_args!("bridge {} resends its value on {topic}", self.name()));
+                    local.resend_retained(&self.local_client_id, topic, older, time);
                 }
                 Action::DeadLetter { packet_id, qos, why, .. } if !why.is_rejection() => {
                     self.link.dead_letter_stored(packet_id, qos)
                 }
                 Action::KeepUnmatched { packet_id, message } => self.link.unmatched_stored(packet_id, message.qos),
-                Action::RecordRoundTrip(round_trip) => here.record_round_trip(round_trip, time),
+                Action::RecordRoundTrip(round_trip) => local.record_round_trip(round_trip, time),
                 // The model does not restart the process.
                 Action::Save(..) | Action::Announce(_) => {}
                 other => panic!("unexpected {other:?}"),
@@ -334,28 +342,28 @@ impl Bridge {
         }
     }
 
-    fn close(&mut self, end: End, here: &mut Broker, there: &mut Broker, time: Time) {
+    fn close(&mut self, end: EndReason, local: &mut Broker, remote: &mut Broker, time: Time) {
         if self.connection.is_none() {
             return;
         }
-        time.tell(format_args!("bridge {} disconnects: {end:?}", self.name()));
-        self.refresh_view(here);
-        self.perform(here, time);
+        time.trace(format_args!("bridge {} disconnects: {end:?}", self.name()));
+        self.refresh_view(local);
+        self.perform(local, time);
         let is_clean = !end.is_failure();
         self.link.close(end, now(time));
-        self.perform(here, time);
+        self.perform(local, time);
         let Some(mut connection) = self.connection.take() else { return };
         if is_clean {
             if connection.is_attached {
-                here.receive(&self.own, &self.link.io.output.local, time);
+                local.receive(&self.local_client_id, &self.link.io.output.local, time);
             }
             self.link.io.take_remote_output(&mut connection.outgoing);
-            there.receive(&connection.client_id, &connection.outgoing, time);
+            remote.receive(&connection.client_id, &connection.outgoing, time);
         }
-        here.disconnect(&self.own);
-        there.disconnect(&connection.client_id);
+        local.disconnect(&self.local_client_id);
+        remote.disconnect(&connection.client_id);
         if connection.is_clean {
-            there.sessions.remove(&connection.client_id);
+            remote.sessions.remove(&connection.client_id);
         }
     }
 }

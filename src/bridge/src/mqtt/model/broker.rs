@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-const WINDOW: u64 = 10_000;
+const LOOP_WINDOW_MS: u64 = 10_000;
 const MAX_HOPS: u8 = 8;
 const MAX_IN_FLIGHT: usize = 4;
 /// The guard remembers so few stamps individually that its ranges are exercised.
@@ -44,7 +44,7 @@ impl Message {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    Waits,
+    Queued,
     Sent,
     Received,
 }
@@ -56,7 +56,7 @@ struct Entry {
     identifiers: Vec<u32>,
     stage: Stage,
     /// The entry was sent on the current connection.
-    is_out: bool,
+    is_sent_on_connection: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -78,7 +78,7 @@ pub(super) struct Session {
 }
 
 /// Whether `name` is the session of a bridge at its own broker.
-fn is_own(name: &str) -> bool {
+fn is_bridge_session(name: &str) -> bool {
     name.starts_with('$')
 }
 
@@ -90,15 +90,15 @@ impl Session {
     }
 
     pub(super) fn first_unsent(&self) -> u64 {
-        let waiting = self.queue.iter().find(|entry| entry.stage == Stage::Waits);
+        let waiting = self.queue.iter().find(|entry| entry.stage == Stage::Queued);
         waiting.map_or(self.last_sequence + 1, |entry| entry.sequence)
     }
 
     pub(super) fn push(&mut self, message: Message, identifiers: Vec<u32>, time: Time) {
         if message.qos > QoS::AtMostOnce {
             self.last_sequence += 1;
-            let (sequence, stage) = (self.last_sequence, Stage::Waits);
-            self.queue.push_back(Entry { sequence, message, identifiers, stage, is_out: false });
+            let (sequence, stage) = (self.last_sequence, Stage::Queued);
+            self.queue.push_back(Entry { sequence, message, identifiers, stage, is_sent_on_connection: false });
         } else if let Some((_, version)) = self.connection {
             write(&message, (0, false, &identifiers), version, time, &mut self.output);
         }
@@ -130,14 +130,14 @@ pub(super) struct Broker {
     guard: LoopGuard,
     last_number: u64,
     /// When the last message arrived.
-    seen_at: u64,
+    last_arrival_at: u64,
     pub(super) retained: Arc<Mutex<Retained>>,
     pub(super) sessions: BTreeMap<String, Session>,
     saved: (Retained, BTreeMap<String, Session>),
     /// The maximum number of unsent messages in a queue.
     pub(super) limit: usize,
     /// How many bridges connect to or from this broker.
-    pub(super) ways: usize,
+    pub(super) bridge_count: usize,
     /// The messages that a subscriber with a persistent session would receive.
     pub(super) received: Vec<Message>,
     /// The messages that a queue has dropped or expired, and whether a bridge compensates for each.
@@ -145,9 +145,9 @@ pub(super) struct Broker {
 }
 
 /// When a value was published, as a Nightjar broker reports it.
-pub(super) fn published((message, at): &(Message, Wall), own: u64, now: Wall) -> Option<Published> {
-    let of_client = || Stamp::of_retained(own, *at, &message.topic, message.payload.as_bytes());
-    message.stamp.unwrap_or_else(of_client).published(now)
+pub(super) fn published((message, at): &(Message, Wall), node_id: u64, now: Wall) -> Option<Published> {
+    let client_stamp = || Stamp::of_retained(node_id, *at, &message.topic, message.payload.as_bytes());
+    message.stamp.unwrap_or_else(client_stamp).published(now)
 }
 
 impl Broker {
@@ -157,12 +157,12 @@ impl Broker {
             fault,
             guard: LoopGuard::with_recent_stamps(RECENT_STAMPS),
             last_number: 0,
-            seen_at: 0,
+            last_arrival_at: 0,
             retained: Arc::default(),
             sessions: BTreeMap::new(),
             saved: Default::default(),
             limit: usize::MAX,
-            ways: 0,
+            bridge_count: 0,
             received: Vec::new(),
             dropped: Vec::new(),
         }
@@ -185,7 +185,7 @@ impl Broker {
         self.sessions.retain(|_, session| !session.is_ending);
         if let Some(session) = self.sessions.get_mut(name) {
             (session.connection, session.input, session.output) = Default::default();
-            session.queue.iter_mut().for_each(|entry| entry.is_out = false);
+            session.queue.iter_mut().for_each(|entry| entry.is_sent_on_connection = false);
         }
     }
 
@@ -197,7 +197,7 @@ impl Broker {
         self.saved = (self.retained.lock().clone(), self.sessions.clone());
     }
 
-    pub(super) fn forget(&mut self) {
+    pub(super) fn erase_saved_state(&mut self) {
         self.saved = Default::default();
     }
 
@@ -214,9 +214,9 @@ impl Broker {
         let is_over = |message: &Message| message.expires.is_some_and(|at| at <= time.wall());
         self.retained.lock().retain(|_, (message, _)| !is_over(message));
         for (name, session) in &mut self.sessions {
-            let has_expired = |entry: &Entry| entry.stage == Stage::Waits && is_over(&entry.message);
+            let has_expired = |entry: &Entry| entry.stage == Stage::Queued && is_over(&entry.message);
             let expired = session.queue.iter().filter(|entry| has_expired(entry));
-            self.dropped.extend(expired.map(|entry| (entry.message.clone(), is_own(name))));
+            self.dropped.extend(expired.map(|entry| (entry.message.clone(), is_bridge_session(name))));
             session.queue.retain(|entry| !has_expired(entry));
         }
     }
@@ -224,8 +224,8 @@ impl Broker {
     /// Takes the bytes that the broker sends on a connection now.
     pub(super) fn send(&mut self, name: &str, time: Time) -> Vec<u8> {
         let session = self.session(name);
-        let (_, version) = session.connection.expect("it is connected");
-        for entry in session.queue.iter_mut().take(MAX_IN_FLIGHT).filter(|entry| !entry.is_out) {
+        let (_, version) = session.connection.expect("the session is connected");
+        for entry in session.queue.iter_mut().take(MAX_IN_FLIGHT).filter(|entry| !entry.is_sent_on_connection) {
             let (id, out) = (packet_id(entry.sequence), &mut session.output);
             if entry.stage == Stage::Received {
                 encode_ack(PacketType::PubRel, version, id, ReasonCode::Success, out);
@@ -233,7 +233,7 @@ impl Broker {
                 write(&entry.message, (id, entry.stage == Stage::Sent, &entry.identifiers), version, time, out);
                 entry.stage = Stage::Sent;
             }
-            entry.is_out = true;
+            entry.is_sent_on_connection = true;
         }
         std::mem::take(&mut session.output)
     }
@@ -241,7 +241,7 @@ impl Broker {
     /// Handles input from a connection.
     pub(super) fn receive(&mut self, name: &str, bytes: &[u8], time: Time) {
         let session = self.session(name);
-        let (_, version) = session.connection.expect("it is connected");
+        let (_, version) = session.connection.expect("the session is connected");
         let (mut input, mut done) = (std::mem::take(&mut session.input), 0);
         input.extend_from_slice(bytes);
         while let Some(frame) = frame::peek(&input[done..], MAX_PACKET_SIZE, version).expect("a packet") {
@@ -288,26 +288,26 @@ impl Broker {
             encode_ack(PacketType::PubAck, version, publish.packet_id, ReasonCode::Success, out);
         }
         if is_new {
-            self.arrive(name, message, publish.dup, time);
+            self.accept_message(name, message, publish.dup, time);
         }
     }
 
     fn handle_packet(&mut self, name: &str, packet: Packet, version: Version, time: Time, out: &mut Vec<u8>) {
-        let is_ours = self.id != 0;
+        let is_nightjar = self.id != 0;
         let session = self.session(name);
-        let is = |entry: &Entry, id: u16| entry.stage != Stage::Waits && packet_id(entry.sequence) == id;
+        let is_in_flight = |entry: &Entry, id: u16| entry.stage != Stage::Queued && packet_id(entry.sequence) == id;
         match packet {
             Packet::PubRec(ack) if !ack.reason.is_error() => {
-                let entries = session.queue.iter_mut().filter(|entry| is(entry, ack.packet_id));
+                let entries = session.queue.iter_mut().filter(|entry| is_in_flight(entry, ack.packet_id));
                 entries.for_each(|entry| entry.stage = Stage::Received);
                 encode_ack(PacketType::PubRel, version, ack.packet_id, ReasonCode::Success, out);
             }
             Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack) => {
-                session.queue.retain(|entry| !is(entry, ack.packet_id));
+                session.queue.retain(|entry| !is_in_flight(entry, ack.packet_id));
             }
             Packet::PubRel(ack) => {
-                if let Some(message) = session.inbound.remove(&ack.packet_id).filter(|_| !is_ours) {
-                    self.arrive(name, message, false, time);
+                if let Some(message) = session.inbound.remove(&ack.packet_id).filter(|_| !is_nightjar) {
+                    self.accept_message(name, message, false, time);
                 }
                 encode_ack(PacketType::PubComp, version, ack.packet_id, ReasonCode::Success, out);
             }
@@ -330,13 +330,13 @@ impl Broker {
         encode(&Packet::SubAck(answer), version, &mut self.session(name).output);
         for (filter, options) in &subscribe.filters {
             let options = SubscriptionOptions { identifier: subscribe.properties.identifier, ..*options };
-            time.tell(format_args!("{} has {filter} of {name:?}: {:?}", self.id, options.identifier));
+            time.trace(format_args!("{} has {filter} of {name:?}: {:?}", self.id, options.identifier));
             self.session(name).filters.insert(filter.clone(), options);
-            let is_ignored = is_own(name) && self.fault == Fault::MissingValuesStayAway;
+            let is_ignored = is_bridge_session(name) && self.fault == Fault::MissingValuesNotResent;
             if (version != Version::V5 || options.retain_handling == RetainHandling::Always) && !is_ignored {
                 self.replay(name, filter, time);
             }
-            if is_own(name) {
+            if is_bridge_session(name) {
                 // The real broker queues the replay before any later message.
                 self.session(name).filters.entry(filter.clone()).and_modify(|options| {
                     options.retain_handling = RetainHandling::Never;
@@ -352,7 +352,7 @@ impl Broker {
         for (message, _) in values.into_values().filter(|(message, _)| topic::matches(filter, &message.topic)) {
             let options = session.filters[filter];
             let matching = || session.filters.iter().filter(|(filter, _)| topic::matches(filter, &message.topic));
-            let (qos, identifier) = if is_own(name) {
+            let (qos, identifier) = if is_bridge_session(name) {
                 let best = matching().map(|(_, options)| options.qos).fold(QoS::AtLeastOnce, QoS::max);
                 let identifier = if matching().count() > 1 { OVERLAPPING_IDENTIFIER } else { REPLAYED_IDENTIFIER };
                 (best.min(message.qos).max(QoS::AtLeastOnce), Some(identifier))
@@ -364,7 +364,7 @@ impl Broker {
     }
 
     /// Queues the retained message of `topic`, or its deletion, again for a bridge of this broker.
-    pub(super) fn send_again(&mut self, name: &str, topic: String, older: Option<Stamp>, time: Time) {
+    pub(super) fn resend_retained(&mut self, name: &str, topic: String, older: Option<Stamp>, time: Time) {
         let older = older.filter(|older| older.is_timed);
         let stamp = Some(older.map_or(self.stamp("", true, time), |older| older.of_deletion(self.id)));
         let value = self.retained.lock().get(&topic).map(|(message, _)| message.clone());
@@ -381,39 +381,42 @@ impl Broker {
 
     /// A client publishes.
     pub(super) fn publish(&mut self, message: Message, time: Time) {
-        self.arrive("", message, false, time);
+        self.accept_message("", message, false, time);
     }
 
     /// Handles a message from the session `from`, or from a client if `from` is empty.
-    fn arrive(&mut self, from: &str, mut message: Message, is_repeated: bool, time: Time) {
+    fn accept_message(&mut self, from: &str, mut message: Message, is_repeated: bool, time: Time) {
         if self.id == 0 {
             return self.route(from, &message, true, time);
         }
-        if self.has_seen(from, &message, is_repeated, time) {
+        if self.is_loop_duplicate(from, &message, is_repeated, time) {
             return;
         }
         message.retain &= !self.guard.take_marking();
         let is_carried = message.stamp.is_some();
-        let passed = message.stamp.map(|stamp| Stamp { hops: stamp.hops + 1, ..stamp });
-        let stamp = passed.unwrap_or_else(|| self.stamp(&message.payload, from.is_empty(), time));
+        let forwarded = message.stamp.map(|stamp| Stamp { hops: stamp.hops + 1, ..stamp });
+        let stamp = forwarded.unwrap_or_else(|| self.stamp(&message.payload, from.is_empty(), time));
         message.stamp = Some(stamp);
         let mut is_outdated = false;
         if let Some(value) = stamp.published(time.wall()).filter(|_| message.retain) {
-            let stored = self.retained.lock().get(&message.topic).and_then(|of| published(of, self.id, time.wall()));
+            let stored =
+                self.retained.lock().get(&message.topic).and_then(|stored| published(stored, self.id, time.wall()));
             is_outdated = self.guard.is_outdated(&message.topic, value, stored) && is_carried;
         }
-        self.route(from, &message, !is_outdated || self.fault == Fault::LastValueCounts, time);
+        self.route(from, &message, !is_outdated || self.fault == Fault::LastValueWins, time);
     }
 
     /// Asks the loop guard whether the message is a duplicate.
-    fn has_seen(&mut self, from: &str, message: &Message, is_repeated: bool, time: Time) -> bool {
+    fn is_loop_duplicate(&mut self, from: &str, message: &Message, is_repeated: bool, time: Time) -> bool {
         let quality = match self.fault {
-            Fault::FirstCopyCounts => Quality::default(),
+            Fault::FirstCopyWins => Quality::default(),
             _ => Quality::new(message.qos, message.retain),
         };
         let session = self.sessions.get(from);
-        let way = session.and_then(|of| Some(Way { bridge: of.number, connection: of.connection?.0 }));
-        if self.fault == Fault::StampsAge && time.0 - std::mem::replace(&mut self.seen_at, time.0) > WINDOW {
+        let way = session.and_then(|session| Some(Way { bridge: session.number, connection: session.connection?.0 }));
+        if self.fault == Fault::StampsExpire
+            && time.0 - std::mem::replace(&mut self.last_arrival_at, time.0) > LOOP_WINDOW_MS
+        {
             self.guard = LoopGuard::default();
         }
         if let (Some(stamp), Some(way)) = (&message.stamp, way) {
@@ -424,24 +427,24 @@ impl Broker {
         }
         // This fault measures the loop window from the content's first arrival instead of its last forwarding.
         let first = self.received.iter().position(|first| first.payload == message.payload);
-        if self.fault == Fault::ContentAges && first.is_some_and(|first| first + 5 < self.received.len()) {
+        if self.fault == Fault::ContentExpires && first.is_some_and(|first| first + 5 < self.received.len()) {
             return false;
         }
         let by = way.map_or(PublisherKind::Client, |way| PublisherKind::Bridge(way.bridge));
         let content = (&*message.topic, message.payload.as_bytes());
         match message.stamp {
-            _ if self.ways < 2 || (is_repeated && self.guard.has_come_by(content, by)) => false,
+            _ if self.bridge_count < 2 || (is_repeated && self.guard.has_come_by(content, by)) => false,
             Some(stamp) if stamp.is_timed => {
-                self.guard.is_repetition_of_original(content, by, quality, time.tick(), WINDOW)
+                self.guard.is_repetition_of_original(content, by, quality, time.tick(), LOOP_WINDOW_MS)
             }
-            stamp => self.guard.is_repetition(content, (by, stamp.is_some()), quality, time.tick(), WINDOW),
+            stamp => self.guard.is_repetition(content, (by, stamp.is_some()), quality, time.tick(), LOOP_WINDOW_MS),
         }
     }
 
     /// Routes a message to all other sessions. `is_newest`: it replaces the retained value.
     fn route(&mut self, from: &str, message: &Message, is_newest: bool, time: Time) {
         let (id, number, Message { topic, retain, .. }) = (self.id, message.number(), message);
-        time.tell(format_args!(
+        time.trace(format_args!(
             "{id} takes {number:?} on {topic} from {from:?}, retain: {retain}, newest: {is_newest}"
         ));
         if message.qos > QoS::AtMostOnce || message.retain {
@@ -456,8 +459,9 @@ impl Broker {
             let matching = session.filters.iter().filter(|(filter, _)| topic::matches(filter, &message.topic));
             // While a replay is requested, a retained message looks like part of it, and is dropped if there is a newer
             // value.
-            let is_asked = |options: &SubscriptionOptions| options.retain_handling == RetainHandling::Always;
-            if message.retain && matching.clone().any(|(_, options)| options.identifier.is_some() && is_asked(options))
+            let is_replaying = |options: &SubscriptionOptions| options.retain_handling == RetainHandling::Always;
+            if message.retain
+                && matching.clone().any(|(_, options)| options.identifier.is_some() && is_replaying(options))
             {
                 self.dropped.push((message.clone(), true));
             }
@@ -468,13 +472,14 @@ impl Broker {
                 copies = merged.into_iter().collect();
             }
             for (qos, identifiers) in copies {
-                let is_kept = self.id != 0 && message.retain && (is_own(name) || session.connection.is_none());
+                let is_kept =
+                    self.id != 0 && message.retain && (is_bridge_session(name) || session.connection.is_none());
                 let qos = qos.min(message.qos).max(if is_kept { QoS::AtLeastOnce } else { QoS::AtMostOnce });
                 session.push(Message { qos, ..message.clone() }, identifiers, time);
             }
-            let waiting = session.queue.iter().position(|entry| entry.stage == Stage::Waits);
+            let waiting = session.queue.iter().position(|entry| entry.stage == Stage::Queued);
             if let Some(oldest) = waiting.filter(|oldest| session.queue.len() - oldest > self.limit) {
-                self.dropped.extend(session.queue.remove(oldest).map(|entry| (entry.message, is_own(name))));
+                self.dropped.extend(session.queue.remove(oldest).map(|entry| (entry.message, is_bridge_session(name))));
                 session.overflowed += 1;
             }
         }

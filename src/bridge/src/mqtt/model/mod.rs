@@ -20,8 +20,8 @@ use std::sync::LazyLock;
 /// More steps than any world needs to become quiet.
 const MAX_STEPS: usize = 20_000;
 /// The bytes per millisecond of a slow network (40 kbit/s), and the size of a large message.
-const SLOW: usize = 5;
-const LARGE: usize = 40_000;
+const SLOW_BYTES_PER_MS: usize = 5;
+const LARGE_MESSAGE_BYTES: usize = 40_000;
 /// Each rule set forwards every topic in both directions at QoS 2.
 const RULES: [&[&str]; 5] = [
     &["# both 2"],
@@ -39,25 +39,25 @@ const MAX_RULES: usize = 3;
 enum Fault {
     None,
     /// Stamps are forgotten after the window.
-    StampsAge,
+    StampsExpire,
     /// An unstamped message that was delayed by an outage is not recognized when it returns.
-    ContentAges,
+    ContentExpires,
     /// The first copy wins, even if a better one follows.
-    FirstCopyCounts,
+    FirstCopyWins,
     /// The remote's value always replaces the local one.
-    RemoteIsRight,
+    RemoteAlwaysWins,
     /// The remote's last values are not kept, so a value that was deleted locally or has expired reappears.
     ValuesAreForgotten,
     /// An older value replaces a newer one.
-    LastValueCounts,
+    LastValueWins,
     /// A value that the remote lacks entirely is not resent.
-    MissingValuesStayAway,
+    MissingValuesNotResent,
     /// After a change of rules, all packet identifiers are released in advance.
     AllIdentifiersAreReleased,
     /// Packet identifiers of one session make messages of another look like duplicates.
     SessionsShareIdentifiers,
     /// The acknowledgement timeout runs while the acknowledgement is behind a large message of the remote.
-    AnswersOvertake,
+    TimeoutIgnoresInflow,
     /// The session of an old client ID is not ended.
     OldSessionStays,
     /// The old session is ended while it has queued messages, or before PUBCOMP.
@@ -77,7 +77,7 @@ impl Random {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        usize::try_from((self.0 >> 11) % limit as u64).expect("it is below a limit that fits")
+        usize::try_from((self.0 >> 11) % limit as u64).expect("the result is below a usize limit")
     }
 
     fn one_in(&mut self, count: usize) -> bool {
@@ -91,9 +91,9 @@ struct Time(u64);
 
 impl Time {
     /// Prints an event, if only one seed is run.
-    fn tell(self, what: std::fmt::Arguments<'_>) {
-        static IS_WANTED: LazyLock<bool> = LazyLock::new(|| seeds().count() == 1);
-        if *IS_WANTED {
+    fn trace(self, what: std::fmt::Arguments<'_>) {
+        static IS_ENABLED: LazyLock<bool> = LazyLock::new(|| seeds().count() == 1);
+        if *IS_ENABLED {
             println!("{:>8} {what}", self.0);
         }
     }
@@ -109,24 +109,24 @@ impl Time {
 
 /// The topology of a world, and the events that occur in it besides link failures.
 #[derive(Clone, Copy, Debug)]
-struct Kind {
-    has_circle: bool,
+struct Scenario {
+    has_cycle: bool,
     /// The last broker behaves like mosquitto.
     has_mosquitto: bool,
     /// Bridges to mosquitto use MQTT 3.1.1, which has no stamps.
-    is_before_5: bool,
+    is_mqtt3: bool,
     /// The last bridge forwards everything at QoS 0, in parallel to another bridge.
-    has_worse_way: bool,
+    has_qos0_parallel: bool,
     is_slow: bool,
     changes_rules: bool,
-    changes_names: bool,
-    has_limits: bool,
+    changes_client_ids: bool,
+    has_queue_limits: bool,
     has_expiry: bool,
     loses_power: bool,
 }
 
 struct World {
-    kind: Kind,
+    scenario: Scenario,
     brokers: Vec<Broker>,
     bridges: Vec<Bridge>,
     time: Time,
@@ -135,7 +135,7 @@ struct World {
     published: Vec<Message>,
     /// How many messages were published before mosquitto regained its subscriptions after a power cut. It may have lost
     /// those.
-    lost_with_power: usize,
+    published_before_recovery: usize,
     is_recovering: bool,
     /// The messages that mosquitto received while a bridge had two sessions there, or both old and new subscriptions.
     may_repeat: BTreeSet<usize>,
@@ -152,66 +152,76 @@ impl World {
             2 => chain.chain([[size - 1, 0]]).collect(),
             _ => chain.chain([[size - 1, size - 2]]).collect(),
         };
-        let (has_circle, has_mosquitto) = (shape >= 2, random.one_in(2));
-        let kind = Kind {
-            has_circle,
+        let (has_cycle, has_mosquitto) = (shape >= 2, random.one_in(2));
+        let scenario = Scenario {
+            has_cycle,
             has_mosquitto,
-            is_before_5: has_mosquitto && random.one_in(3),
-            has_worse_way: shape == 3 && !has_mosquitto && random.one_in(2),
+            is_mqtt3: has_mosquitto && random.one_in(3),
+            has_qos0_parallel: shape == 3 && !has_mosquitto && random.one_in(2),
             // Without stamps, a trip around the cycle must be shorter than the loop window.
-            is_slow: !(has_circle && has_mosquitto) && random.one_in(5),
+            is_slow: !(has_cycle && has_mosquitto) && random.one_in(5),
             changes_rules: random.one_in(2),
-            changes_names: random.one_in(2),
-            has_limits: random.one_in(3),
+            changes_client_ids: random.one_in(2),
+            has_queue_limits: random.one_in(3),
             has_expiry: random.one_in(3),
             loses_power: has_mosquitto && random.one_in(3),
         };
         let id = |node| if has_mosquitto && node == size - 1 { 0 } else { node as u64 + 1 };
         let mut brokers: Vec<Broker> = (0..size).map(|node| Broker::new(id(node), fault)).collect();
         let mut bridges = Vec::new();
-        for (number, ends) in all.iter_mut().enumerate() {
-            if id(ends[0]) == 0 || (id(ends[1]) != 0 && random.one_in(3)) {
-                ends.swap(0, 1);
+        for (number, endpoints) in all.iter_mut().enumerate() {
+            if id(endpoints[0]) == 0 || (id(endpoints[1]) != 0 && random.one_in(3)) {
+                endpoints.swap(0, 1);
             }
-            ends.iter().for_each(|end| brokers[*end].ways += 1);
-            let mut bridge = Bridge::new(number, *ends, &brokers[ends[0]], fault);
-            bridge.is_before_5 = kind.is_before_5 && id(ends[1]) == 0;
-            let is_worse = kind.has_worse_way && number == size - 1;
+            endpoints.iter().for_each(|end| brokers[*end].bridge_count += 1);
+            let mut bridge = Bridge::new(number, *endpoints, &brokers[endpoints[0]], fault);
+            bridge.is_mqtt3 = scenario.is_mqtt3 && id(endpoints[1]) == 0;
+            let is_worse = scenario.has_qos0_parallel && number == size - 1;
             let rules = if is_worse { &["# both 0"] } else { RULES[random.below(RULES.len())] };
             bridge.set_rules(rules, &mut brokers, Time(0));
             bridges.push(bridge);
         }
-        if kind.is_slow {
-            bridges[0].rate = SLOW;
+        if scenario.is_slow {
+            bridges[0].rate = SLOW_BYTES_PER_MS;
         }
-        if kind.has_limits {
+        if scenario.has_queue_limits {
             brokers.iter_mut().for_each(|broker| broker.limit = 3);
         }
         let (time, published, may_repeat) = (Time(0), Vec::new(), BTreeSet::new());
-        Self { kind, brokers, bridges, time, random, published, lost_with_power: 0, is_recovering: false, may_repeat }
+        Self {
+            scenario,
+            brokers,
+            bridges,
+            time,
+            random,
+            published,
+            published_before_recovery: 0,
+            is_recovering: false,
+            may_repeat,
+        }
     }
 
     fn step(&mut self) {
-        let passed = 5 + self.random.below(40);
-        self.time.0 += passed as u64;
+        let elapsed = 5 + self.random.below(40);
+        self.time.0 += elapsed as u64;
         let last = self.brokers.len() - 1;
         let before = self.brokers[last].received.len();
         let is_switching = self.is_switching();
         self.brokers.iter_mut().for_each(|broker| broker.expire(self.time));
         for bridge in &mut self.bridges {
-            bridge.step(&mut self.brokers, (self.time, passed), &mut self.random);
+            bridge.step(&mut self.brokers, (self.time, elapsed), &mut self.random);
         }
         if is_switching {
             self.may_repeat.extend(self.brokers[last].received[before..].iter().filter_map(Message::number));
         }
         if self.is_recovering {
-            (self.lost_with_power, self.is_recovering) = (self.published.len(), is_switching);
+            (self.published_before_recovery, self.is_recovering) = (self.published.len(), is_switching);
         }
     }
 
     /// Whether a bridge to the mosquitto changes its subscriptions there.
     fn is_switching(&self) -> bool {
-        self.bridges.iter().any(|bridge| bridge.is_switching && self.brokers[bridge.ends[1]].id == 0)
+        self.bridges.iter().any(|bridge| bridge.is_switching && self.brokers[bridge.endpoints[1]].id == 0)
     }
 
     /// Runs until the connected bridges have nothing left to do.
@@ -227,15 +237,15 @@ impl World {
 
     /// A client publishes.
     fn publish(&mut self) {
-        let (kind, number, random) = (self.kind, self.published.len(), &mut self.random);
+        let (scenario, number, random) = (self.scenario, self.published.len(), &mut self.random);
         let (node, retain) = (random.below(self.brokers.len()), random.one_in(2));
         // mosquitto keeps the last value to arrive, so in its worlds each topic is published on only one broker.
-        let topic = format!("{}/{}", ["a", "b"][random.below(2)], if kind.has_mosquitto { node } else { node % 2 });
-        let spaces = if kind.is_slow && random.one_in(15) { LARGE } else { 0 };
+        let topic = format!("{}/{}", ["a", "b"][random.below(2)], if scenario.has_mosquitto { node } else { node % 2 });
+        let spaces = if scenario.is_slow && random.one_in(15) { LARGE_MESSAGE_BYTES } else { 0 };
         let payload =
             if retain && random.one_in(6) { String::new() } else { format!("{number}{}", " ".repeat(spaces)) };
         let expires =
-            (kind.has_expiry && !kind.is_before_5 && random.one_in(4)).then(|| Wall(self.time.wall().0 + 2_000));
+            (scenario.has_expiry && !scenario.is_mqtt3 && random.one_in(4)).then(|| Wall(self.time.wall().0 + 2_000));
         let message = Message { topic, payload: payload.into(), qos: QoS::ExactlyOnce, retain, stamp: None, expires };
         self.published.push(message.clone());
         if self.is_switching() && self.brokers[node].id == 0 {
@@ -247,18 +257,18 @@ impl World {
 
     fn lose_power(&mut self) {
         let last = self.brokers.len() - 1;
-        for bridge in self.bridges.iter_mut().filter(|bridge| bridge.ends[1] == last) {
+        for bridge in self.bridges.iter_mut().filter(|bridge| bridge.endpoints[1] == last) {
             bridge.disconnect(&mut self.brokers, self.time);
             bridge.is_switching = true;
         }
-        self.time.tell(format_args!("the mosquitto loses power"));
+        self.time.trace(format_args!("the mosquitto loses power"));
         self.brokers[last].lose_power();
-        (self.is_recovering, self.lost_with_power) = (true, self.published.len());
+        (self.is_recovering, self.published_before_recovery) = (true, self.published.len());
     }
 
     /// Performs one random event.
-    fn happen(&mut self) -> Result<(), String> {
-        let (kind, last) = (self.kind, self.brokers.len() - 1);
+    fn random_event(&mut self) -> Result<(), String> {
+        let (scenario, last) = (self.scenario, self.brokers.len() - 1);
         let number = self.random.below(self.bridges.len());
         let bridge = &mut self.bridges[number];
         match self.random.below(20) {
@@ -267,17 +277,17 @@ impl World {
                 bridge.is_up = self.random.one_in(3);
             }
             2..=4 => bridge.is_up = true,
-            5 if kind.changes_rules && !(kind.has_worse_way && number == last) => {
+            5 if scenario.changes_rules && !(scenario.has_qos0_parallel && number == last) => {
                 bridge.set_rules(RULES[self.random.below(RULES.len())], &mut self.brokers, self.time);
             }
-            6 if kind.changes_names => bridge.rename(&mut self.brokers, self.time),
-            12 if kind.loses_power && self.random.one_in(3) => {
+            6 if scenario.changes_client_ids => bridge.change_client_id(&mut self.brokers, self.time),
+            12 if scenario.loses_power && self.random.one_in(3) => {
                 // This simulates a broker without persistence.
-                self.brokers[last].forget();
+                self.brokers[last].erase_saved_state();
                 self.lose_power();
             }
-            7 if kind.loses_power => self.brokers[last].save(),
-            8 if kind.loses_power => self.lose_power(),
+            7 if scenario.loses_power => self.brokers[last].save(),
+            8 if scenario.loses_power => self.lose_power(),
             9 => {
                 self.settle()?;
                 self.time.0 += [3_000, 60_000, 600_000][self.random.below(3)];
@@ -288,16 +298,16 @@ impl World {
         Ok(())
     }
 
-    fn live(&mut self) -> Result<(), String> {
+    fn run(&mut self) -> Result<(), String> {
         self.settle()?;
         self.brokers.iter_mut().for_each(Broker::save);
-        (0..120).try_for_each(|_| self.happen())?;
+        (0..120).try_for_each(|_| self.random_event())?;
         self.bridges.iter_mut().for_each(|bridge| bridge.is_up = true);
         self.settle()?;
         self.check_messages()?;
         // Values that a connected remote has lost or dropped are repaired at the next connection, one hop per round.
-        let Kind { has_mosquitto, has_limits, has_expiry, .. } = self.kind;
-        for _ in 0..if has_mosquitto || has_limits || has_expiry { self.brokers.len() } else { 0 } {
+        let Scenario { has_mosquitto, has_queue_limits, has_expiry, .. } = self.scenario;
+        for _ in 0..if has_mosquitto || has_queue_limits || has_expiry { self.brokers.len() } else { 0 } {
             self.time.0 += 60_000;
             self.bridges.iter_mut().for_each(|bridge| bridge.disconnect(&mut self.brokers, self.time));
             self.settle()?;
@@ -307,23 +317,27 @@ impl World {
     }
 
     fn check_messages(&self) -> Result<(), String> {
-        let kind = self.kind;
+        let scenario = self.scenario;
         let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped);
         let dropped: BTreeSet<usize> = dropped.filter_map(|(message, _)| message.number()).collect();
-        let is_exact = !kind.has_mosquitto || !(kind.has_circle || kind.loses_power);
+        let is_exact = !scenario.has_mosquitto || !(scenario.has_cycle || scenario.loses_power);
         // Otherwise retained messages are resent, or cannot be distinguished from a replay.
-        let is_calm =
-            !(kind.changes_rules || kind.has_limits || kind.has_expiry || kind.has_worse_way || kind.is_before_5);
+        let repeats_no_values = !(scenario.changes_rules
+            || scenario.has_queue_limits
+            || scenario.has_expiry
+            || scenario.has_qos0_parallel
+            || scenario.is_mqtt3);
         for (node, broker) in self.brokers.iter().enumerate() {
-            for message in &self.published[self.lost_with_power..] {
+            for message in &self.published[self.published_before_recovery..] {
                 let Some(number) = message.number() else { continue };
                 let times = broker.received.iter().filter(|other| other.number() == Some(number)).count();
                 // Of two retained copies the first one wins, at any QoS.
-                let may_be_missed = dropped.contains(&number) || (message.retain && kind.has_worse_way);
+                let may_be_missed = dropped.contains(&number) || (message.retain && scenario.has_qos0_parallel);
                 // If a cut has left the old session with the identifier of a replay, its copy is not recognized.
-                let is_unrecognized = kind.changes_names && dropped.contains(&number);
-                let may_repeat =
-                    !is_exact || self.may_repeat.contains(&number) || (message.retain && (!is_calm || is_unrecognized));
+                let is_unrecognized = scenario.changes_client_ids && dropped.contains(&number);
+                let may_repeat = !is_exact
+                    || self.may_repeat.contains(&number)
+                    || (message.retain && (!repeats_no_values || is_unrecognized));
                 if (times == 0 && !may_be_missed) || (times > 1 && !may_repeat) {
                     let Message { topic, retain, .. } = message;
                     return Err(format!("{number} on {topic}, retained: {retain}, came {times} times to {node}"));
@@ -334,26 +348,26 @@ impl World {
     }
 
     fn check_values(&self) -> Result<(), String> {
-        let (kind, retained) = (self.kind, self.published.iter().filter(|message| message.retain));
+        let (scenario, retained) = (self.scenario, self.published.iter().filter(|message| message.retain));
         let mut newest: BTreeMap<&str, Option<usize>> =
             retained.map(|message| (&*message.topic, message.number().filter(|_| message.expires.is_none()))).collect();
         // A replay does not show deletions, so the bridge cannot notice one that the remote has dropped.
         let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped);
-        for (message, _) in dropped.filter(|(message, is_ours)| message.retain && !is_ours) {
+        for (message, _) in dropped.filter(|(message, is_compensated)| message.retain && !is_compensated) {
             newest.retain(|topic, value| *topic != message.topic || value.is_some());
             // Before MQTT 5, a change of rules may restore an older value if the newest one overflowed the remote's
             // queue.
-            let may_go_back = kind.is_before_5 && kind.changes_rules;
-            newest.retain(|_, value| !may_go_back || value.is_none() || *value != message.number());
+            let may_revert = scenario.is_mqtt3 && scenario.changes_rules;
+            newest.retain(|_, value| !may_revert || value.is_none() || *value != message.number());
         }
         // The bridge also cannot notice a deletion that the remote has lost in a power cut.
-        let since = &self.published[self.lost_with_power..];
+        let since = &self.published[self.published_before_recovery..];
         let has_changed = |topic: &str| since.iter().any(|message| message.retain && message.topic == topic);
-        newest.retain(|topic, value| value.is_some() || !kind.loses_power || has_changed(topic));
+        newest.retain(|topic, value| value.is_some() || !scenario.loses_power || has_changed(topic));
         // Values without a timestamp cannot be ordered if they arrive over two paths, or from restored data.
-        if kind.has_mosquitto && (kind.has_circle || kind.loses_power) {
-            let of_mosquitto = (self.brokers.len() - 1).to_string();
-            newest.retain(|topic, _| !kind.is_before_5 && !topic.ends_with(&of_mosquitto));
+        if scenario.has_mosquitto && (scenario.has_cycle || scenario.loses_power) {
+            let mosquitto_suffix = (self.brokers.len() - 1).to_string();
+            newest.retain(|topic, _| !scenario.is_mqtt3 && !topic.ends_with(&mosquitto_suffix));
         }
         for (node, broker) in self.brokers.iter().enumerate() {
             for (topic, value) in &newest {
@@ -370,7 +384,7 @@ impl World {
     fn check_sessions(&self) -> Result<(), String> {
         let names = self.brokers.iter().flat_map(|broker| broker.sessions.keys()).filter(|name| !name.starts_with('$'));
         let mut old = names.filter(|name| !self.bridges.iter().any(|bridge| bridge.name() == *name));
-        old.find(|_| !self.kind.loses_power).map_or(Ok(()), |name| Err(format!("the session {name} is left")))
+        old.find(|_| !self.scenario.loses_power).map_or(Ok(()), |name| Err(format!("the session {name} is left")))
     }
 }
 
@@ -381,62 +395,64 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 #[test]
-fn every_message_comes_to_every_broker_and_the_newest_values_stay() {
+fn every_message_reaches_every_broker_and_the_newest_values_win() {
     let failure = |seed| {
         let mut world = World::new(seed, Fault::None);
-        world.live().err().map(|what| format!("seed {seed}: {what}; {:?}", world.kind))
+        world.run().err().map(|what| format!("seed {seed}: {what}; {:?}", world.scenario))
     };
     let failures: Vec<String> = seeds().filter_map(failure).take(30).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
-fn each_fault_that_is_switched_on_is_found() {
+fn each_injected_fault_is_detected() {
     /// Whether a world is worth trying.
-    type Worth = fn(Kind) -> bool;
-    let faults: [(Fault, Worth); 15] = [
-        (Fault::StampsAge, |kind| kind.has_circle),
-        (Fault::ContentAges, |kind| kind.has_circle && kind.is_before_5),
-        (Fault::FirstCopyCounts, |kind| kind.has_worse_way),
-        (Fault::RemoteIsRight, |kind| kind.loses_power),
-        (Fault::ValuesAreForgotten, |kind| kind.has_expiry || kind.has_limits),
-        (Fault::LastValueCounts, |kind| kind.has_circle),
-        (Fault::MissingValuesStayAway, |kind| kind.has_limits || kind.loses_power),
-        (Fault::AllIdentifiersAreReleased, |kind| kind.is_slow && kind.changes_rules),
-        (Fault::SessionsShareIdentifiers, |kind| kind.loses_power),
-        (Fault::AnswersOvertake, |kind| kind.is_slow),
-        (Fault::OldSessionStays, |kind| kind.changes_names),
-        (Fault::OldSessionEndsEarly, |kind| kind.changes_names),
-        (Fault::BothSessionsDeliver, |kind| kind.changes_names && !kind.has_mosquitto),
-        (Fault::OldFiltersGoFirst, |kind| kind.changes_rules && !kind.has_circle),
-        (Fault::OldListsAreForgotten, |kind| {
-            kind.changes_rules && kind.has_mosquitto && !kind.has_circle && !kind.loses_power
+    type Precondition = fn(Scenario) -> bool;
+    let faults: [(Fault, Precondition); 15] = [
+        (Fault::StampsExpire, |scenario| scenario.has_cycle),
+        (Fault::ContentExpires, |scenario| scenario.has_cycle && scenario.is_mqtt3),
+        (Fault::FirstCopyWins, |scenario| scenario.has_qos0_parallel),
+        (Fault::RemoteAlwaysWins, |scenario| scenario.loses_power),
+        (Fault::ValuesAreForgotten, |scenario| scenario.has_expiry || scenario.has_queue_limits),
+        (Fault::LastValueWins, |scenario| scenario.has_cycle),
+        (Fault::MissingValuesNotResent, |scenario| scenario.has_queue_limits || scenario.loses_power),
+        (Fault::AllIdentifiersAreReleased, |scenario| scenario.is_slow && scenario.changes_rules),
+        (Fault::SessionsShareIdentifiers, |scenario| scenario.loses_power),
+        (Fault::TimeoutIgnoresInflow, |scenario| scenario.is_slow),
+        (Fault::OldSessionStays, |scenario| scenario.changes_client_ids),
+        (Fault::OldSessionEndsEarly, |scenario| scenario.changes_client_ids),
+        (Fault::BothSessionsDeliver, |scenario| scenario.changes_client_ids && !scenario.has_mosquitto),
+        (Fault::OldFiltersGoFirst, |scenario| scenario.changes_rules && !scenario.has_cycle),
+        (Fault::OldListsAreForgotten, |scenario| {
+            scenario.changes_rules && scenario.has_mosquitto && !scenario.has_cycle && !scenario.loses_power
         }),
     ];
-    let is_found = |fault, is_worth: Worth| {
+    let is_found = |fault, applies: Precondition| {
         let failure = |seed| {
-            let what = Some(World::new(seed, fault)).filter(|world| is_worth(world.kind))?.live().err()?;
-            World::new(seed, Fault::None).live().is_ok().then(|| println!("{fault:?}, seed {seed}: {what}"))
+            let what = Some(World::new(seed, fault)).filter(|world| applies(world.scenario))?.run().err()?;
+            World::new(seed, Fault::None).run().is_ok().then(|| println!("{fault:?}, seed {seed}: {what}"))
         };
         (0..5_000).find_map(failure).is_some()
     };
     let missed: Vec<Fault> =
-        faults.into_iter().filter(|(fault, is_worth)| !is_found(*fault, *is_worth)).map(|of| of.0).collect();
+        faults.into_iter().filter(|(fault, applies)| !is_found(*fault, *applies)).map(|(fault, _)| fault).collect();
     assert_eq!(missed, []);
 }
 
 #[test]
 fn a_change_of_the_client_id_repeats_nothing_and_keeps_the_newest_value() {
     for seed in [3_031, 3_881, 5_952] {
-        assert_eq!(World::new(seed, Fault::None).live(), Ok(()), "seed {seed}");
+        assert_eq!(World::new(seed, Fault::None).run(), Ok(()), "seed {seed}");
     }
 }
 
 #[test]
 fn a_topology_without_a_cycle_forwards_every_repeated_reading() {
     const READINGS: usize = 120;
-    let is_suitable = |kind: Kind| kind.has_mosquitto && !(kind.has_circle || kind.has_limits || kind.is_slow);
-    let worlds = (0..).map(|seed| World::new(seed, Fault::None)).filter(|world| is_suitable(world.kind));
+    let is_suitable = |scenario: Scenario| {
+        scenario.has_mosquitto && !(scenario.has_cycle || scenario.has_queue_limits || scenario.is_slow)
+    };
+    let worlds = (0..).map(|seed| World::new(seed, Fault::None)).filter(|world| is_suitable(world.scenario));
     for mut world in worlds.take(8) {
         assert_eq!(world.settle(), Ok(()));
         world.time.0 += 60_000;
@@ -454,6 +470,6 @@ fn a_topology_without_a_cycle_forwards_every_repeated_reading() {
             (0..4).for_each(|_| world.step());
         }
         assert_eq!(world.settle(), Ok(()));
-        world.brokers.iter().for_each(|broker| assert_eq!(broker.received.len(), READINGS, "{:?}", world.kind));
+        world.brokers.iter().for_each(|broker| assert_eq!(broker.received.len(), READINGS, "{:?}", world.scenario));
     }
 }

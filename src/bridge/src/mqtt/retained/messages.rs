@@ -3,9 +3,9 @@
 //! `names` are always the remote and the local topic of a message. A message is *marked* if it has the subscription
 //! identifier of a replay.
 
-use super::tracker::Replayed;
+use super::tracker::Comparison;
 use super::{Reconciler, State};
-use crate::mqtt::backlog::MAY_BE_FULL;
+use crate::mqtt::backlog::POSSIBLY_FULL_LENGTH;
 use crate::mqtt::memory::{OUT_ONLY, hash_topic, hash_value};
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::{OVERLAPPING_IDENTIFIER, STAMP_PROPERTY};
@@ -50,33 +50,33 @@ impl Reconciler {
         let packet_id = (publish.qos != QoS::AtMostOnce).then_some(publish.packet_id);
         let is_replay = is_marked
             || (is_value && self.may_be_unmarked(names.0, publish.dup, now))
-            || (is_value && self.unmarked.is_expected() && self.tracker.is_old(names, publish.payload));
+            || (is_value && self.unmarked.is_expected() && self.tracker.is_known_stale(names, publish.payload));
         if is_value && publish.properties.message_expiry.is_some() {
             self.tracker.values.expect_expiring((hash_topic(names), hash_value(publish.payload)));
         }
         // This connection's replay follows all our values. Any other replay is as old as the backlog.
         let is_current_replay = is_marked && self.has_requested();
         if is_current_replay && !is_timed {
-            let would_be_queued = packet_id.is_some() && self.backlog.length() < MAY_BE_FULL;
-            self.tracker.recognize_older(names, publish.payload, would_be_queued);
+            let would_be_queued = packet_id.is_some() && self.backlog.length() < POSSIBLY_FULL_LENGTH;
+            self.tracker.detect_revert(names, publish.payload, would_be_queued);
         }
         if is_replay {
-            let comparison = self.tracker.judge(names, publish.payload, stamp.as_ref(), times);
+            let comparison = self.tracker.compare_replayed(names, publish.payload, stamp.as_ref(), times);
             self.record_replayed(publish, names, is_marked, comparison, now);
             match comparison {
-                Replayed::News => {}
+                Comparison::RemoteNewer => {}
                 // Before the request, the message belongs to an earlier replay, and our value may be in transit.
-                Replayed::Outdated if self.has_requested() => return Decision::ResendOurs(stamp),
+                Comparison::LocalNewer if self.has_requested() => return Decision::ResendOurs(stamp),
                 // It may equally be a new message.
-                Replayed::Overtaken if !is_marked => return Decision::UNRETAINED,
+                Comparison::Superseded if !is_marked => return Decision::UNRETAINED,
                 _ => return Decision::Discard,
             }
         }
         if !is_current_replay && !is_timed && (packet_id.is_some() || is_replay) {
             let was_queued = is_replay || self.backlog.is_running();
             // If our value is in flight, the two have crossed: the remote sent this one before it acknowledged ours.
-            if self.tracker.is_doubtful(names, (was_queued, is_value), is_sent_back)
-                || (self.tracker.minds_crossings() && is_in_flight())
+            if self.tracker.may_be_stale(names, (was_queued, is_value), is_sent_back)
+                || (self.tracker.resolves_crossings() && is_in_flight())
             {
                 return Decision::UNRETAINED;
             }
@@ -98,7 +98,7 @@ impl Reconciler {
         // The entry has no local topic, so that it does not look like a value that was deleted here.
         let entry = (hash_topic((remote_topic, "")), hash_value(publish.payload));
         let is_known = self.tracker.values.get_entry(entry.0) == Some(entry.1);
-        self.tracker.values.record_theirs(entry);
+        self.tracker.values.record_received(entry);
         let is_replay = is_known && !publish.dup && self.may_be_unmarked(remote_topic, false, now);
         if is_replay {
             self.record_unmarked(remote_topic, false);
@@ -109,9 +109,9 @@ impl Reconciler {
     /// Handles a retained message from the remote that `exclude` or `filter` has removed.
     pub(crate) fn on_filtered(&mut self, publish: &PublishRef<'_>, names: (&str, &str), is_marked: bool, now: Tick) {
         // Otherwise the value would seem lost, and an older local one would replace it.
-        self.tracker.values.record_shown(hash_topic(names));
+        self.tracker.values.record_seen_on_remote(hash_topic(names));
         if is_marked {
-            self.record_replayed(publish, names, true, Replayed::Overtaken, now);
+            self.record_replayed(publish, names, true, Comparison::Superseded, now);
         }
     }
 
@@ -120,10 +120,10 @@ impl Reconciler {
         publish: &PublishRef<'_>,
         names: (&str, &str),
         is_marked: bool,
-        comparison: Replayed,
+        comparison: Comparison,
         now: Tick,
     ) {
-        let is_known = matches!(comparison, Replayed::Known | Replayed::Outdated);
+        let is_known = matches!(comparison, Comparison::Known | Comparison::LocalNewer);
         self.replayed_at = now;
         if let State::Replaying { received, .. } = &mut self.state {
             *received += 1;
@@ -136,7 +136,7 @@ impl Reconciler {
                 self.tracker.record_overtaking(names.1, true);
             }
         } else if (is_marked || (is_known && !self.unmarked.is_carried_over)) && self.has_requested() {
-            self.backlog.end_seen();
+            self.backlog.record_end();
         }
     }
 
@@ -156,7 +156,7 @@ impl Reconciler {
         let is_missing = match self.state {
             State::Filling | State::Refilling => retain && !was_sent,
             // On other topics the remote may have a newer value, which its replay will show.
-            _ => !was_sent || (is_out_only && self.gaps.has_lost),
+            _ => !was_sent || (is_out_only && self.gaps.has_lost_data),
         };
         is_missing
             && (is_out_only || !self.tracker.is_replaced(local_topic, publish.payload))

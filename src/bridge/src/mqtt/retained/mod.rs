@@ -1,9 +1,9 @@
 //! Reconciles the retained messages of both brokers on each connection.
 //!
-//! The two sessions do not preserve every change during an outage: a queue may drop messages, and the remote may restart
-//! with older data. The bridge therefore requests a *replay* of the remote's retained messages, and then *fills* in the
-//! values that the remote lacks. [`Reconciler`] is the state machine for this. It has no I/O and no clock: the splice
-//! reports packets to it, and the link performs its [`Task`]s.
+//! The two sessions do not preserve every change during an outage: a queue may drop messages, and the remote may
+//! restart with older data. The bridge therefore requests a *replay* of the remote's retained messages, and then
+//! *fills* in the values that the remote lacks. [`Reconciler`] is the state machine for this. It has no I/O and no
+//! clock: the splice reports packets to it, and the link performs its [`Task`]s.
 //!
 //! ```text
 //! Queueing
@@ -21,9 +21,9 @@
 //! Refilling                                                    Listing ─ no page left ─> Finished
 //! ```
 //!
-//! The right branch, [`Verification`], covers the topics that no replay contains. It runs beside the left one, because a
-//! busy remote can keep that in `Replaying` for minutes. Before MQTT 5, a new session starts in `Replaying`, because its
-//! first SUBSCRIBE causes a replay.
+//! The right branch, [`Verification`], covers the topics that no replay contains. It runs beside the left one, because
+//! a busy remote can keep that in `Replaying` for minutes. Before MQTT 5, a new session starts in `Replaying`, because
+//! its first SUBSCRIBE causes a replay.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -41,12 +41,12 @@ mod verify;
 
 pub(super) use messages::{Decision, stamp_of, value_entry};
 pub(super) use request::Request;
-pub(super) use tracker::RetainedHere;
-pub(super) use unmarked::Unmarked;
-pub(super) use verify::Expected;
+pub(super) use tracker::ValueTracker;
+pub(super) use unmarked::UnmarkedReplays;
+pub(super) use verify::ExpectedValue;
 
-use crate::mqtt::backlog::{Backlog, MAY_BE_FULL};
-use crate::mqtt::memory::Gaps;
+use crate::mqtt::backlog::{Backlog, POSSIBLY_FULL_LENGTH};
+use crate::mqtt::memory::ValueGaps;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::BridgeQueue;
 use std::collections::HashSet;
@@ -75,7 +75,8 @@ enum State {
     Complete,
     /// This broker has queued its retained messages again, and the remote gets those that it lacks.
     Filling,
-    /// As `Filling`, after the queue has dropped messages. This state is final, because a small queue may drop some again.
+    /// As `Filling`, after the queue has dropped messages. This state is final, because a small queue may drop some
+    /// again.
     Refilling,
 }
 
@@ -118,9 +119,9 @@ pub(super) struct Reconciler {
     /// The remote has kept the session, so messages may have been queued there.
     session_present: bool,
     pub(super) backlog: Backlog,
-    pub(super) unmarked: Unmarked,
-    pub(super) tracker: RetainedHere,
-    pub(super) gaps: Gaps,
+    pub(super) unmarked: UnmarkedReplays,
+    pub(super) tracker: ValueTracker,
+    pub(super) gaps: ValueGaps,
     /// `exclude` or `filter` has withheld a retained value, which other settings may pass.
     pub(super) has_withheld_value: bool,
     /// The values that were sent, out of those that overlapping rules queue more than once.
@@ -129,7 +130,7 @@ pub(super) struct Reconciler {
 
 impl Reconciler {
     /// Starts with a new remote session. `subscribe_replays`: the first SUBSCRIBE requests the retained messages.
-    pub(super) fn new(mut tracker: RetainedHere, gaps: Gaps, subscribe_replays: bool, now: Tick) -> Self {
+    pub(super) fn new(mut tracker: ValueTracker, gaps: ValueGaps, subscribe_replays: bool, now: Tick) -> Self {
         tracker.values.expect_replay();
         let replaying = State::Replaying { received: 0, bypasses_queue: false };
         Self {
@@ -139,7 +140,7 @@ impl Reconciler {
             replayed_at: now,
             session_present: false,
             backlog: Backlog::new(false, now),
-            unmarked: Unmarked::default(),
+            unmarked: UnmarkedReplays::default(),
             tracker,
             gaps,
             has_withheld_value: false,
@@ -147,12 +148,13 @@ impl Reconciler {
         }
     }
 
-    /// Continues a session that the remote has kept. `unfinished` comes from [`Self::end_connection`], and `queued_since`
-    /// is as in [`RetainedHere::expect_backlog`]. The values of `verified_filters`, if given, are verified.
+    /// Continues a session that the remote has kept. `unfinished` comes from [`Self::end_connection`], and
+    /// `queued_since` is as in [`ValueTracker::expect_backlog`]. The values of `verified_filters`, if given, are
+    /// verified.
     pub(super) fn resume(
         &mut self,
         queued_since: Wall,
-        mut unfinished: Unmarked,
+        mut unfinished: UnmarkedReplays,
         verified_filters: Option<Vec<String>>,
     ) {
         self.tracker.expect_backlog(queued_since, std::mem::take(&mut unfinished.sent));
@@ -164,8 +166,8 @@ impl Reconciler {
     }
 
     /// Returns the replays that the next connection must still expect.
-    pub(super) fn end_connection(&mut self) -> Unmarked {
-        let mut unfinished = Unmarked::default();
+    pub(super) fn end_connection(&mut self) -> UnmarkedReplays {
+        let mut unfinished = UnmarkedReplays::default();
         if self.backlog.is_watched() && self.unmarked.is_expected() {
             unfinished = std::mem::take(&mut self.unmarked);
             (unfinished.is_carried_over, unfinished.sent) = (true, self.tracker.take_sent());
@@ -173,7 +175,7 @@ impl Reconciler {
         unfinished.sent.extend(self.tracker.take_incomplete());
         self.tracker.end_connection();
         // If the value was filtered by mistake, the next connection resends it.
-        self.gaps.has_dropped |= self.has_withheld_value;
+        self.gaps.has_dropped_messages |= self.has_withheld_value;
         unfinished
     }
 
@@ -200,33 +202,33 @@ impl Reconciler {
         let may_request = !self.backlog.is_running() || now.since(self.waiting_since) >= BACKLOG_WAIT_MS;
         match self.state {
             State::Sending { end } if may_request && queue.is_some_and(|queue| queue.head >= end) => {
-                let bypasses_queue = conditions.may_bypass_queue && self.tracker.values.incoming() > QUEUE_LIMIT;
+                let bypasses_queue = conditions.may_bypass_queue && self.tracker.values.count_incoming() > QUEUE_LIMIT;
                 tasks.push(self.request_replay(bypasses_queue, now));
                 // The remote has acknowledged this broker's backlog, so it should have every value.
                 self.start_verification();
             }
             State::Replaying { received, bypasses_queue } if self.has_replay_ended(now) => {
-                let (has_doubt, has_reverted) = self.tracker.end_backlog();
-                self.gaps.has_lost |= has_reverted;
+                let (needs_another_replay, has_reverted) = self.tracker.end_backlog();
+                self.gaps.has_lost_data |= has_reverted;
                 tasks.extend(has_reverted.then_some(Task::HandleRevert));
-                let may_have_overflowed = self.backlog.length() + received >= MAY_BE_FULL;
+                let may_have_overflowed = self.backlog.length() + received >= POSSIBLY_FULL_LENGTH;
                 let must_bypass = may_have_overflowed && conditions.may_bypass_queue && !bypasses_queue;
-                if has_doubt || must_bypass {
+                if needs_another_replay || must_bypass {
                     tasks.push(self.request_replay(bypasses_queue || must_bypass, now));
                     return tasks;
                 }
                 // A value that is missing from an incomplete replay may be newer than ours, so it is not resent.
-                let is_whole = conditions.detects_losses && !may_have_overflowed && self.backlog.is_through();
-                let lacks_values = self.tracker.values.end_replay(self.gaps.has_lost, is_whole);
+                let is_complete_replay = conditions.detects_losses && !may_have_overflowed && self.backlog.has_ended();
+                let lacks_values = self.tracker.values.end_replay(self.gaps.has_lost_data, is_complete_replay);
                 self.state = State::Complete;
                 self.backlog.stop();
                 tasks.push(Task::EndBacklog);
-                if lacks_values || self.gaps.has_lost || self.gaps.has_dropped {
+                if lacks_values || self.gaps.has_lost_data || self.gaps.has_dropped_messages {
                     tasks.push(self.fill(State::Filling));
                 }
             }
             State::Complete | State::Filling
-                if self.gaps.has_dropped && queue.is_some_and(|queue| queue.messages == 0) =>
+                if self.gaps.has_dropped_messages && queue.is_some_and(|queue| queue.messages == 0) =>
             {
                 tasks.push(self.fill(State::Refilling));
             }
@@ -238,7 +240,7 @@ impl Reconciler {
     fn request_replay(&mut self, bypasses_queue: bool, now: Tick) -> Task {
         self.state = State::Replaying { received: 0, bypasses_queue };
         self.waiting_since = now;
-        self.backlog.moved(now);
+        self.backlog.record_activity(now);
         self.tracker.begin_replay();
         Task::RequestReplay
     }
@@ -247,12 +249,12 @@ impl Reconciler {
         let timeout = if self.backlog.is_running() { BACKLOG_TIMEOUT_MS } else { REPLAY_TIMEOUT_MS };
         let waited = now.since(self.waiting_since);
         let has_timed_out = waited >= timeout && now.since(self.replayed_at) >= REPLAY_PAUSE_MS;
-        self.backlog.is_through() || has_timed_out || waited >= BACKLOG_TIMEOUT_MS
+        self.backlog.has_ended() || has_timed_out || waited >= BACKLOG_TIMEOUT_MS
     }
 
     fn fill(&mut self, state: State) -> Task {
         self.state = state;
-        (self.gaps.has_lost, self.gaps.has_dropped) = (false, false);
+        (self.gaps.has_lost_data, self.gaps.has_dropped_messages) = (false, false);
         self.overlapping_values.clear();
         Task::Fill
     }
@@ -260,7 +262,7 @@ impl Reconciler {
     /// Whether this connection has nothing left to reconcile.
     #[cfg(test)]
     pub(super) fn is_idle(&self) -> bool {
-        let has_gaps = self.gaps.has_lost || (self.gaps.has_dropped && self.state != State::Refilling);
+        let has_gaps = self.gaps.has_lost_data || (self.gaps.has_dropped_messages && self.state != State::Refilling);
         !has_gaps && !self.backlog.is_watched() && self.wake_at(Tick(0)).is_none() && !self.is_verifying()
     }
 }

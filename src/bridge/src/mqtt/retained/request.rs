@@ -2,7 +2,7 @@
 
 use super::{Reconciler, State};
 use crate::mqtt::Filters;
-use crate::mqtt::overlap::{Overlaps, REPLAY_IDENTIFIER, of_replay};
+use crate::mqtt::overlap::{Overlaps, REPLAY_IDENTIFIER, replay_identifier};
 use nightjar_base::Tick;
 use nightjar_mqtt::{QoS, RetainHandling, SubscriptionOptions, Version};
 
@@ -26,7 +26,7 @@ impl Reconciler {
         requests.push(Request { filters: plain, identifier: None, is_atomic: false });
         for (filter, identifier) in overlapping {
             let filters = vec![filter];
-            requests.extend(self.requests(&filters, Some(of_replay(identifier))));
+            requests.extend(self.requests(&filters, Some(replay_identifier(identifier))));
             requests.push(Request { filters, identifier: Some(identifier), is_atomic: false });
         }
         requests
@@ -52,8 +52,8 @@ impl Reconciler {
             let filters = filters.iter().map(|filter| replaying(filter, filter.1.qos)).collect();
             return vec![Request { filters, identifier, is_atomic: false }];
         }
-        // The second entry restores the QoS [MQTT-3.8.4-5]. With a separate SUBSCRIBE, new messages would be downgraded in
-        // between, and a lost connection would leave the session at QoS 0.
+        // The second entry restores the QoS [MQTT-3.8.4-5]. With a separate SUBSCRIBE, new messages would be downgraded
+        // in between, and a lost connection would leave the session at QoS 0.
         let request = |filter: &(String, SubscriptionOptions)| {
             let restoring = (filter.1.qos > QoS::AtMostOnce).then(|| filter.clone());
             let filters = [replaying(filter, QoS::AtMostOnce)].into_iter().chain(restoring).collect();

@@ -1,7 +1,7 @@
 //! Recognizes *unmarked* replays, which have no subscription identifier.
 //!
-//! Only its position identifies such a replay: it follows SUBSCRIBE without a long pause, and delivers each topic once for
-//! each matching filter.
+//! Only its position identifies such a replay: it follows SUBSCRIBE without a long pause, and delivers each topic once
+//! for each matching filter.
 
 use super::{REPLAY_PAUSE_MS, Reconciler};
 use nightjar_base::{Tick, fnv1a};
@@ -14,7 +14,7 @@ const MAX_FILTERS: usize = 1_024;
 
 /// The unmarked replays that are expected. An interrupted replay continues on the next connection.
 #[derive(Debug, Default)]
-pub(crate) struct Unmarked {
+pub(crate) struct UnmarkedReplays {
     filters: Vec<String>,
     /// How often each topic has been replayed, by its hash.
     deliveries: HashMap<u64, usize>,
@@ -24,7 +24,7 @@ pub(crate) struct Unmarked {
     pub(super) sent: HashSet<u64>,
 }
 
-impl Unmarked {
+impl UnmarkedReplays {
     pub(crate) fn expect<'a>(&mut self, filters: impl Iterator<Item = &'a String>) {
         if self.filters.len() >= MAX_FILTERS {
             *self = Self::default();
@@ -38,15 +38,16 @@ impl Unmarked {
 }
 
 impl Reconciler {
-    /// Whether a retained message may belong to an unmarked replay. A message with the `dup` flag may already be counted.
+    /// Whether a retained message may belong to an unmarked replay. A message with the `dup` flag may already be
+    /// counted.
     pub(super) fn may_be_unmarked(&mut self, name: &str, dup: bool, now: Tick) -> bool {
-        let Unmarked { filters, deliveries, .. } = &self.unmarked;
+        let UnmarkedReplays { filters, deliveries, .. } = &self.unmarked;
         if filters.is_empty() {
             return false;
         }
         let has_ended = !self.backlog.is_watched() && now.since(self.replayed_at) >= REPLAY_PAUSE_MS;
         if has_ended || deliveries.len() >= MAX_TOPICS {
-            self.unmarked = Unmarked::default();
+            self.unmarked = UnmarkedReplays::default();
             return false;
         }
         let count = deliveries.get(&fnv1a(name.as_bytes())).copied().unwrap_or(0);
@@ -64,14 +65,14 @@ impl Reconciler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mqtt::retained::RetainedHere;
+    use crate::mqtt::retained::ValueTracker;
     use nightjar_base::Wall;
 
-    fn expecting(filters: &[&str], session_present: bool) -> Reconciler {
-        let tracker = RetainedHere::new(Box::new(|_| None), 1, Default::default());
+    fn reconciler_expecting(filters: &[&str], session_present: bool) -> Reconciler {
+        let tracker = ValueTracker::new(Box::new(|_| None), 1, Default::default());
         let mut reconciler = Reconciler::new(tracker, Default::default(), false, Tick(0));
         if session_present {
-            reconciler.resume(Wall(0), Unmarked::default(), None);
+            reconciler.resume(Wall(0), UnmarkedReplays::default(), None);
         }
         let filters: Vec<String> = filters.iter().map(|filter| (*filter).to_owned()).collect();
         reconciler.unmarked.expect(filters.iter());
@@ -88,8 +89,8 @@ mod tests {
 
     #[test]
     fn an_unmarked_replay_delivers_each_topic_once_for_each_filter() {
-        assert!(!receive(&mut expecting(&[], false), "a", true, 0));
-        let mut reconciler = expecting(&["#", "a"], false);
+        assert!(!receive(&mut reconciler_expecting(&[], false), "a", true, 0));
+        let mut reconciler = reconciler_expecting(&["#", "a"], false);
         assert_eq!([1, 2, 3].map(|now| receive(&mut reconciler, "a", true, now)), [true, true, false]);
         assert_eq!([4, 5].map(|now| receive(&mut reconciler, "b", true, now)), [true, false]);
         assert!(receive(&mut reconciler, "c", true, REPLAY_PAUSE_MS), "the network may be slow");
@@ -99,7 +100,7 @@ mod tests {
 
     #[test]
     fn backlog_messages_do_not_use_up_the_replay() {
-        let mut reconciler = expecting(&["#"], true);
+        let mut reconciler = reconciler_expecting(&["#"], true);
         assert!(receive(&mut reconciler, "a", true, 1) && receive(&mut reconciler, "a", true, 2));
         assert!(receive(&mut reconciler, "a", false, 3) && !receive(&mut reconciler, "a", false, 4));
     }

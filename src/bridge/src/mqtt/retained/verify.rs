@@ -1,9 +1,9 @@
 //! Verifies the retained messages that only outgoing rules cover.
 //!
-//! A remote that crashes may restart with older values and still have the bridge's session. No replay reveals that on these
-//! topics. Resending every value at each connection would repair it, but would also repeat the values to the remote's
-//! subscribers after every network failure. The bridge therefore subscribes briefly to each of its own topics, one page at
-//! a time, and resends only the values that the remote does not return.
+//! A remote that crashes may restart with older values and still have the bridge's session. No replay reveals that on
+//! these topics. Resending every value at each connection would repair it, but would also repeat the values to the
+//! remote's subscribers after every network failure. The bridge therefore subscribes briefly to each of its own topics,
+//! one page at a time, and resends only the values that the remote does not return.
 
 use super::messages::{stamp_of, value_entry};
 use super::{Reconciler, Task};
@@ -19,7 +19,7 @@ const WAIT_MS: u64 = 500;
 
 /// A value that the remote has acknowledged.
 #[derive(Debug)]
-pub(crate) struct Expected {
+pub(crate) struct ExpectedValue {
     pub(crate) local_topic: String,
     pub(crate) remote_topic: String,
     value: u32,
@@ -50,7 +50,7 @@ pub(super) enum Verification {
 #[derive(Debug, Default)]
 pub(super) struct Page {
     /// The values by their remote topic. `None` once the remote has returned the value.
-    values: HashMap<String, Option<Expected>>,
+    values: HashMap<String, Option<ExpectedValue>>,
     /// The filters that are not completely listed. The cursor belongs to the last one.
     filters: Vec<String>,
     cursor: Option<String>,
@@ -60,7 +60,7 @@ impl Reconciler {
     pub(super) fn start_verification(&mut self) {
         // A remote that is known to have lost data gets all values anyway.
         if let Verification::Waiting(filters) = take(&mut self.verification)
-            && !self.gaps.has_lost
+            && !self.gaps.has_lost_data
             && self.tracker.values.has_outgoing_only()
         {
             self.verification = Verification::Listing(Page { filters, ..Page::default() });
@@ -103,18 +103,18 @@ impl Reconciler {
     }
 
     /// The value of `topic`, if the remote should have it, no incoming rule covers it, and `filter` selects its rule.
-    pub(crate) fn expected_value(&self, rules: &TopicRules, topic: String, filter: &str) -> Option<Expected> {
+    pub(crate) fn expected_value(&self, rules: &TopicRules, topic: String, filter: &str) -> Option<ExpectedValue> {
         let (number, remote_topic) = rules.map(Direction::Out, &topic)?;
         let ours = self.tracker.local_value(&topic).filter(|_| rules.rules()[number].local_filter() == filter)?;
         let (key, value) = value_entry(rules, (&remote_topic, &topic), ours.message.payload());
         // After a local crash, the record may lag behind a value that has left the queue.
         let is_delivered = |recorded| recorded == value || self.tracker.predates_replay(&ours);
         let is_expected = key & OUT_ONLY != 0 && self.tracker.values.get_entry(key).is_some_and(is_delivered);
-        is_expected.then_some(Expected { local_topic: topic, remote_topic, value, published: ours.published })
+        is_expected.then_some(ExpectedValue { local_topic: topic, remote_topic, value, published: ours.published })
     }
 
     /// The link has subscribed to these values. `next` is the cursor of the next page.
-    pub(crate) fn on_page_subscribed(&mut self, values: Vec<Expected>, next: Option<String>, now: Tick) {
+    pub(crate) fn on_page_subscribed(&mut self, values: Vec<ExpectedValue>, next: Option<String>, now: Tick) {
         let Verification::Listing(page) = &mut self.verification else { return };
         if next.is_none() {
             page.filters.pop();
@@ -157,7 +157,7 @@ impl Reconciler {
         let missing = take(&mut page.values).into_values().flatten();
         self.verification = Verification::Listing(page);
         // If the local value has changed, the newer one is already queued.
-        let is_current = |expected: &Expected| {
+        let is_current = |expected: &ExpectedValue| {
             let ours = self.tracker.local_value(&expected.local_topic);
             ours.is_some_and(|ours| hash_value(ours.message.payload()) == expected.value)
         };

@@ -5,7 +5,7 @@ use nightjar_broker::OtherWay;
 use nightjar_mqtt::{Packet, PacketType, ReasonCode, Version, decode, decode_publish_from_server, encode_ack, frame};
 
 /// How long a message waits before the splice checks again whether the remote's own bridge forwards it.
-const OTHER_WAY_WAIT_MS: u64 = 5;
+const REVERSE_BRIDGE_POLL_MS: u64 = 5;
 
 impl Splice {
     /// Handles input from this broker. Returns how many bytes are consumed.
@@ -24,18 +24,18 @@ impl Splice {
                 if self.paused_until.is_some() {
                     return Ok(consumed);
                 }
-                let other_way = self.other_way(&frame)?;
-                if other_way == OtherWay::Unknown {
-                    self.paused_until = Some(self.now.plus_millis(OTHER_WAY_WAIT_MS));
+                let reverse_bridge_copy = self.reverse_bridge_copy(&frame)?;
+                if reverse_bridge_copy == OtherWay::Unknown {
+                    self.paused_until = Some(self.now.plus_millis(REVERSE_BRIDGE_POLL_MS));
                     return Ok(consumed);
                 }
                 let bytes = &input[consumed..consumed + frame.size];
                 consumed += frame.size;
-                if other_way == OtherWay::Same {
-                    self.leave_out(&decode_publish_from_server(&frame, Version::V5).map_err(SpliceError::Local)?, out);
+                if reverse_bridge_copy == OtherWay::Same {
+                    self.discard(&decode_publish_from_server(&frame, Version::V5).map_err(SpliceError::Local)?, out);
                     continue;
                 }
-                if self.leaving.as_mut().is_some_and(|leaving| leaving.holds_back(bytes[0]))
+                if self.session_drain.as_mut().is_some_and(|session_drain| session_drain.holds_back(bytes[0]))
                     || ((self.is_finishing || self.forwarding != Forwarding::Both) && bytes[0] & 0b110 != 0)
                     || self.holds_back(&frame, bytes)?
                 {
@@ -101,10 +101,10 @@ impl Splice {
                 Packet::PubComp(ack) if self.released_ids.remove(&ack.packet_id) => self.identifiers.confirm(),
                 Packet::PubComp(ack) => {
                     self.reconciler.tracker.record_complete(ack.packet_id);
-                    (self.uncompleted, self.proven.qos2) = (self.uncompleted.saturating_sub(1), true);
-                    if let Some(leaving) = &mut self.leaving {
-                        leaving.incomplete.remove(&ack.packet_id);
-                        self.reconciler.backlog.moved(self.now);
+                    (self.awaited_pubcomps, self.proven.qos2) = (self.awaited_pubcomps.saturating_sub(1), true);
+                    if let Some(session_drain) = &mut self.session_drain {
+                        session_drain.incomplete.remove(&ack.packet_id);
+                        self.reconciler.backlog.record_activity(self.now);
                     }
                     encode_ack(PacketType::PubComp, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
                 }
@@ -115,7 +115,7 @@ impl Splice {
                 Packet::SubAck(answer) => self.events.push(SpliceEvent::Subscribed(answer)),
                 Packet::PingResp => {
                     self.reconciler.backlog.ping_answered();
-                    self.events.push(SpliceEvent::Pong);
+                    self.events.push(SpliceEvent::PingResponse);
                 }
                 Packet::UnsubAck(answer) => self.events.push(SpliceEvent::Unsubscribed(answer.packet_id)),
                 Packet::Disconnect(disconnect) if self.remote.version == Version::V5 => {

@@ -24,13 +24,13 @@ pub(crate) enum SpliceEvent {
     /// The remote reports whether its bridge with this client identifier is connected.
     RemoteBridge { client_id: String, connected: bool },
     /// The remote answered PINGREQ.
-    Pong,
+    PingResponse,
     /// The remote lacks QoS 2, so further messages are sent with QoS 1.
-    WithoutQos2,
+    Qos2Unsupported,
     /// The remote has temporarily refused a message, which will be retried.
     Throttled { packet_id: u16, reason: ReasonCode },
     /// The remote has an older retained message than this broker on this topic.
-    Outdated { topic: String, stamp: Option<Stamp> },
+    RemoteValueOutdated { topic: String, stamp: Option<Stamp> },
     /// A message from the remote was too large for this broker, or this broker has refused it.
     Rejected { topic: String, why: String },
 }
@@ -43,7 +43,7 @@ pub(crate) enum DeadLetterReason {
     /// The remote refused the message with this reason code.
     Refused(ReasonCode),
     /// The remote has repeatedly closed the connection after receiving the message.
-    ClosedAt,
+    CausedDisconnect,
     /// No rule matches the message any more.
     Unmatched,
     /// The message expired while it waited for a retry.
@@ -58,7 +58,7 @@ impl DeadLetterReason {
     pub(crate) fn stored(self) -> Reason {
         match self {
             Self::TooLarge => Reason::TooLarge,
-            Self::Refused(_) | Self::ClosedAt => Reason::Rejected,
+            Self::Refused(_) | Self::CausedDisconnect => Reason::Rejected,
             Self::Unmatched => Reason::Unmatched,
             Self::Expired => Reason::Expired,
             Self::Filtered => Reason::Filtered,
@@ -75,7 +75,9 @@ impl DeadLetterReason {
             Self::Unmatched | Self::Expired | Self::Filtered | Self::Expression => String::new(),
             Self::TooLarge => "the packet or its topic is larger than the remote accepts".to_owned(),
             Self::Refused(reason) => format!("the remote refused it: {reason}"),
-            Self::ClosedAt => "the remote closed the connection repeatedly after receiving this message".to_owned(),
+            Self::CausedDisconnect => {
+                "the remote closed the connection repeatedly after receiving this message".to_owned()
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::mqtt::memory::hash_topic;
 use crate::mqtt::retained::Decision;
 use crate::mqtt::splice::outgoing::original_message;
-use crate::mqtt::splice::refusals::Answer;
+use crate::mqtt::splice::refusals::Acknowledgement;
 use crate::mqtt::splice::{Buffers, Forwarding, Splice, SpliceError, SpliceEvent};
 use nightjar_broker::{STAMP_PROPERTY, bridge_of};
 use nightjar_mqtt::{
@@ -20,15 +20,15 @@ impl Splice {
         if publish.qos > QoS::AtMostOnce {
             self.reconciler.backlog.opened(publish.packet_id, self.now);
         }
-        if self.overlaps.has_better(name, publish.properties.identifiers()) {
+        if self.overlaps.has_preferred_copy(name, publish.properties.identifiers()) {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
         }
         let Some((number, renamed)) = self.rules.map(Direction::In, name) else {
             match bridge_of(name) {
                 Some(client_id) => {
-                    let (client_id, there) = (client_id.to_owned(), publish.payload == b"1");
-                    self.events.push(SpliceEvent::RemoteBridge { client_id, connected: there });
+                    let (client_id, is_connected) = (client_id.to_owned(), publish.payload == b"1");
+                    self.events.push(SpliceEvent::RemoteBridge { client_id, connected: is_connected });
                 }
                 None if self.reconciler.on_unmatched(name, &publish, self.wall) => {}
                 // The remote queued the message for a rule that has since changed.
@@ -42,7 +42,7 @@ impl Splice {
             return Ok(());
         };
         let retain = publish.retain && self.local.retain && !self.rules.rules()[number].drops_retain();
-        if self.way.has_better(&self.rules, Direction::In, (name, &renamed), retain) {
+        if self.parallel.has_preferred_copy(&self.rules, Direction::In, (name, &renamed), retain) {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
         }
@@ -52,15 +52,15 @@ impl Splice {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
         }
-        let objection = self.objection(Direction::In, &renamed, &publish);
-        if objection != Ok(None) {
-            self.filter_out(&publish, (name, &renamed), objection.err(), out);
+        let exclusion = self.exclusion_reason(Direction::In, &renamed, &publish);
+        if exclusion != Ok(None) {
+            self.filter_out(&publish, (name, &renamed), exclusion.err(), out);
             return Ok(());
         }
         let decision = self.decide(&publish, (name, &renamed), retain);
         let Decision::Forward { retain, strips_stamp } = decision else {
             if let Decision::ResendOurs(stamp) = decision {
-                self.events.push(SpliceEvent::Outdated { topic: renamed, stamp });
+                self.events.push(SpliceEvent::RemoteValueOutdated { topic: renamed, stamp });
             }
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
@@ -103,7 +103,7 @@ impl Splice {
             self.counts.rules[number].received.add(publish.payload.len());
         } else {
             let (topic, packet_id, qos) = (name.to_owned(), publish.packet_id, publish.qos);
-            self.reconciler.tracker.record_answer(packet_id, false);
+            self.reconciler.tracker.record_local_ack(packet_id, false);
             self.reject_oversized(topic, packet_id, qos, out);
         }
         Ok(())
@@ -149,7 +149,7 @@ impl Splice {
         // No replay contains a deletion.
         let is_value = publish.retain && !publish.payload.is_empty();
         let is_marked = is_value && self.is_marked(publish);
-        if !is_marked && self.came_by_old_session(publish) {
+        if !is_marked && self.is_handover_duplicate(publish) {
             return Decision::Discard;
         }
         if !retain {
@@ -160,7 +160,7 @@ impl Splice {
         let is_in_flight = || {
             let topic = hash_topic(names);
             let mut values = self.unacknowledged.iter().filter_map(|sent| sent.value);
-            !self.remote.knows_order && values.any(|(other, _)| other == topic)
+            !self.remote.keeps_newest_value && values.any(|(other, _)| other == topic)
         };
         self.reconciler.on_retained(publish, names, is_marked, (self.now, self.wall), is_sent_back, is_in_flight)
     }
@@ -173,14 +173,14 @@ impl Splice {
         reason: ReasonCode,
         out: &mut Buffers,
     ) -> Result<(), SpliceError> {
-        let answers = self.refusals.handle_answer((kind, packet_id, reason), may_take_later(reason), self.now);
+        let answers = self.refusals.handle_answer((kind, packet_id, reason), is_temporary_refusal(reason), self.now);
         answers.answers.into_iter().flatten().for_each(|answer| self.finish_incoming(answer, out));
         answers.close_reason.map_or(Ok(()), |reason| Err(SpliceError::LocalBusy(reason)))
     }
 
     /// Forwards a final acknowledgement from this broker to the remote.
-    fn finish_incoming(&mut self, (kind, packet_id, reason): Answer, out: &mut Buffers) {
-        self.reconciler.tracker.record_answer(packet_id, !reason.is_error());
+    fn finish_incoming(&mut self, (kind, packet_id, reason): Acknowledgement, out: &mut Buffers) {
+        self.reconciler.tracker.record_local_ack(packet_id, !reason.is_error());
         if reason.is_error() {
             self.counts.refused_here.add(1);
             let why = format!("the local broker refused it: {reason}");
@@ -257,6 +257,6 @@ impl Splice {
 const OVERSIZE_SLACK_BYTES: usize = 128 * 1024;
 
 /// Whether this broker may accept the message later.
-fn may_take_later(reason: ReasonCode) -> bool {
+fn is_temporary_refusal(reason: ReasonCode) -> bool {
     matches!(reason, ReasonCode::UnspecifiedError | ReasonCode::ImplementationSpecificError | ReasonCode::QuotaExceeded)
 }

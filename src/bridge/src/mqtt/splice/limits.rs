@@ -12,7 +12,7 @@ pub(crate) struct RemoteLimits {
     /// Whether retain flags are sent: the remote supports retained messages, and no setting forbids it.
     pub(crate) retain: bool,
     /// Whether the remote keeps the newest retained message rather than the last to arrive, as Nightjar does.
-    pub(crate) knows_order: bool,
+    pub(crate) keeps_newest_value: bool,
     pub(crate) max_topic_length: usize,
     pub(crate) max_topic_levels: usize,
     /// For how many milliseconds sent messages are remembered, if the remote may send them back.
@@ -21,7 +21,7 @@ pub(crate) struct RemoteLimits {
 
 impl RemoteLimits {
     /// A remote without QoS 2 may close the connection at PUBREL.
-    pub(super) fn takes_pubrel(&self) -> bool {
+    pub(super) fn supports_pubrel(&self) -> bool {
         self.max_qos == QoS::ExactlyOnce
     }
 }

@@ -30,21 +30,21 @@ mod trial;
 
 use self::ack_order::AckOrder;
 pub(super) use self::events::{DeadLetterReason, SpliceError, SpliceEvent};
-pub(super) use self::handover::{Handover, Leaving};
+pub(super) use self::handover::{Handover, SessionDrain};
 pub(super) use self::limits::{LocalLimits, RemoteLimits};
-use self::pacer::Outgoing;
+use self::pacer::OutgoingMessage;
 pub(super) use self::pacer::Pacer;
 use super::echo::Echoes;
 use crate::Count;
 use crate::counts::Counts;
-use crate::mqtt::memory::Identifiers;
+use crate::mqtt::memory::HeldIdentifiers;
 use crate::mqtt::overlap::Overlaps;
 use crate::mqtt::retained::Reconciler;
 use crate::mqtt::selection;
 pub(super) use crate::mqtt::splice::rate_limit::SendRateLimit;
 pub(super) use crate::mqtt::splice::refusals::RefusalTracker;
-pub(super) use crate::mqtt::splice::trial::Trial;
-use crate::ways::OwnWay;
+pub(super) use crate::mqtt::splice::trial::SuspectTrial;
+use crate::parallel::ParallelView;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::OtherWay;
 use nightjar_mqtt::{PacketType, PublishRef, QoS, ReasonCode, Version, encode_ack};
@@ -63,7 +63,7 @@ pub(super) enum Forwarding {
 
 /// The features of the messages that the remote has acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Proven {
+pub(super) struct ProvenFeatures {
     pub(super) qos2: bool,
     pub(super) retain: bool,
 }
@@ -81,8 +81,8 @@ pub(crate) struct Buffers {
 
 /// A message that the remote has not acknowledged.
 #[derive(Clone, Copy, Debug)]
-struct Sent {
-    message: Outgoing,
+struct SentMessage {
+    message: OutgoingMessage,
     /// The QoS with which the message was sent.
     qos: QoS,
     /// Hashes of the topic and the payload, if the message was sent with the retain flag.
@@ -102,14 +102,14 @@ pub(super) struct Splice {
     local: LocalLimits,
     echoes: Option<Echoes>,
     /// Messages that the remote has not acknowledged, in sending order.
-    unacknowledged: VecDeque<Sent>,
+    unacknowledged: VecDeque<SentMessage>,
     /// The remote has acknowledged a message that was sent after the oldest unacknowledged one.
     is_overtaken: bool,
     /// The packet identifier of the message that becomes a dead letter when this broker delivers it, and the reason.
-    given_up: Option<(u16, DeadLetterReason)>,
+    pending_dead_letter: Option<(u16, DeadLetterReason)>,
     /// Counts the outgoing messages.
     last_order: u64,
-    proven: Proven,
+    proven: ProvenFeatures,
     /// The remote has answered a QoS 2 message with PUBACK.
     lacks_qos2: bool,
     ack_order: AckOrder,
@@ -117,19 +117,19 @@ pub(super) struct Splice {
     pub(super) pacer: Pacer,
     pub(super) rejections: rejections::Rejections,
     /// Set while the connection tests whether the remote accepts messages other than the suspect.
-    pub(super) trial: Option<Trial>,
+    pub(super) trial: Option<SuspectTrial>,
     /// This bridge's view of the other bridges to the same remote.
-    pub(super) way: OwnWay,
+    pub(super) parallel: ParallelView,
     pub(super) selector: Option<Arc<Selector>>,
     pub(super) filtered: Arc<Count>,
     /// Packet identifiers that the remote may hold.
-    pub(super) identifiers: Identifiers,
+    pub(super) identifiers: HeldIdentifiers,
     /// Identifiers for which the bridge has sent its own PUBREL to the remote. Their PUBCOMP is not forwarded.
     released_ids: HashSet<u16>,
     /// How many PUBREL packets this broker has yet to send.
-    unreleased: usize,
+    awaited_pubrels: usize,
     /// How many forwarded PUBREL packets await PUBCOMP.
-    uncompleted: usize,
+    awaited_pubcomps: usize,
     /// The bridge's own packets await their responses, so outgoing messages wait. Acknowledgements still pass.
     pub(super) is_opening: bool,
     /// The input from this broker starts with a packet that has to wait.
@@ -147,7 +147,7 @@ pub(super) struct Splice {
     pub(super) overlaps: Overlaps,
     pub(super) reconciler: Reconciler,
     /// Set while the connection empties a session for a change of the client ID.
-    pub(super) leaving: Option<Leaving>,
+    pub(super) session_drain: Option<SessionDrain>,
     /// The last messages that such a session has delivered.
     pub(super) handover: Handover,
     /// Set if the remote has its own bridge to this broker.
@@ -186,22 +186,22 @@ impl Splice {
             local,
             unacknowledged: VecDeque::new(),
             is_overtaken: false,
-            given_up: None,
+            pending_dead_letter: None,
             last_order: 0,
-            proven: Proven::default(),
+            proven: ProvenFeatures::default(),
             lacks_qos2: false,
             ack_order: AckOrder::default(),
             forwarding: Forwarding::Both,
             pacer: Pacer::default(),
             rejections: rejections::Rejections::default(),
             trial: None,
-            way: OwnWay::default(),
+            parallel: ParallelView::default(),
             selector: None,
             filtered: Arc::default(),
-            identifiers: Identifiers::default(),
+            identifiers: HeldIdentifiers::default(),
             released_ids: HashSet::new(),
-            unreleased: 0,
-            uncompleted: 0,
+            awaited_pubrels: 0,
+            awaited_pubcomps: 0,
             is_opening: false,
             is_blocked: false,
             is_finishing: false,
@@ -211,7 +211,7 @@ impl Splice {
             refusals: Default::default(),
             overlaps: Overlaps::default(),
             reconciler,
-            leaving: None,
+            session_drain: None,
             handover: Handover::new(),
             reverse_bridge: None,
             unsolicited_ids: HashSet::new(),
@@ -238,8 +238,8 @@ impl Splice {
     }
 
     /// Turns the first outgoing message into a dead letter if it has this packet identifier.
-    pub(super) fn give_up(&mut self, packet_id: u16, why: DeadLetterReason) {
-        self.given_up = Some((packet_id, why));
+    pub(super) fn schedule_dead_letter(&mut self, packet_id: u16, why: DeadLetterReason) {
+        self.pending_dead_letter = Some((packet_id, why));
     }
 
     /// The oldest message that the remote has not acknowledged.
@@ -264,12 +264,12 @@ impl Splice {
 
     /// Whether this broker has sent PUBREL for each PUBREC.
     pub(super) fn is_released(&self) -> bool {
-        self.unreleased == 0
+        self.awaited_pubrels == 0
     }
 
     /// Whether a PUBREL is unanswered, and the remote is not known to support QoS 2.
     pub(super) fn may_lack_pubrel(&self) -> bool {
-        self.uncompleted > 0 && !self.proven.qos2
+        self.awaited_pubcomps > 0 && !self.proven.qos2
     }
 
     /// Whether one of the bridge's own PUBREL packets still awaits PUBCOMP.
@@ -293,7 +293,7 @@ impl Splice {
     }
 
     /// The features that have worked on this connection.
-    pub(super) fn proven(&self) -> Proven {
+    pub(super) fn proven(&self) -> ProvenFeatures {
         self.proven
     }
 
@@ -303,8 +303,8 @@ impl Splice {
 
     /// Records that the remote has restarted with older data. It may hold any packet identifier from an old exchange,
     /// except those of in-flight messages. Messages from the sequence `next` on are new to the remote.
-    pub(super) fn remote_has_gone_back(&mut self, next: u64) {
-        self.identifiers.doubt(next);
+    pub(super) fn on_remote_reverted(&mut self, next: u64) {
+        self.identifiers.mark_uncertain(next);
         for sent in &self.unacknowledged {
             self.identifiers.needs_release(sent.message.packet_id);
         }
@@ -337,7 +337,7 @@ impl Splice {
 
     /// Why `exclude` or `filter` removes a message with the local topic `name`.
     #[inline]
-    fn objection(
+    fn exclusion_reason(
         &self,
         direction: Direction,
         name: &str,
@@ -345,9 +345,13 @@ impl Splice {
     ) -> Result<Option<&'static str>, String> {
         match self.selector.as_deref() {
             None => Ok(None),
-            selector => {
-                selection::objection(selector, direction, name, &outgoing::original_message(publish, ""), self.wall)
-            }
+            selector => selection::exclusion_reason(
+                selector,
+                direction,
+                name,
+                &outgoing::original_message(publish, ""),
+                self.wall,
+            ),
         }
     }
 

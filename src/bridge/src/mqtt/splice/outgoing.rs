@@ -3,8 +3,8 @@
 use crate::mqtt::memory::hash_value;
 use crate::mqtt::retained::{stamp_of, value_entry};
 use crate::mqtt::selection;
-use crate::mqtt::splice::pacer::Outgoing;
-use crate::mqtt::splice::{Buffers, DeadLetterReason, Sent, Splice, SpliceError, SpliceEvent};
+use crate::mqtt::splice::pacer::OutgoingMessage;
+use crate::mqtt::splice::{Buffers, DeadLetterReason, SentMessage, Splice, SpliceError, SpliceEvent};
 use nightjar_base::{Tick, Wall, fnv1a};
 use nightjar_broker::internal::StoredEntry;
 use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, OtherWay};
@@ -20,7 +20,7 @@ use std::ops::Range;
 impl Splice {
     /// Whether the remote's own bridge also forwards this outgoing PUBLISH.
     #[inline]
-    pub(super) fn other_way(&self, frame: &Frame<'_>) -> Result<OtherWay, SpliceError> {
+    pub(super) fn reverse_bridge_copy(&self, frame: &Frame<'_>) -> Result<OtherWay, SpliceError> {
         let Some(ask) = &self.reverse_bridge else { return Ok(OtherWay::None) };
         let publish = decode_publish_from_server(frame, Version::V5).map_err(SpliceError::Local)?;
         let name = String::from_utf8_lossy(publish.topic);
@@ -28,21 +28,22 @@ impl Splice {
     }
 
     /// Acknowledges a message that the remote does not need.
-    pub(super) fn leave_out(&mut self, publish: &PublishRef<'_>, out: &mut Buffers) {
+    pub(super) fn discard(&mut self, publish: &PublishRef<'_>, out: &mut Buffers) {
         Self::ack_dropped(publish.packet_id, publish.qos, out);
-        self.release_given_up(publish, out);
+        self.release_abandoned(publish, out);
     }
 
     /// Turns a message into a dead letter without sending it. QoS 0 messages and replayed values are only discarded.
-    fn skip(&mut self, publish: &PublishRef<'_>, name: &str, why: DeadLetterReason, out: &mut Buffers) {
+    fn set_aside(&mut self, publish: &PublishRef<'_>, name: &str, why: DeadLetterReason, out: &mut Buffers) {
         if publish.qos == QoS::AtMostOnce || publish.properties.identifiers > 0 {
-            return self.leave_out(publish, out);
+            return self.discard(publish, out);
         }
         self.dead_letter(publish, name, why);
-        self.release_given_up(publish, out);
+        self.release_abandoned(publish, out);
     }
 
-    /// Whether the remote needs a retained message that this broker has queued again. `retain`: the remote would retain it.
+    /// Whether the remote needs a retained message that this broker has queued again. `retain`: the remote would retain
+    /// it.
     fn needs_replayed(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> bool {
         let entry = value_entry(&self.rules, names, publish.payload);
         let is_in_flight = self.unacknowledged.iter().any(|sent| sent.value == Some(entry));
@@ -56,43 +57,49 @@ impl Splice {
         let Some((number, renamed)) = self.rules.map(Direction::Out, &name) else {
             // The message was queued for a rule that has since been deleted.
             self.counts.unmatched.add(1);
-            self.skip(&publish, &name, DeadLetterReason::Unmatched, out);
+            self.set_aside(&publish, &name, DeadLetterReason::Unmatched, out);
             return Ok(());
         };
         let retain = publish.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
         let is_replayed = publish.properties.identifiers > 0;
-        let objection = self.objection(Direction::Out, &name, &publish);
-        if objection != Ok(None) {
-            let (count, why) = match objection {
+        let exclusion = self.exclusion_reason(Direction::Out, &name, &publish);
+        if exclusion != Ok(None) {
+            let (count, why) = match exclusion {
                 Ok(_) => (&*self.filtered, DeadLetterReason::Filtered),
                 Err(_) => (&self.counts.refused, DeadLetterReason::Expression),
             };
             count.add(u64::from(!is_replayed));
             self.reconciler.has_withheld_value |= retain;
-            self.skip(&publish, &name, why, out);
+            self.set_aside(&publish, &name, why, out);
             return Ok(());
         }
         if (is_replayed && !self.needs_replayed(&publish, (&renamed, &name), retain))
-            || self.way.has_better(&self.rules, Direction::Out, (&name, &renamed), retain)
+            || self.parallel.has_preferred_copy(&self.rules, Direction::Out, (&name, &renamed), retain)
         {
-            self.leave_out(&publish, out);
+            self.discard(&publish, out);
             return Ok(());
         }
         if publish.qos > QoS::AtMostOnce
             // The pending dead letter is the first message, unless it has left the queue.
-            && let Some((_, why)) = self.given_up.take().filter(|(packet_id, _)| *packet_id == publish.packet_id)
+            && let Some((_, why)) =
+                self.pending_dead_letter.take().filter(|(packet_id, _)| *packet_id == publish.packet_id)
         {
-            let count = if why == DeadLetterReason::ClosedAt { &self.counts.closed_at } else { &self.counts.refused };
+            let count =
+                if why == DeadLetterReason::CausedDisconnect { &self.counts.closed_at } else { &self.counts.refused };
             count.add(1);
             self.dead_letter(&publish, &name, why);
-            self.release_given_up(&publish, out);
+            self.release_abandoned(&publish, out);
             return Ok(());
         }
         self.last_order += 1;
-        let message =
-            Outgoing { packet_id: publish.packet_id, topic: fnv1a(publish.topic), order: self.last_order, retain };
+        let message = OutgoingMessage {
+            packet_id: publish.packet_id,
+            topic: fnv1a(publish.topic),
+            order: self.last_order,
+            retain,
+        };
         if publish.qos == QoS::AtMostOnce
-            || !(self.rejections.defers(message, publish.qos) || self.pacer.holds(message, self.now))
+            || !(self.rejections.defer_if_needed(message, publish.qos) || self.pacer.hold_if_needed(message, self.now))
         {
             self.send(&publish, message, (number, &name, &renamed), out);
         }
@@ -101,7 +108,7 @@ impl Splice {
 
     /// Takes a message that the pacer has held and that may be sent now.
     #[inline]
-    pub(crate) fn next_paced(&mut self) -> Option<Outgoing> {
+    pub(crate) fn next_paced(&mut self) -> Option<OutgoingMessage> {
         self.next_paced_at()
             .filter(|at| *at <= self.now)
             .and_then(|_| self.rejections.due.pop_front().or_else(|| self.pacer.next(self.now)))
@@ -118,14 +125,14 @@ impl Splice {
     /// Sends a message from [`Self::next_paced`]. `stored` is that message, read from the queue again.
     pub(crate) fn send_paced(
         &mut self,
-        message: Outgoing,
+        message: OutgoingMessage,
         stored: &Message,
         out: &mut Buffers,
     ) -> Result<(), SpliceError> {
         let expiry = stored.expires.map(|at| seconds_left(at.0, self.wall));
         let (topic, properties, payload) = (stored.topic().as_bytes(), stored.properties(), stored.payload());
         // An earlier connection may have delivered a message that this one only held.
-        let Outgoing { packet_id, retain, .. } = message;
+        let OutgoingMessage { packet_id, retain, .. } = message;
         let delivery = Delivery { qos: stored.qos, retain, dup: true, packet_id, identifiers: &[], alias: None };
         let mut bytes = Vec::new();
         encode_publish(Version::V5, &PublishParts { topic, properties, payload, expiry }, &delivery, &mut bytes);
@@ -136,7 +143,7 @@ impl Splice {
         let (before, in_flight) = (out.remote.len(), self.in_flight());
         match self.rules.map(Direction::Out, stored.topic()).filter(|_| !stored.is_expired(self.wall)) {
             Some((number, renamed)) => self.send(&publish, message, (number, stored.topic(), &renamed), out),
-            None => self.skip(&publish, stored.topic(), DeadLetterReason::Expired, out),
+            None => self.set_aside(&publish, stored.topic(), DeadLetterReason::Expired, out),
         }
         self.rate_limit.record_sent(out.remote.len() - before, self.now);
         if self.in_flight() == in_flight {
@@ -149,21 +156,21 @@ impl Splice {
     /// Sends a control message. This broker has not delivered it yet, so it borrows the packet identifier of `held`.
     pub(crate) fn send_control(
         &mut self,
-        held: Outgoing,
+        held: OutgoingMessage,
         entry: &StoredEntry,
         out: &mut Buffers,
     ) -> Result<(), SpliceError> {
         let Some((number, _)) = self.rules.map(Direction::Out, entry.message.topic()) else { return Ok(()) };
         let mut stored = Message::clone(&entry.message);
         (stored.qos, stored.retain) = (QoS::AtLeastOnce, entry.retain);
-        if selection::objection(self.selector.as_deref(), Direction::Out, stored.topic(), &stored, self.wall)
+        if selection::exclusion_reason(self.selector.as_deref(), Direction::Out, stored.topic(), &stored, self.wall)
             != Ok(None)
         {
             return Ok(());
         }
         let retain = entry.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
         let events = self.events.len();
-        self.send_paced(Outgoing { topic: fnv1a(stored.topic_bytes()), retain, ..held }, &stored, out)?;
+        self.send_paced(OutgoingMessage { topic: fnv1a(stored.topic_bytes()), retain, ..held }, &stored, out)?;
         // A message that cannot be sent becomes a dead letter later, under its own identifier.
         self.events.truncate(events);
         self.rejections.control = (self.in_flight() > 0).then_some((held.packet_id, entry.sequence));
@@ -174,13 +181,14 @@ impl Splice {
     fn send(
         &mut self,
         publish: &PublishRef<'_>,
-        mut message: Outgoing,
+        mut message: OutgoingMessage,
         (number, name, renamed): (usize, &str, &str),
         out: &mut Buffers,
     ) {
         let qos = publish.qos.min(self.remote.max_qos);
         let is_newest = || {
-            self.remote.knows_order || !self.reconciler.tracker.has_newer((renamed, name), stamp_of(publish), self.wall)
+            self.remote.keeps_newest_value
+                || !self.reconciler.tracker.has_newer((renamed, name), stamp_of(publish), self.wall)
         };
         // The remote may keep either copy of a retransmission, so a value that it has acknowledged keeps its flag.
         let is_known = || {
@@ -193,10 +201,10 @@ impl Splice {
         let mut scratch = std::mem::take(&mut self.scratch);
         let properties = self.forwarded_properties(Direction::Out, publish, &mut scratch);
         let (properties, expiry) = match publish.properties.user(ORIGINAL_EXPIRY_PROPERTY) {
-            Some(own) => {
-                let mut young = Vec::new();
-                without_user(properties, ORIGINAL_EXPIRY_PROPERTY, &mut young);
-                (Cow::Owned(young), own.parse().ok().map(|at| seconds_left(at, self.wall)))
+            Some(original_expiry) => {
+                let mut without_expiry = Vec::new();
+                without_user(properties, ORIGINAL_EXPIRY_PROPERTY, &mut without_expiry);
+                (Cow::Owned(without_expiry), original_expiry.parse().ok().map(|at| seconds_left(at, self.wall)))
             }
             None => (Cow::Borrowed(properties), publish.properties.message_expiry),
         };
@@ -226,12 +234,12 @@ impl Splice {
         if !fits {
             self.counts.too_large.add(1);
             self.dead_letter(publish, name, DeadLetterReason::TooLarge);
-            self.release_given_up(publish, out);
+            self.release_abandoned(publish, out);
             return;
         }
         self.pacer.sent(message, self.now);
-        if let Some(leaving) = &mut self.leaving {
-            leaving.record_sent(publish, renamed);
+        if let Some(session_drain) = &mut self.session_drain {
+            session_drain.record_sent(publish, renamed);
         }
         self.counts.rules[number].sent.add(publish.payload.len());
         if let Some(echoes) = &mut self.echoes {
@@ -250,21 +258,21 @@ impl Splice {
         }
         if qos == QoS::AtMostOnce {
             // The remote does not acknowledge QoS 0.
-            value.into_iter().for_each(|value| self.reconciler.tracker.values.record_entry(value));
+            value.into_iter().for_each(|value| self.reconciler.tracker.values.record_delivered(value));
             Self::ack_dropped(publish.packet_id, publish.qos, out);
             return;
         }
         if qos < publish.qos {
             self.downgraded_ids.insert(publish.packet_id);
         }
-        self.unacknowledged.push_back(Sent { message, qos, value, size });
+        self.unacknowledged.push_back(SentMessage { message, qos, value, size });
         self.timed_message.get_or_insert((publish.packet_id, self.now));
     }
 
     /// Whether this bridge sends QoS 2 messages. If not, the remote holds no identifiers, and may not support PUBREL.
     fn uses_qos2(&self) -> bool {
         let has_qos2 = |rule: &TopicRule| rule.carries(Direction::Out) && rule.qos() == QoS::ExactlyOnce;
-        self.remote.takes_pubrel() && self.rules.rules().iter().any(has_qos2)
+        self.remote.supports_pubrel() && self.rules.rules().iter().any(has_qos2)
     }
 
     /// Completes the exchanges that were open when the bridge switched from this session to another broker. Some
@@ -280,8 +288,8 @@ impl Splice {
 
     /// Sends PUBREL for a QoS 2 message that will not be retransmitted. If the remote has received the message, it
     /// would otherwise treat the next one with this identifier as a duplicate.
-    fn release_given_up(&mut self, publish: &PublishRef<'_>, out: &mut Buffers) {
-        if publish.dup && publish.qos == QoS::ExactlyOnce && self.remote.takes_pubrel() {
+    fn release_abandoned(&mut self, publish: &PublishRef<'_>, out: &mut Buffers) {
+        if publish.dup && publish.qos == QoS::ExactlyOnce && self.remote.supports_pubrel() {
             release(self.remote.version, publish.packet_id, &mut self.released_ids, out);
         }
     }

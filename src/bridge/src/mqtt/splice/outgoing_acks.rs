@@ -1,17 +1,17 @@
 //! The acknowledgements of messages that were sent to the remote.
 
-use super::refusals::Answer;
-use super::rejections::Held;
-use super::{Buffers, DeadLetterReason, Sent, Splice, SpliceError, SpliceEvent};
+use super::refusals::Acknowledgement;
+use super::rejections::HeldMessage;
+use super::{Buffers, DeadLetterReason, SentMessage, Splice, SpliceError, SpliceEvent};
 use nightjar_mqtt::{PacketType, QoS, ReasonCode, Version, encode_ack};
 
 impl Splice {
     /// Handles a PUBREL from this broker.
     pub(super) fn forward_pubrel(&mut self, packet_id: u16, out: &mut Buffers) {
-        self.unreleased = self.unreleased.saturating_sub(1);
-        if self.remote.takes_pubrel() {
+        self.awaited_pubrels = self.awaited_pubrels.saturating_sub(1);
+        if self.remote.supports_pubrel() {
             self.expect_pubcomp(packet_id);
-            self.uncompleted += 1;
+            self.awaited_pubcomps += 1;
             encode_ack(PacketType::PubRel, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
         } else {
             // The remote received the message with QoS 1 and has acknowledged it.
@@ -20,8 +20,8 @@ impl Splice {
     }
 
     fn expect_pubcomp(&mut self, packet_id: u16) {
-        if let Some(leaving) = &mut self.leaving {
-            leaving.incomplete.insert(packet_id);
+        if let Some(session_drain) = &mut self.session_drain {
+            session_drain.incomplete.insert(packet_id);
         }
     }
 
@@ -56,14 +56,14 @@ impl Splice {
     }
 
     /// Removes a message that the remote has answered.
-    fn take_sent(&mut self, packet_id: u16) -> Option<Sent> {
+    fn take_sent(&mut self, packet_id: u16) -> Option<SentMessage> {
         let index = self.unacknowledged.iter().position(|sent| sent.message.packet_id == packet_id)?;
         self.is_overtaken = index > 0;
         self.unacknowledged.remove(index)
     }
 
     /// Forwards a final acknowledgement from the remote to this broker.
-    fn finish_outgoing(&mut self, (kind, packet_id, reason): Answer, out: &mut Buffers) {
+    fn finish_outgoing(&mut self, (kind, packet_id, reason): Acknowledgement, out: &mut Buffers) {
         let sent = self.take_sent(packet_id);
         if let Some(sent) = sent {
             self.pacer.finished(sent.message);
@@ -82,12 +82,12 @@ impl Splice {
         }
         let kind = if self.downgraded_ids.remove(&packet_id) { PacketType::PubRec } else { kind };
         let qos = if kind == PacketType::PubRec { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
-        if let Some(Sent { message, .. }) = sent {
-            let held = Held { message, qos, reason: Some(reason) };
+        if let Some(SentMessage { message, .. }) = sent {
+            let held = HeldMessage { message, qos, reason: Some(reason) };
             match reason.is_error() {
                 false => self.rejections.accepted(message),
                 // These connections end only when their messages are finished.
-                true if self.trial.is_some() || self.leaving.is_some() => self.rejections.dead.push(held),
+                true if self.trial.is_some() || self.session_drain.is_some() => self.rejections.dead_letters.push(held),
                 true => self.rejections.rejected(held, self.now),
             }
             self.collect_rejected();
@@ -98,13 +98,13 @@ impl Splice {
         self.counts.acknowledged.add(1);
         self.acknowledged = true;
         if let Some(value) = sent.and_then(|sent| sent.value) {
-            self.reconciler.tracker.values.record_entry(value);
+            self.reconciler.tracker.values.record_delivered(value);
             self.proven.retain = true;
         }
         if let Some(trial) = &mut self.trial {
             trial.acknowledged(packet_id);
         }
-        self.unreleased += usize::from(kind == PacketType::PubRec);
+        self.awaited_pubrels += usize::from(kind == PacketType::PubRec);
         encode_ack(kind, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
     }
 
@@ -112,7 +112,7 @@ impl Splice {
     fn lower_qos(&mut self) {
         if self.remote.max_qos == QoS::ExactlyOnce {
             (self.remote.max_qos, self.lacks_qos2) = (QoS::AtLeastOnce, true);
-            self.events.push(SpliceEvent::WithoutQos2);
+            self.events.push(SpliceEvent::Qos2Unsupported);
         }
     }
 
@@ -122,7 +122,7 @@ impl Splice {
         self.timed_message.take_if(|(timed, _)| *timed == packet_id);
         if !reason.is_error() {
             self.counts.acknowledged.add(1);
-            sent.value.into_iter().for_each(|value| self.reconciler.tracker.values.record_entry(value));
+            sent.value.into_iter().for_each(|value| self.reconciler.tracker.values.record_delivered(value));
             self.rejections.accepted(sent.message);
             self.events.push(SpliceEvent::ControlAccepted { sequence });
         }
@@ -130,7 +130,7 @@ impl Splice {
 
     /// Reports as dead letters the rejected messages that are at fault.
     pub(crate) fn collect_rejected(&mut self) {
-        for Held { message, qos, reason } in self.rejections.dead.drain(..) {
+        for HeldMessage { message, qos, reason } in self.rejections.dead_letters.drain(..) {
             self.counts.refused.add(1);
             let why = DeadLetterReason::Refused(reason.unwrap_or(ReasonCode::UnspecifiedError));
             self.events.push(SpliceEvent::DeadLetter { packet_id: message.packet_id, qos, why, message: None });

@@ -1,19 +1,20 @@
 //! Paces the topics that the remote refuses temporarily, without closing the connection or delaying other topics.
 //!
-//! A refused message stays in this broker's queue, unacknowledged, and later messages of its topic wait behind it. Only their
-//! packet identifiers are kept here, so the send window bounds the memory. After a delay the topic restarts with one
-//! message in flight, and each accepted message allows one more.
+//! A refused message stays in this broker's queue, unacknowledged, and later messages of its topic wait behind it. Only
+//! their packet identifiers are kept here, so the send window bounds the memory. After a delay the topic restarts with
+//! one message in flight, and each accepted message allows one more.
 
 use nightjar_base::{Tick, millis};
 use nightjar_config::internal::Bridge;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
-/// Consecutive refusals of a topic after which its message becomes a suspect, if the remote accepts other topics meanwhile.
+/// Consecutive refusals of a topic after which its message becomes a suspect, if the remote accepts other topics
+/// meanwhile.
 const MAX_REFUSALS: u32 = 8;
 
 /// An outgoing message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingMessage {
     pub(crate) packet_id: u16,
     /// The hash of the local topic.
     pub(super) topic: u64,
@@ -24,9 +25,9 @@ pub(crate) struct Outgoing {
 
 /// A topic whose messages wait.
 #[derive(Debug, Default)]
-struct Throttled {
+struct ThrottledTopic {
     /// Sorted by `order`.
-    waiting: VecDeque<Outgoing>,
+    waiting: VecDeque<OutgoingMessage>,
     in_flight: usize,
     /// How many messages may be in flight.
     window: usize,
@@ -41,13 +42,13 @@ struct Throttled {
     newest_retained: u64,
 }
 
-impl Throttled {
-    fn push(&mut self, message: Outgoing) {
+impl ThrottledTopic {
+    fn push(&mut self, message: OutgoingMessage) {
         self.waiting.insert(self.waiting.partition_point(|waiting| waiting.order < message.order), message);
         self.record_retained(message);
     }
 
-    fn record_retained(&mut self, message: Outgoing) {
+    fn record_retained(&mut self, message: OutgoingMessage) {
         if message.retain {
             self.newest_retained = self.newest_retained.max(message.order);
         }
@@ -65,7 +66,7 @@ pub(crate) struct Pacer {
     timeout_ms: u64,
     /// The minimum time between retained messages on one topic; 0 for none.
     retained_interval_ms: u64,
-    topics: HashMap<u64, Throttled>,
+    topics: HashMap<u64, ThrottledTopic>,
     /// When each topic may send its next message, unless it waits for an acknowledgement.
     schedule: BTreeSet<(Tick, u64)>,
     /// When the next retained message may be sent, by topic, and the same entries in order of expiry.
@@ -87,7 +88,7 @@ impl Pacer {
 
     /// Holds a new message if it must wait. Returns whether the message is held.
     #[inline]
-    pub(super) fn holds(&mut self, message: Outgoing, now: Tick) -> bool {
+    pub(super) fn hold_if_needed(&mut self, message: OutgoingMessage, now: Tick) -> bool {
         if self.topics.is_empty() && self.retained_until.is_empty() {
             return false;
         }
@@ -95,7 +96,7 @@ impl Pacer {
         if !is_early && !self.topics.contains_key(&message.topic) {
             return false;
         }
-        let unlimited = || Throttled { window: usize::MAX, ..Throttled::default() };
+        let unlimited = || ThrottledTopic { window: usize::MAX, ..ThrottledTopic::default() };
         self.topics.entry(message.topic).or_insert_with(unlimited).push(message);
         self.reschedule(message.topic);
         true
@@ -103,7 +104,7 @@ impl Pacer {
 
     /// Records that a message was sent.
     #[inline]
-    pub(super) fn sent(&mut self, message: Outgoing, now: Tick) {
+    pub(super) fn sent(&mut self, message: OutgoingMessage, now: Tick) {
         if self.retained_interval_ms == 0 || !message.retain {
             return;
         }
@@ -120,7 +121,7 @@ impl Pacer {
 
     /// Records the final outcome of a message.
     #[inline]
-    pub(super) fn finished(&mut self, message: Outgoing) {
+    pub(super) fn finished(&mut self, message: OutgoingMessage) {
         self.accepted += 1;
         self.suspect.take_if(|suspect| *suspect == message.packet_id);
         if self.topics.is_empty() {
@@ -137,9 +138,14 @@ impl Pacer {
 
     /// Schedules a refused message for a retry. `in_flight` has the other unacknowledged messages. Returns false if
     /// waiting has not helped, so that the connection should end and the message be examined.
-    pub(super) fn refused(&mut self, message: Outgoing, in_flight: impl Iterator<Item = Outgoing>, now: Tick) -> bool {
+    pub(super) fn refused(
+        &mut self,
+        message: OutgoingMessage,
+        in_flight: impl Iterator<Item = OutgoingMessage>,
+        now: Tick,
+    ) -> bool {
         let topic = self.topics.entry(message.topic).or_insert_with(|| {
-            let mut topic = Throttled { in_flight: 1, ..Throttled::default() };
+            let mut topic = ThrottledTopic { in_flight: 1, ..ThrottledTopic::default() };
             for other in in_flight.filter(|other| other.topic == message.topic) {
                 topic.in_flight += 1;
                 topic.record_retained(other);
@@ -164,9 +170,9 @@ impl Pacer {
         !(is_singled_out || has_timed_out || self.suspect == Some(message.packet_id))
     }
 
-    /// Takes a message that may be sent now. A superseded retained message loses its flag: it then needs no interval, and
-    /// cannot overwrite a newer value that overtook it.
-    pub(super) fn next(&mut self, now: Tick) -> Option<Outgoing> {
+    /// Takes a message that may be sent now. A superseded retained message loses its flag: it then needs no interval,
+    /// and cannot overwrite a newer value that overtook it.
+    pub(super) fn next(&mut self, now: Tick) -> Option<OutgoingMessage> {
         let &(_, key) = self.schedule.first().filter(|(at, _)| *at <= now)?;
         let topic = self.topics.get_mut(&key)?;
         let mut message = topic.waiting.pop_front()?;
@@ -208,8 +214,8 @@ mod tests {
     use std::iter::{empty, from_fn};
     use std::time::Duration;
 
-    fn message(topic: u64, packet_id: u16, retain: bool) -> Outgoing {
-        Outgoing { packet_id, topic, order: packet_id.into(), retain }
+    fn message(topic: u64, packet_id: u16, retain: bool) -> OutgoingMessage {
+        OutgoingMessage { packet_id, topic, order: packet_id.into(), retain }
     }
 
     fn due(pacer: &mut Pacer, now: u64) -> Vec<(u16, bool)> {
@@ -220,22 +226,24 @@ mod tests {
     fn a_refused_topic_restarts_in_order_with_a_growing_window() {
         let mut pacer = Pacer::new(&Bridge::default());
         assert!(pacer.refused(message(7, 1, false), [message(7, 2, false)].into_iter(), Tick(0)));
-        assert!(pacer.holds(message(7, 3, false), Tick(0)) && !pacer.holds(message(8, 4, false), Tick(0)));
+        assert!(
+            pacer.hold_if_needed(message(7, 3, false), Tick(0)) && !pacer.hold_if_needed(message(8, 4, false), Tick(0))
+        );
         assert!(pacer.refused(message(7, 2, false), empty(), Tick(1)));
         assert_eq!((due(&mut pacer, 999), pacer.next_at()), (vec![], Some(Tick(1_000))));
         assert_eq!((due(&mut pacer, 1_000), pacer.next_at()), (vec![(1, false)], None));
         pacer.finished(message(7, 1, false));
         assert_eq!(due(&mut pacer, 1_001), [(2, false), (3, false)]);
         pacer.finished(message(7, 2, false));
-        assert!(!pacer.holds(message(7, 5, false), Tick(1_002)));
+        assert!(!pacer.hold_if_needed(message(7, 5, false), Tick(1_002)));
     }
 
     #[test]
     fn only_the_newest_retained_message_waits_for_the_interval() {
         let mut pacer = Pacer::new(&Bridge { retained_interval: Some(Duration::from_secs(1)), ..Bridge::default() });
         pacer.sent(message(7, 1, true), Tick(0));
-        assert!((2..=4).all(|packet_id| pacer.holds(message(7, packet_id, true), Tick(0))));
-        assert!(!pacer.holds(message(8, 5, true), Tick(0)));
+        assert!((2..=4).all(|packet_id| pacer.hold_if_needed(message(7, packet_id, true), Tick(0))));
+        assert!(!pacer.hold_if_needed(message(8, 5, true), Tick(0)));
         assert_eq!(due(&mut pacer, 0), [(2, false), (3, false)]);
         assert_eq!((due(&mut pacer, 999), due(&mut pacer, 1_000)), (vec![], vec![(4, true)]));
         pacer.sent(message(9, 6, true), Tick(1_000));

@@ -39,17 +39,17 @@ mod tests {
 
     #[test]
     fn burst_is_limited_to_a_tenth_of_a_second() {
-        let mut pace = SendRateLimit::new(100, 0);
-        let mut went = 0;
+        let mut limit = SendRateLimit::new(100, 0);
+        let mut sent = 0;
         for now in (0..1_000).map(Tick) {
-            while pace.wait_until(now).is_none() {
-                pace.record_sent(1_000_000, now);
-                went += 1;
+            while limit.wait_until(now).is_none() {
+                limit.record_sent(1_000_000, now);
+                sent += 1;
             }
         }
-        assert!((100..=111).contains(&went), "{went}");
-        let mut free = SendRateLimit::default();
-        free.record_sent(usize::MAX, Tick(7));
-        assert_eq!(free.wait_until(Tick(7)), None);
+        assert!((100..=111).contains(&sent), "{sent}");
+        let mut unlimited = SendRateLimit::default();
+        unlimited.record_sent(usize::MAX, Tick(7));
+        assert_eq!(unlimited.wait_until(Tick(7)), None);
     }
 }

@@ -12,28 +12,28 @@ use nightjar_mqtt::{PacketType, ReasonCode};
 /// Connections ended by one message before its refusal is compared with other messages.
 const MAX_REFUSALS: u32 = 5;
 /// How long a held refusal waits for the acknowledgement of another message.
-const RETRY_AFTER_MS: u64 = 5_000;
+const HOLD_TIMEOUT_MS: u64 = 5_000;
 
 /// An acknowledgement: packet type, packet identifier and reason.
-pub(super) type Answer = (PacketType, u16, ReasonCode);
+pub(super) type Acknowledgement = (PacketType, u16, ReasonCode);
 
 /// Tracks one message that is refused repeatedly. It outlives connections, as packet identifiers of unacknowledged
 /// messages do.
 #[derive(Debug, Default)]
 pub(crate) struct RefusalTracker {
     suspect: Option<u16>,
-    closes: u32,
+    closed_connections: u32,
     /// Another message was accepted after the refusal, on the previous connection.
     others_accepted: bool,
     /// The refusal on this connection, which waits for another message.
-    held_refusal: Option<(Answer, Tick)>,
+    held_refusal: Option<(Acknowledgement, Tick)>,
 }
 
 /// The consequences of an acknowledgement.
 #[derive(Debug, Default)]
-pub(super) struct Answers {
+pub(super) struct AckOutcome {
     /// The final acknowledgements to forward: the current one, and possibly a held refusal.
-    pub(super) answers: [Option<Answer>; 2],
+    pub(super) answers: [Option<Acknowledgement>; 2],
     /// If set, the connection must then end for this reason.
     pub(super) close_reason: Option<ReasonCode>,
 }
@@ -44,29 +44,33 @@ enum Verdict {
     /// Offer the refused message once more, on another connection.
     RetryOnce(ReasonCode),
     /// The refusal is final.
-    Permanent(Answer),
+    Permanent(Acknowledgement),
 }
 
 impl RefusalTracker {
     /// Handles an answer. `is_temporary`: the receiver may accept the message later.
-    pub(super) fn handle_answer(&mut self, answer: Answer, is_temporary: bool, now: Tick) -> Answers {
+    pub(super) fn handle_answer(&mut self, answer: Acknowledgement, is_temporary: bool, now: Tick) -> AckOutcome {
         let (kind, packet_id, reason) = answer;
         if is_temporary {
             // The refusal is not forwarded, so the sender keeps the message and sends it again.
             let close_reason = (!self.record_refusal(answer, now)).then_some(reason);
-            return Answers { close_reason, ..Answers::default() };
+            return AckOutcome { close_reason, ..AckOutcome::default() };
         }
         // PUBCOMP completes a message that was accepted before.
         let is_accepted = !reason.is_error() && kind != PacketType::PubComp;
         match is_accepted.then(|| self.record_accepted(packet_id)).flatten() {
-            Some(Verdict::RetryOnce(reason)) => Answers { answers: [Some(answer), None], close_reason: Some(reason) },
-            Some(Verdict::Permanent(refusal)) => Answers { answers: [Some(answer), Some(refusal)], close_reason: None },
-            None => Answers { answers: [Some(answer), None], close_reason: None },
+            Some(Verdict::RetryOnce(reason)) => {
+                AckOutcome { answers: [Some(answer), None], close_reason: Some(reason) }
+            }
+            Some(Verdict::Permanent(refusal)) => {
+                AckOutcome { answers: [Some(answer), Some(refusal)], close_reason: None }
+            }
+            None => AckOutcome { answers: [Some(answer), None], close_reason: None },
         }
     }
 
     /// Records a temporary refusal. False if the connection has to end.
-    fn record_refusal(&mut self, answer: Answer, now: Tick) -> bool {
+    fn record_refusal(&mut self, answer: Acknowledgement, now: Tick) -> bool {
         if self.held_refusal.is_some() {
             // Other messages are refused too: the receiver is out of space.
             self.others_accepted = false;
@@ -75,8 +79,8 @@ impl RefusalTracker {
         if self.suspect != Some(answer.1) {
             *self = Self { suspect: Some(answer.1), ..Self::default() };
         }
-        self.closes = self.closes.saturating_add(1);
-        let waits = self.closes > MAX_REFUSALS;
+        self.closed_connections = self.closed_connections.saturating_add(1);
+        let waits = self.closed_connections > MAX_REFUSALS;
         self.held_refusal = waits.then_some((answer, now));
         waits
     }
@@ -96,7 +100,7 @@ impl RefusalTracker {
 
     /// The reason to end the connection, if a refusal has waited too long without an answer to another message.
     pub(crate) fn timed_out(&self, now: Tick) -> Option<ReasonCode> {
-        self.held_refusal.filter(|(_, since)| now.since(*since) >= RETRY_AFTER_MS).map(|(answer, _)| answer.2)
+        self.held_refusal.filter(|(_, since)| now.since(*since) >= HOLD_TIMEOUT_MS).map(|(answer, _)| answer.2)
     }
 
     /// Starts a new connection.
@@ -109,12 +113,12 @@ impl RefusalTracker {
 mod tests {
     use super::*;
 
-    fn refusal(packet_id: u16) -> Answer {
+    fn refusal(packet_id: u16) -> Acknowledgement {
         (PacketType::PubAck, packet_id, ReasonCode::QuotaExceeded)
     }
 
     /// A tracker after this many connections have ended at message 7.
-    fn after(connections: u32) -> RefusalTracker {
+    fn tracker_after(connections: u32) -> RefusalTracker {
         let mut tracker = RefusalTracker::default();
         for _ in 0..connections {
             assert!(!tracker.record_refusal(refusal(7), Tick(0)));
@@ -125,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_message_refused_while_others_are_accepted_is_refused_permanently() {
-        let mut tracker = after(MAX_REFUSALS);
+        let mut tracker = tracker_after(MAX_REFUSALS);
         assert!(tracker.record_refusal(refusal(7), Tick(0)));
         assert_eq!(tracker.record_accepted(8), Some(Verdict::RetryOnce(ReasonCode::QuotaExceeded)));
         tracker.start_connection();
@@ -136,20 +140,23 @@ mod tests {
 
     #[test]
     fn a_message_refused_like_all_others_stays_in_the_queue() {
-        let mut tracker = after(MAX_REFUSALS);
+        let mut tracker = tracker_after(MAX_REFUSALS);
         for _ in 0..10 {
             assert!(tracker.record_refusal(refusal(7), Tick(0)));
-            assert!(!tracker.record_refusal(refusal(8), Tick(0)), "nothing is taken at present");
+            assert!(!tracker.record_refusal(refusal(8), Tick(0)), "every message is refused");
             tracker.start_connection();
         }
         assert!(tracker.record_refusal(refusal(7), Tick(0)));
-        assert_eq!(tracker.timed_out(Tick(RETRY_AFTER_MS - 1)), None);
-        assert!(tracker.timed_out(Tick(RETRY_AFTER_MS)).is_some(), "with nothing to compare it is tried again");
+        assert_eq!(tracker.timed_out(Tick(HOLD_TIMEOUT_MS - 1)), None);
+        assert!(
+            tracker.timed_out(Tick(HOLD_TIMEOUT_MS)).is_some(),
+            "without another message, the refused one is retried"
+        );
     }
 
     #[test]
     fn accepting_the_message_resets_its_tracker() {
-        let mut tracker = after(MAX_REFUSALS);
+        let mut tracker = tracker_after(MAX_REFUSALS);
         assert_eq!(tracker.record_accepted(7), None);
         assert!(!tracker.record_refusal(refusal(7), Tick(0)));
     }

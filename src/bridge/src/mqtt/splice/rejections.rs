@@ -1,9 +1,9 @@
 //! Decides whether a rejected message or the remote is at fault, without I/O.
 //!
-//! A rejected message is held: it stays unacknowledged in the queue. It becomes a dead letter when the remote accepts another
-//! message. If the remote rejects them all, the bridge waits, and retries them in order on the same connection.
+//! A rejected message is held: it stays unacknowledged in the queue. It becomes a dead letter when the remote accepts
+//! another message. If the remote rejects them all, the bridge waits, and retries them in order on the same connection.
 
-use super::pacer::Outgoing;
+use super::pacer::OutgoingMessage;
 use crate::look_ahead::LookAhead;
 use nightjar_base::Tick;
 use nightjar_mqtt::{QoS, ReasonCode};
@@ -17,8 +17,8 @@ const MAX_TOPICS: usize = 65_536;
 
 /// A held message.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Held {
-    pub(super) message: Outgoing,
+pub(super) struct HeldMessage {
+    pub(super) message: OutgoingMessage,
     pub(super) qos: QoS,
     /// `None` if the message has not been sent, because it waits behind older messages of its topic.
     pub(super) reason: Option<ReasonCode>,
@@ -27,11 +27,11 @@ pub(super) struct Held {
 /// The rejections on one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Rejections {
-    held: Vec<Held>,
+    held: Vec<HeldMessage>,
     /// The messages to send again.
-    pub(super) due: VecDeque<Outgoing>,
+    pub(super) due: VecDeque<OutgoingMessage>,
     /// The messages that are at fault, and become dead letters.
-    pub(super) dead: Vec<Held>,
+    pub(super) dead_letters: Vec<HeldMessage>,
     /// Another rejection of these packet identifiers is final.
     last_attempts: HashSet<u16>,
     /// The topics that were rejected since the last success.
@@ -54,14 +54,14 @@ impl Rejections {
     }
 
     /// Holds a new message if it would overtake held ones.
-    pub(super) fn defers(&mut self, message: Outgoing, qos: QoS) -> bool {
+    pub(super) fn defer_if_needed(&mut self, message: OutgoingMessage, qos: QoS) -> bool {
         let defers = self.is_waiting() && !self.held.is_empty() && self.look_ahead.has_tried(message.topic);
-        self.held.extend(defers.then_some(Held { message, qos, reason: None }));
+        self.held.extend(defers.then_some(HeldMessage { message, qos, reason: None }));
         defers
     }
 
-    pub(super) fn rejected(&mut self, held: Held, now: Tick) {
-        let Outgoing { packet_id, topic, .. } = held.message;
+    pub(super) fn rejected(&mut self, held: HeldMessage, now: Tick) {
+        let OutgoingMessage { packet_id, topic, .. } = held.message;
         self.look_ahead.record(topic);
         if self.last_attempts.remove(&packet_id) || self.denied.contains(&topic) {
             return self.blame(held);
@@ -71,7 +71,7 @@ impl Rejections {
         self.retry_at.get_or_insert(now.plus_millis(self.delay_ms.max(HOLD_MS)));
     }
 
-    pub(super) fn accepted(&mut self, message: Outgoing) {
+    pub(super) fn accepted(&mut self, message: OutgoingMessage) {
         if self.count == 0 && self.denied.is_empty() && self.last_attempts.is_empty() {
             return;
         }
@@ -87,12 +87,12 @@ impl Rejections {
         (self.count, self.retry_at, self.delay_ms, self.look_ahead) = Default::default();
     }
 
-    fn blame(&mut self, held: Held) {
+    fn blame(&mut self, held: HeldMessage) {
         if self.denied.len() >= MAX_TOPICS {
             self.denied.clear();
         }
         self.denied.insert(held.message.topic);
-        self.dead.push(held);
+        self.dead_letters.push(held);
     }
 
     fn retry(&mut self) {
@@ -102,7 +102,7 @@ impl Rejections {
     }
 
     /// A message whose packet identifier is free at the remote, if the bridge should send a control message.
-    pub(crate) fn blocking(&self) -> Option<Outgoing> {
+    pub(crate) fn blocking_message(&self) -> Option<OutgoingMessage> {
         let is_blocked = self.is_waiting() && self.is_stalled();
         self.held.iter().find(|held| held.reason.is_some()).filter(|_| is_blocked).map(|held| held.message)
     }
@@ -117,7 +117,7 @@ impl Rejections {
     pub(crate) fn poll(&mut self, now: Tick, max_delay_ms: u64) -> Option<(u16, ReasonCode)> {
         self.retry_at.take_if(|at| *at <= now)?;
         if self.count == 1 {
-            self.dead.append(&mut self.held);
+            self.dead_letters.append(&mut self.held);
             return None;
         }
         let first = self.held.iter().find_map(|held| Some((held.message.packet_id, held.reason?)));

@@ -1,8 +1,8 @@
 use super::*;
 use crate::mqtt::backlog::Backlog;
-use crate::mqtt::memory::{Gaps, RemoteValues};
+use crate::mqtt::memory::{RemoteValues, ValueGaps};
 use crate::mqtt::overlap::REPLAY_IDENTIFIER;
-use crate::mqtt::retained::RetainedHere;
+use crate::mqtt::retained::ValueTracker;
 use nightjar_broker::{RetainedValue, STAMP_PROPERTY};
 use nightjar_mqtt::{
     Ack, Delivery, Message, Packet, PublishParts, decode, decode_publish_from_server, encode, encode_publish, frame,
@@ -12,7 +12,7 @@ const V5: Version = Version::V5;
 
 fn splice(lines: &[&str], remote: RemoteLimits) -> Splice {
     let rules = lines.iter().map(|line| line.parse().expect("a rule")).collect();
-    let rules = TopicRules::new(rules).expect("they can stand together");
+    let rules = TopicRules::new(rules).expect("the rules are valid");
     let counts = Arc::new(Counts::new(rules.rules().len()));
     let value = |topic: &str| RetainedValue {
         message: Arc::new(Message::new(topic, &[], b"same")),
@@ -20,8 +20,8 @@ fn splice(lines: &[&str], remote: RemoteLimits) -> Splice {
         published: None,
     };
     let lookup = move |topic: &str| (topic == "a").then(|| value(topic));
-    let tracker = RetainedHere::new(Box::new(lookup), 7, RemoteValues::default());
-    let reconciler = Reconciler::new(tracker, Gaps::default(), false, Tick(0));
+    let tracker = ValueTracker::new(Box::new(lookup), 7, RemoteValues::default());
+    let reconciler = Reconciler::new(tracker, ValueGaps::default(), false, Tick(0));
     Splice::new(Arc::new(rules), counts, remote, LocalLimits { max_packet: 1_000, retain: true }, reconciler)
 }
 
@@ -31,7 +31,7 @@ fn remote(version: Version) -> RemoteLimits {
         max_packet: 500,
         max_qos: QoS::ExactlyOnce,
         retain: true,
-        knows_order: false,
+        keeps_newest_value: false,
         max_topic_length: 100,
         max_topic_levels: 8,
         echo_window_ms: None,
@@ -53,10 +53,10 @@ fn ack(kind: PacketType, packet_id: u16, reason: ReasonCode) -> Vec<u8> {
 }
 
 /// Describes the packets in `bytes`.
-fn words(mut bytes: &[u8], version: Version) -> Vec<String> {
+fn describe_packets(mut bytes: &[u8], version: Version) -> Vec<String> {
     let mut all = Vec::new();
     while let Some(frame) = frame::peek(bytes, nightjar_mqtt::MAX_PACKET_SIZE, version).expect("whole packets") {
-        let of = |name: &str, ack: &Ack| {
+        let describe_ack = |name: &str, ack: &Ack| {
             let error = if ack.reason.is_error() { format!(" {:?}", ack.reason) } else { String::new() };
             format!("{name} {}{error}", ack.packet_id)
         };
@@ -67,10 +67,10 @@ fn words(mut bytes: &[u8], version: Version) -> Vec<String> {
                 format!("PUBLISH {} q{} {topic}", publish.packet_id, publish.qos as u8)
             }
             _ => match decode(&frame, version).expect("a packet") {
-                Packet::PubAck(ack) => of("PUBACK", &ack),
-                Packet::PubRec(ack) => of("PUBREC", &ack),
-                Packet::PubRel(ack) => of("PUBREL", &ack),
-                Packet::PubComp(ack) => of("PUBCOMP", &ack),
+                Packet::PubAck(ack) => describe_ack("PUBACK", &ack),
+                Packet::PubRec(ack) => describe_ack("PUBREC", &ack),
+                Packet::PubRel(ack) => describe_ack("PUBREL", &ack),
+                Packet::PubComp(ack) => describe_ack("PUBCOMP", &ack),
                 other => format!("{other:?}"),
             },
         });
@@ -85,7 +85,7 @@ fn pass(splice: &mut Splice, from_local: bool, bytes: &[u8]) -> (Vec<String>, Ve
     let consumed =
         if from_local { splice.handle_local(bytes, &mut out) } else { splice.handle_remote(bytes, &mut out) };
     assert_eq!(consumed.expect("spliced"), bytes.len());
-    (words(&out.local, V5), words(&out.remote, splice.remote.version))
+    (describe_packets(&out.local, V5), describe_packets(&out.remote, splice.remote.version))
 }
 
 #[test]
@@ -124,17 +124,17 @@ fn a_remote_that_answers_qos2_with_puback_gets_qos1() {
     let mut splice = splice(&["# out 2"], remote(Version::V311));
     assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 7, b"")).1, ["PUBLISH 7 q2 a"]);
     assert_eq!(pass(&mut splice, false, &ack(PacketType::PubAck, 7, ReasonCode::Success)).0, ["PUBREC 7"]);
-    assert!(matches!(splice.events[..], [SpliceEvent::WithoutQos2]));
+    assert!(matches!(splice.events[..], [SpliceEvent::Qos2Unsupported]));
     let (local, remote) = pass(&mut splice, true, &ack(PacketType::PubRel, 7, ReasonCode::Success));
     assert_eq!((local, remote), (vec!["PUBCOMP 7".to_owned()], vec![]));
     assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 8, b"")).1, ["PUBLISH 8 q1 a"]);
 }
 
 #[test]
-fn a_message_that_was_given_up_becomes_a_dead_letter_only_if_it_comes_first() {
+fn a_scheduled_dead_letter_applies_only_to_the_first_message() {
     for (first, wanted) in [(7, vec![]), (6, vec!["PUBLISH 6 q2 a".to_owned()])] {
         let mut splice = splice(&["# out 2"], remote(Version::V311));
-        splice.give_up(7, DeadLetterReason::ClosedAt);
+        splice.schedule_dead_letter(7, DeadLetterReason::CausedDisconnect);
         assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, first, b"")).1, wanted);
         assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 7, b"")).1, ["PUBLISH 7 q2 a"]);
     }
@@ -148,9 +148,13 @@ fn republish(topic: &str, packet_id: u16) -> Vec<u8> {
 }
 
 #[test]
-fn the_remote_releases_the_identifier_of_a_message_that_will_not_come_again() {
+fn the_identifier_of_an_abandoned_message_is_released_at_the_remote() {
     let mut splice = splice(&["x out 2"], remote(V5));
-    assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 3, b"")).1, [""; 0], "it was never sent");
+    assert_eq!(
+        pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 3, b"")).1,
+        [""; 0],
+        "the message was never sent"
+    );
     let (local, remote) = pass(&mut splice, true, &republish("a", 4));
     assert_eq!((local, remote), (vec![], vec!["PUBREL 4".to_owned()]));
     assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { packet_id: 4, .. })));
@@ -160,7 +164,7 @@ fn the_remote_releases_the_identifier_of_a_message_that_will_not_come_again() {
 #[test]
 fn in_another_session_each_identifier_is_released_before_its_first_use() {
     let mut splice = splice(&["# out 2"], remote(V5));
-    splice.identifiers.doubt(1);
+    splice.identifiers.mark_uncertain(1);
     for wanted in [&["PUBREL 3", "PUBLISH 3 q2 a"][..], &["PUBLISH 3 q2 a"]] {
         assert_eq!(pass(&mut splice, true, &republish("a", 3)).1, wanted);
     }
@@ -171,25 +175,25 @@ fn in_another_session_each_identifier_is_released_before_its_first_use() {
 #[test]
 fn a_suspect_is_held_back_with_its_topic_while_another_message_is_offered() {
     let message = |topic, packet_id| publish(V5, topic, QoS::AtLeastOnce, packet_id, b"");
-    let taken = ack(PacketType::PubAck, 5, ReasonCode::Success);
+    let puback = ack(PacketType::PubAck, 5, ReasonCode::Success);
     let mut splice = splice(&["# out 2"], remote(V5));
-    splice.trial = Some(Trial::new(3, HashSet::new()));
+    splice.trial = Some(SuspectTrial::new(3, HashSet::new()));
     let bytes = [message("a", 3), message("a", 4), message("b", 5), message("c", 6)].concat();
     assert_eq!(pass(&mut splice, true, &bytes).1, ["PUBLISH 5 q1 b"]);
-    pass(&mut splice, false, &taken);
-    assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_taken));
+    pass(&mut splice, false, &puback);
+    assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_accepted));
     // If there is no other topic, a later message of the same topic is used.
-    splice.trial = Some(Trial::new(3, HashSet::new()));
+    splice.trial = Some(SuspectTrial::new(3, HashSet::new()));
     assert_eq!(pass(&mut splice, true, &[message("a", 3), message("a", 5)].concat()).1, [""; 0]);
     let mut out = Buffers::default();
-    splice.offer_spare(&mut out).expect("spliced");
-    assert_eq!(words(&out.remote, V5), ["PUBLISH 5 q1 a"]);
-    pass(&mut splice, false, &taken);
-    assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_taken));
+    splice.send_fallback(&mut out).expect("spliced");
+    assert_eq!(describe_packets(&out.remote, V5), ["PUBLISH 5 q1 a"]);
+    pass(&mut splice, false, &puback);
+    assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_accepted));
 }
 
 #[test]
-fn retained_messages_that_the_remote_sends_once_more_are_passed_on_if_they_differ() {
+fn replayed_values_are_forwarded_only_if_they_differ() {
     let mut splice = splice(&["a in 1"], remote(V5));
     let mut replayed = |payload: &[u8], identifiers: &[u32]| {
         let mut properties = Vec::new();
@@ -205,13 +209,13 @@ fn retained_messages_that_the_remote_sends_once_more_are_passed_on_if_they_diffe
     };
     assert_eq!(replayed(b"same", &[REPLAY_IDENTIFIER]), (false, false));
     assert_eq!(replayed(b"other", &[REPLAY_IDENTIFIER]), (true, false));
-    assert_eq!(replayed(b"other", &[REPLAY_IDENTIFIER]), (false, false), "it is on its way");
+    assert_eq!(replayed(b"other", &[REPLAY_IDENTIFIER]), (false, false), "the value is pending");
     assert_eq!(replayed(b"same", &[]), (true, true), "a message that was just published");
-    assert_eq!(replayed(b"older", &[REPLAY_IDENTIFIER]), (false, false), "that one has overtaken it");
+    assert_eq!(replayed(b"older", &[REPLAY_IDENTIFIER]), (false, false), "the live message has overtaken the replay");
 }
 
 #[test]
-fn what_is_published_just_after_a_connection_keeps_its_retain_flag() {
+fn messages_published_just_after_connecting_keep_their_retain_flag() {
     for version in [V5, Version::V311] {
         let mut splice = splice(&["kept in 1", "dropped in 1 retain=drop"], remote(version));
         if version != V5 {
@@ -273,7 +277,7 @@ fn messages_that_cannot_be_sent_become_dead_letters() {
     let mut out = Buffers::default();
     Splice::ack_dropped(1, QoS::ExactlyOnce, &mut out);
     Splice::ack_dropped(3, QoS::AtLeastOnce, &mut out);
-    assert_eq!(words(&out.local, V5), ["PUBREC 1 UnspecifiedError", "PUBACK 3"]);
+    assert_eq!(describe_packets(&out.local, V5), ["PUBREC 1 UnspecifiedError", "PUBACK 3"]);
     assert_eq!(splice.counts.dead_letters(), 3);
 }
 
@@ -289,15 +293,15 @@ fn a_temporarily_refused_message_stays_in_the_queue_and_delays_only_its_topic() 
     splice.now = splice.next_paced_at().expect("a retry is scheduled");
     let (mut stored, mut out) = (Message::new("a", &[], b""), Buffers::default());
     stored.qos = QoS::AtLeastOnce;
-    let due = splice.next_paced().expect("it is due");
+    let due = splice.next_paced().expect("the retry is due");
     splice.send_paced(due, &stored, &mut out).expect("spliced");
-    assert_eq!(words(&out.remote, V5), ["PUBLISH 3 q1 a"]);
+    assert_eq!(describe_packets(&out.remote, V5), ["PUBLISH 3 q1 a"]);
     assert_eq!(pass(&mut splice, false, &ack(PacketType::PubAck, 3, ReasonCode::Success)).0, ["PUBACK 3"]);
     // The next message has expired while it waited.
     stored.expires = Some(Wall(0));
-    let (due, mut out) = (splice.next_paced().expect("it is due"), Buffers::default());
+    let (due, mut out) = (splice.next_paced().expect("the retry is due"), Buffers::default());
     splice.send_paced(due, &stored, &mut out).expect("spliced");
-    assert_eq!((words(&out.local, V5), splice.next_paced_at()), (vec![], None));
+    assert_eq!((describe_packets(&out.local, V5), splice.next_paced_at()), (vec![], None));
     assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { why: DeadLetterReason::Expired, .. })));
 }
 
@@ -323,7 +327,7 @@ fn a_dropped_message_is_acknowledged_after_the_earlier_ones() {
 }
 
 #[test]
-fn a_message_that_this_broker_refuses_temporarily_for_ever_is_dropped() {
+fn a_message_that_this_broker_keeps_refusing_is_eventually_dropped() {
     let mut splice = splice(&["# both 2"], remote(V5));
     for connection in 1..=7 {
         splice.refusals.start_connection();
@@ -339,28 +343,28 @@ fn a_message_that_this_broker_refuses_temporarily_for_ever_is_dropped() {
 }
 
 #[test]
-fn the_session_of_an_old_name_completes_what_it_knows_and_gets_nothing_new() {
+fn the_old_session_completes_its_exchanges_and_gets_no_new_messages() {
     let mut splice = splice(&["# both 2"], remote(V5));
-    (splice.leaving, splice.reconciler.backlog) = (Some(Leaving::default()), Backlog::new(true, Tick(0)));
-    let has_left = |splice: &mut Splice| {
+    (splice.session_drain, splice.reconciler.backlog) = (Some(SessionDrain::default()), Backlog::new(true, Tick(0)));
+    let can_end_old_session = |splice: &mut Splice| {
         splice.reconciler.backlog.ping_sent(Tick(2_000));
         splice.reconciler.backlog.ping_answered();
-        splice.has_left(false, Tick(2_000), 60_000)
+        splice.can_end_old_session(false, Tick(2_000), 60_000)
     };
-    assert!(!has_left(&mut splice), "this broker has not yet sent what was in flight");
+    assert!(!can_end_old_session(&mut splice), "this broker has not yet sent what was in flight");
     let bytes = [republish("a", 3), publish(V5, "a", QoS::ExactlyOnce, 4, b""), republish("a", 5)].concat();
     assert_eq!(pass(&mut splice, true, &bytes).1, ["PUBLISH 3 q2 a"]);
     for (from_local, kind) in [(false, PacketType::PubRec), (true, PacketType::PubRel), (false, PacketType::PubComp)] {
-        assert!(!has_left(&mut splice), "before {kind:?}");
+        assert!(!can_end_old_session(&mut splice), "before {kind:?}");
         pass(&mut splice, from_local, &ack(kind, 3, ReasonCode::Success));
     }
-    assert!(has_left(&mut splice));
+    assert!(can_end_old_session(&mut splice));
     pass(&mut splice, false, &publish(V5, "a", QoS::ExactlyOnce, 9, b""));
     for (from_local, kind) in [(true, PacketType::PubRec), (false, PacketType::PubRel), (true, PacketType::PubComp)] {
-        assert!(!has_left(&mut splice), "before {kind:?}");
+        assert!(!can_end_old_session(&mut splice), "before {kind:?}");
         pass(&mut splice, from_local, &ack(kind, 9, ReasonCode::Success));
     }
-    assert!(has_left(&mut splice));
+    assert!(can_end_old_session(&mut splice));
 }
 
 #[test]
@@ -368,21 +372,21 @@ fn messages_above_the_rate_limit_wait() {
     let mut splice = splice(&["# out 1"], remote(V5));
     splice.rate_limit = SendRateLimit::new(10, 0);
     let mut bytes = publish(V5, "a", QoS::AtLeastOnce, 1, b"");
-    let one = bytes.len();
+    let packet_size = bytes.len();
     bytes.extend(publish(V5, "a", QoS::AtLeastOnce, 2, b""));
     bytes.extend(publish(V5, "a", QoS::AtLeastOnce, 3, b""));
     let mut out = Buffers::default();
-    assert_eq!(splice.handle_local(&bytes, &mut out).expect("spliced"), 2 * one);
-    assert_eq!(splice.handle_local(&bytes[2 * one..], &mut out).expect("spliced"), 0);
+    assert_eq!(splice.handle_local(&bytes, &mut out).expect("spliced"), 2 * packet_size);
+    assert_eq!(splice.handle_local(&bytes[2 * packet_size..], &mut out).expect("spliced"), 0);
     splice.now = splice.paused_until.expect("a time to wait for");
     // The third message is sent after the pause.
-    assert_eq!(splice.handle_local(&bytes[2 * one..], &mut out).expect("spliced"), one);
+    assert_eq!(splice.handle_local(&bytes[2 * packet_size..], &mut out).expect("spliced"), packet_size);
     assert_eq!(splice.paused_until, None);
     assert_eq!(splice.in_flight(), 3);
 }
 
 #[test]
-fn a_temporary_refusal_here_is_not_acknowledged_to_the_remote() {
+fn a_temporary_local_refusal_is_not_acknowledged_to_the_remote() {
     let mut splice = splice(&["# in 2"], remote(V5));
     pass(&mut splice, false, &publish(V5, "a", QoS::AtLeastOnce, 3, b""));
     let mut out = Buffers::default();
@@ -408,7 +412,7 @@ fn messages_without_a_rule_are_not_forwarded() {
     let unknown = ack(PacketType::PubComp, 4, ReasonCode::PacketIdentifierNotFound);
     assert_eq!(pass(&mut splice, true, &unknown).1, ["PUBCOMP 4"]);
     assert_eq!(splice.counts.unmatched.get(), 2);
-    assert!(splice.events.is_empty(), "no rule was ever about it");
+    assert!(splice.events.is_empty(), "there are no further events");
 }
 
 #[test]
@@ -424,11 +428,11 @@ fn a_remote_that_publishes_to_a_wildcard_is_disconnected() {
 }
 
 #[test]
-fn identifiers_of_a_lost_remote_session_are_released_here() {
+fn identifiers_of_a_lost_remote_session_are_released_locally() {
     let mut splice = splice(&["# in 2"], remote(V5));
     let mut out = Buffers::default();
     splice.release_inbound(&[5, 6], &mut out);
-    assert_eq!(words(&out.local, V5), ["PUBREL 5", "PUBREL 6"]);
+    assert_eq!(describe_packets(&out.local, V5), ["PUBREL 5", "PUBREL 6"]);
     let (_, remote) = pass(&mut splice, true, &ack(PacketType::PubComp, 5, ReasonCode::Success));
     assert_eq!(remote, [""; 0]);
     assert_eq!(pass(&mut splice, true, &ack(PacketType::PubComp, 5, ReasonCode::Success)).1, ["PUBCOMP 5"]);
@@ -447,9 +451,9 @@ fn an_oversized_packet_is_skipped_without_buffering() {
         buffered.drain(..consumed);
         max_buffered = max_buffered.max(buffered.len());
     }
-    assert_eq!((buffered.len(), max_buffered), (0, 0), "nothing of it is buffered");
-    assert_eq!(words(&out.remote, Version::V311), ["PUBACK 8"]);
-    assert_eq!(words(&out.local, V5), ["PUBLISH 9 q1 small"]);
+    assert_eq!((buffered.len(), max_buffered), (0, 0), "the packet is not buffered");
+    assert_eq!(describe_packets(&out.remote, Version::V311), ["PUBACK 8"]);
+    assert_eq!(describe_packets(&out.local, V5), ["PUBLISH 9 q1 small"]);
     assert!(matches!(&splice.events[..], [SpliceEvent::Rejected { topic, .. }] if topic == "big"));
 }
 

@@ -11,38 +11,38 @@ use std::collections::HashSet;
 
 /// The test on one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Trial {
+pub(crate) struct SuspectTrial {
     suspect: u16,
     /// The suspect's topic, once this broker has delivered the suspect.
     topic: Vec<u8>,
     /// Hashes of the topics that have failed earlier tests.
     failed_topics: HashSet<u64>,
     /// The packet identifier of the test message, and the hash of its topic.
-    offered: Option<(u16, u64)>,
+    test_message: Option<(u16, u64)>,
     /// The fallback if the queue has no untried topic: the first held message, or one of a failed topic that is less
     /// than half as large.
-    spare: Option<Vec<u8>>,
+    fallback: Option<Vec<u8>>,
     /// The remote has acknowledged the test message.
-    pub(crate) is_taken: bool,
+    pub(crate) is_accepted: bool,
 }
 
-impl Trial {
+impl SuspectTrial {
     pub(crate) fn new(suspect: u16, failed_topics: HashSet<u64>) -> Self {
         Self { suspect, failed_topics, ..Self::default() }
     }
 
     /// The hash of the test message's topic.
     pub(crate) fn offered_topic(&self) -> Option<u64> {
-        self.offered.map(|(_, topic)| topic)
+        self.test_message.map(|(_, topic)| topic)
     }
 
     /// Whether no test message is available.
-    pub(crate) fn lacks_others(&self) -> bool {
-        self.offered.is_none() && self.spare.is_none()
+    pub(crate) fn lacks_test_message(&self) -> bool {
+        self.test_message.is_none() && self.fallback.is_none()
     }
 
     pub(super) fn acknowledged(&mut self, packet_id: u16) {
-        self.is_taken |= self.offered.is_some_and(|(offered, _)| offered == packet_id);
+        self.is_accepted |= self.test_message.is_some_and(|(sent_id, _)| sent_id == packet_id);
     }
 }
 
@@ -57,28 +57,29 @@ impl Splice {
         let topic = fnv1a(publish.topic);
         if publish.packet_id == trial.suspect {
             trial.topic = publish.topic.to_vec();
-        } else if trial.offered.is_none() && publish.topic != trial.topic && !trial.failed_topics.contains(&topic) {
-            trial.offered = Some((publish.packet_id, topic));
+        } else if trial.test_message.is_none() && publish.topic != trial.topic && !trial.failed_topics.contains(&topic)
+        {
+            trial.test_message = Some((publish.packet_id, topic));
             return Ok(false);
         } else if trial
-            .spare
+            .fallback
             .as_ref()
-            .is_none_or(|spare| trial.failed_topics.contains(&topic) && bytes.len() < spare.len() / 2)
+            .is_none_or(|fallback| trial.failed_topics.contains(&topic) && bytes.len() < fallback.len() / 2)
         {
-            trial.spare = Some(bytes.to_vec());
+            trial.fallback = Some(bytes.to_vec());
         }
         Ok(true)
     }
 
     /// Sends the fallback message if no other test message was sent.
-    pub(crate) fn offer_spare(&mut self, out: &mut Buffers) -> Result<(), SpliceError> {
-        let Some(trial) = self.trial.as_mut().filter(|trial| trial.offered.is_none()) else { return Ok(()) };
-        let Some(bytes) = trial.spare.take() else { return Ok(()) };
+    pub(crate) fn send_fallback(&mut self, out: &mut Buffers) -> Result<(), SpliceError> {
+        let Some(trial) = self.trial.as_mut().filter(|trial| trial.test_message.is_none()) else { return Ok(()) };
+        let Some(bytes) = trial.fallback.take() else { return Ok(()) };
         let Some(frame) = frame::peek(&bytes, MAX_PACKET_SIZE, Version::V5).map_err(SpliceError::Local)? else {
             return Ok(());
         };
         let publish = decode_publish_from_server(&frame, Version::V5).map_err(SpliceError::Local)?;
-        trial.offered = Some((publish.packet_id, fnv1a(publish.topic)));
+        trial.test_message = Some((publish.packet_id, fnv1a(publish.topic)));
         self.publish_out(&frame, out)
     }
 }

@@ -9,7 +9,7 @@ const NOW: Wall = Wall(1_800_000_000_000);
 const OURS: u64 = 1;
 const THEIRS: u64 = 2;
 /// A remote topic and its local name.
-const T: (&str, &str) = ("there/t", "t");
+const NAMES: (&str, &str) = ("there/t", "t");
 
 /// The stamp of a message that `node` has published `age` milliseconds ago.
 fn stamp(node: u64, age: u64) -> Stamp {
@@ -17,163 +17,190 @@ fn stamp(node: u64, age: u64) -> Stamp {
 }
 
 /// A tracker for a broker that retained `payload`, if any, `age` milliseconds ago.
-fn here(payload: Option<&'static [u8]>, age: u64) -> RetainedHere {
+fn tracker_with(payload: Option<&'static [u8]>, age: u64) -> ValueTracker {
     let lookup = move |topic: &str| {
         let at = Wall(NOW.0 - age);
         let published = stamp(OURS, age).published(NOW);
         payload.map(|payload| RetainedValue { message: Arc::new(Message::new(topic, &[], payload)), at, published })
     };
-    RetainedHere::new(Box::new(lookup), OURS, RemoteValues::default())
+    ValueTracker::new(Box::new(lookup), OURS, RemoteValues::default())
 }
 
 /// Compares a replay of `payload` with the local value. `before` is the remote's last known value.
-fn judge(here: &mut RetainedHere, before: Option<&[u8]>, payload: &[u8], stamp: Option<Stamp>) -> Replayed {
-    here.sent_again.clear();
-    before.into_iter().for_each(|value| here.values.record(("there/t", "t"), hash_value(value)));
-    here.judge(("there/t", "t"), payload, stamp.as_ref(), (Tick(0), NOW))
+fn compare_replayed(
+    tracker_with: &mut ValueTracker,
+    before: Option<&[u8]>,
+    payload: &[u8],
+    stamp: Option<Stamp>,
+) -> Comparison {
+    tracker_with.resent.clear();
+    before.into_iter().for_each(|value| tracker_with.values.record(("there/t", "t"), hash_value(value)));
+    tracker_with.compare_replayed(("there/t", "t"), payload, stamp.as_ref(), (Tick(0), NOW))
 }
 
 #[test]
-fn the_value_that_was_published_later_counts() {
-    let mut site = here(Some(b"ours"), 5_000);
-    assert_eq!(judge(&mut site, None, b"ours", None), Replayed::Known);
-    assert_eq!(judge(&mut site, Some(b"old"), b"old", Some(stamp(OURS, 9_000))), Replayed::Outdated);
-    assert!(!site.has_gone_back, "ours has not arrived there yet");
-    assert_eq!(judge(&mut site, Some(b"ours"), b"old", Some(stamp(OURS, 9_000))), Replayed::Outdated);
-    assert!(site.has_gone_back);
+fn the_later_published_value_wins() {
+    let mut tracker = tracker_with(Some(b"ours"), 5_000);
+    assert_eq!(compare_replayed(&mut tracker, None, b"ours", None), Comparison::Known);
+    assert_eq!(compare_replayed(&mut tracker, Some(b"old"), b"old", Some(stamp(OURS, 9_000))), Comparison::LocalNewer);
+    assert!(!tracker.has_reverted, "the local value has not reached the remote yet");
+    assert_eq!(compare_replayed(&mut tracker, Some(b"ours"), b"old", Some(stamp(OURS, 9_000))), Comparison::LocalNewer);
+    assert!(tracker.has_reverted);
     for node in [OURS, THEIRS] {
-        assert_eq!(judge(&mut site, None, b"older", Some(stamp(node, 9_000))), Replayed::Outdated);
-        assert_eq!(judge(&mut site, None, b"newer", Some(stamp(node, 1_000))), Replayed::News);
+        assert_eq!(compare_replayed(&mut tracker, None, b"older", Some(stamp(node, 9_000))), Comparison::LocalNewer);
+        assert_eq!(compare_replayed(&mut tracker, None, b"newer", Some(stamp(node, 1_000))), Comparison::RemoteNewer);
     }
 }
 
 #[test]
-fn without_a_time_a_value_is_news_if_the_remote_has_not_had_it_before() {
+fn an_untimed_value_wins_unless_the_remote_had_it_before() {
     let untimed = |node| Some(Stamp { is_timed: false, ..stamp(node, 0) });
     for (before, stamp, expected) in [
-        (None, None, Replayed::News),
-        (Some(&b"other"[..]), None, Replayed::News),
-        (Some(b"theirs"), None, Replayed::Outdated),
-        (None, untimed(THEIRS), Replayed::News),
-        (None, untimed(OURS), Replayed::Outdated),
+        (None, None, Comparison::RemoteNewer),
+        (Some(&b"other"[..]), None, Comparison::RemoteNewer),
+        (Some(b"theirs"), None, Comparison::LocalNewer),
+        (None, untimed(THEIRS), Comparison::RemoteNewer),
+        (None, untimed(OURS), Comparison::LocalNewer),
     ] {
-        assert_eq!(judge(&mut here(Some(b"ours"), 5_000), before, b"theirs", stamp), expected, "{before:?}");
+        assert_eq!(
+            compare_replayed(&mut tracker_with(Some(b"ours"), 5_000), before, b"theirs", stamp),
+            expected,
+            "{before:?}"
+        );
     }
 }
 
 #[test]
-fn a_value_that_was_deleted_here_does_not_come_back() {
+fn a_locally_deleted_value_does_not_reappear() {
     for (before, stamp, expected) in [
-        (None, None, Replayed::News),
-        (Some(&b"x"[..]), None, Replayed::Outdated),
-        (Some(b"other"), None, Replayed::News),
-        (Some(b""), Some(stamp(OURS, 9_000)), Replayed::Outdated),
-        (None, Some(stamp(OURS, 9_000)), Replayed::News),
+        (None, None, Comparison::RemoteNewer),
+        (Some(&b"x"[..]), None, Comparison::LocalNewer),
+        (Some(b"other"), None, Comparison::RemoteNewer),
+        (Some(b""), Some(stamp(OURS, 9_000)), Comparison::LocalNewer),
+        (None, Some(stamp(OURS, 9_000)), Comparison::RemoteNewer),
     ] {
-        assert_eq!(judge(&mut here(None, 0), before, b"x", stamp), expected, "{before:?} {stamp:?}");
+        assert_eq!(compare_replayed(&mut tracker_with(None, 0), before, b"x", stamp), expected, "{before:?} {stamp:?}");
     }
 }
 
 #[test]
-fn a_value_that_was_refused_here_is_not_deleted_there() {
-    let mut site = here(None, 0);
-    for (packet_id, is_taken, expected) in
-        [(Some(1), false, Replayed::News), (None, true, Replayed::News), (Some(1), true, Replayed::Outdated)]
-    {
-        site.record(("there/t", "t"), b"x", (packet_id, false), (Tick(0), NOW));
-        site.record_answer(1, is_taken);
+fn a_locally_refused_value_is_not_deleted_at_the_remote() {
+    let mut tracker = tracker_with(None, 0);
+    for (packet_id, is_accepted, expected) in [
+        (Some(1), false, Comparison::RemoteNewer),
+        (None, true, Comparison::RemoteNewer),
+        (Some(1), true, Comparison::LocalNewer),
+    ] {
+        tracker.record(("there/t", "t"), b"x", (packet_id, false), (Tick(0), NOW));
+        tracker.record_local_ack(1, is_accepted);
         let later = (Tick(PENDING_MS), NOW);
-        assert_eq!(site.judge(("there/t", "t"), b"x", None, later), expected, "{packet_id:?} {is_taken}");
+        assert_eq!(
+            tracker.compare_replayed(("there/t", "t"), b"x", None, later),
+            expected,
+            "{packet_id:?} {is_accepted}"
+        );
     }
 }
 
 #[test]
-fn what_is_on_its_way_or_was_refused_is_not_sent_again() {
-    let mut site = here(Some(b"ours"), 5_000);
-    site.asked_at = Wall(NOW.0 - 6_000);
-    assert_eq!(judge(&mut site, Some(b"x"), b"x", None), Replayed::Known, "it is in the queue");
-    assert_eq!(judge(&mut site, None, b"new", None), Replayed::Overtaken);
-    site.record(("there/t", "t"), b"x", (Some(1), false), (Tick(0), NOW));
-    assert_eq!(judge(&mut site, None, b"x", None), Replayed::Known, "it was passed on a moment ago");
-    site.record(("there/t", "t"), b"y", (Some(1), false), (Tick(0), NOW));
-    site.record_answer(1, true);
-    assert_eq!(judge(&mut site, Some(b"x"), b"x", None), Replayed::Known, "ours has not come from there");
-    site.record(("there/t", "t"), b"ours", (Some(1), true), (Tick(0), NOW));
-    site.record_answer(1, true);
-    assert_eq!(judge(&mut site, Some(b"x"), b"x", None), Replayed::Outdated, "it has, so it is in no queue");
-    site.record_refused("t", b"ours");
-    assert_eq!(judge(&mut site, None, b"x", None), Replayed::Known);
-}
-
-#[test]
-fn what_has_waited_at_the_remote_does_not_replace_what_it_has() {
-    let mut site = here(None, 0);
-    site.expect_backlog(Wall(0), HashSet::new());
-    assert!(!site.is_doubtful(T, (true, true), || true) && !site.has_doubt);
-    site.record_overtaking("t", true);
-    assert!(!site.is_doubtful(("there/other", "other"), (true, true), || true) && !site.has_doubt);
-    assert!(
-        !site.is_doubtful(T, (false, true), || true) && site.has_doubt,
-        "it is new, which the next replay confirms"
+fn queued_or_refused_values_are_not_resent() {
+    let mut tracker = tracker_with(Some(b"ours"), 5_000);
+    tracker.replay_cutoff = Wall(NOW.0 - 6_000);
+    assert_eq!(compare_replayed(&mut tracker, Some(b"x"), b"x", None), Comparison::Known, "the local value is queued");
+    assert_eq!(compare_replayed(&mut tracker, None, b"new", None), Comparison::Superseded);
+    tracker.record(("there/t", "t"), b"x", (Some(1), false), (Tick(0), NOW));
+    assert_eq!(compare_replayed(&mut tracker, None, b"x", None), Comparison::Known, "the value was just forwarded");
+    tracker.record(("there/t", "t"), b"y", (Some(1), false), (Tick(0), NOW));
+    tracker.record_local_ack(1, true);
+    assert_eq!(
+        compare_replayed(&mut tracker, Some(b"x"), b"x", None),
+        Comparison::Known,
+        "the local value did not come from the remote"
     );
-    assert!(site.is_doubtful(T, (true, true), || true));
-    assert!(!site.is_doubtful(T, (true, false), || true), "a deletion");
-    assert_eq!(site.end_backlog(), (true, false));
-    assert!(!site.is_doubtful(T, (true, true), || true));
-    site.record_overtaking("t", false);
-    assert_eq!(judge(&mut site, None, b"older", None), Replayed::Known, "it was overtaken");
+    tracker.record(("there/t", "t"), b"ours", (Some(1), true), (Tick(0), NOW));
+    tracker.record_local_ack(1, true);
+    assert_eq!(
+        compare_replayed(&mut tracker, Some(b"x"), b"x", None),
+        Comparison::LocalNewer,
+        "the local value came from the remote, so it is not queued"
+    );
+    tracker.record_refused("t", b"ours");
+    assert_eq!(compare_replayed(&mut tracker, None, b"x", None), Comparison::Known);
 }
 
 #[test]
-fn what_has_waited_at_the_remote_does_not_replace_what_it_gets() {
-    let mut site = here(Some(b"ours"), 10);
-    assert!(!site.is_doubtful(T, (true, true), || true), "a new session has no backlog");
-    site.expect_backlog(NOW, HashSet::new());
-    assert!(!site.is_doubtful(T, (true, true), || true), "nothing waits here");
-    site.expect_backlog(Wall(0), HashSet::new());
-    assert!(!site.is_doubtful(T, (true, true), || false), "no rule carries ours");
-    assert!(site.is_doubtful(T, (true, true), || true), "ours is on its way");
-    site.values.record(T, hash_value(b"ours"));
-    assert!(!site.is_doubtful(T, (true, true), || true), "the remote has replaced it");
-    site.record_sent("t");
-    assert!(site.is_doubtful(T, (true, true), || true), "it has got ours after this one was queued");
+fn backlog_values_do_not_replace_newer_remote_values() {
+    let mut tracker = tracker_with(None, 0);
+    tracker.expect_backlog(Wall(0), HashSet::new());
+    assert!(!tracker.may_be_stale(NAMES, (true, true), || true) && !tracker.needs_another_replay);
+    tracker.record_overtaking("t", true);
+    assert!(!tracker.may_be_stale(("there/other", "other"), (true, true), || true) && !tracker.needs_another_replay);
+    assert!(
+        !tracker.may_be_stale(NAMES, (false, true), || true) && tracker.needs_another_replay,
+        "the value is new, which the next replay confirms"
+    );
+    assert!(tracker.may_be_stale(NAMES, (true, true), || true));
+    assert!(!tracker.may_be_stale(NAMES, (true, false), || true), "a deletion");
+    assert_eq!(tracker.end_backlog(), (true, false));
+    assert!(!tracker.may_be_stale(NAMES, (true, true), || true));
+    tracker.record_overtaking("t", false);
+    assert_eq!(
+        compare_replayed(&mut tracker, None, b"older", None),
+        Comparison::Known,
+        "a QoS 0 message has overtaken the replay"
+    );
 }
 
 #[test]
-fn a_value_that_has_replaced_ours_here_is_not_replaced_there() {
+fn backlog_values_do_not_replace_local_values_in_transit() {
+    let mut tracker = tracker_with(Some(b"ours"), 10);
+    assert!(!tracker.may_be_stale(NAMES, (true, true), || true), "a new session has no backlog");
+    tracker.expect_backlog(NOW, HashSet::new());
+    assert!(!tracker.may_be_stale(NAMES, (true, true), || true), "the local queue is empty");
+    tracker.expect_backlog(Wall(0), HashSet::new());
+    assert!(!tracker.may_be_stale(NAMES, (true, true), || false), "no outgoing rule matches");
+    assert!(tracker.may_be_stale(NAMES, (true, true), || true), "the local value is in transit");
+    tracker.values.record(NAMES, hash_value(b"ours"));
+    assert!(!tracker.may_be_stale(NAMES, (true, true), || true), "the remote has replaced the local value");
+    tracker.record_sent("t");
+    assert!(tracker.may_be_stale(NAMES, (true, true), || true), "the local value was sent after this one was queued");
+}
+
+#[test]
+fn a_superseded_local_value_does_not_overwrite_the_remote_one() {
     for (is_timed, age, expected) in [(false, 10, true), (false, 0, false), (true, 10, false)] {
-        let mut site = here(None, 0);
-        site.record(T, b"theirs", (Some(1), is_timed), (Tick(0), NOW));
-        assert_eq!(site.has_newer(T, Some(stamp(OURS, age)), NOW), expected, "{is_timed} {age}");
+        let mut tracker = tracker_with(None, 0);
+        tracker.record(NAMES, b"theirs", (Some(1), is_timed), (Tick(0), NOW));
+        assert_eq!(tracker.has_newer(NAMES, Some(stamp(OURS, age)), NOW), expected, "{is_timed} {age}");
     }
 }
 
 #[test]
 fn an_older_value_keeps_its_retain_flag_if_the_newer_one_follows_it() {
-    let mut site = here(Some(b"newer"), 0);
-    assert!(!site.has_newer(T, Some(stamp(OURS, 10)), NOW));
-    assert!(site.has_newer(T, Some(stamp(THEIRS, 10)), NOW), "it may have come late");
+    let mut tracker = tracker_with(Some(b"newer"), 0);
+    assert!(!tracker.has_newer(NAMES, Some(stamp(OURS, 10)), NOW));
+    assert!(tracker.has_newer(NAMES, Some(stamp(THEIRS, 10)), NOW), "the message may have been delayed");
     for kind in [0, crate::mqtt::memory::OUT_ONLY] {
-        site.values.clear();
-        site.values.record_entry((hash_topic(T) | kind, hash_value(b"newer")));
-        assert!(site.has_newer(T, Some(stamp(OURS, 10)), NOW), "the remote has the newer one");
+        tracker.values.clear();
+        tracker.values.record_delivered((hash_topic(NAMES) | kind, hash_value(b"newer")));
+        assert!(tracker.has_newer(NAMES, Some(stamp(OURS, 10)), NOW), "the remote has the newer one");
     }
 }
 
 #[test]
-fn a_value_of_qos_0_is_known_when_it_was_found_here() {
+fn a_qos0_value_is_confirmed_by_a_local_lookup() {
     for (ours, age, is_known) in [(&b"x"[..], 10, true), (b"later", 0, true), (b"earlier", 20, false)] {
-        let mut site = here(Some(ours), age);
-        site.record(T, b"x", (None, false), (Tick(0), Wall(NOW.0 - 10)));
-        site.confirm_values();
-        assert_eq!(site.values.get(T), is_known.then(|| hash_value(b"x")), "{ours:?}");
+        let mut tracker = tracker_with(Some(ours), age);
+        tracker.record(NAMES, b"x", (None, false), (Tick(0), Wall(NOW.0 - 10)));
+        tracker.confirm_values();
+        assert_eq!(tracker.values.get(NAMES), is_known.then(|| hash_value(b"x")), "{ours:?}");
     }
 }
 
 #[test]
-fn ours_is_sent_again_once_for_each_replay() {
-    let mut site = here(Some(b"ours"), 5_000);
-    site.values.record(T, hash_value(b"x"));
-    let mut replay = || site.judge(T, b"x", None, (Tick(0), NOW));
-    assert_eq!([replay(), replay()], [Replayed::Outdated, Replayed::Known]);
+fn a_local_value_is_resent_once_per_replay() {
+    let mut tracker = tracker_with(Some(b"ours"), 5_000);
+    tracker.values.record(NAMES, hash_value(b"x"));
+    let mut replay = || tracker.compare_replayed(NAMES, b"x", None, (Tick(0), NOW));
+    assert_eq!([replay(), replay()], [Comparison::LocalNewer, Comparison::Known]);
 }
