@@ -1,9 +1,9 @@
 //! Settings of authentication, access rules and the admin API.
 
 use crate::reader::Reader;
-use crate::sections::{Described, Section, section};
-use crate::value::network::{Hidden, IpAddress, Networks, Paths, Secret, Texts, WebAddress};
-use crate::value::{Count, FilePath, Flag, Or, Plain, RawValue, Size, Span, ValueType, Word};
+use crate::sections::{Section, SettingInfo, section};
+use crate::value::network::{IpAddress, Networks, Paths, Secret, SecretString, ServiceUrl, StringList};
+use crate::value::{AnyString, Count, DurationRange, FilePath, Flag, OneOf, OrKeyword, RawValue, Size, ValueType};
 use ipnet::IpNet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -15,20 +15,20 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// The authentication methods.
-pub(super) const METHODS: Texts = Texts {
-    each: |text| ["certificate", "dynsec", "password", "jwt", "http", "scram"].contains(&text),
-    what: "certificate, dynsec, password, jwt, http, scram",
+pub(super) const METHODS: StringList = StringList {
+    is_valid: |text| ["certificate", "dynsec", "password", "jwt", "http", "scram"].contains(&text),
+    description: "certificate, dynsec, password, jwt, http, scram",
 };
-const ALGORITHMS: Texts = Texts {
-    each: |text| {
+const ALGORITHMS: StringList = StringList {
+    is_valid: |text| {
         ["HS256", "HS384", "HS512", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"]
             .contains(&text)
     },
-    what: "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA",
+    description: "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA",
 };
 
-const HOST_NAMES: Texts = Texts { each: crate::is_host, what: "host names without a port" };
-const GROUP_NAMES: Texts = Texts { each: |name| !name.is_empty(), what: "group names" };
+const HOST_NAMES: StringList = StringList { is_valid: crate::is_host, description: "host names without a port" };
+const GROUP_NAMES: StringList = StringList { is_valid: |name| !name.is_empty(), description: "group names" };
 
 /// Where a client sends its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,16 +39,16 @@ pub enum TokenIn {
     Username,
 }
 
-/// What happens if a client uses the identifier of another user's session.
+/// The policy for a client whose client ID belongs to another user's session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForeignSession {
-    /// The new client is refused.
+    /// The broker rejects the new client.
     Refuse,
-    /// The session is deleted, and the new client gets a new one.
+    /// The broker deletes the session, and the new client starts a new one.
     End,
 }
 
-/// What happens if a client before MQTT 5 publishes without the right to.
+/// The policy for an MQTT 3 client that publishes without permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeniedPublish {
     /// The message is acknowledged and dropped.
@@ -57,11 +57,11 @@ pub enum DeniedPublish {
     Disconnect,
 }
 
-/// The requests and responses of the HTTP authentication service.
+/// The request and response format of the HTTP authentication service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HttpFormat {
-    /// Nightjar's own.
+    /// Nightjar's native format.
     Nightjar,
     /// The HTTP authenticator of EMQX 5.
     Emqx,
@@ -99,8 +99,8 @@ impl ValueType<Audiences> for AudienceList {
 
     fn show(&self, value: &Audiences) -> String {
         match &value.0[..] {
-            [] => Or("any", Plain).show(&None),
-            [one] => Plain.show(one),
+            [] => OrKeyword("any", AnyString).show(&None),
+            [one] => AnyString.show(one),
             _ => crate::topics::show_list(value.0.iter().cloned()),
         }
     }
@@ -129,7 +129,7 @@ impl ValueType<PathBuf> for PathOrUrl {
     }
 
     fn show(&self, value: &PathBuf) -> String {
-        as_url(value).map_or_else(|| FilePath.show(value), |url| WebAddress.show(&url.to_owned()))
+        as_url(value).map_or_else(|| FilePath.show(value), |url| ServiceUrl.show(&url.to_owned()))
     }
 
     fn expected(&self) -> String {
@@ -141,7 +141,7 @@ pub(super) fn as_url(path: &Path) -> Option<&str> {
     path.to_str().filter(|text| text.contains("://"))
 }
 
-const HTTP_FORMAT: Word<HttpFormat> = Word(&[
+const HTTP_FORMAT: OneOf<HttpFormat> = OneOf(&[
     ("nightjar", HttpFormat::Nightjar),
     ("emqx", HttpFormat::Emqx),
     ("emqx4", HttpFormat::Emqx4),
@@ -151,10 +151,12 @@ const HTTP_FORMAT: Word<HttpFormat> = Word(&[
     ("go-auth-text", HttpFormat::GoAuthText),
     ("auto", HttpFormat::Auto),
 ]);
-const HTTP_BODY: Word<HttpBody> = Word(&[("json", HttpBody::Json), ("form", HttpBody::Form)]);
-const TOKEN_IN: Word<TokenIn> = Word(&[("password", TokenIn::Password), ("username", TokenIn::Username)]);
-const OTHER_USER: Word<ForeignSession> = Word(&[("refuse", ForeignSession::Refuse), ("end", ForeignSession::End)]);
-const DENIED: Word<DeniedPublish> = Word(&[("drop", DeniedPublish::Drop), ("disconnect", DeniedPublish::Disconnect)]);
+const HTTP_BODY: OneOf<HttpBody> = OneOf(&[("json", HttpBody::Json), ("form", HttpBody::Form)]);
+const TOKEN_IN: OneOf<TokenIn> = OneOf(&[("password", TokenIn::Password), ("username", TokenIn::Username)]);
+const FOREIGN_SESSION: OneOf<ForeignSession> =
+    OneOf(&[("refuse", ForeignSession::Refuse), ("end", ForeignSession::End)]);
+const DENIED_PUBLISH: OneOf<DeniedPublish> =
+    OneOf(&[("drop", DeniedPublish::Drop), ("disconnect", DeniedPublish::Disconnect)]);
 
 section! {
     /// Authentication. Setting a method's file, key or URL enables that method. The broker tries methods in the order
@@ -162,82 +164,84 @@ section! {
     Auth = "auth" {
         /// Authentication methods to try, in order. `"all"` tries every configured method in this order: certificate,
         /// dynsec (dynamic security), password, jwt, http, scram.
-        chain: Option<Vec<String>> = None, Or("all", METHODS) => protects("the restriction of login methods");
+        chain: Option<Vec<String>> = None, OrKeyword("all", METHODS) => protects("the restriction of login methods");
         /// Initial password of the dynamic security administrator, `admin`. The broker creates this user at startup if
         /// dynamic security has never been enabled or has no users. The password of an existing `admin` is not
         /// changed. See docs/dynamic-security.md.
-        admin_password: Option<Secret> = None, Or("none", Hidden(1)) => per_node();
+        admin_password: Option<Secret> = None, OrKeyword("none", SecretString(1)) => per_node();
         /// Password file created by `nightjar passwd` or `mosquitto_passwd`.
-        password_file: Option<PathBuf> = None, Or("none", FilePath) => protects("the password file");
+        password_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("the password file");
         /// File or URL of the JSON Web Key Set (JWKS) that verifies tokens.
-        jwt_jwks: Option<PathBuf> = None, Or("none", PathOrUrl);
+        jwt_jwks: Option<PathBuf> = None, OrKeyword("none", PathOrUrl);
         /// Locates and downloads the key set of `jwt_issuer` through OpenID Connect (OIDC) discovery.
         jwt_discovery: bool = false, Flag;
         /// Time between downloads of the key set. A key that the provider has revoked stays valid until the next
         /// download.
-        jwt_refresh: Duration = 5 * MINUTE, Span(10 * SECOND, DAY);
+        jwt_refresh: Duration = 5 * MINUTE, DurationRange(10 * SECOND, DAY);
         /// CA certificates (PEM) that verify the key set's server. `"system"` uses the system trust store.
-        jwt_ca: Option<PathBuf> = None, Or("system", FilePath) => protects("the private CA of the key server");
+        jwt_ca: Option<PathBuf> = None, OrKeyword("system", FilePath) => protects("the private CA of the key server");
         /// Shared secret that verifies HS256, HS384 and HS512 tokens.
-        jwt_secret: Option<Secret> = None, Or("none", Hidden(16));
+        jwt_secret: Option<Secret> = None, OrKeyword("none", SecretString(16));
         /// Public key (PEM) that verifies tokens signed with an RS, PS, ES or EdDSA algorithm.
-        jwt_public_key: Option<PathBuf> = None, Or("none", FilePath);
+        jwt_public_key: Option<PathBuf> = None, OrKeyword("none", FilePath);
         /// Accepted signature algorithms. `"all"` accepts every algorithm that matches a configured key.
-        jwt_algorithms: Option<Vec<String>> = None, Or("all", ALGORITHMS)
+        jwt_algorithms: Option<Vec<String>> = None, OrKeyword("all", ALGORITHMS)
             => protects("the restriction of token algorithms");
         /// Required token issuer (`iss`).
-        jwt_issuer: Option<String> = None, Or("any", Plain) => protects("the check of the issuer");
+        jwt_issuer: Option<String> = None, OrKeyword("any", AnyString) => protects("the check of the issuer");
         /// Accepted token audiences. A token must have at least one of them.
         jwt_audience: Audiences = Audiences::default(), AudienceList => protects("the check of the audience");
         /// Claim that is compared with `jwt_audience`.
-        jwt_audience_claim: String = "aud".to_owned(), Plain => protects("a custom audience claim");
+        jwt_audience_claim: String = "aud".to_owned(), AnyString => protects("a custom audience claim");
         /// Claim that must equal the MQTT client ID. `"none"` disables the check. `"auto"` checks `client_id` if the
         /// token has that claim and its key was not downloaded from an identity provider.
-        jwt_client_id_claim: Option<String> = Some("auto".to_owned()), Or("none", Plain)
+        jwt_client_id_claim: Option<String> = Some("auto".to_owned()), OrKeyword("none", AnyString)
             => protects("a custom client ID claim");
         /// Claim that contains the user name.
-        jwt_user_claim: String = "sub".to_owned(), Plain => protects("a custom user claim");
+        jwt_user_claim: String = "sub".to_owned(), AnyString => protects("a custom user claim");
         /// Claim that lists the user's groups.
-        jwt_groups_claim: String = "groups".to_owned(), Plain => protects("a custom groups claim");
+        jwt_groups_claim: String = "groups".to_owned(), AnyString => protects("a custom groups claim");
         /// Claim that lists the topic filters to which the client may publish. A token without this claim grants no
         /// publish permissions. `"auto"` reads `publish`, and does not restrict tokens that have no permission claim.
-        jwt_publish_claim: String = "auto".to_owned(), Plain => protects("a custom publish claim");
+        jwt_publish_claim: String = "auto".to_owned(), AnyString => protects("a custom publish claim");
         /// Claim that lists the topic filters to which the client may subscribe. A token without this claim grants no
         /// subscribe permissions. `"auto"` reads `subscribe`, and does not restrict tokens that have no permission
         /// claim.
-        jwt_subscribe_claim: String = "auto".to_owned(), Plain => protects("a custom subscribe claim");
+        jwt_subscribe_claim: String = "auto".to_owned(), AnyString => protects("a custom subscribe claim");
         /// Claim that contains an ACL in one of EMQX's formats, usually `acl`. A token without this claim grants no
         /// permissions.
-        jwt_acl_claim: Option<String> = None, Or("none", Plain) => protects("the ACL claim");
+        jwt_acl_claim: Option<String> = None, OrKeyword("none", AnyString) => protects("the ACL claim");
         /// Claim that exempts the client from the access rules if it is true. EMQX 5 uses `is_superuser`.
-        jwt_superuser_claim: Option<String> = None, Or("none", Plain);
+        jwt_superuser_claim: Option<String> = None, OrKeyword("none", AnyString);
         /// Claim that contains the client's mount point. A token without this claim is rejected.
-        jwt_mount_point_claim: Option<String> = None, Or("none", Plain) => protects("the mount point claim");
+        jwt_mount_point_claim: Option<String> = None, OrKeyword("none", AnyString) => protects("the mount point claim");
         /// CONNECT field that contains the token.
         jwt_from: TokenIn = TokenIn::Password, TOKEN_IN;
         /// URL of an HTTP authentication service (webhook). See docs/authentication.md for the request and response
         /// formats.
-        http_url: Option<String> = None, Or("none", WebAddress);
+        http_url: Option<String> = None, OrKeyword("none", ServiceUrl);
         /// Request and response format. Set it to reuse a service that was written for another broker.
         http_format: HttpFormat = HttpFormat::Nightjar, HTTP_FORMAT
             => protects("the response format of the login service");
         /// Field of the response that contains the client's mount point, such as `client_attrs.tns`. An approval without
         /// this field is rejected. With `"auto"`, the fields `mount_point` and `mountpoint` are optional.
-        http_mount_point_field: Option<String> = None, Or("auto", Plain) => protects("the mount point field");
+        http_mount_point_field: Option<String> = None, OrKeyword("auto", AnyString)
+            => protects("the mount point field");
         /// Encoding of the request body.
         http_body: HttpBody = HttpBody::Json, HTTP_BODY;
         /// CA certificates (PEM) that verify an `https` service. `"system"` uses the system trust store.
-        http_ca: Option<PathBuf> = None, Or("system", FilePath) => protects("the private CA of the login service");
+        http_ca: Option<PathBuf> = None, OrKeyword("system", FilePath)
+            => protects("the private CA of the login service");
         /// Timeout for an authentication request. A slow response delays only the client that is being authenticated.
-        http_timeout: Duration = 5 * SECOND, Span(Duration::from_millis(10), MINUTE);
+        http_timeout: Duration = 5 * SECOND, DurationRange(Duration::from_millis(10), MINUTE);
         /// Time that a response is cached and reused for the same credentials.
-        http_cache: Duration = MINUTE, Span(Duration::ZERO, DAY);
+        http_cache: Duration = MINUTE, DurationRange(Duration::ZERO, DAY);
         /// Number of recent clients whose responses stay cached. The cache can grow to twice this number.
         http_cache_size: usize = 10_000, Count(0..=10_000_000);
         /// Maximum number of concurrent authentication requests.
         http_concurrency: usize = 8, Count(1..=256);
         /// Token sent to the authentication service in the `Authorization: Bearer` header.
-        http_token: Option<Secret> = None, Or("none", Hidden(1));
+        http_token: Option<Secret> = None, OrKeyword("none", SecretString(1));
         /// Number of threads that verify password hashes. Each busy thread uses one CPU core, and 19 MiB of memory for
         /// a hash created by `nightjar passwd`.
         hash_threads: usize = 2, Count(1..=64) => per_node();
@@ -245,17 +249,17 @@ section! {
         hash_queue: usize = 256, Count(1..=1_000_000) => per_node();
         /// Time that a successful password check is cached, so that many clients can reconnect at once. Cache entries
         /// are unusable outside the broker process.
-        verified_cache: Duration = 10 * MINUTE, Span(Duration::ZERO, DAY);
+        verified_cache: Duration = 10 * MINUTE, DurationRange(Duration::ZERO, DAY);
         /// Number of further wrong passwords allowed per user name and address after the first failure. Later attempts
         /// are throttled. The other throttling limits in docs/authentication.md are multiples of this number.
         backoff_after: u32 = 10, Count(1..=1_000_000);
         /// Initial delay for throttled logins. The delay doubles with each further failure.
-        backoff_first: Duration = SECOND, Span(Duration::from_millis(1), HOUR);
+        backoff_first: Duration = SECOND, DurationRange(Duration::from_millis(1), HOUR);
         /// Maximum delay for throttled logins.
-        backoff_max: Duration = MINUTE, Span(SECOND, DAY);
+        backoff_max: Duration = MINUTE, DurationRange(SECOND, DAY);
         /// Policy for a client whose client ID belongs to another user's session. `"refuse"` rejects the client.
         /// `"end"` deletes the existing session and its queue.
-        session_of_other_user: ForeignSession = ForeignSession::Refuse, OTHER_USER;
+        session_of_other_user: ForeignSession = ForeignSession::Refuse, FOREIGN_SESSION;
     }
 }
 
@@ -288,7 +292,8 @@ impl Auth {
         .any(|field| reader.is_invalid(&format!("auth.{field}")))
     }
 
-    /// Whether any authentication method is configured. `certificates`: a listener takes user names from certificates.
+    /// Whether any authentication method is configured. Set `certificates` if a listener takes user names from client
+    /// certificates.
     #[must_use]
     pub fn is_configured(&self, certificates: bool) -> bool {
         certificates
@@ -307,12 +312,12 @@ section! {
     /// Authorization. By default, clients may publish and subscribe to any topic.
     Access = "access" {
         /// Access rules file. See docs/access-rules.md.
-        rules: Option<PathBuf> = None, Or("none", FilePath) => protects("the access rules");
+        rules: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("the access rules");
         /// ACL file in mosquitto's format, as an alternative to `rules`.
-        mosquitto_acl: Option<PathBuf> = None, Or("none", FilePath) => protects("the access rules");
+        mosquitto_acl: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("the access rules");
         /// Policy for an MQTT 3 client that publishes without permission. `"drop"` acknowledges and discards the
         /// message. `"disconnect"` closes the connection. MQTT 5 clients receive reason code 0x87.
-        denied_publish: DeniedPublish = DeniedPublish::Drop, DENIED;
+        denied_publish: DeniedPublish = DeniedPublish::Drop, DENIED_PUBLISH;
     }
 }
 
@@ -321,16 +326,17 @@ section! {
     /// uses.
     Admin = "admin" {
         /// IP address and port of the admin endpoint. With `"off"`, only the Unix socket is available.
-        address: Option<SocketAddr> = Some(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9883)), Or("off", IpAddress)
+        address: Option<SocketAddr> = Some(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9883)),
+            OrKeyword("off", IpAddress)
             => per_node();
         /// Path of the admin Unix socket. `"auto"` is `admin.sock` in the data directory. See docs/api.md for which
         /// users can use the socket without a token.
-        socket: Option<String> = None, Or("auto", Plain) => per_node();
+        socket: Option<String> = None, OrKeyword("auto", AnyString) => per_node();
         /// API token with full access. `"auto"` generates a token at the first start and stores it in `admin.token` in
         /// the data directory. Only the broker's system user can read that file.
-        token: Option<Secret> = None, Or("auto", Hidden(16));
+        token: Option<Secret> = None, OrKeyword("auto", SecretString(16));
         /// API token with read-only access.
-        read_token: Option<Secret> = None, Or("none", Hidden(16));
+        read_token: Option<Secret> = None, OrKeyword("none", SecretString(16));
         /// Serves `/metrics` without a token. Metrics contain no client IDs or topic names.
         open_metrics: bool = true, Flag => protects("the token for metrics");
         /// Enables the web dashboard.
@@ -349,21 +355,22 @@ section! {
         /// reverse proxy on the same machine.
         host_names: Vec<String> = Vec::new(), HOST_NAMES;
         /// Issuer URL of the identity provider. Enables [single sign-on](https-and-sso.md#single-sign-on) through a proxy.
-        sso_issuer: Option<String> = None, Or("off", Plain);
+        sso_issuer: Option<String> = None, OrKeyword("off", AnyString);
         /// Audience that a single sign-on token must have, normally the proxy's client ID. It must not be in
         /// `auth.jwt_audience`.
-        sso_audience: Option<String> = None, Or("none", Plain);
+        sso_audience: Option<String> = None, OrKeyword("none", AnyString);
         /// File or URL of the identity provider's JSON Web Key Set. `"discover"` finds it through OpenID Connect
         /// discovery.
-        sso_jwks: Option<PathBuf> = None, Or("discover", PathOrUrl);
+        sso_jwks: Option<PathBuf> = None, OrKeyword("discover", PathOrUrl);
         /// CA certificates (PEM) that verify the identity provider. `"system"` uses the system trust store.
-        sso_ca: Option<PathBuf> = None, Or("system", FilePath) => protects("the private CA of the identity provider");
+        sso_ca: Option<PathBuf> = None, OrKeyword("system", FilePath)
+            => protects("the private CA of the identity provider");
         /// Request header in which the proxy passes the token.
-        sso_header: String = "Authorization".to_owned(), Plain;
+        sso_header: String = "Authorization".to_owned(), AnyString;
         /// Claim with the name that the audit log records.
-        sso_user_claim: String = "email".to_owned(), Plain;
+        sso_user_claim: String = "email".to_owned(), AnyString;
         /// Claim with the user's groups.
-        sso_groups_claim: String = "groups".to_owned(), Plain => protects("a custom groups claim");
+        sso_groups_claim: String = "groups".to_owned(), AnyString => protects("a custom groups claim");
         /// Groups whose members are viewers.
         sso_viewers: Vec<String> = Vec::new(), GROUP_NAMES;
         /// Groups whose members are operators.
@@ -371,7 +378,7 @@ section! {
         /// Groups whose members are administrators.
         sso_administrators: Vec<String> = Vec::new(), GROUP_NAMES;
         /// The proxy's sign-out URL, which the dashboard's *Log out* button opens.
-        sso_logout_url: Option<String> = None, Or("none", Plain);
+        sso_logout_url: Option<String> = None, OrKeyword("none", AnyString);
     }
 }
 
@@ -387,7 +394,7 @@ impl Admin {
         let mut require = |holds: bool, key: &str, problem: &str| {
             // An invalid value was already reported.
             if !holds && !reader.is_invalid(key) {
-                reader.mistake(key, problem.to_owned());
+                reader.report(key, problem.to_owned());
             }
         };
         let problem = "expected as many keys as certificates, in the same order";
@@ -398,10 +405,11 @@ impl Admin {
         }
         let problem = "single sign-on needs its own audience: set this to the proxy's client ID";
         require(self.sso_audience.is_some(), "admin.sso_audience", problem);
-        let is_of_devices = self.sso_audience.as_ref().is_some_and(|audience| auth.jwt_audience.0.contains(audience));
+        let is_device_audience =
+            self.sso_audience.as_ref().is_some_and(|audience| auth.jwt_audience.0.contains(audience));
         let problem = "this is also in auth.jwt_audience, so the tokens of devices would be accepted: \
              register the dashboard as a separate application";
-        require(!is_of_devices, "admin.sso_audience", problem);
+        require(!is_device_audience, "admin.sso_audience", problem);
         let problem = "no group has a role: set admin.sso_viewers, admin.sso_operators or admin.sso_administrators";
         require(has_groups, "admin.sso_issuer", problem);
         let is_header = self.sso_header.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));

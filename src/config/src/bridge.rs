@@ -4,13 +4,14 @@ use super::limits::{BYTE_RATE, RATE};
 use super::preset::Preset;
 use super::reader::Reader;
 use super::remote::Remote;
-use super::sections::Described;
+use super::sections::SettingInfo;
 use super::sink::{self, Sink};
 use super::sink_address::{BridgeAddresses, SinkAddress};
 use crate::Overflow;
-use crate::value::network::{Hidden, Secret, Texts, UserName};
+use crate::value::network::{Secret, SecretString, StringList, UserName};
 use crate::value::{
-    Count, FilePath, Flag, KeepAlive, Or, OrUnlimited, Plain, RawValue, Sha256, Size, Span, ValueType, Word, quote,
+    AnyString, Count, DurationRange, FilePath, Flag, KeepAlive, OneOf, OrKeyword, OrUnlimited, RawValue, Sha256, Size,
+    ValueType, quote,
 };
 use std::path::PathBuf;
 use std::time::Duration;
@@ -26,10 +27,14 @@ const DAY: Duration = Duration::from_secs(86_400);
 const MAX_EXPIRY: Duration = Duration::from_secs(u32::MAX as u64 - 1);
 const MAX_PACKET_BYTES: u32 = 268_435_455;
 
-const RULES: Texts = Texts { each: |line| !line.trim().is_empty(), what: "lines, such as \"sensors/# out 1\"" };
-const FILTERS: Texts =
-    Texts { each: |filter| nightjar_mqtt::topic::validate_filter(filter).is_ok(), what: "topic filters" };
-const PROTOCOLS: Texts = Texts { each: |name| !name.is_empty() && name.len() < 256, what: "protocol names" };
+const RULES: StringList =
+    StringList { is_valid: |line| !line.trim().is_empty(), description: "lines, such as \"sensors/# out 1\"" };
+const FILTERS: StringList = StringList {
+    is_valid: |filter| nightjar_mqtt::topic::validate_filter(filter).is_ok(),
+    description: "topic filters",
+};
+const PROTOCOLS: StringList =
+    StringList { is_valid: |name| !name.is_empty() && name.len() < 256, description: "protocol names" };
 
 /// The operating mode of a bridge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,18 +50,18 @@ pub enum Mode {
 /// When a bridge connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// Always, and again after every loss.
+    /// Connects immediately, and reconnects after every failure.
     Automatic,
-    /// When enough messages are queued.
+    /// Connects when enough messages are queued.
     Lazy,
-    /// Once, and not again after a loss.
+    /// Connects once, and does not reconnect.
     Once,
 }
 
 /// The MQTT version of a bridge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// 5, or an older one if the remote does not support it.
+    /// MQTT 5, or an older version if the remote does not support it.
     Auto,
     /// MQTT 3.1.
     V31,
@@ -89,18 +94,19 @@ impl From<QueueOverflow> for nightjar_base::Overflow {
 pub struct BridgeOverflow(pub Option<Overflow>);
 
 impl BridgeOverflow {
-    /// The policy, given that of sessions. Only `refuse` is inherited, because released bridges ignore `drop_newest`.
+    /// The effective policy, given `session.queue_overflow`. Only `refuse` is inherited, because released bridges
+    /// ignore `drop_newest`.
     #[must_use]
-    pub fn resolve(self, of_sessions: Overflow) -> Overflow {
-        self.0.unwrap_or(if of_sessions == Overflow::Refuse { Overflow::Refuse } else { Overflow::DropOldest })
+    pub fn resolve(self, session_policy: Overflow) -> Overflow {
+        self.0.unwrap_or(if session_policy == Overflow::Refuse { Overflow::Refuse } else { Overflow::DropOldest })
     }
 }
 
-const MODE: Word<Mode> = Word(&[("running", Mode::Running), ("paused", Mode::Paused), ("draining", Mode::Draining)]);
-const START: Word<Start> = Word(&[("automatic", Start::Automatic), ("lazy", Start::Lazy), ("once", Start::Once)]);
-const VERSION: Word<Version> =
-    Word(&[("auto", Version::Auto), ("3.1", Version::V31), ("3.1.1", Version::V311), ("5", Version::V5)]);
-const OVERFLOW: Word<BridgeOverflow> = Word(&[
+const MODE: OneOf<Mode> = OneOf(&[("running", Mode::Running), ("paused", Mode::Paused), ("draining", Mode::Draining)]);
+const START: OneOf<Start> = OneOf(&[("automatic", Start::Automatic), ("lazy", Start::Lazy), ("once", Start::Once)]);
+const VERSION: OneOf<Version> =
+    OneOf(&[("auto", Version::Auto), ("3.1", Version::V31), ("3.1.1", Version::V311), ("5", Version::V5)]);
+const OVERFLOW: OneOf<BridgeOverflow> = OneOf(&[
     ("default", BridgeOverflow(None)),
     ("drop_oldest", BridgeOverflow(Some(Overflow::DropOldest))),
     ("drop_newest", BridgeOverflow(Some(Overflow::DropNewest))),
@@ -112,7 +118,7 @@ macro_rules! bridge {
         /// One bridge.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Bridge {
-            /// Its name in the config, in the log and in its state topic.
+            /// The bridge's name in the configuration, the log and its state topic.
             pub name: String,
             /// The settings of a sink. If they are present, `address` is empty.
             pub sink: Option<Sink>,
@@ -125,10 +131,10 @@ macro_rules! bridge {
             }
         }
 
-        const OWN_KEYS: &[&str] = &[$(stringify!($field)),+];
+        const BRIDGE_KEYS: &[&str] = &[$(stringify!($field)),+];
 
         impl Bridge {
-            fn take(name: &str, reader: &mut Reader, default: Self) -> Self {
+            fn read_fields(name: &str, reader: &mut Reader, default: Self) -> Self {
                 let key = |field: &str| format!("bridges.{name}.{field}");
                 Self {
                     name: name.to_owned(),
@@ -144,11 +150,11 @@ macro_rules! bridge {
                 checks.iter().any(|(known, accepts)| *known == field && accepts(found)) || Sink::accepts(field, found)
             }
 
-            /// The settings in [`OWN_KEYS`] with their values.
-            fn describe_own(&self) -> Vec<Described> {
+            /// The settings in [`BRIDGE_KEYS`] with their values.
+            fn describe_bridge_keys(&self) -> Vec<SettingInfo> {
                 vec![$( {
                     let kind = $kind;
-                    Described {
+                    SettingInfo {
                         key: format!("bridges.{}.{}", self.name, stringify!($field)),
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
@@ -172,7 +178,7 @@ bridge! {
     exclude: Vec<String> = Vec::new(), FILTERS;
     /// An [expression](expressions.md) that selects the messages to forward, such as `"payload.temperature > 80"`. The
     /// bridge discards the others, in either direction.
-    filter: Option<String> = None, Or("none", Plain);
+    filter: Option<String> = None, OrKeyword("none", AnyString);
     /// Operating mode. `"running"` forwards messages. `"paused"` disconnects and queues messages. `"draining"` forwards
     /// the backlog but accepts no new messages.
     mode: Mode = Mode::Running, MODE;
@@ -183,31 +189,31 @@ bridge! {
     round_robin: bool = false, Flag;
     /// Time between checks of the primary address while the bridge uses a fallback address. The interval doubles after
     /// each failed attempt to return.
-    home_interval: Duration = Duration::from_secs(30), Span(SECOND, DAY);
+    home_interval: Duration = Duration::from_secs(30), DurationRange(SECOND, DAY);
     /// Controls when the bridge connects. `"automatic"` connects immediately and reconnects after failures. `"lazy"`
     /// connects when `lazy_threshold` messages are queued. `"once"` does not reconnect after losing the connection.
     start: Start = Start::Automatic, START;
     /// Number of queued messages at which a lazy bridge connects.
     lazy_threshold: u64 = 10, Count(1..=1_000_000_000);
     /// Time without messages after which a lazy bridge disconnects.
-    idle_timeout: Duration = Duration::from_secs(60), Span(SECOND, DAY);
+    idle_timeout: Duration = Duration::from_secs(60), DurationRange(SECOND, DAY);
     /// MQTT protocol version. `"auto"` tries MQTT 5 and falls back to older versions.
     version: Version = Version::Auto, VERSION;
     /// Client ID on the remote broker. `"auto"` is the bridge name, a dot and a number that identifies this data
     /// directory. MQTT 3.1 allows 23 bytes, so `"auto"` fits if the bridge name has at most 14. The log and `ctl bridge
     /// show` report when the remote broker rejects a longer ID.
-    client_id: Option<String> = None, Or("auto", Plain);
+    client_id: Option<String> = None, OrKeyword("auto", AnyString);
     /// User name for the remote broker.
-    username: Option<String> = None, Or("none", UserName);
+    username: Option<String> = None, OrKeyword("none", UserName);
     /// Password for the remote broker.
-    password: Option<Secret> = None, Or("none", Hidden(1));
+    password: Option<Secret> = None, OrKeyword("none", SecretString(1));
     /// File that contains the password or token, as an alternative to `password`.
-    password_file: Option<PathBuf> = None, Or("none", FilePath);
+    password_file: Option<PathBuf> = None, OrKeyword("none", FilePath);
     /// Keep alive interval. The bridge closes the connection if the remote broker is silent for 1.5 times this
     /// interval.
     keep_alive: u16 = 60, KeepAlive;
     /// Timeout for a connection attempt, from DNS lookup to CONNACK.
-    connect_timeout: Duration = Duration::from_secs(20), Span(SECOND, HOUR);
+    connect_timeout: Duration = Duration::from_secs(20), DurationRange(SECOND, HOUR);
     /// Starts a new session on the remote broker at every reconnect. Messages that the remote broker would have queued
     /// are lost, and in-flight messages may be duplicated.
     clean_start: bool = false, Flag;
@@ -215,21 +221,22 @@ bridge! {
     /// disconnected.
     clean_local: bool = false, Flag;
     /// Time that an MQTT 5 remote broker keeps the session while the bridge is offline.
-    session_expiry: Option<Duration> = Some(14 * DAY), Or("unlimited", Span(Duration::ZERO, MAX_EXPIRY));
+    session_expiry: Option<Duration> = Some(14 * DAY),
+        OrKeyword("unlimited", DurationRange(Duration::ZERO, MAX_EXPIRY));
     /// CA certificates (PEM) that verify the remote broker's certificate. `"system"` uses the system trust store.
-    ca: Option<PathBuf> = None, Or("system", FilePath) => protects("the private CA");
+    ca: Option<PathBuf> = None, OrKeyword("system", FilePath) => protects("the private CA");
     /// Client certificate chain (PEM), for remote brokers that require mTLS.
-    certificate: Option<PathBuf> = None, Or("none", FilePath) => per_node();
+    certificate: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
     /// Private key (PEM) for `certificate`.
-    key: Option<PathBuf> = None, Or("none", FilePath) => per_node();
+    key: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
     /// Host name that the remote broker's certificate must contain. The bridge also sends this name as SNI. `"address"`
     /// uses the host in `address`.
-    server_name: Option<String> = None, Or("address", Plain);
+    server_name: Option<String> = None, OrKeyword("address", AnyString);
     /// ALPN protocol names to offer in the TLS handshake.
     alpn: Vec<String> = Vec::new(), PROTOCOLS;
     /// Pins the remote broker's certificate by its SHA-256 fingerprint. The bridge accepts only this certificate,
     /// regardless of the issuer. Update the value when the certificate is renewed.
-    fingerprint: Option<[u8; 32]> = None, Or("none", Sha256) => protects("the pinned certificate");
+    fingerprint: Option<[u8; 32]> = None, OrKeyword("none", Sha256) => protects("the pinned certificate");
     /// Matches the host name against the common name if the certificate has no subject alternative names. mosquitto's
     /// manual creates such certificates. This check is weaker, because CAs do not validate the common name.
     common_name: bool = false, Flag;
@@ -247,19 +254,19 @@ bridge! {
     /// Publishes the connection state only on the local broker.
     notifications_local_only: bool = false, Flag;
     /// Overrides the connection state topic on both brokers.
-    notification_topic: Option<String> = None, Or("default", Plain);
+    notification_topic: Option<String> = None, OrKeyword("default", AnyString);
     /// Preserves the retain flag on messages forwarded to the remote broker.
     outgoing_retain: bool = true, Flag;
     /// User whose access rules apply to the bridge on the local broker. With `"none"`, the bridge is unrestricted.
-    local_user: Option<String> = None, Or("none", Plain) => protects("the permissions of the bridge");
+    local_user: Option<String> = None, OrKeyword("none", AnyString) => protects("the permissions of the bridge");
     /// Maximum number of messages queued on disk for the remote broker. `"default"` uses `session.queue_messages` if
     /// you have changed that, and otherwise [depends on the memory](bridges.md#queue-size).
-    queue_messages: Option<u64> = None, Or("default", OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1)));
+    queue_messages: Option<u64> = None, OrKeyword("default", OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1)));
     /// Maximum size of the bridge's queue. `"default"` uses `session.queue_bytes` if you have changed that, and
     /// otherwise a tenth of the disk, but at least 1 GiB.
-    queue_bytes: Option<u64> = None, Or("default", OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50)));
+    queue_bytes: Option<u64> = None, OrKeyword("default", OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50)));
     /// Maximum time that a message stays in the queue. Older messages become dead letters.
-    queue_age: Option<Duration> = None, Or("unlimited", Span(SECOND, MAX_EXPIRY));
+    queue_age: Option<Duration> = None, OrKeyword("unlimited", DurationRange(SECOND, MAX_EXPIRY));
     /// Policy for a full queue, with the values of `session.queue_overflow`. `"default"` is `"refuse"` if sessions have
     /// that policy, and otherwise `"drop_oldest"`.
     queue_overflow: BridgeOverflow = BridgeOverflow(None), OVERFLOW;
@@ -276,7 +283,7 @@ bridge! {
     publish_bytes: u64 = 0, BYTE_RATE;
     /// Timeout for the acknowledgement of the oldest in-flight message. After the timeout, the bridge reconnects and
     /// resends the message.
-    ack_timeout: Duration = Duration::from_secs(60), Span(SECOND, DAY);
+    ack_timeout: Duration = Duration::from_secs(60), DurationRange(SECOND, DAY);
     /// Maximum size of a packet sent to the remote broker. The remote broker's own limit applies if it is lower.
     max_packet_size: u32 = MAX_PACKET_BYTES, OrUnlimited(MAX_PACKET_BYTES, Size(128..=MAX_PACKET_BYTES));
     /// Highest QoS level that the remote broker accepts. Messages with a higher QoS are downgraded.
@@ -286,7 +293,7 @@ bridge! {
     retain_available: bool = true, Flag;
     /// Minimum time between two retained messages on one topic. Use it for services with such a quota. A message that
     /// has already been superseded is sent immediately, without the retain flag.
-    retained_interval: Option<Duration> = None, Or("off", Span(Duration::from_millis(1), HOUR));
+    retained_interval: Option<Duration> = None, OrKeyword("off", DurationRange(Duration::from_millis(1), HOUR));
     /// Declares that the remote broker sends its retained messages to wildcard subscriptions. With `false`, the bridge
     /// requests them only for filters without wildcards, and does not treat the others as lost.
     wildcard_replay: bool = true, Flag;
@@ -301,32 +308,32 @@ bridge! {
     max_filters: usize = 100, Count(1..=10_000);
     /// Dead-letter topic prefix. A copy of each message that the remote rejects is published locally under this prefix.
     /// With `"drop"`, no copy is published. The broker [stores dead letters](dead-letters.md) in both cases.
-    dead_letter: Option<String> = None, Or("drop", crate::value::TopicPrefix);
+    dead_letter: Option<String> = None, OrKeyword("drop", crate::value::TopicPrefix);
     /// Time window for detecting looped messages by topic and payload. This stops loops through brokers that drop user
     /// properties, such as MQTT 3 brokers. Detection starts only after messages have arrived by several paths. With
     /// `"off"`, messages in such loops circulate indefinitely. The largest value of any bridge applies to all bridges.
-    loop_window: Option<Duration> = Some(Duration::from_secs(10)), Or("off", Span(SECOND, HOUR));
+    loop_window: Option<Duration> = Some(Duration::from_secs(10)), OrKeyword("off", DurationRange(SECOND, HOUR));
     /// Maximum number of bridges that a message may cross. Only hops between MQTT 5 brokers are counted. The largest
     /// value of any bridge applies to all bridges.
     max_hops: u8 = 8, Count(1..=255);
     /// Initial reconnect delay, with jitter. The delay doubles after each failure (exponential backoff).
-    retry_base: Duration = SECOND, Span(Duration::from_millis(100), HOUR);
+    retry_base: Duration = SECOND, DurationRange(Duration::from_millis(100), HOUR);
     /// Maximum reconnect delay.
-    retry_cap: Duration = Duration::from_secs(60), Span(Duration::from_millis(100), DAY);
+    retry_cap: Duration = Duration::from_secs(60), DurationRange(Duration::from_millis(100), DAY);
     /// Time that a connection must stay up before the reconnect delay resets to `retry_base`.
-    retry_reset: Duration = Duration::from_secs(10), Span(SECOND, DAY);
+    retry_reset: Duration = Duration::from_secs(10), DurationRange(SECOND, DAY);
 }
 
 /// The names of all settings, including those of sinks.
 pub(super) const KEYS: &[&str] = &{
-    let mut keys = [""; OWN_KEYS.len() + sink::KEYS.len()];
-    let (own, of_sinks) = keys.split_at_mut(OWN_KEYS.len());
-    own.copy_from_slice(OWN_KEYS);
-    of_sinks.copy_from_slice(sink::KEYS);
+    let mut keys = [""; BRIDGE_KEYS.len() + sink::KEYS.len()];
+    let (own, sink_keys) = keys.split_at_mut(BRIDGE_KEYS.len());
+    own.copy_from_slice(BRIDGE_KEYS);
+    sink_keys.copy_from_slice(sink::KEYS);
     keys
 };
 
-/// A setting of a bridge, for a form.
+/// A bridge setting as the dashboard's form displays it.
 #[derive(Clone, Debug)]
 pub struct ShownSetting {
     /// The name within the bridge's table.
@@ -347,11 +354,11 @@ impl Bridge {
     pub fn shown_settings(&self) -> Vec<ShownSetting> {
         let default = Self { name: self.name.clone(), ..Self::defaults(self.preset, self.sink.is_some()) };
         let defaults = Self { preset: Preset::None, ..default }.describe_all();
-        let show = |Described { key, value, expected, .. }| ShownSetting {
+        let show = |SettingInfo { key, value, expected, .. }| ShownSetting {
             is_secret: crate::effective::is_secret(&key),
             is_default: defaults.iter().any(|default| default.key == key && default.value == value),
             key: key.rsplit('.').next().unwrap_or_default().to_owned(),
-            // The TOML of every value is also JSON.
+            // The TOML form of every value is also valid JSON.
             value: serde_json::from_str(&value).unwrap_or(serde_json::Value::String(value)),
             expected,
         };
@@ -359,14 +366,14 @@ impl Bridge {
     }
 
     /// All settings with their values, for any kind of remote.
-    pub(super) fn describe_all(&self) -> Vec<Described> {
-        let mut settings = self.describe_own();
+    pub(super) fn describe_all(&self) -> Vec<SettingInfo> {
+        let mut settings = self.describe_bridge_keys();
         settings.extend(self.sink.clone().unwrap_or_else(Sink::defaults).describe(&self.name));
         settings
     }
 
     /// The settings that apply to this kind of remote, with their values.
-    pub(super) fn describe(&self) -> Vec<Described> {
+    pub(super) fn describe(&self) -> Vec<SettingInfo> {
         let mut settings = self.describe_all();
         settings.retain(|setting| sink::applies(&setting.key, self.sink.as_ref().map(|sink| sink.address.kind)));
         if let Some((sink, address)) =
@@ -383,14 +390,14 @@ impl Bridge {
         let preset = reader.value(&key("preset"), &super::preset::PRESET, Preset::None);
         for (field, expected) in [("address", BridgeAddresses.expected()), ("topics", RULES.expected())] {
             if !reader.has(&key(field)) {
-                reader.mistake(&key(field), format!("missing: expected {expected}"));
+                reader.report(&key(field), format!("missing: expected {expected}"));
             }
         }
         let is_sink = reader.raw(&key("address")).and_then(SinkAddress::find).is_some();
-        Self::take(name, reader, Self::defaults(preset, is_sink))
+        Self::read_fields(name, reader, Self::defaults(preset, is_sink))
     }
 
-    /// The values of the settings that the operator omits.
+    /// The default settings for a preset and a kind of remote.
     pub(super) fn defaults(preset: Preset, is_sink: bool) -> Self {
         let mut default = preset.settings();
         if is_sink {
@@ -406,26 +413,26 @@ impl Bridge {
         if self.address.is_empty()
             && reader.raw(&key("address")).is_some_and(|found| SinkAddress::find(found).is_none())
         {
-            reader.mistake(&key("address"), format!("expected {}", BridgeAddresses.expected()));
+            reader.report(&key("address"), format!("expected {}", BridgeAddresses.expected()));
         }
         if self.certificate.is_some() != self.key.is_some() {
             let field = if self.certificate.is_some() { "key" } else { "certificate" };
-            reader.mistake(&key(field), "expected certificate and key to be set, or neither".to_owned());
+            reader.report(&key(field), "expected certificate and key to be set, or neither".to_owned());
         }
         if self.password.is_some() && self.password_file.is_some() {
-            reader.mistake(&key("password_file"), "expected either password or password_file, not both".to_owned());
+            reader.report(&key("password_file"), "expected either password or password_file, not both".to_owned());
         }
         if self.retry_base > self.retry_cap {
-            reader.mistake(&key("retry_base"), "expected at most the value of retry_cap".to_owned());
+            reader.report(&key("retry_base"), "expected at most the value of retry_cap".to_owned());
         }
         if let Some(sink) = &self.sink {
             return sink.check(self, reader);
         }
-        // MQTT before 5 has no password without a user name [MQTT-3.1.2-22].
+        // MQTT 3 does not allow a password without a user name [MQTT-3.1.2-22].
         let has_password = self.password.is_some() || self.password_file.is_some();
         let is_invalid_sink = reader.raw(&key("address")).and_then(SinkAddress::find).is_some();
         if has_password && self.username.is_none() && self.version != Version::V5 && !is_invalid_sink {
-            reader.mistake(
+            reader.report(
                 &key("username"),
                 "a password requires a user name: set one, or use version = \"5\"".to_owned(),
             );

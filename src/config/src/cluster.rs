@@ -3,9 +3,9 @@
 use super::ListenAddress;
 use super::internal::Config;
 use super::reader::Reader;
-use super::sections::{Described, Durability, Section, section};
-use crate::value::network::{Hidden, IpAddress, Secret, Texts};
-use crate::value::{Count, FilePath, Flag, Or, RawValue, Span, ValueType, Word, quote, show_size};
+use super::sections::{Durability, Section, SettingInfo, section};
+use crate::value::network::{IpAddress, Secret, SecretString, StringList};
+use crate::value::{Count, DurationRange, FilePath, Flag, OneOf, OrKeyword, RawValue, ValueType, quote, show_size};
 use nightjar_base::LARGEST_CLUSTER_PACKET;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -29,9 +29,10 @@ pub enum NodeRole {
     Witness,
 }
 
-const ROLE: Word<NodeRole> = Word(&[("server", NodeRole::Server), ("witness", NodeRole::Witness)]);
+const ROLE: OneOf<NodeRole> = OneOf(&[("server", NodeRole::Server), ("witness", NodeRole::Witness)]);
 
-const SETTING_NAMES: Texts = Texts { each: crate::reader::is_key_or_table, what: "names of settings or tables" };
+const SETTING_NAMES: StringList =
+    StringList { is_valid: crate::reader::is_key_or_table, description: "names of settings or tables" };
 
 section! {
     /// Clustering for high availability. Without `listen`, the node is standalone and the other settings must keep
@@ -39,11 +40,11 @@ section! {
     /// waits for `nightjar ctl cluster form` or `join`.
     Cluster = "cluster" {
         /// Address on which this node accepts connections from other nodes. MQTT clients do not use this address.
-        listen: Option<SocketAddr> = None, Or("off", IpAddress) => per_node();
+        listen: Option<SocketAddr> = None, OrKeyword("off", IpAddress) => per_node();
         /// Host and port that other nodes use to reach and identify this node. `"auto"` uses `listen`.
-        advertise: Option<String> = None, Or("auto", HostPort) => per_node();
+        advertise: Option<String> = None, OrKeyword("auto", HostPort) => per_node();
         /// Node name shown in logs and listings. `"auto"` uses `advertise`.
-        name: Option<String> = None, Or("auto", NodeName) => per_node();
+        name: Option<String> = None, OrKeyword("auto", NodeName) => per_node();
         /// A `"witness"` votes and stores all data like a `"server"`, but accepts no clients and runs no bridges. Use it
         /// as the third node beside two servers. See docs/two-servers.md.
         role: NodeRole = NodeRole::Server, ROLE => per_node();
@@ -52,7 +53,7 @@ section! {
         nodes: Vec<String> = Vec::new(), HostPorts => per_node();
         /// DNS name and port for discovering the initial nodes, as an alternative to `nodes`. If `ca` is set, every
         /// node certificate must contain this name or the node's address.
-        dns: Option<String> = None, Or("none", HostPort) => per_node();
+        dns: Option<String> = None, OrKeyword("none", HostPort) => per_node();
         /// Number of initial nodes when `dns` is used.
         members: u64 = 3, Count(1..=MAX_NODES as u64) => per_node();
         /// Number of voting replicas per shard. 3 replicas tolerate 1 node failure, and 5 tolerate 2. The value is
@@ -62,55 +63,55 @@ section! {
         /// alternative to `ca`, `certificate` and `key`. Any holder of the secret is accepted as a node. Generate the
         /// secret with `openssl rand -hex 32`. During a rotation the file has one secret per line: the node uses the
         /// first and accepts all. See docs/cluster.md.
-        secret_file: Option<PathBuf> = None, Or("none", FilePath) => per_node();
+        secret_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
         /// The shared secret itself, as an alternative to `secret_file` on platforms that cannot mount files. During a
         /// rotation, separate the secrets with a space.
-        secret: Option<Secret> = None, Or("none", SharedSecret) => per_node();
+        secret: Option<Secret> = None, OrKeyword("none", SharedSecret) => per_node();
         /// Certificate authority (CA) for node certificates, in PEM format. Together with `certificate` and `key`, this
         /// enables mTLS between nodes. Any holder of a certificate from this CA is accepted as a node.
-        ca: Option<PathBuf> = None, Or("none", FilePath);
+        ca: Option<PathBuf> = None, OrKeyword("none", FilePath);
         /// This node's certificate chain (PEM). The certificate must be valid for server and client authentication, and
         /// must contain the host in `advertise`.
-        certificate: Option<PathBuf> = None, Or("none", FilePath) => per_node();
+        certificate: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
         /// Private key (PEM) for `certificate`.
-        key: Option<PathBuf> = None, Or("none", FilePath) => per_node();
+        key: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
         /// Connects nodes without TLS. Any host that can reach the cluster port can then read and modify all data.
         insecure: bool = false, Flag;
         /// Host and port that clients use to reach this node. MQTT 5 clients that are redirected to this node receive
         /// the value as Server Reference.
-        clients: Option<String> = None, Or("none", HostPort) => per_node();
+        clients: Option<String> = None, OrKeyword("none", HostPort) => per_node();
         /// Time between heartbeats. A shorter interval detects node failures sooner but increases the load on idle
         /// nodes. Use the same value on all nodes.
-        heartbeat: Duration = 400 * MILLISECOND, Span(50 * MILLISECOND, 10 * SECOND);
+        heartbeat: Duration = 400 * MILLISECOND, DurationRange(50 * MILLISECOND, 10 * SECOND);
         /// Election timeout: how long the control group's leader may be silent before another node starts an election.
         /// Each node adds random jitter of up to two thirds. For shards, the timeout is at least 50 times `heartbeat`.
         /// Failover usually starts sooner: immediately if the leader's process exits, or after a majority of nodes miss
         /// three heartbeats. The timeout also applies to votes, which require a disk sync, so allow at least four times
         /// the sync latency. The value must be at least 2.5 times `heartbeat` and the same on all nodes. Values below
         /// 375ms are treated as 375ms.
-        election: Duration = 8 * SECOND, Span(100 * MILLISECOND, 60 * SECOND);
+        election: Duration = 8 * SECOND, DurationRange(100 * MILLISECOND, 60 * SECOND);
         /// Time that a node may be paused, unreachable or lagging before its clients are disconnected and their wills
         /// are published. The grace period does not delay leader failover, wills after a crash, or clients that
         /// reconnect to another node. Use the same value on all nodes.
-        grace_period: Duration = 15 * SECOND, Span(5 * SECOND, 300 * SECOND);
+        grace_period: Duration = 15 * SECOND, DurationRange(5 * SECOND, 300 * SECOND);
         /// Time that a draining node keeps serving clients after `/readyz` starts to fail. Set it higher than the time
         /// that the load balancer needs to remove a node.
-        drain_delay: Duration = 5 * SECOND, Span(Duration::ZERO, 300 * SECOND);
+        drain_delay: Duration = 5 * SECOND, DurationRange(Duration::ZERO, 300 * SECOND);
         /// Lets a node with an empty data directory replace the member that had its address, once that member has been
         /// down for this long. A majority of the other nodes must be available. With `"never"`, the node waits for
         /// `nightjar ctl cluster replace`.
-        replace_after: Option<Duration> = None, Or("never", Span(5 * SECOND, 30 * DAY));
+        replace_after: Option<Duration> = None, OrKeyword("never", DurationRange(5 * SECOND, 30 * DAY));
         /// Settings or tables that deliberately differ between nodes, such as `"limits.max_connections"` or
         /// `"bridges.hub"`. They raise no alert. An entry on any node applies to the whole cluster.
         may_differ: Vec<String> = Vec::new(), SETTING_NAMES => per_node();
     }
 }
 
-/// What `cluster.replicas` was by default when clusters of five had three voters for a shard.
-const EARLIER_REPLICAS: u8 = 3;
+/// The default of `cluster.replicas` in earlier releases.
+const OLD_DEFAULT_REPLICAS: u8 = 3;
 
 impl Cluster {
-    /// The host and port at which other nodes reach this one; `None` for a standalone node.
+    /// The host and port at which other nodes reach this node, or `None` for a standalone node.
     #[must_use]
     pub fn advertised(&self) -> Option<String> {
         let listen = self.listen?;
@@ -131,8 +132,8 @@ impl Cluster {
     /// Checks settings that depend on each other.
     pub(super) fn check(&self, config: &Config, reader: &mut Reader) {
         let Some(listen) = self.listen else {
-            // If `listen` itself is invalid, nothing can be said about the other settings.
-            if !reader.is_wrong("cluster.listen") {
+            // If `listen` itself is invalid, the other settings cannot be checked.
+            if !reader.has_error("cluster.listen") {
                 self.check_standalone(reader);
             }
             return;
@@ -140,24 +141,24 @@ impl Cluster {
         if config.store.durability == Durability::Memory {
             let problem = "expected \"sync\" or \"interval\" when cluster.listen is set: committed data \
                            can be lost if a node restarts without its journal entries";
-            reader.mistake("store.durability", problem.to_owned());
+            reader.report("store.durability", problem.to_owned());
         }
         check_listen_address(listen, config, reader);
         check_packets(config, reader);
         self.check_members(listen, reader);
         self.check_security(reader);
         if self.election * 2 < self.heartbeat * 5 {
-            reader.mistake("cluster.election", "expected at least 2.5 times the value of cluster.heartbeat".to_owned());
+            reader.report("cluster.election", "expected at least 2.5 times the value of cluster.heartbeat".to_owned());
         }
     }
 
-    /// Other cluster settings have no effect without `listen`, so setting one must be a mistake.
+    /// Reports cluster settings that are set without `listen`, because they would have no effect.
     fn check_standalone(&self, reader: &mut Reader) {
         for (setting, default) in self.describe().into_iter().zip(Self::default().describe()) {
-            // Files with every setting written out may have an earlier default.
-            let is_earlier_default = setting.key == "cluster.replicas" && self.replicas == EARLIER_REPLICAS;
+            // A file that lists every setting may contain the default of an earlier release.
+            let is_earlier_default = setting.key == "cluster.replicas" && self.replicas == OLD_DEFAULT_REPLICAS;
             if setting.value != default.value && !is_earlier_default {
-                reader.mistake(&setting.key, "expected cluster.listen to be set as well".to_owned());
+                reader.report(&setting.key, "expected cluster.listen to be set as well".to_owned());
             }
         }
     }
@@ -166,32 +167,32 @@ impl Cluster {
         // Other nodes cannot connect to a wildcard address or to port 0.
         let is_reachable = !listen.ip().to_canonical().is_unspecified() && listen.port() != 0;
         let is_known = is_reachable || self.advertise.is_some();
-        let is_wrong = reader.is_wrong("cluster.advertise");
-        if !is_known && !is_wrong {
+        let has_error = reader.has_error("cluster.advertise");
+        if !is_known && !has_error {
             let problem = format!("missing: other nodes cannot connect to {listen}: expected {}", HostPort.expected());
-            reader.mistake("cluster.advertise", problem);
+            reader.report("cluster.advertise", problem);
         }
         if self.dns.is_some() && !self.nodes.is_empty() {
-            reader.mistake("cluster.dns", "expected either cluster.nodes or cluster.dns, not both".to_owned());
+            reader.report("cluster.dns", "expected either cluster.nodes or cluster.dns, not both".to_owned());
         }
-        if self.members != Self::default().members && self.dns.is_none() && !reader.is_wrong("cluster.dns") {
-            reader.mistake("cluster.members", "expected cluster.dns to be set as well".to_owned());
+        if self.members != Self::default().members && self.dns.is_none() && !reader.has_error("cluster.dns") {
+            reader.report("cluster.members", "expected cluster.dns to be set as well".to_owned());
         }
         if self.nodes.len() > MAX_NODES {
-            reader.mistake("cluster.nodes", format!("expected at most {MAX_NODES} nodes, found {}", self.nodes.len()));
+            reader.report("cluster.nodes", format!("expected at most {MAX_NODES} nodes, found {}", self.nodes.len()));
         }
         let mut seen = BTreeSet::new();
         let twice: BTreeSet<&String> = self.nodes.iter().filter(|node| !seen.insert(*node)).collect();
         for node in twice {
-            reader.mistake("cluster.nodes", format!("expected each node once, found {} twice", quote(node)));
+            reader.report("cluster.nodes", format!("expected each node once, found {} twice", quote(node)));
         }
-        let own = self.advertised().filter(|_| is_known && !is_wrong && !self.nodes.is_empty());
+        let own = self.advertised().filter(|_| is_known && !has_error && !self.nodes.is_empty());
         if let Some(own) = own.filter(|own| !self.nodes.contains(own)) {
             let problem = format!(
                 "expected the list to include this node's advertised address, {} (cluster.advertise)",
                 quote(&own)
             );
-            reader.mistake("cluster.nodes", problem);
+            reader.report("cluster.nodes", problem);
         }
     }
 
@@ -201,36 +202,35 @@ impl Cluster {
             ("cluster.certificate", self.certificate.is_some()),
             ("cluster.key", self.key.is_some()),
         ];
-        // An invalid path counts as set; its mistake is reported already.
-        let files = files.map(|(key, is_set)| (key, is_set || reader.is_wrong(key)));
+        // An invalid path counts as set, because its error was already reported.
+        let files = files.map(|(key, is_set)| (key, is_set || reader.has_error(key)));
         let has_some = files.iter().any(|(_, is_set)| *is_set);
         let secrets = [("cluster.secret_file", self.secret_file.is_some()), ("cluster.secret", self.secret.is_some())];
-        let secrets = secrets.map(|(key, is_set)| (key, is_set || reader.is_wrong(key)));
+        let secrets = secrets.map(|(key, is_set)| (key, is_set || reader.has_error(key)));
         if let Some(&(secret, _)) = secrets.iter().find(|(_, is_set)| *is_set) {
             for (key, _) in secrets.iter().chain(&files).filter(|(key, is_set)| *is_set && *key != secret) {
-                reader.mistake(key, format!("expected either {secret} or {key}, not both"));
+                reader.report(key, format!("expected either {secret} or {key}, not both"));
             }
             if self.insecure {
-                reader
-                    .mistake("cluster.insecure", format!("expected false when {secret} is set: a secret enables TLS"));
+                reader.report("cluster.insecure", format!("expected false when {secret} is set: a secret enables TLS"));
             }
             return;
         }
         for (key, _) in files.iter().filter(|(_, is_set)| has_some && !is_set) {
             let problem =
                 "missing: expected a path: cluster.ca, cluster.certificate and cluster.key must be set together";
-            reader.mistake(key, problem.to_owned());
+            reader.report(key, problem.to_owned());
         }
         if has_some && self.insecure {
             let problem = "expected false when cluster.ca, cluster.certificate and cluster.key are set: \
                            those settings enable TLS";
-            reader.mistake("cluster.insecure", problem.to_owned());
+            reader.report("cluster.insecure", problem.to_owned());
         }
-        if !has_some && !self.insecure && !reader.is_wrong("cluster.insecure") {
+        if !has_some && !self.insecure && !reader.has_error("cluster.insecure") {
             let problem = "without TLS any host that reaches cluster.listen can act as a node: set \
                 cluster.secret_file or cluster.secret (`openssl rand -hex 32` generates a secret), or set cluster.ca, \
                 cluster.certificate and cluster.key, or set this to true on a trusted network";
-            reader.mistake("cluster.insecure", problem.to_owned());
+            reader.report("cluster.insecure", problem.to_owned());
         }
     }
 }
@@ -242,28 +242,28 @@ fn check_listen_address(listen: SocketAddr, config: &Config, reader: &mut Reader
     }
     let listener = config.listeners.iter().find(|listener| listener.address == ListenAddress::Ip(listen));
     if let Some(listener) = listener {
-        reader.mistake("cluster.listen", format!("{listen} is already used by listeners.{}", listener.name));
+        reader.report("cluster.listen", format!("{listen} is already used by listeners.{}", listener.name));
     }
     if config.admin.address == Some(listen) {
-        reader.mistake("cluster.listen", format!("{listen} is already used by admin.address"));
+        reader.report("cluster.listen", format!("{listen} is already used by admin.address"));
     }
 }
 
 /// Checks that every accepted packet can be sent to the other nodes.
 fn check_packets(config: &Config, reader: &mut Reader) {
     let (mqtt, listeners) = (&config.mqtt, config.listeners.iter());
-    let of_all = [
+    let global_limits = [
         ("mqtt.max_packet_size".to_owned(), mqtt.max_packet_size),
         ("mqtt.max_connect_size".to_owned(), mqtt.max_connect_size),
     ];
-    let of_listeners = listeners.filter_map(|listener| {
+    let listener_limits = listeners.filter_map(|listener| {
         let key = format!("listeners.{}.max_packet_size", listener.name);
         listener.max_packet_size.map(|size| (key, size))
     });
-    for (key, size) in of_all.into_iter().chain(of_listeners) {
+    for (key, size) in global_limits.into_iter().chain(listener_limits) {
         if size > LARGEST_CLUSTER_PACKET {
             let limit = show_size(LARGEST_CLUSTER_PACKET.into());
-            reader.mistake(&key, format!("expected at most {limit} when cluster.listen is set"));
+            reader.report(&key, format!("expected at most {limit} when cluster.listen is set"));
         }
     }
 }
@@ -287,8 +287,8 @@ fn is_host_name(text: &str) -> bool {
 /// Normalizes a host and port. Nodes are identified by this text, so there must be only one spelling.
 fn host_port(text: &str) -> Option<String> {
     if let Ok(address) = text.parse::<SocketAddr>() {
-        let leads_somewhere = address.port() != 0 && !address.ip().to_canonical().is_unspecified();
-        return leads_somewhere.then(|| address.to_string());
+        let is_connectable = address.port() != 0 && !address.ip().to_canonical().is_unspecified();
+        return is_connectable.then(|| address.to_string());
     }
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse::<u16>().ok().filter(|port| *port != 0)?;
@@ -317,7 +317,7 @@ struct HostPorts;
 
 impl ValueType<Vec<String>> for HostPorts {
     fn read(&self, found: &RawValue) -> Option<Vec<String>> {
-        Texts::split(found)?.iter().map(|text| host_port(text)).collect()
+        StringList::split(found)?.iter().map(|text| host_port(text)).collect()
     }
 
     fn show(&self, value: &Vec<String>) -> String {
@@ -334,7 +334,7 @@ impl ValueType<Vec<String>> for HostPorts {
 struct SharedSecret;
 
 impl SharedSecret {
-    const TEXT: Hidden = Hidden(32);
+    const TEXT: SecretString = SecretString(32);
 }
 
 impl ValueType<Secret> for SharedSecret {
@@ -351,7 +351,7 @@ impl ValueType<Secret> for SharedSecret {
     }
 }
 
-/// A display name for a node. Short, since every node stores it and lists have a column for it.
+/// A node's display name. The length is limited because every node stores the name and listings show it in a column.
 struct NodeName;
 
 impl ValueType<String> for NodeName {

@@ -8,17 +8,18 @@ use crate::value::network::Secret;
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
 
-/// How a setting is compared. Its row declares this after `=>`.
+/// How a setting is compared. The setting's row declares the role after `=>`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Role {
     /// The nodes of a cluster normally have different values.
     is_per_node: bool,
-    /// What a return to the default turns off. Settings of one table with the same text replace each other.
+    /// The protection that is lost when the setting returns to its default. Settings of one table with the same text
+    /// are alternatives.
     protects: Option<&'static str>,
 }
 
 impl Role {
-    /// The role of a row that declares none: equal on all nodes, and no protection.
+    /// The default role: the value is equal on all nodes and is not a protection.
     pub(crate) const SHARED: Self = Self { is_per_node: false, protects: None };
 
     pub(crate) const fn per_node(self) -> Self {
@@ -29,7 +30,7 @@ impl Role {
         Self { protects: Some(what), ..self }
     }
 
-    /// The sentences for the manual.
+    /// The sentences that describe this role in the manual.
     pub(crate) fn describe(self) -> String {
         let protection = self.protects.map(|_| " This is a [protection](#automatic-reload).");
         protection.into_iter().chain(self.is_per_node.then_some(" Each node may have its own value.")).collect()
@@ -44,7 +45,7 @@ pub struct SharedValue {
     pub exact: Option<Zeroizing<String>>,
 }
 
-/// A key as the manual writes it.
+/// The full key with the setting name that the manual uses.
 fn manual_key(key: &str) -> String {
     format!("{}.{}", table_of(key), manual_name(key))
 }
@@ -65,7 +66,7 @@ impl Config {
             ("admin.read_token", reveal(&self.admin.read_token)),
             ("cluster.secret", reveal(&self.cluster.secret)),
         ];
-        let of_bridge = |bridge: &Bridge| {
+        let bridge_secrets = |bridge: &Bridge| {
             let sink = bridge.sink.as_ref();
             let paths = bridge
                 .address
@@ -85,12 +86,12 @@ impl Config {
         let all = sections
             .into_iter()
             .map(|(key, value)| (key.to_owned(), value))
-            .chain(self.bridges.iter().flat_map(of_bridge));
+            .chain(self.bridges.iter().flat_map(bridge_secrets));
         all.filter_map(|(key, value)| Some((key, value?.into()))).collect()
     }
 
     /// The keys, shown values and roles of the settings that differ from their defaults.
-    fn customized(&self) -> Vec<(String, String, Role)> {
+    fn non_default_settings(&self) -> Vec<(String, String, Role)> {
         let listeners =
             self.listeners.iter().map(|listener| Listener { name: listener.name.clone(), ..Listener::default() });
         let mut defaults = all_settings(&Self { listeners: listeners.collect(), ..Self::default() });
@@ -115,8 +116,9 @@ impl Config {
     #[must_use]
     pub fn shared_values(&self, started: &Self) -> BTreeMap<String, SharedValue> {
         let masked = self.masked_values();
-        let reloaded = self.customized().into_iter().filter(|(key, ..)| !needs_restart(key));
-        let in_effect = reloaded.chain(started.customized().into_iter().filter(|(key, ..)| needs_restart(key)));
+        let reloaded = self.non_default_settings().into_iter().filter(|(key, ..)| !needs_restart(key));
+        let in_effect =
+            reloaded.chain(started.non_default_settings().into_iter().filter(|(key, ..)| needs_restart(key)));
         let shared =
             in_effect.filter(|(.., role)| !role.is_per_node || role.protects.is_some()).map(|(key, shown, role)| {
                 let exact = Zeroizing::new(format!("{shown}{}", masked.get(&key).map_or("", |text| text)));
@@ -133,7 +135,7 @@ impl Config {
     pub fn removed_protections(&self, new: &Loaded) -> Vec<(String, &'static str)> {
         let protections = |config: &Self| -> Vec<_> {
             config
-                .customized()
+                .non_default_settings()
                 .into_iter()
                 .filter_map(|(key, _, role)| Some((manual_key(&key), role.protects?)))
                 .collect()

@@ -12,7 +12,7 @@ pub use sections::{
 use crate::{Changes, ConfigError, ConfigErrors, Origin, Sources, internal};
 use std::collections::BTreeMap;
 
-/// Precedes the key of a second entry in [`Loaded::origins`] for each setting that [`Config`] cannot hold.
+/// The key prefix of the extra entries in [`Loaded::origins`] that record settings which [`Config`] cannot hold.
 const OMITTED_PREFIX: &str = "omitted:";
 
 /// The complete, validated configuration. The default is that of a broker without any settings.
@@ -96,7 +96,7 @@ impl Config {
         self.to_internal().changes(&new.to_internal())
     }
 
-    /// An example of a config file: every key with its default and description.
+    /// An example config file that lists every key with its default and description.
     #[must_use]
     pub fn example() -> String {
         internal::Config::example()

@@ -7,28 +7,28 @@ use super::internal::{
 use super::listener::{self, Listener};
 use super::names::{manual_name, older_names};
 use super::preset::Preset;
-use super::sections::{Described, Section};
+use super::sections::{Section, SettingInfo};
 use super::stream::{self, Stream};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 /// All keys except those of listeners, bridges and streams.
 pub(super) fn keys() -> Vec<String> {
-    fn of<S: Section>() -> impl Iterator<Item = String> {
+    fn keys_of<S: Section>() -> impl Iterator<Item = String> {
         S::KEYS.iter().map(|key| format!("{}.{key}", S::KEY))
     }
-    of::<Node>()
-        .chain(of::<Store>())
-        .chain(of::<Session>())
-        .chain(of::<Mqtt>())
-        .chain(of::<Limits>())
-        .chain(of::<Auth>())
-        .chain(of::<Access>())
-        .chain(of::<Admin>())
-        .chain(of::<Cluster>())
-        .chain(of::<Sys>())
-        .chain(of::<Log>())
-        .chain(of::<Backup>())
+    keys_of::<Node>()
+        .chain(keys_of::<Store>())
+        .chain(keys_of::<Session>())
+        .chain(keys_of::<Mqtt>())
+        .chain(keys_of::<Limits>())
+        .chain(keys_of::<Auth>())
+        .chain(keys_of::<Access>())
+        .chain(keys_of::<Admin>())
+        .chain(keys_of::<Cluster>())
+        .chain(keys_of::<Sys>())
+        .chain(keys_of::<Log>())
+        .chain(keys_of::<Backup>())
         .collect()
 }
 
@@ -36,7 +36,7 @@ pub(super) fn keys() -> Vec<String> {
 struct Table {
     name: String,
     about: String,
-    settings: Vec<Described>,
+    settings: Vec<SettingInfo>,
 }
 
 fn tables(config: &Config) -> Vec<Table> {
@@ -58,7 +58,7 @@ fn tables(config: &Config) -> Vec<Table> {
     tables
 }
 
-pub(super) fn all_settings(config: &Config) -> Vec<Described> {
+pub(super) fn all_settings(config: &Config) -> Vec<SettingInfo> {
     tables(config).into_iter().flat_map(|table| table.settings).collect()
 }
 
@@ -72,14 +72,14 @@ fn stream_table(stream: &Stream) -> Table {
 
 /// The values set by presets, by key.
 fn preset_values(config: &Config) -> BTreeMap<String, &'static str> {
-    let of = |bridge: &Bridge| {
+    let preset_keys = |bridge: &Bridge| {
         let named = |settings: Bridge| Bridge { name: bridge.name.clone(), ..settings }.describe();
         let plain = named(Bridge::default());
         let sets = named(bridge.preset.settings()).into_iter().zip(plain);
         let preset = bridge.preset.name();
         sets.filter(|(set, plain)| set.value != plain.value).map(|(set, _)| (set.key, preset)).collect::<Vec<_>>()
     };
-    config.bridges.iter().filter(|bridge| bridge.preset != Preset::None).flat_map(of).collect()
+    config.bridges.iter().filter(|bridge| bridge.preset != Preset::None).flat_map(preset_keys).collect()
 }
 
 impl Loaded {
@@ -89,7 +89,7 @@ impl Loaded {
         self.in_force(&self.config)
     }
 
-    /// The same for a broker that has started with `started`: what only a restart changes has the value from then.
+    /// Like [`Self::effective`], but settings that need a restart have their values from `started`.
     #[must_use]
     pub fn in_force(&self, started: &Config) -> String {
         let Changes { needs_restart, fixed, .. } = started.changes(&self.config);
@@ -101,9 +101,9 @@ impl Loaded {
             let _ = writeln!(text, "{}[{}]", if text.is_empty() { "" } else { "\n" }, table.name);
             for setting in table.settings {
                 let default =
-                    || presets.get(&setting.key).map_or_else(|| "default".into(), |of| format!("preset {of}"));
+                    || presets.get(&setting.key).map_or_else(|| "default".into(), |preset| format!("preset {preset}"));
                 let origin = self.origins.get(&setting.key).map_or_else(default, ToString::to_string);
-                let (name, Described { key, value, .. }) = (manual_name(&setting.key), &setting);
+                let (name, SettingInfo { key, value, .. }) = (manual_name(&setting.key), &setting);
                 let _ = match old.get(key).filter(|_| needs_restart.contains(key) || fixed.contains(key)) {
                     Some(old) => {
                         writeln!(text, "{name} = {old} # in effect since startup; not applied: {value}, {origin}")
@@ -130,7 +130,7 @@ const RESTART_KEYS: &[&str] = &[
     "limits.backlog",
 ];
 
-/// The exceptions that a reload applies, as long as connections between nodes stay encrypted.
+/// Exceptions to [`RESTART_KEYS`]. A reload applies them as long as connections between nodes stay encrypted.
 const NODE_CREDENTIAL_KEYS: &[&str] =
     &["cluster.ca", "cluster.certificate", "cluster.key", "cluster.secret", "cluster.secret_file"];
 
@@ -140,14 +140,14 @@ pub(super) const SECRETS: &[&str] =
 
 /// Whether the value of `key` is secret.
 pub(super) fn is_secret(key: &str) -> bool {
-    // A bridge may be called so: `bridges.password` is its table.
-    let is_of_bridge = |rest: &str| {
+    // A bridge may be named `password`, in which case `bridges.password` is its table and not a secret.
+    let is_bridge_secret = |rest: &str| {
         rest.rsplit_once('.').is_some_and(|(name, field)| {
             !name.is_empty() && matches!(field, "password" | "headers" | "token" | "signing_secret")
         })
     };
     // `cluster.secret` is not in `SECRETS`, because its file is a setting of its own that the broker watches.
-    SECRETS.contains(&key) || key == "cluster.secret" || key.strip_prefix("bridges.").is_some_and(is_of_bridge)
+    SECRETS.contains(&key) || key == "cluster.secret" || key.strip_prefix("bridges.").is_some_and(is_bridge_secret)
 }
 
 pub(super) fn needs_restart(key: &str) -> bool {
@@ -156,7 +156,7 @@ pub(super) fn needs_restart(key: &str) -> bool {
         && key != "cluster.may_differ"
 }
 
-/// When a setting takes effect that a reload cannot change.
+/// When a change takes effect, for a setting that a reload cannot change.
 fn effective_when(key: &str) -> Option<&'static str> {
     match key {
         "store.shards" => Some("when the data directory is created"),
@@ -172,7 +172,7 @@ pub struct Changes {
     pub applied: Vec<String>,
     /// Keys that need a restart.
     pub needs_restart: Vec<String>,
-    /// Keys that can no longer change.
+    /// Keys that are fixed once the data directory or the cluster has been created.
     pub fixed: Vec<String>,
 }
 
@@ -225,14 +225,14 @@ impl Config {
         self.named_tables().any(|table| table == name)
     }
 
-    /// An example of a config file: every key with its default and description.
+    /// An example config file that lists every key with its default and description.
     #[must_use]
     pub fn example() -> String {
         let mut text = String::from(
             "# Example configuration: every setting with its default. Omitted settings keep their defaults.\n\
              # Sizes and durations have units: \"64KiB\", \"2MB\"; \"500ms\", \"30s\", \"7d\".\n",
         );
-        for table in documented() {
+        for table in documented_tables() {
             // There are no bridges or streams by default.
             let off = if table.name.starts_with("bridges.") || table.name.starts_with("streams.") { "#" } else { "" };
             let _ = write!(text, "\n{}{off}[{}]\n", comment(&table.about), table.name);
@@ -250,7 +250,7 @@ impl Config {
     #[must_use]
     pub fn manual() -> String {
         let mut text = String::from(include_str!("manual.md"));
-        let tables = documented();
+        let tables = documented_tables();
         let name = |table: &Table| table.name.replace("listeners.main", "listeners.NAME");
         let links = tables.iter().map(|table| {
             let name = name(table);
@@ -277,7 +277,7 @@ impl Config {
 }
 
 /// All possible tables with their defaults.
-fn documented() -> Vec<Table> {
+fn documented_tables() -> Vec<Table> {
     let mut tables = tables(&Config::default());
     let bridge = Bridge::default();
     tables.push(Table { settings: bridge.describe_all(), ..bridge_table(&bridge) });
@@ -285,7 +285,7 @@ fn documented() -> Vec<Table> {
     tables
 }
 
-/// Doc lines as a paragraph of the manual, with links to the pages that they name.
+/// Formats doc lines as a paragraph of the manual, and turns page names into links.
 fn paragraph(text: &str) -> String {
     let text = join_lines(text);
     let mut parts = text.split("docs/");
@@ -296,12 +296,12 @@ fn paragraph(text: &str) -> String {
     })
 }
 
-/// Joins doc lines to one paragraph.
+/// Joins doc lines into one paragraph.
 fn join_lines(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Text as comment lines of at most 100 characters.
+/// Wraps text into TOML comment lines of at most 100 characters.
 fn comment(text: &str) -> String {
     let mut lines = String::new();
     for paragraph in text

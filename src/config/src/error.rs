@@ -1,4 +1,4 @@
-//! Configuration errors, with everything needed to fix them.
+//! Configuration errors, and suggestions for misspelled keys.
 
 use crate::reader::Origin;
 use nightjar_platform::access;
@@ -6,10 +6,10 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use strsim::levenshtein;
 
-/// One error: where it is, which key, and what was expected.
+/// A configuration error with its location, key and description.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// Where the value was set, if it was.
+    /// Where the value was set, or `None` if the setting is missing.
     pub origin: Option<Origin>,
     /// `section.key`; empty if the error is about a whole file.
     pub key: String,
@@ -46,7 +46,7 @@ impl fmt::Display for ConfigError {
 pub struct ConfigErrors(pub Vec<ConfigError>);
 
 impl ConfigErrors {
-    /// Adds errors that were found later, except those of settings that have one already.
+    /// Adds errors that were found later. Skips settings that already have an error.
     pub fn add(&mut self, more: Self) {
         let known: HashSet<&str> = self.0.iter().map(|error| error.key.as_str()).collect();
         let more: Vec<_> = more.0.into_iter().filter(|error| !known.contains(error.key.as_str())).collect();
@@ -79,15 +79,15 @@ impl fmt::Display for ConfigErrors {
 /// A longer key is not a typo, and comparing it would be slow.
 const MAX_COMPARED_BYTES: usize = 200;
 
-/// The known key that was probably meant: one with few typos, or the same key in another section.
-pub(super) fn nearest<'k>(key: &str, known: &'k [String]) -> Option<&'k str> {
+/// Finds the key that was probably intended: a key with a small edit distance, or the same name in another section.
+pub(super) fn closest_key<'k>(key: &str, known: &'k [String]) -> Option<&'k str> {
     if key.len() > MAX_COMPARED_BYTES {
         return None;
     }
     let last = |key: &str| key.rsplit('.').next().unwrap_or(key).to_owned();
-    let slips = |known: &str| levenshtein(key, known).min(levenshtein(&last(key), &last(known)) + 1);
-    let best = known.iter().min_by_key(|known| (slips(known), levenshtein(key, known)))?;
-    (slips(best) <= (last(key).chars().count() / 3).max(2)).then_some(best)
+    let distance = |known: &str| levenshtein(key, known).min(levenshtein(&last(key), &last(known)) + 1);
+    let best = known.iter().min_by_key(|known| (distance(known), levenshtein(key, known)))?;
+    (distance(best) <= (last(key).chars().count() / 3).max(2)).then_some(best)
 }
 
 #[cfg(test)]
@@ -106,16 +106,16 @@ mod tests {
             ("mqtt.maxqos", Some("mqtt.max_qos")),
             ("bridge.topics", None),
         ] {
-            assert_eq!(nearest(written, &known), meant, "{written}");
+            assert_eq!(closest_key(written, &known), meant, "{written}");
         }
     }
 
     #[test]
     fn the_edit_distance_counts_single_changes() {
-        for (one, other, slips) in
+        for (one, other, distance) in
             [("", "", 0), ("a", "", 1), ("qos", "qso", 2), ("shards", "shard", 1), ("abc", "xbc", 1)]
         {
-            assert_eq!(levenshtein(one, other), slips, "{one} {other}");
+            assert_eq!(levenshtein(one, other), distance, "{one} {other}");
         }
     }
 }

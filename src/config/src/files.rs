@@ -13,73 +13,73 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// What is wrong with `${…}` in a secret, without its text.
-const SECRET_VARIABLE: &str = "expected ${NAME} to name a variable that is set; write $${ for a literal ${";
-/// The top-level key with more files to read.
+/// The error for an invalid `${…}` in a secret. It does not quote the value.
+const SECRET_VARIABLE_ERROR: &str = "expected ${NAME} to name a variable that is set; write $${ for a literal ${";
+/// The top-level key that lists additional files.
 const INCLUDE: &str = "include";
 /// The secrets that are sent in an HTTP header, which cannot contain surrounding whitespace.
 const BEARER_TOKENS: [&str; 3] = ["auth.http_token", "admin.token", "admin.read_token"];
 
 /// Reads a config file and the files that it includes.
 ///
-/// Included files override the file that includes them, in the order of the list and, for patterns with `*`, of their
-/// names. They cannot include others.
+/// Included files override the main file. They are read in list order, and the matches of a `*` pattern in name order.
+/// Includes cannot be nested.
 pub(super) fn read(
     path: &Path,
     environment: &[(OsString, OsString)],
     raw: &mut RawConfig,
 ) -> Result<(), Vec<ConfigError>> {
-    read_one(path, environment, raw).map_err(|mistake| vec![mistake])?;
+    read_file(path, environment, raw).map_err(|error| vec![error])?;
     let Some((found, origin)) = raw.values.remove(INCLUDE) else { return Ok(()) };
     let patterns = match found {
         RawValue::List(list) => list,
-        RawValue::Text(pattern) | RawValue::Bare(pattern) => vec![pattern],
+        RawValue::Text(pattern) | RawValue::Untyped(pattern) => vec![pattern],
         other => {
             let problem = format!("expected a list of files, such as [\"conf.d/*.toml\"], found {}", other.describe());
-            raw.mistakes.push(ConfigError { origin: Some(origin), key: INCLUDE.to_owned(), problem });
+            raw.errors.push(ConfigError { origin: Some(origin), key: INCLUDE.to_owned(), problem });
             return Ok(());
         }
     };
-    let folder = path.parent().unwrap_or(Path::new(""));
-    let mut mistakes = Vec::new();
+    let directory = path.parent().unwrap_or(Path::new(""));
+    let mut errors = Vec::new();
     for pattern in &patterns {
-        let files = match matching_files(&folder.join(pattern)) {
+        let files = match matching_files(&directory.join(pattern)) {
             Ok(files) => files,
             Err(problem) => {
-                mistakes.push(ConfigError { origin: Some(origin.clone()), key: INCLUDE.to_owned(), problem });
+                errors.push(ConfigError { origin: Some(origin.clone()), key: INCLUDE.to_owned(), problem });
                 continue;
             }
         };
         for file in files {
-            if let Err(mistake) = read_one(&file, environment, raw) {
-                mistakes.push(mistake);
+            if let Err(error) = read_file(&file, environment, raw) {
+                errors.push(error);
             }
             if let Some((_, origin)) = raw.values.remove(INCLUDE) {
                 let problem = "an included file cannot include other files".to_owned();
-                mistakes.push(ConfigError { origin: Some(origin), key: INCLUDE.to_owned(), problem });
+                errors.push(ConfigError { origin: Some(origin), key: INCLUDE.to_owned(), problem });
             }
         }
     }
-    if mistakes.is_empty() { Ok(()) } else { Err(mistakes) }
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
 /// The files that match `pattern`: a single file that must exist, or all that match the `*` in its last part.
 fn matching_files(pattern: &Path) -> Result<Vec<PathBuf>, String> {
     let name = pattern.file_name().unwrap_or_default().to_string_lossy();
     let Some((start, end)) = name.split_once('*') else { return Ok(vec![pattern.to_owned()]) };
-    let folder = pattern.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let entries = std::fs::read_dir(folder)
-        .map_err(|error| format!("{}: {}", folder.display(), access::explain(folder, "read", &error)))?;
-    let fits = |path: &PathBuf| {
+    let directory = pattern.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let entries = std::fs::read_dir(directory)
+        .map_err(|error| format!("{}: {}", directory.display(), access::explain(directory, "read", &error)))?;
+    let is_match = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.len() >= start.len() + end.len() && name.starts_with(start) && name.ends_with(end) && !path.is_dir()
     };
-    let mut files: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).filter(fits).collect();
+    let mut files: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).filter(is_match).collect();
     files.sort();
     Ok(files)
 }
 
-fn read_one(path: &Path, environment: &[(OsString, OsString)], raw: &mut RawConfig) -> Result<(), ConfigError> {
+fn read_file(path: &Path, environment: &[(OsString, OsString)], raw: &mut RawConfig) -> Result<(), ConfigError> {
     let origin = |line| Origin::File { path: path.to_owned(), line };
     let text = access::read_text_limited(path, access::MAX_CONFIG_BYTES).map_err(|problem| ConfigError {
         origin: Some(origin(None)),
@@ -90,12 +90,12 @@ fn read_one(path: &Path, environment: &[(OsString, OsString)], raw: &mut RawConf
     raw.substituted.extend(text.split("${").skip(1).filter_map(|rest| Some(rest.split_once([':', '}'])?.0.to_owned())));
     for (key, found, line) in parse(path, &text)? {
         let origin = origin(line);
-        match refuse_emqx_placeholders(&key, &found).and_then(|()| substitute_variables(found, environment)) {
+        match reject_emqx_placeholders(&key, &found).and_then(|()| substitute_variables(found, environment)) {
             Ok(found) => drop(raw.values.insert(key, (found, origin))),
             Err(problem) => {
                 let is_secret = is_secret(&key);
-                let problem = if is_secret { SECRET_VARIABLE.to_owned() } else { problem };
-                raw.mistakes.push(ConfigError { origin: Some(origin), key, problem });
+                let problem = if is_secret { SECRET_VARIABLE_ERROR.to_owned() } else { problem };
+                raw.errors.push(ConfigError { origin: Some(origin), key, problem });
             }
         }
     }
@@ -126,9 +126,9 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<(String, RawValue, Op
     Ok(flat.into_iter().map(with_line).collect())
 }
 
-/// EMQX writes the placeholders of a mount point like environment variables. With a default value, all tenants would share
-/// one mount point.
-fn refuse_emqx_placeholders(key: &str, found: &RawValue) -> Result<(), String> {
+/// Rejects EMQX's mount point placeholders, which look like environment variables. With a default value, such a
+/// variable would give all tenants the same mount point.
+fn reject_emqx_placeholders(key: &str, found: &RawValue) -> Result<(), String> {
     let has_placeholder = |text: &str| text.contains("${username") || text.contains("${clientid");
     if key.ends_with(".mount_point") && found.text().is_some_and(has_placeholder) {
         return Err("write %u for the user name, and %c for the client ID".to_owned());
@@ -139,7 +139,7 @@ fn refuse_emqx_placeholders(key: &str, found: &RawValue) -> Result<(), String> {
 /// Substitutes environment variables in `${NAME}` and `${NAME:-DEFAULT}`. The result can be of any type.
 fn substitute_variables(found: RawValue, environment: &[(OsString, OsString)]) -> Result<RawValue, String> {
     match found {
-        RawValue::Text(text) if text.contains("${") => substitute(&text, environment).map(RawValue::Bare),
+        RawValue::Text(text) if text.contains("${") => substitute(&text, environment).map(RawValue::Untyped),
         RawValue::List(list) => {
             list.iter().map(|text| substitute(text, environment)).collect::<Result<_, _>>().map(RawValue::List)
         }
@@ -148,24 +148,25 @@ fn substitute_variables(found: RawValue, environment: &[(OsString, OsString)]) -
 }
 
 fn substitute(text: &str, environment: &[(OsString, OsString)]) -> Result<String, String> {
-    let mut filled = String::with_capacity(text.len());
+    let mut expanded = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find("${") {
         if rest[..at].ends_with('$') {
             // `$${` is an escaped `${`.
-            filled.push_str(&rest[..at - 1]);
-            filled.push_str("${");
+            expanded.push_str(&rest[..at - 1]);
+            expanded.push_str("${");
             rest = &rest[at + 2..];
             continue;
         }
-        filled.push_str(&rest[..at]);
+        expanded.push_str(&rest[..at]);
         let Some((variable, later)) = rest[at + 2..].split_once('}') else {
             return Err("expected } after the variable name; write $${ for a literal ${".to_owned());
         };
         let (name, default) = variable.split_once(":-").map_or((variable, None), |(name, or)| (name, Some(or)));
-        let set = environment.iter().find(|(of, _)| of == name).and_then(|(_, value)| value.to_str());
+        let set =
+            environment.iter().find(|(variable_name, _)| variable_name == name).and_then(|(_, value)| value.to_str());
         match set.or(default) {
-            Some(value) => filled.push_str(value),
+            Some(value) => expanded.push_str(value),
             None => {
                 return Err(format!(
                     "expected the variable {name} to be set; use ${{{name}:-default}} to provide a default"
@@ -174,24 +175,24 @@ fn substitute(text: &str, environment: &[(OsString, OsString)]) -> Result<String
         }
         rest = later;
     }
-    filled.push_str(rest);
-    Ok(filled)
+    expanded.push_str(rest);
+    Ok(expanded)
 }
 
 /// Reads secrets from the files that settings refer to, and trims bearer tokens from any source.
 pub(super) fn read_secret_files(raw: &mut RawConfig) {
     for key in BEARER_TOKENS {
-        if let Some((RawValue::Text(token) | RawValue::Bare(token), _)) = raw.values.get_mut(key) {
+        if let Some((RawValue::Text(token) | RawValue::Untyped(token), _)) = raw.values.get_mut(key) {
             *token = token.trim().to_owned();
         }
     }
     for key in SECRETS {
         let Some((found, origin)) = raw.values.remove(&format!("{key}_file")) else { continue };
         let path = match found {
-            RawValue::Text(path) | RawValue::Bare(path) => PathBuf::from(path),
+            RawValue::Text(path) | RawValue::Untyped(path) => PathBuf::from(path),
             other => {
                 let problem = format!("expected a path, found {}", other.describe());
-                raw.mistakes.push(ConfigError { origin: Some(origin), key: format!("{key}_file"), problem });
+                raw.errors.push(ConfigError { origin: Some(origin), key: format!("{key}_file"), problem });
                 continue;
             }
         };
@@ -203,7 +204,7 @@ pub(super) fn read_secret_files(raw: &mut RawConfig) {
             }
             Err(problem) => {
                 let problem = format!("{}: {problem}", path.display());
-                raw.mistakes.push(ConfigError { origin: Some(origin), key: format!("{key}_file"), problem });
+                raw.errors.push(ConfigError { origin: Some(origin), key: format!("{key}_file"), problem });
             }
         }
     }
@@ -237,7 +238,7 @@ fn flatten(prefix: &str, tree: Map<String, Value>, flat: &mut Vec<(String, RawVa
                 continue;
             }
             ValueKind::Table(_) | ValueKind::Nil => RawValue::Table,
-            // Listeners may be a list without names; then they are numbered.
+            // Listeners may be an array of unnamed tables, which are then numbered.
             ValueKind::Array(list) if key == "listeners" && list.iter().all(is_table) => {
                 let numbered = list.into_iter().enumerate().map(|(place, table)| ((place + 1).to_string(), table));
                 flatten(&key, numbered.collect(), flat);
@@ -291,7 +292,7 @@ fn key_lines(text: &str) -> HashMap<String, usize> {
     lines
 }
 
-/// A parser's error message without the lines that show the file's text: there may be a password in it.
+/// Removes the source excerpt from a parser error, because the excerpt may contain a password.
 fn without_excerpt(message: &str) -> String {
     let is_excerpt =
         |line: &&str| line.trim_start_matches([' ', '0', '1', '2', '3', '4', '5', '6', '7', '8', '9']).starts_with('|');
@@ -358,15 +359,15 @@ mod tests {
     #[test]
     fn variables_are_substituted() {
         let environment = [("HOST".into(), "h".into()), ("EMPTY".into(), "".into())];
-        for (text, filled) in [
+        for (text, expanded) in [
             ("${HOST}:${PORT:-1883}", Ok("h:1883")),
             ("a$${HOST}$", Ok("a${HOST}$")),
             ("<${EMPTY}>", Ok("<>")),
             ("${NONE}", Err("NONE")),
             ("${HOST", Err("expected }")),
         ] {
-            match (substitute(text, &environment), filled) {
-                (Ok(filled), Ok(expected)) => assert_eq!(filled, expected, "{text}"),
+            match (substitute(text, &environment), expanded) {
+                (Ok(expanded), Ok(expected)) => assert_eq!(expanded, expected, "{text}"),
                 (Err(problem), Err(expected)) => assert!(problem.contains(expected), "{text}: {problem}"),
                 (result, _) => panic!("{text}: {result:?}"),
             }

@@ -1,7 +1,7 @@
 //! Merges all sources of settings and keeps the origin of each value.
 
 use super::files;
-use super::listener::BUILT_IN;
+use super::listener::DEFAULT_NAME;
 use super::names::released_key;
 use super::overlay::{self, OverridesFile};
 use super::reader::{Origin, RawConfig};
@@ -15,7 +15,7 @@ use std::path::PathBuf;
 const PREFIX: &str = "NIGHTJAR_";
 /// Path of the config file, like `--config`.
 const CONFIG_FILE: &str = "NIGHTJAR_CONFIG";
-/// The token with which `nightjar ctl` comes. It may be set for a whole container, the broker included.
+/// The token that `nightjar ctl` uses. It may be set for a whole container, so the broker must ignore it.
 const CTL_TOKEN: &str = "NIGHTJAR_ADMIN_TOKEN";
 /// Variables that look like typos of newer settings. Earlier releases ignored them, so deployments may use them.
 const FORMERLY_IGNORED: [&str; 3] = ["NIGHTJAR_ROLE", "NIGHTJAR_SECRET", "NIGHTJAR_SECRET_FILE"];
@@ -35,7 +35,7 @@ pub struct Sources {
     pub listen: Vec<String>,
     /// `--anonymous`: every listener accepts clients without credentials.
     pub anonymous: bool,
-    /// Replaces the run-time overrides in the data folder.
+    /// Replaces the run-time overrides in the data directory.
     pub overrides: Option<OverridesFile>,
 }
 
@@ -54,7 +54,7 @@ impl Sources {
     }
 }
 
-/// The value of each key from its strongest source.
+/// Collects the value of each key from the source with the highest precedence.
 pub(super) fn collect_values(sources: &Sources) -> Result<RawConfig, ConfigErrors> {
     let mut raw = RawConfig::default();
     if let Some(path) = sources.file() {
@@ -67,7 +67,8 @@ pub(super) fn collect_values(sources: &Sources) -> Result<RawConfig, ConfigError
     }
     apply_set_flags(&sources.set, &mut raw);
     apply_flags(sources, &mut raw);
-    // Last, since the data folder may be set by any source. The environment and flags still win.
+    // Overrides come last, because any source may set the data directory. The environment and flags still take
+    // precedence.
     overlay::apply_overrides(sources.overrides.as_ref(), &mut raw);
     files::read_secret_files(&mut raw);
     Ok(raw)
@@ -81,7 +82,7 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
             let problem = format!(
                 "no such setting: separate the parts with two underscores, as in {PREFIX}{table}S__NAME__{field}"
             );
-            raw.mistakes.push(ConfigError {
+            raw.errors.push(ConfigError {
                 origin: Some(Origin::Environment(name.to_owned())),
                 key: String::new(),
                 problem,
@@ -92,7 +93,7 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
         }
         match value.to_str() {
             Some(value) => drop(ours.insert(name.to_owned(), value.to_owned())),
-            None => raw.mistakes.push(ConfigError {
+            None => raw.errors.push(ConfigError {
                 origin: Some(Origin::Environment(name.to_owned())),
                 key: String::new(),
                 problem: "expected text in UTF-8".to_owned(),
@@ -104,11 +105,12 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
     for (key, value) in values {
         let ValueKind::String(text) = value.kind else { continue };
         let name = format!("{PREFIX}{}", key.replace('.', "__").to_uppercase());
-        raw.values.insert(released_key(key), (RawValue::Bare(text), Origin::Environment(name)));
+        raw.values.insert(released_key(key), (RawValue::Untyped(text), Origin::Environment(name)));
     }
 }
 
-/// The kind of table for which a variable without double underscores seems to be meant, and a setting of it.
+/// Detects a variable for a named table that lacks double underscores. Returns the kind of table and an example
+/// setting.
 fn misspelled_table(name: &str) -> Option<(&'static str, &'static str)> {
     let rest = name.strip_prefix(PREFIX).filter(|rest| !rest.contains("__") && !is_service_link(name))?;
     let section = rest.split('_').next()?.strip_suffix('S')?;
@@ -146,13 +148,13 @@ fn apply_set_flags(settings: &[String], raw: &mut RawConfig) {
     for setting in settings {
         match setting.split_once('=') {
             Some((key, value)) => {
-                let found = RawValue::Bare(value.trim().to_owned());
+                let found = RawValue::Untyped(value.trim().to_owned());
                 raw.values.insert(released_key(key.trim().to_owned()), (found, Origin::Flag("--set")));
             }
-            None => raw.mistakes.push(ConfigError {
+            None => raw.errors.push(ConfigError {
                 origin: Some(Origin::Flag("--set")),
                 key: String::new(),
-                // Without the text, which may be a secret with the wrong sign before it.
+                // The argument is not quoted, because it may contain a secret after a mistyped separator.
                 problem: "expected KEY=VALUE, such as store.shards=16, found no \"=\"".to_owned(),
             }),
         }
@@ -162,18 +164,18 @@ fn apply_set_flags(settings: &[String], raw: &mut RawConfig) {
 fn apply_flags(sources: &Sources, raw: &mut RawConfig) {
     let mut put = |key: String, found, flag| drop(raw.values.insert(key, (found, Origin::Flag(flag))));
     if let Some(data) = &sources.data {
-        put("node.data".to_owned(), RawValue::Bare(data.to_string_lossy().into_owned()), "--data");
+        put("node.data".to_owned(), RawValue::Untyped(data.to_string_lossy().into_owned()), "--data");
     }
     for (position, address) in sources.listen.iter().enumerate() {
-        let name = if position == 0 { BUILT_IN.to_owned() } else { format!("{BUILT_IN}-{}", position + 1) };
-        put(format!("listeners.{name}.address"), RawValue::Bare(address.clone()), "--listen");
+        let name = if position == 0 { DEFAULT_NAME.to_owned() } else { format!("{DEFAULT_NAME}-{}", position + 1) };
+        put(format!("listeners.{name}.address"), RawValue::Untyped(address.clone()), "--listen");
     }
     if sources.anonymous {
         let table = |key: &String| Some(key.strip_prefix("listeners.")?.rsplit_once('.')?.0.to_owned());
         let mut names: Vec<String> = raw.values.keys().filter_map(table).collect();
         names.dedup();
         if names.is_empty() {
-            names.push(BUILT_IN.to_owned());
+            names.push(DEFAULT_NAME.to_owned());
         }
         for name in names {
             let value = (RawValue::Flag(true), Origin::Flag("--anonymous"));
@@ -195,7 +197,7 @@ fn a_misspelled_variable_for_a_named_table_is_an_error_unless_a_file_uses_it() {
     ] {
         let mut raw = RawConfig { substituted: ["NIGHTJAR_BRIDGES_USED".to_owned()].into(), ..RawConfig::default() };
         apply_environment(&[(format!("{PREFIX}{name}").into(), "x".into())], &mut raw);
-        assert_eq!(raw.mistakes.len(), errors, "{name}");
+        assert_eq!(raw.errors.len(), errors, "{name}");
     }
 }
 
@@ -204,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_of_kubernetes_are_ignored() {
+    fn kubernetes_service_variables_are_ignored() {
         for name in [
             "NIGHTJAR_PORT",
             "NIGHTJAR_SERVICE_HOST",

@@ -1,4 +1,4 @@
-//! The configuration: one checked struct, made from a TOML file, the environment and flags.
+//! The configuration: one validated struct, built from a TOML file, the environment and flags.
 //!
 //! ```text
 //! file    ─┐
@@ -7,10 +7,10 @@
 //! flags   ─┘
 //! ```
 //!
-//! Flags win over `--set`, that over the environment, that over what was changed while the broker ran (bridges alone),
-//! that over the file, that over the defaults. Nothing is guessed and
-//! nothing is silently ignored: an unknown key, a wrong type, an impossible value or a file that cannot be read is a
-//! mistake, and a mistake anywhere means that nothing starts.
+//! The precedence is, highest first: flags, `--set`, the environment, run-time changes (bridges only), the file and the
+//! defaults.
+//!
+//! An unknown key, a wrong type, an invalid value or an unreadable file is an error, and any error prevents startup.
 
 mod access_sections;
 mod bridge;

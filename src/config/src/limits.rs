@@ -1,8 +1,8 @@
 //! Settings of resource limits.
 
 use super::reader::Reader;
-use super::sections::{Described, Section, section};
-use crate::value::{Count, Or, OrUnlimited, Size, Span, Word};
+use super::sections::{Section, SettingInfo, section};
+use crate::value::{Count, DurationRange, OneOf, OrKeyword, OrUnlimited, Size};
 use std::time::Duration;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -12,33 +12,33 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// The upper bound of a buffer in memory: 1 TiB, or 1 GiB on 32-bit systems.
 pub(super) const MAX_BUFFER_BYTES: usize = 1 << if usize::BITS > 32 { 40 } else { 30 };
 
-/// A number a second; 0 is unlimited.
+/// A rate per second. "unlimited" is stored as 0.
 pub(super) const RATE: OrUnlimited<u64, Count<u64>> = OrUnlimited(0, Count(1..=1_000_000_000));
-/// Bytes a second; 0 is unlimited.
+/// A rate in bytes per second. "unlimited" is stored as 0.
 pub(super) const BYTE_RATE: OrUnlimited<u64, Size<u64>> = OrUnlimited(0, Size(128..=1 << 40));
 
 /// What happens to a client that exceeds its publish rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RatePolicy {
-    /// The broker stops reading from it until it is below the limit.
+    /// The broker stops reading from the client until its rate is below the limit.
     Throttle,
-    /// It is disconnected.
+    /// The broker disconnects the client.
     Disconnect,
 }
 
-const RATE_POLICY: Word<RatePolicy> =
-    Word(&[("throttle", RatePolicy::Throttle), ("disconnect", RatePolicy::Disconnect)]);
+const RATE_POLICY: OneOf<RatePolicy> =
+    OneOf(&[("throttle", RatePolicy::Throttle), ("disconnect", RatePolicy::Disconnect)]);
 
 section! {
     /// Timeouts, rate limits and resource quotas. See docs/rate-limits.md.
     Limits = "limits" {
         /// Time that a new connection has to send CONNECT before the broker closes it.
-        connect_timeout: Duration = 10 * SECOND, Span(MILLISECOND, HOUR);
+        connect_timeout: Duration = 10 * SECOND, DurationRange(MILLISECOND, HOUR);
         /// Disconnects a client whose partially sent packet makes no progress for this long. `min_transfer_rate`
         /// defines progress.
-        packet_timeout: Duration = 20 * SECOND, Span(MILLISECOND, HOUR);
+        packet_timeout: Duration = 20 * SECOND, DurationRange(MILLISECOND, HOUR);
         /// Disconnects a client that does not read its pending data for this long.
-        write_timeout: Duration = 20 * SECOND, Span(MILLISECOND, HOUR);
+        write_timeout: Duration = 20 * SECOND, DurationRange(MILLISECOND, HOUR);
         /// Minimum transfer rate that counts as progress, in bytes per second. A slower client is disconnected after
         /// `packet_timeout` or `write_timeout`.
         min_transfer_rate: u64 = 1 << 10, Size(1..=1 << 30);
@@ -101,17 +101,17 @@ section! {
         /// are rejected slightly earlier, with reason code 0x97. Incomplete packets and the backlog of connected
         /// clients may each use a quarter of this value. `"auto"` is 80% of the host's memory, or of the service or
         /// container limit (MemoryMax, MemoryHigh). A 32-bit broker counts on at most 2 GiB.
-        memory_mark: Option<u64> = None, Or("auto", Size(16 << 20..=1 << 50)) => per_node();
+        memory_mark: Option<u64> = None, OrKeyword("auto", Size(16 << 20..=1 << 50)) => per_node();
         /// Free disk space below which the broker rejects messages that must be stored. MQTT 5 publishers receive
         /// reason code 0x97, and MQTT 3 publishers are disconnected. With `"0B"`, messages instead remain
         /// unacknowledged until space is available.
         disk_mark: u64 = 0, Size(0..=1 << 50) => per_node();
         /// Time after which a [dead letter](dead-letters.md) is deleted.
         dead_letter_age: Option<Duration> = Some(Duration::from_secs(14 * 86_400)),
-            Or("unlimited", Span(Duration::from_secs(1), Duration::from_secs(3_650 * 86_400)));
+            OrKeyword("unlimited", DurationRange(Duration::from_secs(1), Duration::from_secs(3_650 * 86_400)));
         /// Disk budget of all dead letters. `"auto"` is a fifth of the disk, or 64 MiB with
         /// `store.durability = "memory"`.
-        dead_letter_bytes: Option<u64> = None, Or("auto", Size(0..=1 << 50));
+        dead_letter_bytes: Option<u64> = None, OrKeyword("auto", Size(0..=1 << 50));
         /// Maximum number of session takeovers per client ID per minute. Further attempts are temporarily rejected.
         /// This slows the reconnect loop of two devices that share a client ID.
         takeovers_per_minute: u64 = 600, Count(1..=1_000_000);

@@ -2,14 +2,14 @@
 
 use super::limits::RATE;
 use super::reader::Reader;
-use super::sections::Described;
+use super::sections::SettingInfo;
 use crate::access_sections::METHODS;
 use crate::topics::{
     CLIENT_ID_NAMESPACE, CONTROL_CHARACTERS, ClientIdNamespace, ControlCharacters, ESCAPE_PROPERTIES, EscapeProperties,
     MountPoint,
 };
-use crate::value::network::{Address, ListenAddress, Mode, Networks, Paths, Texts};
-use crate::value::{Count, Flag, Or, OrUnlimited, RawValue, Size, ValueType, Word};
+use crate::value::network::{Address, FileMode, ListenAddress, Networks, Paths, StringList};
+use crate::value::{Count, Flag, OneOf, OrKeyword, OrUnlimited, RawValue, Size, ValueType};
 use ipnet::IpNet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -19,33 +19,35 @@ pub(super) const ABOUT: &str = "Listeners accept client connections. A listener 
     You can also use `[[listeners]]`, whose entries are named 1, 2, 3 and so on.";
 
 /// The name of the default listener.
-pub(super) const BUILT_IN: &str = "main";
+pub(super) const DEFAULT_NAME: &str = "main";
 
-const NUMBER: OrUnlimited<usize, Count<usize>> = OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
-const PROTOCOLS: Texts =
-    Texts { each: |text| text == "mqtt" || text == "websocket", what: "\"mqtt\" and \"websocket\"" };
-const ORIGINS: Texts = Texts { each: |text| text.contains("://"), what: "origins, such as \"https://example.org\"" };
-const WEB_PATHS: Texts = Texts { each: |text| text.starts_with('/'), what: "paths, such as \"/mqtt\"" };
+const CONNECTION_LIMIT: OrUnlimited<usize, Count<usize>> = OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
+const PROTOCOLS: StringList =
+    StringList { is_valid: |text| text == "mqtt" || text == "websocket", description: "\"mqtt\" and \"websocket\"" };
+const ORIGINS: StringList =
+    StringList { is_valid: |text| text.contains("://"), description: "origins, such as \"https://example.org\"" };
+const WEB_PATHS: StringList =
+    StringList { is_valid: |text| text.starts_with('/'), description: "paths, such as \"/mqtt\"" };
 
 /// Which part of a client certificate is the user name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Identity {
-    /// Nothing.
+    /// The certificate does not supply the user name.
     None,
     /// The common name.
     CommonName,
-    /// The first alternative name.
+    /// The first subject alternative name.
     AlternativeName,
 }
 
-/// Who need not say who they are.
+/// Which clients may connect without credentials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Anonymous {
-    /// Nobody.
+    /// No clients.
     No,
-    /// Programs on this machine.
+    /// Clients on this machine.
     Local,
-    /// Everybody.
+    /// All clients.
     All,
 }
 
@@ -74,10 +76,10 @@ impl ValueType<Anonymous> for AnonymousValue {
     }
 }
 
-const IDENTITY: Word<Identity> =
-    Word(&[("none", Identity::None), ("cn", Identity::CommonName), ("san", Identity::AlternativeName)]);
+const IDENTITY: OneOf<Identity> =
+    OneOf(&[("none", Identity::None), ("cn", Identity::CommonName), ("san", Identity::AlternativeName)]);
 
-/// The key of a setting: the name of its field, unless it has another one.
+/// The key of a setting: the field name, unless the row specifies another key with `as`.
 macro_rules! key {
     ($field:ident) => {
         stringify!($field)
@@ -92,23 +94,23 @@ macro_rules! listener {
         /// One listener.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Listener {
-            /// Its name in the config and in the log.
+            /// The listener's name in the configuration and the log.
             pub name: String,
-            /// Whether it accepts any clients without credentials; `anonymous_clients` says which.
+            /// Whether the listener accepts any clients without credentials. `anonymous_clients` says which.
             pub anonymous: bool,
             $( $(#[doc = $doc])+ pub $field: $type, )+
         }
 
         impl Default for Listener {
             fn default() -> Self {
-                Self { name: BUILT_IN.to_owned(), anonymous: true, $( $field: $default, )+ }
+                Self { name: DEFAULT_NAME.to_owned(), anonymous: true, $( $field: $default, )+ }
             }
         }
 
         pub(super) const KEYS: &[&str] = &[$(key!($field $($key)?)),+];
 
         impl Listener {
-            fn take(name: &str, reader: &mut Reader) -> Self {
+            fn read_fields(name: &str, reader: &mut Reader) -> Self {
                 let default = Self::default();
                 let key = |field: &str| format!("listeners.{name}.{field}");
                 let listener = Self {
@@ -120,10 +122,10 @@ macro_rules! listener {
             }
 
             /// All settings with their values.
-            pub(super) fn describe(&self) -> Vec<Described> {
+            pub(super) fn describe(&self) -> Vec<SettingInfo> {
                 vec![$( {
                     let kind = $kind;
-                    Described {
+                    SettingInfo {
                         key: format!("listeners.{}.{}", self.name, key!($field $($key)?)),
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
@@ -167,25 +169,25 @@ listener! {
     identity: Identity = Identity::None, IDENTITY => protects("user names from certificates");
     /// Origins from which browsers may open a WebSocket connection. Clients that send no `Origin` header are not
     /// restricted.
-    origins: Option<Vec<String>> = None, Or("any", ORIGINS) => protects("the restriction of origins");
+    origins: Option<Vec<String>> = None, OrKeyword("any", ORIGINS) => protects("the restriction of origins");
     /// Accepted WebSocket paths, without the query string.
-    paths: Option<Vec<String>> = None, Or("any", WEB_PATHS) => protects("the restriction of paths");
+    paths: Option<Vec<String>> = None, OrKeyword("any", WEB_PATHS) => protects("the restriction of paths");
     /// Requires a PROXY protocol header (version 1 or 2) on every connection. Only `trusted_proxies` may then connect.
     proxy_protocol: bool = false, Flag => protects("the PROXY protocol");
     /// Load balancers that are trusted to report a client's address, through the PROXY protocol or the
     /// `X-Forwarded-For` header of a WebSocket request.
     trusted_proxies: Vec<IpNet> = Vec::new(), Networks => protects("the list of trusted proxies");
     /// File permissions of the Unix socket.
-    unix_mode: u32 = 0o660, Mode => per_node();
+    unix_mode: u32 = 0o660, FileMode => per_node();
     /// Authentication methods for this listener. With an empty list and `anonymous = true`, the listener ignores user
     /// names and passwords.
-    authentication: Option<Vec<String>> = None, Or("default", METHODS) => protects("its own login methods");
+    authentication: Option<Vec<String>> = None, OrKeyword("default", METHODS) => protects("its own login methods");
     /// Applies `access.rules` or `access.mosquitto_acl` to this listener's clients. With `false`, these clients are
     /// authorized as if neither file were configured.
     access_rules: bool = true, Flag;
     /// Prefix that the broker adds to all topics of this listener's clients, and removes on delivery. `%u` stands for
     /// the user name, and `%c` for the client ID. Access rules apply to the full topics. See docs/topic-features.md.
-    mount_point: Option<String> = None, Or("none", MountPoint) => protects("the mount point");
+    mount_point: Option<String> = None, OrKeyword("none", MountPoint) => protects("the mount point");
     /// Gives each mount point or each user its own set of client IDs, so that two tenants can both use `sensor-1`.
     /// Clients start with new sessions after a change. See docs/topic-features.md.
     client_id_namespace: ClientIdNamespace = ClientIdNamespace::Global, CLIENT_ID_NAMESPACE
@@ -193,27 +195,27 @@ listener! {
     /// Replaces each client's ID with its user name, and rejects clients without one.
     use_username_as_clientid: bool = false, Flag => protects("user names as client IDs");
     /// Overrides `mqtt.control_characters` for this listener.
-    control_characters: Option<ControlCharacters> = None, Or("default", CONTROL_CHARACTERS);
+    control_characters: Option<ControlCharacters> = None, OrKeyword("default", CONTROL_CHARACTERS);
     /// Overrides `mqtt.escape_properties` for this listener.
-    escape_properties: Option<EscapeProperties> = None, Or("default", ESCAPE_PROPERTIES);
+    escape_properties: Option<EscapeProperties> = None, OrKeyword("default", ESCAPE_PROPERTIES);
     /// Maximum number of clients on this listener. Further clients are rejected; see `mqtt.temporary_refusal`. The
     /// reason code, if sent, is 0x97 (0x03 in MQTT 3).
-    max_connections: usize = 100_000, NUMBER;
+    max_connections: usize = 100_000, CONNECTION_LIMIT;
     /// Rate limit for new connections to this listener, per second. The broker allows a burst of one second's quota and
     /// closes further connections.
     connection_rate: u64 = 0, RATE;
     /// Overrides `mqtt.max_packet_size` for this listener.
-    max_packet_size: Option<u32> = None, Or("default", Size(128..=268_435_455));
+    max_packet_size: Option<u32> = None, OrKeyword("default", Size(128..=268_435_455));
     /// Overrides `session.max_inflight` for this listener.
-    max_inflight: Option<u16> = None, Or("default", Count(1..=65_535));
+    max_inflight: Option<u16> = None, OrKeyword("default", Count(1..=65_535));
     /// Overrides `mqtt.max_subscriptions` for this listener.
-    max_subscriptions: Option<usize> = None, Or("default", Count(1..=usize::MAX - 1));
+    max_subscriptions: Option<usize> = None, OrKeyword("default", Count(1..=usize::MAX - 1));
     /// Overrides `mqtt.max_topic_levels` for this listener.
-    max_topic_levels: Option<usize> = None, Or("default", Count(1..=32_768));
+    max_topic_levels: Option<usize> = None, OrKeyword("default", Count(1..=32_768));
     /// Overrides `limits.publish_rate` for this listener.
-    publish_rate: Option<u64> = None, Or("default", Count(1..=1_000_000_000));
+    publish_rate: Option<u64> = None, OrKeyword("default", Count(1..=1_000_000_000));
     /// Overrides `limits.publish_bytes` for this listener.
-    publish_bytes: Option<u64> = None, Or("default", Size(128..=1 << 40));
+    publish_bytes: Option<u64> = None, OrKeyword("default", Size(128..=1 << 40));
     /// Disconnects clients for minor protocol violations: slightly exceeding Receive Maximum, or resending a message
     /// without the DUP flag. By default, the broker tolerates and counts these violations.
     strict: bool = false, Flag;
@@ -223,11 +225,11 @@ impl Listener {
     /// Reads the listener's settings.
     pub(super) fn read(name: &str, reader: &mut Reader) -> Self {
         let key = |field: &str| format!("listeners.{name}.{field}");
-        // The built-in listener has a default address, others need one.
-        if name != BUILT_IN && !reader.has(&key("address")) {
-            reader.mistake(&key("address"), format!("missing: expected {}", Address.expected()));
+        // Only the default listener has a default address.
+        if name != DEFAULT_NAME && !reader.has(&key("address")) {
+            reader.report(&key("address"), format!("missing: expected {}", Address.expected()));
         }
-        Self::take(name, reader)
+        Self::read_fields(name, reader)
     }
 
     /// Derives `anonymous` if it was not set.
@@ -249,16 +251,16 @@ impl Listener {
         }
     }
 
-    /// Whether it uses TLS.
+    /// Whether the listener uses TLS.
     #[must_use]
     pub fn is_tls(&self) -> bool {
         !self.certificate.is_empty()
     }
 
-    /// Whether it accepts `protocol`.
+    /// Whether the listener accepts `protocol`.
     #[must_use]
     pub fn has_protocol(&self, protocol: &str) -> bool {
-        self.protocols.iter().any(|spoken| spoken == protocol)
+        self.protocols.iter().any(|enabled| enabled == protocol)
     }
 
     /// Whether user names can come from certificates.
@@ -279,11 +281,11 @@ impl Listener {
         if self.certificate.len() != self.key.len() && !bad_certificate && !bad_key {
             let problem = "expected as many keys as certificates, in the same order";
             let field = if self.certificate.is_empty() { "key" } else { "certificate" };
-            reader.mistake(&key(field), problem.to_owned());
+            reader.report(&key(field), problem.to_owned());
         }
         for (field, list) in [("client_ca", &self.client_ca), ("crl", &self.crl)] {
             if list.len() > 1 {
-                reader.mistake(
+                reader.report(
                     &key(field),
                     "expected one file; the file may contain several certificates or CRLs".to_owned(),
                 );
@@ -291,20 +293,20 @@ impl Listener {
         }
         for (field, list) in [("client_ca", &self.client_ca), ("intermediates", &self.intermediates)] {
             if !list.is_empty() && !self.is_tls() && !bad_certificate {
-                reader.mistake(&key(field), "expected certificate and key to be set as well".to_owned());
+                reader.report(&key(field), "expected certificate and key to be set as well".to_owned());
             }
         }
         if !self.crl.is_empty() && lacks_ca {
-            reader.mistake(&key("crl"), "expected client_ca to be set as well".to_owned());
+            reader.report(&key("crl"), "expected client_ca to be set as well".to_owned());
         }
         if self.identity != Identity::None && lacks_ca && !self.proxy_protocol && !bad_proxy_protocol {
-            reader.mistake(&key("identity"), "expected client_ca to be set as well".to_owned());
+            reader.report(&key("identity"), "expected client_ca to be set as well".to_owned());
         }
         if self.proxy_protocol && lacks_proxies && !matches!(self.address, ListenAddress::Unix(_)) {
-            reader.mistake(&key("proxy_protocol"), "expected trusted_proxies to list the load balancers".to_owned());
+            reader.report(&key("proxy_protocol"), "expected trusted_proxies to list the load balancers".to_owned());
         }
         if self.protocols.is_empty() {
-            reader.mistake(&key("protocols"), format!("expected {}, or both", PROTOCOLS.expected()));
+            reader.report(&key("protocols"), format!("expected {}, or both", PROTOCOLS.expected()));
         }
     }
 }

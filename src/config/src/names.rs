@@ -1,4 +1,4 @@
-//! Settings that have a plainer name than the one they were released with. Both are read, and the manual shows the plain one.
+//! Settings that were renamed after their release. Both names are accepted, and the manual shows the new name.
 
 /// Section, old name, new name.
 const ALIASES: &[(&str, &str, &str)] = &[
@@ -10,14 +10,17 @@ const ALIASES: &[(&str, &str, &str)] = &[
 ];
 
 /// The old name of a setting in `section`, given either name. The code uses the old names.
-pub(super) fn released<'n>(section: &str, name: &'n str) -> &'n str {
-    ALIASES.iter().find(|(of, _, plain)| *of == section && *plain == name).map_or(name, |(_, released, _)| released)
+pub(super) fn released_name<'n>(section: &str, name: &'n str) -> &'n str {
+    ALIASES
+        .iter()
+        .find(|(alias_section, _, new_name)| *alias_section == section && *new_name == name)
+        .map_or(name, |(_, released_name, _)| released_name)
 }
 
-/// The same for a whole key, such as `limits.memory_high_watermark`.
+/// Like [`released_name`], for a full key such as `limits.memory_high_watermark`.
 pub(super) fn released_key(key: String) -> String {
     match (key.split_once('.'), key.rsplit_once('.')) {
-        (Some((section, _)), Some((table, name))) => format!("{table}.{}", released(section, name)),
+        (Some((section, _)), Some((table, name))) => format!("{table}.{}", released_name(section, name)),
         _ => key,
     }
 }
@@ -26,14 +29,17 @@ pub(super) fn released_key(key: String) -> String {
 pub(super) fn manual_name(key: &str) -> &str {
     let section = key.split('.').next().unwrap_or_default();
     let name = key.rsplit('.').next().unwrap_or(key);
-    ALIASES.iter().find(|(of, released, _)| *of == section && *released == name).map_or(name, |(_, _, plain)| plain)
+    ALIASES
+        .iter()
+        .find(|(alias_section, released_name, _)| *alias_section == section && *released_name == name)
+        .map_or(name, |(_, _, new_name)| new_name)
 }
 
 /// The manual's section about old names.
 pub(super) fn older_names() -> String {
     let table = |section: &str| if section == "bridges" { "bridges.NAME" } else { section }.to_owned();
-    let row = |(section, released, plain): &(&str, &str, &str)| {
-        format!("\n**`{0}.{released}`**: `{0}.{plain}`\n", table(section))
+    let row = |(section, released_name, new_name): &(&str, &str, &str)| {
+        format!("\n**`{0}.{released_name}`**: `{0}.{new_name}`\n", table(section))
     };
     format!(
         "\n## Older names\n\nThese settings were renamed. Each old name (in bold) is still accepted.\n{}",
@@ -46,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_names_are_one_setting() {
+    fn old_and_new_names_refer_to_one_setting() {
         for key in ["limits.memory_mark", "limits.memory_high_watermark"] {
             assert_eq!(released_key(key.to_owned()), "limits.memory_mark");
             assert_eq!(manual_name("limits.memory_mark"), "memory_high_watermark");

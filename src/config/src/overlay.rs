@@ -1,16 +1,16 @@
-//! Bridge settings that were changed at run time. They are in `bridges.toml` in the data folder and override the config
-//! file. The format is that of the config file, with `removed = true` for a bridge that was removed.
+//! Bridge settings that were changed at run time. They are stored in `bridges.toml` in the data directory and override
+//! the config file. The format is that of the config file, with `removed = true` for a removed bridge.
 //!
 //! Variables like `${NAME}` are not substituted.
 
 use super::bridge::{Bridge, KEYS};
 use super::files;
-use super::names::released;
+use super::names::released_name;
 use super::reader::{Origin, RawConfig, is_name, unknown_setting};
 use super::sections::Node;
 use crate::SinkAddress;
 use crate::error::{ConfigError, ConfigErrors};
-use crate::value::network::Texts;
+use crate::value::network::StringList;
 use crate::value::{RawValue, quote};
 use nightjar_platform::access;
 use nightjar_platform::atomic_file;
@@ -21,8 +21,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The file's name in the data folder.
-const FILE: &str = "bridges.toml";
+/// The file's name in the data directory.
+const FILE_NAME: &str = "bridges.toml";
 /// The key that marks a removed bridge.
 const REMOVED: &str = "removed";
 /// The key that names the table of the config file from which a renamed bridge takes its settings.
@@ -42,20 +42,20 @@ pub struct OverridesFile {
 }
 
 impl OverridesFile {
-    /// The path of the overrides file in a data folder.
+    /// The path of the overrides file in a data directory.
     #[must_use]
     pub fn path(data: &Path) -> PathBuf {
-        data.join(FILE)
+        data.join(FILE_NAME)
     }
 
-    /// Reads the overrides file of a data folder; empty if there is none.
+    /// Reads the overrides file of a data directory. The text is empty if the file does not exist.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// When the file cannot be read.
     pub fn read(data: &Path) -> Result<Self, ConfigErrors> {
         let path = Self::path(data);
         match fs::metadata(&path) {
-            // An invalid data folder is reported elsewhere.
+            // An invalid data directory is reported elsewhere.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 Ok(Self { path, text: String::new() })
             }
@@ -72,36 +72,36 @@ impl OverridesFile {
     /// Writes the file atomically, readable by the broker's user only, since it may contain passwords.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the file cannot be written.
     pub fn write(&self) -> io::Result<()> {
         atomic_file::write_atomic(&self.path, self.text.as_bytes())
     }
 }
 
-/// The overrides in the configured data folder, if it is used.
-fn in_data_folder(raw: &mut RawConfig) -> Option<OverridesFile> {
+/// Reads the overrides from the configured data directory, if the broker uses one.
+fn read_from_data_directory(raw: &mut RawConfig) -> Option<OverridesFile> {
     let text = |key: &str| raw.values.get(key).and_then(|(found, _)| found.text());
-    // With `durability = "memory"` the folder is not used.
+    // With `durability = "memory"` the directory is not used.
     if text("store.durability") == Some("memory") {
         return None;
     }
     let data = text("node.data").map_or_else(|| Node::default().data, PathBuf::from);
-    OverridesFile::read(&data).map_err(|ConfigErrors(mistakes)| raw.mistakes.extend(mistakes)).ok()
+    OverridesFile::read(&data).map_err(|ConfigErrors(errors)| raw.errors.extend(errors)).ok()
 }
 
-/// Applies the overrides over the config file, but below the environment and flags.
+/// Applies the overrides. They take precedence over the config file, but not over the environment and flags.
 pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig) {
-    let Some(overrides) = given.cloned().or_else(|| in_data_folder(raw)) else { return };
+    let Some(overrides) = given.cloned().or_else(|| read_from_data_directory(raw)) else { return };
     let values = match files::parse(&overrides.path, &overrides.text) {
         Ok(values) => values,
-        Err(mistake) => return raw.mistakes.push(mistake),
+        Err(error) => return raw.errors.push(error),
     };
     let renamed = values.iter().filter_map(|(key, found, _)| match split_key(key)? {
-        (name, RENAMED_FROM) => Some(inherited(raw, found.text()?, name)),
+        (name, RENAMED_FROM) => Some(inherited_settings(raw, found.text()?, name)),
         _ => None,
     });
-    let inherited: Vec<_> = renamed.flatten().collect();
-    raw.values.extend(inherited);
+    let inherited_settings: Vec<_> = renamed.flatten().collect();
+    raw.values.extend(inherited_settings);
     let table = |key: &str| split_key(key).map(|(name, _)| name.to_owned());
     let configured: BTreeSet<String> = raw.values.keys().filter_map(|key| table(key)).collect();
     let has = |name: &str, setting: &str| values.iter().any(|(key, ..)| split_key(key) == Some((name, setting)));
@@ -109,32 +109,33 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
     let mut removed = Vec::new();
     for (key, found, line) in &values {
         let origin = Origin::File { path: overrides.path.clone(), line: *line };
-        let mut mistake = |problem: String| {
-            raw.mistakes.push(ConfigError { origin: Some(origin.clone()), key: key.clone(), problem });
+        let mut report = |problem: String| {
+            raw.errors.push(ConfigError { origin: Some(origin.clone()), key: key.clone(), problem });
         };
         match (split_key(key), found) {
             (None, RawValue::Table) if key == "bridges" => {}
-            (None, _) => mistake("expected only bridge tables in this file, such as [bridges.hub]".to_owned()),
+            (None, _) => report("expected only bridge tables in this file, such as [bridges.hub]".to_owned()),
             (Some((name, REMOVED)), RawValue::Flag(true)) => removed.push(name),
             (Some((_, REMOVED)), RawValue::Flag(false)) | (Some((_, RENAMED_FROM)), _) => {}
-            (Some((_, REMOVED)), other) => mistake(format!("expected true or false, found {}", other.describe())),
+            (Some((_, REMOVED)), other) => report(format!("expected true or false, found {}", other.describe())),
             // Ignore overrides of a bridge that is no longer in the config file.
             (Some((name, _)), _) if !configured.contains(name) && !added(name) => {}
             _ => {
-                let stronger = raw.values.get(key).is_some_and(|(_, of)| !matches!(of, Origin::File { .. }));
-                if !stronger {
+                let has_higher_precedence =
+                    raw.values.get(key).is_some_and(|(_, origin)| !matches!(origin, Origin::File { .. }));
+                if !has_higher_precedence {
                     raw.values.insert(key.clone(), (found.clone(), origin));
                 }
             }
         }
     }
     for name in removed {
-        raw.values.retain(|key, _| split_key(key).is_none_or(|(of, _)| of != name));
+        raw.values.retain(|key, _| split_key(key).is_none_or(|(bridge, _)| bridge != name));
     }
 }
 
 /// The settings of the bridge `old` that the bridge `new` does not have itself, under their new keys.
-fn inherited(raw: &RawConfig, old: &str, new: &str) -> Vec<(String, (RawValue, Origin))> {
+fn inherited_settings(raw: &RawConfig, old: &str, new: &str) -> Vec<(String, (RawValue, Origin))> {
     let prefix = format!("bridges.{old}.");
     let renamed = raw
         .values
@@ -164,9 +165,9 @@ impl BridgeOverrides {
     /// Parses an overrides file.
     ///
     /// # Errors
-    /// When it is malformed.
+    /// When the file is malformed.
     pub fn parse(overrides: &OverridesFile) -> Result<Self, ConfigErrors> {
-        let values = files::parse(&overrides.path, &overrides.text).map_err(|mistake| ConfigErrors(vec![mistake]))?;
+        let values = files::parse(&overrides.path, &overrides.text).map_err(|error| ConfigErrors(vec![error]))?;
         let mut overrides = Self::default();
         for (key, found, _) in values {
             let Some((name, field)) = split_key(&key) else { continue };
@@ -213,23 +214,23 @@ impl BridgeOverrides {
     /// # Errors
     /// When a setting does not exist, or a value cannot be written to a file.
     pub fn set(&mut self, bridge: &str, settings: &Map<String, Value>) -> Result<(), ConfigErrors> {
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         let changed = self.0.entry(bridge.to_owned()).or_default();
         for (field, value) in settings {
-            let field = released("bridges", field);
+            let field = released_name("bridges", field);
             let key = format!("bridges.{bridge}.{field}");
             if let Err(problem) = check_setting(bridge, field) {
-                mistakes.push(ConfigError { origin: None, key, problem });
+                errors.push(ConfigError { origin: None, key, problem });
                 continue;
             }
             match to_raw_value(value) {
                 Ok(Some(found)) => drop(changed.settings.insert(field.to_owned(), found)),
                 Ok(None) => drop(changed.settings.remove(field)),
-                Err(problem) => mistakes.push(ConfigError { origin: None, key, problem }),
+                Err(problem) => errors.push(ConfigError { origin: None, key, problem }),
             }
         }
         self.0.retain(|_, changed| *changed != BridgeOverride::default());
-        if mistakes.is_empty() { Ok(()) } else { Err(ConfigErrors(mistakes)) }
+        if errors.is_empty() { Ok(()) } else { Err(ConfigErrors(errors)) }
     }
 
     /// A setting that releases before cluster protocol 5 would reject.
@@ -256,7 +257,7 @@ impl BridgeOverrides {
             self.0.remove(bridge);
             return Ok(());
         };
-        let field = released("bridges", field);
+        let field = released_name("bridges", field);
         check_setting(bridge, field).map_err(|problem| {
             let key = format!("bridges.{bridge}.{field}");
             ConfigErrors(vec![ConfigError { origin: None, key, problem }])
@@ -298,7 +299,7 @@ impl BridgeOverrides {
         Ok(())
     }
 
-    /// Removes a bridge. `configured`: it is also in the config file.
+    /// Removes a bridge. Set `configured` if the config file also defines the bridge.
     pub fn remove(&mut self, bridge: &str, configured: bool) {
         self.0.remove(bridge);
         if configured {
@@ -319,7 +320,7 @@ fn check_setting(bridge: &str, field: &str) -> Result<(), String> {
     Err(unknown_setting(&format!("bridges.{bridge}.{field}"), &known))
 }
 
-/// Converts a JSON value to one of a config file; `None` for `null`.
+/// Converts a JSON value to a config file value. Returns `None` for `null`.
 pub(super) fn to_raw_value(value: &Value) -> Result<Option<RawValue>, String> {
     let text = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),
@@ -352,7 +353,7 @@ fn to_toml(found: &RawValue) -> String {
         RawValue::Number(number) => number.to_string(),
         // With a decimal point or exponent, so that it stays a fraction.
         RawValue::Fraction(number) => format!("{number:?}"),
-        RawValue::Text(text) | RawValue::Bare(text) => quote(text),
+        RawValue::Text(text) | RawValue::Untyped(text) => quote(text),
         RawValue::List(list) => format!("[{}]", list.iter().map(|text| quote(text)).collect::<Vec<_>>().join(", ")),
         RawValue::Table => "{}".to_owned(),
     }
@@ -367,7 +368,7 @@ pub fn parse_argument(field: &str, text: &str) -> Value {
     if let Some(value) = json.filter(accepts) {
         return value;
     }
-    let parts = Texts::split(&RawValue::Bare(text.to_owned())).map(Value::from);
+    let parts = StringList::split(&RawValue::Untyped(text.to_owned())).map(Value::from);
     if let Some(list) = parts.filter(accepts) {
         return list;
     }
@@ -380,7 +381,7 @@ mod tests {
     use serde_json::json;
 
     fn file(text: &str) -> OverridesFile {
-        OverridesFile { path: FILE.into(), text: text.to_owned() }
+        OverridesFile { path: FILE_NAME.into(), text: text.to_owned() }
     }
 
     fn object(value: Value) -> Map<String, Value> {
@@ -416,7 +417,7 @@ mod tests {
             ("hub", json!({"queue_messages": u64::MAX}), "below 2^63"),
             ("a]b", json!({"mode": "paused"}), "the name of a bridge"),
         ] {
-            let reported = overrides.set(bridge, &object(settings)).map_err(|mistakes| mistakes.to_string());
+            let reported = overrides.set(bridge, &object(settings)).map_err(|errors| errors.to_string());
             assert!(reported.as_ref().is_err_and(|line| line.contains(problems)), "{reported:?}");
         }
     }

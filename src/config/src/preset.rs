@@ -1,10 +1,10 @@
 //! Presets: the limits of common services, as bridge settings.
 
 use super::bridge::{Bridge, Version};
-use crate::value::Word;
+use crate::value::OneOf;
 use std::time::Duration;
 
-/// A service that is often the remote of a bridge.
+/// A well-known MQTT service that a bridge can connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preset {
     /// No preset.
@@ -15,7 +15,7 @@ pub enum Preset {
     AzureIotHub,
     /// The MQTT broker of Azure Event Grid.
     AzureEventGrid,
-    /// ClearBlade IoT Core, the successor of Google's.
+    /// ClearBlade IoT Core, the successor of Google Cloud IoT Core.
     ClearBlade,
     /// EMQX Cloud Serverless.
     EmqxCloud,
@@ -29,7 +29,7 @@ pub enum Preset {
     ThingsBoard,
 }
 
-pub(super) const PRESET: Word<Preset> = Word(&[
+pub(super) const PRESET: OneOf<Preset> = OneOf(&[
     ("none", Preset::None),
     ("aws-iot", Preset::AwsIot),
     ("azure-iot-hub", Preset::AzureIotHub),
@@ -43,9 +43,9 @@ pub(super) const PRESET: Word<Preset> = Word(&[
 ]);
 
 impl Preset {
-    /// Its name in the config.
+    /// The preset's name in the configuration.
     pub(super) fn name(self) -> &'static str {
-        PRESET.word(&self)
+        PRESET.keyword(&self)
     }
 
     /// The settings for this service. docs/bridge-presets.md links to the providers' limits.
@@ -62,7 +62,7 @@ impl Preset {
             Self::None => plain,
             Self::AwsIot => Bridge {
                 version: Version::V5,
-                // AWS's default for the longest session.
+                // The default maximum session expiry of AWS.
                 session_expiry: Some(Duration::from_secs(3_600)),
                 max_inflight: 100,
                 receive_maximum: 100,

@@ -1,7 +1,7 @@
 //! Reads typed values from the merged sources and collects all errors.
 
 use super::{bridge, effective, listener, mosquitto, stream};
-use crate::error::{ConfigError, nearest};
+use crate::error::{ConfigError, closest_key};
 use crate::value::{RawValue, ValueType};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -41,7 +41,7 @@ impl fmt::Display for Origin {
 #[derive(Debug, Default)]
 pub(super) struct RawConfig {
     pub(super) values: BTreeMap<String, (RawValue, Origin)>,
-    pub(super) mistakes: Vec<ConfigError>,
+    pub(super) errors: Vec<ConfigError>,
     /// The configuration and secret files that were read.
     pub(super) files: Vec<PathBuf>,
     /// The environment variables that these files substitute.
@@ -59,9 +59,9 @@ impl Reader {
     /// Creates a reader. Unknown keys are errors.
     pub(super) fn new(raw: RawConfig) -> Self {
         let mut reader = Self { raw, invalid: BTreeSet::new() };
-        reader.refuse_unknown();
+        reader.report_unknown_keys();
         reader.invalid =
-            reader.raw.mistakes.iter().map(|error| error.key.clone()).filter(|key| !reader.has(key)).collect();
+            reader.raw.errors.iter().map(|error| error.key.clone()).filter(|key| !reader.has(key)).collect();
         reader
     }
 
@@ -85,7 +85,7 @@ impl Reader {
             describe(found)
         };
         let problem = format!("expected {}, found {shown}", kind.expected());
-        self.mistake(key, problem);
+        self.report(key, problem);
         self.invalid.insert(key.to_owned());
         default
     }
@@ -100,9 +100,9 @@ impl Reader {
         self.raw.values.contains_key(key)
     }
 
-    /// Whether an error of `key` was found already, so that its intended value is unknown.
-    pub(super) fn is_wrong(&self, key: &str) -> bool {
-        self.raw.mistakes.iter().any(|mistake| mistake.key == key)
+    /// Whether `key` already has an error, so that its intended value is unknown.
+    pub(super) fn has_error(&self, key: &str) -> bool {
+        self.raw.errors.iter().any(|error| error.key == key)
     }
 
     /// Whether `key`, or `key_file` for a secret, was set to a value that could not be read.
@@ -117,40 +117,40 @@ impl Reader {
         self.raw.values.keys().filter_map(name).filter(|name| is_name(name)).collect()
     }
 
-    /// The names of the tables in `kind` that a file has without any settings.
+    /// The names of the tables in `kind` that contain no settings.
     pub(super) fn empty_tables(&self, kind: &str) -> BTreeSet<String> {
         let name = |key: &String| Some(key.strip_prefix(kind)?.strip_prefix('.')?.to_owned());
         self.raw.values.keys().filter_map(name).filter(|name| is_name(name)).collect()
     }
 
     /// Records an error of `key`, unless its value was already reported as invalid.
-    pub(super) fn mistake(&mut self, key: &str, problem: String) {
+    pub(super) fn report(&mut self, key: &str, problem: String) {
         if self.invalid.contains(key) {
             return;
         }
-        // The origin is that of the key itself, or of its table.
+        // A key that is not set takes the origin of another setting in its table.
         let table = key.rsplit_once('.').map_or(key, |(table, _)| table);
         let within = |known: &&String| known.strip_prefix(table).is_some_and(|rest| rest.starts_with('.'));
         let written = if self.has(key) { Some(key) } else { self.raw.values.keys().find(within).map(String::as_str) };
         let origin = written.map(|written| self.raw.values[written].1.clone());
-        self.raw.mistakes.push(ConfigError { origin, key: key.to_owned(), problem });
+        self.raw.errors.push(ConfigError { origin, key: key.to_owned(), problem });
     }
 
     /// The origins of all values, and all errors in the order of their origins.
     pub(super) fn finish(self) -> (BTreeMap<String, Origin>, Vec<ConfigError>) {
-        let RawConfig { values, mut mistakes, .. } = self.raw;
-        mistakes.sort_by_key(ConfigError::sort_key);
-        (values.into_iter().map(|(key, (_, origin))| (key, origin)).collect(), mistakes)
+        let RawConfig { values, mut errors, .. } = self.raw;
+        errors.sort_by_key(ConfigError::sort_key);
+        (values.into_iter().map(|(key, (_, origin))| (key, origin)).collect(), errors)
     }
 
-    fn refuse_unknown(&mut self) {
+    fn report_unknown_keys(&mut self) {
         let known = effective::keys();
         let mut unknown = Vec::new();
         for (key, (found, origin)) in &self.raw.values {
-            // A secret that was written as a table: the names in it may be the secret.
-            if let Some(secret) = secret_above(key) {
+            // If a secret was written as a table, the table's keys may contain the secret and must not be quoted.
+            if let Some(secret) = enclosing_secret(key) {
                 let problem = "expected a string, found a table".to_owned();
-                self.raw.mistakes.push(ConfigError { origin: Some(origin.clone()), key: secret.to_owned(), problem });
+                self.raw.errors.push(ConfigError { origin: Some(origin.clone()), key: secret.to_owned(), problem });
                 continue;
             }
             if let Some(problem) = check_key(key, found, &known, unknown.len() < MAX_SUGGESTIONS) {
@@ -160,65 +160,65 @@ impl Reader {
                 unknown.push(ConfigError { origin: Some(origin.clone()), key: key.clone(), problem });
             }
         }
-        self.raw.values.retain(|key, _| secret_above(key).is_none());
-        for mistake in unknown {
-            self.raw.values.remove(&mistake.key);
-            self.raw.mistakes.push(mistake);
+        self.raw.values.retain(|key, _| enclosing_secret(key).is_none());
+        for error in unknown {
+            self.raw.values.remove(&error.key);
+            self.raw.errors.push(error);
         }
     }
 }
 
-/// The key of the secret in whose place there is a table with `key`.
-fn secret_above(key: &str) -> Option<&str> {
+/// The key of the secret setting that contains `key`, if that secret was written as a table.
+fn enclosing_secret(key: &str) -> Option<&str> {
     let tables = key.match_indices('.').map(|(at, _)| &key[..at]);
     tables.into_iter().find(|table| effective::is_secret(table))
 }
 
-/// Tables that the operator names.
+/// A section whose tables are named by the operator, such as `[listeners.NAME]`.
 struct NamedTables {
     kind: &'static str,
     keys: &'static [&'static str],
-    /// What is expected in place of a single value.
-    tables: &'static str,
-    one: &'static str,
-    /// The main setting of such a table.
-    with: &'static str,
+    /// The description of the expected tables, for error messages.
+    expected: &'static str,
+    singular: &'static str,
+    /// The description of a table's main setting, for error messages.
+    main_setting: &'static str,
 }
 
 impl NamedTables {
-    /// What is wrong with a setting that stands in `[listeners]` or `[listener]`, and in no table with a name.
-    fn without_name(&self, field: &str) -> String {
-        let Self { kind, one, with, .. } = self;
+    /// The error for a setting that is directly in `[listeners]` or `[listener]` instead of in a named table.
+    fn unnamed_table_error(&self, field: &str) -> String {
+        let Self { kind, singular, main_setting, .. } = self;
         match self.keys.contains(&field) {
             true => format!("this setting belongs in a named table: [{kind}.NAME], such as [{kind}.main]"),
-            false => format!("no such setting: {one} is a table [{kind}.NAME], with {with}"),
+            false => format!("no such setting: {singular} is a table [{kind}.NAME], with {main_setting}"),
         }
     }
 }
 
-const WITH_ADDRESS: &str = "an `address` that includes the port";
+const ADDRESS_SETTING: &str = "an `address` that includes the port";
 
 const NAMED_TABLES: &[NamedTables] = &[
     NamedTables {
         kind: "listeners",
         keys: listener::KEYS,
-        tables: "tables, such as [listeners.main] or [[listeners]]",
-        one: "a listener",
-        with: WITH_ADDRESS,
+        expected: "tables, such as [listeners.main] or [[listeners]]",
+        singular: "a listener",
+        main_setting: ADDRESS_SETTING,
     },
     NamedTables {
         kind: "bridges",
         keys: bridge::KEYS,
-        tables: "tables, such as [bridges.hub]",
-        one: "a bridge",
-        with: WITH_ADDRESS,
+        expected: "tables, such as [bridges.hub]",
+        singular: "a bridge",
+        main_setting: ADDRESS_SETTING,
     },
     NamedTables {
         kind: "streams",
         keys: stream::KEYS,
-        tables: "tables, such as [streams.plant]",
-        one: "a stream",
-        with: "a list of `topics`",
+        expected: "tables, such as [streams.plant]",
+        singular: "a stream",
+        main_setting: "a list of `topics`",
     },
 ];
 
@@ -230,13 +230,13 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
     let named = NAMED_TABLES.iter().find(|named| Some(named.kind) == key.split('.').next());
     let is_section = known.iter().any(|known| known.strip_prefix(key).is_some_and(|rest| rest.starts_with('.')));
     if is_section || named.is_some_and(|named| named.kind == key) {
-        let wanted = named.map_or("a table of settings", |named| named.tables);
-        // A text may be a secret that was meant for a setting of the section.
+        let wanted = named.map_or("a table of settings", |named| named.expected);
+        // A string is not quoted, because it may be a secret that was meant for a setting of the section.
         let shown = if found.text().is_some() { "a string".to_owned() } else { found.describe() };
         return (*found != RawValue::Table).then(|| format!("expected {wanted}, found {shown}"));
     }
     let Some(named) = named else {
-        // [listener.main] for [listeners.main]
+        // Detects a singular section name, such as `[listener.main]` for `[listeners.main]`.
         let plural = NAMED_TABLES.iter().find_map(|named| {
             let rest = key.strip_prefix(named.kind.trim_end_matches('s'))?;
             Some(match rest.strip_prefix('.') {
@@ -244,10 +244,10 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
                     Some((name, field)) if is_name(name) && named.keys.contains(&field) => {
                         format!("no such setting; did you mean {}.{rest}?", named.kind)
                     }
-                    Some((_, field)) => named.without_name(field),
-                    None => named.without_name(rest),
+                    Some((_, field)) => named.unnamed_table_error(field),
+                    None => named.unnamed_table_error(rest),
                 },
-                None => rest.is_empty().then(|| named.without_name(rest))?,
+                None => rest.is_empty().then(|| named.unnamed_table_error(rest))?,
             })
         });
         return Some(plural.unwrap_or_else(|| unknown(known)));
@@ -257,7 +257,7 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
         if !is_name(name) {
             return Some(format!(
                 "the name of {} may contain only lower-case letters, digits, \"-\" and \"_\"",
-                named.one
+                named.singular
             ));
         }
         if named.keys.contains(&field) {
@@ -270,7 +270,7 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
     if is_name(rest) && *found == RawValue::Table {
         return None;
     }
-    Some(named.without_name(rest))
+    Some(named.unnamed_table_error(rest))
 }
 
 pub(super) fn is_key_or_table(name: &str) -> bool {
@@ -278,8 +278,8 @@ pub(super) fn is_key_or_table(name: &str) -> bool {
 }
 
 pub(super) fn unknown_setting(key: &str, known: &[String]) -> String {
-    match nearest(key, known) {
-        Some(nearest) => format!("no such setting; did you mean {nearest}?"),
+    match closest_key(key, known) {
+        Some(closest_key) => format!("no such setting; did you mean {closest_key}?"),
         None => "no such setting".to_owned(),
     }
 }

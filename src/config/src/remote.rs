@@ -1,10 +1,10 @@
 //! The address of a remote broker.
 
-use crate::value::network::{Texts, shown_address};
+use crate::value::network::{StringList, shown_address};
 use crate::value::{RawValue, ValueType, quote};
 use std::fmt;
 
-/// The protocols below MQTT.
+/// The transport layers that carry MQTT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scheme {
     /// Whether to use TLS.
@@ -13,7 +13,7 @@ pub struct Scheme {
     pub websocket: bool,
 }
 
-/// All schemes with name and port. The first name of each is displayed.
+/// Each scheme with its name and default port. If several names have the same scheme, the first is displayed.
 const SCHEMES: &[(&str, u16, Scheme)] = &[
     ("mqtt", 1883, Scheme { tls: false, websocket: false }),
     ("mqtts", 8883, Scheme { tls: true, websocket: false }),
@@ -25,16 +25,16 @@ const SCHEMES: &[(&str, u16, Scheme)] = &[
 ];
 
 /// The default path for WebSockets, which most brokers use.
-const PATH: &str = "/mqtt";
+const DEFAULT_WEBSOCKET_PATH: &str = "/mqtt";
 
 /// The address of a remote broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remote {
-    /// The protocols below MQTT.
+    /// The transport layers that carry MQTT.
     pub scheme: Scheme,
     /// Host name or IP address, IPv6 without brackets.
     pub host: String,
-    /// Its port.
+    /// The TCP port.
     pub port: u16,
     /// The WebSocket path; empty without WebSocket.
     pub path: String,
@@ -74,7 +74,7 @@ impl Remote {
         let (authority, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
         let (host, port) = Self::split_authority(authority, *port)?;
         let path = match path {
-            "" if scheme.websocket => PATH,
+            "" if scheme.websocket => DEFAULT_WEBSOCKET_PATH,
             "/" if !scheme.websocket => "",
             path => path,
         };
@@ -94,7 +94,7 @@ impl std::str::FromStr for Remote {
 impl fmt::Display for Remote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = SCHEMES.iter().find(|(.., scheme)| *scheme == self.scheme).map_or("mqtt", |(name, ..)| name);
-        // For people: a query may hold a token.
+        // The query is masked, because it may contain a token.
         f.write_str(&shown_address(&format!("{name}://{}{}", self.authority(), self.path)))
     }
 }
@@ -104,7 +104,7 @@ pub(super) struct Remotes;
 
 impl ValueType<Vec<Remote>> for Remotes {
     fn read(&self, found: &RawValue) -> Option<Vec<Remote>> {
-        Texts::split(found)?.iter().map(|text| Remote::parse(text)).collect()
+        StringList::split(found)?.iter().map(|text| Remote::parse(text)).collect()
     }
 
     fn show(&self, value: &Vec<Remote>) -> String {
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_of_every_scheme() {
+    fn addresses_of_every_scheme_are_parsed() {
         for (text, shown) in [
             ("mqtt://hub", Some("mqtt://hub:1883")),
             ("MQTTS://hub:9", Some("mqtts://hub:9")),

@@ -80,10 +80,10 @@ impl Config {
     /// Reads and validates the configuration. Changes nothing.
     ///
     /// # Errors
-    /// With all errors, not only the first.
+    /// Returns all errors, not only the first.
     pub fn load(sources: &Sources) -> Result<Loaded, ConfigErrors> {
-        let (loaded, mistakes) = Self::load_partly(sources)?;
-        if mistakes.0.is_empty() { Ok(loaded) } else { Err(mistakes) }
+        let (loaded, errors) = Self::load_partly(sources)?;
+        if errors.0.is_empty() { Ok(loaded) } else { Err(errors) }
     }
 
     /// Reads the configuration and returns it with its errors, so that the caller can look for more. Invalid settings
@@ -97,8 +97,8 @@ impl Config {
         let mut reader = Reader::new(raw);
         let config = Self::read(&mut reader);
         config.check(&mut reader);
-        let (origins, mistakes) = reader.finish();
-        Ok((Loaded { config, origins, files }, ConfigErrors(mistakes)))
+        let (origins, errors) = reader.finish();
+        Ok((Loaded { config, origins, files }, ConfigErrors(errors)))
     }
 
     fn read(reader: &mut Reader) -> Self {
@@ -143,7 +143,7 @@ impl Config {
             listener.check(reader);
             let key = format!("listeners.{}.address", listener.name);
             if !listener.anonymous && !authentication && !listener.address.is_local() {
-                reader.mistake(
+                reader.report(
                     &format!("listeners.{}.anonymous", listener.name),
                     format!(
                         "{} can be reached from other machines and there is no authentication: set auth.password_file \
@@ -161,7 +161,7 @@ impl Config {
                 && address.is_ipv4() == admin.is_ipv4()
             {
                 let text = format!("{address} is already used by admin.address: give one of them another port");
-                reader.mistake(&key, text);
+                reader.report(&key, text);
             }
             let has_port = !matches!(listener.address, ListenAddress::Ip(address) if address.port() == 0);
             let same = |other: &&Listener| {
@@ -170,7 +170,7 @@ impl Config {
                     && !reader.is_invalid(&format!("listeners.{}.address", other.name))
             };
             if let Some(other) = self.listeners[..position].iter().find(same) {
-                reader.mistake(&key, format!("{} is already used by listeners.{}", listener.address, other.name));
+                reader.report(&key, format!("{} is already used by listeners.{}", listener.address, other.name));
             }
         }
         topics::check(&self.mqtt, reader);
@@ -178,18 +178,18 @@ impl Config {
         self.cluster.check(self, reader);
         self.admin.check(&self.auth, reader);
         if self.access.rules.is_some() && self.access.mosquitto_acl.is_some() {
-            reader.mistake(
+            reader.report(
                 "access.mosquitto_acl",
                 "expected either access.rules or access.mosquitto_acl, not both".to_owned(),
             );
         }
         if self.auth.backoff_first > self.auth.backoff_max {
-            reader.mistake("auth.backoff_first", "expected at most the value of auth.backoff_max".to_owned());
+            reader.report("auth.backoff_first", "expected at most the value of auth.backoff_max".to_owned());
         }
-        // A journal record contains what all shards make durable at once, and its length has four bytes.
+        // One journal record can hold a packet from every shard, and its length field has four bytes.
         let record = u64::from(self.store.shards) * u64::from(self.mqtt.max_packet_size);
         if record > u64::from(u32::MAX) {
-            reader.mistake(
+            reader.report(
                 "mqtt.max_packet_size",
                 format!(
                     "this value multiplied by store.shards is {record} bytes, expected less than 4 GiB: \
@@ -198,17 +198,17 @@ impl Config {
             );
         }
         if self.limits.outbox_high > self.limits.outbox_max {
-            reader.mistake("limits.outbox_high", "expected at most the value of limits.outbox_max".to_owned());
+            reader.report("limits.outbox_high", "expected at most the value of limits.outbox_max".to_owned());
         }
         // The journal is freed by whole segments, so it needs several.
         if self.store.journal_budget < self.store.segment_size.saturating_mul(4) {
-            reader.mistake("store.journal_budget", "expected at least four times store.segment_size".to_owned());
+            reader.report("store.journal_budget", "expected at least four times store.segment_size".to_owned());
         }
         // With `durability = "memory"` the directory is not used.
         if self.store.durability != Durability::Memory
             && let Err(problem) = access::check_folder(&self.node.data)
         {
-            reader.mistake("node.data", problem);
+            reader.report("node.data", problem);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Every setting there is: its name, type, default, bounds and reason, each written once.
+//! The `section!` macro and the general sections. Each setting's name, type, default, range and description are written
+//! once.
 //!
-//! The struct that the broker reads, the check of what the operator wrote, `docs/configuration.md` and
-//! `check-config --effective` all come from the lists below.
+//! These tables generate the struct that the broker reads, its validation, `docs/configuration.md` and the output of
+//! `check-config --effective`.
 
 use super::limits::MAX_BUFFER_BYTES;
 use super::reader::Reader;
@@ -9,8 +10,8 @@ use crate::topics::{
     CLIENT_EVENT_FORMAT, CONTROL_CHARACTERS, ClientEventFormat, ControlCharacters, ESCAPE_PROPERTIES, EscapeProperties,
     GroupStrategies, PREFIXES, SHARED_STRATEGY, SharedStrategy, TopicPolicies, TopicPolicy,
 };
-use crate::value::network::Texts;
-use crate::value::{Count, FilePath, Flag, KeepAlive, Or, OrUnlimited, Size, Span, TopicPrefix, Word};
+use crate::value::network::StringList;
+use crate::value::{Count, DurationRange, FilePath, Flag, KeepAlive, OneOf, OrKeyword, OrUnlimited, Size, TopicPrefix};
 use nightjar_platform::task;
 use std::fmt;
 use std::path::PathBuf;
@@ -30,10 +31,10 @@ const MAX_EXPIRY: Duration = Duration::from_secs(u32::MAX as u64 - 1);
 const MAX_PACKET_BYTES: u32 = 268_435_455;
 
 /// A setting, as documented in the manual.
-pub(super) struct Described {
+pub(super) struct SettingInfo {
     /// `section.key`.
     pub(super) key: String,
-    /// Its description.
+    /// The setting's description.
     pub(super) about: String,
     /// The possible values.
     pub(super) expected: String,
@@ -50,7 +51,7 @@ pub(super) trait Section: Default {
     /// Reads the section. Invalid settings are reported to the reader and keep their defaults.
     fn read(reader: &mut Reader) -> Self;
     /// All settings with their values in `self`.
-    fn describe(&self) -> Vec<Described>;
+    fn describe(&self) -> Vec<SettingInfo>;
 }
 
 macro_rules! section {
@@ -80,11 +81,11 @@ macro_rules! section {
                 Self { $( $field: reader.value(concat!($section, ".", stringify!($field)), &$kind, default.$field), )+ }
             }
 
-            fn describe(&self) -> Vec<Described> {
+            fn describe(&self) -> Vec<SettingInfo> {
                 use $crate::value::ValueType;
                 vec![$( {
                     let kind = $kind;
-                    Described {
+                    SettingInfo {
                         key: concat!($section, ".", stringify!($field)).to_owned(),
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
@@ -102,17 +103,18 @@ pub(super) use section;
 /// When a message is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// When it is on disk: neither a crash nor a power cut loses it.
+    /// After the message is synced to disk, so that it survives a crash or a power failure.
     Sync,
-    /// When it is written. The disk is synced every `store.sync_interval`, so a power cut loses at most that much.
+    /// After the message is written. The disk is synced every `store.sync_interval`, so a power failure loses at most
+    /// that interval.
     Interval,
-    /// At once. Nothing is stored on disk, so a restart loses everything.
+    /// Immediately. Nothing is stored on disk, so a restart loses all state.
     Memory,
 }
 
 impl fmt::Display for Durability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(DURABILITY.word(self))
+        f.write_str(DURABILITY.keyword(self))
     }
 }
 
@@ -123,7 +125,7 @@ pub enum Overflow {
     DropOldest,
     /// The new message is not queued for this session.
     DropNewest,
-    /// The publisher gets reason code 0x97 in MQTT 5. Before that its connection is closed without an acknowledgement.
+    /// An MQTT 5 publisher receives reason code 0x97. An MQTT 3 publisher is disconnected without an acknowledgement.
     Refuse,
 }
 
@@ -137,12 +139,12 @@ impl From<Overflow> for nightjar_base::Overflow {
     }
 }
 
-/// How much is logged.
+/// The log level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// What the operator must act on.
+    /// Problems that require action by the operator.
     Error,
-    /// What the operator should know.
+    /// Problems that the operator should know about.
     Warn,
     /// Start and stop, and one line for each connect and disconnect.
     Info,
@@ -155,42 +157,45 @@ pub enum Level {
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-const DURABILITY: Word<Durability> =
-    Word(&[("sync", Durability::Sync), ("interval", Durability::Interval), ("memory", Durability::Memory)]);
-const OVERFLOW: Word<Overflow> =
-    Word(&[("drop_oldest", Overflow::DropOldest), ("drop_newest", Overflow::DropNewest), ("refuse", Overflow::Refuse)]);
-const LEVEL: Word<Level> = Word(&[
+const DURABILITY: OneOf<Durability> =
+    OneOf(&[("sync", Durability::Sync), ("interval", Durability::Interval), ("memory", Durability::Memory)]);
+const OVERFLOW: OneOf<Overflow> = OneOf(&[
+    ("drop_oldest", Overflow::DropOldest),
+    ("drop_newest", Overflow::DropNewest),
+    ("refuse", Overflow::Refuse),
+]);
+const LEVEL: OneOf<Level> = OneOf(&[
     ("error", Level::Error),
     ("warn", Level::Warn),
     ("info", Level::Info),
     ("debug", Level::Debug),
     ("trace", Level::Trace),
 ]);
-const FORMAT: Word<Format> = Word(&[("text", Format::Text), ("json", Format::Json)]);
+const FORMAT: OneOf<Format> = OneOf(&[("text", Format::Text), ("json", Format::Json)]);
 
 section! {
     /// Settings of the broker process.
     Node = "node" {
         /// Number of threads that serve clients. `"cores"` starts one thread per CPU core available to the process.
-        workers: Option<usize> = None, Or("cores", Count(1..=1024)) => per_node();
+        workers: Option<usize> = None, OrKeyword("cores", Count(1..=1024)) => per_node();
         /// Data directory. The broker creates the directory if necessary. Only one process can use it at a time.
         data: PathBuf = PathBuf::from("./nightjar-data"), FilePath => per_node();
         /// Time that clients have to disconnect at shutdown before the broker closes their connections. Acknowledged
         /// messages are not affected.
-        shutdown_timeout: Duration = 5 * SECOND, Span(MILLISECOND, HOUR) => per_node();
+        shutdown_timeout: Duration = 5 * SECOND, DurationRange(MILLISECOND, HOUR) => per_node();
         /// Reloads the configuration when the config file, or a file that it names, has changed.
         watch_config: bool = false, Flag => per_node();
     }
 }
 
 impl Node {
-    /// The number of threads that `workers` comes to on this machine.
+    /// The number of worker threads, with `"cores"` resolved for this machine.
     #[must_use]
     pub fn worker_count(&self) -> usize {
         self.workers.unwrap_or_else(task::cores)
@@ -206,7 +211,7 @@ section! {
         /// `"memory"`, a restart loses all state. See docs/durability.md.
         durability: Durability = Durability::Sync, DURABILITY;
         /// Time between disk syncs with `durability = "interval"`.
-        sync_interval: Duration = SECOND, Span(MILLISECOND, HOUR);
+        sync_interval: Duration = SECOND, DurationRange(MILLISECOND, HOUR);
         /// Number of partitions of the stored state. In a cluster, each shard has its own leader. One shard suits most
         /// deployments. More shards spread the leader's network traffic across nodes, but three shards use 25 to 50%
         /// more CPU than one. Use the same value on all nodes.
@@ -229,7 +234,7 @@ section! {
         /// Maximum time between checkpoints. The broker also checks every 10 seconds whether about 16 MiB of journal
         /// has accumulated, and starts a checkpoint if so. Messages delivered before a checkpoint never reach the
         /// database, so a shorter interval causes more disk writes.
-        checkpoint_interval: Duration = HOUR, Span(MILLISECOND, DAY) => per_node();
+        checkpoint_interval: Duration = HOUR, DurationRange(MILLISECOND, DAY) => per_node();
         /// Size of the database cache. The value is capped at 1/16 of available memory.
         sled_cache: u64 = 64 * MIB, Size(MIB..=TIB) => per_node();
         /// Free disk space reserved for delivering stored messages. With less free space, publishers wait whenever the
@@ -247,10 +252,10 @@ section! {
     Session = "session" {
         /// Time after which the persistent session of an offline MQTT 3.1 or 3.1.1 client expires. These clients cannot
         /// request an expiry interval.
-        expiry_v3: Option<Duration> = Some(14 * DAY), Or("unlimited", Span(SECOND, MAX_EXPIRY));
+        expiry_v3: Option<Duration> = Some(14 * DAY), OrKeyword("unlimited", DurationRange(SECOND, MAX_EXPIRY));
         /// Maximum MQTT 5 session expiry interval. The broker reduces longer intervals to this value and reports it in
         /// CONNACK.
-        max_expiry: Option<Duration> = None, Or("unlimited", Span(SECOND, MAX_EXPIRY));
+        max_expiry: Option<Duration> = None, OrKeyword("unlimited", DurationRange(SECOND, MAX_EXPIRY));
         /// Maximum number of messages queued on disk for a persistent session. At the limit, `queue_overflow` applies.
         queue_messages: u64 = 1_000_000, OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1));
         /// Maximum size of a persistent session's queue. At the limit, `queue_overflow` applies.
@@ -270,24 +275,24 @@ section! {
     }
 }
 
-/// How a client learns of a temporary condition.
+/// How the broker rejects a client during a temporary condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TemporaryRefusal {
-    /// Its connection is closed.
+    /// The broker closes the connection.
     Close,
-    /// It first gets a reason code.
+    /// The broker sends a reason code, and then closes the connection.
     ReasonCode,
 }
 
-const TEMPORARY_REFUSAL: Word<TemporaryRefusal> =
-    Word(&[("close", TemporaryRefusal::Close), ("reason_code", TemporaryRefusal::ReasonCode)]);
+const TEMPORARY_REFUSAL: OneOf<TemporaryRefusal> =
+    OneOf(&[("close", TemporaryRefusal::Close), ("reason_code", TemporaryRefusal::ReasonCode)]);
 
-const CLIENT_EVENTS: Texts = Texts {
-    each: |kind| {
+const CLIENT_EVENTS: StringList = StringList {
+    is_valid: |kind| {
         ["connected", "disconnected", "subscribed", "unsubscribed", "denied", "dropped", "all"].contains(&kind)
     },
-    what: r#""connected", "disconnected", "subscribed", "unsubscribed", "denied", "dropped" or "all""#,
+    description: r#""connected", "disconnected", "subscribed", "unsubscribed", "denied", "dropped" or "all""#,
 };
 
 section! {
@@ -307,10 +312,10 @@ section! {
         topic_alias_maximum_out: u16 = 16, Count(0..=65_535);
         /// Overrides the keep alive interval of all MQTT 5 clients. With `"none"`, each client chooses its own
         /// interval.
-        server_keep_alive: Option<u16> = None, Or("none", KeepAlive);
+        server_keep_alive: Option<u16> = None, OrKeyword("none", KeepAlive);
         /// Maximum keep alive interval. The broker assigns this value to MQTT 5 clients that request a longer interval
         /// or disable keep alive.
-        max_keep_alive: Option<u16> = None, Or("unlimited", KeepAlive);
+        max_keep_alive: Option<u16> = None, OrKeyword("unlimited", KeepAlive);
         /// Highest QoS level that the broker supports.
         max_qos: u8 = 2, Count(0..=2);
         /// Enables retained messages.
@@ -335,7 +340,7 @@ section! {
         temporary_refusal: TemporaryRefusal = TemporaryRefusal::Close, TEMPORARY_REFUSAL;
         /// Response topic prefix sent to MQTT 5 clients that request Response Information. The broker replaces `%c`
         /// with the client ID.
-        response_information: Option<String> = None, Or("none", TopicPrefix);
+        response_information: Option<String> = None, OrKeyword("none", TopicPrefix);
         /// Kinds of client events to publish under `$events` (see docs/client-events.md). If the list is not empty,
         /// clients cannot publish under `$events`. Use the same value on all nodes of a cluster.
         client_events: Vec<String> = Vec::new(), CLIENT_EVENTS;
@@ -371,7 +376,7 @@ section! {
     /// Broker statistics and client presence under `$SYS`.
     Sys = "sys" {
         /// Time between updates of the `$SYS` statistics. `"off"` disables them.
-        interval: Option<Duration> = Some(10 * SECOND), Or("off", Span(100 * MILLISECOND, HOUR));
+        interval: Option<Duration> = Some(10 * SECOND), OrKeyword("off", DurationRange(100 * MILLISECOND, HOUR));
         /// Publishes each client's online status to a retained topic (see docs/sys-topics.md). Every connect and
         /// disconnect then causes a disk write. Use the same value on all nodes of a cluster.
         presence: bool = false, Flag => per_node();
@@ -387,7 +392,7 @@ section! {
         format: Format = Format::Text, FORMAT => per_node();
         /// Writes the log to a file instead of standard error. The broker creates a new file if the current file is
         /// renamed or removed, for example by logrotate. Errors that prevent startup always go to standard error.
-        file: Option<PathBuf> = None, Or("stderr", FilePath) => per_node();
+        file: Option<PathBuf> = None, OrKeyword("stderr", FilePath) => per_node();
     }
 }
 
@@ -396,13 +401,13 @@ section! {
     Backup = "backup" {
         /// Time between backups. `"off"` disables scheduled backups. A backup covers the whole cluster, so only one
         /// node needs a schedule.
-        every: Option<Duration> = None, Or("off", Span(SECOND, 365 * DAY)) => per_node();
+        every: Option<Duration> = None, OrKeyword("off", DurationRange(SECOND, 365 * DAY)) => per_node();
         /// Number of backups to keep. The broker deletes the oldest backup after a new backup is complete.
         keep: usize = 7, Count(1..=100_000) => per_node();
         /// Backup directory. Use a separate disk, so that backups survive a failure of the data disk. `"data"` means
         /// `backups` in the data directory, which the packaged service can always write to. Any other directory must
         /// already exist, because a missing directory may indicate an unmounted disk. Backups on the data disk leave
         /// `store.free_space_floor` free.
-        folder: Option<PathBuf> = None, Or("data", FilePath) => per_node();
+        folder: Option<PathBuf> = None, OrKeyword("data", FilePath) => per_node();
     }
 }

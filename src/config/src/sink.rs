@@ -2,10 +2,10 @@
 
 use crate::bridge::Bridge;
 use crate::reader::Reader;
-use crate::sections::Described;
+use crate::sections::SettingInfo;
 use crate::sink_address::{SinkAddress, SinkKind};
-use crate::value::network::{Hidden, Secret, Texts};
-use crate::value::{Count, FilePath, Flag, Or, Plain, RawValue, Size, ValueType, Word, quote};
+use crate::value::network::{Secret, SecretString, StringList};
+use crate::value::{AnyString, Count, FilePath, Flag, OneOf, OrKeyword, RawValue, Size, ValueType, quote};
 use std::path::PathBuf;
 
 /// The default of `max_inflight` for sinks: one batch is read while another is written.
@@ -71,13 +71,13 @@ pub enum SinkFormat {
     Influx,
 }
 
-const FORMAT: Word<SinkFormat> =
-    Word(&[("json", SinkFormat::Json), ("raw", SinkFormat::Raw), ("influx", SinkFormat::Influx)]);
+const FORMAT: OneOf<SinkFormat> =
+    OneOf(&[("json", SinkFormat::Json), ("raw", SinkFormat::Raw), ("influx", SinkFormat::Influx)]);
 
 /// How a Kafka sink authenticates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SaslMechanism {
-    /// The password is sent as it is.
+    /// SASL/PLAIN, which sends the password itself.
     Plain,
     /// SCRAM with SHA-256.
     ScramSha256,
@@ -85,7 +85,7 @@ pub enum SaslMechanism {
     ScramSha512,
 }
 
-const SASL: Word<SaslMechanism> = Word(&[
+const SASL: OneOf<SaslMechanism> = OneOf(&[
     ("PLAIN", SaslMechanism::Plain),
     ("SCRAM-SHA-256", SaslMechanism::ScramSha256),
     ("SCRAM-SHA-512", SaslMechanism::ScramSha512),
@@ -102,12 +102,12 @@ pub enum Compression {
     Snappy,
 }
 
-const COMPRESSION: Word<Compression> =
-    Word(&[("gzip", Compression::Gzip), ("lz4", Compression::Lz4), ("snappy", Compression::Snappy)]);
+const COMPRESSION: OneOf<Compression> =
+    OneOf(&[("gzip", Compression::Gzip), ("lz4", Compression::Lz4), ("snappy", Compression::Snappy)]);
 
 macro_rules! sink {
     ($( $(#[doc = $doc:literal])+ $([$hidden:meta])? $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
-        /// The settings of a bridge that only sinks have.
+        /// The bridge settings that apply only to sinks.
         #[derive(Clone, Debug, PartialEq)]
         #[non_exhaustive]
         pub struct Sink {
@@ -125,7 +125,7 @@ macro_rules! sink {
                 Self { address, $( $field: $default, )+ }
             }
 
-            fn take(name: &str, reader: &mut Reader, default: Self) -> Self {
+            fn read_fields(name: &str, reader: &mut Reader, default: Self) -> Self {
                 let key = |field: &str| format!("bridges.{name}.{field}");
                 Self {
                     address: default.address,
@@ -139,8 +139,8 @@ macro_rules! sink {
             }
 
             /// All settings of the bridge `name` with their values.
-            pub(super) fn describe(&self, name: &str) -> Vec<Described> {
-                vec![$( Described {
+            pub(super) fn describe(&self, name: &str) -> Vec<SettingInfo> {
+                vec![$( SettingInfo {
                     key: format!("bridges.{name}.{}", stringify!($field)),
                     about: concat!($($doc, "\n"),+).to_owned(),
                     expected: ValueType::<$type>::expected(&$kind),
@@ -155,7 +155,7 @@ macro_rules! sink {
 sink! {
     /// Sinks only. Maximum number of messages in one request or transaction. `"auto"` is 1000 for PostgreSQL, Kafka and
     /// `format = "influx"`, and otherwise 1.
-    batch_messages: Option<u16> = None, Or("auto", Count(1..=30_000));
+    batch_messages: Option<u16> = None, OrKeyword("auto", Count(1..=30_000));
     /// Sinks only. Maximum size of a batch. A larger message is sent alone.
     batch_bytes: u32 = 1 << 20, Size(1 << 10..=64 << 20);
     /// HTTP sinks only. The request body: a JSON object for each message, the payload alone, or InfluxDB line protocol.
@@ -163,23 +163,23 @@ sink! {
     format: SinkFormat = SinkFormat::Json, FORMAT;
     /// HTTP sinks only. Maps topic levels to the measurement and tags of `format = "influx"`, such as
     /// `"plant/{line}/{_measurement}"`. Other topics get the measurement `mqtt` and the tag `topic`.
-    influx_topic: Option<String> = None, Or("none", Plain);
+    influx_topic: Option<String> = None, OrKeyword("none", AnyString);
     /// HTTP sinks only. Maximum number of concurrent requests. Messages on one topic are never sent concurrently.
     /// `"auto"` is 1 with batches, and otherwise 8.
-    connections: Option<u8> = None, Or("auto", Count(1..=64));
+    connections: Option<u8> = None, OrKeyword("auto", Count(1..=64));
     /// HTTP sinks only. An API token, as an alternative to `token_file`.
-    token: Option<Secret> = None, Or("none", Hidden(1));
+    token: Option<Secret> = None, OrKeyword("none", SecretString(1));
     /// HTTP sinks only. File that contains an API token.
-    token_file: Option<PathBuf> = None, Or("none", FilePath);
+    token_file: Option<PathBuf> = None, OrKeyword("none", FilePath);
     /// HTTP sinks only. The header that carries the token, and optionally a prefix, such as `"X-API-Key"` or
     /// `"Authorization: Splunk"`. `"auto"` is `"Authorization: Token"` for `format = "influx"`, and otherwise
     /// `"Authorization: Bearer"`.
-    token_header: Option<String> = None, Or("auto", Plain);
+    token_header: Option<String> = None, OrKeyword("auto", AnyString);
     /// HTTP sinks only. The secret for signing requests, as an alternative to `signing_secret_file`.
-    signing_secret: Option<Secret> = None, Or("none", Hidden(1)) => protects("signatures");
+    signing_secret: Option<Secret> = None, OrKeyword("none", SecretString(1)) => protects("signatures");
     /// HTTP sinks only. File that contains a Standard Webhooks secret (`whsec_…`) for signing requests. To rotate the
     /// secret, put the old and the new one on separate lines.
-    signing_secret_file: Option<PathBuf> = None, Or("none", FilePath) => protects("signatures");
+    signing_secret_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("signatures");
     /// HTTP sinks only. Additional request headers.
     headers: Vec<String> = Vec::new(), Headers;
     /// HTTP and PostgreSQL sinks only. Keeps messages queued while the remote rejects all of them. With `false`,
@@ -187,32 +187,32 @@ sink! {
     hold_rejected: bool = true, Flag;
     /// PostgreSQL sinks only. The table for the messages, as `NAME` or `SCHEMA.NAME`. The sink creates it if it is
     /// missing.
-    table: Option<String> = None, Or("none", Plain);
+    table: Option<String> = None, OrKeyword("none", AnyString);
     /// PostgreSQL sinks only. An SQL statement to execute for each message, as an alternative to `table`. Its
     /// parameters are `$1` (time), `$2` (topic), `$3` (payload) and `$4` (payload as JSON).
-    statement: Option<String> = None, Or("none", Plain);
+    statement: Option<String> = None, OrKeyword("none", AnyString);
     /// Sinks only. An [expression](expressions.md#times) for the time of a reading, such as `"payload.timestamp"`. By
     /// default, it is the arrival time.
-    [hidden] time: Option<String> = None, Or("none", Plain);
+    [hidden] time: Option<String> = None, OrKeyword("none", AnyString);
     /// Sinks only. An [expression](expressions.md#map-messages) whose result is written instead of the message.
-    [hidden] body: Option<String> = None, Or("none", Plain);
+    [hidden] body: Option<String> = None, OrKeyword("none", AnyString);
     /// Sinks only. An [expression](expressions.md#map-messages) for a list, whose items become separate points, rows or
     /// records.
-    [hidden] each: Option<String> = None, Or("none", Plain);
+    [hidden] each: Option<String> = None, OrKeyword("none", AnyString);
     /// HTTP sinks only. An [expression](expressions.md#map-messages) for the measurement of `format = "influx"`.
-    [hidden] measurement: Option<String> = None, Or("none", Plain);
+    [hidden] measurement: Option<String> = None, OrKeyword("none", AnyString);
     /// HTTP sinks only. An expression for additional tags of `format = "influx"`, such as `"{'room': payload.room}"`.
-    [hidden] tags: Option<String> = None, Or("none", Plain);
+    [hidden] tags: Option<String> = None, OrKeyword("none", AnyString);
     /// HTTP sinks only. An expression for the fields of `format = "influx"`, such as `"{'watts': payload.power}"`. By
     /// default, the whole payload is stored.
-    [hidden] fields: Option<String> = None, Or("none", Plain);
+    [hidden] fields: Option<String> = None, OrKeyword("none", AnyString);
     /// Kafka sinks only. An [expression](expressions.md) for the record key. `"auto"` is the MQTT topic, and `"none"`
     /// writes no key.
-    [hidden] kafka_key: Option<String> = None, Or("auto", Plain);
+    [hidden] kafka_key: Option<String> = None, OrKeyword("auto", AnyString);
     /// Kafka sinks only. The SASL mechanism for `username` and the password.
-    [hidden] sasl_mechanism: Option<SaslMechanism> = None, Or("none", SASL);
+    [hidden] sasl_mechanism: Option<SaslMechanism> = None, OrKeyword("none", SASL);
     /// Kafka sinks only. The compression of record batches.
-    [hidden] compression: Option<Compression> = None, Or("none", COMPRESSION);
+    [hidden] compression: Option<Compression> = None, OrKeyword("none", COMPRESSION);
 }
 
 impl Sink {
@@ -239,21 +239,21 @@ impl Sink {
     pub(super) fn read(name: &str, reader: &mut Reader) -> Option<Self> {
         let key = format!("bridges.{name}.address");
         let Some(url) = reader.raw(&key).and_then(SinkAddress::find) else {
-            let found = Self::take(name, reader, Self::defaults()).describe(name);
+            let found = Self::read_fields(name, reader, Self::defaults()).describe(name);
             if reader.raw(&key).is_some_and(|address| Bridge::accepts("address", address)) {
-                refuse_inapplicable(None, found, Self::defaults().describe(name), reader);
+                report_inapplicable(None, found, Self::defaults().describe(name), reader);
             }
             return None;
         };
-        let address = url.parse().map_err(|problem| reader.mistake(&key, problem)).ok()?;
-        Some(Self::take(name, reader, Self::new(address)))
+        let address = url.parse().map_err(|problem| reader.report(&key, problem)).ok()?;
+        Some(Self::read_fields(name, reader, Self::new(address)))
     }
 
     /// Checks the settings that depend on each other.
     pub(super) fn check(&self, bridge: &Bridge, reader: &mut Reader) {
         let default = Bridge { name: bridge.name.clone(), ..bridge.preset.settings() };
         let default = Bridge { preset: Bridge::default().preset, ..default };
-        refuse_inapplicable(Some(self.address.kind), bridge.describe_all(), default.describe_all(), reader);
+        report_inapplicable(Some(self.address.kind), bridge.describe_all(), default.describe_all(), reader);
         let problems = match self.address.kind {
             SinkKind::Http => self.http_problems(bridge),
             SinkKind::Postgres => self.postgres_problems(bridge),
@@ -268,14 +268,14 @@ impl Sink {
         {
             let problem =
                 "missing: the address looks like an InfluxDB endpoint: set \"influx\", or \"json\" if it is not";
-            reader.mistake(&format, problem.to_owned());
+            reader.report(&format, problem.to_owned());
         }
         for (_, field, problem) in problems.into_iter().filter(|(applies, ..)| *applies) {
-            reader.mistake(&format!("bridges.{}.{field}", bridge.name), problem.to_owned());
+            reader.report(&format!("bridges.{}.{field}", bridge.name), problem.to_owned());
         }
     }
 
-    /// Each check as its condition, the setting and the message.
+    /// The checks of an HTTP sink. Each entry has whether the check failed, the setting and the error message.
     fn http_problems(&self, bridge: &Bridge) -> Vec<(bool, &'static str, &'static str)> {
         let has_password = bridge.password.is_some() || bridge.password_file.is_some();
         let has_token = self.token.is_some() || self.token_file.is_some();
@@ -413,16 +413,21 @@ pub(super) fn applies(key: &str, kind: Option<SinkKind>) -> bool {
 
 /// Reports the settings that this kind of remote would ignore. Default values are accepted, so that a run-time change
 /// can neutralize a setting of the configuration file.
-fn refuse_inapplicable(kind: Option<SinkKind>, found: Vec<Described>, defaults: Vec<Described>, reader: &mut Reader) {
+fn report_inapplicable(
+    kind: Option<SinkKind>,
+    found: Vec<SettingInfo>,
+    defaults: Vec<SettingInfo>,
+    reader: &mut Reader,
+) {
     let remote = match kind {
         None => "an MQTT bridge",
         Some(SinkKind::Http) => "an HTTP sink",
         Some(SinkKind::Postgres) => "a PostgreSQL sink",
         Some(SinkKind::Kafka) => "a Kafka sink",
     };
-    for (setting, Described { value: default, .. }) in found.into_iter().zip(defaults) {
+    for (setting, SettingInfo { value: default, .. }) in found.into_iter().zip(defaults) {
         if setting.value != default && !applies(&setting.key, kind) {
-            reader.mistake(&setting.key, format!("does not apply to {remote}: remove it, or set it to {default}"));
+            reader.report(&setting.key, format!("does not apply to {remote}: remove it, or set it to {default}"));
         }
     }
 }
@@ -441,7 +446,7 @@ struct Headers;
 impl ValueType<Vec<String>> for Headers {
     fn read(&self, found: &RawValue) -> Option<Vec<String>> {
         let is_valid = |line: &String| line.split_once(':').is_some_and(|(name, value)| is_header(name, value));
-        Texts::split(found).filter(|lines| lines.iter().all(is_valid))
+        StringList::split(found).filter(|lines| lines.iter().all(is_valid))
     }
 
     fn show(&self, value: &Vec<String>) -> String {

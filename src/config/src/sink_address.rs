@@ -1,7 +1,7 @@
 //! The address of a sink: an HTTP endpoint, a PostgreSQL database or a Kafka topic.
 
 use crate::remote::{Remote, Remotes};
-use crate::value::network::{Texts, shown_address};
+use crate::value::network::{StringList, shown_address};
 use crate::value::{RawValue, ValueType};
 use percent_encoding::percent_decode_str;
 use std::fmt;
@@ -99,7 +99,7 @@ impl SinkAddress {
     pub(super) fn find(found: &RawValue) -> Option<String> {
         // A URL may contain commas, so it is not split like a list.
         let whole = found.text().filter(|text| split_scheme(text).is_some());
-        let [text] = whole.map(|text| [text.to_owned()]).or_else(|| Texts::split(found)?.try_into().ok())?;
+        let [text] = whole.map(|text| [text.to_owned()]).or_else(|| StringList::split(found)?.try_into().ok())?;
         split_scheme(&text).is_some().then_some(text)
     }
 
@@ -181,7 +181,7 @@ impl SinkAddress {
 
 const MAX_KAFKA_TOPIC_BYTES: usize = 249;
 
-/// Masks the path of an HTTP URL, or of each quoted one in `text`. It is the only credential of many webhooks.
+/// Masks the path of an HTTP URL, or of each quoted URL in `text`. The path is the only credential of many webhooks.
 #[must_use]
 pub fn mask_http_paths(text: &str) -> String {
     let mask = |word: &str| {
@@ -195,7 +195,7 @@ pub fn mask_http_paths(text: &str) -> String {
 }
 
 impl std::str::FromStr for SinkAddress {
-    /// The problem and its fix. It never quotes the URL.
+    /// A description of the problem and its fix that never quotes the URL.
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

@@ -3,9 +3,9 @@
 use crate::comparison::Role;
 use crate::overlay::to_raw_value;
 use crate::reader::{Origin, RawConfig, Reader, is_name, unknown_setting};
-use crate::sections::Described;
-use crate::value::network::Texts;
-use crate::value::{Or, RawValue, Size, Span, ValueType};
+use crate::sections::SettingInfo;
+use crate::value::network::StringList;
+use crate::value::{DurationRange, OrKeyword, RawValue, Size, ValueType};
 use serde_json::{Map, Value};
 use std::time::Duration;
 
@@ -20,15 +20,16 @@ pub(super) const ABOUT: &str = "A stream records the messages on its topics (see
     stops the recording but keeps the messages. A stream name consists of at most 64 lower-case letters, digits, `-` \
     and `_`. There can be at most 64 streams.";
 
-const FILTERS: Texts = Texts {
-    each: |filter| {
+const FILTERS: StringList = StringList {
+    is_valid: |filter| {
         filter.len() <= MAX_FILTER_BYTES
             && !filter.starts_with('$')
             && nightjar_mqtt::topic::validate_filter(filter).is_ok()
     },
-    what: "1 to 64 topic filters that have at most 1,024 bytes each and do not begin with `$`",
+    description: "1 to 64 topic filters that have at most 1,024 bytes each and do not begin with `$`",
 };
-const AGE: Or<Span> = Or("unlimited", Span(Duration::from_secs(1), Duration::from_secs(3_650 * DAY_SECONDS)));
+const AGE: OrKeyword<DurationRange> =
+    OrKeyword("unlimited", DurationRange(Duration::from_secs(1), Duration::from_secs(3_650 * DAY_SECONDS)));
 const BYTES: Size<u64> = Size(4 << 10..=1 << 40);
 
 macro_rules! stream {
@@ -36,7 +37,7 @@ macro_rules! stream {
         /// One stream.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Stream {
-            /// Its name in the config and in `$stream/NAME`.
+            /// The stream's name in the configuration and in `$stream/NAME`.
             pub name: String,
             $( $(#[doc = $doc])+ pub $field: $type, )+
         }
@@ -44,12 +45,12 @@ macro_rules! stream {
         pub(super) const KEYS: &[&str] = &[$(stringify!($field)),+];
 
         impl Stream {
-            /// The values of the settings that the operator omits. The result is not valid, because it has no topics.
+            /// The default settings. They are not valid by themselves, because they have no topics.
             pub(super) fn defaults(name: &str) -> Self {
                 Self { name: name.to_owned(), $( $field: $default, )+ }
             }
 
-            fn take(name: &str, reader: &mut Reader, base: Self) -> Self {
+            fn read_fields(name: &str, reader: &mut Reader, base: Self) -> Self {
                 Self {
                     name: name.to_owned(),
                     $( $field: reader.value(&key(name, stringify!($field)), &$kind, base.$field), )+
@@ -57,8 +58,8 @@ macro_rules! stream {
             }
 
             /// All settings with their values.
-            pub(super) fn describe(&self) -> Vec<Described> {
-                vec![$( Described {
+            pub(super) fn describe(&self) -> Vec<SettingInfo> {
+                vec![$( SettingInfo {
                     key: key(&self.name, stringify!($field)),
                     about: concat!($($doc, "\n"),+).to_owned(),
                     expected: ValueType::<$type>::expected(&$kind),
@@ -100,7 +101,7 @@ impl Stream {
     /// types are those of the config file.
     ///
     /// # Errors
-    /// With one line about the first invalid name, key or value. `null` is invalid, since a file cannot contain it.
+    /// Returns one line about the first invalid name, key or value. `null` is invalid, since a file cannot contain it.
     pub fn with_settings(name: &str, base: Option<&Self>, settings: &Map<String, Value>) -> Result<Self, String> {
         let shown = |text: &str| RawValue::Text(text.to_owned()).describe();
         check_name(name).map_err(|problem| format!("{problem}, found {}", shown(name)))?;
@@ -131,16 +132,16 @@ impl Stream {
         let names = reader.names("streams");
         // Ignoring such a table would let the operator believe that something is recorded.
         for name in reader.empty_tables("streams").difference(&names) {
-            reader.mistake(&format!("streams.{name}"), format!("missing `topics`: expected {}", FILTERS.expected()));
+            reader.report(&format!("streams.{name}"), format!("missing `topics`: expected {}", FILTERS.expected()));
         }
         let mut streams = Vec::new();
         for name in &names {
             if let Err(problem) = check_name(name) {
-                reader.mistake(&key(name, "topics"), problem);
+                reader.report(&key(name, "topics"), problem);
             }
             if streams.len() == MAX_STREAMS {
                 let problem = format!("expected at most {MAX_STREAMS} streams, found {}: remove some", names.len());
-                reader.mistake(&key(name, "topics"), problem);
+                reader.report(&key(name, "topics"), problem);
             }
             streams.push(Self::read(name, reader, Self::defaults(name)));
         }
@@ -148,12 +149,12 @@ impl Stream {
     }
 
     fn read(name: &str, reader: &mut Reader, base: Self) -> Self {
-        let stream = Self::take(name, reader, base);
+        let stream = Self::read_fields(name, reader, base);
         let (topics, count) = (key(name, "topics"), stream.topics.len());
         if count == 0 && !reader.has(&topics) {
-            reader.mistake(&topics, format!("missing: expected {}", FILTERS.expected()));
+            reader.report(&topics, format!("missing: expected {}", FILTERS.expected()));
         } else if !(1..=MAX_FILTERS).contains(&count) {
-            reader.mistake(&topics, format!("expected 1 to {MAX_FILTERS} topic filters, found {count}"));
+            reader.report(&topics, format!("expected 1 to {MAX_FILTERS} topic filters, found {count}"));
         }
         stream
     }
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_is_reported_once() {
+    fn each_error_is_reported_once() {
         let many = |count| (0..count).map(|number| format!("streams.s{number}.topics=a ")).collect::<String>();
         assert_eq!(load(&many(64)).1, "");
         for (settings, expected) in [
@@ -215,7 +216,7 @@ mod tests {
         let values = [("streams.a".to_owned(), (RawValue::Table, Origin::Flag("")))].into();
         let mut reader = Reader::new(RawConfig { values, ..RawConfig::default() });
         Stream::read_all(&mut reader);
-        assert!(reader.is_wrong("streams.a"));
+        assert!(reader.has_error("streams.a"));
     }
 
     #[test]
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_the_api_apply_on_top_of_the_base() {
+    fn api_settings_override_the_base_settings() {
         let apply =
             |name, base, settings: Value| Stream::with_settings(name, base, settings.as_object().expect("an object"));
         let base = apply("a", None, json!({"topics": ["a/#"], "max_bytes": 4096})).expect("valid settings");

@@ -3,8 +3,8 @@
 use crate::HttpFormat;
 use crate::internal::{Config, Listener, Mqtt};
 use crate::reader::Reader;
-use crate::value::network::Texts;
-use crate::value::{RawValue, Span, ValueType, Word};
+use crate::value::network::StringList;
+use crate::value::{DurationRange, OneOf, RawValue, ValueType};
 use nightjar_mqtt::{disallowed, topic};
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use std::time::Duration;
 pub enum SharedStrategy {
     /// Members take turns.
     RoundRobin,
-    /// The topic decides.
+    /// A hash of the topic selects the member.
     HashTopic,
-    /// The publisher's client ID decides.
+    /// A hash of the publisher's client ID selects the member.
     HashClientId,
 }
 
-pub(crate) const SHARED_STRATEGY: Word<SharedStrategy> = Word(&[
+pub(crate) const SHARED_STRATEGY: OneOf<SharedStrategy> = OneOf(&[
     ("round_robin", SharedStrategy::RoundRobin),
     ("hash_topic", SharedStrategy::HashTopic),
     ("hash_clientid", SharedStrategy::HashClientId),
@@ -31,13 +31,13 @@ pub(crate) const SHARED_STRATEGY: Word<SharedStrategy> = Word(&[
 pub enum ClientIdNamespace {
     /// All clients without a namespace.
     Global,
-    /// Those with the same mount point.
+    /// Clients with the same mount point.
     MountPoint,
-    /// Those with the same user name.
+    /// Clients with the same user name.
     User,
 }
 
-pub(crate) const CLIENT_ID_NAMESPACE: Word<ClientIdNamespace> = Word(&[
+pub(crate) const CLIENT_ID_NAMESPACE: OneOf<ClientIdNamespace> = OneOf(&[
     ("global", ClientIdNamespace::Global),
     ("mount_point", ClientIdNamespace::MountPoint),
     ("user", ClientIdNamespace::User),
@@ -46,15 +46,15 @@ pub(crate) const CLIENT_ID_NAMESPACE: Word<ClientIdNamespace> = Word(&[
 /// The receivers for which control characters in MQTT 5 properties are percent-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EscapeProperties {
-    /// None.
+    /// No receivers.
     Never,
     /// Bridged brokers other than Nightjar.
     Bridges,
-    /// All.
+    /// All receivers.
     Always,
 }
 
-pub(crate) const ESCAPE_PROPERTIES: Word<EscapeProperties> = Word(&[
+pub(crate) const ESCAPE_PROPERTIES: OneOf<EscapeProperties> = OneOf(&[
     ("never", EscapeProperties::Never),
     ("bridges", EscapeProperties::Bridges),
     ("always", EscapeProperties::Always),
@@ -64,15 +64,15 @@ pub(crate) const ESCAPE_PROPERTIES: Word<EscapeProperties> = Word(&[
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ControlCharacters {
-    /// The broker accepts them, and percent-encodes them for subscribers.
+    /// The broker accepts control characters, and percent-encodes them for subscribers.
     Escape,
-    /// The broker accepts and delivers them unchanged.
+    /// The broker accepts control characters and delivers them unchanged.
     Allow,
     /// The broker disconnects a client that publishes to such a topic, and otherwise escapes them.
     Reject,
 }
 
-pub(crate) const CONTROL_CHARACTERS: Word<ControlCharacters> = Word(&[
+pub(crate) const CONTROL_CHARACTERS: OneOf<ControlCharacters> = OneOf(&[
     ("escape", ControlCharacters::Escape),
     ("allow", ControlCharacters::Allow),
     ("reject", ControlCharacters::Reject),
@@ -86,19 +86,19 @@ pub enum ClientEventFormat {
     Events,
     /// Under `$SYS/brokers`, for the kinds that EMQX publishes there.
     Emqx,
-    /// Both of these.
+    /// Under both `$events` and `$SYS/brokers`.
     Both,
 }
 
-pub(crate) const CLIENT_EVENT_FORMAT: Word<ClientEventFormat> = Word(&[
+pub(crate) const CLIENT_EVENT_FORMAT: OneOf<ClientEventFormat> = OneOf(&[
     ("events", ClientEventFormat::Events),
     ("emqx", ClientEventFormat::Emqx),
     ("both", ClientEventFormat::Both),
 ]);
 
-pub(crate) const PREFIXES: Texts = Texts {
-    each: |prefix| prefix.starts_with('$') && !prefix.contains('/'),
-    what: "first topic levels, such as \"$queue\"",
+pub(crate) const PREFIXES: StringList = StringList {
+    is_valid: |prefix| prefix.starts_with('$') && !prefix.contains('/'),
+    description: "first topic levels, such as \"$queue\"",
 };
 
 /// Shows a list in the same way as other lists of strings.
@@ -116,11 +116,11 @@ impl ValueType<Vec<(String, SharedStrategy)>> for GroupStrategies {
             let is_group = !group.is_empty() && !group.contains(['/', '+', '#']);
             is_group.then_some((group.to_owned(), SHARED_STRATEGY.read(&RawValue::Text(strategy.to_owned()))?))
         };
-        Texts::split(found)?.iter().map(entry).collect()
+        StringList::split(found)?.iter().map(entry).collect()
     }
 
     fn show(&self, value: &Vec<(String, SharedStrategy)>) -> String {
-        show_list(value.iter().map(|(group, strategy)| format!("{group}={}", SHARED_STRATEGY.word(strategy))))
+        show_list(value.iter().map(|(group, strategy)| format!("{group}={}", SHARED_STRATEGY.keyword(strategy))))
     }
 
     fn expected(&self) -> String {
@@ -128,7 +128,7 @@ impl ValueType<Vec<(String, SharedStrategy)>> for GroupStrategies {
     }
 }
 
-/// Options for the messages on some topics, which their publishers cannot set.
+/// Message options that the broker applies to matching topics, for publishers that cannot set them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicPolicy {
@@ -140,7 +140,7 @@ pub struct TopicPolicy {
     pub expiry: Option<Duration>,
 }
 
-const EXPIRY: Span = Span(Duration::from_secs(1), Duration::from_secs(u32::MAX as u64));
+const EXPIRY: DurationRange = DurationRange(Duration::from_secs(1), Duration::from_secs(u32::MAX as u64));
 
 impl TopicPolicy {
     /// Reads the options from the end, because a filter may contain spaces.
@@ -174,7 +174,7 @@ pub(crate) struct TopicPolicies;
 
 impl ValueType<Vec<TopicPolicy>> for TopicPolicies {
     fn read(&self, found: &RawValue) -> Option<Vec<TopicPolicy>> {
-        Texts::split(found)?.iter().map(|text| TopicPolicy::parse(text)).collect()
+        StringList::split(found)?.iter().map(|text| TopicPolicy::parse(text)).collect()
     }
 
     fn show(&self, value: &Vec<TopicPolicy>) -> String {
@@ -201,8 +201,8 @@ pub fn is_mount_point(text: &str) -> bool {
 }
 
 impl Config {
-    /// The mount points of the selected listeners. Empty if a client of theirs, or a bridge with a user, is expected to use
-    /// topics outside them.
+    /// The mount points of the selected listeners. Empty if their clients, or a bridge with a user, are expected to use
+    /// topics outside these mount points.
     pub fn mount_points(&self, is_selected: impl Fn(&Listener) -> bool) -> Vec<String> {
         let has_others = self.auth.jwt_mount_point_claim.is_some()
             || self.auth.http_mount_point_field.is_some()
@@ -235,12 +235,12 @@ impl ValueType<String> for MountPoint {
 /// Rejects settings that another setting would leave without effect.
 pub(crate) fn check(mqtt: &Mqtt, reader: &mut Reader) {
     if !mqtt.retain_available && mqtt.topic_policies.iter().any(|policy| policy.retain) {
-        reader.mistake("mqtt.topic_policies", "`retain` requires mqtt.retain_available = true".to_owned());
+        reader.report("mqtt.topic_policies", "`retain` requires mqtt.retain_available = true".to_owned());
     }
     let lacks_kinds = mqtt.client_events.is_empty() && !reader.is_invalid("mqtt.client_events");
     if mqtt.client_event_format != ClientEventFormat::Events && lacks_kinds {
         let problem = "no events are selected: also set mqtt.client_events = [\"connected\", \"disconnected\"]";
-        reader.mistake("mqtt.client_event_format", problem.to_owned());
+        reader.report("mqtt.client_event_format", problem.to_owned());
     }
 }
 
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_reads_back_as_it_is_shown() {
+    fn topic_policies_survive_a_round_trip() {
         for text in ["a/# retain", "+/b expiry=10m", "\"hall 1/#\" retain expiry=1h"] {
             assert_eq!(TopicPolicy::parse(text).map(|policy| policy.text()).as_deref(), Some(text));
         }

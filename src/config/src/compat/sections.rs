@@ -154,7 +154,7 @@ released! {
 }
 
 impl Node {
-    /// The number of threads that `workers` comes to on this machine.
+    /// The number of worker threads, with `"cores"` resolved for this machine.
     #[must_use]
     pub fn worker_count(&self) -> usize {
         self.to_internal().worker_count()
@@ -168,13 +168,13 @@ impl Listener {
         self.to_internal().open_to()
     }
 
-    /// Whether it uses TLS.
+    /// Whether the listener uses TLS.
     #[must_use]
     pub fn is_tls(&self) -> bool {
         self.to_internal().is_tls()
     }
 
-    /// Whether it accepts `protocol`.
+    /// Whether the listener accepts `protocol`.
     #[must_use]
     pub fn has_protocol(&self, protocol: &str) -> bool {
         self.to_internal().has_protocol(protocol)
@@ -200,7 +200,8 @@ impl Auth {
         self.jwt_jwks.as_deref().and_then(as_url)
     }
 
-    /// Whether any authentication method is configured. `certificates`: a listener takes user names from certificates.
+    /// Whether any authentication method is configured. Set `certificates` if a listener takes user names from client
+    /// certificates.
     #[must_use]
     pub fn is_configured(&self, certificates: bool) -> bool {
         self.to_internal().is_configured(certificates)
@@ -208,7 +209,7 @@ impl Auth {
 }
 
 impl Cluster {
-    /// The host and port at which other nodes reach this one; `None` for a standalone node.
+    /// The host and port at which other nodes reach this node, or `None` for a standalone node.
     #[must_use]
     pub fn advertised(&self) -> Option<String> {
         self.to_internal().advertised()

@@ -1,7 +1,7 @@
-//! Types of values: whole numbers, sizes and durations with units, words, paths.
+//! Value types: integers, sizes and durations with units, keywords and paths.
 //!
-//! A type parses a value, describes what it expects, and writes a value as TOML. Zero never means "unlimited", which is
-//! a word of its own.
+//! A type parses a value, describes the values that it expects, and formats a value as TOML. Zero never means
+//! "unlimited", which is a separate keyword.
 
 pub(crate) mod network;
 
@@ -11,28 +11,29 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A value as it was set: typed in a file, plain text in the environment and after `--set`.
+/// A value before validation. Values from a file have a type, and values from the environment or `--set` are untyped
+/// text.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum RawValue {
     Flag(bool),
     Number(i128),
     Fraction(f64),
     Text(String),
-    /// Text that can be of any type.
-    Bare(String),
+    /// Untyped text, which may be parsed as any type.
+    Untyped(String),
     /// A list; elements that are not strings are converted to text.
     List(Vec<String>),
     Table,
 }
 
 impl RawValue {
-    /// The value in an error message, at most one line, without control characters.
+    /// Formats the value for an error message: one line without control characters.
     pub(crate) fn describe(&self) -> String {
         match self {
             Self::Flag(flag) => flag.to_string(),
             Self::Number(number) => number.to_string(),
             Self::Fraction(number) => number.to_string(),
-            Self::Text(text) | Self::Bare(text) => {
+            Self::Text(text) | Self::Untyped(text) => {
                 // A `#` alone is a topic wildcard, not part of a URL.
                 let shown = if text.contains("://") || text.contains(['@', '?']) {
                     crate::sink_address::mask_http_paths(&network::shown_address(text))
@@ -57,7 +58,7 @@ impl RawValue {
 
     pub(crate) fn text(&self) -> Option<&str> {
         match self {
-            Self::Text(text) | Self::Bare(text) => Some(text),
+            Self::Text(text) | Self::Untyped(text) => Some(text),
             _ => None,
         }
     }
@@ -65,13 +66,13 @@ impl RawValue {
     fn number(&self) -> Option<i128> {
         match self {
             Self::Number(number) => Some(*number),
-            Self::Bare(text) => text.replace('_', "").parse().ok(),
+            Self::Untyped(text) => text.replace('_', "").parse().ok(),
             _ => None,
         }
     }
 }
 
-/// A type of values.
+/// Parses, formats and describes the values of a setting.
 pub(crate) trait ValueType<T> {
     /// Parses a value; `None` if it is invalid.
     fn read(&self, found: &RawValue) -> Option<T>;
@@ -88,7 +89,7 @@ impl ValueType<bool> for Flag {
     fn read(&self, found: &RawValue) -> Option<bool> {
         match found {
             RawValue::Flag(flag) => Some(*flag),
-            RawValue::Bare(text) => text.parse().ok(),
+            RawValue::Untyped(text) => text.parse().ok(),
             _ => None,
         }
     }
@@ -128,7 +129,7 @@ where
     }
 }
 
-const SIZES: [(&str, u64); 9] = [
+const SIZE_UNITS: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -167,28 +168,29 @@ where
 
 const DAY: u64 = 86_400_000;
 /// The example in error messages and the manual.
-const EXAMPLE_SPAN: Duration = Duration::from_secs(5);
-const SPANS: [(&str, u64); 6] = [("w", 7 * DAY), ("d", DAY), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+const EXAMPLE_DURATION: Duration = Duration::from_secs(5);
+const DURATION_UNITS: [(&str, u64); 6] =
+    [("w", 7 * DAY), ("d", DAY), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 /// A duration: `"500ms"`, `"30s"`, `"7d"`. The unit is required, since a bare number would be ambiguous.
-pub(crate) struct Span(pub(crate) Duration, pub(crate) Duration);
+pub(crate) struct DurationRange(pub(crate) Duration, pub(crate) Duration);
 
-impl ValueType<Duration> for Span {
+impl ValueType<Duration> for DurationRange {
     fn read(&self, found: &RawValue) -> Option<Duration> {
-        let span = Duration::from_millis(quantity(found.text()?, &SPANS)?);
-        (self.0 <= span && span <= self.1).then_some(span)
+        let duration = Duration::from_millis(parse_quantity(found.text()?, &DURATION_UNITS)?);
+        (self.0 <= duration && duration <= self.1).then_some(duration)
     }
 
     fn show(&self, value: &Duration) -> String {
-        quote(&show_span(*value))
+        quote(&show_duration(*value))
     }
 
     fn expected(&self) -> String {
         format!(
             "a duration from {} to {} with a unit, such as {}",
-            show_span(self.0),
-            show_span(self.1),
-            self.show(&EXAMPLE_SPAN.clamp(self.0, self.1))
+            show_duration(self.0),
+            show_duration(self.1),
+            self.show(&EXAMPLE_DURATION.clamp(self.0, self.1))
         )
     }
 }
@@ -196,12 +198,12 @@ impl ValueType<Duration> for Span {
 /// A duration in whole seconds that fits the two bytes of a keep alive.
 pub(crate) struct KeepAlive;
 
-const KEEP_ALIVE: Span = Span(Duration::from_secs(1), Duration::from_secs(u16::MAX as u64));
+const KEEP_ALIVE: DurationRange = DurationRange(Duration::from_secs(1), Duration::from_secs(u16::MAX as u64));
 
 impl ValueType<u16> for KeepAlive {
     fn read(&self, found: &RawValue) -> Option<u16> {
-        let span = KEEP_ALIVE.read(found).filter(|span| span.subsec_nanos() == 0)?;
-        u16::try_from(span.as_secs()).ok()
+        let duration = KEEP_ALIVE.read(found).filter(|duration| duration.subsec_nanos() == 0)?;
+        u16::try_from(duration.as_secs()).ok()
     }
 
     fn show(&self, value: &u16) -> String {
@@ -213,10 +215,10 @@ impl ValueType<u16> for KeepAlive {
     }
 }
 
-/// A value, or a word that stands for none.
-pub(crate) struct Or<K>(pub(crate) &'static str, pub(crate) K);
+/// An optional value. The given keyword means `None`.
+pub(crate) struct OrKeyword<K>(pub(crate) &'static str, pub(crate) K);
 
-impl<T, K: ValueType<T>> ValueType<Option<T>> for Or<K> {
+impl<T, K: ValueType<T>> ValueType<Option<T>> for OrKeyword<K> {
     fn read(&self, found: &RawValue) -> Option<Option<T>> {
         if found.text() == Some(self.0) { Some(None) } else { self.1.read(found).map(Some) }
     }
@@ -247,29 +249,29 @@ impl<T: Copy + PartialEq, K: ValueType<T>> ValueType<T> for OrUnlimited<T, K> {
     }
 }
 
-/// One of several words.
-pub(crate) struct Word<T: 'static>(pub(crate) &'static [(&'static str, T)]);
+/// One of several keywords, each of which maps to a value.
+pub(crate) struct OneOf<T: 'static>(pub(crate) &'static [(&'static str, T)]);
 
-impl<T: PartialEq> Word<T> {
-    /// The word for a value.
-    pub(crate) fn word(&self, value: &T) -> &'static str {
-        self.0.iter().find(|(_, known)| known == value).map_or("", |(word, _)| *word)
+impl<T: PartialEq> OneOf<T> {
+    /// The keyword for a value.
+    pub(crate) fn keyword(&self, value: &T) -> &'static str {
+        self.0.iter().find(|(_, known)| known == value).map_or("", |(keyword, _)| *keyword)
     }
 }
 
-impl<T: Copy + PartialEq> ValueType<T> for Word<T> {
+impl<T: Copy + PartialEq> ValueType<T> for OneOf<T> {
     fn read(&self, found: &RawValue) -> Option<T> {
         let text = found.text()?;
-        self.0.iter().find(|(word, _)| *word == text).map(|(_, value)| *value)
+        self.0.iter().find(|(keyword, _)| *keyword == text).map(|(_, value)| *value)
     }
 
     fn show(&self, value: &T) -> String {
-        quote(self.word(value))
+        quote(self.keyword(value))
     }
 
     fn expected(&self) -> String {
-        let words: Vec<String> = self.0.iter().map(|(word, _)| quote(word)).collect();
-        format!("one of {}", words.join(", "))
+        let keywords: Vec<String> = self.0.iter().map(|(keyword, _)| quote(keyword)).collect();
+        format!("one of {}", keywords.join(", "))
     }
 }
 
@@ -291,9 +293,9 @@ impl ValueType<PathBuf> for FilePath {
 }
 
 /// Any text that is not empty.
-pub(crate) struct Plain;
+pub(crate) struct AnyString;
 
-impl ValueType<String> for Plain {
+impl ValueType<String> for AnyString {
     fn read(&self, found: &RawValue) -> Option<String> {
         found.text().filter(|text| !text.is_empty()).map(str::to_owned)
     }
@@ -347,7 +349,7 @@ impl ValueType<[u8; 32]> for Sha256 {
     }
 }
 
-/// A TOML string.
+/// Formats `text` as a quoted TOML string.
 pub(crate) fn quote(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
@@ -366,7 +368,7 @@ pub(crate) fn quote(text: &str) -> String {
 }
 
 /// Parses a whole number with a unit. Returns it in the smallest unit.
-fn quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+fn parse_quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let digits = text.find(|character: char| !character.is_ascii_digit() && character != '_')?;
     let (number, unit) = text.split_at(digits);
     let (_, factor) = units.iter().find(|(known, _)| known.eq_ignore_ascii_case(unit.trim()))?;
@@ -375,10 +377,11 @@ fn quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
 
 /// Parses a size with a unit, such as `64KiB` or `1.5MiB`. The result is rounded down to whole bytes.
 fn parse_size(text: &str) -> Option<u64> {
-    let Some((whole, rest)) = text.split_once('.') else { return quantity(text, &SIZES) };
+    let Some((whole, rest)) = text.split_once('.') else { return parse_quantity(text, &SIZE_UNITS) };
     let (fraction, unit) = rest.split_at(rest.find(|character: char| !character.is_ascii_digit())?);
     // A fraction of a byte is a typo.
-    let (_, factor) = SIZES.iter().find(|(known, factor)| *factor > 1 && known.eq_ignore_ascii_case(unit.trim()))?;
+    let (_, factor) =
+        SIZE_UNITS.iter().find(|(known, factor)| *factor > 1 && known.eq_ignore_ascii_case(unit.trim()))?;
     // Integer arithmetic keeps decimal sizes exact: in floating point, 4.1MB would be 4099999 bytes.
     let scale = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
     let part = fraction.parse::<u128>().ok()?.checked_mul(u128::from(*factor))? / scale;
@@ -386,11 +389,11 @@ fn parse_size(text: &str) -> Option<u64> {
 }
 
 pub(crate) fn show_size(bytes: u64) -> String {
-    show_quantity(bytes, &SIZES[..4], "B")
+    show_quantity(bytes, &SIZE_UNITS[..4], "B")
 }
 
-fn show_span(span: Duration) -> String {
-    show_quantity(millis(span), &SPANS[1..5], "ms")
+fn show_duration(duration: Duration) -> String {
+    show_quantity(millis(duration), &DURATION_UNITS[1..5], "ms")
 }
 
 fn show_quantity(value: u64, units: &[(&str, u64)], smallest: &str) -> String {
@@ -441,13 +444,13 @@ mod tests {
             assert_eq!(size.read(&text(written)), bytes, "{written}");
         }
         assert_eq!(size.read(&RawValue::Number(512)), Some(512));
-        assert_eq!(size.read(&RawValue::Bare("512".to_owned())), Some(512));
+        assert_eq!(size.read(&RawValue::Untyped("512".to_owned())), Some(512));
         assert_eq!(size.read(&RawValue::Number(-512)), None);
     }
 
     #[test]
     fn durations_need_a_unit() {
-        let span = Span(Duration::ZERO, Duration::from_secs(1 << 32));
+        let duration = DurationRange(Duration::ZERO, Duration::from_secs(1 << 32));
         for (written, millis) in [
             ("500ms", Some(500)),
             ("30s", Some(30_000)),
@@ -460,33 +463,33 @@ mod tests {
             ("s", None),
             ("99999999999999d", None),
         ] {
-            assert_eq!(span.read(&text(written)), millis.map(Duration::from_millis), "{written}");
+            assert_eq!(duration.read(&text(written)), millis.map(Duration::from_millis), "{written}");
         }
-        assert_eq!(span.read(&RawValue::Number(30)), None);
+        assert_eq!(duration.read(&RawValue::Number(30)), None);
     }
 
     #[test]
-    fn files_are_typed_and_plain_text_is_not() {
+    fn only_untyped_text_is_converted_to_the_expected_type() {
         let count = Count(0..=10_u8);
         assert_eq!(count.read(&RawValue::Number(7)), Some(7));
         assert_eq!(count.read(&text("7")), None);
-        assert_eq!(count.read(&RawValue::Bare("7".to_owned())), Some(7));
+        assert_eq!(count.read(&RawValue::Untyped("7".to_owned())), Some(7));
         assert_eq!(count.read(&RawValue::Number(11)), None);
         assert_eq!(count.read(&RawValue::Number(263)), None);
         assert_eq!(count.read(&RawValue::Fraction(7.0)), None);
         assert_eq!(Flag.read(&RawValue::Number(1)), None);
         assert_eq!(Flag.read(&text("true")), None);
-        assert_eq!(Flag.read(&RawValue::Bare("yes".to_owned())), None);
-        assert_eq!(Flag.read(&RawValue::Bare("true".to_owned())), Some(true));
+        assert_eq!(Flag.read(&RawValue::Untyped("yes".to_owned())), None);
+        assert_eq!(Flag.read(&RawValue::Untyped("true".to_owned())), Some(true));
     }
 
     #[test]
-    fn unlimited_is_a_word_and_never_a_zero() {
+    fn unlimited_is_a_keyword_and_zero_is_rejected() {
         let limit = OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1));
         assert_eq!(limit.read(&text("unlimited")), Some(u64::MAX));
         assert_eq!(limit.read(&RawValue::Number(0)), None);
         assert_eq!(limit.show(&u64::MAX), "\"unlimited\"");
-        let keep_alive = Or("none", KeepAlive);
+        let keep_alive = OrKeyword("none", KeepAlive);
         assert_eq!(keep_alive.read(&text("none")), Some(None));
         assert_eq!(keep_alive.read(&text("60s")), Some(Some(60)));
         assert_eq!(keep_alive.read(&text("1500ms")), None);
@@ -501,7 +504,7 @@ mod tests {
             assert_eq!(show_size(bytes), shown);
         }
         for (millis, shown) in [(0, "0ms"), (1_500, "1500ms"), (90_000, "90s"), (604_800_000, "7d")] {
-            assert_eq!(show_span(Duration::from_millis(millis)), shown);
+            assert_eq!(show_duration(Duration::from_millis(millis)), shown);
         }
     }
 }

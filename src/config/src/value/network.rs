@@ -1,6 +1,6 @@
 //! Value types for addresses, networks, secrets and lists.
 
-use crate::value::{Plain, RawValue, ValueType, quote};
+use crate::value::{AnyString, RawValue, ValueType, quote};
 use ipnet::IpNet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +16,7 @@ pub enum ListenAddress {
 }
 
 impl ListenAddress {
-    /// The IP address and port, if it is one.
+    /// The IP address and port, or `None` for a Unix socket.
     #[must_use]
     pub fn ip(&self) -> Option<SocketAddr> {
         match self {
@@ -25,7 +25,7 @@ impl ListenAddress {
         }
     }
 
-    /// Whether it can only be reached from this machine.
+    /// Whether the address is reachable only from this machine.
     #[must_use]
     pub fn is_local(&self) -> bool {
         match self {
@@ -83,14 +83,14 @@ impl ValueType<SocketAddr> for IpAddress {
     }
 }
 
-/// An address of another service as it may be shown, in the log and everywhere else: without its user part and its
-/// query, which often hold passwords and tokens.
+/// Formats the address of another service for display. Masks the user information and the query, which often contain
+/// passwords and tokens.
 #[must_use]
 pub fn shown_address(address: &str) -> String {
     let (scheme, rest) = address.find("://").map_or(("", address), |at| address.split_at(at + 3));
-    // A password may contain any character, written wrongly, so the user part ends with the last `@`.
+    // A password may contain unescaped special characters, so the user information ends at the last `@`.
     let (user, rest) = match rest.rsplit_once('@') {
-        // Or this one is in the query. What follows it is the host in one reading, and a secret in the other.
+        // This `@` may be part of the query. The text after it is then either the host or a secret, so mask everything.
         Some((before, _)) if before.contains(['?', '#']) => return format!("{scheme}***"),
         Some((_, rest)) => ("***@", rest),
         None => ("", rest),
@@ -100,11 +100,11 @@ pub fn shown_address(address: &str) -> String {
 }
 
 /// The address of an HTTP service.
-pub(crate) struct WebAddress;
+pub(crate) struct ServiceUrl;
 
-impl ValueType<String> for WebAddress {
+impl ValueType<String> for ServiceUrl {
     fn read(&self, found: &RawValue) -> Option<String> {
-        Plain.read(found)
+        AnyString.read(found)
     }
 
     fn show(&self, value: &String) -> String {
@@ -116,21 +116,21 @@ impl ValueType<String> for WebAddress {
     }
 }
 
-/// A user name at another service, where it may be a token.
+/// A user name for another service. It is masked if it looks like a JWT.
 pub(crate) struct UserName;
 
 impl ValueType<String> for UserName {
     fn read(&self, found: &RawValue) -> Option<String> {
-        Plain.read(found)
+        AnyString.read(found)
     }
 
     fn show(&self, value: &String) -> String {
-        // So begins a JSON object in base64, as the header of a token is.
+        // `eyJ` is the start of a JSON object in base64, such as a JWT header.
         quote(if value.starts_with("eyJ") && value.contains('.') { "***" } else { value })
     }
 
     fn expected(&self) -> String {
-        Plain.expected()
+        AnyString.expected()
     }
 }
 
@@ -153,9 +153,9 @@ impl fmt::Debug for Secret {
 }
 
 /// A secret with a minimum length in bytes.
-pub(crate) struct Hidden(pub(crate) usize);
+pub(crate) struct SecretString(pub(crate) usize);
 
-impl ValueType<Secret> for Hidden {
+impl ValueType<Secret> for SecretString {
     fn read(&self, found: &RawValue) -> Option<Secret> {
         found.text().filter(|text| text.len() >= self.0).map(|text| Secret(text.to_owned().into()))
     }
@@ -169,20 +169,20 @@ impl ValueType<Secret> for Hidden {
     }
 }
 
-/// A list of texts that are validated one by one. In the environment and after `--set` they are separated by commas, or
-/// written as in the file.
-pub(crate) struct Texts {
-    pub(crate) each: fn(&str) -> bool,
-    pub(crate) what: &'static str,
+/// A list of strings that are validated individually. In the environment and after `--set`, the list is comma-separated
+/// or written as an array.
+pub(crate) struct StringList {
+    pub(crate) is_valid: fn(&str) -> bool,
+    pub(crate) description: &'static str,
 }
 
-impl Texts {
+impl StringList {
     pub(crate) fn split(found: &RawValue) -> Option<Vec<String>> {
         match found {
             RawValue::List(list) => Some(list.clone()),
-            RawValue::Bare(text) if text.is_empty() => Some(Vec::new()),
+            RawValue::Untyped(text) if text.is_empty() => Some(Vec::new()),
             // An array of strings is the same in TOML and in JSON.
-            RawValue::Bare(text) => Some(
+            RawValue::Untyped(text) => Some(
                 serde_json::from_str(text)
                     .unwrap_or_else(|_| text.split(',').map(|part| part.trim().to_owned()).collect()),
             ),
@@ -192,9 +192,9 @@ impl Texts {
     }
 }
 
-impl ValueType<Vec<String>> for Texts {
+impl ValueType<Vec<String>> for StringList {
     fn read(&self, found: &RawValue) -> Option<Vec<String>> {
-        Self::split(found).filter(|list| list.iter().all(|text| (self.each)(text)))
+        Self::split(found).filter(|list| list.iter().all(|text| (self.is_valid)(text)))
     }
 
     fn show(&self, value: &Vec<String>) -> String {
@@ -203,7 +203,7 @@ impl ValueType<Vec<String>> for Texts {
     }
 
     fn expected(&self) -> String {
-        format!("a list of {}", self.what)
+        format!("a list of {}", self.description)
     }
 }
 
@@ -212,7 +212,7 @@ pub(crate) struct Paths;
 
 impl ValueType<Vec<PathBuf>> for Paths {
     fn read(&self, found: &RawValue) -> Option<Vec<PathBuf>> {
-        let list = Texts::split(found)?;
+        let list = StringList::split(found)?;
         list.iter().all(|path| !path.is_empty()).then(|| list.into_iter().map(PathBuf::from).collect())
     }
 
@@ -232,7 +232,7 @@ pub(crate) struct Networks;
 impl ValueType<Vec<IpNet>> for Networks {
     fn read(&self, found: &RawValue) -> Option<Vec<IpNet>> {
         let net = |text: &String| text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
-        Texts::split(found)?.iter().map(net).collect()
+        StringList::split(found)?.iter().map(net).collect()
     }
 
     fn show(&self, value: &Vec<IpNet>) -> String {
@@ -246,9 +246,9 @@ impl ValueType<Vec<IpNet>> for Networks {
 }
 
 /// The mode of a file, in octal digits.
-pub(crate) struct Mode;
+pub(crate) struct FileMode;
 
-impl ValueType<u32> for Mode {
+impl ValueType<u32> for FileMode {
     fn read(&self, found: &RawValue) -> Option<u32> {
         u32::from_str_radix(found.text()?, 8).ok().filter(|mode| *mode <= 0o777)
     }
@@ -275,16 +275,16 @@ mod tests {
     }
 
     #[test]
-    fn lists_come_from_files_and_from_bare_text() {
-        let list = Texts { each: |text| !text.is_empty(), what: "texts" };
+    fn lists_are_parsed_from_arrays_and_untyped_text() {
+        let list = StringList { is_valid: |text| !text.is_empty(), description: "texts" };
         let found = RawValue::List(vec!["a".into(), "b".into()]);
-        assert_eq!(list.read(&found), list.read(&RawValue::Bare("a, b".into())));
-        assert_eq!(list.read(&found), list.read(&RawValue::Bare("[\"a\", \"b\"]".into())));
-        assert_eq!(list.read(&RawValue::Bare(String::new())), Some(Vec::new()));
+        assert_eq!(list.read(&found), list.read(&RawValue::Untyped("a, b".into())));
+        assert_eq!(list.read(&found), list.read(&RawValue::Untyped("[\"a\", \"b\"]".into())));
+        assert_eq!(list.read(&RawValue::Untyped(String::new())), Some(Vec::new()));
         assert_eq!(list.read(&RawValue::List(vec![String::new()])), None);
-        let nets = Networks.read(&RawValue::Bare("10.0.0.1,fe80::/10".into())).map(|nets| Networks.show(&nets));
+        let nets = Networks.read(&RawValue::Untyped("10.0.0.1,fe80::/10".into())).map(|nets| Networks.show(&nets));
         assert_eq!(nets.as_deref(), Some("[\"10.0.0.1/32\", \"fe80::/10\"]"));
-        assert_eq!(Networks.read(&RawValue::Bare("10.0.0.1/33".into())), None);
+        assert_eq!(Networks.read(&RawValue::Untyped("10.0.0.1/33".into())), None);
     }
 
     #[test]
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_shown_without_what_may_be_secret() {
+    fn displayed_addresses_mask_credentials_and_queries() {
         for (address, shown) in [
             ("mqtts://hub.example:8883", "mqtts://hub.example:8883"),
             ("https://auth.example/a/b", "https://auth.example/a/b"),
@@ -312,8 +312,8 @@ mod tests {
 
     #[test]
     fn a_secret_is_never_shown() {
-        let secret = Hidden(4).read(&RawValue::Text("canary".into())).expect("long enough");
-        assert_eq!((format!("{secret:?}"), Hidden(4).show(&secret)), ("***".to_owned(), "\"***\"".to_owned()));
-        assert_eq!(Hidden(16).read(&RawValue::Text("short".into())), None);
+        let secret = SecretString(4).read(&RawValue::Text("canary".into())).expect("long enough");
+        assert_eq!((format!("{secret:?}"), SecretString(4).show(&secret)), ("***".to_owned(), "\"***\"".to_owned()));
+        assert_eq!(SecretString(16).read(&RawValue::Text("short".into())), None);
     }
 }
