@@ -117,7 +117,8 @@ fn interfaces_of_all_releases_still_exist() {
         let (kind, name) = line.split_once(' ').unwrap();
         seen += 1;
         let is_there = match kind {
-            "setting" => settings.contains(&format!("**`{name}`**")),
+            // A current name is a heading, and an older name is listed in bold.
+            "setting" => settings.contains(&format!("### `{name}`\n")) || settings.contains(&format!("**`{name}`**")),
             "metric" => metrics.contains(&format!("`{name}`")),
             "route" => {
                 let (method, path) = name.split_once(' ').unwrap();

@@ -265,11 +265,9 @@ impl Config {
                 let when =
                     effective_when(&setting.key).map_or_else(String::new, |when| format!(". Takes effect {when}"));
                 let about = paragraph(&setting.about) + &setting.role.describe();
-                // Scripts list the settings by the bold name at the start of a line, as in earlier releases.
-                let _ = write!(
-                    text,
-                    "\n### `{name}.{key}`\n\n{about}\n\n**`{name}.{key}`** defaults to `{value}`. Values: {expected}{when}.\n"
-                );
+                // Links and scripts depend on this heading, which has the full name of the setting.
+                let _ =
+                    write!(text, "\n### `{name}.{key}`\n\n{about}\n\nDefault: `{value}`. Values: {expected}{when}.\n");
             }
         }
         text + &older_names()
