@@ -327,7 +327,7 @@ section! {
     Admin = "admin" {
         /// IP address and port of the admin endpoint. With `"off"`, only the Unix socket is available.
         address: Option<SocketAddr> = Some(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9883)),
-            OrKeyword("off", IpAddress)
+            OrKeyword("off", IpAddress { example_port: 9883 })
             => per_node();
         /// Path of the admin Unix socket. `"auto"` is `admin.sock` in the data directory. See docs/api.md for which
         /// users can use the socket without a token.

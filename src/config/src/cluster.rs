@@ -40,7 +40,7 @@ section! {
     /// waits for `nightjar ctl cluster form` or `join`.
     Cluster = "cluster" {
         /// Address on which this node accepts connections from other nodes. MQTT clients do not use this address.
-        listen: Option<SocketAddr> = None, OrKeyword("off", IpAddress) => per_node();
+        listen: Option<SocketAddr> = None, OrKeyword("off", IpAddress { example_port: 7883 }) => per_node();
         /// Host and port that other nodes use to reach and identify this node. `"auto"` uses `listen`.
         advertise: Option<String> = None, OrKeyword("auto", HostPort) => per_node();
         /// Node name shown in logs and listings. `"auto"` uses `advertise`.

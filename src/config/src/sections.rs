@@ -213,8 +213,8 @@ section! {
         /// Time between disk syncs with `durability = "interval"`.
         sync_interval: Duration = SECOND, DurationRange(MILLISECOND, HOUR);
         /// Number of partitions of the stored state. In a cluster, each shard has its own leader. One shard suits most
-        /// deployments. More shards spread the leader's network traffic across nodes, but three shards use 25 to 50%
-        /// more CPU than one. Use the same value on all nodes.
+        /// deployments. More shards spread the leader's network traffic across nodes, but use more CPU.
+        /// Use the same value on all nodes.
         shards: u16 = 1, Count(1..=1024) => per_node();
         /// Maximum size of a journal file. Files start at 4 MiB, and their size adapts to the load. The value is capped
         /// at 1/16 of available memory.

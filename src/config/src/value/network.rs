@@ -66,8 +66,10 @@ impl ValueType<ListenAddress> for Address {
     }
 }
 
-/// An IP address and a port.
-pub(crate) struct IpAddress;
+/// An IP address and a port. Error messages and the manual show `example_port`.
+pub(crate) struct IpAddress {
+    pub(crate) example_port: u16,
+}
 
 impl ValueType<SocketAddr> for IpAddress {
     fn read(&self, found: &RawValue) -> Option<SocketAddr> {
@@ -79,7 +81,7 @@ impl ValueType<SocketAddr> for IpAddress {
     }
 
     fn expected(&self) -> String {
-        "an IP address and a port, such as \"127.0.0.1:9883\"".to_owned()
+        format!("an IP address and a port, such as \"127.0.0.1:{}\"", self.example_port)
     }
 }
 
@@ -165,7 +167,10 @@ impl ValueType<Secret> for SecretString {
     }
 
     fn expected(&self) -> String {
-        format!("a secret of at least {} characters", self.0)
+        match self.0 {
+            1 => "a non-empty secret".to_owned(),
+            length => format!("a secret of at least {length} characters"),
+        }
     }
 }
 
