@@ -1,4 +1,4 @@
-//! Wall-clock time as people write it: RFC 3339, in UTC.
+//! Formats and parses wall-clock time as RFC 3339, in UTC.
 
 use crate::Wall;
 use chrono::{DateTime, Datelike as _, NaiveDate, TimeDelta, Timelike as _};
@@ -8,7 +8,7 @@ const CYCLE_YEARS: u64 = 400;
 const CYCLE_MILLIS: u64 = 146_097 * 86_400_000;
 
 impl Wall {
-    /// The time as RFC 3339 says, with milliseconds: `2027-01-31T12:00:00.000Z`.
+    /// Formats the time as RFC 3339 with milliseconds: `2027-01-31T12:00:00.000Z`.
     #[must_use]
     pub fn to_date_time(self) -> String {
         // chrono supports only years up to 262,142, so whole cycles are counted separately.
@@ -19,20 +19,21 @@ impl Wall {
         format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", self.0 % 1000)
     }
 
-    /// The inverse of [`to_date_time`](Self::to_date_time). A date alone is its first moment; seconds may lack a fraction.
+    /// The inverse of [`to_date_time`](Self::to_date_time). A date without a time means midnight. Fractional seconds
+    /// are optional.
     #[must_use]
     pub fn from_date_time(text: &str) -> Option<Self> {
         let (date, time) = text.split_once('T').unwrap_or((text, "00:00:00Z"));
-        let mut parts = date.split('-').map(number);
+        let mut parts = date.split('-').map(parse_digits);
         let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
         let (clock, fraction) = match time.strip_suffix('Z')?.split_once('.') {
-            Some((clock, fraction)) if fraction.len() <= 3 => (clock, number(&format!("{fraction:0<3}"))?),
+            Some((clock, fraction)) if fraction.len() <= 3 => (clock, parse_digits(&format!("{fraction:0<3}"))?),
             Some(_) => return None,
             None => (time.strip_suffix('Z')?, 0),
         };
-        let mut of_day = clock.split(':').map(number);
-        let (hour, minute, second) = (of_day.next()??, of_day.next()??, of_day.next()??);
-        if parts.next().is_some() || of_day.next().is_some() || !(1970..=9999).contains(&year) {
+        let mut time_parts = clock.split(':').map(parse_digits);
+        let (hour, minute, second) = (time_parts.next()??, time_parts.next()??, time_parts.next()??);
+        if parts.next().is_some() || time_parts.next().is_some() || !(1970..=9999).contains(&year) {
             return None;
         }
         let date = NaiveDate::from_ymd_opt(year.cast_signed(), month, day)?;
@@ -41,7 +42,7 @@ impl Wall {
     }
 }
 
-fn number(text: &str) -> Option<u32> {
+fn parse_digits(text: &str) -> Option<u32> {
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| text.parse().ok())?
 }
@@ -51,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_read_as_dates_and_back() {
+    fn date_times_survive_a_round_trip() {
         for (millis, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_399_999, "2000-02-28T23:59:59.999Z"),

@@ -1,4 +1,5 @@
-//! The changes of a freeze, shared by the state, which reads them until they are in the tables, and by who writes them there.
+//! Row changes that are frozen for a checkpoint. The checkpoint writes them to the tables, and the state machine reads
+//! them here until that write is complete.
 
 use crate::Change;
 use bytes::{Bytes, BytesMut};
@@ -6,16 +7,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Keys and values up to this length share blocks of memory.
-const SMALL: usize = 1024;
-const BLOCK: usize = 32 * SMALL;
+const MAX_SHARED_BYTES: usize = 1024;
+const BLOCK_BYTES: usize = 32 * MAX_SHARED_BYTES;
 
 /// A row's key, and its new value; `None` removes the row.
 pub type ChangedRow<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// Changed rows by key.
 ///
-/// Small ones are copied into blocks. Were each freed by itself, glibc would sort them all in some later allocation, of
-/// any thread and under any lock (`malloc_consolidate` in its `malloc.c`): 100 ms after the rows of 100,000 sessions.
+/// Small keys and values are copied into shared blocks. If each were freed separately, glibc would merge the free
+/// chunks during a later allocation, on any thread and under any lock (`malloc_consolidate` in `malloc.c`). That took
+/// 100 ms for the rows of 100,000 sessions.
 #[derive(Debug, Default)]
 pub struct ChangedRows {
     rows: BTreeMap<Bytes, Option<Bytes>>,
@@ -23,24 +25,24 @@ pub struct ChangedRows {
 }
 
 impl ChangedRows {
-    /// What the row becomes, if it changes.
+    /// The row's new value: `None` if the row is unchanged, and `Some(None)` if it is removed.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.rows.get(key).map(Option::as_deref)
     }
 
-    /// Notes a change, in place of an earlier one of its row.
+    /// Records a change, replacing any earlier change to the same row.
     pub fn insert(&mut self, Change { key, value }: Change) {
-        let (key, value) = (self.keep(key), value.map(|value| self.keep(value)));
+        let (key, value) = (self.store_bytes(key), value.map(|value| self.store_bytes(value)));
         self.rows.insert(key, value);
     }
 
-    fn keep(&mut self, bytes: Vec<u8>) -> Bytes {
-        if bytes.len() > SMALL {
+    fn store_bytes(&mut self, bytes: Vec<u8>) -> Bytes {
+        if bytes.len() > MAX_SHARED_BYTES {
             return bytes.into();
         }
         if self.block.capacity() < bytes.len() {
-            self.block = BytesMut::with_capacity(BLOCK);
+            self.block = BytesMut::with_capacity(BLOCK_BYTES);
         }
         self.block.extend_from_slice(&bytes);
         self.block.split().freeze()
@@ -55,7 +57,7 @@ impl FromIterator<Change> for ChangedRows {
     }
 }
 
-/// The changes of one freeze, or of several, if those of an earlier one are not in the tables yet. Cheap to clone.
+/// The changes of all freezes that have not been written to the tables yet. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct FrozenRows {
     /// Oldest first.
@@ -68,7 +70,7 @@ impl FrozenRows {
         self.freezes.push(Arc::new(changes));
     }
 
-    /// What the row becomes, if it changes.
+    /// The row's new value: `None` if the row is unchanged, and `Some(None)` if it is removed.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.freezes.iter().rev().find_map(|changes| changes.get(key))
@@ -83,7 +85,7 @@ impl FrozenRows {
         })
     }
 
-    /// How many rows change.
+    /// The number of changed rows.
     #[must_use]
     pub fn len(&self) -> usize {
         match &self.freezes[..] {
@@ -93,13 +95,13 @@ impl FrozenRows {
         }
     }
 
-    /// Whether nothing changes.
+    /// Whether there are no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.freezes.iter().all(|changes| changes.rows.is_empty())
     }
 
-    /// The same as a list, ordered by key.
+    /// The newest change of each row, ordered by key.
     #[must_use]
     pub fn to_changes(&self) -> Vec<Change> {
         let mut changes: Vec<Change> =
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_change_of_a_row_counts() {
+    fn the_newest_change_of_a_row_wins() {
         let change = |key: &str, value: Option<&str>| Change { key: key.into(), value: value.map(Into::into) };
         let mut rows = FrozenRows::default();
         assert!(rows.is_empty() && rows.get(b"a").is_none());
@@ -138,9 +140,9 @@ mod tests {
     }
 
     #[test]
-    fn values_of_every_length_stay_whole_across_blocks() {
+    fn values_of_every_length_survive_block_boundaries() {
         let change = |at: usize| Change { key: at.to_be_bytes().into(), value: Some(vec![at as u8; at]) };
-        let changes: Vec<Change> = (0..=2 * SMALL).map(change).collect();
+        let changes: Vec<Change> = (0..=2 * MAX_SHARED_BYTES).map(change).collect();
         assert_eq!(changes.iter().rev().cloned().collect::<FrozenRows>().to_changes(), changes);
     }
 }

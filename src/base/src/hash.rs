@@ -1,6 +1,6 @@
 //! A hash that is the same on every machine and in every version.
 
-/// FNV-1a of 64 bits: for short keys, where nobody gains by a collision.
+/// The 64-bit FNV-1a hash. Use it only for short keys, where an attacker gains nothing from a collision.
 #[must_use]
 pub fn fnv1a<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
     let mix = |hash: u64, &byte: &u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
@@ -12,7 +12,7 @@ mod tests {
     use super::fnv1a;
 
     #[test]
-    fn it_is_the_published_one() {
+    fn fnv1a_matches_reference_vectors() {
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"a"), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(fnv1a(b"foobar"), 0x8594_4171_f739_67e8);

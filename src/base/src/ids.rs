@@ -1,13 +1,13 @@
-//! Identities that cross room boundaries.
+//! Identifiers that several crates share.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
-/// A client identifier as the specification means it: UTF-8, unique among connections.
+/// An MQTT client identifier: UTF-8 text that is unique among connections.
 pub type ClientId = Arc<str>;
 
-/// One fixed fraction of the durable state; the number of shards is fixed when a data folder is made.
+/// Identifies a partition of the durable state. The number of shards is fixed when the data directory is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ShardId(pub u16);
 
@@ -15,15 +15,17 @@ pub struct ShardId(pub u16);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
-/// A place in the order of submissions: what was submitted at or before an applied position is durable.
+/// A position in the sequence of submitted operations. Everything submitted at or before an applied position is
+/// durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position(pub u64);
 
-/// A node of the cluster: random, made with its data folder, never reused.
+/// Identifies a cluster node. It is generated randomly with the data directory, and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
-/// One run of a node's process: random, made at each start. Connections belong to an incarnation, and end with it.
+/// Identifies one run of a node's process. It is generated randomly at each start. Connections belong to an incarnation
+/// and end with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct IncarnationId(pub u64);
 

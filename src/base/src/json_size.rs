@@ -3,7 +3,7 @@
 /// Upper bounds for the contents of a JSON text.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct JsonSize {
-    /// The values in arrays and objects.
+    /// The number of values in arrays and objects.
     pub values: usize,
     objects: usize,
 }

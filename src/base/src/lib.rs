@@ -1,6 +1,6 @@
-//! Types that all crates share: ids and time as plain values, table rows as a trait.
+//! Types that all crates share: identifiers, time values and the interface to table rows.
 //!
-//! Nothing here reads a clock or a random number; `platform` does, and passes values in.
+//! This crate reads no clocks or random numbers. Callers obtain them from the `platform` crate and pass them in.
 
 mod date;
 mod frozen;
@@ -19,8 +19,8 @@ pub use overflow::Overflow;
 pub use tables::{Change, RowVisitor, Tables, TablesError, hex};
 pub use time::{Tick, Wall, millis};
 
-/// The largest packet that a cluster node may accept, in bytes. It is sent to the other nodes in one message, and
-/// everything else of its shard waits meanwhile. The size limit for messages between nodes is derived from this.
+/// The largest packet that a cluster node may accept, in bytes. A packet is replicated in one message, which delays all
+/// other operations of its shard. The size limit for messages between nodes is derived from this value.
 pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;
 
 /// Unstable items for the other crates of this workspace.

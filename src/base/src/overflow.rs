@@ -1,21 +1,21 @@
-//! The policy of a full queue, as shards keep it.
+//! The policy for a full queue, in the form that shards store.
 
 use serde::{Deserialize, Serialize};
 
 /// What a full queue does with a new message.
 ///
-/// Operations and rows hold it by position: a new variant goes at the end.
+/// Operations and rows encode the variant by its index, so new variants must be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overflow {
     /// Drops the oldest waiting entry.
     DropOldest,
     /// Drops the new message.
     DropNewest,
-    /// Refuses the message, and tells the publisher. That is decided before the operation is made, so an operation that
-    /// arrives here is accepted beyond the limit.
+    /// Rejects the message and reports that to the publisher. The broker decides this before it creates the operation,
+    /// so a shard accepts an operation with this policy even beyond the limit.
     Refuse,
-    /// Drops the oldest waiting entry for the new one. If more waits than the limits allow, because they have become
-    /// smaller or messages were returned, the new message is dropped: what was accepted stays. No setting
-    /// has this value: the broker chooses it for the queues of shared subscriptions.
+    /// Replaces the oldest waiting entry with the new message. If the queue already exceeds its limits, because they
+    /// were lowered or messages were requeued, the new message is dropped instead, so that accepted messages are kept.
+    /// No setting has this value: the broker uses it for the queues of shared subscriptions.
     ReplaceOldest,
 }

@@ -1,9 +1,9 @@
-//! Rows longer than a store takes at once: a row's *base* is its key without the number of the part behind it.
+//! Splits long values into several rows. Each part's key is the *base* key followed by the part number.
 
 use crate::{Change, Tables, TablesError};
 use std::ops::ControlFlow;
 
-/// The longest part of a value; sled keeps values up to 16 KiB in its pages, and syncs nothing else.
+/// The maximum length of a part. sled stores values of up to 16 KiB in its pages, and does not sync larger ones.
 pub const LENGTH: usize = 12 * 1024;
 
 /// The key of one part of a row.
@@ -15,7 +15,7 @@ pub fn key(base: &[u8], part: u16) -> Vec<u8> {
     key
 }
 
-/// Puts `bytes` as the row `base`, which had `old` parts; returns how many it has now.
+/// Writes `bytes` as the row `base`, which had `old` parts. Returns the new number of parts.
 ///
 /// # Panics
 /// When `bytes` are longer than 65,535 parts.
@@ -40,17 +40,17 @@ pub fn remove(changes: &mut Vec<Change>, base: &[u8], parts: u16) {
     changes.extend((0..parts).map(|part| Change { key: key(base, part), value: None }));
 }
 
-/// Is called with base, whole value and number of parts of one row after another.
+/// A callback that receives the base key, the reassembled value and the number of parts of each row.
 pub type Taker<'a> = &'a mut dyn FnMut(&[u8], &[u8], u16) -> Result<(), TablesError>;
 
 /// Calls `each` with every row of `from <= key < to`, in order.
 ///
 /// # Errors
-/// When the tables cannot be read, a part is missing, or `each` says so.
+/// When the tables cannot be read, a part is missing, or `each` returns an error.
 pub fn scan(tables: &dyn Tables, from: &[u8], to: &[u8], each: Taker<'_>) -> Result<(), TablesError> {
-    let mut row = Row::default();
+    let mut row = PartialRow::default();
     let mut failure = None;
-    tables.range(from, to, &mut |key, value| match row.add(key, value, each) {
+    tables.range(from, to, &mut |key, value| match row.add_part(key, value, each) {
         Ok(()) => ControlFlow::Continue(()),
         Err(error) => {
             failure = Some(error);
@@ -59,11 +59,11 @@ pub fn scan(tables: &dyn Tables, from: &[u8], to: &[u8], each: Taker<'_>) -> Res
     })?;
     match failure {
         Some(error) => Err(error),
-        None => row.end(each),
+        None => row.finish(each),
     }
 }
 
-/// As [`scan`], but goes on behind what cannot be read, of which `damaged` is told.
+/// Like [`scan`], but skips unreadable rows and reports each error to `damaged`.
 pub fn scan_readable(
     tables: &dyn Tables,
     from: &[u8],
@@ -71,40 +71,40 @@ pub fn scan_readable(
     each: Taker<'_>,
     damaged: &mut dyn FnMut(TablesError),
 ) {
-    let (mut row, mut left_out) = (Row::default(), None::<Vec<u8>>);
+    let (mut row, mut skipped_base) = (PartialRow::default(), None::<Vec<u8>>);
     let read = tables.range(from, to, &mut |key, value| {
         let base = &key[..key.len().saturating_sub(2)];
-        if left_out.as_deref() == Some(base) {
+        if skipped_base.as_deref() == Some(base) {
             return ControlFlow::Continue(());
         }
         if row.parts > 0 && base != row.base {
-            row.end(each).unwrap_or_else(&mut *damaged);
-            row = Row::default();
+            row.finish(each).unwrap_or_else(&mut *damaged);
+            row = PartialRow::default();
         }
-        if let Err(error) = row.add(key, value, each) {
+        if let Err(error) = row.add_part(key, value, each) {
             damaged(error);
-            (row, left_out) = (Row::default(), Some(base.to_vec()));
+            (row, skipped_base) = (PartialRow::default(), Some(base.to_vec()));
         }
         ControlFlow::Continue(())
     });
-    row.end(each).and(read).unwrap_or_else(damaged);
+    row.finish(each).and(read).unwrap_or_else(damaged);
 }
 
-/// The row whose parts are under way.
+/// A row that is being reassembled from its parts.
 #[derive(Default)]
-struct Row {
+struct PartialRow {
     base: Vec<u8>,
     value: Vec<u8>,
     parts: u16,
 }
 
-impl Row {
-    fn add(&mut self, key: &[u8], value: &[u8], each: Taker<'_>) -> Result<(), TablesError> {
+impl PartialRow {
+    fn add_part(&mut self, key: &[u8], value: &[u8], each: Taker<'_>) -> Result<(), TablesError> {
         let Some((base, part)) = key.split_last_chunk::<2>() else {
             return Err(TablesError::corrupt(key, "the key is too short"));
         };
         if self.parts == 0 || base != self.base {
-            self.end(each)?;
+            self.finish(each)?;
             self.base.clear();
             self.base.extend_from_slice(base);
             self.value.clear();
@@ -118,7 +118,7 @@ impl Row {
         Ok(())
     }
 
-    fn end(&self, each: Taker<'_>) -> Result<(), TablesError> {
+    fn finish(&self, each: Taker<'_>) -> Result<(), TablesError> {
         if self.parts == 0 { Ok(()) } else { each(&self.base, &self.value, self.parts) }
     }
 }
@@ -130,7 +130,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn a_long_value_comes_back_whole() {
+    fn a_long_value_is_split_and_reassembled() {
         let mut rows = BTreeMap::new();
         let long: Vec<u8> = (0..LENGTH * 2 + 5).map(|n| n as u8).collect();
         let mut changes = Vec::new();
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shorter_value_takes_the_old_parts_away() {
+    fn a_shorter_value_removes_surplus_parts() {
         let mut changes = Vec::new();
         assert_eq!(put(&mut changes, b"a", vec![1], 3), 1);
         let removed: Vec<_> = changes[1..].iter().map(|change| (change.key.clone(), change.value.clone())).collect();

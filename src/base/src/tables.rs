@@ -1,14 +1,14 @@
-//! The checkpointed state of a machine, seen from inside: rows of bytes, ordered by their keys.
+//! A state machine's view of its checkpointed state: rows of bytes, ordered by key.
 
 use crate::ChangedRow;
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 use thiserror::Error;
 
-/// Is called with one row's key and value after another until it breaks.
+/// A callback that receives the key and value of each row, until it returns `Break`.
 pub type RowVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// Checkpointed rows. A machine only reads them; whoever owns them applies the [`Change`]s of a freeze.
+/// Checkpointed rows. A state machine only reads them. The owner of the tables applies the frozen [`Change`]s.
 pub trait Tables {
     /// The row's value.
     ///
@@ -16,39 +16,39 @@ pub trait Tables {
     /// When the store cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError>;
 
-    /// Calls `each` with the rows of `from <= key < to`, in order, until it breaks.
+    /// Calls `each` with the rows of `from <= key < to`, in order, until it returns `Break`.
     ///
     /// # Errors
     /// When the store cannot be read.
     fn range(&self, from: &[u8], to: &[u8], each: RowVisitor<'_>) -> Result<(), TablesError>;
 
-    /// Says which rows will be read next, so that they can be fetched together. `version` tells the contents of a row apart;
-    /// 0 for one that never changes.
+    /// Announces the rows that will be read next, so that they can be fetched together. Each key comes with a version
+    /// that identifies the row's contents, or 0 if the row never changes.
     ///
     /// # Errors
-    /// When some are not there yet. Whoever reads gives up then, and is asked to begin again.
+    /// When some rows have not been fetched yet. The caller must abandon the read, and is asked to retry later.
     fn prepare(&self, _rows: &mut dyn Iterator<Item = (Vec<u8>, u64)>) -> Result<(), TablesError> {
         Ok(())
     }
 }
 
-/// One absolute change to a row.
+/// A change that replaces or removes a whole row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The row.
+    /// The row's key.
     pub key: Vec<u8>,
-    /// Its new value; `None` removes it.
+    /// The new value, or `None` to remove the row.
     pub value: Option<Vec<u8>>,
 }
 
 impl Change {
-    /// The same by reference.
+    /// Borrows the change.
     #[must_use]
     pub fn as_row(&self) -> ChangedRow<'_> {
         (&self.key, self.value.as_deref())
     }
 
-    /// `newer` laid over `older`; both are ordered by key, and so is the result.
+    /// Merges two lists of changes, with `newer` taking precedence. Both lists and the result are ordered by key.
     #[must_use]
     pub fn overlay(older: &[Self], newer: Vec<Self>) -> Vec<Self> {
         if older.is_empty() {
@@ -71,40 +71,40 @@ impl Change {
 /// Why rows could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TablesError {
-    /// A row is not what was written.
+    /// A row is corrupt.
     #[error("row {key} is damaged: {what}")]
     Corrupt {
         /// The row's key, in hex.
         key: String,
-        /// What is wrong with it.
+        /// A description of the corruption.
         what: String,
     },
-    /// A row was written by a newer program.
+    /// A row was written by a newer release.
     #[error("row {key} has format {found}, but this version supports formats up to {known}")]
     Newer {
         /// The row's key, in hex.
         key: String,
-        /// Its format version.
+        /// The row's format version.
         found: u8,
-        /// The newest version that is known here.
+        /// The newest format version that this release supports.
         known: u8,
     },
-    /// The store below is damaged, and cannot say which row.
+    /// The database is corrupt, and the affected row is unknown.
     #[error("the database is damaged: {0}")]
     Damaged(String),
-    /// The system does not let the store below do its work; what is there is not to blame.
+    /// An operating system error prevents access to the database. The data itself is not corrupt.
     #[error("the database cannot be used: {0}")]
     Unavailable(String),
 }
 
 impl TablesError {
-    /// Damage at `key`.
+    /// Creates the error for a corrupt row.
     #[must_use]
     pub fn corrupt(key: &[u8], what: impl std::fmt::Display) -> Self {
         Self::Corrupt { key: hex(key), what: what.to_string() }
     }
 
-    /// Format `found` at `key`, where formats up to `known` are known.
+    /// Creates the error for a row in format `found`, when only formats up to `known` are supported.
     #[must_use]
     pub fn newer(key: &[u8], found: u8, known: u8) -> Self {
         Self::Newer { key: hex(key), found, known }
@@ -119,7 +119,7 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().flat_map(digits).collect()
 }
 
-/// Rows in memory: for tests, and for a node that keeps nothing.
+/// In-memory tables, for tests and for nodes without persistent storage.
 impl Tables for BTreeMap<Vec<u8>, Vec<u8>> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
         Ok(BTreeMap::get(self, key).cloned())

@@ -1,4 +1,4 @@
-//! Time as values: a pure room is told what time it is.
+//! Time values. Deterministic code receives the time as an argument instead of reading a clock.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Wall(pub u64);
 
-/// Monotonic time, in milliseconds since the process started. Never jumps; means nothing to another process.
+/// Monotonic time, in milliseconds since the process started. It never jumps, and is not comparable between processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Tick(pub u64);
 
@@ -39,10 +39,10 @@ impl Tick {
     }
 }
 
-/// `duration` in whole milliseconds, which are what [`Wall`] and [`Tick`] count; saturating.
+/// Converts `duration` to whole milliseconds, the unit of [`Wall`] and [`Tick`]. Saturates on overflow.
 #[must_use]
 pub const fn millis(duration: Duration) -> u64 {
     let millis = duration.as_millis();
-    // `const` knows no `try_from`.
+    // `try_from` is not available in a `const fn`.
     if millis > u64::MAX as u128 { u64::MAX } else { millis as u64 }
 }

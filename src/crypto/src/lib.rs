@@ -1,5 +1,5 @@
-//! Chooses the library that TLS does its cryptography with: `ring`, which is quick to build, or `aws-lc-rs` with the
-//! feature `post-quantum`. Everything else about TLS is the same with both.
+//! Selects the cryptography library for TLS: `ring`, which builds quickly, or `aws-lc-rs` with the `post-quantum`
+//! feature. All other TLS code is the same for both.
 
 #[cfg(feature = "post-quantum")]
 use rustls::crypto::aws_lc_rs as library;
@@ -16,10 +16,10 @@ pub fn tls_provider() -> Arc<CryptoProvider> {
     Arc::new(library::default_provider())
 }
 
-/// Encrypts the tickets by which TLS clients resume a session.
+/// Creates the encrypter for TLS session resumption tickets.
 ///
 /// # Errors
-/// If the system gives no random numbers.
+/// If the operating system provides no random numbers.
 pub fn tls_ticketer() -> Result<Arc<dyn ProducesTickets>, rustls::Error> {
     library::Ticketer::new()
 }

@@ -31,11 +31,12 @@ pub fn check_folder(path: &Path) -> Result<(), String> {
         .map_err(|error| format!("{}: {action}{}", path.display(), explain(path, needed, &io::Error::from(error))))
 }
 
-/// Explains why `path` could not be used with the `needed` access: "read", "write". One line, without the path.
+/// Explains why `path` could not be used with the `needed` access, such as "read" or "write". The result is one line
+/// without the path.
 #[must_use]
 pub fn explain(path: &Path, needed: &str, error: &io::Error) -> String {
     match error.kind() {
-        // A missing file is created for writing, so its directory is the cause.
+        // Writing would create a missing file, so the error must be about its directory.
         io::ErrorKind::NotFound => match path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             Some(parent) if needed == "write" && !parent.exists() => {
                 format!("the directory {} does not exist", parent.display())
@@ -62,7 +63,7 @@ fn permission_denied(path: &Path, needed: &str) -> String {
     line + &owner_and_mode(&existing)
 }
 
-/// "; the file belongs to user 0, group 0, mode 0600"
+/// Describes ownership and permissions, such as "; the file belongs to user 0, group 0, mode 0600".
 fn owner_and_mode(path: &Path) -> String {
     let Ok(found) = fs::metadata(path) else { return String::new() };
     let (kind, mode) = (if found.is_dir() { "directory" } else { "file" }, found.mode() & 0o7777);

@@ -1,15 +1,15 @@
-//! Files that are whole, whatever happens.
+//! Atomic file replacement that survives a crash or a power failure.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Replaces the file at `path` atomically, readable only by our own user. After a crash or a power cut it has either
-/// the old or the new content.
+/// Replaces the file at `path` atomically, with a file that only its owner can read. After a crash or a power failure,
+/// the file has either the old or the new content.
 ///
 /// # Errors
-/// Returns the error of the system.
+/// Returns any I/O error.
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut new_path = path.as_os_str().to_owned();
     new_path.push(".new");
@@ -18,20 +18,20 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
     put_in_place(&file, new_path.as_ref(), path)
 }
 
-/// Creates a file that is readable only by our own user, in place of one that a crash has left.
+/// Creates a file that only its owner can read, replacing any file that a crash has left at `path`.
 ///
 /// # Errors
-/// Returns the error of the system.
+/// Returns any I/O error.
 pub fn create_private(path: &Path) -> io::Result<File> {
-    // This fails unless a crash has left one.
+    // The file exists only if a crash has left it behind.
     let _ = fs::remove_file(path);
     fs::OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)
 }
 
-/// Gives `file`, which was written as `from`, the name `to`. It is whole and on the disk when this returns.
+/// Syncs `file` and renames it from `from` to `to`. The contents and the new name are durable when this returns.
 ///
 /// # Errors
-/// Returns the error of the system.
+/// Returns any I/O error.
 pub fn put_in_place(file: &File, from: &Path, to: &Path) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(from, to)?;

@@ -1,12 +1,12 @@
-//! What time it is.
+//! Wall-clock and monotonic time.
 
 use nightjar_base::{Tick, Wall, millis};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// A clock, cheap to clone: the machine's, or a manual one for tests. The nodes of a cluster can set its start time, so that
-/// they all have the same time.
+/// The machine's clock, or a manual clock for tests. Cheap to clone. The nodes of a cluster can set its start time to
+/// synchronize their wall-clock time.
 #[derive(Clone, Debug)]
 pub struct Clock {
     source: Source,
@@ -16,7 +16,7 @@ pub struct Clock {
 
 #[derive(Clone, Debug)]
 enum Source {
-    /// The time since boot at which the ticks began.
+    /// The machine's clock. `started` is the time since boot at tick 0.
     Machine {
         started: Duration,
     },
@@ -33,20 +33,23 @@ impl Clock {
     /// The machine's clock. Ticks count from this call.
     #[must_use]
     pub fn machine() -> Self {
-        Self::of(Source::Machine { started: since_boot() })
+        Self::from_source(Source::Machine { started: since_boot() })
     }
 
-    /// A clock that stays at `wall` and tick 0 until it is moved.
+    /// A clock that stays at `wall` and tick 0 until it is advanced.
     #[must_use]
     pub fn manual(wall: Wall) -> Self {
-        Self::of(Source::Manual(Arc::new(ManualClock { wall: AtomicU64::new(wall.0), tick: AtomicU64::new(0) })))
+        Self::from_source(Source::Manual(Arc::new(ManualClock {
+            wall: AtomicU64::new(wall.0),
+            tick: AtomicU64::new(0),
+        })))
     }
 
-    fn of(source: Source) -> Self {
+    fn from_source(source: Source) -> Self {
         Self { source, start_time: Arc::default() }
     }
 
-    /// Wall-clock time. It may jump. For times that outlive the process.
+    /// Wall-clock time, which may jump. Use it for times that outlive the process.
     #[must_use]
     pub fn now(&self) -> Wall {
         match self.start_time.load(Ordering::Relaxed) {
@@ -61,8 +64,8 @@ impl Clock {
         Wall(self.machine_time().0.saturating_sub(self.tick().0))
     }
 
-    /// Sets the wall-clock time of tick 0. From now on the time follows from the ticks, even if the machine's clock is
-    /// changed.
+    /// Sets the wall-clock time of tick 0. Wall-clock time is then derived from ticks, and ignores changes to the
+    /// machine's clock.
     pub fn set_start_time(&self, start_time: Wall) {
         self.start_time.store(start_time.0, Ordering::Relaxed);
     }
@@ -75,13 +78,13 @@ impl Clock {
 
     fn machine_time(&self) -> Wall {
         match &self.source {
-            // A machine's clock that is set before 1970 counts as 1970.
+            // A system time before 1970 is treated as 1970.
             Source::Machine { .. } => wall(),
             Source::Manual(manual) => Wall(manual.wall.load(Ordering::SeqCst)),
         }
     }
 
-    /// Monotonic time. For all deadlines within the process.
+    /// Monotonic time. Use it for all deadlines within the process.
     #[must_use]
     pub fn tick(&self) -> Tick {
         match &self.source {
@@ -90,7 +93,7 @@ impl Clock {
         }
     }
 
-    /// Monotonic time in microseconds, counted as ticks are. For measuring, not for deadlines.
+    /// Monotonic time in microseconds since tick 0. Use it for measurements, not for deadlines.
     #[must_use]
     pub fn micros(&self) -> u64 {
         match &self.source {
@@ -117,8 +120,8 @@ impl Clock {
     }
 }
 
-/// The time since boot, in which a suspended machine counts too: what others may do when this node was silent for some time
-/// does not wait for it to wake. [`std::time::Instant`] stands still meanwhile.
+/// The time since boot, including time in suspend, because the timeouts of other nodes keep running while this machine
+/// is suspended. [`std::time::Instant`] does not advance during suspend.
 fn since_boot() -> Duration {
     #[cfg(feature = "simulation")]
     if crate::simulation::is_running() {
@@ -132,19 +135,19 @@ fn since_boot() -> Duration {
     read_clock(rustix::time::ClockId::Monotonic)
 }
 
-/// The machine's monotonic time, for measuring where no [`Clock`] is at hand.
+/// The machine's monotonic time, for measurements where no [`Clock`] is available.
 #[must_use]
 pub fn uptime() -> Tick {
     Tick(millis(since_boot()))
 }
 
-/// The time that this process has had of all cores together.
+/// The CPU time that this process has used, summed over all cores.
 #[must_use]
 pub fn processor_time() -> Duration {
     read_clock(rustix::time::ClockId::ProcessCPUTime)
 }
 
-/// The processor time of the current thread, which other threads and processes do not add to.
+/// The CPU time that the current thread has used.
 #[must_use]
 pub fn thread_processor_time() -> Duration {
     read_clock(rustix::time::ClockId::ThreadCPUTime)
@@ -171,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manual_clock_only_moves_by_hand() {
+    fn a_manual_clock_moves_only_when_advanced_or_set() {
         let clock = Clock::manual(Wall(1_000));
         let same = clock.clone();
         clock.advance(Duration::from_millis(250));

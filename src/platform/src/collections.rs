@@ -1,6 +1,6 @@
 //! Hash maps for code whose behaviour depends on their iteration order.
 //!
-//! They have random keys, as those of `std` do, except in a simulation, where the order must repeat.
+//! They use random hash keys, like the maps of `std`, except in a simulation, where the order must be reproducible.
 
 #[cfg(not(feature = "simulation"))]
 pub use {foldhash::fast::RandomState as FastState, std::hash::RandomState};

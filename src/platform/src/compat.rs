@@ -6,7 +6,7 @@
 use crate::task::blocking;
 use std::io;
 
-/// The same as [`blocking`].
+/// An alias of [`blocking`].
 ///
 /// # Errors
 /// When no thread can be started, or `work` panicked.

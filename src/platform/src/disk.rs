@@ -23,7 +23,7 @@ pub fn preallocate(file: &File, offset: u64, bytes: u64) -> io::Result<()> {
 /// Evicts a synced file from the page cache, so that the next reads come from the disk. Does nothing on other systems.
 ///
 /// # Errors
-/// Returns the error of the system.
+/// Returns any I/O error.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 pub fn evict_cached_pages(file: &File) -> io::Result<()> {
     #[cfg(target_os = "linux")]
@@ -71,7 +71,7 @@ pub fn is_in_memory(path: &Path) -> bool {
         && rustix::fs::statfs(path).is_ok_and(|system| matches!(system.f_type as u32, TMPFS_MAGIC | RAMFS_MAGIC))
 }
 
-/// The bytes that this thread has read from any file since it last asked. `None` on other systems.
+/// The bytes that this thread has read from any file since its previous call. `None` on other systems.
 pub fn bytes_read_since_last_call() -> Option<usize> {
     thread_local! {
         static COUNTERS: Option<File> = os::proc_path("thread-self/io").and_then(|path| File::open(path).ok());

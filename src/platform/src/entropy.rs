@@ -3,7 +3,7 @@
 /// Fills `buffer` with unpredictable random bytes.
 ///
 /// # Panics
-/// If the operating system has no random numbers: keys and tokens that are made without them would not be secret.
+/// If the operating system provides no random numbers, because keys and tokens would then be predictable.
 pub fn fill(buffer: &mut [u8]) {
     #[cfg(feature = "simulation")]
     if crate::simulation::is_running() {
@@ -25,7 +25,7 @@ pub fn u64() -> u64 {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn two_numbers_differ() {
+    fn consecutive_random_numbers_differ() {
         assert_ne!(super::u64(), super::u64());
     }
 }

@@ -1,6 +1,7 @@
 //! The only code that reads clocks and random numbers, opens sockets, and starts threads and tasks.
 //!
-//! Everything above takes time and randomness from here, so tests can replace them, and the pure crates never see them.
+//! All other crates take time and randomness from here, so that tests can replace them. The deterministic crates do not
+//! use them directly.
 //!
 //! All differences between operating systems are here too: see the `os` module.
 

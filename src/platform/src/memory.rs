@@ -1,4 +1,4 @@
-//! What this process holds in memory, and what it may.
+//! The memory usage and the memory limit of this process.
 
 use crate::os;
 use std::path::{Path, PathBuf};
@@ -12,14 +12,14 @@ pub use std::alloc::System as Allocator;
 #[doc(hidden)]
 pub use tikv_jemallocator::Jemalloc as Allocator;
 
-/// The most memory that a process can count on addressing: 2 GiB on 32-bit systems. The kernel, stacks, code and the
-/// gaps between allocations take the other half of the address space.
+/// The address space that a process can rely on: 2 GiB on 32-bit systems. The kernel, stacks, code and the gaps between
+/// allocations take the other half.
 pub const ADDRESSABLE_BYTES: u64 = 1 << (usize::BITS - 1);
 
 static HAS_JEMALLOC: AtomicBool = AtomicBool::new(false);
 /// The highest resident size before a [`trim`], or 0.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-static TRIMMED_FROM: AtomicU64 = AtomicU64::new(0);
+static PEAK_BEFORE_TRIM: AtomicU64 = AtomicU64::new(0);
 
 /// Resident memory of the process in bytes, now and at its peak; zeros where the system does not report it.
 #[must_use]
@@ -30,17 +30,18 @@ pub fn resident_bytes() -> (u64, u64) {
     }
     let Some(status) = os::proc_path("self/status") else { return portable_resident_bytes() };
     let Ok(status) = std::fs::read_to_string(status) else { return (0, 0) };
-    (kib(&status, "VmRSS:").unwrap_or(0), kib(&status, "VmHWM:").unwrap_or(0))
+    (parse_kib_field(&status, "VmRSS:").unwrap_or(0), parse_kib_field(&status, "VmHWM:").unwrap_or(0))
 }
 
-/// The peak is the highest value that was measured.
+/// The fallback without `/proc`. The peak is the highest value that this function has measured.
 fn portable_resident_bytes() -> (u64, u64) {
     static PEAK: AtomicU64 = AtomicU64::new(0);
     let now = memory_stats::memory_stats().map_or(0, |stats| stats.physical_mem as u64);
     (now, PEAK.fetch_max(now, Ordering::Relaxed).max(now))
 }
 
-/// Whether the allocator is glibc's. Only that one reports [`freed_bytes`] and reads the variables of mallopt(3).
+/// Whether the allocator is glibc's, which is the only one that reports [`freed_bytes`] and reads the variables of
+/// mallopt(3).
 #[must_use]
 pub fn has_glibc_allocator() -> bool {
     cfg!(target_env = "gnu") && os::is_linux() && !has_jemalloc()
@@ -70,13 +71,13 @@ pub fn trim() {
         unsafe extern "C" {
             safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
         }
-        TRIMMED_FROM.fetch_max(resident_bytes().0, Ordering::Relaxed);
+        PEAK_BEFORE_TRIM.fetch_max(resident_bytes().0, Ordering::Relaxed);
         malloc_trim(0);
     }
 }
 
-/// Bytes that were freed, and that the allocator keeps for later: they still count as resident. It walks all of them, while
-/// other threads cannot allocate. 0 where the allocator does not tell.
+/// Bytes that were freed but that the allocator retains, so they still count as resident. The call walks all free
+/// chunks and blocks allocation in other threads. Returns 0 if the allocator does not report this value.
 #[must_use]
 pub fn freed_bytes() -> u64 {
     #[cfg(feature = "simulation")]
@@ -90,20 +91,21 @@ pub fn freed_bytes() -> u64 {
         use malloc_info::info::TotalType::{Fast, Rest};
         let free = info.total.iter().filter(|total| matches!(total.r#type, Fast | Rest));
         // glibc still lists trimmed pages as free. They become resident again as the process grows back.
-        let trimmed = TRIMMED_FROM.load(Ordering::Relaxed).saturating_sub(resident_bytes().0);
+        let trimmed = PEAK_BEFORE_TRIM.load(Ordering::Relaxed).saturating_sub(resident_bytes().0);
         return free.map(|total| total.size as u64).sum::<u64>().saturating_sub(trimmed);
     }
     0
 }
 
-/// Whether any thread can use what another one has freed (`M_ARENA_MAX` in mallopt(3)).
+/// Whether glibc uses a single arena, so that any thread can reuse memory that another has freed (`M_ARENA_MAX` in
+/// mallopt(3)).
 #[must_use]
 pub fn has_one_pool() -> bool {
     has_glibc_allocator() && std::env::var_os("MALLOC_ARENA_MAX").is_some_and(|pools| pools == "1")
 }
 
-/// The memory in bytes that this process may use: the machine's, or less if the control group of its service or container
-/// has a limit, or one around that. At most [`ADDRESSABLE_BYTES`].
+/// The memory in bytes that this process may use: the machine's memory, or the lowest limit of the process's cgroup and
+/// its ancestors. At most [`ADDRESSABLE_BYTES`].
 #[must_use]
 pub fn available_bytes() -> u64 {
     #[cfg(feature = "simulation")]
@@ -116,37 +118,38 @@ pub fn available_bytes() -> u64 {
         str::from_utf8(&output.stdout).ok()?.trim().parse().ok()
     });
     let available =
-        if cfg!(target_os = "macos") { MACOS_MEMORY.unwrap_or(u64::MAX) } else { available_below(Path::new("/")) };
+        if cfg!(target_os = "macos") { MACOS_MEMORY.unwrap_or(u64::MAX) } else { available_under_root(Path::new("/")) };
     available.min(ADDRESSABLE_BYTES)
 }
 
 /// The available memory on Linux, where `/proc` and the mounts are below `root`.
-fn available_below(root: &Path) -> u64 {
+fn available_under_root(root: &Path) -> u64 {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
-    let machine = kib(&read("proc/meminfo"), "MemTotal:").unwrap_or(u64::MAX);
+    let machine = parse_kib_field(&read("proc/meminfo"), "MemTotal:").unwrap_or(u64::MAX);
     let (groups, mounts) = (read("proc/self/cgroup"), read("proc/self/mountinfo"));
-    let limits = mounts.lines().filter_map(Hierarchy::parse).filter_map(|hierarchy| hierarchy.limit(root, &groups));
+    let limits =
+        mounts.lines().filter_map(CgroupHierarchy::parse).filter_map(|hierarchy| hierarchy.limit(root, &groups));
     limits.fold(machine, u64::min)
 }
 
-/// The number behind `key` in a list of the system, in bytes.
-fn kib(list: &str, key: &str) -> Option<u64> {
+/// Parses the KiB value after `key` in a `/proc` file such as `meminfo`, and returns it in bytes.
+fn parse_kib_field(list: &str, key: &str) -> Option<u64> {
     let line = list.lines().find(|line| line.starts_with(key))?;
-    line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|kib| kib * 1024)
+    line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|parse_kib_field| parse_kib_field * 1024)
 }
 
-/// A mounted hierarchy of control groups that can limit memory.
-struct Hierarchy<'a> {
-    /// The group that is mounted; a container often sees no more than its own.
+/// A mounted cgroup hierarchy that can limit memory.
+struct CgroupHierarchy<'a> {
+    /// The cgroup at the root of the mount. A container often sees only its own cgroup.
     group: &'a str,
     mount: &'a str,
-    /// Files with limits in each group.
+    /// The names of the files that contain a cgroup's limits.
     files: &'static [&'static str],
-    /// How a line of `/proc/self/cgroup` names this hierarchy.
-    is_named: fn(&str) -> bool,
+    /// Whether the controller list in a line of `/proc/self/cgroup` refers to this hierarchy.
+    matches_controllers: fn(&str) -> bool,
 }
 
-impl<'a> Hierarchy<'a> {
+impl<'a> CgroupHierarchy<'a> {
     /// Reads a line of `/proc/self/mountinfo`.
     fn parse(line: &'a str) -> Option<Self> {
         let (place, kind) = line.split_once(" - ")?;
@@ -154,23 +157,26 @@ impl<'a> Hierarchy<'a> {
         let (group, mount) = (place.next()?, place.next()?);
         let mut kind = kind.split(' ');
         match (kind.next()?, kind.nth(1)?) {
-            // Above `high` the group is slowed down until it gives memory back.
-            ("cgroup2", _) => {
-                Some(Self { group, mount, files: &["memory.max", "memory.high"], is_named: |names| names.is_empty() })
-            }
+            // Above `memory.high`, the kernel throttles the cgroup until it releases memory.
+            ("cgroup2", _) => Some(Self {
+                group,
+                mount,
+                files: &["memory.max", "memory.high"],
+                matches_controllers: |names| names.is_empty(),
+            }),
             ("cgroup", options) if options.split(',').any(|option| option == "memory") => {
-                let is_named = |names: &str| names.split(',').any(|name| name == "memory");
-                Some(Self { group, mount, files: &["memory.limit_in_bytes"], is_named })
+                let matches_controllers = |names: &str| names.split(',').any(|name| name == "memory");
+                Some(Self { group, mount, files: &["memory.limit_in_bytes"], matches_controllers })
             }
             _ => None,
         }
     }
 
-    /// The lowest limit of this process's group and all around it. `groups` is `/proc/self/cgroup`.
+    /// The lowest limit of this process's cgroup and its ancestors. `groups` is the content of `/proc/self/cgroup`.
     fn limit(&self, root: &Path, groups: &str) -> Option<u64> {
         let own = groups.lines().find_map(|line| {
             let (names, group) = line.split_once(':')?.1.split_once(':')?;
-            (self.is_named)(names).then_some(group)
+            (self.matches_controllers)(names).then_some(group)
         })?;
         let below = Path::new(own).strip_prefix(self.group).unwrap_or(Path::new(""));
         let mount: PathBuf = root.join(self.mount.trim_start_matches('/'));
@@ -187,7 +193,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn a_process_uses_memory() {
+    fn resident_and_available_memory_are_reported() {
         let (now, peak) = resident_bytes();
         assert!(now > 0 && peak >= now);
         assert!(available_bytes() > now);
@@ -206,7 +212,7 @@ mod tests {
         drop(std::hint::black_box(blocks));
     }
 
-    /// What is available on a machine of 1 GiB with these files.
+    /// The available memory on a machine with 1 GiB and these files.
     fn available(files: &[(&str, &str)]) -> u64 {
         let root = tempfile::tempdir().unwrap();
         for (path, content) in [("proc/meminfo", "MemTotal:  1048576 kB\n")].iter().chain(files) {
@@ -214,12 +220,12 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, content).unwrap();
         }
-        available_below(root.path())
+        available_under_root(root.path())
     }
 
-    const VERSION_2: (&str, &str) =
+    const CGROUP_V2_MOUNTS: (&str, &str) =
         ("proc/self/mountinfo", "29 23 0:26 / /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup2 rw,nsdelegate\n");
-    const VERSION_1: (&str, &str) = (
+    const CGROUP_V1_MOUNTS: (&str, &str) = (
         "proc/self/mountinfo",
         "32 23 0:29 / /sys/fs/cgroup rw - tmpfs tmpfs rw,mode=755\n\
          35 32 0:32 / /sys/fs/cgroup/cpuset rw - cgroup cgroup rw,cpuset\n\
@@ -228,29 +234,32 @@ mod tests {
     );
 
     #[test]
-    fn a_service_has_the_lowest_limit_around_it() {
+    fn the_lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
         let group = ("proc/self/cgroup", "0::/system.slice/nightjar.service\n");
         let slice = "sys/fs/cgroup/system.slice";
         let own = format!("{slice}/nightjar.service");
-        let (max, high, around) =
+        let (max, high, parent_limit) =
             (format!("{own}/memory.max"), format!("{own}/memory.high"), format!("{slice}/memory.max"));
-        assert_eq!(available(&[VERSION_2, group]), 1 << 30);
-        assert_eq!(available(&[VERSION_2, group, (&max, "max\n"), (&high, "max\n")]), 1 << 30);
-        assert_eq!(available(&[VERSION_2, group, (&max, "3000000\n"), (&high, "max\n")]), 3_000_000);
-        assert_eq!(available(&[VERSION_2, group, (&max, "3000000\n"), (&high, "2000000\n")]), 2_000_000);
-        assert_eq!(available(&[VERSION_2, group, (&max, "3000000\n"), (&around, "1000000\n")]), 1_000_000);
+        assert_eq!(available(&[CGROUP_V2_MOUNTS, group]), 1 << 30);
+        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&max, "max\n"), (&high, "max\n")]), 1 << 30);
+        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&max, "3000000\n"), (&high, "max\n")]), 3_000_000);
+        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&max, "3000000\n"), (&high, "2000000\n")]), 2_000_000);
+        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&max, "3000000\n"), (&parent_limit, "1000000\n")]), 1_000_000);
         let neighbour = format!("{slice}/other.service/memory.max");
-        assert_eq!(available(&[VERSION_2, group, (&neighbour, "5\n")]), 1 << 30);
+        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&neighbour, "5\n")]), 1 << 30);
     }
 
     #[test]
-    fn version_1_has_a_hierarchy_for_memory() {
+    fn cgroup_v1_limits_come_from_the_memory_hierarchy() {
         let group = ("proc/self/cgroup", "5:cpuset:/other\n4:cpu,memory:/a/b\n0::/\n");
         let limit = "sys/fs/cgroup/memory/a/b/memory.limit_in_bytes";
-        let around = "sys/fs/cgroup/memory/a/memory.limit_in_bytes";
-        assert_eq!(available(&[VERSION_1, group, (limit, "9223372036854771712\n")]), 1 << 30);
-        assert_eq!(available(&[VERSION_1, group, (limit, "3000000\n"), (around, "9223372036854771712\n")]), 3_000_000);
-        assert_eq!(available(&[VERSION_1, group, (limit, "3000000\n"), (around, "2000000\n")]), 2_000_000);
+        let parent_limit = "sys/fs/cgroup/memory/a/memory.limit_in_bytes";
+        assert_eq!(available(&[CGROUP_V1_MOUNTS, group, (limit, "9223372036854771712\n")]), 1 << 30);
+        assert_eq!(
+            available(&[CGROUP_V1_MOUNTS, group, (limit, "3000000\n"), (parent_limit, "9223372036854771712\n")]),
+            3_000_000
+        );
+        assert_eq!(available(&[CGROUP_V1_MOUNTS, group, (limit, "3000000\n"), (parent_limit, "2000000\n")]), 2_000_000);
     }
 
     #[test]
@@ -260,6 +269,6 @@ mod tests {
         let group = ("proc/self/cgroup", "4:memory:/docker/4f\n");
         assert_eq!(available(&[("proc/self/mountinfo", mount), group, limit]), 4_000_000);
         let limit = ("sys/fs/cgroup/memory.max", "5000000\n");
-        assert_eq!(available(&[VERSION_2, ("proc/self/cgroup", "0::/\n"), limit]), 5_000_000);
+        assert_eq!(available(&[CGROUP_V2_MOUNTS, ("proc/self/cgroup", "0::/\n"), limit]), 5_000_000);
     }
 }

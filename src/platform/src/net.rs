@@ -16,12 +16,12 @@ use tokio::task::JoinSet;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// The interval between probes, until the kernel closes the connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// The same for clients, of which many are silent and pay for what they send.
+/// Keep-alive for client connections. It is less frequent, because many clients are idle and pay for their traffic.
 const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
 const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 const CLIENT_KEEPALIVE_PROBES: u32 = 5;
 
-/// The part of an address that rate limits apply to. For IPv6 it is the network of 64 bits, because everybody has all
+/// The part of an address that rate limits apply to. For IPv6 this is the /64 network, because a site controls all
 /// addresses within one (RFC 6177 section 2).
 #[must_use]
 pub fn network(address: IpAddr) -> IpAddr {
@@ -62,13 +62,13 @@ pub fn bind(address: SocketAddr, reuse_port: bool, backlog: i32) -> io::Result<T
     TcpListener::from_std(socket)
 }
 
-/// Lets connections arrive at a bound socket. Until then they are refused.
+/// Starts listening on a bound socket. Until then, the kernel refuses connections.
 pub fn listen(socket: &impl AsFd, backlog: i32) -> io::Result<()> {
     SockRef::from(socket).listen(backlog)
 }
 
-/// Fails if another process listens on `address`. With shared ports the system would let it in, and each process would
-/// get a part of the clients. Must be called once, before the first `bind` that shares the address.
+/// Fails if another process listens on `address`. With `SO_REUSEPORT` both processes could bind, and each would receive
+/// some of the clients. Must be called once, before the first `bind` that shares the address.
 pub fn ensure_free(address: SocketAddr) -> io::Result<()> {
     try_bind(address)?;
     if os::is_linux() {
@@ -96,14 +96,14 @@ fn try_bind(address: SocketAddr) -> io::Result<()> {
     socket.bind(&address.into())
 }
 
-/// Fails if another process listens where a socket at `address` would get clients too. Unlike [`ensure_free`] it may be asked
-/// while this process has the port. Without `/proc` nothing is found.
+/// Fails if another process listens on an address that overlaps with `address`. Unlike [`ensure_free`], it may be
+/// called while this process holds the port. Without `/proc`, it detects nothing.
 pub fn ensure_alone(address: SocketAddr) -> io::Result<()> {
     if !can_reuse_port() {
         // The kernel refuses a second listener itself.
         return Ok(());
     }
-    let mut others = listening_at(address);
+    let mut others = overlapping_listeners(address);
     for file in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
         if others.is_empty() {
             return Ok(());
@@ -111,19 +111,19 @@ pub fn ensure_alone(address: SocketAddr) -> io::Result<()> {
         let own = std::fs::read_link(file.path()).unwrap_or_default();
         others.retain(|socket| own.as_os_str() != socket.as_str());
     }
-    // One of ours may have closed meanwhile.
-    match listening_at(address).iter().any(|socket| others.contains(socket)) {
+    // Check again, because a socket of this process may have closed during the scan.
+    match overlapping_listeners(address).iter().any(|socket| others.contains(socket)) {
         true => Err(rustix::io::Errno::ADDRINUSE.into()),
         false => Ok(()),
     }
 }
 
-/// The listening sockets of all processes that overlap with `address`, as `/proc` names open files.
-fn listening_at(address: SocketAddr) -> Vec<String> {
+/// The listening sockets of all processes that overlap with `address`, as `/proc` link targets (`socket:[INODE]`).
+fn overlapping_listeners(address: SocketAddr) -> Vec<String> {
     const LISTEN: &str = "0A";
-    // The system prints an address in words of 32 bits, each in the order of the machine.
+    // The kernel prints an address as 32-bit words in native byte order.
     let hex = |octets: &[u8]| -> String {
-        let word = |of: &[u8]| format!("{:08X}", u32::from_ne_bytes([of[0], of[1], of[2], of[3]]));
+        let word = |bytes: &[u8]| format!("{:08X}", u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]));
         octets.chunks_exact(4).map(word).collect()
     };
     let (table, ip) = match address.ip() {
@@ -134,7 +134,7 @@ fn listening_at(address: SocketAddr) -> Vec<String> {
     let mut found = Vec::new();
     for line in BufReader::new(table).lines().skip(1).map_while(Result::ok) {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        // Those that listen come first, and then all connections.
+        // The table lists all listening sockets before the connections.
         let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { break };
         let Some((theirs, port)) = local.split_once(':') else { continue };
         let overlaps = theirs == ip || address.ip().is_unspecified() || theirs.bytes().all(|digit| digit == b'0');
@@ -151,8 +151,8 @@ pub fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&settings)
 }
 
-/// Limits what the system takes from us before it sends it. So what was written has nearly left, however slow the line is.
-/// On systems other than Linux, only the send buffer limits it.
+/// Limits the unsent data that the kernel buffers, so that written data is almost on the wire even on a slow link. On
+/// systems other than Linux, only the send buffer limits it.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 pub fn limit_unsent(stream: &TcpStream, bytes: u32) -> io::Result<()> {
     #[cfg(target_os = "linux")]
@@ -170,15 +170,14 @@ pub async fn resolve(authority: &str) -> io::Result<Vec<SocketAddr>> {
     tokio::net::lookup_host(authority).await.map(Iterator::collect)
 }
 
-/// How long an address may leave the connection attempt unanswered before the next one is tried as well (RFC 8305
-/// section 8).
+/// How long a connection attempt may stay unanswered before the next address is tried in parallel (RFC 8305 section 8).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Connects to a host and port. All addresses of the host are tried, of both families in turn; the first that answers is
-/// used (RFC 8305). The caller limits the time.
+/// Connects to a host and port. Tries all addresses of the host, alternating between IPv4 and IPv6, and uses the first
+/// that answers (RFC 8305). The caller must apply a timeout.
 ///
 /// # Errors
-/// When the name cannot be resolved, or no address accepts the connection: the error names each.
+/// When the name cannot be resolved, or no address accepts the connection. The error lists each address.
 pub async fn connect(authority: &str) -> io::Result<TcpStream> {
     let addresses = alternate_families(resolve(authority).await?);
     if let [address] = addresses[..] {
@@ -191,7 +190,7 @@ pub async fn connect(authority: &str) -> io::Result<TcpStream> {
             attempts.spawn(async move { TcpStream::connect(address).await.map_err(|error| (address, error)) });
         }
         let ended = if untried.peek().is_some() {
-            // Without an answer in time the next address is tried beside this one.
+            // After the delay, the next address is tried while this attempt continues.
             let Ok(ended) = tokio::time::timeout(ATTEMPT_DELAY, attempts.join_next()).await else { continue };
             ended
         } else {
@@ -215,8 +214,8 @@ pub async fn connect(authority: &str) -> io::Result<TcpStream> {
     }
 }
 
-/// The addresses in their order, which is the system's preference, but with the families taking turns: where one of them
-/// leads nowhere, the other is tried second.
+/// Interleaves IPv4 and IPv6 addresses and otherwise keeps the resolver's order. If one family is unreachable, the
+/// second attempt uses the other.
 fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|address| address.is_ipv6() == first_is_v6);
@@ -232,7 +231,7 @@ fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     }
 }
 
-/// Two connected sockets within this process: the first belongs to the runtime of this thread, the second to none.
+/// Creates two connected sockets. The first is registered with this thread's runtime, and the second with no runtime.
 pub fn socket_pair() -> io::Result<(UnixStream, std::os::unix::net::UnixStream)> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
@@ -251,8 +250,8 @@ pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
 
 /// A connected stream socket of either family.
 pub trait Stream: AsFd {
-    /// Runs `operation` if the socket is ready for it. If it would block, the socket is not ready until the system
-    /// reports it again.
+    /// Runs `operation` if the socket is ready for `interest`. If the operation would block, the readiness is cleared
+    /// until the kernel reports it again.
     fn attempt<R>(&self, interest: Interest, operation: impl FnMut() -> io::Result<R>) -> io::Result<R>;
 }
 
@@ -274,13 +273,13 @@ pub fn receive_unannounced(stream: &impl Stream, buffer: &mut [u8]) -> io::Resul
     Ok(count)
 }
 
-/// Writes as many bytes as the system takes now, even if the runtime has not been notified that it takes some: that happens
-/// only when a third of the socket's buffer is free.
+/// Writes as many bytes as the kernel accepts, even if the runtime has not been notified that the socket is writable.
+/// That notification comes only when a third of the send buffer is free.
 pub fn send_unannounced(stream: &impl AsFd, bytes: &[u8]) -> io::Result<usize> {
     use rustix::net::SendFlags;
     #[cfg(not(target_os = "macos"))]
     let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-    // There, sockets are created with `SO_NOSIGPIPE` instead.
+    // On macOS, sockets are created with `SO_NOSIGPIPE` instead.
     #[cfg(target_os = "macos")]
     let flags = SendFlags::DONTWAIT;
     Ok(rustix::net::send(stream, bytes, flags)?)
@@ -311,8 +310,8 @@ pub fn peek(stream: &impl Stream, buffer: &mut [u8]) -> io::Result<usize> {
     })
 }
 
-/// Whether the peer sends nothing any more. What it has sent may still be unread. Systems other than Linux may
-/// report the end only after that was read.
+/// Whether the peer has closed its sending direction. Its data may still be unread. Systems other than Linux may report
+/// the end only after all data was read.
 #[must_use]
 pub fn has_ended(stream: &impl AsFd) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -327,11 +326,11 @@ pub fn has_ended(stream: &impl AsFd) -> bool {
     reports(PollFlags::HUP) || matches!(recv(stream, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT), Ok((0, _)))
 }
 
-/// Opens a listener on a Unix socket, whose file gets `mode`. Removes a socket file that no process listens on any
-/// more.
+/// Binds a Unix socket, and sets the permissions of its file to `mode`. Removes a stale socket file on which no process
+/// listens.
 ///
 /// # Errors
-/// When another process listens there, when `path` is too long or not a socket, or when the system refuses.
+/// When another process listens at `path`, when `path` is too long or not a socket, or when a system call fails.
 pub fn bind_unix(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixListener> {
     use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
     // The size of `sun_path`, less the terminating zero.
@@ -353,23 +352,23 @@ pub fn bind_unix(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixL
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     socket.bind(&socket2::SockAddr::unix(path)?)?;
-    // The mode is set before the socket accepts connections, so the default mode never lets anybody in.
+    // The mode is set before the socket listens, so no client can connect under the default mode.
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
     Ok(socket.into())
 }
 
-/// The user of the process at the other end of a Unix socket.
+/// The user ID of the process at the other end of a Unix socket.
 pub fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
     Ok(stream.peer_cred()?.uid())
 }
 
-/// The user that this process runs as.
+/// The effective user ID of this process.
 #[must_use]
 pub fn own_uid() -> u32 {
     rustix::process::geteuid().as_raw()
 }
 
-/// Takes an address for a TCP listener, on which [`listen`] is called later; see [`bind`].
+/// Binds a TCP socket without listening. Call [`listen`] later. See also [`bind`].
 pub fn bind_only(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // Without this a restart would have to wait until the old connections have left TIME_WAIT.
@@ -378,11 +377,11 @@ pub fn bind_only(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::
         socket.set_reuse_port(true)?;
     }
     if address.is_ipv6() {
-        // Then `[::]` and `0.0.0.0` can both be listened on, whatever the machine's default is.
+        // This allows separate listeners on `[::]` and `0.0.0.0`, regardless of the system default.
         socket.set_only_v6(true)?;
     }
-    // Accepted sockets inherit these options, which saves system calls for each connection. Without TCP keep-alive a client
-    // that has none of its own, and vanished, would stay connected for ever.
+    // Accepted sockets inherit these options, which saves system calls for each connection. Without TCP keep-alive, a
+    // vanished client that has no MQTT keep alive would stay connected forever.
     socket.set_tcp_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(CLIENT_KEEPALIVE_IDLE).with_interval(CLIENT_KEEPALIVE_INTERVAL);
     socket.set_tcp_keepalive(&keepalive.with_retries(CLIENT_KEEPALIVE_PROBES))?;
@@ -391,12 +390,12 @@ pub fn bind_only(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::
     Ok(socket.into())
 }
 
-/// Closes the direction to the peer, which reads the sent bytes and then the end.
+/// Shuts down the write direction. The peer reads the remaining bytes and then the end of the stream.
 pub fn shutdown_write(stream: &impl Stream) {
     let _ = SockRef::from(stream).shutdown(std::net::Shutdown::Write);
 }
 
-/// Closes both directions of the connection, even if others still hold the socket. Errors are ignored.
+/// Shuts down both directions of the connection, even if other handles to the socket exist. Errors are ignored.
 pub fn shutdown(stream: &impl Stream) {
     let _ = SockRef::from(stream).shutdown(std::net::Shutdown::Both);
 }
@@ -407,7 +406,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn two_listeners_share_a_port_only_when_both_ask() {
+    async fn two_listeners_share_a_port_only_if_both_set_reuse_port() {
         let first = bind(([127, 0, 0, 1], 0).into(), true, 16).unwrap();
         let address = first.local_addr().unwrap();
         assert!(bind(address, false, 16).is_err());
@@ -415,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn both_families_are_tried_in_turn() {
+    fn address_families_alternate() {
         let all = |list: &str| list.split(' ').map(|address| address.parse().unwrap()).collect::<Vec<SocketAddr>>();
         let mixed = all("[::1]:1 [::2]:1 [::3]:1 1.1.1.1:1 1.1.1.2:1");
         assert_eq!(alternate_families(mixed), all("[::1]:1 1.1.1.1:1 [::2]:1 1.1.1.2:1 [::3]:1"));
@@ -435,7 +434,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_accepted_socket_sends_without_delay_and_notices_a_vanished_peer() {
+    async fn accepted_sockets_inherit_nodelay_and_keepalive() {
         let listener = bind(([127, 0, 0, 1], 0).into(), false, 16).unwrap();
         let address = listener.local_addr().unwrap();
         let (ours, theirs) = tokio::join!(listener.accept(), TcpStream::connect(address));

@@ -1,4 +1,4 @@
-//! The limit on open files. Each connection is one.
+//! The file descriptor limit. Each connection uses one descriptor.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -13,7 +13,7 @@ pub fn raise_limit() {
     } else {
         current.map(|current| current.max(PORTABLE_LIMIT).min(maximum.unwrap_or(u64::MAX)))
     };
-    // If it is refused, the limit stays what it was.
+    // On failure, the limit is unchanged.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: raised, maximum });
 }
 

@@ -1,4 +1,4 @@
-//! The signals that a process is told things by.
+//! The signals that stop the process or reload its configuration.
 
 use std::io;
 use tokio::signal::unix::{self, SignalKind, signal};
@@ -6,7 +6,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 /// What a signal requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// SIGTERM or SIGINT, by name.
+    /// SIGTERM or SIGINT, with the signal's name.
     Stop(&'static str),
     /// SIGHUP.
     Reload,
@@ -24,7 +24,7 @@ impl Signals {
     /// Installs the handlers. Must be called within a runtime.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When a handler cannot be installed.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -46,7 +46,7 @@ impl Signals {
 /// Sends SIGHUP to a process.
 ///
 /// # Errors
-/// When there is no such process, or it is another user's.
+/// When the process does not exist or belongs to another user.
 pub fn request_reload(process: i32) -> io::Result<()> {
     use rustix::process::{self, Pid};
     let process = Pid::from_raw(process.max(0)).ok_or(io::ErrorKind::InvalidInput)?;

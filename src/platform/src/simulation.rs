@@ -25,7 +25,8 @@ pub trait Observer {
     /// Time has advanced. No task has run since.
     fn time_passed(&self, millis: u64);
 
-    /// All tasks are waiting. Returns whether to call it again within a millisecond, even if no task runs.
+    /// Called when all tasks are waiting. Returns whether to call this again within a millisecond, even if no task
+    /// runs.
     fn idle(&self) -> bool;
 
     /// A thread or task has panicked, whether supervised or not.
@@ -48,15 +49,15 @@ thread_local! {
 /// # Panics
 /// If `main` panics, or if tokio was built without `--cfg tokio_unstable`.
 pub fn run<F: Future>(seed: u64, main: F) -> F::Output {
-    struct End;
-    impl Drop for End {
+    struct ResetOnDrop;
+    impl Drop for ResetOnDrop {
         fn drop(&mut self) {
             START.set(None);
             drop(OBSERVER.take());
         }
     }
     report_panics();
-    let _end = End;
+    let _reset = ResetOnDrop;
     let idle = Arc::new(Notify::new());
     let mut builder = Builder::new_current_thread();
     builder.enable_all().start_paused(true).on_thread_unpark(advance_time).on_thread_park({

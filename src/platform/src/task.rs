@@ -15,7 +15,7 @@ use std::pin::Pin;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The niceness of a thread that nobody waits for: a tenth of the processor beside one that is busy.
+/// The niceness of background threads. Such a thread gets about a tenth of a core when it competes with a busy thread.
 const LOW_PRIORITY: i32 = 10;
 
 pub use tokio::task::JoinHandle as Task;
@@ -37,7 +37,7 @@ where
     isolated_thread(name, move || supervise(&label, work))
 }
 
-/// As [`thread`], but a panic ends only this thread. For work on behalf of one request.
+/// Like [`thread`], but a panic ends only this thread. Use it for work on behalf of one request.
 pub fn isolated_thread<T, F>(name: &str, work: F) -> io::Result<JoinHandle<T>>
 where
     T: Send + 'static,
@@ -46,7 +46,7 @@ where
     std::thread::Builder::new().name(name.to_owned()).spawn(inherit_scope(work))
 }
 
-/// As [`thread`], for a thread that borrows from its caller, and ends with `scope`.
+/// Like [`thread`], for a thread that borrows from its caller and ends with `scope`.
 pub fn scoped_thread<'scope>(
     scope: &'scope std::thread::Scope<'scope, '_>,
     name: &str,
@@ -57,7 +57,7 @@ pub fn scoped_thread<'scope>(
     std::thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, body).map(drop)
 }
 
-/// Lets all threads of ordinary priority run before this one, from now on: for work that nobody waits for.
+/// Permanently lowers the scheduling priority of this thread. Use it for background work.
 ///
 /// Does nothing on systems other than Linux, where the call would slow down the whole process permanently.
 pub fn lower_priority() {
@@ -77,7 +77,7 @@ where
     spawn_supervised(Location::caller(), Box::pin(work))
 }
 
-/// As [`spawn`], but a panic ends only this task. For work on behalf of one client or request.
+/// Like [`spawn`], but a panic ends only this task. Use it for work on behalf of one client or request.
 pub fn spawn_isolated<F>(work: F) -> tokio::task::JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -87,7 +87,7 @@ where
     spawn_in_process(work)
 }
 
-/// Futures are boxed, so that tokio's part of a task is not compiled for each of them.
+/// Futures are boxed, so that tokio's task code is not monomorphized for each of them.
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 fn spawn_supervised<T: Send + 'static>(place: &'static Location<'static>, mut work: BoxFuture<T>) -> Task<T> {
@@ -114,7 +114,7 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// As [`spawn`], but the task is aborted when the returned value is dropped.
+/// Like [`spawn`], but the task is aborted when the returned value is dropped.
 #[track_caller]
 pub fn spawn_owned<F>(work: F) -> AbortOnDrop
 where

@@ -1,4 +1,4 @@
-//! Threads that also run in a simulation, and the ways in which they may wait.
+//! Threads and blocking primitives that also work in a simulation.
 //!
 //! Outside a simulation, each item is a thin wrapper around its namesake in `std` or `parking_lot`. Code that waits by other
 //! means, or while it holds a lock, stops a simulation.
@@ -103,7 +103,7 @@ impl Condvar {
         self.system.wait(guard);
     }
 
-    /// As [`wait`](Self::wait), but for at most `timeout`. Returns whether it timed out.
+    /// Like [`wait`](Self::wait), but for at most `timeout`. Returns whether it timed out.
     #[inline]
     pub fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, timeout: Duration) -> bool {
         #[cfg(feature = "simulation")]

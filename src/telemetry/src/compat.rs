@@ -7,12 +7,12 @@ use crate::{Error, Guard};
 use nightjar_config::Log;
 use std::path::Path;
 
-/// Sets the log up for the whole process.
+/// Sets up logging for the whole process.
 pub fn setup(log: &Log) -> Result<Guard, Error> {
     setup_with_private_folder(log, None)
 }
 
-/// Like [`setup`]. Only its owner can read a log file in the directory `private`.
+/// Like [`setup`]. A log file inside the directory `private` is readable only by its owner.
 pub fn setup_with_private_folder(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
     crate::install(&log.to_internal(), private)
 }

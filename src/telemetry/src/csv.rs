@@ -19,7 +19,7 @@ pub fn csv_line<'a>(cells: impl IntoIterator<Item = &'a str>) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn text_stays_text_and_numbers_stay_numbers() {
+    fn formulas_are_escaped_and_numbers_are_not() {
         let line = super::csv_line(["-1.5", "=1+1", " @x", "-inf", "a,\"b\"\n", ""]);
         assert_eq!(line, "-1.5,'=1+1,' @x,'-inf,\"a,\"\"b\"\"\n\",\r\n");
     }

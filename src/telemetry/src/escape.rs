@@ -1,9 +1,9 @@
-//! Text from the network, made harmless for logs and terminals.
+//! Escapes untrusted text for logs, terminals and URLs.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use std::fmt::{self, Write as _};
 
-/// Longer names are cut. A client identifier can have 65535 bytes.
+/// Longer text is truncated. A client identifier can have 65535 bytes.
 const MAX_CHARS: usize = 200;
 
 /// All ASCII characters except the unreserved ones of RFC 3986, section 2.3.
@@ -13,14 +13,15 @@ const ENCODED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').re
 #[derive(Clone, Copy, Debug)]
 pub struct Escaped<'a>(&'a str, usize);
 
-/// Makes `text` safe to log. Control characters, quotes, backslashes, invisible characters and those that change the
-/// direction of writing are escaped. Long text is cut, followed by its length.
+/// Makes `text` safe to log. Escapes control characters, quotes, backslashes, invisible characters and bidirectional
+/// controls. Long text is truncated and followed by its length.
 #[must_use]
 pub fn escape(text: &str) -> Escaped<'_> {
     Escaped(text, MAX_CHARS)
 }
 
-/// The same however long it is, for what only administrators can write and must be told in full.
+/// Like [`escape`], without truncation. Use it for text that only administrators can supply and that must be logged in
+/// full.
 #[must_use]
 pub fn escape_whole(text: &str) -> Escaped<'_> {
     Escaped(text, usize::MAX)
@@ -45,14 +46,14 @@ impl fmt::Display for Escaped<'_> {
     }
 }
 
-/// The same without quotes, for a text of the broker that may hold words of others.
+/// Like [`escape`], without the surrounding quotes. Use it for broker messages that may contain untrusted text.
 #[must_use]
 pub fn plain(text: &str) -> String {
     let escaped = escape(text).to_string();
     escaped.strip_prefix('"').and_then(|inner| inner.strip_suffix('"')).map_or(escaped.clone(), str::to_owned)
 }
 
-/// `text` as one segment of a path, or as a value in a query.
+/// Percent-encodes `text` as one path segment or one query value.
 #[must_use]
 pub fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, ENCODED_IN_URL).to_string()
@@ -106,13 +107,13 @@ mod tests {
     }
 
     #[test]
-    fn plain_text_keeps_the_quotes_that_are_its_own() {
+    fn plain_removes_only_the_surrounding_quotes() {
         assert_eq!(plain("a b"), "a b");
         assert_eq!(plain("refused \"x\""), "refused \\\"x\\\"");
     }
 
     #[test]
-    fn long_text_is_cut_and_shows_its_length() {
+    fn long_text_is_truncated_and_shows_its_length() {
         let shown = escape(&"x".repeat(65_535)).to_string();
         assert!(shown.len() < 300);
         assert!(shown.ends_with("... (65535 bytes)"));

@@ -1,7 +1,7 @@
-//! The log: `tracing`, as text or JSON, to the standard error or a file.
+//! Logging with `tracing`, as text or JSON, to standard error or a file.
 //!
-//! Two rules of its own: a log line never makes a connection's thread wait (see `writer`), and nothing that came from the
-//! network is logged unless it went through [`escape`].
+//! Two rules apply: logging never blocks a connection's thread (see `writer`), and text from the network must pass
+//! through [`escape`] before it is logged.
 
 mod compat;
 mod csv;
@@ -29,7 +29,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Registry, reload};
 
-/// The target of lines that are written at every level, and for which there is far more room than for others.
+/// The target of audit lines. They are written at every log level, and have a much larger queue limit than other lines.
 pub const AUDIT: &str = "audit";
 
 /// Writes the remaining lines of the log when it is dropped.
@@ -49,20 +49,20 @@ pub enum Error {
     /// The thread that writes the log cannot be started.
     #[error("cannot start the log's thread: {0}")]
     Thread(#[from] std::io::Error),
-    /// The file of the log cannot be opened.
+    /// The log file cannot be opened.
     #[error("log.file: {}: {}", path.display(), nightjar_platform::access::explain(path, "write", source))]
     File {
-        /// Its path.
+        /// The path of the log file.
         path: PathBuf,
-        /// The error of the system.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The process has a log already.
+    /// Logging was already set up in this process.
     #[error("the log is already set up")]
     AlreadySetUp,
 }
 
-/// Sets up logging for the whole process. Only its owner can read a log file in the directory `private`.
+/// Sets up logging for the whole process. A log file inside the directory `private` is readable only by its owner.
 #[doc(hidden)]
 pub fn install(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
     let format_lost: writer::FormatLost = match log.format {
@@ -71,12 +71,12 @@ pub fn install(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
     };
     let out: Box<dyn Write + Send> = match &log.file {
         Some(path) => {
-            let file = log_file::LogFile::open(path, private.is_some_and(|folder| log_file::is_in(folder, path)));
+            let file = log_file::LogFile::open(path, private.is_some_and(|folder| log_file::is_inside(folder, path)));
             Box::new(file.map_err(|source| Error::File { path: path.clone(), source })?)
         }
         None => Box::new(std::io::stderr()),
     };
-    let writer = writer::start(out, log.file.is_none() && is_read_by_journal(), format_lost)?;
+    let writer = writer::start(out, log.file.is_none() && is_stderr_journald(), format_lost)?;
     let (level, handle) = reload::Layer::new(filter(log.level));
     let layer = tracing_subscriber::fmt::layer().with_writer(writer).with_target(false);
     let registry = tracing_subscriber::registry().with(level);
@@ -95,25 +95,25 @@ pub fn install(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
     Ok(Guard(()))
 }
 
-/// Writes why the process fails to the standard error, behind the log. For the journal each line has the priority of an error.
+/// Flushes the log, and then writes a fatal error to standard error. Under journald, each line has the error priority.
 pub fn print_failure(text: &str) {
     flush();
-    let priority = if is_read_by_journal() { writer::priority(tracing::Level::ERROR) } else { "" };
+    let priority = if is_stderr_journald() { writer::priority(tracing::Level::ERROR) } else { "" };
     let mut out = std::io::stderr().lock();
     // There is nowhere to report that this fails.
     let _ = text.lines().try_for_each(|line| writeln!(out, "{priority}{line}"));
 }
 
-/// Whether the standard error leads to the journal of systemd, which then has named it in the environment (systemd.exec(5)).
-fn is_read_by_journal() -> bool {
+/// Whether standard error is connected to journald, which systemd indicates in `JOURNAL_STREAM` (systemd.exec(5)).
+fn is_stderr_journald() -> bool {
     let Ok(named) = std::env::var("JOURNAL_STREAM") else { return false };
     nightjar_platform::process::stderr_identity() == Some(named)
 }
 
-/// The level of the process's log, which can be changed while it runs.
+/// The current log level, and the handle that changes it at run time.
 static LEVEL: OnceLock<(reload::Handle<Targets, Registry>, Mutex<Level>)> = OnceLock::new();
 
-/// How much is logged now; `None` before [`setup`].
+/// The current log level, or `None` before [`setup`].
 #[must_use]
 pub fn level() -> Option<Level> {
     LEVEL.get().map(|(_, level)| *level.lock())
@@ -128,8 +128,8 @@ pub fn set_level(new: Level) {
     }
 }
 
-/// The targets that are logged at a level. openraft logs events two levels higher than others do, and logs its shutdown
-/// as an error. The cluster itself logs what an operator needs to know.
+/// The filter for a log level. openraft logs events two levels higher than other crates do, and logs its shutdown as an
+/// error. The cluster crate itself logs the events that an operator needs.
 fn filter(level: Level) -> Targets {
     let (nightjar, raft) = match level {
         Level::Error => (LevelFilter::ERROR, LevelFilter::OFF),

@@ -1,4 +1,4 @@
-//! The log in a file. Whoever rotates it renames or removes the file, and the next line begins a new one.
+//! The log file. After log rotation renames or removes the file, the next write creates a new file.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -14,20 +14,20 @@ pub(super) struct LogFile {
     is_private: bool,
 }
 
-/// Whether `file` is in `folder` or below it, by whatever links they are named.
-pub(super) fn is_in(folder: &Path, file: &Path) -> bool {
+/// Whether `file` is in `folder` or a subdirectory, after resolving symlinks.
+pub(super) fn is_inside(folder: &Path, file: &Path) -> bool {
     let parent = std::path::absolute(file).ok().and_then(|file| file.parent()?.canonicalize().ok());
     parent.zip(folder.canonicalize().ok()).is_some_and(|(parent, folder)| parent.starts_with(folder))
 }
 
 impl LogFile {
     pub(super) fn open(path: &Path, is_private: bool) -> io::Result<Self> {
-        // Names of users and addresses are in it.
+        // The log contains user names and addresses.
         let mode = if is_private { 0o600 } else { 0o640 };
         let file = OpenOptions::new().create(true).append(true).mode(mode).open(path)?;
         let found = file.metadata()?;
         if is_private && found.is_file() {
-            // One that is another user's stays as it is.
+            // This fails if the file belongs to another user, and its permissions are then unchanged.
             let _ = file.set_permissions(Permissions::from_mode(mode));
         }
         Ok(Self { path: path.to_owned(), file, id: (found.dev(), found.ino()), is_private })

@@ -1,10 +1,10 @@
-//! Something that happens a thousand times a second is logged once in a while, with a count.
+//! Rate limiting for frequent log events.
 
 use nightjar_base::{Tick, millis};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Lets one of many equal events through per period, and counts the others.
+/// Allows one log event per period, and counts the suppressed events.
 ///
 /// ```
 /// # use nightjar_telemetry::LogThrottle;
@@ -19,19 +19,19 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct LogThrottle {
     period: u64,
-    /// The tick from which the next event is let through.
+    /// The earliest tick at which the next event is allowed.
     next_at: AtomicU64,
     held_back: AtomicU64,
 }
 
 impl LogThrottle {
-    /// Lets one event through per `period`.
+    /// Creates a throttle that allows one event per `period`.
     #[must_use]
     pub const fn new(period: Duration) -> Self {
         Self { period: millis(period), next_at: AtomicU64::new(0), held_back: AtomicU64::new(0) }
     }
 
-    /// Returns `Some` if the event may be logged, with the number of events that were held back since the last one.
+    /// Returns `Some` if the event may be logged, with the number of events suppressed since the last logged event.
     pub fn admit(&self, now: Tick) -> Option<u64> {
         let open_at = self.next_at.load(Ordering::Relaxed);
         let next = now.0.saturating_add(self.period);
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_event_per_period_is_let_through_and_the_others_are_counted() {
+    fn one_event_per_period_is_allowed_and_the_others_are_counted() {
         let throttle = LogThrottle::new(Duration::from_secs(1));
         let results: Vec<_> = [0, 1, 999, 1_000, 1_001, 5_000].map(|tick| throttle.admit(Tick(tick))).into();
         assert_eq!(results, [Some(0), None, None, Some(2), None, Some(1)]);

@@ -1,8 +1,9 @@
-//! Log lines leave through a thread of their own: whoever reads the standard error may be slow or have stopped reading,
-//! and that must not stop a thread that serves connections.
+//! Writes log lines on a dedicated thread, so that a slow or stalled reader of standard error cannot block the threads
+//! that serve connections.
 //!
-//! What does not fit is lost and counted, and the count is told as soon as there is room again. An error alone is waited
-//! for: it may be the last thing that the process does. And that not twice, if nobody reads.
+//! Lines that do not fit into the queue are dropped and counted, and the count is logged as soon as possible. Only an
+//! error line blocks until it is written, because the process may exit next. After one timeout, error lines stop
+//! blocking until a write succeeds.
 
 use nightjar_platform::task;
 use parking_lot::{Condvar, Mutex};
@@ -14,9 +15,9 @@ use tracing_subscriber::fmt::MakeWriter;
 
 /// Maximum number of lines in the queue.
 const MAX_QUEUED_LINES: usize = 8_192;
-/// So many times as many may wait if the next is one of the audit: a request may have many thousand commands.
-const AUDIT_ROOM: usize = 32;
-/// How often [`written`] looks, and how many times.
+/// Audit lines may fill the queue to this multiple of its limit, because one request may contain thousands of commands.
+const AUDIT_QUEUE_FACTOR: usize = 32;
+/// The poll interval of [`written`], and the maximum number of polls.
 const WRITTEN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const WRITTEN_POLLS: usize = 500;
 /// How long lines are collected before they are written together. Waking the thread and writing for each line would
@@ -33,7 +34,7 @@ pub(super) struct Sender(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     max_lines: usize,
-    /// Lines begin with their priority, as the journal of systemd reads it (sd-daemon(3)).
+    /// Whether lines begin with a priority prefix for journald (sd-daemon(3)).
     with_priorities: bool,
     queue: Mutex<Queue>,
     /// Notified when there is something to write.
@@ -48,7 +49,7 @@ struct Queue {
     lines: usize,
     /// Lines that did not fit and were not reported yet.
     lost: u64,
-    /// All lines that were ever queued, and those of them that were written.
+    /// The total number of lines ever queued. `written` is the number of these that were written.
     accepted: u64,
     written: u64,
     /// A flush is waiting for the queue.
@@ -60,10 +61,10 @@ struct Queue {
 /// Formats the line that reports how many lines were lost.
 pub(super) type FormatLost = fn(u64) -> String;
 
-/// Starts the thread that writes.
+/// Starts the writer thread.
 pub(super) fn start(out: Box<dyn Write + Send>, with_priorities: bool, lost: FormatLost) -> io::Result<Sender> {
     let sender = start_thread(out, (MAX_QUEUED_LINES, with_priorities), lost)?;
-    // A process has one log. If there is one already the caller fails, and [`flush`] keeps using the first.
+    // A process has one log. If one exists already, the caller fails and [`flush`] keeps using the first.
     let _ = LOG.set(sender.clone());
     Ok(sender)
 }
@@ -135,7 +136,7 @@ fn run(mut out: Box<dyn Write + Send>, shared: &Shared, format_lost: FormatLost)
     }
 }
 
-/// How the journal tells the priority of a line by its beginning.
+/// The line prefix from which journald reads the priority.
 pub(super) fn priority(level: Level) -> &'static str {
     match level {
         Level::ERROR => "<3>",
@@ -148,7 +149,7 @@ pub(super) fn priority(level: Level) -> &'static str {
 impl Sender {
     fn push(&self, line: &[u8], is_audit: bool) {
         let mut queue = self.0.queue.lock();
-        if queue.lines >= self.0.max_lines * if is_audit { AUDIT_ROOM } else { 1 } {
+        if queue.lines >= self.0.max_lines * if is_audit { AUDIT_QUEUE_FACTOR } else { 1 } {
             queue.lost += 1;
             return;
         }
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_reader_loses_lines_and_gets_their_number() {
+    fn lines_are_dropped_and_counted_while_the_reader_is_blocked() {
         let out = GatedWriter::default();
         let log = start_thread(Box::new(out.clone()), (4, false), format_lost).unwrap();
         let closed_gate = out.gate.lock().unwrap();

@@ -6,7 +6,7 @@ use std::fmt::Display;
 /// Parsers stop after this many errors, which bounds the time and memory spent on a file of the wrong kind.
 pub const MAX_COUNTED_ERRORS: usize = 100_000;
 const MAX_SHOWN_ERRORS: usize = 20;
-/// How much remains of each end of a long message. The start has the location, and the end often has the cause.
+/// The bytes kept at each end of a long message. The start has the location, and the end often has the cause.
 const KEPT_BYTES: usize = 400;
 
 /// Formats the first 20 errors of each file and counts the rest. Each item is the name of a file and one of its errors.

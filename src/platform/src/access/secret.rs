@@ -4,7 +4,7 @@ use super::text::{decode_text, read_text_limited, too_large};
 use std::io::{BufRead, Read as _};
 use std::path::Path;
 
-/// Far above the 64 KiB that MQTT allows for a password.
+/// The size limit of a secret file, far above the 64 KiB that MQTT allows for a password.
 const MAX_SECRET_BYTES: u64 = 1 << 20;
 
 /// Reads a bearer token. Removes surrounding whitespace, which an HTTP header cannot contain.

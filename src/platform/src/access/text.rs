@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_read_as_editors_save_it() {
+    fn supported_encodings_and_line_endings_are_decoded() {
         let utf16 =
             |encode: fn(u16) -> [u8; 2]| "\u{feff}a ä\r\nb".encode_utf16().flat_map(encode).collect::<Vec<u8>>();
         for bytes in [

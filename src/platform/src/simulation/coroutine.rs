@@ -29,21 +29,21 @@ pub fn current_thread() -> Option<Arc<str>> {
 
 struct Coroutine {
     name: Arc<str>,
-    /// `None` when it has ended.
+    /// `None` after the coroutine has finished.
     generator: Option<Generator<'static, (), ()>>,
 }
 
 impl Coroutine {
     fn resume(&mut self, waker: &Waker) -> Poll<()> {
-        struct Leave;
-        impl Drop for Leave {
+        struct ClearCurrentOnDrop;
+        impl Drop for ClearCurrentOnDrop {
             fn drop(&mut self) {
                 CURRENT.set(None);
             }
         }
         let Some(generator) = &mut self.generator else { return Poll::Ready(()) };
         CURRENT.set(Some((Arc::clone(&self.name), waker.clone())));
-        let _leave = Leave;
+        let _clear_current = ClearCurrentOnDrop;
         generator.resume();
         if !generator.is_done() {
             return Poll::Pending;

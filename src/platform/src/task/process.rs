@@ -1,4 +1,4 @@
-//! Processes within a test's own: tasks that end together, with all that they have begun.
+//! Simulated processes: groups of tasks and threads that are paused or killed together.
 
 use parking_lot::Mutex;
 use std::future::{Future, poll_fn};
@@ -14,11 +14,11 @@ tokio::task_local! {
 /// A simulated process. Tasks that are started within it belong to it.
 #[derive(Debug, Default)]
 pub struct Process {
-    /// `None` after it was killed.
+    /// `None` after the process was killed.
     tasks: Mutex<Option<Vec<AbortHandle>>>,
     threads: Mutex<Vec<AbortHandle>>,
     on_kill: Notify,
-    /// While it is paused: the tasks that were woken.
+    /// The tasks that were woken during a pause. `None` unless the process is paused.
     paused: Mutex<Option<Vec<Waker>>>,
 }
 
@@ -43,7 +43,7 @@ impl Process {
     {
         let task = tokio::spawn(CURRENT.scope(Arc::clone(self), self.pausable(work)));
         match &mut *self.tasks.lock() {
-            Some(tasks) => remember(tasks, task.abort_handle()),
+            Some(tasks) => track_task(tasks, task.abort_handle()),
             None => task.abort(),
         }
         task
@@ -52,7 +52,7 @@ impl Process {
     /// Starts the task that runs a simulated thread.
     pub(crate) fn spawn_thread(self: &Arc<Self>, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         let task = tokio::spawn(CURRENT.scope(Arc::clone(self), self.pausable(work)));
-        remember(&mut self.threads.lock(), task.abort_handle());
+        track_task(&mut self.threads.lock(), task.abort_handle());
         task
     }
 
@@ -78,7 +78,7 @@ impl Process {
         woken.into_iter().flatten().for_each(Waker::wake);
     }
 
-    /// Whether it is paused.
+    /// Whether the process is paused.
     pub fn is_paused(&self) -> bool {
         self.paused.lock().is_some()
     }
@@ -104,7 +104,7 @@ impl Process {
         self.on_kill.notify_waiters();
     }
 
-    /// Ends all threads where they wait, without unwinding them.
+    /// Aborts all threads at their current wait, without unwinding them.
     pub fn abort_threads(&self) {
         self.threads.lock().drain(..).for_each(|thread| thread.abort());
     }
@@ -117,7 +117,7 @@ impl Process {
     }
 }
 
-fn remember(tasks: &mut Vec<AbortHandle>, task: AbortHandle) {
+fn track_task(tasks: &mut Vec<AbortHandle>, task: AbortHandle) {
     if tasks.len() == tasks.capacity() {
         tasks.retain(|task| !task.is_finished());
     }
