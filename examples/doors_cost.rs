@@ -1,10 +1,10 @@
-//! What a message costs a broker by each of its doors: CPU time per message that it delivers.
+//! Measures a broker's CPU time per delivered message for each transport.
 //!
 //! ```text
 //! cargo run --release --example doors_cost -- PID KIND PORT [CA] [MESSAGES] [SIZE]
 //! ```
-//! `KIND` is tcp, tls, ws or wss. Ten publishers send at QoS 1, fifty at a time, each to a subscriber of its own. The
-//! broker is any one, on this machine: its CPU time is read from /proc/PID/stat.
+//! `KIND` is tcp, tls, ws or wss. Ten publishers send QoS 1 messages in bursts of fifty, each to its own subscriber.
+//! Any broker on this machine can be measured, because its CPU time is read from /proc/PID/stat.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, missing_docs, reason = "a tool to measure with")]
 
@@ -23,14 +23,14 @@ const WINDOW: usize = 50;
 
 type Tls = StreamOwned<ClientConnection, TcpStream>;
 
-enum Wire {
+enum Connection {
     Tcp(TcpStream),
     Tls(Box<Tls>),
     Ws(Box<WebSocket<TcpStream>>),
     Wss(Box<WebSocket<Tls>>),
 }
 
-impl Wire {
+impl Connection {
     fn open(kind: &str, port: u16, tls: Option<&Arc<ClientConfig>>) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         stream.set_nodelay(true).unwrap();
@@ -80,28 +80,28 @@ impl Wire {
         }
     }
 
-    /// Reads packets until `enough` of the type `wanted` have arrived. Calls `each` with them.
-    fn packets(&mut self, left: &mut Vec<u8>, wanted: u8, enough: usize, mut each: impl FnMut(&[u8])) {
+    /// Reads until at least `count` packets of type `packet_type` have arrived, and calls `each` with their bodies.
+    fn read_packets(&mut self, buffered: &mut Vec<u8>, packet_type: u8, count: usize, mut each: impl FnMut(&[u8])) {
         let mut seen = 0;
-        while seen < enough {
+        while seen < count {
             let mut at = 0;
-            while let Some((start, end)) = frame(&left[at..]) {
-                if left[at] >> 4 == wanted {
-                    each(&left[at + start..at + end]);
+            while let Some((start, end)) = body_range(&buffered[at..]) {
+                if buffered[at] >> 4 == packet_type {
+                    each(&buffered[at + start..at + end]);
                     seen += 1;
                 }
                 at += end;
             }
-            left.drain(..at);
-            if seen < enough {
-                self.receive(left);
+            buffered.drain(..at);
+            if seen < count {
+                self.receive(buffered);
             }
         }
     }
 }
 
 /// Where the body of the first packet begins and ends, if the packet is complete.
-fn frame(bytes: &[u8]) -> Option<(usize, usize)> {
+fn body_range(bytes: &[u8]) -> Option<(usize, usize)> {
     let (mut length, mut shift) = (0, 0);
     for (at, byte) in bytes.iter().enumerate().skip(1) {
         length |= usize::from(byte & 0x7f) << shift;
@@ -128,19 +128,19 @@ fn packet(first: u8, body: &[u8]) -> Vec<u8> {
     packet
 }
 
-fn text(text: &str) -> Vec<u8> {
+fn encode_string(text: &str) -> Vec<u8> {
     [&u16::try_from(text.len()).unwrap().to_be_bytes()[..], text.as_bytes()].concat()
 }
 
-fn connected(kind: &str, port: u16, tls: Option<&Arc<ClientConfig>>, id: &str) -> (Wire, Vec<u8>) {
-    let (mut wire, mut left) = (Wire::open(kind, port, tls), Vec::new());
-    wire.send(&packet(0x10, &[&text("MQTT")[..], &[4, 2, 0, 60], &text(id)].concat()));
-    wire.packets(&mut left, 2, 1, |_| {});
-    (wire, left)
+fn connect(kind: &str, port: u16, tls: Option<&Arc<ClientConfig>>, id: &str) -> (Connection, Vec<u8>) {
+    let (mut connection, mut buffered) = (Connection::open(kind, port, tls), Vec::new());
+    connection.send(&packet(0x10, &[&encode_string("MQTT")[..], &[4, 2, 0, 60], &encode_string(id)].concat()));
+    connection.read_packets(&mut buffered, 2, 1, |_| {});
+    (connection, buffered)
 }
 
 /// CPU time of the process so far, in microseconds.
-fn cpu(pid: &str) -> u64 {
+fn cpu_micros(pid: &str) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
     let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
@@ -164,24 +164,24 @@ fn main() {
     let mut pairs = Vec::new();
     for number in 0..PAIRS {
         let topic = format!("cost/{number}");
-        let (mut subscriber, mut left) = connected(kind, port, tls.as_ref(), &format!("s{number}"));
-        subscriber.send(&packet(0x82, &[&[0, 1][..], &text(&topic), &[1]].concat()));
-        subscriber.packets(&mut left, 9, 1, |_| {});
-        pairs.push((subscriber, left, connected(kind, port, tls.as_ref(), &format!("p{number}")), topic));
+        let (mut subscriber, mut buffered) = connect(kind, port, tls.as_ref(), &format!("s{number}"));
+        subscriber.send(&packet(0x82, &[&[0, 1][..], &encode_string(&topic), &[1]].concat()));
+        subscriber.read_packets(&mut buffered, 9, 1, |_| {});
+        pairs.push((subscriber, buffered, connect(kind, port, tls.as_ref(), &format!("p{number}")), topic));
     }
-    let (before, started) = (cpu(pid), Instant::now());
+    let (before, started) = (cpu_micros(pid), Instant::now());
     let threads: Vec<_> = pairs
         .into_iter()
-        .flat_map(|(mut subscriber, mut taken, (mut publisher, mut left), topic)| {
+        .flat_map(|(mut subscriber, mut subscriber_buffer, (mut publisher, mut buffered), topic)| {
             let publish = std::thread::spawn(move || {
                 for _ in 0..rounds {
                     let mut burst = Vec::new();
                     for id in 1..=WINDOW {
                         let id = u16::try_from(id).unwrap().to_be_bytes();
-                        burst.extend(packet(0x32, &[&text(&topic)[..], &id, &vec![b'x'; size]].concat()));
+                        burst.extend(packet(0x32, &[&encode_string(&topic)[..], &id, &vec![b'x'; size]].concat()));
                     }
                     publisher.send(&burst);
-                    publisher.packets(&mut left, 4, WINDOW, |_| {});
+                    publisher.read_packets(&mut buffered, 4, WINDOW, |_| {});
                 }
             });
             let subscribe = std::thread::spawn(move || {
@@ -189,7 +189,7 @@ fn main() {
                 while seen < rounds * WINDOW {
                     let mut acks = Vec::new();
                     let mut count = 0;
-                    subscriber.packets(&mut taken, 3, 1, |body| {
+                    subscriber.read_packets(&mut subscriber_buffer, 3, 1, |body| {
                         let topic = usize::from(u16::from_be_bytes([body[0], body[1]]));
                         acks.extend([0x40, 2, body[2 + topic], body[3 + topic]]);
                         count += 1;
@@ -203,6 +203,6 @@ fn main() {
         .collect();
     threads.into_iter().for_each(|thread| thread.join().unwrap());
     let delivered = PAIRS * rounds * WINDOW;
-    let cost = (cpu(pid) - before) as f64 / delivered as f64;
+    let cost = (cpu_micros(pid) - before) as f64 / delivered as f64;
     println!("{kind}: {cost:.2} us of CPU per message, {delivered} messages of {size} B in {:.1?}", started.elapsed());
 }

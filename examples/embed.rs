@@ -2,7 +2,7 @@
 
 use nightjar::{Builder, Message};
 
-/// Starts a broker on a free port, and receives a message of its own.
+/// Starts a broker on a free port, publishes a message and receives it.
 pub fn main() -> Result<(), nightjar::Error> {
     let broker = Builder::new().in_memory().listen("127.0.0.1:0").start()?;
     if let Some(address) = broker.local_addr() {

@@ -7,7 +7,7 @@ use std::process::Command;
 fn main() {
     println!("cargo::rerun-if-env-changed=NIGHTJAR_COMMIT");
     println!("cargo::rerun-if-changed=src");
-    // Test builds follow only the sources. Otherwise every commit would rebuild all integration tests.
+    // Only release builds track the Git reflog. Otherwise every commit would rebuild all integration tests.
     if env::var("PROFILE").is_ok_and(|profile| profile == "release")
         && let Some(reflog) = git(&["rev-parse", "--git-path", "logs/HEAD"])
     {

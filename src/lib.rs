@@ -2,9 +2,10 @@
 //!
 //! [`Builder`] starts a broker inside your program. The manual has a guide in `docs/embedding.md`.
 //!
-//! Each layer is a crate, re-exported here. In the order in which a message meets them: [`transport`] turns a socket into MQTT
-//! bytes, [`auth`] identifies the client, [`broker`] routes and queues, [`store`] makes it durable, [`cluster`] replicates it, and
-//! [`bridge`] carries it to other brokers. [`node`] builds them from a [`config`] and runs them; [`cli`] is the program.
+//! Each layer is a crate, re-exported here. A message passes through them in this order: [`transport`] turns a socket
+//! into MQTT bytes, [`auth`] identifies the client, [`broker`] routes and queues the message, [`store`] makes it
+//! durable, [`cluster`] replicates it, and [`bridge`] forwards it to other brokers. [`node`] builds the layers from a
+//! [`config`] and runs them, and [`cli`] is the command-line program.
 
 pub mod cli;
 mod embed;

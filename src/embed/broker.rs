@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long a shutdown waits beyond the time that clients have. Only a disk that hangs takes this long.
+/// How long a shutdown waits beyond `node.shutdown_timeout`. Only a hung disk takes this long.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(30);
 /// How often a publish checks whether the store has caught up.
 const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(5);
@@ -49,7 +49,7 @@ impl Broker {
     /// Like [`publish`](Self::publish), but blocks this thread.
     ///
     /// # Errors
-    /// Those of [`publish`](Self::publish).
+    /// See [`publish`](Self::publish).
     pub fn blocking_publish(&self, message: Message) -> Result<(), Error> {
         block_on(self.publish(message))
     }
@@ -67,12 +67,12 @@ impl Broker {
     /// Like [`subscribe`](Self::subscribe), but blocks this thread.
     ///
     /// # Errors
-    /// Those of [`subscribe`](Self::subscribe).
+    /// See [`subscribe`](Self::subscribe).
     pub fn blocking_subscribe(&self, filter: &str) -> Result<Subscription, Error> {
         block_on(self.subscribe(filter))
     }
 
-    /// The reason why the broker has stopped by itself, if it has.
+    /// The reason for the broker's failure, if it has failed.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.node.lifecycle.failure()
@@ -81,7 +81,7 @@ impl Broker {
     /// Waits until the broker has stopped, and has released its ports and its data directory.
     ///
     /// # Errors
-    /// [`Error::Failed`] if the broker has stopped by itself.
+    /// [`Error::Failed`] if the broker has failed.
     pub async fn stopped(&self) -> Result<(), Error> {
         self.node.lifecycle.reached(Phase::Stopped).await;
         self.outcome()

@@ -72,7 +72,7 @@ pub enum Error {
     /// The broker was shut down.
     #[error("the broker has stopped")]
     Stopped,
-    /// The broker stopped by itself for this reason, such as a disk error. Acknowledged messages are not lost.
+    /// The broker failed for this reason, such as a disk error. Acknowledged messages are not lost.
     #[error("the broker has failed: {0}")]
     Failed(String),
     /// The broker's threads are still stopping after this time. They hold the data directory until they end.
@@ -98,7 +98,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-    // Within a task whose budget is spent, tokio's channels would wait for a yield that never comes.
+    // If the calling task has used up its cooperative budget, tokio's channels would wait for a yield that never comes.
     let mut future = std::pin::pin!(tokio::task::unconstrained(future));
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {

@@ -50,7 +50,7 @@ impl Subscription {
     /// Like [`recv`](Self::recv), but blocks this thread.
     ///
     /// # Errors
-    /// Those of [`recv`](Self::recv).
+    /// See [`recv`](Self::recv).
     pub fn blocking_recv(&mut self) -> Result<Message, Error> {
         block_on(self.recv())
     }
@@ -81,7 +81,7 @@ impl Subscription {
     }
 }
 
-/// Dropping the connection ends its session.
+/// The subscription's MQTT connection. Dropping it ends the session.
 struct Connection {
     socket: UnixStream,
     input: Vec<u8>,

@@ -1,4 +1,4 @@
-//! What the admin API asks of the node.
+//! Implements the node operations that the admin API calls, and starts the API.
 
 use crate::node::NodeShared;
 use crate::node::config_watch::ConfigWatch;
@@ -37,8 +37,8 @@ const LOG_LEVELS: &[(&str, Level)] = &[
     ("trace", Level::Trace),
 ];
 
-/// An event loop that has not run for so long serves nobody.
-const LONGEST_LOOP_PAUSE: Duration = Duration::from_secs(10);
+/// An event loop that has not run for this long is considered stuck.
+const MAX_LOOP_PAUSE: Duration = Duration::from_secs(10);
 
 impl NodeApi for NodeShared {
     fn reload(&self) -> Result<Reloaded, Vec<String>> {
@@ -50,7 +50,7 @@ impl NodeApi for NodeShared {
             Ok(ReloadOutcome { changes: Changes { applied, needs_restart, fixed }, warnings }) => {
                 Ok((Reloaded { applied, needs_restart, fixed }, warnings))
             }
-            Err(ReloadError::Mistakes(mistakes)) => Err(mistakes.lines()),
+            Err(ReloadError::Mistakes(errors)) => Err(errors.lines()),
             Err(other) => Err(vec![other.to_string()]),
         }
     }
@@ -65,7 +65,7 @@ impl NodeApi for NodeShared {
     }
 
     fn loops_run(&self) -> bool {
-        self.heartbeats.are_all_within(LONGEST_LOOP_PAUSE)
+        self.heartbeats.are_all_within(MAX_LOOP_PAUSE)
     }
 
     fn reload_others_with_warnings(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>> {
@@ -92,7 +92,7 @@ impl NodeApi for NodeShared {
 
     fn log_level(&self) -> &'static str {
         let level = nightjar_telemetry::level();
-        LOG_LEVELS.iter().find(|(_, of)| Some(*of) == level).map_or("info", |(name, _)| name)
+        LOG_LEVELS.iter().find(|(_, known)| Some(*known) == level).map_or("info", |(name, _)| name)
     }
 
     fn set_log_level(&self, level: &str) -> bool {
@@ -275,7 +275,8 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>, access: AccessSettings) 
         nightjar_admin::internal::start(settings, access.clone(), directory.as_deref(), handle, node)
     };
     let server = match start(settings.clone()) {
-        // The default socket is optional: where it cannot be opened (its path is too long) the address still works.
+        // The default socket is optional. If it cannot be opened, for example because its path is too long, the TCP
+        // address still works.
         Err(error) if settings.socket.is_some() && !is_socket_configured => {
             let rest = nightjar_admin::AdminSettings { socket: None, ..settings };
             let server = start(rest)?;

@@ -4,7 +4,7 @@ use nightjar_platform::{memory, task};
 use std::time::Duration;
 
 const TRIM_INTERVAL: Duration = Duration::from_secs(15);
-/// Less free memory than this is kept for reuse.
+/// Smaller amounts of free memory are kept for reuse instead of being trimmed.
 const MIN_TRIM_BYTES: u64 = 32 << 20;
 
 /// Keeps the buffers of large messages mapped between messages, which saves about ten page faults for each 100 KB.

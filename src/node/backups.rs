@@ -1,4 +1,4 @@
-//! Backups of the running broker: what belongs to them, and when they are due.
+//! Sets up backups of the running broker, and their schedule.
 
 use crate::node::{NodeShared, cluster};
 use nightjar_backup::{Backups, Schedule};
@@ -9,8 +9,8 @@ use nightjar_store::Store;
 use std::io;
 use std::sync::{Arc, Weak};
 
-/// Makes backups of `store`, and of the settings that were changed at run time.
-pub(super) fn make(
+/// Creates the backup service for `store` and for the settings that were changed at run time.
+pub(super) fn create(
     shared: &Weak<NodeShared>,
     store: &Store,
     broker: &Arc<Broker>,
@@ -21,14 +21,14 @@ pub(super) fn make(
     let files = move || {
         let shared = shared.upgrade().ok_or_else(|| io::Error::other("the broker is shutting down"))?;
         let overrides = shared.current_overrides(&shared.state.lock());
-        let text = overrides.map_err(|mistakes| io::Error::other(mistakes.to_string()))?.text;
+        let text = overrides.map_err(|errors| io::Error::other(errors.to_string()))?.text;
         Ok(if text.is_empty() { Vec::new() } else { vec![("bridges.toml", text.into_bytes())] })
     };
     let handle = Handle::new(Arc::clone(broker));
     Backups::new(store.clone(), handle, cluster::cluster_handle(member), clock.clone(), Box::new(files))
 }
 
-/// When the broker makes backups by itself.
+/// The schedule of automatic backups, if one is configured.
 pub(super) fn schedule(shared: &NodeShared) -> Option<Schedule> {
     let state = shared.state.lock();
     let (backup, data) = (&state.loaded.config.backup, &state.loaded.config.node.data);

@@ -21,11 +21,11 @@ use std::time::Duration;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Stores the overrides of bridge settings. The place is chosen at the start, since the data folder cannot change
+/// Stores the overrides of bridge settings. The location is chosen at startup, because the data directory cannot change
 /// later.
 pub(super) enum OverridesStore {
-    /// In the data folder.
-    Folder(PathBuf),
+    /// In the data directory.
+    Directory(PathBuf),
     /// Only in memory, because the store is in memory too.
     Memory(OverridesFile),
 }
@@ -34,14 +34,14 @@ impl OverridesStore {
     pub(super) fn new(config: &Config) -> Self {
         match config.store.durability {
             Durability::Memory => Self::Memory(OverridesFile { path: "changes in memory".into(), text: String::new() }),
-            _ => Self::Folder(config.node.data.clone()),
+            _ => Self::Directory(config.node.data.clone()),
         }
     }
 
     /// The file that is named as the origin of overridden settings.
     pub(super) fn path(&self) -> PathBuf {
         match self {
-            Self::Folder(data) => OverridesFile::path(data),
+            Self::Directory(data) => OverridesFile::path(data),
             Self::Memory(overrides) => overrides.path.clone(),
         }
     }
@@ -49,7 +49,7 @@ impl OverridesStore {
     /// Reads the stored overrides.
     pub(super) fn read(&self) -> Result<OverridesFile, ConfigErrors> {
         match self {
-            Self::Folder(data) => OverridesFile::read(data),
+            Self::Directory(data) => OverridesFile::read(data),
             Self::Memory(overrides) => Ok(overrides.clone()),
         }
     }
@@ -59,7 +59,7 @@ impl OverridesStore {
             return Ok(());
         }
         match self {
-            Self::Folder(_) => new.write().map_err(|source| ReloadError::Keep { path: new.path, source }),
+            Self::Directory(_) => new.write().map_err(|source| ReloadError::Keep { path: new.path, source }),
             Self::Memory(overrides) => {
                 *overrides = new;
                 Ok(())
@@ -72,7 +72,7 @@ impl OverridesStore {
 #[derive(Clone)]
 enum Edit<'a> {
     Change(BridgeChange),
-    /// The bridge replaces the one with this name.
+    /// The edited bridge replaces the bridge with this name.
     RenameFrom(&'a str),
 }
 
@@ -87,21 +87,21 @@ async fn wait_until(is_applied: impl Fn() -> bool) {
 }
 
 impl NodeShared {
-    /// Changes a bridge, stores the change and applies it. If any of that fails nothing has changed.
+    /// Changes a bridge, stores the change and applies it. A failure at any step leaves everything unchanged.
     pub(super) async fn change_bridge(&self, name: &str, change: BridgeChange) -> Result<(), BridgeChangeError> {
         let removes = matches!(change, BridgeChange::Remove);
         if !(removes && self.missing_bridges().contains_key(name)) {
             self.edit_bridge(name, Edit::Change(change)).await?;
         }
         if removes {
-            // The owner would create the session again.
+            // Wait until the bridge has stopped, or the node that runs it would recreate the session.
             wait_until(|| !self.is_bridge_in_cluster(name)).await;
             self.bridges.purge(name).await;
         }
         Ok(())
     }
 
-    /// Gives a bridge another name. Its old queue remains, as that of a missing bridge.
+    /// Renames a bridge. The queue under the old name remains, and is reported as the queue of a missing bridge.
     pub(super) async fn rename_bridge(&self, old: &str, new: &str) -> Result<(), BridgeChangeError> {
         self.edit_bridge(new, Edit::RenameFrom(old)).await?;
         wait_until(|| !self.is_bridge_in_cluster(old)).await;
@@ -119,7 +119,7 @@ impl NodeShared {
         let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config)?;
         overrides.set(name, settings).map_err(invalid_config)?;
         let new = OverridesFile { text: overrides.to_text(), ..old };
-        let loaded = self.load(new.clone()).map_err(|mistakes| invalid_change(mistakes, &new))?;
+        let loaded = self.load(new.clone()).map_err(|errors| invalid_change(errors, &new))?;
         let keys: Vec<String> =
             settings.iter().filter(|(_, value)| !value.is_null()).map(|(key, _)| key.clone()).collect();
         let bridge =
@@ -132,7 +132,7 @@ impl NodeShared {
 
     async fn edit_bridge(&self, name: &str, edit: Edit<'_>) -> Result<(), BridgeChangeError> {
         match &self.member {
-            None => self.change_bridge_alone(name, edit)?,
+            None => self.change_bridge_standalone(name, edit)?,
             Some(member) => self.change_bridge_in_cluster(member, name, edit).await?,
         }
         wait_until(|| self.bridges.is_subscribed(name)).await;
@@ -165,13 +165,14 @@ impl NodeShared {
             let (new, _) = self.prepare_bridge_change(&self.state.lock(), name, change.clone())?;
             check_on_other_nodes(member, name, &new.text).await?;
             if member.set_bridge_overrides(after, new.text.into()).await? {
-                return self.apply_agreed_overrides().map_err(change_error);
+                return self.apply_committed_overrides().map_err(change_error);
             }
-            // Another change was agreed on first: this one is prepared again on top of it.
+            // A concurrent change was committed first, so prepare this change again on top of it.
         }
     }
 
-    /// The current overrides. In a cluster these are the ones that the nodes have agreed on, once there are any.
+    /// The current overrides. In a cluster, replicated overrides replace the local ones as soon as any have been
+    /// committed.
     pub(super) fn current_overrides(&self, state: &State) -> Result<OverridesFile, ConfigErrors> {
         let stored = state.overrides.read()?;
         let agreed =
@@ -182,20 +183,20 @@ impl NodeShared {
         })
     }
 
-    /// The bridges that a node of a cluster starts with. They include the changes that were made while it was down. If
-    /// the cluster has no overrides yet, it adopts those that this node had before it joined.
+    /// The bridges that a cluster node starts with, including changes made while the node was down. If the cluster has
+    /// no overrides yet, it adopts this node's local overrides.
     pub(super) async fn initial_bridges(&self, member: &Member) -> Result<Vec<BridgeConfig>, ConfigErrors> {
         let stored = self.state.lock().overrides.read()?;
         if member.bridge_overrides().number == 0 && !stored.text.is_empty() {
-            // This may fail because another node was first, or because there is no quorum; the next change reports
-            // that.
+            // This fails if another node committed its overrides first, or if there is no quorum. The next change
+            // reports that.
             let _ = member.set_bridge_overrides(0, stored.text.into()).await;
         }
         let overrides = self.current_overrides(&self.state.lock())?;
         Ok(build::build_bridges(&self.load(overrides)?).0)
     }
 
-    fn change_bridge_alone(&self, name: &str, change: Edit<'_>) -> Result<(), BridgeChangeError> {
+    fn change_bridge_standalone(&self, name: &str, change: Edit<'_>) -> Result<(), BridgeChangeError> {
         // The lock is held to the end, so changes and reloads run one after the other.
         let mut state = self.state.lock();
         let removed = matches!(change, Edit::Change(BridgeChange::Remove)).then(|| name.to_owned());
@@ -222,7 +223,7 @@ impl NodeShared {
         Ok(())
     }
 
-    /// The overrides to store, and the whole configuration with them.
+    /// Validates a change. Returns the overrides to store, and the whole configuration with them applied.
     fn prepare_bridge_change(
         &self,
         state: &State,
@@ -238,7 +239,7 @@ impl NodeShared {
         };
         let new = OverridesFile { text: overrides.to_text(), ..old };
         let loaded = if self.member.is_some() { self.load_bridges(state, new.clone()) } else { self.load(new.clone()) };
-        let loaded = loaded.map_err(|mistakes| invalid_change(mistakes, &new))?;
+        let loaded = loaded.map_err(|errors| invalid_change(errors, &new))?;
         if let Some(error) = bridge_error(state, &loaded, name) {
             return Err(invalid_change(ConfigErrors(vec![error]), &new));
         }
@@ -270,7 +271,7 @@ impl NodeShared {
         overrides.set(new, &[("client_id".to_owned(), client_id.into())].into_iter().collect()).map_err(invalid_config)
     }
 
-    /// Applies the change to `overlay`. Returns the settings that it sets.
+    /// Applies the change to `overrides`. Returns the keys that the change sets.
     fn edit_overrides(
         &self,
         state: &State,
@@ -297,7 +298,7 @@ impl NodeShared {
                 return Err(BridgeChangeError::Conflict(why.to_owned()));
             }
             BridgeChange::Add(settings) => {
-                // A new bridge takes nothing over from an earlier one of the same name.
+                // A new bridge must not inherit overrides from an earlier bridge with the same name.
                 overrides.remove(name, false);
                 overrides.set(name, &settings).map_err(invalid_config)?;
                 return Ok(settings.into_iter().map(|(key, _)| key).collect());
@@ -340,7 +341,7 @@ impl NodeShared {
     }
 }
 
-/// The error of the changed bridge. A broken bridge can still be paused and resumed.
+/// The configuration error of the changed bridge, if any. A broken bridge can still be paused and resumed.
 pub(super) fn bridge_error(state: &State, loaded: &Loaded, name: &str) -> Option<ConfigError> {
     let new = loaded.config.bridges.iter().find(|bridge| bridge.name == name)?;
     let is_changed = !state.loaded.config.bridges.iter().any(|old| differs_only_in_mode(old, new));
@@ -348,19 +349,19 @@ pub(super) fn bridge_error(state: &State, loaded: &Loaded, name: &str) -> Option
 }
 
 /// Omits the line numbers in `unsaved`, because that file does not exist yet.
-fn invalid_change(mut mistakes: ConfigErrors, unsaved: &OverridesFile) -> BridgeChangeError {
+fn invalid_change(mut errors: ConfigErrors, unsaved: &OverridesFile) -> BridgeChangeError {
     let is_new = |origin: &mut Origin| matches!(origin, Origin::File { path, .. } if *path == unsaved.path);
-    mistakes.0.iter_mut().for_each(|mistake| drop(mistake.origin.take_if(is_new)));
-    invalid_config(mistakes)
+    errors.0.iter_mut().for_each(|error| drop(error.origin.take_if(is_new)));
+    invalid_config(errors)
 }
 
-fn invalid_config(mistakes: ConfigErrors) -> BridgeChangeError {
-    BridgeChangeError::InvalidConfig(mistakes.lines())
+fn invalid_config(errors: ConfigErrors) -> BridgeChangeError {
+    BridgeChangeError::InvalidConfig(errors.lines())
 }
 
 fn change_error(error: ReloadError) -> BridgeChangeError {
     match error {
-        ReloadError::Mistakes(mistakes) => invalid_config(mistakes),
+        ReloadError::Mistakes(errors) => invalid_config(errors),
         other => BridgeChangeError::Failed(other.to_string()),
     }
 }
@@ -377,12 +378,13 @@ fn check_effect(
         let problem = "missing: a bridge requires an address and topics".to_owned();
         return Err(ConfigErrors(vec![ConfigError { origin: None, key, problem }]));
     }
-    let mistakes: Vec<ConfigError> =
+    let errors: Vec<ConfigError> =
         changed_keys.iter().filter_map(|field| check_origin(loaded, overrides, name, field)).collect();
-    if mistakes.is_empty() { Ok(()) } else { Err(ConfigErrors(mistakes)) }
+    if errors.is_empty() { Ok(()) } else { Err(ConfigErrors(errors)) }
 }
 
-/// The error for a setting that a stronger source sets, such as the command line: an override would have no effect.
+/// The error for a setting that comes from a source with higher precedence, such as the command line. An override would
+/// have no effect.
 fn check_origin(loaded: &Loaded, overrides: &OverridesFile, name: &str, field: &str) -> Option<ConfigError> {
     let key = format!("bridges.{name}.{field}");
     let origin = loaded.origins.get(&key)?;

@@ -1,4 +1,4 @@
-//! The bridges of a node: how their connections come in, and how they are shown.
+//! Connects bridges to the node, and converts their state for the admin API.
 
 use super::NodeShared;
 use nightjar_admin::internal::{BridgeTest, BridgeTested};
@@ -79,7 +79,7 @@ impl NodeShared {
     fn overridden_settings(&self) -> Vec<(String, String)> {
         let state = self.state.lock();
         let path = state.overrides.path();
-        let is_override = |origin: &Origin| matches!(origin, Origin::File { path: of, .. } if *of == path);
+        let is_override = |origin: &Origin| matches!(origin, Origin::File { path: file, .. } if *file == path);
         let bridges =
             state.loaded.origins.iter().filter(|(key, origin)| key.starts_with("bridges.") && is_override(origin));
         let split_key = |key: &str| {
@@ -91,20 +91,20 @@ impl NodeShared {
 }
 
 /// The rules as they were written. A rule that was written twice is listed once.
-fn rule_lines(plan: &BridgeConfig) -> Vec<String> {
-    let mut written = plan.bridge.topics.iter();
+fn rule_lines(bridge_config: &BridgeConfig) -> Vec<String> {
+    let mut written = bridge_config.bridge.topics.iter();
     let mut line = |rule: &TopicRule| written.find(|line| line.parse().as_ref() == Ok(rule)).cloned();
-    plan.rules.rules().iter().map(|rule| line(rule).unwrap_or_else(|| rule.to_string())).collect()
+    bridge_config.rules.rules().iter().map(|rule| line(rule).unwrap_or_else(|| rule.to_string())).collect()
 }
 
 fn bridge_status(snapshot: &BridgeSnapshot, changed: &[(String, String)], time: Wall) -> BridgeStatus {
-    let BridgeSnapshot { config: plan, activity: now, counts, queue, oldest_ms: oldest, loop_drops } = snapshot;
-    let settings = &plan.bridge;
-    let is_connected = matches!(now.state, BridgeState::Connected | BridgeState::Draining);
+    let BridgeSnapshot { config: bridge_config, activity, counts, queue, oldest_ms: oldest, loop_drops } = snapshot;
+    let settings = &bridge_config.bridge;
+    let is_connected = matches!(activity.state, BridgeState::Connected | BridgeState::Draining);
     let rule = |(number, line): (usize, String)| {
         // A rule that was just added has no counter yet.
-        let count = |of: fn(&nightjar_bridge::RuleCounts) -> &nightjar_bridge::Traffic| {
-            let counted = counts.rules.get(number).map(of);
+        let count = |select: fn(&nightjar_bridge::RuleCounts) -> &nightjar_bridge::Traffic| {
+            let counted = counts.rules.get(number).map(select);
             counted.map_or_else(Carried::default, |counted| Carried {
                 messages: counted.messages.get(),
                 bytes: counted.bytes.get(),
@@ -114,30 +114,30 @@ fn bridge_status(snapshot: &BridgeSnapshot, changed: &[(String, String)], time: 
     };
     BridgeStatus {
         name: settings.name.clone(),
-        state: now.state.name(),
+        state: activity.state.name(),
         // A bridge that was just added has no state yet.
-        since: Time(if now.since == Wall::default() { time } else { now.since }),
+        since: Time(if activity.since == Wall::default() { time } else { activity.since }),
         mode: match settings.mode {
             Mode::Running => "running",
             Mode::Paused => "paused",
             Mode::Draining => "draining",
         },
-        address: now.address.clone(),
+        address: activity.address.clone(),
         addresses: match &settings.sink {
             Some(sink) => vec![sink.address.to_string()],
             None => settings.address.iter().map(ToString::to_string).collect(),
         },
-        speaks: now.protocol.clone().filter(|_| is_connected),
+        speaks: activity.protocol.clone().filter(|_| is_connected),
         certificate_expires: settings.certificate.as_deref().and_then(nightjar_transport::expiry).map(Time),
-        last_error: now.last_error.clone(),
-        last_error_at: now.last_error_at.map(Time),
-        retry_at: now.retry_at.map(Time),
+        last_error: activity.last_error.clone(),
+        last_error_at: activity.last_error_at.map(Time),
+        retry_at: activity.retry_at.map(Time),
         queue: BridgeQueue {
             messages: queue.messages,
             bytes: queue.bytes,
             oldest_ms: *oldest,
-            waits_for: (queue.messages > 0).then(|| waits_for(snapshot)),
-            under_way: now.in_flight,
+            waits_for: (queue.messages > 0).then(|| queue_wait_reason(snapshot)),
+            under_way: activity.in_flight,
             dropped: queue.overflowed,
         },
         set_aside: SetAside {
@@ -151,18 +151,22 @@ fn bridge_status(snapshot: &BridgeSnapshot, changed: &[(String, String)], time: 
         echoes: counts.echoes.get(),
         loops: loop_drops.messages,
         loop_topic: Some(loop_drops.topic.clone()).filter(|_| loop_drops.messages > 0),
-        suspect: now.suspect.as_ref().and_then(|suspect| suspect.topic.clone()),
+        suspect: activity.suspect.as_ref().and_then(|suspect| suspect.topic.clone()),
         connects: counts.connects.get(),
         failures: counts.failures.get(),
-        refused_filters: now.refused_filters.clone(),
-        limitations: now.limitations.clone(),
-        rules: rule_lines(plan).into_iter().enumerate().map(rule).collect(),
-        changed: changed.iter().filter(|(of, _)| *of == settings.name).map(|(_, field)| field.clone()).collect(),
+        refused_filters: activity.refused_filters.clone(),
+        limitations: activity.limitations.clone(),
+        rules: rule_lines(bridge_config).into_iter().enumerate().map(rule).collect(),
+        changed: changed
+            .iter()
+            .filter(|(bridge, _)| *bridge == settings.name)
+            .map(|(_, field)| field.clone())
+            .collect(),
     }
 }
 
-/// What the messages in the queue of a bridge wait for.
-fn waits_for(bridge: &BridgeSnapshot) -> String {
+/// Describes what the bridge's queued messages are waiting for.
+fn queue_wait_reason(bridge: &BridgeSnapshot) -> String {
     let BridgeActivity { state, last_error, in_flight, .. } = &bridge.activity;
     match state {
         BridgeState::Connecting | BridgeState::Waiting => match last_error {
@@ -182,10 +186,10 @@ fn waits_for(bridge: &BridgeSnapshot) -> String {
 }
 
 /// Maps a topic in both directions.
-pub(super) fn map_topic(plan: &BridgeConfig, topic: &str) -> MappedTopic {
-    let lines = rule_lines(plan);
+pub(super) fn map_topic(bridge_config: &BridgeConfig, topic: &str) -> MappedTopic {
+    let lines = rule_lines(bridge_config);
     let mapped = |direction| {
-        let (number, name) = plan.rules.map(direction, topic)?;
+        let (number, name) = bridge_config.rules.map(direction, topic)?;
         Some(Mapped { topic: name, rule: number + 1, line: lines.get(number).cloned().unwrap_or_default() })
     };
     MappedTopic { topic: topic.to_owned(), out: mapped(Direction::Out), inward: mapped(Direction::In) }
@@ -202,17 +206,17 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_mapped_in_both_directions_and_names_the_rule() {
+    fn topic_mapping_reports_the_rule_in_both_directions() {
         let config = Config::default();
         let topics = ["a/#  out 1", "a/# OUT 1", "b/# both 1 here/ there/"].map(str::to_owned).to_vec();
         let bridge = nightjar_config::internal::Bridge { topics, ..nightjar_config::internal::Bridge::default() };
-        let plan = crate::node::build::build_bridge(&bridge, &config).expect("it can be planned");
-        assert_eq!(rule_lines(&plan), ["a/#  out 1", "b/# both 1 here/ there/"]);
+        let bridge_config = crate::node::build::build_bridge(&bridge, &config).expect("the bridge is valid");
+        assert_eq!(rule_lines(&bridge_config), ["a/#  out 1", "b/# both 1 here/ there/"]);
         let name = |mapped: Option<Mapped>| mapped.map(|mapped| (mapped.rule, mapped.topic, mapped.line));
         let expected = |name: &str| Some((2, name.to_owned(), "b/# both 1 here/ there/".to_owned()));
-        let mapped = map_topic(&plan, "here/b/1");
+        let mapped = map_topic(&bridge_config, "here/b/1");
         assert_eq!((name(mapped.out), name(mapped.inward)), (expected("there/b/1"), None));
-        let mapped = map_topic(&plan, "there/b/1");
+        let mapped = map_topic(&bridge_config, "there/b/1");
         assert_eq!((name(mapped.out), name(mapped.inward)), (None, expected("here/b/1")));
     }
 }

@@ -1,5 +1,5 @@
-//! From a configuration to the parts that it describes: files read, certificates opened, rules understood. Nothing is
-//! started. `check-config`, the start and a reload all come by here, so they find the same mistakes.
+//! Builds the parts of a node from a configuration: reads files, loads certificates and parses rules. Nothing is
+//! started. `check-config`, startup and reload all use this module, so they report the same errors.
 
 use crate::node::cluster;
 use nightjar_admin::internal::AccessSettings;
@@ -39,7 +39,7 @@ pub(crate) struct Parts {
     pub(crate) renewals: Vec<Renewal>,
     /// The bridges.
     pub(crate) bridges: Vec<BridgeConfig>,
-    /// The errors of the bridges that are left out, by name.
+    /// The errors of the bridges that were skipped, by name.
     pub(crate) broken_bridges: BrokenBridges,
     /// The settings of the cluster, if the node is part of one.
     pub(crate) cluster: Option<nightjar_cluster::ClusterSettings>,
@@ -49,33 +49,33 @@ pub(crate) struct Parts {
 
 pub(crate) type BrokenBridges = BTreeMap<String, ConfigError>;
 
-/// What is in use now. A reload keeps what has not changed.
+/// The parts that are currently in use. A reload reuses those that have not changed.
 pub struct Previous<'a> {
     /// The access rules in use.
     pub access: &'a Access,
-    /// The TLS of each listener in use.
+    /// The TLS configuration of each open listener.
     pub tls: Vec<Arc<Tls>>,
 }
 
 /// Reads the configuration.
 ///
 /// # Errors
-/// Returns all mistakes in it, and in the files that it names.
+/// Returns all errors in the configuration and in the files that it names.
 pub(crate) fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErrors> {
-    let (loaded, mut mistakes) = Config::load_partly(sources)?;
-    if mistakes.0.is_empty() {
+    let (loaded, mut errors) = Config::load_partly(sources)?;
+    if errors.0.is_empty() {
         return Ok(loaded);
     }
     if let Err(more) = build_parts(&loaded, clock, None) {
-        mistakes.add(more);
+        errors.add(more);
     }
-    Err(mistakes)
+    Err(errors)
 }
 
 /// Builds the parts.
 ///
 /// # Errors
-/// Returns all mistakes in the configuration and in the files that it names.
+/// Returns all errors in the configuration and in the files that it names.
 pub(crate) fn build_parts(
     loaded: &Loaded,
     clock: &Clock,
@@ -101,25 +101,26 @@ pub(super) fn build_parts_with(
         config.cluster.listen.is_some()
             && matches!(&error.origin, Some(Origin::File { path, .. }) if *path == overrides)
     };
-    let mut mistakes: Vec<_> =
+    let mut errors: Vec<_> =
         broken_bridges.values().filter(|error| !skips_broken_bridges && !is_replicated(error)).cloned().collect();
-    let mut mistake = |key: String, problem: String| {
+    let mut report = |key: String, problem: String| {
         let origin = loaded.origins.get(&key).cloned();
-        mistakes.push(ConfigError { origin, key, problem });
+        errors.push(ConfigError { origin, key, problem });
     };
     let (mut listeners, mut renewals) = (Vec::new(), Vec::new());
     for listener in &config.listeners {
-        warn_of_useless_origins(listener);
-        match open_tls(tls_of(listener), previous) {
+        warn_about_unmatchable_origins(listener);
+        match open_tls(listener_tls_settings(listener), previous) {
             Ok((tls, renewal)) => {
                 listeners.push((listener.name.as_str().into(), listener_settings(listener, config, tls)));
                 renewals.extend(renewal);
             }
             Err(TlsProblem { key, text }) => {
-                mistake(format!("listeners.{}.{key}", listener.name), text);
-                // One that cannot be read hides the others.
-                let others = unreadable_files(&tls_of(listener)).into_iter().filter(|other| other.key != key);
-                others.for_each(|other| mistake(format!("listeners.{}.{}", listener.name, other.key), other.text));
+                report(format!("listeners.{}.{key}", listener.name), text);
+                // Loading stops at the first error, so also report the other unreadable files.
+                let others =
+                    unreadable_files(&listener_tls_settings(listener)).into_iter().filter(|other| other.key != key);
+                others.for_each(|other| report(format!("listeners.{}.{}", listener.name, other.key), other.text));
             }
         }
     }
@@ -130,20 +131,20 @@ pub(super) fn build_parts_with(
             admin.tls = tls;
             renewals.extend(renewal);
         }
-        Err(TlsProblem { key, text }) => mistake(format!("admin.{key}"), text),
+        Err(TlsProblem { key, text }) => report(format!("admin.{key}"), text),
     }
     let cluster = cluster::settings(config);
     let cluster =
-        cluster.map_err(|TlsProblem { key, text }| mistake(format!("cluster.{key}"), text)).unwrap_or_default();
+        cluster.map_err(|TlsProblem { key, text }| report(format!("cluster.{key}"), text)).unwrap_or_default();
     let certificates = config.listeners.iter().any(nightjar_config::internal::Listener::uses_certificate_names);
     let previous_auth = previous.map(|previous| &previous.access.auth);
     let auth = Auth::from_settings(&config.auth, certificates, clock.clone(), previous_auth)
         .and_then(|auth| auth.with_single_sign_on(config, previous_auth));
     let auth =
-        auth.map_err(|problems| problems.into_iter().for_each(|wrong| mistake(wrong.key.to_owned(), wrong.text)));
+        auth.map_err(|problems| problems.into_iter().for_each(|problem| report(problem.key.to_owned(), problem.text)));
     let policy = read_policy(&config.access);
-    let policy = policy.map_err(|(key, all)| all.into_iter().for_each(|wrong| mistake(key.to_owned(), wrong)));
-    let (Ok(auth), Ok(policy), true) = (auth, policy, mistakes.is_empty()) else { return Err(ConfigErrors(mistakes)) };
+    let policy = policy.map_err(|(key, all)| all.into_iter().for_each(|problem| report(key.to_owned(), problem)));
+    let (Ok(auth), Ok(policy), true) = (auth, policy, errors.is_empty()) else { return Err(ConfigErrors(errors)) };
     if config.store.durability != Durability::Memory {
         auth.use_key_cache(&config.node.data.join(KEY_CACHE_FILE));
     }
@@ -153,7 +154,11 @@ pub(super) fn build_parts_with(
         rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
         auth.sign_on_warnings(config),
-        config.bridges.iter().filter_map(|one| filter_warning(&one.name, one.filter.as_ref()?, &one.topics)).collect(),
+        config
+            .bridges
+            .iter()
+            .filter_map(|bridge| filter_warning(&bridge.name, bridge.filter.as_ref()?, &bridge.topics))
+            .collect(),
         broken_bridges
             .values()
             .filter(|_| config.cluster.role != nightjar_config::NodeRole::Witness)
@@ -162,11 +167,13 @@ pub(super) fn build_parts_with(
     ]
     .concat();
     let exempt = config.listeners.iter().filter(|listener| !listener.access_rules);
-    let is_unsaid = |name: &&String| !loaded.origins.contains_key(&format!("listeners.{name}.anonymous"));
-    let unsaid = config.listeners.iter().map(|listener| &listener.name).filter(is_unsaid).cloned().collect();
-    let is_unchecked = |of: &nightjar_config::internal::Listener| of.authentication.as_ref().is_some_and(Vec::is_empty);
+    let has_default_anonymous = |name: &&String| !loaded.origins.contains_key(&format!("listeners.{name}.anonymous"));
+    let default_anonymous =
+        config.listeners.iter().map(|listener| &listener.name).filter(has_default_anonymous).cloned().collect();
+    let is_unchecked =
+        |listener: &nightjar_config::internal::Listener| listener.authentication.as_ref().is_some_and(Vec::is_empty);
     let access = Access {
-        auth: auth.with_unsaid(unsaid).with_unchecked_listener(config.listeners.iter().any(is_unchecked)),
+        auth: auth.with_unsaid(default_anonymous).with_unchecked_listener(config.listeners.iter().any(is_unchecked)),
         policy,
         exempt_listeners: exempt.map(|listener| listener.name.as_str().into()).collect(),
         denied_publish: match config.access.denied_publish {
@@ -193,11 +200,11 @@ pub(super) fn build_parts_with(
 
 /// Builds the valid bridges, and returns the errors of the others.
 pub(super) fn build_bridges(loaded: &Loaded) -> (Vec<BridgeConfig>, BrokenBridges) {
-    let mut plans = Vec::new();
+    let mut bridge_configs = Vec::new();
     let mut broken = BrokenBridges::new();
     for bridge in &loaded.config.bridges {
         match build_bridge(bridge, &loaded.config) {
-            Ok(plan) => plans.push(plan),
+            Ok(bridge_config) => bridge_configs.push(bridge_config),
             Err((key, problem)) => {
                 let key = format!("bridges.{}.{key}", bridge.name);
                 broken.insert(
@@ -207,7 +214,7 @@ pub(super) fn build_bridges(loaded: &Loaded) -> (Vec<BridgeConfig>, BrokenBridge
             }
         }
     }
-    (plans, broken)
+    (bridge_configs, broken)
 }
 
 impl Parts {
@@ -219,8 +226,8 @@ impl Parts {
     }
 }
 
-/// Opens the TLS settings of a listener or the admin API. Returns the ones in use if they are equal, and a renewal if their files have
-/// changed.
+/// Loads the TLS configuration of a listener or the admin API. Reuses the current configuration if its settings are
+/// equal, and then also returns a renewal if its files have changed.
 fn open_tls(
     settings: TlsSettings,
     previous: Option<&Previous<'_>>,
@@ -236,7 +243,7 @@ fn open_tls(
     }
 }
 
-fn tls_of(listener: &nightjar_config::internal::Listener) -> TlsSettings {
+fn listener_tls_settings(listener: &nightjar_config::internal::Listener) -> TlsSettings {
     TlsSettings {
         pairs: listener.certificate.iter().cloned().zip(listener.key.iter().cloned()).collect(),
         intermediates: listener.intermediates.clone(),
@@ -251,11 +258,12 @@ fn tls_of(listener: &nightjar_config::internal::Listener) -> TlsSettings {
     }
 }
 
-/// No browser sends a path or a wildcard. It is no mistake, since the other origins work beside it.
-fn warn_of_useless_origins(listener: &nightjar_config::internal::Listener) {
-    let is_more =
+/// Warns about origins with a path or a wildcard, which no browser sends. This is not an error, because the other
+/// origins still work.
+fn warn_about_unmatchable_origins(listener: &nightjar_config::internal::Listener) {
+    let has_path_or_wildcard =
         |origin: &&String| origin.trim_end_matches('/').matches('/').count() > 2 || origin.contains(['*', '?', '#']);
-    for origin in listener.origins.iter().flatten().filter(is_more) {
+    for origin in listener.origins.iter().flatten().filter(has_path_or_wildcard) {
         tracing::warn!(
             listener = %listener.name, origin,
             "this origin can never match: expected a scheme, a host and an optional port, without a path or wildcard"
@@ -320,7 +328,8 @@ pub(super) fn build_bridge(
     Ok(BridgeConfig { bridge: bridge.clone(), rules: Arc::new(rules), selector, limits })
 }
 
-/// A filter for outgoing readings would also discard incoming commands.
+/// Warns if a bridge has a filter and rules in both directions, because a filter for outgoing readings would also
+/// discard incoming commands.
 pub(crate) fn filter_warning(bridge: &str, filter: &str, rules: &[impl AsRef<str>]) -> Option<String> {
     let carries =
         |direction| rules.iter().any(|line| line.as_ref().parse().is_ok_and(|rule: TopicRule| rule.carries(direction)));
@@ -338,10 +347,10 @@ fn read_policy(settings: &nightjar_config::internal::Access) -> Result<Policy, (
     ) -> Result<T, (&'static str, Vec<String>)> {
         let display_path = path.display();
         let text = access::read_text(path).map_err(|why| (key, vec![format!("{display_path}: {why}")]))?;
-        let all = |wrong: Vec<FileError>| {
-            wrong.iter().map(|error| format!("{display_path}:{}: {}", error.line, error.problem)).collect()
+        let all = |problem: Vec<FileError>| {
+            problem.iter().map(|error| format!("{display_path}:{}: {}", error.line, error.problem)).collect()
         };
-        parse(&path.to_string_lossy(), &text).map_err(|wrong| (key, all(wrong)))
+        parse(&path.to_string_lossy(), &text).map_err(|problem| (key, all(problem)))
     }
     match (&settings.rules, &settings.mosquitto_acl) {
         (Some(path), _) => read("access.rules", path, Rules::parse).map(Policy::Rules),

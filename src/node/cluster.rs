@@ -1,4 +1,4 @@
-//! The node as one of several: from the configuration to its place in the cluster.
+//! Sets up and runs the node's cluster membership.
 
 use super::{Error, NodeShared};
 use nightjar_bridge::internal::BridgeConfig;
@@ -18,11 +18,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// After this time a node that does not serve says what it waits for, and then whether that has changed.
-const QUORUM_PATIENCE: Duration = Duration::from_secs(5);
-/// How long clients wait until this node has heard of all changes of users.
+/// A node that is not ready logs what it is waiting for after this time, and checks for changes at the same interval.
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the listeners stay closed while this node catches up with changes to users.
 const USERS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long clients wait until the bridges have sessions, and how often that is checked.
+/// How long the listeners stay closed while bridges have no sessions, and how often that is checked.
 const BRIDGE_SESSIONS_TIMEOUT_MS: u64 = 10_000;
 const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -30,11 +30,11 @@ const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Membership {
     pub(super) member: Arc<Member>,
     pub(super) thread: JoinHandle<()>,
-    /// Receives the error if the thread ends by itself.
+    /// Receives the error if the thread fails.
     error: Option<oneshot::Receiver<std::io::Error>>,
 }
 
-/// The settings of the cluster; `None` for a single node.
+/// The cluster settings, or `None` for a standalone node.
 pub(super) fn settings(config: &Config) -> Result<Option<ClusterSettings>, TlsProblem> {
     let cluster = &config.cluster;
     let (Some(listen), Some(address)) = (cluster.listen, cluster.advertised()) else { return Ok(None) };
@@ -91,8 +91,8 @@ fn security(cluster: &nightjar_config::internal::Cluster) -> Result<Security, Tl
     Ok(Security::Tls(tls))
 }
 
-/// Opens the store and, if the settings name a cluster, prepares the membership. Nothing runs yet. If the data is
-/// damaged it is set aside, and the node gets it again from the others.
+/// Opens the store, and prepares the cluster membership if there are cluster settings. Nothing runs yet. A cluster node
+/// quarantines damaged data, and then restores it from the other nodes.
 pub(super) fn open_store(
     config: StoreConfig,
     settings: Option<ClusterSettings>,
@@ -118,7 +118,7 @@ fn open_member(
     let config = StoreConfig { shards, ..config.clone() };
     let mut opened = Store::open(config.clone())?;
     if opened.has_state() {
-        // The journal of a single node is written to the tables, which the cluster imports.
+        // Checkpoint a standalone node's journal into the tables, which the cluster imports.
         opened.start_standalone(Box::new(DiscardEffects))?.stop();
         opened = Store::open(config)?;
     }
@@ -150,7 +150,7 @@ impl Membership {
     }
 }
 
-/// Waits for the next assignment of bridges to this node; for ever on a single node.
+/// Waits for the next assignment of bridges to this node. Never returns on a standalone node.
 pub(super) async fn next_bridge_assignment(
     assignment: &mut Option<watch::Receiver<BridgeAssignment>>,
 ) -> BridgeAssignment {
@@ -162,7 +162,7 @@ pub(super) async fn next_bridge_assignment(
     std::future::pending().await
 }
 
-/// Waits until the nodes agree on other bridge overrides; for ever on a single node.
+/// Waits until the cluster commits new bridge overrides. Never returns on a standalone node.
 pub(super) async fn wait_for_override_change(changes: &mut Option<watch::Receiver<u64>>) {
     if let Some(changes) = changes
         && changes.changed().await.is_ok()
@@ -190,8 +190,8 @@ pub(super) fn apply_bridge_assignment(
     Ok(())
 }
 
-/// Waits until the membership ends by itself and returns the error; waits for ever on a single node.
-pub(super) async fn wait_for_end(error: Option<oneshot::Receiver<std::io::Error>>) -> std::io::Error {
+/// Waits until the membership fails, and returns the error. Never returns on a standalone node.
+pub(super) async fn wait_for_failure(error: Option<oneshot::Receiver<std::io::Error>>) -> std::io::Error {
     match error {
         Some(error) => match error.await {
             Ok(error) => error,
@@ -201,7 +201,7 @@ pub(super) async fn wait_for_end(error: Option<oneshot::Receiver<std::io::Error>
     }
 }
 
-/// What a node waits for before it serves.
+/// Describes what the node is waiting for before it can serve clients.
 pub(super) fn waiting_for(status: &Status) -> String {
     status.waiting_for.clone().unwrap_or_else(|| "waiting for a majority of the cluster's nodes".to_owned())
 }
@@ -215,26 +215,26 @@ pub(super) async fn prepare_bridges(
 ) -> Result<(), Error> {
     let Some(member) = member else { return std::future::pending().await };
     let mut readiness = member.readiness();
-    let mut told = String::new();
+    let mut last_logged = String::new();
     loop {
-        match task::timeout(QUORUM_PATIENCE, readiness.wait_for(|ready| *ready)).await {
+        match task::timeout(WAITING_LOG_INTERVAL, readiness.wait_for(|ready| *ready)).await {
             Ok(Ok(_)) => break,
             Ok(Err(_)) => return std::future::pending().await,
             Err(_) => {
                 let status = member.status();
                 let (nodes, up, what) = (status.nodes.len(), status.nodes_up(), waiting_for(&status));
-                if told != what {
+                if last_logged != what {
                     tracing::warn!(nodes, up, "{what}; not accepting clients yet");
-                    told = what;
+                    last_logged = what;
                 }
             }
         }
     }
-    let bridges = shared.initial_bridges(&member).await.unwrap_or_else(|mistakes| {
-        tracing::error!(%mistakes, "cannot apply the bridge settings that were changed while this node was down");
+    let bridges = shared.initial_bridges(&member).await.unwrap_or_else(|errors| {
+        tracing::error!(mistakes = %errors, "cannot apply the bridge settings that were changed while this node was down");
         bridges
     });
-    let names: BTreeSet<String> = bridges.iter().map(|plan| plan.bridge.name.clone()).collect();
+    let names: BTreeSet<String> = bridges.iter().map(|bridge_config| bridge_config.bridge.name.clone()).collect();
     let handle = Handle::new(Arc::clone(&shared.broker));
     shared.bridges.reconfigure(bridges, &[])?;
     member.want_bridges(names.clone());
@@ -248,6 +248,6 @@ pub(super) async fn prepare_bridges(
     }
     shared.peer_rules.announce();
     shared.peer_rules.announced(super::peer_rules::Announced::ToReachable).await;
-    shared.make_first_administrator().await;
+    shared.create_initial_administrator().await;
     Ok(())
 }

@@ -20,8 +20,8 @@ use std::sync::Arc;
 
 const NEW_SETTINGS_PROTOCOL: u16 = 5;
 
-/// Includes the misspelled table `[bridge.NAME]`.
-fn is_of_bridge(key: &str) -> bool {
+/// Whether `key` is a bridge setting. Also matches the misspelled table `[bridge.NAME]`.
+fn is_bridge_key(key: &str) -> bool {
     key.starts_with("bridge")
 }
 
@@ -30,13 +30,13 @@ impl NodeShared {
     pub(super) fn load_bridges(&self, state: &State, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
         let new = self.source.load(overrides, |sources| {
             let (loaded, mut errors) = Config::load_partly(sources)?;
-            errors.0.retain(|error| error.key.is_empty() || is_of_bridge(&error.key));
+            errors.0.retain(|error| error.key.is_empty() || is_bridge_key(&error.key));
             if errors.0.is_empty() { Ok(loaded) } else { Err(errors) }
         })?;
         let mut loaded = state.loaded.clone();
         loaded.config.bridges = new.config.bridges;
-        loaded.origins.retain(|key, _| !is_of_bridge(key));
-        loaded.origins.extend(new.origins.into_iter().filter(|(key, _)| is_of_bridge(key)));
+        loaded.origins.retain(|key, _| !is_bridge_key(key));
+        loaded.origins.extend(new.origins.into_iter().filter(|(key, _)| is_bridge_key(key)));
         state.check_unconfirmed_edits(&self.source, &loaded)?;
         Ok(loaded)
     }
@@ -53,8 +53,8 @@ impl NodeShared {
             .map_or(Ok(()), |error| Err(ConfigErrors(vec![ConfigError { origin: None, ..error }])))
     }
 
-    /// Applies the overrides that the nodes have agreed on, unless they are in effect already.
-    pub(super) fn apply_agreed_overrides(&self) -> Result<(), ReloadError> {
+    /// Applies the overrides that the cluster has committed, unless they are already in effect.
+    pub(super) fn apply_committed_overrides(&self) -> Result<(), ReloadError> {
         let is_new = {
             let state = self.state.lock();
             self.current_overrides(&state)?.text != state.overrides.read()?.text
@@ -68,8 +68,9 @@ impl NodeShared {
         }
         let overrides = self.current_overrides(state)?;
         let loaded = self.load_bridges(state, overrides.clone())?;
-        let files =
-            FileContents::of(named_files(&loaded.config).into_iter().filter(|file| is_of_bridge(&file.setting)));
+        let files = FileContents::from_files(
+            named_files(&loaded.config).into_iter().filter(|file| is_bridge_key(&file.setting)),
+        );
         let changes = state.changes(&loaded.config, &files);
         let (watcher, (bridges, broken)) =
             Watcher::start(&loaded.config, || state.overrides.write(overrides).map(|()| build_bridges(&loaded)))?;
@@ -78,7 +79,7 @@ impl NodeShared {
         state.files.digests.extend(files.digests);
         state.loaded = loaded;
         state.status.record_bridges(&broken);
-        state.update_values(&FileContents::of([]), self.clock.tick());
+        state.update_values(&FileContents::from_files([]), self.clock.tick());
         Ok(ReloadOutcome { changes, warnings: Vec::new() })
     }
 }
@@ -99,7 +100,7 @@ pub(super) async fn check_on_other_nodes(
     }
     let request = serde_json::json!({"kind": "check_bridge", "bridge": name, "overrides": text});
     let nodes = peers::reachable(member);
-    let responses = join_all(nodes.iter().map(|node| peers::ask(member, node, &request))).await;
+    let responses = join_all(nodes.iter().map(|node| peers::send_request(member, node, &request))).await;
     let mut errors = Vec::new();
     for (node, response) in nodes.iter().zip(responses) {
         let lines: Vec<String> = response.and_then(|lines| serde_json::from_value(lines).ok()).unwrap_or_default();

@@ -55,7 +55,7 @@ pub fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErrors> {
 /// Builds the parts.
 ///
 /// # Errors
-/// Returns all mistakes in the configuration and in the files that it names.
+/// Returns all errors in the configuration and in the files that it names.
 pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_>>) -> Result<Parts, ConfigErrors> {
     let build::Parts { access, limits, listeners, renewals, bridges, cluster, warnings, .. } =
         build::build_parts(&loaded.to_internal(), clock, previous)?;

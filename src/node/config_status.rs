@@ -21,7 +21,7 @@ pub(super) struct ConfigStatus {
     values: BTreeMap<String, ComparedValue>,
     changed_at: Tick,
     reload_error: Option<String>,
-    /// The bridges that the last successful reload has left out.
+    /// The bridges that the last successful reload skipped because of errors.
     broken_bridges: BrokenBridges,
     not_applied: Option<(Tick, String)>,
     /// The files of the configuration, and their versions when they were last compared.
@@ -49,9 +49,15 @@ impl State {
     /// Computes the values that other nodes compare. `live` has newer contents of the files that need no reload.
     pub(super) fn update_values(&mut self, live: &FileContents, now: Tick) {
         let compared = |(key, SharedValue { shown, exact }): (String, SharedValue)| {
-            let of_file = live.digests.get(&key).or(self.files.digests.get(&key)).copied();
-            let digest = exact.map_or(0, |exact| of_file.unwrap_or_else(|| digest([exact.as_str()])));
-            (key, ComparedValue { shown: if of_file.is_some() { "a file".to_owned() } else { shorten(shown) }, digest })
+            let file_digest = live.digests.get(&key).or(self.files.digests.get(&key)).copied();
+            let digest = exact.map_or(0, |exact| file_digest.unwrap_or_else(|| digest([exact.as_str()])));
+            (
+                key,
+                ComparedValue {
+                    shown: if file_digest.is_some() { "a file".to_owned() } else { shorten(shown) },
+                    digest,
+                },
+            )
         };
         let values = self.loaded.config.shared_values(&self.started).into_iter().map(compared).collect();
         if values != self.status.values {
@@ -66,7 +72,7 @@ impl NodeShared {
         (state.status.reload_error, state.status.not_applied) = (None, None);
         state.status.record_bridges(broken_bridges);
         if self.member.is_some() {
-            state.update_values(&FileContents::of([]), self.clock.tick());
+            state.update_values(&FileContents::from_files([]), self.clock.tick());
             self.peer_rules.set_own(state, &self.broker.access());
         }
     }
@@ -97,7 +103,10 @@ impl NodeShared {
         let state = &mut *self.state.lock();
         let named = named_files(&state.loaded.config);
         let mut paths: BTreeSet<&PathBuf> = named.iter().map(|file| &file.path).chain(&state.loaded.files).collect();
-        if !state.listeners.are_open() || !self.source.can_read_again() || paths.iter().any(|path| is_special(path)) {
+        if !state.listeners.are_open()
+            || !self.source.can_read_again()
+            || paths.iter().any(|path| is_special_file(path))
+        {
             return;
         }
         let status = &mut state.status;
@@ -123,7 +132,7 @@ impl NodeShared {
             state.status.not_applied = Some((since, shorten(edits)));
         }
         if self.member.is_some() {
-            state.update_values(&FileContents::of(named.into_iter().filter(NamedFile::is_live)), now);
+            state.update_values(&FileContents::from_files(named.into_iter().filter(NamedFile::is_live)), now);
         }
     }
 
@@ -131,8 +140,8 @@ impl NodeShared {
         let (loaded, _) = self.read_config(state)?;
         let Changes { applied, needs_restart, fixed } = state.loaded.config.changes(&loaded.config);
         let mut edited = [applied, needs_restart, fixed].concat();
-        let files = FileContents::of(
-            named_files(&loaded.config).into_iter().filter(|file| !file.is_live() && !is_special(&file.path)),
+        let files = FileContents::from_files(
+            named_files(&loaded.config).into_iter().filter(|file| !file.is_live() && !is_special_file(&file.path)),
         );
         edited.extend(files.changed_since(&state.files, &edited));
         if edited.is_empty() && state.status.reload_error.is_some() {
@@ -144,6 +153,6 @@ impl NodeShared {
 }
 
 /// Whether reading a file could block, as with a pipe.
-fn is_special(path: &Path) -> bool {
+fn is_special_file(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| !file.is_file() && !file.is_dir())
 }

@@ -1,7 +1,7 @@
 //! Reloads the configuration when its files have changed (`node.watch_config`).
 //!
-//! Nobody has confirmed that the files are complete, and a truncated file is often valid. An automatic reload is therefore
-//! stricter than a requested one: it refuses files that look incomplete, and changes that turn a protection off.
+//! No operator has confirmed that the files are complete, and a truncated file is often valid. An automatic reload is
+//! therefore stricter than a manual one: it rejects files that look incomplete, and changes that turn off a protection.
 
 use super::files::{FileContents, named_files};
 use super::reload::{Cause, ReloadError, ReloadOutcome};
@@ -18,22 +18,22 @@ use zeroize::Zeroizing;
 
 /// The subject of the alert.
 const SETTING: &str = "node.watch_config";
-const CONFIRM: &str = "if this is intended, run `nightjar ctl reload`";
+const CONFIRM_HINT: &str = "if this is intended, run `nightjar ctl reload`";
 
-/// The state of the watch over a node's configuration.
+/// The state of the automatic reload.
 pub(super) struct ConfigWatch {
     /// The files as they were when they were last applied.
     applied: FileTexts,
-    /// The files that the refused configuration names. Fixing one of them may make it valid.
+    /// The files that the rejected configuration names. Fixing one of them may make it valid.
     candidates: Vec<PathBuf>,
     changes: ChangeDetector,
     /// The versions at the previous poll.
     previous: Option<FileVersions>,
-    /// Why the files were refused, until they are applied or restored.
+    /// Why the files were rejected. Cleared when they are applied or restored.
     error: Option<String>,
 }
 
-/// The contents of the watched files. `None` stands for a file that cannot be read.
+/// The contents of the watched files. `None` means that the file cannot be read.
 pub(super) struct FileTexts(BTreeMap<PathBuf, Option<FileText>>);
 
 struct FileText {
@@ -56,23 +56,23 @@ impl FileTexts {
     /// An error for each file that looks like an incomplete write over its version in `before`.
     fn incomplete_since(&self, before: &Self) -> Vec<ConfigError> {
         let check = |(path, now): (&PathBuf, &Option<FileText>)| {
-            let symptom = now.as_ref()?.symptom_of_truncation(before.0.get(path)?.as_ref()?)?;
+            let symptom = now.as_ref()?.truncation_symptom(before.0.get(path)?.as_ref()?)?;
             let origin = Some(Origin::File { path: path.clone(), line: None });
-            Some(ConfigError { origin, key: String::new(), problem: format!("the file {symptom}; {CONFIRM}") })
+            Some(ConfigError { origin, key: String::new(), problem: format!("the file {symptom}; {CONFIRM_HINT}") })
         };
         self.0.iter().filter_map(check).collect()
     }
 }
 
 impl FileText {
-    fn symptom_of_truncation(&self, before: &Self) -> Option<&'static str> {
+    fn truncation_symptom(&self, before: &Self) -> Option<&'static str> {
         let (now, then) = (self.text.as_str(), before.text.as_str());
         if now.trim().is_empty() {
             return (!then.trim().is_empty()).then_some("is empty");
         }
         // A file with a new inode was put in place by a rename or a symlink swap, which happens after it is written.
         let has_shrunk_in_place = self.inode == before.inode && now.trim_end().len() < then.trim_end().len();
-        // Whole lines may be missing: deleting the last user or rule must revoke the access.
+        // Missing whole lines are accepted, because deleting the last user or rule must revoke access.
         let ends_within_line = match then.strip_prefix(now) {
             _ if now.ends_with('\n') => false,
             Some(rest) => !rest.starts_with('\n'),
@@ -94,7 +94,7 @@ impl ConfigWatch {
         (self.applied, self.candidates, self.error) = (texts, Vec::new(), None);
     }
 
-    /// The subject and the cause of the alert, while changed files are refused.
+    /// The subject and the cause of the alert, if the changed files were rejected.
     pub(super) fn error(&self) -> Option<(String, String)> {
         self.error.clone().map(|error| (SETTING.to_owned(), error))
     }
@@ -115,7 +115,7 @@ impl ConfigWatch {
         let is_stable = self.previous.replace(versions.clone()).as_ref() == Some(&versions);
         let is_due = self.changes.poll(versions.clone(), self.error.is_some());
         if is_due && !is_stable {
-            // The detector has stopped waiting for files that keep changing. A new one keeps the change pending.
+            // The detector has stopped waiting for files that keep changing. Resetting it keeps the change pending.
             self.changes = ChangeDetector::default();
         }
         (is_due && is_stable).then_some(versions)
@@ -166,7 +166,7 @@ impl NodeShared {
             let refuse = |(key, what)| ConfigError {
                 origin: None,
                 key,
-                problem: format!("this change turns off {what}; {CONFIRM}"),
+                problem: format!("this change turns off {what}; {CONFIRM_HINT}"),
             };
             errors.extend(state.loaded.config.removed_protections(&loaded).into_iter().map(refuse));
         }

@@ -102,7 +102,7 @@ impl NamedFile {
     }
 }
 
-/// A digest that all releases and platforms compute alike.
+/// A digest that is identical across releases and platforms.
 pub(super) fn digest<'a>(lines: impl IntoIterator<Item = &'a str>) -> u64 {
     let mut context = Context::new(&SHA256);
     lines.into_iter().flat_map(|line| [line, "\n"]).for_each(|part| context.update(part.as_bytes()));
@@ -111,7 +111,7 @@ pub(super) fn digest<'a>(lines: impl IntoIterator<Item = &'a str>) -> u64 {
 
 /// The contents of the files that a configuration names.
 pub(super) struct FileContents {
-    /// By setting.
+    /// The digest of each setting's files.
     pub(super) digests: BTreeMap<String, u64>,
     /// The setting and the text of the access rules.
     pub(super) rules: Option<(String, Arc<str>)>,
@@ -119,10 +119,10 @@ pub(super) struct FileContents {
 
 impl FileContents {
     pub(super) fn read(config: &Config) -> Self {
-        Self::of(named_files(config))
+        Self::from_files(named_files(config))
     }
 
-    pub(super) fn of(files: impl IntoIterator<Item = NamedFile>) -> Self {
+    pub(super) fn from_files(files: impl IntoIterator<Item = NamedFile>) -> Self {
         let mut contents = Self { digests: BTreeMap::new(), rules: None };
         for NamedFile { setting, path, .. } in files {
             let texts: Vec<_> = files_at(&path)

@@ -1,7 +1,7 @@
-//! The listeners of a running node: opened on every loop thread, added, changed and closed by a reload.
+//! The listeners of a running node. Every loop thread accepts on them, and a reload can add, change and close them.
 //!
-//! A listener is its name: it keeps its clients when it moves. Sockets are their address: they stay open when another listener
-//! gets it.
+//! A listener is identified by its name, so it keeps its clients when its address changes. Sockets are identified by
+//! their address, so they stay open when another listener takes that address.
 
 use crate::node::Error;
 use nightjar_auth::Identity;
@@ -21,13 +21,13 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::watch;
 
-/// Maximum number of consoles of the dashboard at a time.
+/// Maximum number of concurrent dashboard consoles.
 const MAX_CONSOLES: usize = 16;
 
 /// Maximum number of commands that wait for a loop thread.
 pub(super) const MAX_PENDING_COMMANDS: usize = 64;
 
-/// Stands for no write timeout, which the settings cannot express.
+/// Effectively disables the write timeout, which the settings cannot do.
 const NO_WRITE_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 
 /// A command to a loop thread.
@@ -42,8 +42,8 @@ pub(super) enum LoopCommand {
 struct OpenListener {
     listener: Arc<Listener>,
     sockets: Vec<Bound>,
-    claim: Option<Claim>,
-    /// The threads accept for it on these sockets as long as this is there.
+    claim: Option<AddressClaim>,
+    /// The loop threads stop accepting on these sockets when this is dropped.
     _in_use: watch::Receiver<()>,
 }
 
@@ -59,31 +59,31 @@ pub(super) struct OpenListeners {
 }
 
 /// The changes that a reload makes to the listeners. They take effect with [`OpenListeners::apply`].
-pub(super) struct ListenerChange(Vec<WantedListener>);
+pub(super) struct ListenerChange(Vec<PlannedListener>);
 
-struct WantedListener {
+struct PlannedListener {
     name: Arc<str>,
     settings: ListenerSettings,
     unix_mode: u32,
-    /// `None` if it keeps those that it has.
+    /// `None` if the listener keeps its current sockets.
     sockets: Option<NewSockets>,
 }
 
-/// Sockets on which nothing accepts yet for their listener, and a second handle of each for the loop threads.
+/// Sockets that are bound for a listener but do not accept yet, and a second handle to each for the loop threads.
 struct NewSockets {
-    kept: Vec<Bound>,
+    bound: Vec<Bound>,
     for_threads: Vec<Bound>,
-    claim: Option<Claim>,
+    claim: Option<AddressClaim>,
 }
 
 /// Reserves an address within this process until the last clone is dropped. Two nodes of one process that start together would
 /// otherwise share a port (`SO_REUSEPORT`), because `ensure_alone` detects only other processes.
 #[derive(Clone)]
-struct Claim {
+struct AddressClaim {
     _address: Arc<SocketAddr>,
 }
 
-impl Claim {
+impl AddressClaim {
     fn take(address: SocketAddr) -> io::Result<Self> {
         static CLAIMS: Mutex<Vec<Weak<SocketAddr>>> = Mutex::new(Vec::new());
         let mut claims = CLAIMS.lock();
@@ -97,7 +97,8 @@ impl Claim {
     }
 }
 
-/// The listener for the program that embeds the node. Its clients have all rights, and may read as slowly as they like.
+/// The listener for the program that embeds the node. Its clients have all permissions, and are never disconnected for
+/// reading slowly.
 #[derive(Clone)]
 pub(crate) struct LocalListener {
     thread: Sender<LoopCommand>,
@@ -141,17 +142,17 @@ impl LocalListener {
 impl ListenerChange {
     /// The bound address of the first new TCP listener.
     pub(super) fn first_address(&self) -> Option<SocketAddr> {
-        self.0.iter().find_map(|listener| listener.sockets.as_ref()?.kept.first()?.address())
+        self.0.iter().find_map(|listener| listener.sockets.as_ref()?.bound.first()?.address())
     }
 
-    /// Lets connections arrive at the new sockets.
+    /// Starts listening on the new sockets.
     pub(super) fn listen(&self, backlog: u16) -> Result<(), Error> {
-        for WantedListener { name, settings, sockets, .. } in &self.0 {
-            let Some(NewSockets { kept, .. }) = sockets else { continue };
-            // Loop threads share the address (`SO_REUSEPORT`), so the system would let a second process have it too. That one
-            // may begin to listen at the same moment.
-            let is_alone = || kept.first().and_then(Bound::address).map_or(Ok(()), ensure_alone);
-            let listen = || kept.iter().try_for_each(|socket| socket.listen(backlog));
+        for PlannedListener { name, settings, sockets, .. } in &self.0 {
+            let Some(NewSockets { bound, .. }) = sockets else { continue };
+            // Loop threads share the address (`SO_REUSEPORT`), so the kernel would also let a second process use it.
+            // Check before and after, because that process may start listening at the same moment.
+            let is_alone = || bound.first().and_then(Bound::address).map_or(Ok(()), ensure_alone);
+            let listen = || bound.iter().try_for_each(|socket| socket.listen(backlog));
             let done = is_alone().and_then(|()| listen()).and_then(|()| is_alone());
             done.map_err(|source| Error::Listen { name: Arc::clone(name), address: settings.address.clone(), source })?;
         }
@@ -178,8 +179,7 @@ impl OpenListeners {
         self.listeners().filter_map(|listener| listener.tls()).collect()
     }
 
-    /// Compares the listeners with `wanted` and binds the new sockets, on which nobody can connect yet. Changes nothing
-    /// else.
+    /// Compares the listeners with `wanted` and binds the new sockets without listening on them. Changes nothing else.
     pub(super) fn prepare(
         &self,
         wanted: Vec<(Arc<str>, ListenerSettings)>,
@@ -187,33 +187,33 @@ impl OpenListeners {
     ) -> Result<ListenerChange, Error> {
         let prepare = |(name, settings): (Arc<str>, ListenerSettings)| {
             let (unix_mode, address) = (unix_mode(&name), &settings.address);
-            let stays = self.listeners().any(|open| open.name == name && open.settings().address == *address);
-            let sockets = (!stays).then(|| self.sockets_at(address, unix_mode)).transpose();
+            let is_unchanged = self.listeners().any(|open| open.name == name && open.settings().address == *address);
+            let sockets = (!is_unchanged).then(|| self.sockets_at(address, unix_mode)).transpose();
             let failed = |source| Error::Listen { name: Arc::clone(&name), address: address.clone(), source };
             let sockets = sockets.map_err(failed)?;
-            Ok(WantedListener { name, settings, unix_mode, sockets })
+            Ok(PlannedListener { name, settings, unix_mode, sockets })
         };
         wanted.into_iter().map(prepare).collect::<Result<_, _>>().map(ListenerChange)
     }
 
-    /// The sockets of the listener that has this address now, or new ones.
+    /// The sockets of the listener that currently has this address, or newly bound sockets.
     fn sockets_at(&self, address: &ListenAddress, unix_mode: u32) -> io::Result<NewSockets> {
         let handles = |sockets: &[Bound]| sockets.iter().map(Bound::try_clone).collect::<io::Result<Vec<_>>>();
         let is_any_port = matches!(address, ListenAddress::Ip(address) if address.port() == 0);
         let former = self.listeners.iter().find(|open| open.listener.settings().address == *address && !is_any_port);
         let claim = match (former, address) {
             (Some(former), _) => former.claim.clone(),
-            (None, ListenAddress::Ip(ip)) => Some(Claim::take(*ip)?),
+            (None, ListenAddress::Ip(ip)) => Some(AddressClaim::take(*ip)?),
             (None, ListenAddress::Unix(_)) => None,
         };
-        let kept = match (former, address) {
+        let bound = match (former, address) {
             (Some(former), _) => handles(&former.sockets)?,
             (None, ListenAddress::Ip(ip)) if !self.has_port(*ip) => {
                 ensure_free(*ip).and_then(|()| bind(address, self.threads.len(), unix_mode))?
             }
             (None, _) => bind(address, self.threads.len(), unix_mode)?,
         };
-        Ok(NewSockets { for_threads: handles(&kept)?, kept, claim })
+        Ok(NewSockets { for_threads: handles(&bound)?, bound, claim })
     }
 
     /// Whether this node listens on the port of `address` already, perhaps at another address.
@@ -224,7 +224,7 @@ impl OpenListeners {
         })
     }
 
-    /// Applies the changes. The clients of listeners that are gone are left to the caller.
+    /// Applies the changes. The caller must handle the clients of removed listeners.
     pub(super) fn apply(&mut self, ListenerChange(wanted): ListenerChange) {
         self.are_open = true;
         let mut before = std::mem::take(&mut self.listeners);
@@ -238,7 +238,7 @@ impl OpenListeners {
                 remove_socket_file(address);
             }
         }
-        for WantedListener { name, settings, unix_mode, sockets } in wanted {
+        for PlannedListener { name, settings, unix_mode, sockets } in wanted {
             if let ListenAddress::Unix(path) = &settings.address
                 && let Err(error) = fs::set_permissions(path, Permissions::from_mode(unix_mode))
             {
@@ -257,18 +257,18 @@ impl OpenListeners {
         }
     }
 
-    /// Has the loop threads accept for `listener`.
-    fn open(&self, listener: Arc<Listener>, NewSockets { kept, for_threads, claim }: NewSockets) -> OpenListener {
-        let (told, in_use) = watch::channel(());
+    /// Makes the loop threads accept connections for `listener`.
+    fn open(&self, listener: Arc<Listener>, NewSockets { bound, for_threads, claim }: NewSockets) -> OpenListener {
+        let (in_use_sender, in_use) = watch::channel(());
         for (socket, thread) in for_threads.into_iter().zip(&self.threads) {
             // This fails only if the thread has ended or its queue is full; then the node is stopping.
-            let _ = thread.try_send(LoopCommand::Accept(socket, Arc::clone(&listener), told.clone()));
+            let _ = thread.try_send(LoopCommand::Accept(socket, Arc::clone(&listener), in_use_sender.clone()));
         }
-        match kept.first().and_then(Bound::address) {
+        match bound.first().and_then(Bound::address) {
             Some(address) => tracing::info!(name = %listener.name, %address, "listening"),
             None => tracing::info!(name = %listener.name, address = %listener.settings().address, "listening"),
         }
-        OpenListener { listener, sockets: kept, claim, _in_use: in_use }
+        OpenListener { listener, sockets: bound, claim, _in_use: in_use }
     }
 
     /// Serves a console of the dashboard.
@@ -297,7 +297,7 @@ impl OpenListeners {
         }
     }
 
-    /// Closes all sockets when the node stops, so that clients try another one.
+    /// Closes all sockets when the node stops, so that clients try another node.
     pub(super) fn close_sockets(&mut self) {
         for open in std::mem::take(&mut self.listeners) {
             remove_socket_file(&open.listener.settings().address);
@@ -305,7 +305,7 @@ impl OpenListeners {
     }
 }
 
-/// The settings of a listener that has no socket, and whose clients have all rights.
+/// The settings of a listener that has no socket, and whose clients have all permissions.
 fn operator_settings(address: ListenAddress, max_connections: usize, limits: Arc<Limits>) -> ListenerSettings {
     ListenerSettings {
         address,

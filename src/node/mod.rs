@@ -1,8 +1,9 @@
 //! The node: builds all parts from the configuration, and starts and stops them in order.
 //!
-//! Start: read files, recover the store, load sessions and routes, start threads, detach what a crash left attached, listen,
-//! start bridges. Stop: end bridges, disconnect clients, checkpoint and sync. Reload: read the new configuration and everything
-//! that it names, bind new sockets, and only then change anything.
+//! - Start: read files, recover the store, load sessions and routes, start threads, detach the sessions that a crash
+//!   left attached, listen, and start bridges.
+//! - Stop: stop bridges, disconnect clients, checkpoint and sync.
+//! - Reload: read the new configuration and the files that it names, bind new sockets, and only then change anything.
 //!
 //! | file | what it does |
 //! | --- | --- |
@@ -18,8 +19,8 @@
 //! | `peers`, `peer_rules` | requests between nodes; exchanges access rules |
 //! | `backups` | backups of the running broker, and when they are due |
 //! | `allocator` | tunes the allocator, and returns freed memory |
-//! | `private_files` | keeps others from the files of the data folder |
-//! | `admin_api`, `systemd` | what the admin API may do; readiness and watchdog |
+//! | `private_files` | restricts the files in the data directory to their owner |
+//! | `admin_api`, `systemd` | the node operations of the admin API; readiness and watchdog |
 
 mod admin_api;
 mod allocator;
@@ -83,16 +84,16 @@ use tokio::sync::mpsc::{Receiver, channel};
 use tokio::sync::watch;
 
 /// How long a stop waits for the last checkpoint.
-const LAST_CHECKPOINT_TIME: Duration = Duration::from_secs(3);
-/// What clients have of their time even if bridges took all of it.
-const LEAST_CLIENT_TIME: Duration = Duration::from_secs(1);
-/// How long clients wait for the first administrator.
+const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The minimum time that clients have to disconnect, even if stopping the bridges used up the shutdown timeout.
+const MIN_DISCONNECT_TIME: Duration = Duration::from_secs(1);
+/// How long the listeners stay closed while the initial administrator is being created.
 const ADMINISTRATOR_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a node did not start or stopped by itself.
+/// Why a node did not start, or failed later.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The configuration, or a file that it names, has mistakes.
+    /// The configuration, or a file that it names, has errors.
     #[error(transparent)]
     Mistakes(#[from] ConfigErrors),
     /// The store cannot be opened.
@@ -103,12 +104,12 @@ pub enum Error {
     Listen {
         /// The listener's name.
         name: Arc<str>,
-        /// Its address.
+        /// The listener's address.
         address: nightjar_config::ListenAddress,
-        /// The error of the system.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The system did not provide a thread, a runtime or a signal handler.
+    /// A thread, a runtime or a signal handler could not be created.
     #[error("cannot start: {0}")]
     System(#[from] std::io::Error),
 }
@@ -119,10 +120,10 @@ struct Node {
     /// The bound address of the first TCP listener.
     address: Option<SocketAddr>,
     /// The bridges and listeners that start when the node is ready for clients.
-    not_opened: Option<(Vec<BridgeConfig>, ListenerChange)>,
+    pending_start: Option<(Vec<BridgeConfig>, ListenerChange)>,
 }
 
-/// Everything that a stop must end. A start that fails leaves it partly filled.
+/// Everything that must be stopped at shutdown. After a failed start, only some fields are set.
 #[derive(Default)]
 struct Resources {
     store: Option<Store>,
@@ -130,7 +131,7 @@ struct Resources {
     shared: Option<Arc<NodeShared>>,
     stop_loops: watch::Sender<bool>,
     loops: Vec<JoinHandle<()>>,
-    feeder: Option<JoinHandle<()>>,
+    backlog_reader: Option<JoinHandle<()>>,
     presence: Option<JoinHandle<()>>,
     membership: Option<cluster::Membership>,
 }
@@ -148,7 +149,7 @@ pub(crate) struct NodeShared {
     mounts: mounts::Mounts,
     state: Mutex<State>,
     bridges: Bridges,
-    /// The node's membership in its cluster; `None` for a single node.
+    /// The node's cluster membership, or `None` for a standalone node.
     member: Option<Arc<Member>>,
     peer_rules: peer_rules::PeerRules,
     admin: Mutex<Option<nightjar_admin::Server>>,
@@ -157,7 +158,7 @@ pub(crate) struct NodeShared {
 }
 
 impl NodeShared {
-    /// Lets the first clients in.
+    /// Opens the initial listeners.
     fn open_listeners(&self, change: ListenerChange) -> Result<(), Error> {
         let mut state = self.state.lock();
         change.listen(state.loaded.config.limits.backlog)?;
@@ -169,15 +170,15 @@ impl NodeShared {
 impl NodeShared {
     /// Creates the initial dynamic-security administrator if `auth.admin_password` is set. Until that user exists, an anonymous
     /// listener would give every client full access.
-    async fn make_first_administrator(&self) {
+    async fn create_initial_administrator(&self) {
         let Some(password) = self.state.lock().loaded.config.auth.admin_password.clone() else { return };
         let handle = Handle::new(Arc::clone(&self.broker));
-        let making = task::spawn(async move {
+        let creation = task::spawn(async move {
             if let Err(why) = handle.ensure_administrator("admin", password.reveal()).await {
                 tracing::error!(%why, "cannot create the initial administrator from auth.admin_password");
             }
         });
-        if task::timeout(ADMINISTRATOR_TIMEOUT, making).await.is_err() {
+        if task::timeout(ADMINISTRATOR_TIMEOUT, creation).await.is_err() {
             tracing::warn!("the initial administrator is not stored yet: accepting clients without dynamic security");
         }
     }
@@ -185,9 +186,9 @@ impl NodeShared {
 
 struct State {
     loaded: Loaded,
-    /// The configuration of the start, which has what a reload cannot change.
+    /// The configuration at startup. Its values still apply to the settings that a reload cannot change.
     started: Config,
-    /// The settings that have changed since, and take effect at a restart.
+    /// The settings that have changed since startup and take effect at the next restart.
     needs_restart: Vec<String>,
     files: files::FileContents,
     status: config_status::ConfigStatus,
@@ -204,7 +205,7 @@ impl Node {
         let clock = Clock::machine();
         let config = &loaded.config;
         let mounts = mounts::Mounts::read();
-        // Both come before the parts are built, so that they do not hide a later change.
+        // Read the files before building the parts, so that a change in between is still detected.
         let files = files::FileContents::read(config);
         let config_watch = config.node.watch_config.then(|| config_watch::ConfigWatch::new(&source, config));
         let (watcher, parts) = watcher::Watcher::start(config, || build::build_parts(&loaded, &clock, None))?;
@@ -249,7 +250,7 @@ impl Node {
             let broker = Arc::clone(&broker);
             Some(task::thread("presence", move || broker.run_presence())?)
         };
-        resources.feeder = {
+        resources.backlog_reader = {
             let broker = Arc::clone(&broker);
             Some(task::thread("feeder", move || broker.run_backlog_reader())?)
         };
@@ -284,7 +285,7 @@ impl Node {
         });
         let shared = Arc::new_cyclic(|shared| NodeShared {
             broker: Arc::clone(&broker),
-            backups: backups::make(shared, &store, &broker, member.as_ref(), &clock),
+            backups: backups::create(shared, &store, &broker, member.as_ref(), &clock),
             bridges: Bridges::new(bridges::bridge_host(shared), Handle::new(Arc::clone(&broker)), clock.clone()),
             store,
             event_loop,
@@ -300,7 +301,7 @@ impl Node {
         });
         if let Some(member) = &shared.member {
             let shared = Arc::downgrade(&shared);
-            member.on_reload_with_warnings(move || reload::for_other_node(shared.clone()));
+            member.on_reload_with_warnings(move || reload::reload_for_peer(shared.clone()));
         }
         shared.record_applied(&mut shared.state.lock(), &parts.broken_bridges);
         resources.shared = Some(Arc::clone(&shared));
@@ -308,18 +309,18 @@ impl Node {
         let mut node = Self {
             shared,
             address: listener_change.first_address(),
-            not_opened: Some((parts.bridges, listener_change)),
+            pending_start: Some((parts.bridges, listener_change)),
         };
         if !is_standalone {
             // In a cluster no bridge runs here until the cluster assigns it to this node.
             drop(node.shared.bridges.set_assignment(BTreeSet::new(), BTreeSet::new())?);
         }
-        if let (true, Some((bridges, _))) = (is_standalone, &mut node.not_opened) {
-            // Before clients can publish: earlier messages would be acknowledged but not forwarded. And before the API can
-            // change bridges, which their start would undo.
+        if let (true, Some((bridges, _))) = (is_standalone, &mut node.pending_start) {
+            // Bridges start before clients can publish, or earlier messages would be acknowledged but not forwarded.
+            // They also start before the API, because starting them would undo a change made through it.
             node.shared.bridges.start_all(std::mem::take(bridges))?;
         }
-        // Whoever is let in may ask the API as well.
+        // The API starts before the listeners, so that it is available as soon as clients can connect.
         crate::node::admin_api::start_admin_api(&node.shared, parts.admin)?;
         if is_standalone && node.shared.state.lock().loaded.config.auth.admin_password.is_none() {
             node.start_serving()?;
@@ -329,7 +330,7 @@ impl Node {
 
     /// Opens the listeners of a standalone node.
     fn start_serving(&mut self) -> Result<(), Error> {
-        if let Some((_, change)) = self.not_opened.take() {
+        if let Some((_, change)) = self.pending_start.take() {
             self.shared.open_listeners(change)?;
         }
         Ok(())
@@ -344,19 +345,19 @@ impl Node {
         self.shared.poll_credentials();
         let mut polls = task::interval(watcher::POLL_INTERVAL);
         let member = self.shared.member.clone();
-        if member.is_none() && self.not_opened.is_some() {
-            self.shared.make_first_administrator().await;
+        if member.is_none() && self.pending_start.is_some() {
+            self.shared.create_initial_administrator().await;
             self.start_serving()?;
         }
-        let (bridges, mut change) = self.not_opened.take().unzip();
+        let (bridges, mut change) = self.pending_start.take().unzip();
         let prepared = cluster::prepare_bridges(member.clone(), Arc::clone(&self.shared), bridges.unwrap_or_default());
         let mut prepared = std::pin::pin!(prepared);
         let mut assignment = member.as_ref().map(|member| member.bridge_assignment());
         let mut override_changes = member.as_ref().map(|member| member.bridge_override_changes());
-        // Overrides that were agreed on before the listeners opened are applied afterwards.
+        // Overrides that were committed before the listeners opened are applied afterwards.
         override_changes.iter_mut().for_each(watch::Receiver::mark_changed);
         let mut membership_end =
-            std::pin::pin!(cluster::wait_for_end(membership.as_mut().map(|membership| membership.take_error())));
+            std::pin::pin!(cluster::wait_for_failure(membership.as_mut().map(|membership| membership.take_error())));
         // A cluster node serves clients when it has a quorum.
         if change.is_none() {
             lifecycle.advance(Phase::Serving);
@@ -379,7 +380,7 @@ impl Node {
                 new_assignment = cluster::next_bridge_assignment(&mut assignment) => cluster::apply_bridge_assignment(&self.shared, membership.as_deref(), new_assignment)?,
                 () = cluster::wait_for_override_change(&mut override_changes), if change.is_none() => {
                     // The result is logged.
-                    let _ = self.shared.apply_agreed_overrides();
+                    let _ = self.shared.apply_committed_overrides();
                 }
                 error = &mut membership_end => return Err(error.into()),
                 _ = polls.tick() => {
@@ -396,8 +397,8 @@ impl Resources {
     /// Stops the node. Clients have `client_time` to disconnect, and the last checkpoint has `checkpoint_time`.
     fn stop(self, client_time: Duration, checkpoint_time: Duration) {
         let clock = Clock::machine();
-        let begun = clock.tick();
-        let elapsed = || Duration::from_millis(clock.tick().since(begun));
+        let started = clock.tick();
+        let elapsed = || Duration::from_millis(clock.tick().since(started));
         if let Some(shared) = &self.shared {
             let admin = shared.admin.lock().take();
             if let Some(admin) = admin {
@@ -407,7 +408,7 @@ impl Resources {
             shared.bridges.stop();
             shared.broker.begin_stop();
             shared.state.lock().listeners.close_sockets();
-            let until = client_time.max(elapsed() + client_time.min(LEAST_CLIENT_TIME));
+            let until = client_time.max(elapsed() + client_time.min(MIN_DISCONNECT_TIME));
             while shared.broker.connected() > 0 && elapsed() < until {
                 std::thread::sleep(Duration::from_millis(10));
             }
@@ -419,7 +420,7 @@ impl Resources {
         if let Some(broker) = &self.broker {
             broker.flush_events();
             broker.stop_backlog_reader();
-            self.feeder.into_iter().for_each(join);
+            self.backlog_reader.into_iter().for_each(join);
             broker.stop_presence();
             self.presence.into_iter().for_each(join);
         }
@@ -466,7 +467,7 @@ fn run_loop(
             let thread = broker.start_thread(number == 0, sys_interval);
             task::spawn(heartbeats.clone().run(number));
             let _ = prepared.send(Ok(runtime.handle().clone()));
-            // The start notices a failed thread only when all senders are gone.
+            // `Node::start` detects a failed thread only after all senders are dropped.
             drop(prepared);
             let open = async {
                 while let Some(command) = inbox.recv().await {
@@ -497,14 +498,15 @@ fn run_loop(
 }
 
 fn unix_mode(config: &Config, listener: &str) -> u32 {
-    config.listeners.iter().find(|of| of.name == listener).map_or(0o660, |of| of.unix_mode)
+    config.listeners.iter().find(|candidate| candidate.name == listener).map_or(0o660, |candidate| candidate.unix_mode)
 }
 
 fn store_config(config: &Config) -> StoreConfig {
     let store = &config.store;
-    // A checkpoint has its changes in memory twice, sled's cache lies beside them, and a start reads a whole segment: together a
-    // small part of what there is. Changes may grow to twice the size that begins a checkpoint, and by what is pending.
-    let most = memory::available_bytes() / 16;
+    // Cap these sizes so that together they use a small part of the memory: a checkpoint holds its changes in memory
+    // twice, sled has its cache, and recovery reads a whole segment. Changes can grow to twice the checkpoint
+    // threshold, plus the pending data.
+    let memory_cap = memory::available_bytes() / 16;
     StoreConfig {
         durability: match store.durability {
             nightjar_config::Durability::Sync => Durability::Sync,
@@ -512,12 +514,12 @@ fn store_config(config: &Config) -> StoreConfig {
             nightjar_config::Durability::Memory => Durability::Memory,
         },
         shards: store.shards,
-        segment_bytes: store.segment_size.min(most),
+        segment_bytes: store.segment_size.min(memory_cap),
         journal_budget: store.journal_budget,
-        checkpoint_overlay_bytes: usize::try_from(store.checkpoint_size.min(most / 2)).unwrap_or(usize::MAX),
+        checkpoint_overlay_bytes: usize::try_from(store.checkpoint_size.min(memory_cap / 2)).unwrap_or(usize::MAX),
         checkpoint_interval: store.checkpoint_interval,
-        sled_cache_bytes: store.sled_cache.min(most),
-        pending_bytes: usize::try_from(store.pending_size.min(most / 2)).unwrap_or(usize::MAX),
+        sled_cache_bytes: store.sled_cache.min(memory_cap),
+        pending_bytes: usize::try_from(store.pending_size.min(memory_cap / 2)).unwrap_or(usize::MAX),
         free_space_floor: store.free_space_floor,
         reserve_bytes: store.reserve,
         ..StoreConfig::new(&config.node.data)

@@ -19,9 +19,10 @@ use tokio::sync::{Notify, watch};
 
 /// How often the node looks for peers that lack its rules.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while a reload waits.
+/// The poll interval while a reload is waiting.
 const WAITING_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A node's rules outlast its restart, but a lost node must not keep a revoked permission queueing.
+/// The polls after which an unreachable peer's rules are forgotten. They must outlast a restart, but a lost node must
+/// not keep messages queued under a revoked permission.
 const MAX_POLLS_DOWN: u32 = 300;
 /// A reload or a start does not wait longer than this for a stalled peer.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,7 +31,7 @@ const MAX_TEXT_BYTES: usize = 2 << 20;
 
 #[derive(Default)]
 pub(super) struct PeerRules {
-    known: Mutex<Known>,
+    known: Mutex<KnownRules>,
     wake: Notify,
     announced: watch::Sender<Announced>,
 }
@@ -41,13 +42,14 @@ pub(super) enum Announced {
     #[default]
     NotYet,
     ToReachable,
-    /// A node that has just started can acknowledge messages before this node hears from it.
+    /// Unreachable peers have the rules too. A node that has just started can acknowledge messages before this node
+    /// hears from it.
     ToAll,
 }
 
 #[derive(Default)]
-struct Known {
-    /// This node's rules as they are sent. Null on a witness, which delivers nothing.
+struct KnownRules {
+    /// This node's rules in the form that is sent to peers. Null on a witness, which delivers nothing.
     own: Value,
     peers: BTreeMap<String, Peer>,
     /// The differing rules that the broker has, by digest.
@@ -57,13 +59,14 @@ struct Known {
 #[derive(Default)]
 struct Peer {
     rules: Value,
-    /// Counts its requests. A response is outdated if a request has arrived meanwhile.
+    /// The number of requests from this peer. A response is outdated if a request has arrived meanwhile.
     requests: u64,
     has_ours: bool,
     polls_down: u32,
 }
 
-/// A peer may allow anything if its rules cannot be parsed here, or if only its tokens or listeners can bypass the rules.
+/// Parses a peer's rules. The peer is assumed to allow everything if its rules cannot be parsed, or if its tokens or
+/// listeners can bypass the rules and this node's cannot.
 fn parse(rules: &Value, own: &Value) -> Policy {
     let parsed = match rules["setting"].as_str().zip(rules["text"].as_str()) {
         _ if rules["grants_more"] == true && own["grants_more"] == false => None,
@@ -74,7 +77,7 @@ fn parse(rules: &Value, own: &Value) -> Policy {
     parsed.unwrap_or(Policy::Open)
 }
 
-impl Known {
+impl KnownRules {
     fn apply(&mut self, broker: &Broker) {
         let differing =
             self.peers.values().map(|peer| &peer.rules).filter(|rules| rules["digest"] != self.own["digest"]);
@@ -128,7 +131,7 @@ impl PeerRules {
         known.own.clone()
     }
 
-    /// Runs for as long as the node does.
+    /// Sends this node's rules to the peers that lack them. Never returns.
     pub(super) async fn run(&self, member: Option<&Arc<Member>>, broker: &Broker) {
         let Some(member) = member else { return std::future::pending().await };
         loop {
@@ -173,7 +176,7 @@ impl PeerRules {
             (peer.requests, known.own.clone())
         };
         let request = json!({"kind": "rules", "node": member.status().node, "rules": own});
-        let Some(rules) = peers::ask(member, node, &request).await else { return };
+        let Some(rules) = peers::send_request(member, node, &request).await else { return };
         let known = &mut *self.known.lock();
         let peer = known.peers.entry(node.id.clone()).or_default();
         peer.has_ours = known.own["digest"] == own["digest"];

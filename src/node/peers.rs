@@ -16,7 +16,7 @@ pub(super) fn reachable(member: &Member) -> Vec<NodeStatus> {
 }
 
 /// Returns `None` if the node does not respond, or runs an older release.
-pub(super) async fn ask(member: &Arc<Member>, node: &NodeStatus, request: &Value) -> Option<Value> {
+pub(super) async fn send_request(member: &Arc<Member>, node: &NodeStatus, request: &Value) -> Option<Value> {
     let request = [PREFIX, request.to_string().as_bytes()].concat();
     serde_json::from_slice(&Arc::clone(member).query(node.id.clone(), request.into()).await.ok()?).ok()
 }

@@ -21,8 +21,11 @@ impl NodeShared {
         let parts = build_parts(&loaded, &self.clock, Some(&previous))?;
         let bridges =
             state.loaded.config.bridges.iter().filter(|old| !parts.broken_bridges.contains_key(&old.name)).map(|old| {
-                let new = parts.bridges.iter().find(|plan| plan.bridge.name == old.name);
-                (format!("{BRIDGE_PREFIX}{}", old.name), new.map(|plan| (Arc::clone(&plan.rules), plan.limits.queue())))
+                let new = parts.bridges.iter().find(|bridge_config| bridge_config.bridge.name == old.name);
+                (
+                    format!("{BRIDGE_PREFIX}{}", old.name),
+                    new.map(|bridge_config| (Arc::clone(&bridge_config.rules), bridge_config.limits.queue())),
+                )
             });
         let mut removals = self.broker.removal_warnings(&parts.access);
         removals.extend(super::stream_warnings::stream_warnings(&state.loaded.config, &loaded.config));

@@ -1,4 +1,4 @@
-//! A node that has the process to itself: signals, systemd, resource limits, the allocator and the exit code.
+//! Runs a node as the whole process: signals, systemd, resource limits, the allocator and the exit code.
 
 use super::running::log_panic;
 use super::systemd::{self, Starting, Watchdog};
@@ -12,8 +12,8 @@ use tokio::runtime::Builder;
 
 /// How often a cluster node reports its status to systemd.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a stop may take beyond the time that clients have. A stop then ends within Docker's 10 s, even if the system still
-/// completes a slow write.
+/// How long a shutdown may take beyond `node.shutdown_timeout`. By default, it then ends within Docker's 10 s, even if
+/// the kernel is still completing a slow write.
 const STOP_MARGIN: Duration = Duration::from_secs(3);
 /// The exit code after a panic or a failure of the store (`EX_SOFTWARE`).
 const FAULT_EXIT_CODE: i32 = 70;
@@ -25,7 +25,7 @@ pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
         log_panic(source, panic);
         exit_after_fault();
     });
-    // The store logs a warning if another logger is in the way.
+    // The store logs a warning if another logger is already installed.
     let _ = nightjar_store::install_recovery_guard(None);
     open_files::raise_limit();
     let runtime = Builder::new_current_thread().enable_all().build()?;

@@ -1,4 +1,5 @@
-//! A new configuration for a node that runs: understood whole before anything is changed, or nothing is.
+//! Applies a new configuration to a running node. The configuration is fully validated first, so a reload either
+//! applies completely or changes nothing.
 
 use super::{ConfigSource, Error, NodeShared, State, unix_mode};
 use crate::node::admin_api::reloadable_settings;
@@ -15,10 +16,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use thiserror::Error as ThisError;
 
-/// Why a new configuration was not applied. Nothing has changed then.
+/// Why a new configuration was not applied. The previous configuration remains in effect.
 #[derive(Debug, ThisError)]
 pub enum ReloadError {
-    /// The configuration has mistakes.
+    /// The configuration has errors.
     #[error(transparent)]
     Mistakes(#[from] ConfigErrors),
     /// The listeners of this node have not opened yet.
@@ -30,9 +31,9 @@ pub enum ReloadError {
     /// The overrides cannot be stored.
     #[error("{}: {source}", path.display())]
     Keep {
-        /// The file of the overrides.
+        /// The path of the overrides file.
         path: PathBuf,
-        /// The error of the system.
+        /// The I/O error.
         source: std::io::Error,
     },
 }
@@ -55,8 +56,8 @@ pub(super) enum Cause<'a> {
 }
 
 impl State {
-    /// A change of a bridge also applies edits of the files. Nobody has confirmed those, so they get the checks of an
-    /// automatic reload.
+    /// A bridge change also applies pending edits of the files. No operator has confirmed those edits, so they get the
+    /// checks of an automatic reload.
     pub(super) fn check_unconfirmed_edits(&self, source: &ConfigSource, new: &Loaded) -> Result<(), ConfigErrors> {
         let is_override = |key: &String| {
             let mut origins = [&self.loaded, new].into_iter().filter_map(|loaded| loaded.origins.get(key));
@@ -92,7 +93,7 @@ pub(super) fn log_warnings(warnings: &[String]) {
 }
 
 /// Reloads this node at the request of another node, and returns the warnings. A reload blocks, so it runs on its own thread.
-pub(super) fn for_other_node(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<String>, String>> {
+pub(super) fn reload_for_peer(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<String>, String>> {
     Box::pin(async move {
         let shared = shared.upgrade().ok_or("this node is shutting down")?;
         let reloading = Arc::clone(&shared);
@@ -256,7 +257,7 @@ impl NodeShared {
             let bridge = config.bridges.iter().find(|new| differs_only_in_mode(&old.bridge, new))?.clone();
             Some(BridgeConfig { bridge, ..old })
         }));
-        let names = bridges.iter().map(|plan| plan.bridge.name.clone()).collect();
+        let names = bridges.iter().map(|bridge_config| bridge_config.bridge.name.clone()).collect();
         if let Err(error) = self.bridges.reconfigure(bridges, removed) {
             tracing::error!(%error, "cannot start a bridge");
         }

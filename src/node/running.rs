@@ -2,7 +2,7 @@
 //!
 //! Nothing here changes the state of the process. The caller's thread only waits, so it may belong to any async runtime.
 
-use super::{ConfigSource, Error, LAST_CHECKPOINT_TIME, Node, NodeShared, Resources};
+use super::{ConfigSource, Error, FINAL_CHECKPOINT_TIMEOUT, Node, NodeShared, Resources};
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_platform::supervisor::Scope;
 use nightjar_platform::task;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
-/// How long a start that has failed waits for the parts that had started, beyond the time that clients have.
+/// How long a failed start waits for the started parts to stop, beyond `node.shutdown_timeout`.
 const FAILED_START_MARGIN: Duration = Duration::from_secs(30);
 
 /// The phases of a node, in order. A node may skip `Serving`.
@@ -137,7 +137,7 @@ impl Running {
                 // nothing that was acknowledged.
                 let (client_time, checkpoint_time) = match lifecycle.failure() {
                     Some(_) => (Duration::ZERO, Duration::ZERO),
-                    None => (shutdown_timeout, LAST_CHECKPOINT_TIME),
+                    None => (shutdown_timeout, FINAL_CHECKPOINT_TIMEOUT),
                 };
                 if let Err(error) = &result {
                     lifecycle.fail(error.to_string());
@@ -160,7 +160,7 @@ impl Running {
         Ok(Self { lifecycle, address, shared, event_loop, scope, thread: Some(thread).into(), shutdown_timeout })
     }
 
-    /// Stops the node, and waits for at most `margin` beyond the time that clients have. Later calls return `Ok`.
+    /// Stops the node, and waits for at most `margin` beyond the shutdown timeout. Later calls return `Ok`.
     pub(crate) fn stop(&self, margin: Duration) -> Result<(), StopError> {
         self.lifecycle.advance(Phase::Stopping);
         // The lock makes a concurrent call wait too.
@@ -169,7 +169,8 @@ impl Running {
     }
 }
 
-/// The time that clients have at a stop. A setting below the default does not shorten the time for the rest of the stop.
+/// The shutdown timeout, but at least its default. A lower setting must not shorten the time for the rest of the
+/// shutdown.
 fn stop_timeout(shutdown_timeout: Duration) -> Duration {
     shutdown_timeout.max(Config::default().node.shutdown_timeout)
 }

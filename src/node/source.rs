@@ -39,7 +39,8 @@ impl ConfigSource {
         !matches!(self, Self::Layers(sources) if !can_read_again(sources))
     }
 
-    /// The config file, its includes and its secret files. Only the config file is listed if one of the first two is invalid.
+    /// The config file, its includes and its secret files. If the config file or an include is invalid, only the config
+    /// file is listed.
     pub(super) fn files(&self) -> Vec<PathBuf> {
         let Self::Layers(sources) = self else { return Vec::new() };
         let mut files = if can_read_again(sources) { sources.files() } else { Vec::new() };

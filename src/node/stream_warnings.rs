@@ -5,14 +5,14 @@ use nightjar_policy::covers;
 
 /// Warns about each stream that `new` stops, narrows, or whose limits it lowers.
 pub(super) fn stream_warnings(old: &Config, new: &Config) -> Vec<String> {
-    let of_stream = |old: &Stream| {
+    let warnings_for = |old: &Stream| {
         let problems = match new.streams.iter().find(|new| new.name == old.name) {
             Some(new) => losses(old, new),
             None => vec!["recording stops, and the messages are kept until the stream is removed".to_owned()],
         };
         problems.iter().map(|problem| format!("streams.{}: {problem}", old.name)).collect::<Vec<_>>()
     };
-    old.streams.iter().flat_map(of_stream).collect()
+    old.streams.iter().flat_map(warnings_for).collect()
 }
 
 fn losses(old: &Stream, new: &Stream) -> Vec<String> {

@@ -1,5 +1,5 @@
-//! Notifies systemd: when the node is ready, when it reloads or stops, and that it is alive. For that the journal must
-//! make progress and every event loop must run.
+//! Notifies systemd when the node is ready, reloads or stops, and feeds its watchdog. The watchdog is fed only while
+//! the journal makes progress and every event loop runs.
 
 use nightjar_base::millis;
 use nightjar_cluster::Member;
@@ -23,7 +23,7 @@ fn notify(states: &[NotifyState<'_>]) {
     }
 }
 
-/// How much more time a node that still starts asks for, and how often.
+/// The timeout extension that a starting node requests from systemd, and the interval between requests.
 const START_EXTENSION: Duration = Duration::from_secs(60);
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -33,13 +33,13 @@ pub(super) struct Starting {
 }
 
 impl Starting {
-    /// `why` tells what it is busy with.
-    pub(super) fn begin(why: impl Fn() -> String + Send + 'static) -> std::io::Result<Self> {
+    /// Starts the notifications. `status` describes what the node is doing.
+    pub(super) fn begin(status: impl Fn() -> String + Send + 'static) -> std::io::Result<Self> {
         let (guard, ended) = sync_channel(0);
         let thread = task::thread("starting", move || {
             let extension = u32::try_from(START_EXTENSION.as_micros()).unwrap_or(u32::MAX);
             loop {
-                notify(&[NotifyState::ExtendTimeoutUsec(extension), NotifyState::Status(&one_line(&why()))]);
+                notify(&[NotifyState::ExtendTimeoutUsec(extension), NotifyState::Status(&one_line(&status()))]);
                 if ended.recv_timeout(EXTENSION_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
@@ -59,27 +59,27 @@ impl Drop for Starting {
     }
 }
 
-/// A status has one line: the next one would be another message.
+/// The first line of `text`. systemd would read a second line as another message.
 fn one_line(text: &str) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// The node has not started, or has ended by itself.
+/// Reports why the node failed to start or to continue.
 pub fn notify_failed(why: &str) {
     notify(&[NotifyState::Status(&one_line(why))]);
 }
 
-/// A node that is up serves clients, or tells why it does not.
+/// Reports that a started node is serving clients, or why it is not.
 pub(super) fn notify_serving(obstacle: Option<&str>) {
     notify(&[NotifyState::Status(&one_line(obstacle.unwrap_or("serving")))]);
 }
 
-/// Clients are served.
+/// Reports that the node is ready for clients.
 pub(super) fn notify_ready() {
     notify(&[NotifyState::Ready, NotifyState::Status("serving")]);
 }
 
-/// A reload starts; [`notify_ready`] ends it.
+/// Reports the start of a reload. [`notify_ready`] reports its end.
 pub(super) fn notify_reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => notify(&[NotifyState::Reloading, now, NotifyState::Status("reloading")]),
@@ -87,7 +87,7 @@ pub(super) fn notify_reloading() {
     }
 }
 
-/// The node stops accepting clients and disconnects the others.
+/// Reports that the node is shutting down.
 pub(super) fn notify_stopping() {
     notify(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
 }
@@ -105,7 +105,7 @@ impl LoopHeartbeats {
         Self { clock, last_ticks: Arc::new((0..loops).map(|_| AtomicU64::new(now)).collect()) }
     }
 
-    /// Records again and again that the loop of this thread runs. Never returns.
+    /// Periodically records that this thread's event loop is running. Never returns.
     pub(super) async fn run(self, number: usize) {
         let mut ticks = task::interval(HEARTBEAT_INTERVAL);
         loop {

@@ -25,10 +25,10 @@ const RETRY_POLLS: u32 = 15;
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// The watched credentials of one configuration.
-pub(super) struct Watcher(BTreeMap<Credential, Watched>);
+pub(super) struct Watcher(BTreeMap<Credential, WatchedCredential>);
 
 #[derive(Default)]
-struct Watched {
+struct WatchedCredential {
     paths: Vec<PathBuf>,
     /// The subset of `paths` with the node's own certificates.
     certificates: Vec<PathBuf>,
@@ -73,9 +73,10 @@ impl ChangeDetector {
 }
 
 impl Watcher {
-    /// Runs `load`, which reads the files of `config`, and returns a watcher that detects every change since before that.
+    /// Runs `load`, which reads the files of `config`. The returned watcher also detects changes that are made during
+    /// `load`.
     pub(super) fn start<T, E>(config: &Config, load: impl FnOnce() -> Result<T, E>) -> Result<(Self, T), E> {
-        let mut all = BTreeMap::<Credential, Watched>::new();
+        let mut all = BTreeMap::<Credential, WatchedCredential>::new();
         for file in named_files(config) {
             let Some(credential) = file.credential else { continue };
             let watched = all.entry(credential).or_default();
@@ -123,7 +124,7 @@ impl Watcher {
     }
 }
 
-impl Watched {
+impl WatchedCredential {
     fn load_bridge(&mut self, config: &Config, name: &str) -> Result<(), String> {
         if let Some(settings) = config.bridges.iter().find(|bridge| bridge.name == name).map(tls_settings) {
             let tls = DialTls::new(&settings).map_err(|problem| problem.text)?;
@@ -239,17 +240,17 @@ impl NodeShared {
 
     fn load_admin(&self) -> Result<(), String> {
         self.admin_tls().map_or(Ok(()), |tls| self.load_listener(&tls))?;
-        self.broker.access().auth.reload_sign_on_keys().map_err(joined)
+        self.broker.access().auth.reload_sign_on_keys().map_err(join_errors)
     }
 
     fn load_jwt_keys(&self) -> Result<(), String> {
-        self.broker.access().auth.reload_key_files().map_err(joined)?;
+        self.broker.access().auth.reload_key_files().map_err(join_errors)?;
         self.broker.recheck_credentials();
         Ok(())
     }
 }
 
-fn joined(errors: Vec<nightjar_auth::FileError>) -> String {
+fn join_errors(errors: Vec<nightjar_auth::FileError>) -> String {
     errors.into_iter().map(|error| error.text).collect::<Vec<_>>().join("; ")
 }
 
