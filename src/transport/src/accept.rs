@@ -4,14 +4,14 @@ use crate::acceptor::NewSocket;
 use crate::certificate;
 use crate::client_hello;
 use crate::client_verifier::take_refused_name;
+use crate::handshake::{HandshakeError, LayeredHandshake, MayHold};
 use crate::http;
 use crate::http::Request;
 use crate::layers::Layers;
 use crate::proxy;
 use crate::proxy::ProxyHeader;
-use crate::socket::{Raw, Socket};
+use crate::socket::{RawSocket, Socket};
 use crate::tls::{CertificateInfo, Tls, TlsInfo};
-use crate::wrapping::{HandshakeError, LayeredHandshake, MayHold};
 use crate::{ClientAddress, TransportKind};
 use ipnet::IpNet;
 use std::io;
@@ -19,10 +19,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tungstenite::protocol::Role;
 
-/// First byte of a TLS handshake record, and of CONNECT.
+/// The first byte of a TLS handshake record, and the first byte of a CONNECT packet.
 const TLS_HANDSHAKE: u8 = 0x16;
 const CONNECT: u8 = 0x10;
-/// How many bytes after a refused request are read and dropped, and how many at a time.
+/// The maximum number of bytes that are read and discarded after a rejected request, and the size of each read.
 const MAX_DRAINED_BYTES: usize = 64 * 1024;
 const DRAIN_BUFFER_BYTES: usize = 2048;
 
@@ -33,7 +33,7 @@ pub struct Options {
     pub mqtt: bool,
     /// MQTT in WebSocket frames.
     pub websocket: Option<WebSocket>,
-    /// TLS around everything.
+    /// The TLS configuration, if the listener uses TLS.
     pub tls: Option<Arc<Tls>>,
     /// Every connection must begin with a PROXY header and come from an address in `trusted`.
     pub proxy_protocol: bool,
@@ -41,7 +41,7 @@ pub struct Options {
     pub trusted: Vec<IpNet>,
     /// Whether the common name of a certificate that a proxy has verified is the user name.
     pub proxied_user: bool,
-    /// The largest frame before CONNECT was read, in bytes.
+    /// The maximum WebSocket frame size before CONNECT has been read, in bytes.
     pub max_first_frame: usize,
 }
 
@@ -64,23 +64,23 @@ pub struct WebSocket {
 
 /// A connection that is ready for MQTT.
 pub struct Accepted {
-    /// Its socket.
+    /// The connection's socket.
     pub socket: Socket,
     /// The client's address.
     pub remote: ClientAddress,
-    /// Its transport.
+    /// The transport.
     pub kind: TransportKind,
     /// The result of the TLS handshake.
     pub tls: Option<TlsInfo>,
-    /// Whether the client itself is a program on this machine: it comes from a loopback address or a Unix socket, neither
-    /// by a proxy from elsewhere nor from the page of another site in a browser.
+    /// Whether the client is a program on this machine. It connects from a loopback address or a Unix socket, and is
+    /// neither a remote client behind a proxy nor a web page from another site.
     pub is_local: bool,
 }
 
-/// Why a connection did not get as far as MQTT.
+/// Why a connection failed before MQTT began.
 #[derive(Debug, thiserror::Error)]
 pub enum AcceptError {
-    /// The client closed it.
+    /// The client closed the connection.
     #[error("closed before CONNECT")]
     Closed,
     /// A port probe: the peer closed the connection without sending anything but a PROXY header.
@@ -98,27 +98,27 @@ pub enum AcceptError {
     /// TLS failed.
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
-    /// The client's certificate is refused.
+    /// The client's certificate was rejected.
     #[error("TLS: {error}")]
     Certificate {
-        /// The common name in it.
+        /// The name in the certificate.
         name: String,
-        /// Why.
+        /// The reason for the rejection.
         error: rustls::Error,
     },
-    /// A page of a site that is not in `origins`.
+    /// The request comes from a web page whose origin is not in `origins`.
     #[error("HTTP: the origin {0} is not allowed: add it to the listener's origins setting")]
     Origin(String),
-    /// The WebSocket handshake failed, or it was another HTTP request.
+    /// The WebSocket handshake failed, or the HTTP request was not a WebSocket upgrade.
     #[error("HTTP: {0}")]
     Http(&'static str),
     /// A TLS handshake on a listener without TLS.
     #[error("TLS on a listener without TLS: set certificate and key, or connect without TLS")]
     TlsOnPlain,
-    /// Anything else on a listener with TLS.
+    /// A protocol other than TLS on a listener with TLS.
     #[error("no TLS on a listener with TLS: connect with TLS (mqtts://, wss://)")]
     PlainOnTls,
-    /// All clients that have not been let in yet have sent too much together.
+    /// The shared memory limit for incomplete handshakes is reached.
     #[error("the memory limit for incomplete handshakes is reached")]
     Full,
     /// Neither MQTT nor another known protocol.
@@ -141,14 +141,14 @@ impl From<HandshakeError> for AcceptError {
 }
 
 impl AcceptError {
-    /// Whether an operator need not see it in the log.
+    /// Whether the error should be omitted from the log.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         matches!(self, Self::HealthCheck | Self::Full)
     }
 
-    /// The error of TLS with a client whose certificate has this name, if that is known.
-    fn of_tls(name: Option<String>, error: rustls::Error) -> Self {
+    /// Wraps a TLS error, with the name in the client's certificate if it is known.
+    fn from_tls_error(name: Option<String>, error: rustls::Error) -> Self {
         match name {
             Some(name) => Self::Certificate { name, error },
             None => Self::Tls(error),
@@ -165,13 +165,13 @@ impl AcceptError {
     }
 }
 
-/// Runs all handshakes until MQTT begins. The caller limits the time, and by `may_hold` the memory.
+/// Runs all handshakes until MQTT begins. The caller must apply a timeout, and limits memory through `may_hold`.
 ///
-/// The first bytes tell the protocol. With `read_ahead` those of plain MQTT are put there and not left in the socket, which
-/// saves a system call.
+/// The first bytes identify the protocol. With `read_ahead`, the first bytes of plain MQTT are read into that buffer
+/// instead of being peeked, which saves a system call.
 ///
 /// # Errors
-/// When a handshake fails. The client was told why if its protocol allows that.
+/// When a handshake fails. The client receives the reason if its protocol allows that.
 pub async fn accept_within(
     new_socket: NewSocket,
     options: &Options,
@@ -180,12 +180,12 @@ pub async fn accept_within(
 ) -> Result<Accepted, AcceptError> {
     let mut remote = new_socket.remote();
     let raw = match new_socket {
-        NewSocket::Tcp(stream, _) => Raw::Tcp(stream),
-        NewSocket::Unix(stream) => Raw::Unix(stream),
+        NewSocket::Tcp(stream, _) => RawSocket::Tcp(stream),
+        NewSocket::Unix(stream) => RawSocket::Unix(stream),
         NewSocket::WebSocket(stream, _, rest) => {
             let mut layers = Layers::new(None);
             layers.upgrade(Role::Server, options.max_first_frame, &rest);
-            let socket = Socket::layered(Raw::Tcp(stream), layers);
+            let socket = Socket::layered(RawSocket::Tcp(stream), layers);
             return Ok(Accepted { socket, remote, kind: TransportKind::WebSocket, tls: None, is_local: false });
         }
     };
@@ -220,7 +220,7 @@ pub async fn accept_within(
             }
             return Err(AcceptError::PlainOnTls);
         }
-        // Boxed: it is large, and the state of this function is copied for each connection.
+        // The future is boxed because it is large, and this function's state is copied for each connection.
         Box::pin(pending.tls_handshake()).await?;
     } else if first == TLS_HANDSHAKE {
         return Err(AcceptError::TlsOnPlain);
@@ -247,7 +247,7 @@ fn is_trusted(remote: &ClientAddress, options: &Options) -> bool {
     }
 }
 
-async fn peek_first_byte(raw: &Raw) -> Result<u8, AcceptError> {
+async fn peek_first_byte(raw: &RawSocket) -> Result<u8, AcceptError> {
     loop {
         let mut first = [0];
         raw.readable().await?;
@@ -267,7 +267,7 @@ struct PendingConnection<'o> {
     /// The peer of the socket itself, which may be a proxy.
     direct: ClientAddress,
     tls: Option<TlsInfo>,
-    /// Whether somebody else speaks through the peer: a client behind a proxy, or a page of another site.
+    /// Whether the peer acts for another party: a client behind a proxy, or a web page from another site.
     is_relayed: bool,
 }
 
@@ -277,16 +277,16 @@ impl PendingConnection<'_> {
         let hello = self.layered.read_hello().await?;
         let (connection, loaded) = tls.connection(client_hello::max_record_content(&hello))?;
         match self.layered.handshake(connection.into(), &hello).await {
-            Err(HandshakeError::Tls(error)) => return Err(AcceptError::of_tls(take_refused_name(), error)),
+            Err(HandshakeError::Tls(error)) => return Err(AcceptError::from_tls_error(take_refused_name(), error)),
             done => done?,
         }
         let Some(connection) = self.layered.layers.tls() else { return Ok(()) };
-        let name = || certificate::shown_name(connection.peer_certificates()?.first()?);
-        self.tls = Some(tls.info(connection, &loaded).map_err(|error| AcceptError::of_tls(name(), error))?);
+        let name = || certificate::display_name(connection.peer_certificates()?.first()?);
+        self.tls = Some(tls.info(connection, &loaded).map_err(|error| AcceptError::from_tls_error(name(), error))?);
         Ok(())
     }
 
-    /// The first byte above the layers that there are so far.
+    /// Returns the first decoded byte from the layers that are established so far.
     async fn read_first_byte(&mut self) -> Result<u8, AcceptError> {
         while self.layered.layers.inbox().is_empty() {
             self.layered.receive_more().await?;
@@ -294,7 +294,7 @@ impl PendingConnection<'_> {
         Ok(self.layered.layers.inbox()[0])
     }
 
-    /// Distinguishes MQTT and HTTP. Returns whether it has become a WebSocket.
+    /// Distinguishes MQTT from HTTP. Returns whether the connection was upgraded to a WebSocket.
     async fn detect_protocol(&mut self, first: u8) -> Result<bool, AcceptError> {
         let first = if self.layered.layers.tls().is_some() { self.read_first_byte().await? } else { first };
         if first.is_ascii_alphabetic() {
@@ -316,8 +316,8 @@ impl PendingConnection<'_> {
             (_, true, true) => TransportKind::SecureWebSocket,
             (_, true, false) => TransportKind::Tls,
             (_, false, true) => TransportKind::WebSocket,
-            (Raw::Tcp(_), false, false) => TransportKind::Tcp,
-            (Raw::Unix(_), false, false) => TransportKind::Unix,
+            (RawSocket::Tcp(_), false, false) => TransportKind::Tcp,
+            (RawSocket::Unix(_), false, false) => TransportKind::Unix,
         };
         let socket = if encrypted || websocket {
             Socket::layered(raw, layers)
@@ -350,9 +350,9 @@ impl PendingConnection<'_> {
         }
     }
 
-    /// A trusted proxy can also report the client's address in HTTP headers. Each proxy adds the address that it was
-    /// called from, so the client is the last one that is no trusted proxy itself. What stands before it is the client's
-    /// own word.
+    /// Takes the client's address from the `X-Forwarded-For` header of a trusted proxy. Each proxy appends the address
+    /// of its peer, so the client is the last entry that is not a trusted proxy. Earlier entries come from the client
+    /// and cannot be trusted.
     fn apply_forwarded_addresses(&mut self, hops: &[Option<IpAddr>]) {
         if self.options.proxy_protocol || !self.options.trusts_proxy(&self.direct) {
             return;

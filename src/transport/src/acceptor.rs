@@ -6,8 +6,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// More connections than wait at a socket: its backlog has 16 bits.
-const MAX_WAITING: usize = 1 << 16;
+/// An upper bound for the pending connections of a socket, whose backlog is a 16-bit number.
+const MAX_PENDING_CONNECTIONS: usize = 1 << 16;
 
 /// A listening socket that is not yet registered with a runtime.
 #[derive(Debug)]
@@ -19,26 +19,26 @@ pub enum Bound {
 }
 
 impl Bound {
-    /// Takes an address. Other sockets of this process may share it.
+    /// Binds a TCP address without listening. Other sockets of this process may share the address.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the address cannot be bound.
     pub fn tcp(address: SocketAddr) -> io::Result<Self> {
         net::bind_only(address, true).map(Self::Tcp)
     }
 
-    /// Makes a Unix socket, whose file gets the permissions `mode`.
+    /// Binds a Unix socket, whose file gets the permissions `mode`.
     ///
     /// # Errors
-    /// When another process listens there, the path is something else, or the system refuses.
+    /// When another process listens at `path`, the path is not a socket, or a system call fails.
     pub fn unix(path: &Path, mode: u32) -> io::Result<Self> {
         net::bind_unix(path, mode).map(Self::Unix)
     }
 
-    /// Lets connections arrive. Until then they are refused, so that clients try another node.
+    /// Starts listening. Until then, connections are refused, so that clients try another node.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the system call fails.
     pub fn listen(&self, backlog: u16) -> io::Result<()> {
         match self {
             Self::Tcp(socket) => net::listen(socket, backlog.into()),
@@ -55,10 +55,10 @@ impl Bound {
         }
     }
 
-    /// Another handle of the same socket, for addresses that cannot be shared otherwise.
+    /// Duplicates the socket handle, for addresses that cannot be shared with `SO_REUSEPORT`.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the file descriptor cannot be duplicated.
     pub fn try_clone(&self) -> io::Result<Self> {
         match self {
             Self::Tcp(socket) => socket.try_clone().map(Self::Tcp),
@@ -66,8 +66,8 @@ impl Bound {
         }
     }
 
-    /// Accepts a connection for this thread's runtime, if one waits.
-    fn accept_waiting(&self) -> io::Result<NewSocket> {
+    /// Accepts a pending connection without blocking, and registers it with this thread's runtime.
+    fn accept_pending(&self) -> io::Result<NewSocket> {
         match self {
             Self::Tcp(socket) => {
                 let (stream, address) = socket.accept()?;
@@ -85,7 +85,7 @@ impl Bound {
     /// Registers the socket with this thread's runtime.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the registration fails.
     pub fn start(self) -> io::Result<Acceptor> {
         match self {
             Self::Tcp(socket) => TcpListener::from_std(socket).map(Acceptor::Tcp),
@@ -118,7 +118,7 @@ impl Acceptor {
     /// Accepts the next connection.
     ///
     /// # Errors
-    /// When the system refuses, for example without free file descriptors.
+    /// When the system call fails, for example because no file descriptor is free.
     pub async fn accept(&self) -> io::Result<NewSocket> {
         match self {
             Self::Tcp(socket) => socket.accept().await.map(|(stream, address)| NewSocket::Tcp(stream, address)),
@@ -126,21 +126,21 @@ impl Acceptor {
         }
     }
 
-    /// Closes it, and returns the connections that wait to be accepted, which the system would reset.
+    /// Closes the socket. Returns the pending connections, which the kernel would otherwise reset.
     #[must_use]
     pub fn close(self) -> Vec<NewSocket> {
-        // The system is asked, since the runtime may not have heard of the last ones.
+        // Accept directly from the kernel, because the runtime may not have been notified of the latest connections.
         let bound = match self {
             Self::Tcp(socket) => socket.into_std().map(Bound::Tcp),
             Self::Unix(socket) => socket.into_std().map(Bound::Unix),
         };
         let Ok(bound) = bound else { return Vec::new() };
-        std::iter::from_fn(|| bound.accept_waiting().ok()).take(MAX_WAITING).collect()
+        std::iter::from_fn(|| bound.accept_pending().ok()).take(MAX_PENDING_CONNECTIONS).collect()
     }
 }
 
 impl NewSocket {
-    /// Whether our end of it is a loopback address or a Unix socket.
+    /// Whether the local end of the connection is a loopback address or a Unix socket.
     #[must_use]
     pub fn has_local_end(&self) -> bool {
         match self {

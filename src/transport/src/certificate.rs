@@ -15,18 +15,18 @@ pub struct CertificateSummary {
     pub issuer: String,
     /// Alternative names: hosts, addresses and others.
     pub names: Vec<String>,
-    /// Start of its validity.
+    /// The start of the validity period.
     pub valid_from: Wall,
-    /// End of its validity.
+    /// The end of the validity period.
     pub valid_until: Wall,
-    /// Whether it may sign other certificates.
+    /// Whether this is a CA certificate.
     pub is_authority: bool,
 }
 
 /// Summarizes a certificate.
 ///
 /// # Errors
-/// When it cannot be parsed.
+/// When the certificate cannot be parsed.
 pub fn summarize(der: &CertificateDer<'_>) -> Result<CertificateSummary, String> {
     let certificate = parse(der)?;
     Ok(CertificateSummary {
@@ -61,14 +61,14 @@ pub(super) fn expiry_and_hosts(der: &CertificateDer<'_>) -> Result<(Wall, Vec<St
     Ok((until, names(&certificate).into_iter().map(|name| name.to_ascii_lowercase()).collect()))
 }
 
-/// Adds to a single certificate the `authorities` between it and its root, as OpenSSL does. A peer that knows only the root
-/// needs them.
+/// Completes a chain that has only a leaf certificate with intermediates from `authorities`, as OpenSSL does. A peer
+/// that knows only the root needs them.
 pub(super) fn complete_chain(chain: &mut Vec<CertificateDer<'static>>, authorities: &[CertificateDer<'static>]) {
     let [leaf] = &chain[..] else { return };
     let Ok(mut wanted) = parse(leaf).map(|leaf| leaf.issuer().as_raw().to_vec()) else { return };
     let mut unused: Vec<_> = authorities.iter().filter_map(|der| Some((der, parse(der).ok()?))).collect();
     unused.retain(|(_, authority)| authority.subject() != authority.issuer());
-    // Of an authority that was renewed, the newest comes first.
+    // If a CA certificate was renewed, prefer the one that expires last.
     unused.sort_by_key(|(_, authority)| std::cmp::Reverse(authority.validity().not_after));
     while let Some(at) = unused.iter().position(|(_, authority)| authority.subject().as_raw() == wanted) {
         let (der, authority) = unused.remove(at);
@@ -79,9 +79,9 @@ pub(super) fn complete_chain(chain: &mut Vec<CertificateDer<'static>>, authoriti
 
 /// The names that a server certificate may have.
 pub(super) struct ServerNames {
-    /// Whether it has alternative names, which then count alone.
+    /// Whether the certificate has subject alternative names, in which case the common name is ignored.
     pub(super) has_alternative: bool,
-    /// The common name of its subject.
+    /// The subject's common name.
     pub(super) common: Option<String>,
     /// The alternative names.
     alternatives: Vec<String>,
@@ -96,8 +96,9 @@ pub(super) fn server_names(der: &CertificateDer<'_>) -> Result<ServerNames, Stri
 }
 
 impl ServerNames {
-    /// The wildcard that would cover `name`, if it stood for more than a single label: none does (RFC 6125 section 7.2).
-    pub(super) fn too_wide_wildcard(&self, name: &str) -> Option<&str> {
+    /// Finds a wildcard that would cover `name` but is invalid, because only one label follows it (RFC 6125 section
+    /// 7.2).
+    pub(super) fn overly_broad_wildcard(&self, name: &str) -> Option<&str> {
         let (_, parent) = name.split_once('.')?;
         let covers = |wildcard: &&String| {
             !parent.contains('.') && wildcard.strip_prefix("*.").is_some_and(|tail| tail.eq_ignore_ascii_case(parent))
@@ -106,8 +107,8 @@ impl ServerNames {
     }
 }
 
-/// Whether a common name is that of the server `name`. A wildcard stands for one label (RFC 6125 section 6.4.3).
-pub(super) fn is_name_of(common: &str, name: &str) -> bool {
+/// Whether a common name matches the server `name`. A wildcard matches one label (RFC 6125 section 6.4.3).
+pub(super) fn common_name_matches(common: &str, name: &str) -> bool {
     let (common, name) = (common.to_ascii_lowercase(), name.to_ascii_lowercase());
     let is_below = |tail: &str| {
         let rest = name.split_once('.').map(|(_, rest)| rest);
@@ -146,7 +147,7 @@ pub(super) fn end_point_hash(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
 /// The alternative names.
 fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let of = |name: &GeneralName<'_>| match name {
+    let convert = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => Some((*name).to_owned()),
         GeneralName::IPAddress([a, b, c, d]) => Some(std::net::Ipv4Addr::new(*a, *b, *c, *d).to_string()),
         GeneralName::IPAddress(bytes) => {
@@ -154,7 +155,7 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
         }
         _ => None,
     };
-    extension.value.general_names.iter().filter_map(of).collect()
+    extension.value.general_names.iter().filter_map(convert).collect()
 }
 
 /// The user name in a client certificate.
@@ -170,15 +171,15 @@ pub(super) fn user_name(der: &CertificateDer<'_>, which: CertificateUser) -> Opt
     }
 }
 
-/// The name by which an operator knows a client certificate. Nothing has checked it.
-pub(super) fn shown_name(der: &CertificateDer<'_>) -> Option<String> {
-    /// The longest common name (RFC 5280 appendix A.1).
+/// The name of a client certificate for log messages. The certificate may be unverified.
+pub(super) fn display_name(der: &CertificateDer<'_>) -> Option<String> {
+    /// The maximum length of a common name (RFC 5280 appendix A.1).
     const MAX_CHARACTERS: usize = 64;
     let name = user_name(der, CertificateUser::CommonName).or_else(|| user_name(der, CertificateUser::AlternativeName));
     name.map(|name| name.chars().take(MAX_CHARACTERS).collect())
 }
 
-/// How a revocation list would refer to this certificate, and when it expires.
+/// The certificate's issuer and serial number, which identify it in a revocation list, and its expiry time.
 pub(super) fn id_and_expiry(der: &CertificateDer<'_>) -> Option<(CertificateId, Wall)> {
     let certificate = parse(der).ok()?;
     let (issuer, serial) = (certificate.issuer().as_raw().to_vec(), certificate.raw_serial().to_vec());
@@ -188,11 +189,11 @@ pub(super) fn id_and_expiry(der: &CertificateDer<'_>) -> Option<(CertificateId, 
 /// The certificates that a list revokes.
 pub(super) fn revoked_ids(list: &CertificateRevocationList<'_>) -> Vec<CertificateId> {
     let issuer = list.issuer().as_raw().to_vec();
-    let of = |entry: &x509_parser::revocation_list::RevokedCertificate<'_>| CertificateId {
+    let convert = |entry: &x509_parser::revocation_list::RevokedCertificate<'_>| CertificateId {
         issuer: issuer.clone(),
         serial: entry.raw_serial().to_vec(),
     };
-    list.iter_revoked_certificates().map(of).collect()
+    list.iter_revoked_certificates().map(convert).collect()
 }
 
 /// The public key in a certificate, with its algorithm.

@@ -22,7 +22,7 @@ impl ClientAddress {
         }
     }
 
-    /// Whether it is an address of this machine alone.
+    /// Whether this is a loopback address or a Unix socket.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.ip().is_none_or(|ip| ip.to_canonical().is_loopback())
@@ -54,7 +54,7 @@ pub enum TransportKind {
 }
 
 impl TransportKind {
-    /// Its name in logs, metrics and the API.
+    /// The transport's name in logs, metrics and the API.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

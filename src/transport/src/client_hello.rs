@@ -1,4 +1,4 @@
-//! What the TLS library does not tell about a client's first message: the size of records that the client can take.
+//! Reads the client's record size limit from the ClientHello, because rustls does not expose it.
 
 /// Bytes of a record's header.
 const RECORD_HEADER: usize = 5;
@@ -8,7 +8,7 @@ const MAX_RECORD_BYTES: usize = RECORD_HEADER + (1 << 14);
 const MAX_FRAGMENT_LENGTH: u16 = 1;
 const RECORD_SIZE_LIMIT: u16 = 28;
 
-/// How many more bytes the first record of a connection has, if `bytes` were received of it.
+/// The number of bytes that the first TLS record still lacks, given the `bytes` received so far.
 pub(super) fn missing_bytes(bytes: &[u8]) -> usize {
     let length = match bytes {
         [_, _, _, high, low, ..] => RECORD_HEADER + usize::from(u16::from_be_bytes([*high, *low])),
@@ -17,23 +17,24 @@ pub(super) fn missing_bytes(bytes: &[u8]) -> usize {
     length.min(MAX_RECORD_BYTES).saturating_sub(bytes.len())
 }
 
-/// The most bytes of content that the client wants in a record. `None`: it does not say, or this is no ClientHello.
+/// The maximum record content size that the client requests. `None` if it sets no limit, or if this is not a
+/// ClientHello.
 pub(super) fn max_record_content(record: &[u8]) -> Option<usize> {
     // The headers of record and message, the version, and the random bytes.
     let (head, mut rest) = record.split_at_checked(RECORD_HEADER + 4 + 2 + 32)?;
     if head[0] != 22 || head[RECORD_HEADER] != 1 {
         return None;
     }
-    // The session, the cipher suites, and the compression methods.
-    for bytes_of_length in [1, 2, 1] {
-        take(&mut rest, bytes_of_length)?;
+    // Skip the session ID, the cipher suites and the compression methods.
+    for prefix_bytes in [1, 2, 1] {
+        take_field(&mut rest, prefix_bytes)?;
     }
-    let mut extensions = take(&mut rest, 2)?;
+    let mut extensions = take_field(&mut rest, 2)?;
     while let [high, low, later @ ..] = extensions {
         extensions = later;
-        match (u16::from_be_bytes([*high, *low]), take(&mut extensions, 2)?) {
+        match (u16::from_be_bytes([*high, *low]), take_field(&mut extensions, 2)?) {
             (MAX_FRAGMENT_LENGTH, [code @ 1..=4]) => return Some(256 << code),
-            // One byte of it is the type of the content, with TLS 1.3.
+            // In TLS 1.3, the limit includes one byte for the content type.
             (RECORD_SIZE_LIMIT, [high, low]) => {
                 let limit = usize::from(u16::from_be_bytes([*high, *low]));
                 return (limit >= 64).then_some(limit - 1);
@@ -44,9 +45,9 @@ pub(super) fn max_record_content(record: &[u8]) -> Option<usize> {
     None
 }
 
-/// Takes a field that begins with its length.
-fn take<'b>(rest: &mut &'b [u8], bytes_of_length: usize) -> Option<&'b [u8]> {
-    let (length, later) = rest.split_at_checked(bytes_of_length)?;
+/// Splits a length-prefixed field off the front of `rest`.
+fn take_field<'b>(rest: &mut &'b [u8], prefix_bytes: usize) -> Option<&'b [u8]> {
+    let (length, later) = rest.split_at_checked(prefix_bytes)?;
     let length = length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
     let (field, later) = later.split_at_checked(length)?;
     *rest = later;
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_records_is_found() {
+    fn the_record_size_limit_is_parsed() {
         for (extensions, expected) in [
             (&[][..], None),
             (&[0, 23, 0, 0][..], None),

@@ -1,7 +1,7 @@
 //! Verifies the certificates of clients.
 //!
-//! The TLS library does it. What it refuses for its form alone, as certificates of X.509 version 1, is verified by
-//! `chain`; and so are revocation lists of version 1, which it does not read.
+//! rustls does most of the verification. Certificates that it rejects only because of their format, such as X.509
+//! version 1, are verified by `chain`. This module checks version 1 revocation lists (CRLs), which rustls cannot parse.
 
 use super::certificate;
 use super::chain::{self, ChainVerifier, Purpose, Signed};
@@ -22,37 +22,37 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
 
 thread_local! {
-    /// The library keeps nothing of a certificate that is refused, and its errors have no room for a name.
+    /// The name in the last rejected certificate. rustls discards that certificate, and its errors cannot carry a name.
     static REFUSED_NAME: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// The name in the certificate that this thread has just refused. To be called before anything is waited for.
+/// The name in the certificate that this thread has just rejected. Must be called before the next `await`.
 pub(super) fn take_refused_name() -> Option<String> {
     REFUSED_NAME.take()
 }
 
-/// How the certificates of a listener's clients are verified.
+/// Verifies the client certificates of one listener.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    /// The library's part, which knows the revocation lists of version 2. `None`: no authority is trusted, but single
-    /// certificates are.
-    library: Option<Arc<dyn ClientCertVerifier>>,
+    /// The rustls verifier, which has the version 2 CRLs. `None` if only individual certificates are trusted, and no
+    /// CA.
+    rustls_verifier: Option<Arc<dyn ClientCertVerifier>>,
     is_required: bool,
     hints: Vec<DistinguishedName>,
     trusted: Vec<CertificateDer<'static>>,
-    /// The authorities among them.
+    /// The CAs among the trusted certificates.
     roots: Arc<RootCertStore>,
-    /// What all lists revoke.
+    /// The certificates that any CRL revokes.
     pub(super) revoked: HashSet<CertificateId>,
-    /// When the first list ends: its authority has promised another one by then.
-    pub(super) lists_end: Option<Wall>,
-    /// The issuer of a list that no known authority has signed.
-    pub(super) foreign_list: Option<String>,
+    /// The earliest `nextUpdate` time of the CRLs.
+    pub(super) crl_expiry: Option<Wall>,
+    /// The issuer of a CRL that no known CA has signed.
+    pub(super) unknown_crl_issuer: Option<String>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ClientVerifier {
-    /// The verifier for these settings, if clients may have certificates. `intermediates` may have signed lists too.
+    /// Creates the verifier, or returns `None` without `client_ca`. CRLs may also be signed by `intermediates`.
     pub(super) fn new(
         settings: &TlsSettings,
         intermediates: &[CertificateDer<'static>],
@@ -62,21 +62,30 @@ impl ClientVerifier {
         let provider = nightjar_crypto::tls_provider();
         let algorithms = provider.signature_verification_algorithms;
         let read = |path| RevocationLists::read(path, &[&trusted[..], intermediates].concat(), &algorithms);
-        let RevocationLists { revoked, end: lists_end, foreign: foreign_list, for_library } =
+        let RevocationLists { revoked, expiry: crl_expiry, unknown_issuer: unknown_crl_issuer, for_rustls } =
             settings.crl.as_deref().map(read).transpose()?.unwrap_or_default();
         remove_revoked_authorities(&mut trusted, &revoked, &algorithms);
         let roots = Arc::new(chain::authorities(&trusted).map_err(|error| problem("client_ca", ca_path, error))?);
         let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
-        if !for_library.is_empty() {
-            // Not every authority has a list. Those that are revoked are left out before the library sees them.
+        if !for_rustls.is_empty() {
+            // Not every CA has a CRL. Revoked CAs are removed before rustls sees the chain.
             builder =
-                builder.with_crls(for_library).only_check_end_entity_revocation().allow_unknown_revocation_status();
+                builder.with_crls(for_rustls).only_check_end_entity_revocation().allow_unknown_revocation_status();
         }
-        let library = builder.build().map_err(|error| problem("client_ca", ca_path, error));
-        let library = if roots.is_empty() { None } else { Some(library?) };
+        let rustls_verifier = builder.build().map_err(|error| problem("client_ca", ca_path, error));
+        let rustls_verifier = if roots.is_empty() { None } else { Some(rustls_verifier?) };
         let (is_required, hints) = (settings.client_required, roots.subjects());
-        let verifier =
-            Self { library, is_required, hints, trusted, roots, revoked, lists_end, foreign_list, algorithms };
+        let verifier = Self {
+            rustls_verifier,
+            is_required,
+            hints,
+            trusted,
+            roots,
+            revoked,
+            crl_expiry,
+            unknown_crl_issuer,
+            algorithms,
+        };
         Ok(Some(Arc::new(verifier)))
     }
 
@@ -85,7 +94,8 @@ impl ClientVerifier {
         self.trusted.iter().cloned().collect()
     }
 
-    /// Those of `others` by which `leaf` is valid now. Clients also send some that nothing needs, expired ones too.
+    /// The certificates in `others` that form the valid chain for `leaf`. Clients may also send unneeded or expired
+    /// ones.
     pub(super) fn path(
         &self,
         leaf: &CertificateDer<'_>,
@@ -96,20 +106,20 @@ impl ClientVerifier {
             return Ok(Vec::new());
         }
         let others = self.without_revoked(others);
-        let by_library = || {
+        let verify_with_webpki = || {
             let (leaf, usage) = (webpki::EndEntityCert::try_from(leaf).ok()?, webpki::KeyUsage::client_auth());
             let path = leaf.verify_for_usage(self.algorithms.all, &self.roots.roots, &others, now, usage, None, None);
-            Some(path.ok()?.intermediate_certificates().map(|one| one.der().into_owned()).collect())
+            Some(path.ok()?.intermediate_certificates().map(|certificate| certificate.der().into_owned()).collect())
         };
-        by_library().map_or_else(|| Ok(self.for_old_forms(now).path(leaf, &others)?), Ok)
+        verify_with_webpki().map_or_else(|| Ok(self.fallback_verifier(now).path(leaf, &others)?), Ok)
     }
 
-    fn for_old_forms(&self, now: UnixTime) -> ChainVerifier<'_> {
+    fn fallback_verifier(&self, now: UnixTime) -> ChainVerifier<'_> {
         ChainVerifier { trusted: &self.trusted, purpose: Purpose::Client, now, algorithms: self.algorithms }
     }
 
     fn without_revoked<'c>(&self, all: &[CertificateDer<'c>]) -> Vec<CertificateDer<'c>> {
-        all.iter().filter(|one| !is_revoked(one, &self.revoked)).cloned().collect()
+        all.iter().filter(|certificate| !is_revoked(certificate, &self.revoked)).cloned().collect()
     }
 
     fn verify(
@@ -119,14 +129,14 @@ impl ClientVerifier {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let others = self.without_revoked(sent);
-        let verified = match &self.library {
-            Some(library) => library.verify_client_cert(leaf, &others, now),
+        let verified = match &self.rustls_verifier {
+            Some(rustls_verifier) => rustls_verifier.verify_client_cert(leaf, &others, now),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         match verified {
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::UnknownIssuer)) => {
                 let why = |error| if others.len() < sent.len() { CertificateError::Revoked } else { error };
-                self.for_old_forms(now).verify(leaf, &others).map_err(why)?;
+                self.fallback_verifier(now).verify(leaf, &others).map_err(why)?;
             }
             verified => {
                 verified?;
@@ -143,7 +153,7 @@ fn is_revoked(der: &CertificateDer<'_>, revoked: &HashSet<CertificateId>) -> boo
     !revoked.is_empty() && certificate::id_and_expiry(der).is_some_and(|(id, _)| revoked.contains(&id))
 }
 
-/// Takes trust from the authorities that a list revokes, and from what they have signed.
+/// Removes revoked CAs from `trusted`, together with all certificates that they have signed, directly or indirectly.
 fn remove_revoked_authorities(
     trusted: &mut Vec<CertificateDer<'static>>,
     revoked: &HashSet<CertificateId>,
@@ -152,13 +162,13 @@ fn remove_revoked_authorities(
     let is_authority = |der: &CertificateDer<'_>| certificate::summarize(der).is_ok_and(|found| found.is_authority);
     let mut removed: Vec<_> = trusted.extract_if(.., |der| is_revoked(der, revoked) && is_authority(der)).collect();
     while !removed.is_empty() {
-        let is_below = |der: &mut CertificateDer<'static>| {
+        let is_issued_by_removed = |der: &mut CertificateDer<'static>| {
             X509Certificate::from_der(der).is_ok_and(|(_, parsed)| {
                 let (content, signature) = (parsed.tbs_certificate.as_ref(), &parsed.signature_value.data);
                 is_signed(&Signed { der, content, signature }, parsed.issuer().as_raw(), &removed, algorithms)
             })
         };
-        removed = trusted.extract_if(.., is_below).collect();
+        removed = trusted.extract_if(.., is_issued_by_removed).collect();
     }
 }
 
@@ -177,7 +187,7 @@ impl ClientCertVerifier for ClientVerifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.verify(leaf, others, now).inspect_err(|_| REFUSED_NAME.set(certificate::shown_name(leaf)))?;
+        self.verify(leaf, others, now).inspect_err(|_| REFUSED_NAME.set(certificate::display_name(leaf)))?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -208,12 +218,12 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Default)]
 struct RevocationLists {
     revoked: HashSet<CertificateId>,
-    /// When the first of them ends.
-    end: Option<Wall>,
-    /// The issuer of one that no known authority has signed.
-    foreign: Option<String>,
-    /// Those of version 2.
-    for_library: Vec<CertificateRevocationListDer<'static>>,
+    /// The earliest `nextUpdate` time.
+    expiry: Option<Wall>,
+    /// The issuer of a CRL that no known CA has signed.
+    unknown_issuer: Option<String>,
+    /// The version 2 CRLs, which rustls can check.
+    for_rustls: Vec<CertificateRevocationListDer<'static>>,
 }
 
 impl RevocationLists {
@@ -228,15 +238,15 @@ impl RevocationLists {
         if lists.is_empty() {
             return Err(problem("crl", path, "expected a CRL in PEM, found none"));
         }
-        let (mut revoked, mut end, mut for_library) = (HashSet::new(), None::<Wall>, Vec::new());
-        let mut foreign = None;
+        let (mut revoked, mut expiry, mut for_rustls) = (HashSet::new(), None::<Wall>, Vec::new());
+        let mut unknown_issuer = None;
         for der in lists {
             let (_, list) = CertificateRevocationList::from_der(&der)
                 .map_err(|error| problem("crl", path, format!("not a CRL: {error}")))?;
             revoked.extend(certificate::revoked_ids(&list));
             if let Some(next) = list.next_update() {
                 let next = Wall(u64::try_from(next.timestamp()).unwrap_or_default() * 1000);
-                end = Some(end.map_or(next, |before| before.min(next)));
+                expiry = Some(expiry.map_or(next, |before| before.min(next)));
             }
             let signed =
                 Signed { der: &der, content: list.tbs_cert_list.as_ref(), signature: &list.signature_value.data };
@@ -245,19 +255,19 @@ impl RevocationLists {
                     let text = format!("no certificate in client_ca has signed the CRL issued by {}", list.issuer());
                     return Err(problem("crl", path, text));
                 }
-                // It may be that of an authority which clients send, and then the library checks it.
-                foreign = Some(list.issuer().to_string());
+                // The issuer may be an intermediate CA that clients send. rustls then checks the CRL.
+                unknown_issuer = Some(list.issuer().to_string());
             }
             if list.version().is_some() {
                 drop(list);
-                for_library.push(der);
+                for_rustls.push(der);
             }
         }
-        Ok(Self { revoked, end, foreign, for_library })
+        Ok(Self { revoked, expiry, unknown_issuer, for_rustls })
     }
 }
 
-/// Whether one of `authorities` is that `issuer`, and has signed it.
+/// Whether a certificate in `authorities` has the subject `issuer` and has signed `signed`.
 fn is_signed(
     signed: &Signed<'_>,
     issuer: &[u8],
@@ -275,8 +285,8 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// An authority, two certificates of version 1 that it has signed, and its list of version 1, which revokes the second.
-    /// openssl has made them with its defaults.
+    /// A CA, two version 1 certificates that it has signed, and its version 1 CRL, which revokes the second
+    /// certificate. They were created with the defaults of openssl.
     const FILE: &str = include_str!("chain/revocation.pem");
 
     fn settings(folder: &Path, crl: Option<&str>, authority: &CertificateDer<'_>) -> TlsSettings {
@@ -293,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_and_lists_of_version_1_are_known() {
+    fn version_1_certificates_and_crls_are_supported() {
         let all: Vec<_> = CertificateDer::pem_slice_iter(FILE.as_bytes()).map(Result::unwrap).collect();
         let [authority, valid, revoked] = &all[..] else { panic!("three certificates") };
         let now = UnixTime::since_unix_epoch(Duration::from_secs(1_893_456_000));

@@ -35,7 +35,7 @@ const HKDF_INFO: &[u8] = b"ed25519 ca key v1";
 
 const MIN_LENGTH: usize = 32;
 const MAX_LENGTH: usize = 1024;
-/// A rotation needs two. Each further secret can add a signature check to a handshake.
+/// A rotation needs two secrets. Each further secret can add a signature check to a handshake.
 const MAX_SECRETS: usize = 8;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// With these limits, fewer than one in 100 million results of `openssl rand -hex 32` is refused.

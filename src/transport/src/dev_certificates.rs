@@ -63,7 +63,7 @@ impl Authority {
     /// Loads any authority from the PEM of its certificate and its PKCS #8 key.
     ///
     /// # Errors
-    /// With the reason why it cannot issue certificates.
+    /// Returns the reason why the authority cannot issue certificates.
     #[doc(hidden)]
     pub fn from_pem(certificate: String, key: &str, now: Wall) -> Result<Self, String> {
         let expected = "expected an unencrypted PKCS #8 key: convert it with `openssl pkcs8 -topk8 -nocrypt`";
@@ -82,7 +82,7 @@ impl Authority {
     /// Returns a revocation list with the entries of `list` and with `certificate`. All three are PEM.
     ///
     /// # Errors
-    /// If one cannot be read, or this authority has not issued the certificate.
+    /// If an input cannot be parsed, or this authority has not issued the certificate.
     #[doc(hidden)]
     pub fn revoke(&self, list: Option<&str>, certificate: &str) -> Result<String, String> {
         let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| "expected a PEM certificate");
@@ -100,7 +100,8 @@ impl Authority {
             list.verify_signature(own.public_key()).map_err(|_| invalid)?;
             serials.extend(list.iter_revoked_certificates().map(|entry| entry.raw_serial().to_vec()));
         }
-        self.list_of(serials.iter().map(|serial| SerialNumber::from_slice(serial))).map_err(|error| error.to_string())
+        self.sign_revocation_list(serials.iter().map(|serial| SerialNumber::from_slice(serial)))
+            .map_err(|error| error.to_string())
     }
 
     /// The authority's own certificate as PEM.
@@ -144,7 +145,7 @@ impl Authority {
     fn sign(&self, mut params: CertificateParams, usages: &[ExtendedKeyUsagePurpose]) -> Result<Signed, Error> {
         let mut serial = [0; 16];
         entropy::fill(&mut serial);
-        // Positive, and always of the same length.
+        // Make the serial number positive, with a fixed length.
         serial[0] = serial[0] & 0x7f | 0x40;
         let serial = SerialNumber::from_slice(&serial);
         params.serial_number = Some(serial.clone());
@@ -159,12 +160,12 @@ impl Authority {
     /// Creates a revocation list as PEM.
     ///
     /// # Errors
-    /// When it cannot be signed.
+    /// When the list cannot be signed.
     pub fn revocations(&self, revoked: &[&Signed]) -> Result<String, Error> {
-        self.list_of(revoked.iter().map(|signed| signed.serial.clone()))
+        self.sign_revocation_list(revoked.iter().map(|signed| signed.serial.clone()))
     }
 
-    fn list_of(&self, serials: impl Iterator<Item = SerialNumber>) -> Result<String, Error> {
+    fn sign_revocation_list(&self, serials: impl Iterator<Item = SerialNumber>) -> Result<String, Error> {
         let (today, later) = (date(self.now, 0), date(self.now, VALID_DAYS));
         let revoke = |serial_number| RevokedCertParams {
             serial_number,

@@ -1,8 +1,8 @@
 //! Connects to a remote broker: the counterpart of `accept`.
 
 use super::dial_tls::DialTls;
-use super::socket::{Raw, Socket};
-use super::wrapping::{HandshakeError, LayeredHandshake};
+use super::handshake::{HandshakeError, LayeredHandshake};
+use super::socket::{RawSocket, Socket};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_platform::entropy;
@@ -12,7 +12,7 @@ use rustls_pki_types::ServerName;
 use std::io;
 use tungstenite::protocol::Role;
 
-/// Bytes that the system may hold back: enough for fast lines, and sent within seconds on slow ones.
+/// The limit for unsent data in the kernel. It is enough for fast links, and drains within seconds on slow links.
 const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 /// Limits for the head of an HTTP response.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
@@ -55,7 +55,7 @@ pub enum DialError {
     WebSocket(String),
 }
 
-/// The error in its own words where the verifier of a bridge has refused a certificate.
+/// Describes a TLS error, with advice for common causes. Messages from [`DialTls`]'s verifier are shown unchanged.
 fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::Other(why)) => why.0.to_string(),
@@ -83,7 +83,7 @@ impl From<HandshakeError> for DialError {
     }
 }
 
-/// Connects to `target`. The caller limits the time.
+/// Connects to `target`. The caller must apply a timeout.
 ///
 /// # Errors
 /// When a handshake fails.
@@ -92,7 +92,7 @@ pub async fn dial(target: &Target) -> Result<Socket, DialError> {
 }
 
 /// Like [`dial`], for protocols that negotiate TLS on the TCP connection first. `negotiate` must read no more than its
-/// own response, so that no unencrypted bytes pass for encrypted ones.
+/// own response, so that unencrypted bytes are never treated as encrypted.
 ///
 /// # Errors
 /// When `negotiate` or a handshake fails.
@@ -114,7 +114,7 @@ async fn connect(target: &Target) -> io::Result<net::TcpStream> {
 }
 
 async fn handshake(stream: net::TcpStream, target: &Target) -> Result<Socket, DialError> {
-    let raw = Raw::Tcp(stream);
+    let raw = RawSocket::Tcp(stream);
     if target.tls.is_none() && target.path.is_none() {
         return Ok(Socket::plain(raw));
     }

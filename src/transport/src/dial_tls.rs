@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// TLS settings of a bridge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DialTlsSettings {
-    /// File with the trusted authorities; `None` for those of the system.
+    /// The file with the trusted CAs, or `None` for the system trust store.
     pub ca: Option<PathBuf>,
     /// The client's certificate chain and its key.
     pub pair: Option<(PathBuf, PathBuf)>,
@@ -42,24 +42,24 @@ impl DialTls {
     /// Reads the files.
     ///
     /// # Errors
-    /// With the first file that cannot be used.
+    /// Returns the problem with the first unusable file.
     pub fn new(settings: &DialTlsSettings) -> Result<Self, TlsProblem> {
         let provider = nightjar_crypto::tls_provider();
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&rustls::version::TLS12, &rustls::version::TLS13])
             .map_err(|error| problem("ca", Path::new("TLS"), error))?;
-        let acceptance = if settings.insecure {
-            Acceptance::Any
+        let trust_policy = if settings.insecure {
+            TrustPolicy::Any
         } else if let Some(fingerprint) = settings.fingerprint {
-            Acceptance::Fingerprint(fingerprint)
+            TrustPolicy::Fingerprint(fingerprint)
         } else {
             let (roots, trusted) = load_roots(settings.ca.as_deref())?;
             let library = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
-            // It fails if there is no authority, but single certificates that are trusted.
+            // Building the verifier fails if only individual certificates are trusted, and no CA.
             let verifier = library.ok();
-            Acceptance::Authorities { verifier, trusted, common_name: settings.common_name }
+            TrustPolicy::Authorities { verifier, trusted, common_name: settings.common_name }
         };
-        let verifier = Arc::new(RemoteVerifier { acceptance, provider });
+        let verifier = Arc::new(RemoteVerifier { trust_policy, provider });
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
         let mut config = match &settings.pair {
             Some((chain_path, key_path)) => {
@@ -90,7 +90,7 @@ impl DialTls {
     }
 }
 
-/// The trusted authorities; the certificates of a file also as they are there.
+/// Loads the trusted CAs. For a CA file, also returns all of its certificates, including those that are not CAs.
 fn load_roots(ca: Option<&Path>) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), TlsProblem> {
     if let Some(path) = ca {
         let trusted = certificates("ca", path)?;
@@ -107,19 +107,19 @@ fn load_roots(ca: Option<&Path>) -> Result<(RootCertStore, Vec<CertificateDer<'s
     Ok((roots, Vec::new()))
 }
 
-/// How the certificate of a remote is verified. That the remote has the key of its certificate is checked in any case.
+/// Verifies the remote's certificate. In every mode, the remote must prove that it has the certificate's private key.
 #[derive(Debug)]
 struct RemoteVerifier {
-    acceptance: Acceptance,
+    trust_policy: TrustPolicy,
     provider: Arc<CryptoProvider>,
 }
 
 #[derive(Debug)]
-enum Acceptance {
+enum TrustPolicy {
     Any,
     /// Exactly the certificate with this SHA-256.
     Fingerprint([u8; 32]),
-    /// Whatever one of these authorities has signed for the remote's name.
+    /// Any certificate that one of these CAs has issued for the remote's name.
     Authorities {
         verifier: Option<Arc<WebPkiServerVerifier>>,
         trusted: Vec<CertificateDer<'static>>,
@@ -127,18 +127,18 @@ enum Acceptance {
     },
 }
 
-/// Why a certificate is refused, where the TLS library has no words for it.
+/// A reason for rejecting a certificate for which rustls has no error variant.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refused(String);
+struct RejectionReason(String);
 
-fn refused(why: String) -> rustls::Error {
-    CertificateError::Other(OtherError(Arc::new(Refused(why)))).into()
+fn rejection(why: String) -> rustls::Error {
+    CertificateError::Other(OtherError(Arc::new(RejectionReason(why)))).into()
 }
 
 impl RemoteVerifier {
-    /// Verifies a certificate that the TLS library refuses for its form, or for its name.
-    fn verify_form(
+    /// Verifies a certificate that rustls has rejected because of its format or its name.
+    fn verify_fallback(
         &self,
         (leaf, others): (&CertificateDer<'_>, &[CertificateDer<'_>]),
         (trusted, common_name): (&[CertificateDer<'static>], bool),
@@ -148,17 +148,17 @@ impl RemoteVerifier {
         let algorithms = self.provider.signature_verification_algorithms;
         let chain = ChainVerifier { trusted, purpose: Purpose::Server, now, algorithms }.verify(leaf, others);
         if chain.is_err() && certificate::is_self_issued(leaf) && !trusted.contains(leaf) {
-            return Err(refused(format!(
+            return Err(rejection(format!(
                 "the server certificate is self-signed: add it to `ca`, or set `fingerprint = \"{}\"`",
                 hex(&certificate::fingerprint(leaf))
             )));
         }
         chain?;
-        let names = certificate::server_names(leaf).map_err(refused)?;
+        let names = certificate::server_names(leaf).map_err(rejection)?;
         if names.has_alternative {
             let verified = verify_server_name(&ParsedCertificate::try_from(leaf)?, name);
-            return match names.too_wide_wildcard(&name.to_str()) {
-                Some(wildcard) if verified.is_err() => Err(refused(format!(
+            return match names.overly_broad_wildcard(&name.to_str()) {
+                Some(wildcard) if verified.is_err() => Err(rejection(format!(
                     "the server certificate is for {wildcard:?}, which matches no host: a wildcard must \
                      be followed by at least two labels; `fingerprint = \"{}\"` accepts it",
                     hex(&certificate::fingerprint(leaf))
@@ -168,11 +168,11 @@ impl RemoteVerifier {
         }
         let common = names.common.unwrap_or_default();
         let name = name.to_str();
-        if common_name && certificate::is_name_of(&common, &name) {
+        if common_name && certificate::common_name_matches(&common, &name) {
             return Ok(());
         }
         let fingerprint = hex(&certificate::fingerprint(leaf));
-        Err(refused(if common_name {
+        Err(rejection(if common_name {
             format!(
                 "the server certificate is for {common:?}, not for {name:?}; `fingerprint = \
                      \"{fingerprint}\"` accepts it"
@@ -195,18 +195,18 @@ impl ServerCertVerifier for RemoteVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        match &self.acceptance {
-            Acceptance::Any => {}
-            Acceptance::Fingerprint(wanted) => {
+        match &self.trust_policy {
+            TrustPolicy::Any => {}
+            TrustPolicy::Fingerprint(wanted) => {
                 let found = certificate::fingerprint(leaf);
                 if found != *wanted {
-                    return Err(refused(format!(
+                    return Err(rejection(format!(
                         "the server certificate has a different fingerprint: {}",
                         hex(&found)
                     )));
                 }
             }
-            Acceptance::Authorities { verifier, trusted, common_name } => {
+            TrustPolicy::Authorities { verifier, trusted, common_name } => {
                 let verified = match verifier {
                     Some(verifier) => verifier.verify_server_cert(leaf, others, name, ocsp, now),
                     None => Err(CertificateError::UnknownIssuer.into()),
@@ -217,7 +217,7 @@ impl ServerCertVerifier for RemoteVerifier {
                         | CertificateError::UnknownIssuer
                         | CertificateError::NotValidForName
                         | CertificateError::NotValidForNameContext { .. },
-                    )) => self.verify_form((leaf, others), (trusted, *common_name), name, now)?,
+                    )) => self.verify_fallback((leaf, others), (trusted, *common_name), name, now)?,
                     verified => return verified,
                 }
             }

@@ -19,7 +19,7 @@ pub(super) struct Framer {
 }
 
 impl Framer {
-    /// For a client, which masks its frames.
+    /// Creates a framer for a client, which masks its frames.
     pub(super) fn for_client() -> Self {
         Self { mask: Some([0; 4]), ..Self::default() }
     }
@@ -34,8 +34,8 @@ impl Framer {
         self.remaining > 0
     }
 
-    /// Appends `payload`, which continues the previous one, to `out` in frames. Returns how much of it was used. The
-    /// rest is the beginning of a packet whose length is not known yet.
+    /// Frames `payload`, which continues the stream of the previous call, and appends it to `out`. Returns the number
+    /// of bytes consumed. The rest is the start of a packet whose length is not known yet.
     pub(super) fn frame_payload(&mut self, payload: &[u8], out: &mut Vec<u8>) -> usize {
         let mut at = 0;
         while at < payload.len() {
@@ -86,7 +86,7 @@ fn write_header(length: usize, masked: bool, out: &mut Vec<u8>) {
 mod tests {
     use super::*;
 
-    /// A QoS 0 PUBLISH with so many bytes after its header.
+    /// A QoS 0 PUBLISH with `length` bytes after its fixed header.
     fn packet(length: usize) -> Vec<u8> {
         let mut packet = vec![0x30];
         let mut rest = length;

@@ -6,11 +6,11 @@ use base64::engine::general_purpose::STANDARD;
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
-/// Size limit for the head of a request. Browsers send a site's cookies along, which may be several of 4 KiB.
+/// Size limit for the request head. Browsers include the site's cookies, each of which may have 4 KiB.
 pub(super) const MAX_HEAD_BYTES: usize = 32 * 1024;
 /// Maximum number of header fields.
 const MAX_FIELDS: usize = 64;
-/// So many characters of a refused origin are logged.
+/// The maximum number of logged characters of a rejected origin.
 const MAX_SHOWN_ORIGIN: usize = 128;
 
 /// Accepted subprotocols in order of preference: the standard's, that of MQTT 3.1, and non-standard ones of other
@@ -27,15 +27,15 @@ const OTHER_PROXY_FIELDS: [&str; 2] = ["x-forwarded-host", "x-forwarded-proto"];
 pub(super) enum Request {
     /// The request is incomplete.
     Partial,
-    /// A WebSocket handshake: the response, the length of the request, and the addresses that proxies report, the nearest
-    /// last. `None` for what is no address. `is_relayed`: it comes by a proxy from another machine, or from a page of
-    /// another site.
+    /// A WebSocket handshake, with the response and the length of the request. `forwarded` has the `X-Forwarded-For`
+    /// entries, nearest proxy last, with `None` for an invalid address. `is_relayed` is set if the request comes from
+    /// another machine through a proxy, or from a web page of another site.
     Upgrade { response: String, length: usize, forwarded: Vec<Option<IpAddr>>, is_relayed: bool },
     /// Any other request: the response, the reason, and the origin if that is the reason.
     Refused { response: String, why: &'static str, origin: Option<String> },
 }
 
-/// Parses the beginning of an HTTP request. `websocket`: restrictions, or `None` if WebSockets are not accepted.
+/// Parses the start of an HTTP request. `websocket` has the restrictions, or is `None` if WebSocket is disabled.
 pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Request {
     let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
     let mut request = httparse::Request::new(&mut fields);
@@ -53,9 +53,12 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
         all.next().and_then(|field| std::str::from_utf8(field.value).ok())
     };
     let has = |name: &str, token: &str| {
-        let of = |field: &httparse::Header<'_>| field.name.eq_ignore_ascii_case(name);
-        let values =
-            request.headers.iter().filter(|field| of(field)).filter_map(|field| std::str::from_utf8(field.value).ok());
+        let has_name = |field: &httparse::Header<'_>| field.name.eq_ignore_ascii_case(name);
+        let values = request
+            .headers
+            .iter()
+            .filter(|field| has_name(field))
+            .filter_map(|field| std::str::from_utf8(field.value).ok());
         values.flat_map(|value| value.split(',')).any(|one| one.trim().eq_ignore_ascii_case(token))
     };
     if !has("upgrade", "websocket") || !has("connection", "upgrade") {
@@ -82,8 +85,8 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
         let origin = Some(origin.chars().take(MAX_SHOWN_ORIGIN).collect());
         return Request::Refused { response: refusal(403, why), why, origin };
     }
-    // A client that offers only unknown subprotocols is accepted without one. Browsers then close the connection by
-    // themselves, and other clients mean MQTT whatever they call it.
+    // A client that offers only unknown subprotocols is accepted without one. Browsers then close the connection
+    // themselves, and other clients speak MQTT regardless of the name.
     let subprotocol = SUBPROTOCOLS.into_iter().find(|name| has("sec-websocket-protocol", name));
     let mut answer = String::from("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n");
     let _ = write!(answer, "Sec-WebSocket-Accept: {}\r\n", tungstenite::handshake::derive_accept_key(key.as_bytes()));
@@ -95,21 +98,22 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
     let hops = request.headers.iter().filter(|field| field.name.eq_ignore_ascii_case("x-forwarded-for"));
     let forwarded: Vec<_> = hops.flat_map(|field| field.value.split(|byte| *byte == b',')).map(parse_hop).collect();
     let is_loopback = |hop: &Option<IpAddr>| hop.is_some_and(|ip| ip.is_loopback());
-    // Of several proxies the nearest may name only the one before it, which has named the client in another field.
+    // With several proxies, `X-Forwarded-For` may name only the previous proxy, which has named the client in another
+    // header.
     let has_any = |names: &[&str]| {
-        let is_one = |field: &httparse::Header<'_>| names.iter().any(|of| field.name.eq_ignore_ascii_case(of));
-        request.headers.iter().any(|field| is_one(field) && !is_loopback(&parse_hop(field.value)))
+        let is_listed = |field: &httparse::Header<'_>| names.iter().any(|name| field.name.eq_ignore_ascii_case(name));
+        request.headers.iter().any(|field| is_listed(field) && !is_loopback(&parse_hop(field.value)))
     };
     let is_forwarded = !forwarded.iter().all(is_loopback)
         || has_any(&CLIENT_FIELDS)
         || (forwarded.is_empty() && has_any(&OTHER_PROXY_FIELDS));
-    // A page whose origin the operator has named is none of another site.
-    let is_foreign_page = websocket.origins.is_none() && has_origin && !origin.is_some_and(is_own_page);
+    // An origin that the operator has allowed explicitly does not count as another site.
+    let is_foreign_page = websocket.origins.is_none() && has_origin && !origin.is_some_and(is_local_origin);
     Request::Upgrade { response: answer, length, forwarded, is_relayed: is_forwarded || is_foreign_page }
 }
 
-/// Whether two origins are the same as a browser writes them: in lower case, without a slash and the usual port (RFC 6454
-/// section 6.2).
+/// Whether two origins are equal in the form that browsers send: lower case, without a trailing slash or the default
+/// port (RFC 6454 section 6.2).
 fn is_same_origin(one: &str, other: &str) -> bool {
     let plain = |origin: &str| {
         let origin = origin.trim_end_matches('/').to_ascii_lowercase();
@@ -120,9 +124,9 @@ fn is_same_origin(one: &str, other: &str) -> bool {
     plain(one) == plain(other)
 }
 
-/// Whether a page was served by this machine, going by its origin. A page without an origin ("null") can be a part of any
-/// other.
-fn is_own_page(origin: &str) -> bool {
+/// Whether the origin belongs to a page served by this machine. The opaque origin "null" does not, because any site can
+/// embed such a page.
+fn is_local_origin(origin: &str) -> bool {
     let Some((_, authority)) = origin.split_once("://") else { return false };
     let host = match authority.strip_prefix('[') {
         Some(bracketed) => bracketed.split(']').next().unwrap_or_default(),
@@ -168,7 +172,7 @@ mod tests {
 
     const ANY: WebSocket = WebSocket { origins: None, paths: None };
 
-    fn ask(line: &str, more: &str) -> String {
+    fn upgrade_request(line: &str, more: &str) -> String {
         format!(
             "{line} HTTP/1.1\r\nHost: x\r\nUpgrade: WebSocket\r\nConnection: keep-alive, Upgrade\r\n\
              Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n{more}\r\n"
@@ -195,7 +199,7 @@ mod tests {
             ("Sec-WebSocket-Protocol: foo\r\n", None),
             ("", None),
         ] {
-            let answer = answer(&ask("GET /any/path?clientId=x", offer), &ANY);
+            let answer = answer(&upgrade_request("GET /any/path?clientId=x", offer), &ANY);
             assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
             assert!(answer.contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"), "{answer}");
             let line = answer.lines().find_map(|line| line.strip_prefix("Sec-WebSocket-Protocol: "));
@@ -204,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn origins_are_compared_as_browsers_write_them() {
+    fn origins_are_normalized_before_comparison() {
         for named in ["https://a.example/", "https://a.example:443", "HTTPS://A.example"] {
             assert!(is_same_origin(named, "https://a.example"), "{named}");
         }
@@ -223,7 +227,7 @@ mod tests {
             ("GET /other", "", "404"),
             ("POST /mqtt", "", "400"),
         ] {
-            let answer = answer(&ask(line, more), &bounded);
+            let answer = answer(&upgrade_request(line, more), &bounded);
             assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{line} {more}: {answer}");
         }
     }
@@ -236,8 +240,8 @@ mod tests {
             panic!("it is refused")
         };
         assert!(response_text.contains("WebSocket is disabled"));
-        assert!(answer(&ask("GET /", "").replace("Version: 13", "Version: 8"), &ANY).contains("426"));
-        assert!(answer(&ask("GET /", "").replace("b25jZQ==", ""), &ANY).starts_with("HTTP/1.1 400"));
+        assert!(answer(&upgrade_request("GET /", "").replace("Version: 13", "Version: 8"), &ANY).contains("426"));
+        assert!(answer(&upgrade_request("GET /", "").replace("b25jZQ==", ""), &ANY).starts_with("HTTP/1.1 400"));
         assert_eq!(parse_request(b"GET / HTTP/1.1\r\nHost", Some(&ANY)), Request::Partial);
         let endless = format!("GET / HTTP/1.1\r\nX: {}", "a".repeat(MAX_HEAD_BYTES));
         assert!(answer(&endless, &ANY).contains("431"));
@@ -267,7 +271,8 @@ mod tests {
             ("X-Forwarded-For: 127.0.0.1\r\nX-Real-IP: 10.1.1.1\r\n", &ANY, true),
             ("Via: 1.1 proxy\r\n", &ANY, true),
         ] {
-            let Request::Upgrade { is_relayed, .. } = parse_request(ask("GET /", fields).as_bytes(), Some(websocket))
+            let Request::Upgrade { is_relayed, .. } =
+                parse_request(upgrade_request("GET /", fields).as_bytes(), Some(websocket))
             else {
                 panic!("an upgrade: {fields}")
             };
@@ -279,8 +284,8 @@ mod tests {
     fn all_forwarded_addresses_are_read() {
         let fields =
             "X-Forwarded-For: 1.2.3.4, unknown\r\nX: y\r\nx-forwarded-for: [fd00::1]:80,10.0.0.9:4711 ,fd00::2\r\n";
-        let asked = ask("GET /", fields);
-        let Request::Upgrade { forwarded, .. } = parse_request(asked.as_bytes(), Some(&ANY)) else {
+        let request = upgrade_request("GET /", fields);
+        let Request::Upgrade { forwarded, .. } = parse_request(request.as_bytes(), Some(&ANY)) else {
             panic!("an upgrade")
         };
         let expected = ["1.2.3.4", "", "fd00::1", "10.0.0.9", "fd00::2"].map(|ip| ip.parse().ok());

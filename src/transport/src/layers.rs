@@ -8,7 +8,7 @@
 //! buffers except those that its layers need between reads.
 
 use super::frames::Framer;
-use super::socket::Raw;
+use super::socket::RawSocket;
 use rustls::Connection;
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Read, Write};
@@ -18,34 +18,35 @@ use tungstenite::{Error, Message};
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 64 * 1024;
-/// Reads without MQTT bytes after which other connections get their turn.
+/// The number of reads without MQTT bytes after which the connection yields to others.
 const MAX_EMPTY_READS: usize = 4;
-/// Maximum size of one write, which also limits what is held back when the socket is full.
+/// Maximum size of one write, which also limits the output that is buffered when the socket is full.
 const MAX_WRITE_BYTES: usize = 64 * 1024;
-/// Read buffer of the WebSocket layer, which exists while idle too. The library's default is 128 KiB.
-const FRAME_BUFFER: usize = 1024;
-/// A frame may hold many packets [MQTT-6.0.0-2]: browsers join what waits, and some libraries send megabytes at once. What has
-/// arrived of frames counts among the unfinished packets of all clients.
-const MAX_FRAME_OF_PACKETS: usize = 64 * 1024 * 1024;
-/// Limit for held back output: one write, and as much again for answers to pings.
+/// The size of the WebSocket read buffer, which idle connections also keep. The library's default is 128 KiB.
+const FRAME_BUFFER_BYTES: usize = 1024;
+/// The minimum frame size limit after CONNECT. A frame may hold many packets [MQTT-6.0.0-2]: browsers batch pending
+/// packets, and some libraries send megabytes at once. Partial frames count towards the shared memory limit for
+/// incomplete packets.
+const MULTI_PACKET_FRAME_BYTES: usize = 64 * 1024 * 1024;
+/// Limit for buffered output: one write, plus the same amount for pongs.
 const MAX_HELD_BYTES: usize = MAX_WRITE_BYTES * 2;
 /// Size of a control frame without its payload: header and mask (RFC 6455 section 5.2).
-const CONTROL_HEADER: usize = 6;
+const CONTROL_HEADER_BYTES: usize = 6;
 /// Extra room for WebSocket control frames.
 const CONTROL_FRAMES_BYTES: usize = 4 * 1024;
 
 thread_local! {
     static INPUT: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
-    static PLAIN: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    static PLAINTEXT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The layers of one connection.
 pub(super) struct Layers {
     tls: Option<Box<Connection>>,
-    web: Option<Box<WebSocketContext>>,
+    websocket: Option<Box<WebSocketContext>>,
     /// Encodes outgoing frames.
     framer: Framer,
-    /// Decoded MQTT bytes, not read yet from `consumed` on.
+    /// Decoded MQTT bytes. Those from `consumed` on have not been read yet.
     inbox: Vec<u8>,
     consumed: usize,
     /// Bytes that TLS, or the socket without TLS, has not accepted yet.
@@ -54,7 +55,7 @@ pub(super) struct Layers {
     unfinished: usize,
     /// Bytes of an incomplete TLS record.
     undecrypted: usize,
-    /// Bytes that the socket has taken, from 0 again after the largest number.
+    /// The number of bytes written to the socket. Wraps around on overflow.
     written: u32,
     end: Option<StreamEnd>,
 }
@@ -72,7 +73,7 @@ impl Layers {
     pub(super) fn new(tls: Option<Box<Connection>>) -> Self {
         Self {
             tls,
-            web: None,
+            websocket: None,
             framer: Framer::default(),
             inbox: Vec::new(),
             consumed: 0,
@@ -84,26 +85,26 @@ impl Layers {
         }
     }
 
-    /// Switches to WebSocket frames of at most `bytes`. `rest` was received already.
+    /// Switches to WebSocket frames of at most `bytes`. `rest` is the input that was received after the handshake.
     pub(super) fn upgrade(&mut self, role: Role, bytes: usize, rest: &[u8]) {
         if role == Role::Client {
             self.framer = Framer::for_client();
         }
         let config = WebSocketConfig::default()
-            .read_buffer_size(FRAME_BUFFER)
+            .read_buffer_size(FRAME_BUFFER_BYTES)
             .write_buffer_size(0)
             .max_write_buffer_size(MAX_WRITE_BYTES * 2)
             .max_message_size(Some(bytes))
             .max_frame_size(Some(bytes));
-        self.web = Some(Box::new(WebSocketContext::new(role, Some(config))));
+        self.websocket = Some(Box::new(WebSocketContext::new(role, Some(config))));
         self.decode_frames(rest);
     }
 
     /// Allows frames that hold packets of at most `bytes`.
     pub(super) fn allow_frames(&mut self, bytes: usize) {
-        let bytes = bytes.max(MAX_FRAME_OF_PACKETS);
-        if let Some(web) = &mut self.web {
-            web.set_config(|config| {
+        let bytes = bytes.max(MULTI_PACKET_FRAME_BYTES);
+        if let Some(websocket) = &mut self.websocket {
+            websocket.set_config(|config| {
                 config.max_message_size = Some(bytes);
                 config.max_frame_size = Some(bytes);
             });
@@ -120,12 +121,12 @@ impl Layers {
         self.unfinished
     }
 
-    /// Approximately what the layers keep of input that is not whole.
+    /// The approximate number of bytes buffered for incomplete TLS records and WebSocket messages.
     pub(super) fn held(&self) -> usize {
         self.unfinished + self.undecrypted
     }
 
-    /// Bytes that the socket has taken, from 0 again after the largest number.
+    /// The number of bytes written to the socket. Wraps around on overflow.
     pub(super) fn written(&self) -> u32 {
         self.written
     }
@@ -138,14 +139,14 @@ impl Layers {
     /// Reads MQTT bytes into `buffer`; `receive` reads from the socket.
     pub(super) fn read(
         &mut self,
-        raw: &Raw,
+        raw: &RawSocket,
         buffer: &mut [u8],
-        receive: impl Fn(&Raw, &mut [u8]) -> io::Result<usize>,
+        receive: impl Fn(&RawSocket, &mut [u8]) -> io::Result<usize>,
     ) -> io::Result<usize> {
         let mut reads = 0;
         while !self.has_input() {
             if reads == MAX_EMPTY_READS {
-                // Only pings and the like have arrived.
+                // Only control frames or incomplete input have arrived.
                 return Err(io::ErrorKind::WouldBlock.into());
             }
             reads += 1;
@@ -186,7 +187,7 @@ impl Layers {
             self.pass_up(bytes);
             return Ok(());
         };
-        let result = PLAIN.with_borrow_mut(|plain| {
+        let result = PLAINTEXT.with_borrow_mut(|plain| {
             self.undecrypted += bytes.len();
             while !bytes.is_empty() {
                 tls.read_tls(&mut bytes)?;
@@ -212,26 +213,26 @@ impl Layers {
 
     /// Passes decrypted bytes to the WebSocket layer or to MQTT.
     fn pass_up(&mut self, bytes: &[u8]) {
-        if self.web.is_some() { self.decode_frames(bytes) } else { self.inbox.extend_from_slice(bytes) }
+        if self.websocket.is_some() { self.decode_frames(bytes) } else { self.inbox.extend_from_slice(bytes) }
     }
 
     /// Extracts the payloads of WebSocket frames. Packets may be split anywhere [MQTT-6.0.0-2].
     fn decode_frames(&mut self, bytes: &[u8]) {
-        let Some(web) = &mut self.web else { return };
+        let Some(websocket) = &mut self.websocket else { return };
         if self.end.is_some() {
             return;
         }
         self.unfinished += bytes.len();
-        let mut pipe = Pipe { input: bytes, output: self.framer.control_output(&mut self.outbox) };
+        let mut pipe = MemoryStream { input: bytes, output: self.framer.control_output(&mut self.outbox) };
         self.end = loop {
-            match web.read(&mut pipe) {
+            match websocket.read(&mut pipe) {
                 Ok(Message::Binary(payload)) => {
                     self.unfinished = 0;
                     self.inbox.extend_from_slice(&payload);
                 }
                 Ok(Message::Ping(payload) | Message::Pong(payload)) => {
                     // Control frames may come between the parts of a message and do not belong to it.
-                    self.unfinished = self.unfinished.saturating_sub(CONTROL_HEADER + payload.len());
+                    self.unfinished = self.unfinished.saturating_sub(CONTROL_HEADER_BYTES + payload.len());
                     if pipe.output.len() > MAX_HELD_BYTES {
                         break Some(StreamEnd::Broken(
                             "the peer sends WebSocket pings but does not read the responses",
@@ -242,7 +243,7 @@ impl Layers {
                     // [MQTT-6.0.0-1]
                     let frame =
                         CloseFrame { code: CloseCode::Unsupported, reason: "MQTT requires binary frames".into() };
-                    let _ = web.close(&mut pipe, Some(frame));
+                    let _ = websocket.close(&mut pipe, Some(frame));
                     break Some(StreamEnd::Broken("a WebSocket text frame is not allowed [MQTT-6.0.0-1]"));
                 }
                 Ok(_) => {}
@@ -250,42 +251,42 @@ impl Layers {
                 Err(Error::ConnectionClosed | Error::AlreadyClosed) => break Some(StreamEnd::Ended),
                 Err(Error::Capacity(_)) => {
                     let frame = CloseFrame { code: CloseCode::Size, reason: "frame too large".into() };
-                    let _ = web.close(&mut pipe, Some(frame));
+                    let _ = websocket.close(&mut pipe, Some(frame));
                     break Some(StreamEnd::Broken("a WebSocket frame exceeds the maximum packet size"));
                 }
                 Err(_) => {
                     let frame = CloseFrame { code: CloseCode::Protocol, reason: "protocol error".into() };
-                    let _ = web.close(&mut pipe, Some(frame));
+                    let _ = websocket.close(&mut pipe, Some(frame));
                     break Some(StreamEnd::Broken("a WebSocket protocol error"));
                 }
             }
         };
     }
 
-    /// Writes MQTT bytes after everything held back before. Returns how many were accepted.
-    pub(super) fn write(&mut self, raw: &Raw, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.write_by(raw, slices, Raw::send)
+    /// Writes MQTT bytes after any buffered output. Returns the number of bytes accepted.
+    pub(super) fn write(&mut self, raw: &RawSocket, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.write_with(raw, slices, RawSocket::send)
     }
 
-    /// The same with another way to write to the socket.
-    pub(super) fn write_by(&mut self, raw: &Raw, slices: &[IoSlice<'_>], send: Send) -> io::Result<usize> {
-        self.flush_by(raw, send)?;
+    /// Like [`Self::write`], but writes to the socket with `send`.
+    pub(super) fn write_with(&mut self, raw: &RawSocket, slices: &[IoSlice<'_>], send: SendFn) -> io::Result<usize> {
+        self.flush_with(raw, send)?;
         let mut count = 0;
         let mut payload = Vec::new();
         for slice in slices {
             let part = &slice[..slice.len().min(MAX_WRITE_BYTES - count)];
             count += part.len();
-            if self.web.is_some() { payload.extend_from_slice(part) } else { self.pass_down(part)? }
+            if self.websocket.is_some() { payload.extend_from_slice(part) } else { self.pass_down(part)? }
         }
-        if let Some(web) = &self.web {
-            if !web.can_write() {
+        if let Some(websocket) = &self.websocket {
+            if !websocket.can_write() {
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
             let mut frames = Vec::with_capacity(payload.len() + payload.len() / 8 + 16);
             count = self.framer.frame_payload(&payload, &mut frames);
             self.pass_down(&frames)?;
         }
-        match self.flush_by(raw, send) {
+        match self.flush_with(raw, send) {
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
             _ => Ok(count),
         }
@@ -302,12 +303,12 @@ impl Layers {
         }
     }
 
-    /// Writes what is held back. `WouldBlock` if not everything could be sent.
-    pub(super) fn flush(&mut self, raw: &Raw) -> io::Result<()> {
-        self.flush_by(raw, Raw::send)
+    /// Writes the buffered output. Returns `WouldBlock` if not everything could be sent.
+    pub(super) fn flush(&mut self, raw: &RawSocket) -> io::Result<()> {
+        self.flush_with(raw, RawSocket::send)
     }
 
-    fn flush_by(&mut self, raw: &Raw, send: Send) -> io::Result<()> {
+    fn flush_with(&mut self, raw: &RawSocket, send: SendFn) -> io::Result<()> {
         if let Some(tls) = &mut self.tls {
             // TLS gets more data only after it has written everything, which limits its buffer.
             loop {
@@ -341,10 +342,10 @@ impl Layers {
     }
 
     /// Sends the closing messages of the layers as far as the socket accepts them.
-    pub(super) fn close(&mut self, raw: &Raw) {
-        if let Some(web) = self.web.as_mut().filter(|_| !self.framer.is_within_frame()) {
-            let mut pipe = Pipe { input: &[], output: &mut self.outbox };
-            let _ = web.close(&mut pipe, Some(CloseFrame { code: CloseCode::Normal, reason: "".into() }));
+    pub(super) fn close(&mut self, raw: &RawSocket) {
+        if let Some(websocket) = self.websocket.as_mut().filter(|_| !self.framer.is_within_frame()) {
+            let mut pipe = MemoryStream { input: &[], output: &mut self.outbox };
+            let _ = websocket.close(&mut pipe, Some(CloseFrame { code: CloseCode::Normal, reason: "".into() }));
         }
         let _ = self.flush(raw);
         if let Some(tls) = &mut self.tls {
@@ -373,18 +374,18 @@ impl Layers {
 }
 
 /// A stream for the WebSocket library: input that was received, and a buffer for output.
-struct Pipe<'a> {
+struct MemoryStream<'a> {
     input: &'a [u8],
     output: &'a mut Vec<u8>,
 }
 
-impl Read for Pipe<'_> {
+impl Read for MemoryStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.input.is_empty() { Err(io::ErrorKind::WouldBlock.into()) } else { self.input.read(buffer) }
     }
 }
 
-impl Write for Pipe<'_> {
+impl Write for MemoryStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // A client that sends pings without reading the pongs gets a limited number of them.
         if self.output.len() > MAX_HELD_BYTES + CONTROL_FRAMES_BYTES {
@@ -400,10 +401,10 @@ impl Write for Pipe<'_> {
 }
 
 /// Writes the output of TLS to the socket.
-struct RawWriter<'a>(&'a Raw, Send);
+struct RawWriter<'a>(&'a RawSocket, SendFn);
 
-/// A way to write to the socket.
-type Send = fn(&Raw, &[u8]) -> io::Result<usize>;
+/// A function that writes to the socket.
+type SendFn = fn(&RawSocket, &[u8]) -> io::Result<usize>;
 
 impl Write for RawWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -10,14 +10,14 @@
 //! | --- | --- |
 //! | `acceptor`, `accept` | listening sockets; the steps above, which end in a [`Socket`] |
 //! | `proxy`, `http` | the PROXY header; the WebSocket handshake, and readable errors for other protocols |
-//! | `socket`, `layers`, `frames`, `wrapping` | reading and writing through TLS and WebSocket |
+//! | `socket`, `layers`, `frames`, `handshake` | reading and writing through TLS and WebSocket |
 //! | `dial`, `dial_tls` | outgoing connections |
-//! | `tls`, `certificate`, `dev_certificates` | certificates of listeners; what is in one; certificates for tests |
-//! | `client_verifier`, `chain` | certificates of clients, and those that the TLS library refuses for their form |
+//! | `tls`, `certificate`, `dev_certificates` | a listener's TLS; parses certificates; issues certificates |
+//! | `client_verifier`, `chain` | verifies client certificates; verifies formats that rustls rejects |
 //! | `certificate_resolver`, `certificate_names` | selects the server certificate; the subject of a client certificate |
 //! | `cluster_secret` | derives the certificates of cluster nodes from a shared secret |
 //! | `file_versions` | detects changed files |
-//! | `client_hello` | the size of records that a client can take |
+//! | `client_hello` | reads the client's record size limit |
 //! | `client_address` | the client's address and transport |
 
 mod accept;
@@ -36,6 +36,7 @@ mod dial;
 mod dial_tls;
 mod file_versions;
 mod frames;
+mod handshake;
 mod http;
 mod layers;
 mod proxy;
@@ -43,7 +44,6 @@ mod socket;
 #[cfg(test)]
 mod tests;
 mod tls;
-mod wrapping;
 
 pub use crate::accept::{AcceptError, Accepted, Options, WebSocket, accept_within};
 pub use crate::client_address::{ClientAddress, TransportKind};
@@ -54,9 +54,9 @@ pub use compat::accept;
 pub use dial::{DialError, Target, dial, dial_with};
 pub use dial_tls::{DialTls, DialTlsSettings};
 pub use file_versions::{FileVersions, files_at};
+pub use handshake::MayHold;
 #[doc(hidden)]
 pub use http::parse_hop;
 pub use socket::Socket;
 pub use tls::{CertificateInfo, CertificateUser, Renewal, Tls, TlsInfo, TlsProblem, TlsSettings};
 pub use tls::{certificates, expiry, private_key, problem, unreadable_files};
-pub use wrapping::MayHold;

@@ -1,6 +1,6 @@
 //! The PROXY protocol: a load balancer reports the client's address at the beginning of a connection.
 
-use super::socket::Raw;
+use super::socket::RawSocket;
 use crate::accept::AcceptError;
 use ppp::{HeaderResult, v1, v2};
 use std::io;
@@ -16,14 +16,14 @@ const MAX_V1_BYTES: usize = 107;
 pub(super) enum ProxyHeader {
     /// The client's address, and the common name of its certificate if the balancer has verified one.
     Client { address: SocketAddr, common_name: Option<Arc<str>> },
-    /// The connection comes from the balancer itself, as a health check.
+    /// The connection comes from the balancer itself, such as a health check.
     Local,
-    /// The balancer does not say whose connection it is.
+    /// The balancer does not report the client's address.
     Unknown,
 }
 
 /// Reads the header and nothing after it.
-pub(super) async fn read_header(raw: &Raw) -> Result<ProxyHeader, AcceptError> {
+pub(super) async fn read_header(raw: &RawSocket) -> Result<ProxyHeader, AcceptError> {
     let mut header = vec![0; SIGNATURE.len()];
     fill(raw, &mut header, 0).await?;
     if header == SIGNATURE {
@@ -50,7 +50,7 @@ pub(super) async fn read_header(raw: &Raw) -> Result<ProxyHeader, AcceptError> {
 }
 
 /// Fills `buffer`, starting at `from`.
-async fn fill(raw: &Raw, buffer: &mut [u8], mut from: usize) -> Result<(), AcceptError> {
+async fn fill(raw: &RawSocket, buffer: &mut [u8], mut from: usize) -> Result<(), AcceptError> {
     while from < buffer.len() {
         match raw.receive(&mut buffer[from..]) {
             Ok(0) => return Err(AcceptError::Closed),
@@ -116,12 +116,12 @@ mod tests {
     use super::*;
     use nightjar_platform::net::UnixStream;
 
-    async fn of(bytes: &[u8]) -> (Result<ProxyHeader, AcceptError>, Vec<u8>) {
+    async fn read_from(bytes: &[u8]) -> (Result<ProxyHeader, AcceptError>, Vec<u8>) {
         let (ours, theirs) = UnixStream::pair().unwrap();
         theirs.writable().await.unwrap();
         assert_eq!(theirs.try_write(bytes).unwrap(), bytes.len());
         drop(theirs);
-        let raw = Raw::Unix(ours);
+        let raw = RawSocket::Unix(ours);
         let result = read_header(&raw).await;
         let mut rest = [0; 64];
         let count = raw.receive(&mut rest).unwrap();
@@ -158,7 +158,7 @@ mod tests {
             (v2(0x21, 0x11, &long), client("10.0.0.1:4660", Some("dev1"))),
             (v2(0x21, 0x11, &unverified), client("10.0.0.1:4660", None)),
         ] {
-            let (result, rest) = of(&[&bytes[..], b"\x10rest"].concat()).await;
+            let (result, rest) = read_from(&[&bytes[..], b"\x10rest"].concat()).await;
             assert_eq!(result.unwrap(), expected);
             assert_eq!(rest, b"\x10rest");
         }
@@ -178,7 +178,7 @@ mod tests {
             &v2(0x21, 0x11, &[1, 2, 3]),
             &v2(0x31, 0x11, &[0; 12]),
         ] {
-            assert!(of(bytes).await.0.is_err(), "{bytes:?}");
+            assert!(read_from(bytes).await.0.is_err(), "{bytes:?}");
         }
     }
 }

@@ -22,7 +22,7 @@ enum Inner {
 }
 
 struct Layered {
-    raw: Raw,
+    raw: RawSocket,
     layers: Mutex<Layers>,
 }
 
@@ -35,67 +35,67 @@ impl Drop for Layered {
 }
 
 /// The socket below the layers.
-pub(super) enum Raw {
+pub(super) enum RawSocket {
     Tcp(TcpStream),
     Unix(UnixStream),
 }
 
-macro_rules! each {
+macro_rules! with_stream {
     ($raw:expr, $stream:ident => $body:expr) => {
         match $raw {
-            Raw::Tcp($stream) => $body,
-            Raw::Unix($stream) => $body,
+            RawSocket::Tcp($stream) => $body,
+            RawSocket::Unix($stream) => $body,
         }
     };
 }
 
-impl Raw {
+impl RawSocket {
     pub(super) fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        each!(self, stream => net::receive(stream, buffer))
+        with_stream!(self, stream => net::receive(stream, buffer))
     }
 
     pub(super) fn receive_unannounced(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        each!(self, stream => net::receive_unannounced(stream, buffer))
+        with_stream!(self, stream => net::receive_unannounced(stream, buffer))
     }
 
     pub(super) fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        each!(self, stream => net::peek(stream, buffer))
+        with_stream!(self, stream => net::peek(stream, buffer))
     }
 
     pub(super) fn send(&self, bytes: &[u8]) -> io::Result<usize> {
-        each!(self, stream => stream.try_write(bytes))
+        with_stream!(self, stream => stream.try_write(bytes))
     }
 
     fn send_unannounced(&self, bytes: &[u8]) -> io::Result<usize> {
-        each!(self, stream => net::send_unannounced(stream, bytes))
+        with_stream!(self, stream => net::send_unannounced(stream, bytes))
     }
 
     pub(super) async fn readable(&self) -> io::Result<()> {
-        each!(self, stream => stream.readable().await)
+        with_stream!(self, stream => stream.readable().await)
     }
 
     pub(super) async fn writable(&self) -> io::Result<()> {
-        each!(self, stream => stream.writable().await)
+        with_stream!(self, stream => stream.writable().await)
     }
 
     fn poll_read_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        each!(self, stream => stream.poll_read_ready(context))
+        with_stream!(self, stream => stream.poll_read_ready(context))
     }
 
     fn poll_write_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        each!(self, stream => stream.poll_write_ready(context))
+        with_stream!(self, stream => stream.poll_write_ready(context))
     }
 
     fn has_ended(&self) -> bool {
-        each!(self, stream => net::has_ended(stream))
+        with_stream!(self, stream => net::has_ended(stream))
     }
 
     fn finish(&self) {
-        each!(self, stream => net::shutdown_write(stream));
+        with_stream!(self, stream => net::shutdown_write(stream));
     }
 
     fn shutdown(&self) {
-        each!(self, stream => net::shutdown(stream));
+        with_stream!(self, stream => net::shutdown(stream));
     }
 }
 
@@ -112,8 +112,8 @@ impl Socket {
         let stream = match &self.0 {
             Inner::Tcp(stream) => stream,
             Inner::Layered(layered) => match &layered.raw {
-                Raw::Tcp(stream) => stream,
-                Raw::Unix(_) => return None,
+                RawSocket::Tcp(stream) => stream,
+                RawSocket::Unix(_) => return None,
             },
             Inner::Unix(_) => return None,
         };
@@ -141,15 +141,15 @@ impl Socket {
     }
 
     /// A socket without layers.
-    pub(super) fn plain(raw: Raw) -> Self {
+    pub(super) fn plain(raw: RawSocket) -> Self {
         Self(match raw {
-            Raw::Tcp(stream) => Inner::Tcp(stream),
-            Raw::Unix(stream) => Inner::Unix(stream),
+            RawSocket::Tcp(stream) => Inner::Tcp(stream),
+            RawSocket::Unix(stream) => Inner::Unix(stream),
         })
     }
 
     /// A socket with layers.
-    pub(super) fn layered(raw: Raw, layers: Layers) -> Self {
+    pub(super) fn layered(raw: RawSocket, layers: Layers) -> Self {
         Self(Inner::Layered(Box::new(Layered { raw, layers: Mutex::new(layers) })))
     }
 
@@ -189,18 +189,20 @@ impl Socket {
         }
     }
 
-    /// Like [`Self::try_write_vectored`], even if the runtime has not reported the socket as writable. Of plain sockets only the
-    /// first of `slices` is written.
+    /// Like [`Self::try_write_vectored`], even if the runtime has not reported the socket as writable. A socket without
+    /// layers writes only the first slice.
     pub fn try_write_unannounced(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let first = slices.first().map_or(&[][..], |first| first);
         match &self.0 {
             Inner::Tcp(stream) => net::send_unannounced(stream, first),
             Inner::Unix(stream) => net::send_unannounced(stream, first),
-            Inner::Layered(layered) => layered.layers.lock().write_by(&layered.raw, slices, Raw::send_unannounced),
+            Inner::Layered(layered) => {
+                layered.layers.lock().write_with(&layered.raw, slices, RawSocket::send_unannounced)
+            }
         }
     }
 
-    /// How many bytes the layers have written, from 0 again after the largest number; `None` without layers.
+    /// The number of bytes that the layers have written, which wraps around on overflow. `None` without layers.
     #[must_use]
     pub fn written_by_layers(&self) -> Option<u32> {
         match &self.0 {
@@ -237,7 +239,7 @@ impl Socket {
         }
     }
 
-    /// How many bytes have come of an incomplete WebSocket message, and are not available yet.
+    /// The number of bytes received of an incomplete WebSocket message. They cannot be read yet.
     #[inline]
     #[must_use]
     pub fn unfinished(&self) -> usize {
@@ -247,7 +249,7 @@ impl Socket {
         }
     }
 
-    /// Approximately how much memory the layers take for input that is not whole.
+    /// The approximate memory that the layers use for incomplete input.
     #[inline]
     #[must_use]
     pub fn held(&self) -> usize {
@@ -287,7 +289,7 @@ impl Socket {
         poll_fn(|context| self.poll_write_ready(context)).await
     }
 
-    /// Whether the peer sends nothing any more, as after it has closed the connection.
+    /// Whether the peer has closed the connection or its sending direction.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         match &self.0 {
@@ -297,7 +299,7 @@ impl Socket {
         }
     }
 
-    /// Sets the size limit for WebSocket frames. It is low before CONNECT.
+    /// Sets the size limit for WebSocket frames. The initial limit, before CONNECT, is low.
     pub fn allow_frames(&self, bytes: usize) {
         if let Inner::Layered(layered) = &self.0 {
             layered.layers.lock().allow_frames(bytes);
@@ -316,7 +318,7 @@ impl Socket {
         }
     }
 
-    /// Shuts down both directions, even if others still hold the socket.
+    /// Shuts down both directions, even if other handles to the socket exist.
     pub fn shutdown(&self) {
         match &self.0 {
             Inner::Tcp(stream) => net::shutdown(stream),

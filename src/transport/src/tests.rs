@@ -1,4 +1,4 @@
-//! The way from a socket to MQTT bytes, over loopback, with clients that block on threads of their own.
+//! Tests the path from a socket to MQTT bytes over loopback. Each client blocks on its own thread.
 #![allow(clippy::unwrap_used)]
 
 mod authorities;
@@ -72,7 +72,7 @@ async fn write(socket: &Socket, mut bytes: &[u8]) {
 const CONNECT: &[u8] = b"\x10\x0e\x00\x04MQTT\x04\x02\x00\x3c\x00\x02t1";
 
 #[tokio::test]
-async fn who_waits_at_a_socket_that_closes_is_accepted() {
+async fn closing_an_acceptor_returns_its_pending_connections() {
     let bound = Bound::tcp(([127, 0, 0, 1], 0).into()).unwrap();
     bound.listen(16).unwrap();
     let address = bound.address().unwrap();
@@ -83,10 +83,10 @@ async fn who_waits_at_a_socket_that_closes_is_accepted() {
 
 #[tokio::test]
 async fn plain_mqtt_passes_unchanged() {
-    let (arrived, thread) = accept_from(&options(), |mut stream| stream.write_all(CONNECT).unwrap()).await;
-    let arrived = arrived.unwrap();
-    assert_eq!(arrived.kind, TransportKind::Tcp);
-    assert_eq!(read(&arrived.socket, CONNECT.len()).await.unwrap(), CONNECT);
+    let (accepted, thread) = accept_from(&options(), |mut stream| stream.write_all(CONNECT).unwrap()).await;
+    let accepted = accepted.unwrap();
+    assert_eq!(accepted.kind, TransportKind::Tcp);
+    assert_eq!(read(&accepted.socket, CONNECT.len()).await.unwrap(), CONNECT);
     thread.join().unwrap();
 }
 
@@ -120,8 +120,8 @@ fn upgrade(stream: &mut TcpStream) {
 }
 
 #[tokio::test]
-async fn f57_f58_packets_and_frames_have_nothing_to_do_with_each_other() {
-    let (arrived, thread) = accept_from(&options(), |mut stream| {
+async fn f57_f58_packet_boundaries_are_independent_of_frames() {
+    let (accepted, thread) = accept_from(&options(), |mut stream| {
         upgrade(&mut stream);
         let mut bytes = Vec::new();
         // The first byte in its own frame, an empty frame, and the rest byte by byte.
@@ -134,7 +134,7 @@ async fn f57_f58_packets_and_frames_have_nothing_to_do_with_each_other() {
         bytes.extend(frame(0x8a, b"unasked"));
         bytes.extend(frame(0x00, &[]));
         bytes.extend(frame(0x80, b"\0\x01axx"));
-        // Everything in one frame, and half of it in the next.
+        // One frame with a whole packet and part of a second, and the remaining bytes in the next frame.
         bytes.extend(frame(0x82, b"\xc0\0\x30\x05\0"));
         bytes.extend(frame(0x82, b"\x01axx\xc0\0"));
         for byte in bytes {
@@ -148,16 +148,16 @@ async fn f57_f58_packets_and_frames_have_nothing_to_do_with_each_other() {
         assert_eq!(answer, [0x82, 2, 0xd0, 0]);
     })
     .await;
-    let arrived = arrived.unwrap();
-    assert_eq!(arrived.kind, TransportKind::WebSocket);
+    let accepted = accepted.unwrap();
+    assert_eq!(accepted.kind, TransportKind::WebSocket);
     let expected = [CONNECT, b"\x30\x05\0\x01axx", b"\xc0\0\x30\x05\0", b"\x01axx\xc0\0"].concat();
-    assert_eq!(read(&arrived.socket, expected.len()).await.unwrap(), expected);
-    write(&arrived.socket, &[0xd0, 0]).await;
+    assert_eq!(read(&accepted.socket, expected.len()).await.unwrap(), expected);
+    write(&accepted.socket, &[0xd0, 0]).await;
     thread.join().unwrap();
 }
 
 #[tokio::test]
-async fn what_is_no_frame_of_mqtt_ends_the_connection() {
+async fn invalid_or_text_frames_close_the_connection() {
     let unmasked = vec![0x82, 2, 0xc0, 0];
     let huge = [&[0x82, 0xff][..], &[0x7f; 8], &[1, 2, 3, 4]].concat();
     let over_budget = [&[0x82, 0xff][..], &(MAX_FRAME as u64 + 1).to_be_bytes(), &[1, 2, 3, 4]].concat();
@@ -173,7 +173,7 @@ async fn what_is_no_frame_of_mqtt_ends_the_connection() {
         (frame(0x80, b"continues nothing"), 1002),
     ] {
         let texts = bytes.clone();
-        let (arrived, thread) = accept_from(&options(), move |mut stream| {
+        let (accepted, thread) = accept_from(&options(), move |mut stream| {
             upgrade(&mut stream);
             stream.write_all(&bytes).unwrap();
             let mut close = [0; 4];
@@ -181,15 +181,15 @@ async fn what_is_no_frame_of_mqtt_ends_the_connection() {
             (close[0], u16::from_be_bytes([close[2], close[3]]))
         })
         .await;
-        let arrived = arrived.unwrap();
-        assert!(read(&arrived.socket, 1).await.is_err(), "{texts:?}");
+        let accepted = accepted.unwrap();
+        assert!(read(&accepted.socket, 1).await.is_err(), "{texts:?}");
         assert_eq!(thread.join().unwrap(), (0x88, code), "{texts:?}");
     }
 }
 
 #[tokio::test]
 async fn a_close_frame_is_answered() {
-    let (arrived, thread) = accept_from(&options(), |mut stream| {
+    let (accepted, thread) = accept_from(&options(), |mut stream| {
         upgrade(&mut stream);
         stream.write_all(&frame(0x88, &1000_u16.to_be_bytes())).unwrap();
         let mut close = [0; 4];
@@ -197,19 +197,19 @@ async fn a_close_frame_is_answered() {
         close
     })
     .await;
-    let error = read(&arrived.unwrap().socket, 1).await.unwrap_err();
+    let error = read(&accepted.unwrap().socket, 1).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
     assert_eq!(thread.join().unwrap(), [0x88, 2, 3, 232]);
 }
 
 #[tokio::test]
 async fn a_flood_of_pings_uses_limited_memory() {
-    let (arrived, thread) = accept_from(&options(), |mut stream| {
+    let (accepted, thread) = accept_from(&options(), |mut stream| {
         upgrade(&mut stream);
         let ping = frame(0x89, &[0; 125]);
         let pings = ping.repeat(1000);
         stream.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
-        // Until the server closes the connection, since this client does not read.
+        // Send pings without reading, until the server closes the connection.
         for _ in 0..200 {
             if stream.write_all(&pings).is_err() {
                 break;
@@ -218,18 +218,18 @@ async fn a_flood_of_pings_uses_limited_memory() {
         let _ = stream.shutdown(std::net::Shutdown::Both);
     })
     .await;
-    let arrived = arrived.unwrap();
-    let _ = read(&arrived.socket, 1).await;
+    let accepted = accepted.unwrap();
+    let _ = read(&accepted.socket, 1).await;
     thread.join().unwrap();
 }
 
 /// The files of a TLS listener.
-struct Files {
+struct TlsFiles {
     folder: tempfile::TempDir,
     authority: Authority,
 }
 
-impl Files {
+impl TlsFiles {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let authority = Authority::new("test", Clock::machine().now()).unwrap();
@@ -292,7 +292,7 @@ type Stream = StreamOwned<ClientConnection, TcpStream>;
 
 #[tokio::test]
 async fn large_transfers_work_through_tls_and_websocket() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let options = files.options(files.settings());
     // One packet: header and content.
     let body = 3 * MAX_FRAME - 5;
@@ -301,7 +301,7 @@ async fn large_transfers_work_through_tls_and_websocket() {
     bulk.extend((0..body).map(|at| u8::try_from(at % 251).unwrap()));
     for web in [false, true] {
         let (connect, sent) = (files.client("localhost", None), bulk.clone());
-        let (arrived, thread) = accept_from(&options, move |stream| {
+        let (accepted, thread) = accept_from(&options, move |stream| {
             let mut stream = connect(stream);
             if web {
                 let (mut client, _) = tungstenite::client("ws://localhost/", stream).unwrap();
@@ -323,12 +323,12 @@ async fn large_transfers_work_through_tls_and_websocket() {
             }
         })
         .await;
-        let arrived = arrived.unwrap();
-        assert_eq!(arrived.kind, if web { TransportKind::SecureWebSocket } else { TransportKind::Tls });
-        assert_eq!(arrived.tls.as_ref().map(|tls| tls.version), Some("1.3"));
-        let got = read(&arrived.socket, CONNECT.len() + bulk.len()).await.unwrap();
+        let accepted = accepted.unwrap();
+        assert_eq!(accepted.kind, if web { TransportKind::SecureWebSocket } else { TransportKind::Tls });
+        assert_eq!(accepted.tls.as_ref().map(|tls| tls.version), Some("1.3"));
+        let got = read(&accepted.socket, CONNECT.len() + bulk.len()).await.unwrap();
         assert!(got.starts_with(CONNECT) && got[CONNECT.len()..] == bulk);
-        write(&arrived.socket, &bulk).await;
+        write(&accepted.socket, &bulk).await;
         assert!(thread.join().unwrap() == bulk);
     }
 }
@@ -342,7 +342,7 @@ fn message(client: &mut Client<Stream>) -> Vec<u8> {
 
 #[tokio::test]
 async fn client_certificates_name_their_user_until_revoked() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let good = files.authority.client("dev-1", &["dev1.example.org".into()]).unwrap();
     let bad = files.authority.client("dev-2", &[]).unwrap();
     files.write("crl.pem", &files.authority.revocations(&[]).unwrap());
@@ -365,8 +365,8 @@ async fn client_certificates_name_their_user_until_revoked() {
     let mut identity = None;
     for (certificate, user) in [(Some(&good), Some("dev-1")), (Some(&bad), Some("dev-2")), (None, None)] {
         let connect = files.client("localhost", certificate);
-        let (arrived, thread) = accept_from(&options, talk(Box::new(connect))).await;
-        let found = arrived.ok().and_then(|arrived| arrived.tls);
+        let (accepted, thread) = accept_from(&options, talk(Box::new(connect))).await;
+        let found = accepted.ok().and_then(|accepted| accepted.tls);
         assert_eq!(found.as_ref().and_then(|tls| tls.certificate_user.as_deref()), user);
         identity = found.and_then(|tls| tls.certificate).or(identity);
         thread.join().unwrap();
@@ -375,11 +375,11 @@ async fn client_certificates_name_their_user_until_revoked() {
     assert!(tls.still_accepts(&bad_id) && tls.load_if_changed().unwrap().is_none());
     files.write("crl.pem", &files.authority.revocations(&[&bad]).unwrap());
     let renewal = tls.load_if_changed().unwrap().unwrap();
-    assert!(tls.still_accepts(&bad_id), "it is not in force yet");
+    assert!(tls.still_accepts(&bad_id), "the CRL is not in effect yet");
     renewal.commit();
     assert!(!tls.still_accepts(&bad_id));
-    let (arrived, thread) = accept_from(&options, talk(Box::new(files.client("localhost", Some(&bad))))).await;
-    assert!(matches!(arrived.err(), Some(AcceptError::Certificate { name, .. }) if name == "dev-2"));
+    let (accepted, thread) = accept_from(&options, talk(Box::new(files.client("localhost", Some(&bad))))).await;
+    assert!(matches!(accepted.err(), Some(AcceptError::Certificate { name, .. }) if name == "dev-2"));
     thread.join().unwrap();
 
     files.write("crl.pem", &files.authority.revocations(&[]).unwrap());
@@ -395,31 +395,31 @@ async fn client_certificates_name_their_user_until_revoked() {
 
     let by_name = TlsSettings { user: CertificateUser::AlternativeName, ..settings };
     let connect = files.client("localhost", Some(&good));
-    let (arrived, thread) = accept_from(&files.options(by_name), talk(Box::new(connect))).await;
-    let found = arrived.unwrap().tls.and_then(|tls| tls.certificate_user);
+    let (accepted, thread) = accept_from(&files.options(by_name), talk(Box::new(connect))).await;
+    let found = accepted.unwrap().tls.and_then(|tls| tls.certificate_user);
     assert_eq!(found.as_deref(), Some("dev1.example.org"));
     thread.join().unwrap();
 }
 
 #[tokio::test]
 async fn each_host_has_its_certificate_and_files_are_reloaded() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     files.pair("other", &files.authority.server(&["*.example.org".into()]).unwrap());
     let mut settings = files.settings();
     settings.pairs.push((files.path("other.crt"), files.path("other.key")));
     let options = files.options(settings);
-    let served = async |host: &'static str, options: &Options, files: &Files| {
+    let served = async |host: &'static str, options: &Options, files: &TlsFiles| {
         let connect = files.client(host, None);
-        let (arrived, thread) = accept_from(options, move |stream| {
+        let (accepted, thread) = accept_from(options, move |stream| {
             let mut stream = connect(stream);
             stream.write_all(CONNECT).is_ok()
         })
         .await;
-        (arrived.is_ok(), thread.join().unwrap())
+        (accepted.is_ok(), thread.join().unwrap())
     };
     assert_eq!(served("localhost", &options, &files).await, (true, true));
     assert_eq!(served("a.example.org", &options, &files).await, (true, true));
-    assert!(!served("b.a.example.org", &options, &files).await.1, "a wildcard stands for one label");
+    assert!(!served("b.a.example.org", &options, &files).await.1, "a wildcard matches one label");
 
     let tls = options.tls.as_ref().unwrap();
     files.pair("server", &files.authority.server(&["renamed".into()]).unwrap());
@@ -428,12 +428,12 @@ async fn each_host_has_its_certificate_and_files_are_reloaded() {
     files.write("server.key", "no key");
     let problem = tls.load_if_changed().err().unwrap();
     assert!(problem.key == "key" && problem.text.contains("server.key"), "{problem:?}");
-    assert_eq!(served("renamed", &options, &files).await, (true, true), "what was there stays in use");
+    assert_eq!(served("renamed", &options, &files).await, (true, true), "the old files stay in use");
 }
 
 #[tokio::test]
 async fn connecting_with_the_wrong_protocol_gives_a_clear_error() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let tls = files.options(files.settings());
     let no_web = Options { websocket: None, ..options() };
     let only_web = Options { mqtt: false, ..options() };
@@ -448,14 +448,14 @@ async fn connecting_with_the_wrong_protocol_gives_a_clear_error() {
         (&no_web, b"\xc0\0", "", "not CONNECT"),
     ] {
         let sent = bytes.to_vec();
-        let (arrived, thread) = accept_from(options, move |mut stream| {
+        let (accepted, thread) = accept_from(options, move |mut stream| {
             stream.write_all(&sent).unwrap();
             let mut got = Vec::new();
             let _ = stream.read_to_end(&mut got);
             String::from_utf8_lossy(&got).into_owned()
         })
         .await;
-        let error = arrived.err().unwrap().to_string();
+        let error = accepted.err().unwrap().to_string();
         assert!(error.contains(why), "{error}");
         let got = thread.join().unwrap();
         assert!(got.contains(answer), "{got}");
@@ -468,33 +468,33 @@ async fn only_trusted_proxies_may_report_addresses() {
     let line = b"PROXY TCP4 10.9.8.7 10.0.0.2 4660 1883\r\n";
     let sent = [&line[..], CONNECT].concat();
     let copy = sent.clone();
-    let (arrived, thread) =
+    let (accepted, thread) =
         accept_from(&trusting("127.0.0.0/8"), move |mut stream| stream.write_all(&copy).unwrap()).await;
-    let arrived = arrived.unwrap();
-    assert_eq!(arrived.remote, ClientAddress::Ip("10.9.8.7:4660".parse().unwrap()));
-    assert_eq!(read(&arrived.socket, CONNECT.len()).await.unwrap(), CONNECT);
+    let accepted = accepted.unwrap();
+    assert_eq!(accepted.remote, ClientAddress::Ip("10.9.8.7:4660".parse().unwrap()));
+    assert_eq!(read(&accepted.socket, CONNECT.len()).await.unwrap(), CONNECT);
     thread.join().unwrap();
 
-    let (arrived, thread) =
+    let (accepted, thread) =
         accept_from(&trusting("10.0.0.0/8"), move |mut stream| stream.write_all(&sent).unwrap()).await;
-    assert!(matches!(arrived.err(), Some(AcceptError::Untrusted)));
+    assert!(matches!(accepted.err(), Some(AcceptError::Untrusted)));
     thread.join().unwrap();
 
-    let (arrived, thread) =
+    let (accepted, thread) =
         accept_from(&trusting("127.0.0.0/8"), |mut stream| stream.write_all(CONNECT).unwrap()).await;
-    assert!(matches!(arrived.err(), Some(AcceptError::Proxy(_))), "no header, no entry");
+    assert!(matches!(accepted.err(), Some(AcceptError::Proxy(_))), "the header is required");
     thread.join().unwrap();
 
     // The health check of a balancer, which is not logged.
-    let (arrived, thread) =
+    let (accepted, thread) =
         accept_from(&trusting("127.0.0.0/8"), |mut stream| stream.write_all(b"PROXY UNKNOWN\r\n").unwrap()).await;
-    assert!(arrived.err().unwrap().is_quiet());
+    assert!(accepted.err().unwrap().is_quiet());
     thread.join().unwrap();
 }
 
 #[test]
 fn an_idle_websocket_uses_little_memory() {
-    // A socket's handle of its runtime has 16 bytes since there are two kinds of them.
+    // The size includes tokio's runtime handle, which has 16 bytes because there are two kinds of runtime.
     assert!(size_of::<Socket>() <= 48, "{}", size_of::<Socket>());
     assert!(layers::size() <= 1024, "{}", layers::size());
 }

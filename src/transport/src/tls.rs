@@ -20,7 +20,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What a record holds at most (RFC 8446 section 5.1), and its header, which the library counts too.
+/// The maximum content of a TLS record (RFC 8446 section 5.1), and the size of its header, which rustls also counts.
 const MAX_RECORD_CONTENT: usize = 1 << 14;
 const RECORD_HEADER: usize = 5;
 
@@ -29,7 +29,7 @@ const RECORD_HEADER: usize = 5;
 pub struct TlsSettings {
     /// Certificate chains and their keys. A client gets the first one that matches its host name and key types.
     pub pairs: Vec<(PathBuf, PathBuf)>,
-    /// Files or folders with the authorities that a certificate without a chain is sent with.
+    /// Files or directories with intermediate CAs, which complete a certificate that has no chain.
     pub intermediates: Vec<PathBuf>,
     /// File with the authorities of client certificates.
     pub client_ca: Option<PathBuf>,
@@ -53,7 +53,7 @@ pub enum CertificateUser {
     AlternativeName,
 }
 
-/// A mistake in a TLS file of a listener or bridge.
+/// An error in a TLS file of a listener or bridge.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct TlsProblem {
@@ -109,16 +109,16 @@ impl CertificateInfo {
 
 #[derive(Clone, Debug)]
 struct VerifiedChain {
-    /// Itself, and the authorities that it came with and is valid by.
+    /// The certificate, and the intermediate CAs through which it was verified.
     chain: Vec<CertificateId>,
-    /// When the first of these expires.
+    /// The earliest expiry time in the chain.
     expires: Wall,
-    /// The authorities that were trusted at that time.
+    /// The CAs that were trusted at the time of the handshake.
     authorities: Arc<Authorities>,
 }
 
 impl TlsInfo {
-    /// When the client's certificate expires, or an authority that it is valid by; if it has presented one.
+    /// The earliest expiry time in the client's certificate chain, if the listener has verified one.
     #[must_use]
     pub fn expires(&self) -> Option<Wall> {
         match &self.certificate.as_ref()?.0 {
@@ -128,23 +128,23 @@ impl TlsInfo {
     }
 }
 
-/// Certificates of authorities.
+/// A set of CA certificates.
 pub(super) type Authorities = HashSet<CertificateDer<'static>>;
 
-/// TLS of a listener.
+/// A listener's TLS configuration, which can be reloaded.
 pub struct Tls {
     settings: TlsSettings,
     loaded: ArcSwap<LoadedTls>,
 }
 
-/// The files of a listener as they were read once.
+/// The TLS configuration that was built from one version of the files.
 pub(super) struct LoadedTls {
     config: Arc<ServerConfig>,
     expires: Option<Wall>,
     authorities: Arc<Authorities>,
     verifier: Option<Arc<ClientVerifier>>,
-    /// When the first revocation list ends, until that was told.
-    untold_end: Mutex<Option<Wall>>,
+    /// The earliest expiry time of the CRLs. Cleared once the expiry has been reported.
+    unreported_crl_expiry: Mutex<Option<Wall>>,
     versions: FileVersions,
 }
 
@@ -171,13 +171,13 @@ impl Tls {
     /// Reads the files.
     ///
     /// # Errors
-    /// With the first file that cannot be used.
+    /// Returns the problem with the first unusable file.
     pub fn new(settings: TlsSettings) -> Result<Arc<Self>, TlsProblem> {
         let loaded = load(&settings)?;
         Ok(Arc::new(Self { settings, loaded: ArcSwap::from_pointee(loaded) }))
     }
 
-    /// Its settings.
+    /// The settings from which the configuration is loaded.
     #[must_use]
     pub fn settings(&self) -> &TlsSettings {
         &self.settings
@@ -186,7 +186,7 @@ impl Tls {
     /// Loads the files again if one has changed. Existing connections are not affected.
     ///
     /// # Errors
-    /// With the mistake. The loaded files stay in use.
+    /// When a changed file is unusable. The loaded configuration stays in use.
     pub fn load_if_changed(self: &Arc<Self>) -> Result<Option<Renewal>, TlsProblem> {
         if FileVersions::of(paths(&self.settings)) == self.loaded.load().versions {
             return Ok(None);
@@ -201,31 +201,31 @@ impl Tls {
         Arc::clone(&self.loaded.load().config)
     }
 
-    /// When the first of its certificates expires.
+    /// The earliest expiry time of the server certificates.
     #[must_use]
     pub fn expires(&self) -> Option<Wall> {
         self.loaded.load().expires
     }
 
-    /// When the first of its revocation lists has ended, if it has: once for each load of the files.
+    /// The earliest expiry time of the CRLs, if it has passed. It is returned only once for each load of the files.
     #[must_use]
     pub fn take_ended_revocation_list(&self, now: Wall) -> Option<Wall> {
-        self.loaded.load().untold_end.lock().take_if(|end| *end <= now)
+        self.loaded.load().unreported_crl_expiry.lock().take_if(|end| *end <= now)
     }
 
-    /// When the first of its revocation lists ends.
+    /// The earliest expiry time (`nextUpdate`) of the CRLs.
     #[must_use]
     pub fn revocation_lists_end(&self) -> Option<Wall> {
-        self.loaded.load().verifier.as_ref()?.lists_end
+        self.loaded.load().verifier.as_ref()?.crl_expiry
     }
 
     /// The issuer of a revocation list that no authority in `client_ca` or `intermediates` has signed.
     #[must_use]
     pub fn foreign_revocation_list(&self) -> Option<String> {
-        self.loaded.load().verifier.as_ref()?.foreign_list.clone()
+        self.loaded.load().verifier.as_ref()?.unknown_crl_issuer.clone()
     }
 
-    /// Whether it refuses clients without a certificate.
+    /// Whether clients without a certificate are rejected.
     #[must_use]
     pub fn requires_certificate(&self) -> bool {
         self.settings.client_required && self.settings.client_ca.is_some()
@@ -241,7 +241,8 @@ impl Tls {
         !presented.chain.iter().any(is_revoked) && presented.authorities.is_subset(&loaded.authorities)
     }
 
-    /// The server side of a new connection, and the files that it goes by. `max_content`: how much a record may hold.
+    /// Creates the server side of a connection, and returns it with the configuration that it uses. `max_content` is
+    /// the client's record size limit.
     pub(super) fn connection(
         &self,
         max_content: Option<usize>,
@@ -257,8 +258,8 @@ impl Tls {
         Ok((connection, loaded))
     }
 
-    /// The result of the handshake of `connection`, which went by `loaded`. Fails if the client's certificate is no longer valid:
-    /// a session that is resumed skips its check.
+    /// The result of the handshake of `connection`, which used `loaded`. Fails if the client's certificate is no longer
+    /// valid, because a resumed session skips verification.
     pub(super) fn info(&self, connection: &Connection, loaded: &LoadedTls) -> Result<TlsInfo, rustls::Error> {
         let version = match connection.protocol_version() {
             Some(rustls::ProtocolVersion::TLSv1_2) => "1.2",
@@ -292,7 +293,7 @@ pub fn problem(key: &'static str, path: &Path, what: impl std::fmt::Display) -> 
 
 pub(super) fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, TlsProblem> {
     access::read_text(path).map(String::into_bytes).map_err(|why| {
-        // A sequence of ASN.1, with a length of one or two bytes.
+        // DER starts with an ASN.1 SEQUENCE, here with a length of one or two bytes.
         let mut start = [0; 2];
         let is_der = fs::File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
             && matches!(start, [0x30, 0x81 | 0x82]);
@@ -302,7 +303,7 @@ pub(super) fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, TlsPr
     })
 }
 
-/// A certificate chain and its key.
+/// Loads a certificate chain and its key, and checks that they match.
 pub(super) fn load_pair(
     chain_path: &Path,
     key_path: &Path,
@@ -311,16 +312,16 @@ pub(super) fn load_pair(
     let (chain, key) = (certificates("certificate", chain_path)?, private_key("key", key_path)?);
     let kinds = "expected an RSA (2048 to 4096 bits), ECDSA (P-256 or P-384) or Ed25519 key";
     let signing = provider.key_provider.load_private_key(key).map_err(|_| problem("key", key_path, kinds))?;
-    let of_key = signing.public_key();
-    let of_certificate = certificate::public_key(&chain[0]).map_err(|why| problem("certificate", chain_path, why))?;
-    if of_key.is_some_and(|key| *key != *of_certificate) {
+    let private_key_spki = signing.public_key();
+    let certificate_spki = certificate::public_key(&chain[0]).map_err(|why| problem("certificate", chain_path, why))?;
+    if private_key_spki.is_some_and(|key| *key != *certificate_spki) {
         let text = format!("does not belong to the certificate {}", chain_path.display());
         return Err(problem("key", key_path, text));
     }
     Ok(CertifiedKey::new(chain, signing))
 }
 
-/// When the certificate in this file expires; `None` if there is none that can be read.
+/// The expiry time of the certificate in this file, or `None` if the file has no readable certificate.
 #[must_use]
 pub fn expiry(chain: &Path) -> Option<Wall> {
     let (_, until) = certificates("certificate", chain).ok()?.first().and_then(certificate::id_and_expiry)?;
@@ -358,8 +359,10 @@ fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
     }
     let verifier = ClientVerifier::new(settings, &intermediates)?;
     let authorities = verifier.as_ref().map(|verifier| verifier.trusted()).unwrap_or_default();
-    let untold_end = Mutex::new(verifier.as_ref().and_then(|verifier| verifier.lists_end));
-    if let (Some(issuer), Some(file)) = (verifier.as_ref().and_then(|of| of.foreign_list.as_ref()), &settings.crl) {
+    let unreported_crl_expiry = Mutex::new(verifier.as_ref().and_then(|verifier| verifier.crl_expiry));
+    if let (Some(issuer), Some(file)) =
+        (verifier.as_ref().and_then(|verifier| verifier.unknown_crl_issuer.as_ref()), &settings.crl)
+    {
         let file = file.display();
         tracing::warn!(%file, issuer, "no CA in client_ca or intermediates has signed this revocation list");
     }
@@ -375,13 +378,13 @@ fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
     config.ticketer =
         nightjar_crypto::tls_ticketer().map_err(|error| problem("certificate", Path::new("TLS"), error))?;
     let (config, authorities) = (Arc::new(config), Arc::new(authorities));
-    Ok(LoadedTls { config, expires, authorities, verifier, untold_end, versions })
+    Ok(LoadedTls { config, expires, authorities, verifier, unreported_crl_expiry, versions })
 }
 
-/// The certificates in the file of a setting, or in all files of a folder; at least one.
+/// Reads the certificates in a file, or in all files of a directory. Finding none is an error.
 pub fn certificates(key: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsProblem> {
     if path.is_dir() {
-        return certificates_of_folder(key, path);
+        return certificates_in_directory(key, path);
     }
     let text = read_file(key, path)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
@@ -389,8 +392,8 @@ pub fn certificates(key: &'static str, path: &Path) -> Result<Vec<CertificateDer
     if all.is_empty() { Err(problem(key, path, "expected certificates in PEM, found none")) } else { Ok(all) }
 }
 
-/// The certificates in a folder, as `capath` of OpenSSL has them: each once, whatever else is there.
-fn certificates_of_folder(key: &'static str, folder: &Path) -> Result<Vec<CertificateDer<'static>>, TlsProblem> {
+/// Reads the certificates in a directory, like OpenSSL's `capath`. Duplicates and other files are skipped.
+fn certificates_in_directory(key: &'static str, folder: &Path) -> Result<Vec<CertificateDer<'static>>, TlsProblem> {
     fs::read_dir(folder).map_err(|error| problem(key, folder, error))?;
     let (mut all, mut known) = (Vec::new(), HashSet::new());
     for path in files_at(folder) {

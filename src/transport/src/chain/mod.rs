@@ -1,8 +1,8 @@
-//! Verifies certificates that the TLS library refuses for their form alone: those of X.509 version 1, as `openssl x509`
-//! makes them without an extension file, and one that is itself among the trusted certificates.
+//! Verifies certificates that rustls rejects only because of their format: X.509 version 1 certificates, which `openssl
+//! x509` creates without an extension file, and leaf certificates that are themselves in the trust store.
 //!
-//! The rules are those of RFC 5280 section 6, as far as such certificates need them. What cannot be checked here, as name
-//! constraints, is refused.
+//! It implements the parts of RFC 5280 section 6 that such certificates need. It rejects anything that it cannot check,
+//! such as name constraints.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;
@@ -14,32 +14,32 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer as _, X509Version};
 use x509_parser::time::ASN1Time;
 
-/// Authorities between a certificate and a trusted one.
+/// The maximum number of intermediate CAs in a chain.
 const MAX_DEPTH: usize = 6;
-/// Signatures that are checked for one certificate: a chain of look-alikes costs no more.
+/// The maximum number of signature checks per certificate. This bounds the cost of many issuers with the same name.
 const MAX_SIGNATURES: usize = 32;
 
-/// What a certificate is presented for.
+/// The purpose for which a certificate is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// To prove who a server is.
+    /// Server authentication.
     Server,
-    /// To prove who a client is.
+    /// Client authentication.
     Client,
 }
 
-/// A certificate, or another signed structure, in its parts.
+/// The parts of a certificate or another signed DER structure.
 pub(super) struct Signed<'a> {
     pub(super) der: &'a [u8],
-    /// What was signed.
+    /// The bytes that the signature covers.
     pub(super) content: &'a [u8],
     pub(super) signature: &'a [u8],
 }
 
 impl Signed<'_> {
-    /// Whether the holder of this key has signed it.
+    /// Whether the signature is valid for the public key `key`.
     pub(super) fn is_signed_by(&self, key: &[u8], algorithms: &WebPkiSupportedAlgorithms) -> bool {
-        // The algorithm stands behind the content, in a sequence that is shorter than 128 bytes.
+        // The algorithm identifier follows the content, as a SEQUENCE that is shorter than 128 bytes.
         let header =
             2 + self.der.get(1).map_or(0, |length| if length & 0x80 == 0 { 0 } else { usize::from(length & 0x7f) });
         let rest = self.der.get(header + self.content.len()..).unwrap_or_default();
@@ -78,7 +78,7 @@ impl<'a> Certificate<'a> {
         if now > validity.not_after { Err(CertificateError::Expired) } else { Ok(()) }
     }
 
-    /// Checks that there is nothing in it that would have to be enforced and is not.
+    /// Rejects extensions that would have to be enforced but that this module does not implement.
     fn check_extensions(&self) -> Result<(), CertificateError> {
         let is_known = |extension: &ParsedExtension<'_>| {
             matches!(
@@ -98,21 +98,21 @@ impl<'a> Certificate<'a> {
         if is_unhandled { Err(CertificateError::UnhandledCriticalExtension) } else { Ok(()) }
     }
 
-    /// Checks that its key may be used for `purpose`.
+    /// Checks that the extended key usage allows `purpose`.
     fn check_purpose(&self, purpose: Purpose) -> Result<(), CertificateError> {
         let usage = self.parsed.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
         let allowed = usage.is_none_or(|usage| {
-            let of_purpose = match purpose {
+            let allows_purpose = match purpose {
                 Purpose::Server => usage.value.server_auth,
                 Purpose::Client => usage.value.client_auth,
             };
-            usage.value.any || of_purpose
+            usage.value.any || allows_purpose
         });
         if allowed { Ok(()) } else { Err(CertificateError::InvalidPurpose) }
     }
 
-    /// Whether it may sign others, with `below` authorities between it and the end of the chain. `trusted`: it is one of
-    /// the trusted certificates, which may be of version 1.
+    /// Whether this certificate may act as a CA, with `below` intermediates between it and the leaf. Set `trusted` if
+    /// it is in the trust store, where version 1 is allowed.
     fn may_sign(&self, trusted: bool, below: usize) -> bool {
         if self.is_before_version_3() {
             return trusted;
@@ -136,7 +136,7 @@ impl<'a> Certificate<'a> {
     }
 }
 
-/// The certificates that may sign others, for the TLS library, which takes whatever it gets for an authority.
+/// The trusted certificates that may act as CAs. rustls treats every root as a CA, so the others are left out.
 pub(super) fn authorities(trusted: &[CertificateDer<'static>]) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
     for certificate in trusted {
@@ -147,7 +147,7 @@ pub(super) fn authorities(trusted: &[CertificateDer<'static>]) -> Result<RootCer
     Ok(roots)
 }
 
-/// Certificates that are trusted, and what belongs to the check of a chain.
+/// The trusted certificates and the parameters for verifying a chain.
 pub(super) struct ChainVerifier<'a> {
     pub(super) trusted: &'a [CertificateDer<'static>],
     pub(super) purpose: Purpose,
@@ -156,7 +156,7 @@ pub(super) struct ChainVerifier<'a> {
 }
 
 impl ChainVerifier<'_> {
-    /// Verifies `leaf`, which came with `others`. Names and revocation are left to the caller.
+    /// Verifies `leaf`, which the peer sent together with `others`. The caller must check names and revocation.
     pub(super) fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -165,7 +165,7 @@ impl ChainVerifier<'_> {
         self.path(leaf, others).map(drop)
     }
 
-    /// The same. Returns those of `others` that stand between `leaf` and a trusted certificate.
+    /// Like [`Self::verify`], and returns the intermediates between `leaf` and a trusted certificate.
     pub(super) fn path(
         &self,
         leaf: &CertificateDer<'_>,
@@ -175,7 +175,7 @@ impl ChainVerifier<'_> {
         certificate.check_time(self.now)?;
         certificate.check_extensions()?;
         certificate.check_purpose(self.purpose)?;
-        // Exactly this one is trusted, whoever has signed it.
+        // A leaf that is itself in the trust store is accepted regardless of its issuer.
         if self.trusted.iter().any(|trusted| trusted == leaf) {
             return Ok(Vec::new());
         }
@@ -225,7 +225,7 @@ impl ChainVerifier<'_> {
     }
 }
 
-/// Verifies the signature of a TLS 1.2 handshake, whatever version the certificate has.
+/// Verifies the signature of a TLS 1.2 handshake, with a certificate of any X.509 version.
 pub(super) fn verify_handshake(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -236,7 +236,8 @@ pub(super) fn verify_handshake(
     verify_signed(message, certificate, signature, schemes.flat_map(|(_, possible)| possible.iter()))
 }
 
-/// The same for TLS 1.3, which allows one algorithm for each scheme, and none with PKCS #1 (RFC 8446 section 4.2.3).
+/// Like [`verify_handshake`] for TLS 1.3, which allows one algorithm per scheme and forbids PKCS #1 (RFC 8446 section
+/// 4.2.3).
 pub(super) fn verify_handshake_tls13(
     message: &[u8],
     certificate: &CertificateDer<'_>,

@@ -1,5 +1,5 @@
-//! The certificates are made by openssl, each with the next name in the file. All but `self` and `ca` belong to the key of
-//! `v1`, or to that of an authority between.
+//! The certificates were created with openssl, and `NAMES` lists them in file order. Except for `self` and `ca`, each
+//! has the key of `v1` or of an intermediate CA.
 
 use super::*;
 use rustls_pki_types::pem::PemObject as _;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 const NAMES: [&str; 13] =
     ["ca", "v1", "plain", "named", "client", "critical", "mid", "below", "midv1", "belowv1", "self", "sha1", "other"];
-/// 2030.
+/// 2030-01-01, in seconds since 1970.
 const NOW: u64 = 1_893_456_000;
 const YEAR: u64 = 365 * 86_400;
 
@@ -36,32 +36,36 @@ fn verify(leaf: &str, others: &[&str], trusted: &[&str]) -> Result<(), Certifica
 }
 
 #[test]
-fn a_certificate_of_version_1_is_verified_by_its_authority() {
+fn a_version_1_certificate_is_verified_by_its_ca() {
     assert_eq!(verify("v1", &[], &["ca"]), Ok(()));
     assert_eq!(verify("plain", &[], &["ca"]), Ok(()));
     assert_eq!(verify("v1", &[], &[]), Err(CertificateError::UnknownIssuer));
-    assert_eq!(verify("v1", &[], &["other"]), Err(CertificateError::BadSignature), "another one of the same name");
-    assert_eq!(verify("v1", &["ca"], &[]), Err(CertificateError::UnknownIssuer), "what comes along is not trusted");
+    assert_eq!(verify("v1", &[], &["other"]), Err(CertificateError::BadSignature), "another CA with the same name");
+    assert_eq!(
+        verify("v1", &["ca"], &[]),
+        Err(CertificateError::UnknownIssuer),
+        "a CA that the peer sends is not trusted"
+    );
 }
 
 #[test]
-fn an_authority_between_must_be_one() {
+fn an_intermediate_must_be_a_ca() {
     assert_eq!(verify("below", &["mid"], &["ca"]), Ok(()));
     assert_eq!(verify("below", &[], &["ca"]), Err(CertificateError::UnknownIssuer));
-    assert_eq!(verify("belowv1", &["midv1"], &["ca"]), Err(CertificateError::BadSignature), "never of version 1");
+    assert_eq!(verify("belowv1", &["midv1"], &["ca"]), Err(CertificateError::BadSignature), "a version 1 intermediate");
     assert_eq!(verify("belowv1", &[], &["midv1"]), Ok(()), "unless it is trusted itself");
     assert_eq!(verify("belowv1", &["v1"], &["ca"]), Err(CertificateError::UnknownIssuer));
-    assert_eq!(verify("mid", &[], &["ca"]), Err(CertificateError::InvalidPurpose), "an authority is no server");
+    assert_eq!(verify("mid", &[], &["ca"]), Err(CertificateError::InvalidPurpose), "a CA is not a server");
 }
 
 #[test]
-fn a_certificate_that_is_trusted_itself_needs_no_authority() {
+fn a_directly_trusted_certificate_needs_no_ca() {
     assert_eq!(verify("self", &[], &["self"]), Ok(()));
     assert_eq!(verify("self", &[], &["ca"]), Err(CertificateError::InvalidPurpose));
 }
 
 #[test]
-fn time_purpose_and_critical_extensions_count() {
+fn validity_purpose_and_critical_extensions_are_checked() {
     let at = |leaf: &str, trusted: &str, now| verify_at(&certificate(leaf), &[], &[trusted], Purpose::Server, now);
     assert_eq!(at("v1", "ca", 0), Err(CertificateError::NotValidYet));
     assert_eq!(at("v1", "ca", NOW + 200 * YEAR), Err(CertificateError::Expired));
@@ -88,7 +92,7 @@ fn signatures_are_checked_and_weak_ones_refused() {
 }
 
 #[test]
-fn a_single_certificate_is_sent_with_the_authorities_below_its_root() {
+fn a_single_certificate_is_completed_with_its_intermediates() {
     let completed = |own: &[&str]| {
         let mut chain: Vec<_> = own.iter().map(|name| certificate(name)).collect();
         crate::certificate::complete_chain(&mut chain, &["ca", "other", "mid"].map(certificate));
@@ -96,6 +100,6 @@ fn a_single_certificate_is_sent_with_the_authorities_below_its_root() {
     };
     assert_eq!(completed(&["below"]), ["below", "mid"].map(certificate));
     assert_eq!(completed(&["plain"]), ["plain"].map(certificate));
-    // Whoever has written a chain means it.
+    // An explicit chain is not changed.
     assert_eq!(completed(&["below", "other"]), ["below", "other"].map(certificate));
 }

@@ -1,4 +1,4 @@
-//! Authorities between a client's certificate and the root: their ends, their revocation, and their files.
+//! Tests of intermediate CAs for client certificates: their expiry, their revocation and their files.
 
 use super::*;
 use rcgen::{
@@ -16,8 +16,8 @@ fn now() -> u64 {
     rustls::time_provider::DefaultTimeProvider.current_time().unwrap().as_secs()
 }
 
-/// A certificate that ends in so many `seconds`; that of an authority unless its name is `device`.
-fn make(name: &str, issuer: Option<&Issuer>, seconds: i64) -> Issuer {
+/// Issues a certificate that expires in `seconds`. It is a CA certificate unless its name is `device`.
+fn issue(name: &str, issuer: Option<&Issuer>, seconds: i64) -> Issuer {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.serial_number = Some(u64::from(name.as_bytes()[0]).into());
@@ -31,8 +31,8 @@ fn make(name: &str, issuer: Option<&Issuer>, seconds: i64) -> Issuer {
     }
 }
 
-/// A list of `issuer` that revokes the certificates with these names.
-fn list(issuer: &Issuer, revoked: &[&str]) -> String {
+/// A CRL from `issuer` that revokes the certificates with these names.
+fn revocation_list(issuer: &Issuer, revoked: &[&str]) -> String {
     let then = date_time_ymd(2020, 1, 1);
     let revoke = |name: &&str| RevokedCertParams {
         serial_number: u64::from(name.as_bytes()[0]).into(),
@@ -51,14 +51,14 @@ fn list(issuer: &Issuer, revoked: &[&str]) -> String {
     params.signed_by(issuer).unwrap().pem().unwrap()
 }
 
-/// A listener that trusts the file or folder `trusted`, and has the lists in `crl`.
-fn listener(files: &Files) -> Options {
+/// A listener that trusts the file or directory `trusted`, and has the CRLs in `crl`.
+fn listener(files: &TlsFiles) -> Options {
     let (client_ca, crl) = (Some(files.path("trusted")), Some(files.path("crl")).filter(|path| path.exists()));
     files.options(TlsSettings { client_ca, client_required: true, crl, ..files.settings() })
 }
 
 /// A client that sends this chain, and resumes its sessions.
-fn device(files: &Files, chain: &[&Issuer]) -> Arc<ClientConfig> {
+fn device(files: &TlsFiles, chain: &[&Issuer]) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(files.authority.certificate().as_bytes()).unwrap()).unwrap();
     let builder = ClientConfig::builder_with_provider(nightjar_crypto::tls_provider());
@@ -67,30 +67,30 @@ fn device(files: &Files, chain: &[&Issuer]) -> Arc<ClientConfig> {
     Arc::new(builder.with_client_auth_cert(chain.iter().map(|one| one.der().clone()).collect(), key).unwrap())
 }
 
-/// What the listener makes of the client, and whether that has resumed a session.
+/// Connects the client. Returns the listener's handshake result, and whether the client resumed a session.
 async fn connect(options: &Options, config: &Arc<ClientConfig>) -> (Result<TlsInfo, String>, bool) {
     let connection = ClientConnection::new(Arc::clone(config), ServerName::try_from("localhost").unwrap()).unwrap();
-    let (arrived, thread) = accept_from(options, move |stream| {
+    let (accepted, thread) = accept_from(options, move |stream| {
         let mut stream = StreamOwned::new(connection, stream);
         let _ = stream.write_all(CONNECT).and_then(|()| stream.read(&mut [0]));
         stream.conn.handshake_kind() == Some(HandshakeKind::Resumed)
     })
     .await;
-    if let Ok(Accepted { socket, tls, .. }) = &arrived {
+    if let Ok(Accepted { socket, tls, .. }) = &accepted {
         assert_eq!(socket.client_certificate_names(tls.as_ref()).unwrap().subject.unwrap(), "CN=device");
     }
-    let found = arrived.map(|arrived| arrived.tls.unwrap()).map_err(|error| format!("{error:?}"));
+    let found = accepted.map(|accepted| accepted.tls.unwrap()).map_err(|error| format!("{error:?}"));
     (found, thread.join().unwrap())
 }
 
 #[tokio::test]
-async fn a_certificate_ends_with_the_authority_that_it_is_valid_by_also_in_a_resumed_session() {
-    let (files, root) = (Files::new(), make("root", None, YEAR));
+async fn a_certificate_expires_with_its_intermediate_even_in_a_resumed_session() {
+    let (files, root) = (TlsFiles::new(), issue("root", None, YEAR));
     files.write("trusted", &root.pem());
     let options = listener(&files);
-    let (between, surplus) = (make("between", Some(&root), 4), make("surplus", Some(&root), -60));
-    let device = device(&files, &[&make("device", Some(&between), YEAR), &surplus, &between]);
-    let end = certificate::summarize(between.der()).unwrap().valid_until;
+    let (intermediate, surplus) = (issue("between", Some(&root), 4), issue("surplus", Some(&root), -60));
+    let device = device(&files, &[&issue("device", Some(&intermediate), YEAR), &surplus, &intermediate]);
+    let end = certificate::summarize(intermediate.der()).unwrap().valid_until;
     for resumes in [false, true] {
         let (found, resumed) = connect(&options, &device).await;
         assert_eq!((found.unwrap().expires(), resumed), (Some(end), resumes));
@@ -104,20 +104,20 @@ async fn a_certificate_ends_with_the_authority_that_it_is_valid_by_also_in_a_res
 }
 
 #[tokio::test]
-async fn an_authority_that_is_revoked_lets_nobody_in_whether_it_is_sent_or_trusted() {
-    let (files, root) = (Files::new(), make("root", None, YEAR));
-    let between = make("between", Some(&root), YEAR);
-    let lower = make("lower", Some(&between), YEAR);
-    let own = make("device", Some(&lower), YEAR);
-    let innocent = device(&files, &[&make("device", Some(&root), YEAR), &between]);
+async fn clients_of_a_revoked_ca_are_rejected_whether_it_is_sent_or_trusted() {
+    let (files, root) = (TlsFiles::new(), issue("root", None, YEAR));
+    let intermediate = issue("between", Some(&root), YEAR);
+    let lower = issue("lower", Some(&intermediate), YEAR);
+    let own = issue("device", Some(&lower), YEAR);
+    let innocent = device(&files, &[&issue("device", Some(&root), YEAR), &intermediate]);
     for (trusted, chain) in
-        [(root.pem(), &[&own, &lower, &between][..]), (root.pem() + &between.pem() + &lower.pem(), &[&own])]
+        [(root.pem(), &[&own, &lower, &intermediate][..]), (root.pem() + &intermediate.pem() + &lower.pem(), &[&own])]
     {
         files.write("trusted", &trusted);
-        files.write("crl", &list(&root, &[]));
+        files.write("crl", &revocation_list(&root, &[]));
         let (options, device) = (listener(&files), device(&files, chain));
         let presented = connect(&options, &device).await.0.unwrap().certificate.unwrap();
-        files.write("crl", &list(&root, &["between"]));
+        files.write("crl", &revocation_list(&root, &["between"]));
         let tls = options.tls.as_ref().unwrap();
         tls.load_if_changed().unwrap().unwrap().commit();
         assert!(!tls.still_accepts(&presented) && connect(&options, &device).await.0.is_err());
@@ -126,37 +126,37 @@ async fn an_authority_that_is_revoked_lets_nobody_in_whether_it_is_sent_or_trust
 }
 
 #[test]
-fn a_list_of_an_unknown_authority_is_told() {
-    let (files, root) = (Files::new(), make("root", None, YEAR));
+fn a_crl_from_an_unknown_ca_is_reported() {
+    let (files, root) = (TlsFiles::new(), issue("root", None, YEAR));
     files.write("trusted", &root.pem());
-    for (issuer, told) in [(&root, None), (&make("other", None, YEAR), Some("CN=other"))] {
-        files.write("crl", &list(issuer, &[]));
-        assert_eq!(listener(&files).tls.unwrap().foreign_revocation_list().as_deref(), told);
+    for (issuer, reported) in [(&root, None), (&issue("other", None, YEAR), Some("CN=other"))] {
+        files.write("crl", &revocation_list(issuer, &[]));
+        assert_eq!(listener(&files).tls.unwrap().foreign_revocation_list().as_deref(), reported);
     }
 }
 
 #[tokio::test]
-async fn a_file_that_changes_in_a_folder_of_authorities_is_read_again() {
-    let (files, [old, new]) = (Files::new(), ["old", "the new one"].map(|name| make(name, None, YEAR)));
+async fn a_changed_file_in_a_ca_directory_is_reloaded() {
+    let (files, [old, new]) = (TlsFiles::new(), ["old", "the new one"].map(|name| issue(name, None, YEAR)));
     fs::create_dir(files.path("trusted")).unwrap();
     fs::write(files.path("trusted/a.pem"), old.pem()).unwrap();
     let options = listener(&files);
     fs::write(files.path("trusted/a.pem"), new.pem()).unwrap();
     options.tls.as_ref().unwrap().load_if_changed().unwrap().unwrap().commit();
-    for (issuer, is_let_in) in [(old, false), (new, true)] {
-        let device = device(&files, &[&make("device", Some(&issuer), YEAR)]);
-        assert_eq!(connect(&options, &device).await.0.is_ok(), is_let_in);
+    for (issuer, is_accepted) in [(old, false), (new, true)] {
+        let device = device(&files, &[&issue("device", Some(&issuer), YEAR)]);
+        assert_eq!(connect(&options, &device).await.0.is_ok(), is_accepted);
     }
 }
 
 #[test]
-fn files_in_another_form_are_told_as_such() {
-    let files = Files::new();
+fn unsupported_key_and_certificate_formats_are_explained() {
+    let files = TlsFiles::new();
     let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
     for (file, content, why) in [
         ("server.key", encrypted.replace("ENCRYPTED ", "").into_bytes(), "expected an RSA (2048"),
         ("server.key", encrypted.into(), "without a passphrase"),
-        ("server.crt", make("root", None, YEAR).der().to_vec(), "expected PEM, found DER"),
+        ("server.crt", issue("root", None, YEAR).der().to_vec(), "expected PEM, found DER"),
     ] {
         fs::write(files.path(file), content).unwrap();
         let problem = Tls::new(files.settings()).unwrap_err();

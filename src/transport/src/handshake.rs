@@ -2,7 +2,7 @@
 
 use super::client_hello;
 use super::layers::Layers;
-use super::socket::Raw;
+use super::socket::RawSocket;
 use rustls::Connection;
 use std::io;
 
@@ -16,11 +16,11 @@ pub(super) enum HandshakeError {
     Closed,
     Io(io::Error),
     Tls(rustls::Error),
-    /// All handshakes together have sent too much.
+    /// The shared memory limit for incomplete handshakes is reached.
     Full,
 }
 
-/// Whether so many bytes may be kept of a handshake or packet that is not whole yet.
+/// Decides whether this many bytes of an incomplete handshake or packet may be buffered.
 pub type MayHold<'a> = &'a (dyn Fn(usize) -> bool + Send + Sync);
 
 impl From<io::Error> for HandshakeError {
@@ -31,15 +31,15 @@ impl From<io::Error> for HandshakeError {
 
 /// A socket with the layers that are established so far.
 pub(super) struct LayeredHandshake<'a> {
-    pub(super) raw: Raw,
+    pub(super) raw: RawSocket,
     pub(super) layers: Layers,
     may_hold: MayHold<'a>,
-    /// Bytes that have come so far.
+    /// The number of bytes received so far.
     received: usize,
 }
 
 impl<'a> LayeredHandshake<'a> {
-    pub(super) fn new(raw: Raw, may_hold: MayHold<'a>) -> Self {
+    pub(super) fn new(raw: RawSocket, may_hold: MayHold<'a>) -> Self {
         Self { raw, layers: Layers::new(None), may_hold, received: 0 }
     }
 
@@ -64,7 +64,7 @@ impl<'a> LayeredHandshake<'a> {
         }
     }
 
-    /// Runs the TLS handshake, of which `received` has come already. There must be no other layer yet.
+    /// Runs the TLS handshake. `received` is the input that was already read. There must be no other layer yet.
     pub(super) async fn handshake(&mut self, tls: Connection, received: &[u8]) -> Result<(), HandshakeError> {
         self.layers = Layers::new(Some(Box::new(tls)));
         if !received.is_empty() {
