@@ -14,17 +14,17 @@ const MAX_ITEMS: usize = 10_000;
 /// Why a message is not written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotWritten {
-    /// `exclude` or `filter` has removed it, for this reason.
+    /// `exclude` or `filter` has discarded the message, for this reason.
     Filtered(&'static str),
-    /// It contains nothing to write.
+    /// The message contains nothing to write.
     NoValues,
     /// An expression has failed.
     Expression(String),
-    /// The format cannot represent it.
+    /// The format cannot represent the message.
     Format(&'static str),
 }
 
-/// A [`NotWritten`] that may depend on the payload.
+/// An encoding error before it becomes a [`NotWritten`]. The conversion of a failed expression depends on the payload.
 enum Error {
     Expression(Failure),
     Other(NotWritten),
@@ -42,13 +42,13 @@ impl From<&'static str> for Error {
     }
 }
 
-/// The encoding of one sink.
+/// Encodes the records of one sink.
 pub(crate) struct Encoder {
     kind: SinkKind,
     format: SinkFormat,
     influx_topic: Option<String>,
     /// Whether any of the following expressions is set.
-    maps: bool,
+    has_mappings: bool,
     each: Option<Expression>,
     time: Option<Expression>,
     /// The setting `body` or `fields`.
@@ -71,7 +71,7 @@ impl Encoder {
             kind,
             format: if kind == SinkKind::Kafka { SinkFormat::Raw } else { settings.format },
             influx_topic: settings.influx_topic.clone(),
-            maps: [each, time, body, fields, measurement, tags, kafka_key].into_iter().any(Option::is_some),
+            has_mappings: [each, time, body, fields, measurement, tags, kafka_key].into_iter().any(Option::is_some),
             each: Expression::compile("each", each.as_deref(), false)?,
             time: per_item("time", time)?,
             content: per_item("body", body)?.or(per_item("fields", fields)?),
@@ -82,7 +82,7 @@ impl Encoder {
     }
 
     pub(crate) fn encode(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
-        if selector.is_some() || self.maps {
+        if selector.is_some() || self.has_mappings {
             self.evaluate(record, selector)?;
         }
         match (self.kind, self.format, &record.encoded) {
@@ -117,10 +117,10 @@ impl Encoder {
 
     fn try_evaluate(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), Error> {
         let mut scope = Scope::new(record.input());
-        if let Some(why) = selector.map_or(Ok(None), |selector| selector.objection(&mut scope))? {
+        if let Some(why) = selector.map_or(Ok(None), |selector| selector.rejection_reason(&mut scope))? {
             return Err(Error::Other(NotWritten::Filtered(why)));
         }
-        if !self.maps {
+        if !self.has_mappings {
             return Ok(());
         }
         let mut mapped = self.map(record, &mut scope)?;
@@ -138,7 +138,7 @@ impl Encoder {
     }
 
     fn series<'a>(&'a self, record: &'a Record) -> Series<'a> {
-        Series::of_topic(self.influx_topic.as_deref(), &record.topic)
+        Series::from_topic(self.influx_topic.as_deref(), &record.topic)
     }
 
     fn map(&self, record: &Record, scope: &mut Scope<'_>) -> Result<Mapped, Error> {
@@ -202,7 +202,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// A body and its content type.
+    /// Converts a result of `expression` to a body and its content type.
     fn body(
         &self,
         scope: &mut Scope<'_>,
@@ -250,7 +250,8 @@ impl Encoder {
     }
 }
 
-/// A missing tag is an error, because the points of different devices could otherwise overwrite each other.
+/// Evaluates the `tags` expression. A missing tag is an error, because the points of different devices could otherwise
+/// overwrite each other.
 fn tags(scope: &mut Scope<'_>, expression: &Expression) -> Result<Vec<(String, String)>, Failure> {
     let tags = scope.evaluate(expression)?;
     let pairs = tags.as_object().filter(|_| tags.kind() == ValueKind::Map).and_then(|map| map.try_iter_pairs());

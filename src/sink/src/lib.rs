@@ -63,7 +63,7 @@ pub struct Sink {
     settings: nightjar_config::Sink,
     // The wrappers keep the auto traits that `Sink` was released with. A panic leaves both values valid.
     encoder: AssertUnwindSafe<Result<Encoder, SettingError>>,
-    names: AssertUnwindSafe<Arc<Mutex<http::Names>>>,
+    names: AssertUnwindSafe<Arc<Mutex<http::FieldRenamer>>>,
     /// The table existed at an earlier connection. If it is missing now, the operator has dropped it.
     has_seen_table: bool,
 }
@@ -73,7 +73,7 @@ pub struct Sink {
 pub struct Connection {
     /// At least one writer. Different writers can work concurrently.
     pub writers: Vec<Writer>,
-    /// What the database has stored already.
+    /// How much of the queue the database has already stored.
     pub progress: Option<Progress>,
     /// Reports why the connection has ended. HTTP writers reconnect by themselves, and have none.
     pub lost: Option<oneshot::Receiver<String>>,
@@ -111,15 +111,15 @@ pub struct WriteError {
     pub is_stored: Vec<bool>,
 }
 
-/// What is known about a rejected batch.
+/// Why the server has rejected a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rejection {
-    /// It contains an invalid message.
+    /// The batch contains an invalid message.
     Invalid,
-    /// It is too large.
+    /// The batch is too large.
     TooLarge,
-    /// It contains an invalid message, or the endpoint rejects every request.
+    /// The batch contains an invalid message, or the endpoint rejects every request.
     Ambiguous,
 }
 
@@ -150,7 +150,7 @@ impl Sink {
     /// Checks the settings that the configuration cannot check by itself, and reads the files with secrets.
     ///
     /// # Errors
-    /// With the first setting that cannot be used.
+    /// Returns the first unusable setting.
     pub fn check(&self) -> Result<(), SettingError> {
         self.encoder.as_ref().map_err(Clone::clone)?;
         if self.settings.address.kind == SinkKind::Http {
@@ -188,10 +188,10 @@ impl Sink {
     }
 
     /// Connects, and reads the files with secrets again. `broker` distinguishes the brokers that share a database. The
-    /// caller limits the time.
+    /// caller must apply a timeout.
     ///
     /// # Errors
-    /// With a description that contains no secrets.
+    /// Returns a description that contains no secrets.
     pub async fn connect(&mut self, tls: Option<DialTls>, broker: u64, clock: &Clock) -> Result<Connection, String> {
         let dialer = self.dialer(tls);
         let (writers, protocol) = match self.settings.address.kind {
@@ -242,8 +242,8 @@ impl Dialer {
 }
 
 impl Writer {
-    /// Writes the records in order, and returns when the server has committed them. The caller limits the time. If it
-    /// cancels the call, it must drop the writer.
+    /// Writes the records in order, and returns when the server has committed them. The caller must apply a timeout,
+    /// and must drop the writer if it cancels the call.
     ///
     /// # Errors
     /// When the batch was rejected, or its result is unknown. The writer remains usable only after a rejection.
@@ -295,7 +295,7 @@ fn excerpt(text: &str) -> String {
     text.trim().chars().map(printable).take(MAX_QUOTED_CHARS).collect()
 }
 
-/// An error with its causes. The client libraries put the useful part there.
+/// Formats an error with its causes, which often have the useful details in the client libraries.
 fn with_causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

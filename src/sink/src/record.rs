@@ -1,4 +1,4 @@
-//! A message on its way to a sink, with a time and an ID that are the same whenever it is sent.
+//! A message for a sink, with a time and an ID that are the same on every attempt.
 
 use crate::expression::Input;
 use nightjar_base::{Wall, fnv1a, hex};
@@ -55,7 +55,7 @@ impl Origin {
     pub fn time_ns(&self, now: Wall) -> Option<u64> {
         let stamped = |stamp: Stamp| arrival_ns(&stamp, now);
         let Some(micros) = self.arrived else { return self.stamp.and_then(stamped) };
-        // The sequence keeps messages apart even if the clocks of the nodes differ.
+        // The sequence keeps timestamps distinct even if the clocks of the nodes differ.
         let arrived = micros.saturating_mul(1_000).saturating_add(self.position().1 % 1_000);
         // A backlog from another Nightjar broker keeps its times, unless they are in the future.
         let published = self.stamp.filter(|stamp| stamp.hops > 0).and_then(stamped);
@@ -86,18 +86,18 @@ pub struct Record {
     pub message: Message,
     /// The topic after the bridge's rules have mapped it.
     pub topic: String,
-    /// Its identity.
+    /// The message's identity.
     pub origin: Origin,
     /// The arrival time in nanoseconds since 1970.
     pub time_ns: u64,
-    /// Its part of a request body, unless the payload is sent as it is.
+    /// The record's part of a request body, or `None` if the payload is sent unchanged.
     pub(crate) encoded: Option<Vec<u8>>,
     pub(crate) mapped: Option<Box<Mapped>>,
     /// The bytes that the protocol adds to each reading.
     pub(crate) overhead: usize,
 }
 
-/// What the expressions of a sink have made of a message.
+/// The result of a sink's expressions for one message.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Mapped {
     /// The rows or Kafka records.
@@ -137,7 +137,7 @@ impl Record {
         self.origin.id(&self.message)
     }
 
-    /// Approximately how many bytes it adds to a batch.
+    /// The approximate number of bytes that the record adds to a batch.
     #[must_use]
     #[inline]
     pub fn size(&self) -> usize {
@@ -194,8 +194,8 @@ impl Record {
     }
 }
 
-/// The ID of a request with several messages. It changes with the batch's composition, so that a receiver never takes
-/// different content for a repetition.
+/// The ID of a request with several messages. It changes with the batch's composition, so that a receiver never
+/// mistakes different content for a duplicate.
 pub(crate) fn batch_id(batch: &[&Record]) -> String {
     let mut hash = Context::new(&SHA256);
     batch.iter().for_each(|record| hash.update(record.id().as_bytes()));

@@ -24,7 +24,7 @@ impl Sink {
     /// Connects, and writes the record if there is one. Returns whether that has checked the credentials.
     ///
     /// # Errors
-    /// With a description that contains no secrets.
+    /// Returns a description that contains no secrets.
     #[doc(hidden)]
     pub async fn test(&self, tls: Option<DialTls>, record: Option<&Record>, clock: &Clock) -> Result<bool, String> {
         let (dialer, batch) = (self.dialer(tls), record.as_slice());
@@ -47,7 +47,7 @@ impl Sink {
     }
 }
 
-/// Text as it is, and binary data in hexadecimal.
+/// Formats UTF-8 text unchanged, and binary data in hexadecimal.
 #[must_use]
 pub fn readable(bytes: &[u8]) -> Cow<'_, str> {
     str::from_utf8(bytes).map_or_else(|_| format!("(binary) {}", hex(bytes)).into(), Cow::Borrowed)

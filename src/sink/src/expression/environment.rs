@@ -20,7 +20,7 @@ pub(super) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(||
     environment.set_fuel(Some(FUEL));
     let mut add_comparison = |names: &[&'static str], holds: fn(Ordering) -> bool| {
         for name in names {
-            environment.add_test(*name, move |a: &Value, b: &Value| order(a, b).map(holds));
+            environment.add_test(*name, move |a: &Value, b: &Value| compare(a, b).map(holds));
         }
     };
     add_comparison(&["<", "lt", "lessthan"], Ordering::is_lt);
@@ -29,22 +29,24 @@ pub(super) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(||
     add_comparison(&[">=", "ge"], Ordering::is_ge);
     environment.add_filter("-", negate);
     // The library's versions of these filters do not report a missing value as such.
-    environment.add_filter("length", |value: &Value| filters::length(present(value)?));
-    environment.add_filter("count", |value: &Value| filters::length(present(value)?));
+    environment.add_filter("length", |value: &Value| filters::length(require_value(value)?));
+    environment.add_filter("count", |value: &Value| filters::length(require_value(value)?));
     environment.add_filter("round", |value: &Value, digits: Option<i32>, method: Option<&str>, named: Kwargs| {
-        filters::round(present(value)?.clone(), digits, method, named)
+        filters::round(require_value(value)?.clone(), digits, method, named)
     });
     environment.add_filter("min", |state: &State, value: &Value, named: Kwargs| {
-        filters::min(state, present(value)?.clone(), named)
+        filters::min(state, require_value(value)?.clone(), named)
     });
     environment.add_filter("max", |state: &State, value: &Value, named: Kwargs| {
-        filters::max(state, present(value)?.clone(), named)
+        filters::max(state, require_value(value)?.clone(), named)
     });
-    environment.add_filter("abs", |value: &Value| filters::abs(present(value)?.clone()));
+    environment.add_filter("abs", |value: &Value| filters::abs(require_value(value)?.clone()));
     environment.add_filter("as_timestamp", |value: &Value| nanos(value).map(time::seconds));
     environment.add_filter("timestamp_utc", |value: &Value| nanos(value).map(|at| Wall(at / 1_000_000).to_date_time()));
-    environment.add_filter("pick", |state: &State, map: &Value, keys: Rest<Value>| select(state, map, &keys, true));
-    environment.add_filter("omit", |state: &State, map: &Value, keys: Rest<Value>| select(state, map, &keys, false));
+    environment
+        .add_filter("pick", |state: &State, map: &Value, keys: Rest<Value>| select_keys(state, map, &keys, true));
+    environment
+        .add_filter("omit", |state: &State, map: &Value, keys: Rest<Value>| select_keys(state, map, &keys, false));
     environment
 });
 
@@ -56,8 +58,8 @@ pub(super) fn has_test(name: &str) -> bool {
     tests::is_test(&ENVIRONMENT.empty_state(), name)
 }
 
-/// MiniJinja orders values of different types by their type, so `"unavailable" > 80` and `none < 10` would raise alarms.
-/// Its negation does not report a missing value as such.
+/// Replaces comparisons and negation with stricter versions. MiniJinja orders values of different types by their type,
+/// so `"unavailable" > 80` and `none < 10` would be true. Its negation does not report a missing value as such.
 pub(super) fn replace_operator(instruction: &mut Instruction<'_>) {
     let test = |name| Instruction::PerformTest(name, Some(2), UNCACHED);
     *instruction = match instruction {
@@ -71,24 +73,24 @@ pub(super) fn replace_operator(instruction: &mut Instruction<'_>) {
 }
 
 fn negate(value: &Value) -> Result<Value, Error> {
-    match present(value)?.as_i64().filter(|_| value.is_integer()).and_then(i64::checked_neg) {
+    match require_value(value)?.as_i64().filter(|_| value.is_integer()).and_then(i64::checked_neg) {
         Some(integer) => Ok(integer.into()),
         None => Ok((-f64::try_from(value.clone())?).into()),
     }
 }
 
-fn order(a: &Value, b: &Value) -> Result<Ordering, Error> {
-    match (present(a)?.kind(), present(b)?.kind()) {
+fn compare(a: &Value, b: &Value) -> Result<Ordering, Error> {
+    match (require_value(a)?.kind(), require_value(b)?.kind()) {
         (ValueKind::Number, ValueKind::Number) | (ValueKind::String, ValueKind::String) => Ok(a.cmp(b)),
         (a, b) => Err(invalid(format!("cannot compare {a} with {b}: add `| float`, or test `is number` first"))),
     }
 }
 
 fn nanos(value: &Value) -> Result<u64, Error> {
-    time::nanos(present(value)?).map_err(invalid)
+    time::nanos(require_value(value)?).map_err(invalid)
 }
 
-fn select(state: &State, map: &Value, keys: &[Value], keeps_listed: bool) -> Result<Value, Error> {
+fn select_keys(state: &State, map: &Value, keys: &[Value], keeps_listed: bool) -> Result<Value, Error> {
     let pairs = map.as_object().filter(|_| map.kind() == ValueKind::Map).and_then(|map| map.try_iter_pairs());
     let pairs = pairs.ok_or(ErrorKind::UndefinedError)?;
     let keys: BTreeSet<Value> = match keys {
@@ -104,7 +106,7 @@ fn select(state: &State, map: &Value, keys: &[Value], keeps_listed: bool) -> Res
     Ok(Value::from_pairs(pairs.filter(|(key, _)| !keys.contains(key))))
 }
 
-fn present(value: &Value) -> Result<&Value, Error> {
+fn require_value(value: &Value) -> Result<&Value, Error> {
     if value.is_undefined() || value.is_none() { Err(ErrorKind::UndefinedError.into()) } else { Ok(value) }
 }
 

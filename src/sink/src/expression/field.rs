@@ -1,4 +1,4 @@
-//! Finds the fields that an expression reads by name, so that messages can name a misspelled one.
+//! Finds the fields that an expression reads by name, so that errors can name a misspelled field.
 
 use super::scope::VARIABLES;
 use minijinja::Value;
@@ -9,9 +9,9 @@ pub(super) struct Field {
     /// The index in [`VARIABLES`].
     pub(super) variable: usize,
     keys: Vec<Value>,
-    /// As an expression would write it.
+    /// The field's path in expression syntax.
     pub(super) name: String,
-    /// Every evaluation reads it, because the expression begins with it.
+    /// Whether the expression begins with this field, so that every evaluation reads it.
     pub(super) is_first: bool,
 }
 
@@ -27,7 +27,7 @@ impl Field {
     }
 }
 
-/// The fields of a program, except those for which it has `is defined` or `default`.
+/// The fields that a program reads, except those that it guards with `is defined` or `default`.
 pub(super) fn required(program: &Instructions<'_>) -> Vec<Field> {
     let instructions: Vec<_> = (0..).map_while(|index| program.get(index)).collect();
     let (mut required, mut optional) = (Vec::new(), Vec::new());

@@ -42,9 +42,9 @@ self_cell::self_cell! {
 pub(crate) struct Expression {
     setting: &'static str,
     program: Program,
-    /// The indexes in [`VARIABLES`] that it reads. The others are never computed.
+    /// The indexes in [`VARIABLES`] that the expression reads. The other variables are never computed.
     variables: Vec<usize>,
-    /// The fields for which it has no fallback.
+    /// The fields for which the expression has no fallback.
     fields: Vec<Field>,
 }
 
@@ -76,7 +76,7 @@ impl Expression {
             let mut instructions = parse(source)?;
             for index in 0.. {
                 let Some(instruction) = instructions.get_mut(index) else { break };
-                variables.extend(check(instruction, has_item)?);
+                variables.extend(check_instruction(instruction, has_item)?);
                 environment::replace_operator(instruction);
             }
             Ok(instructions)
@@ -139,7 +139,7 @@ fn parse(source: &str) -> Result<Instructions<'_>, String> {
 }
 
 /// Rejects unknown names, because a typo would otherwise discard every message. Returns the variable that is read.
-fn check(instruction: &Instruction<'_>, has_item: bool) -> Result<Option<usize>, String> {
+fn check_instruction(instruction: &Instruction<'_>, has_item: bool) -> Result<Option<usize>, String> {
     match *instruction {
         Instruction::Lookup("item") if !has_item => {
             Err("item requires each, and exists only in time, body, measurement, tags and fields".to_owned())

@@ -39,7 +39,7 @@ pub struct Input<'a> {
     pub retain: bool,
     /// The arrival time in nanoseconds since 1970.
     pub arrival_ns: u64,
-    /// Whether the bridge sends or receives it.
+    /// Whether the bridge sends or receives the message.
     pub direction: Direction,
 }
 
@@ -87,7 +87,7 @@ impl Object for Variables {
     }
 }
 
-/// What a missing field inside a result causes.
+/// How to treat a missing field inside a result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Missing {
     Error,
@@ -143,7 +143,7 @@ impl<'a> Scope<'a> {
         value.filter(|value| !value.is_undefined()).ok_or_else(|| self.missing(expression))
     }
 
-    /// Whether the message has a field of an expression that was evaluated for it.
+    /// Whether the message has `field`. The field's expression must already have been evaluated.
     pub(super) fn has(&self, field: &Field) -> bool {
         self.variables.0[field.variable].as_ref().is_some_and(|variable| field.is_in(variable))
     }

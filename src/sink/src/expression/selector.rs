@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 const MISSING_FIELD: &str = "the message lacks a field that the filter needs";
 /// A field is probably misspelled if this many rejected messages have lacked it, and no message has had it.
 const SUSPICIOUS_MISSES: u64 = 20;
-/// In place of a number of misses.
+/// The value in `misses` once a message has had the field.
 const FOUND: u64 = u64::MAX;
 
 /// The settings `exclude` and `filter` of a bridge.
@@ -18,7 +18,7 @@ pub struct Selector {
     bridge: String,
     exclude: Vec<String>,
     filter: Option<Expression>,
-    /// For each field of the filter, how many messages were rejected without it, until one has it. Only one thread at a
+    /// For each field of the filter, the number of rejected messages that lacked it, or [`FOUND`]. Only one thread at a
     /// time evaluates messages.
     misses: Vec<AtomicU64>,
 }
@@ -39,15 +39,15 @@ impl Selector {
         Ok(is_needed.then(|| Self { bridge: bridge.name.clone(), exclude: bridge.exclude.clone(), filter, misses }))
     }
 
-    /// Why an MQTT bridge does not forward the message. `None` if it does.
+    /// Returns why an MQTT bridge must not forward the message, or `None` if it may.
     ///
     /// # Errors
-    /// When the filter fails for another reason than a missing field.
+    /// When the filter fails for a reason other than a missing field.
     pub fn check(&self, input: Input<'_>) -> Result<Option<&'static str>, String> {
-        let objection = self.objection(&mut Scope::new(input)).map_err(|failure| failure.to_string())?;
+        let rejection_reason = self.rejection_reason(&mut Scope::new(input)).map_err(|failure| failure.to_string())?;
         // A deletion has no fields, but the other broker must not keep the retained value forever.
         let is_deletion = input.retain && input.payload.is_empty();
-        Ok(objection.filter(|why| !(is_deletion && *why == MISSING_FIELD)))
+        Ok(rejection_reason.filter(|why| !(is_deletion && *why == MISSING_FIELD)))
     }
 
     /// The name of a field that at least `min_misses` rejected messages have lacked, and that no message has had.
@@ -64,7 +64,7 @@ impl Selector {
         Some(format!("the filter discards messages that lack {field}, and no message has had that field"))
     }
 
-    pub(crate) fn objection(&self, scope: &mut Scope<'_>) -> Result<Option<&'static str>, Failure> {
+    pub(crate) fn rejection_reason(&self, scope: &mut Scope<'_>) -> Result<Option<&'static str>, Failure> {
         if self.exclude.iter().any(|filter| topic::matches(filter, scope.input.topic)) {
             return Ok(Some("the topic is excluded"));
         }
@@ -83,17 +83,18 @@ impl Selector {
         self.filter.iter().flat_map(|filter| &filter.fields).zip(&self.misses)
     }
 
-    fn count_misses(&self, scope: &Scope<'_>, objection: Option<&str>) {
+    fn count_misses(&self, scope: &Scope<'_>, rejection_reason: Option<&str>) {
         // The evaluation ends at the first missing field.
-        let mut is_unexplained = objection == Some(MISSING_FIELD);
+        let mut is_missing_field_pending = rejection_reason == Some(MISSING_FIELD);
         for (field, misses) in self.fields() {
             let count = misses.load(Relaxed);
-            if count == FOUND && !is_unexplained {
+            if count == FOUND && !is_missing_field_pending {
                 continue;
             }
             if scope.has(field) {
                 misses.store(FOUND, Relaxed);
-            } else if (std::mem::take(&mut is_unexplained) || (field.is_first && objection.is_some())) && count != FOUND
+            } else if (std::mem::take(&mut is_missing_field_pending) || (field.is_first && rejection_reason.is_some()))
+                && count != FOUND
             {
                 misses.store(count + 1, Relaxed);
                 if count + 1 == SUSPICIOUS_MISSES {

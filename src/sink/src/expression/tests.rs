@@ -10,7 +10,7 @@ fn selects(filter: &str, payload: &str) -> Result<bool, String> {
 }
 
 #[test]
-fn filters_see_the_message() {
+fn filters_can_read_every_variable() {
     for (filter, payload) in [
         ("payload.t > 80 and payload.t <= 80.5 and 1 < payload.t < 99", r#"{"t":80.5}"#),
         ("payload.t | float >= 80", "\u{feff}{\"t\":\"80\"}\r\n\0"),
@@ -130,7 +130,7 @@ fn long_expressions_do_not_overflow_the_stack() {
 }
 
 #[test]
-fn times_have_any_common_unit() {
+fn times_are_parsed_in_every_common_unit() {
     for value in [
         Value::from(1_800_000_000.123),
         1_800_000_000_123_u64.into(),

@@ -3,7 +3,8 @@
 use chrono::{DateTime, FixedOffset, NaiveDateTime};
 use minijinja::Value;
 
-/// A Unix time has the largest unit in which it is below this number. That is correct for all times after March 1973.
+/// A Unix time is read in the largest unit that gives fewer seconds than this. That is correct for all times after
+/// March 1973.
 const MAX_SECONDS: i64 = 100_000_000_000;
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 

@@ -16,7 +16,7 @@ const MAX_FIELD_BYTES: usize = 4 << 20;
 /// The identity of a point, apart from its time.
 pub(crate) struct Series<'a> {
     pub(crate) measurement: &'a str,
-    /// The name for a payload that is a single value.
+    /// The field name for a payload that is a single value.
     field: Option<&'a str>,
     /// Sorted by name, as InfluxDB prefers.
     pub(crate) tags: BTreeMap<&'a str, &'a str>,
@@ -66,7 +66,7 @@ fn match_template<'a>(template: &'a str, topic: &'a str) -> Option<Series<'a>> {
 }
 
 impl<'a> Series<'a> {
-    pub(crate) fn of_topic(template: Option<&'a str>, topic: &'a str) -> Self {
+    pub(crate) fn from_topic(template: Option<&'a str>, topic: &'a str) -> Self {
         template.and_then(|template| match_template(template, topic)).unwrap_or_else(|| Self {
             measurement: DEFAULT_MEASUREMENT,
             field: None,
@@ -137,7 +137,7 @@ impl Fields<'_> {
             Value::String(text) => quote(text),
         };
         let is_taken = is_reserved(name) || self.series.tags.contains_key(name);
-        // Some servers take a quote in a field's name for the start of a string.
+        // Some servers misread a quote in a field's name as the start of a string.
         let name = escape(name, ",= ").replace('"', "_") + if is_taken { "_" } else { "" };
         self.values.insert(name, text);
         Ok(())
@@ -174,7 +174,7 @@ mod tests {
 
     fn point(template: &str, topic: &str, payload: &[u8]) -> Result<String, &'static str> {
         assert_eq!(check_template(template), Ok(()));
-        line(&Series::of_topic(Some(template), topic), &parse(payload)?, 7).map(|line| line.replace(" 7\n", ""))
+        line(&Series::from_topic(Some(template), topic), &parse(payload)?, 7).map(|line| line.replace(" 7\n", ""))
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The JSON object of a message, and the test whether a payload is JSON.
+//! Encodes a message as a JSON object, and checks whether a payload is JSON.
 
 use crate::Record;
 use base64::Engine as _;

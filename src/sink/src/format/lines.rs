@@ -50,7 +50,7 @@ pub(crate) fn type_of(value: &str) -> &'static str {
     }
 }
 
-/// Delays each line that would overwrite a value of an earlier one, in steps of a nanosecond.
+/// Shifts the timestamp of each line that would overwrite a value of an earlier line, in steps of a nanosecond.
 pub(crate) fn separate_times(body: &str) -> String {
     let (mut out, mut delays) = (String::with_capacity(body.len()), HashMap::<_, HashMap<&str, u64>>::new());
     for text in body.split_terminator('\n') {
@@ -63,8 +63,8 @@ pub(crate) fn separate_times(body: &str) -> String {
     out
 }
 
-/// The lines in which each field has the type of its first value, unless that is all of them.
-pub(crate) fn with_first_types(body: &str) -> Option<String> {
+/// Keeps the lines in which each field has the same type as its first value. Returns `None` if no line is removed.
+pub(crate) fn without_type_conflicts(body: &str) -> Option<String> {
     let mut types = HashMap::new();
     let mut kept = String::new();
     for text in body.split_inclusive('\n') {

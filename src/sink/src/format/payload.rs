@@ -12,7 +12,7 @@ pub(crate) fn text(payload: &[u8]) -> Option<&str> {
     Some(str::from_utf8(payload).ok()?.trim_start_matches('\u{feff}').trim_end_matches('\0').trim())
 }
 
-/// JSON, a number, null for an empty text, or else the text itself.
+/// Parses `text` as JSON or a number. Empty text becomes null, and anything else stays text.
 pub(crate) fn parse<'a, T>(text: &'a str) -> Result<T, &'static str>
 where
     T: DeserializeOwned + From<&'a str> + From<f64> + From<()>,

@@ -20,7 +20,7 @@ const ENCODED_IN_HEADER: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 /// Shorter values of the query and of headers are not masked in responses, because they occur in ordinary words.
 const MIN_TOKEN_BYTES: usize = 8;
 
-/// What all requests to an endpoint have in common.
+/// The settings and headers that all requests to an endpoint share.
 pub(crate) struct Endpoint {
     pub(super) bridge: String,
     pub(super) format: SinkFormat,
@@ -35,7 +35,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Reads the files with secrets.
+    /// Creates the endpoint, and reads the files with secrets.
     pub(crate) fn new(bridge: &Bridge, settings: &Sink) -> Result<Self, SettingError> {
         let address = &settings.address;
         let read_signer = |path: &_| Signer::new(&access::read_password(path)?);

@@ -9,7 +9,7 @@ mod response;
 mod signature;
 
 pub(crate) use endpoint::Endpoint;
-pub(crate) use names::Names;
+pub(crate) use names::FieldRenamer;
 
 use crate::format::lines;
 use crate::stream::Stream;
@@ -25,7 +25,7 @@ use nightjar_platform::clock::Clock;
 use nightjar_platform::task::{self, AbortOnDrop};
 use nightjar_transport::{Target, dial};
 use parking_lot::Mutex;
-use report::Report;
+use report::ServerError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,11 +33,13 @@ use std::time::Duration;
 const MAX_REDIRECTS: usize = 3;
 /// A longer response body is not read to its end, and its connection is closed. InfluxDB 3 lists every rejected line.
 const MAX_BODY_BYTES: usize = 1 << 20;
-/// How often one batch is sent with other names. Most servers report one conflict per response.
+/// The maximum number of times that one batch is resent with renamed fields. Most servers report one conflict per
+/// response.
 const MAX_RENAMES: usize = 100;
-/// InfluxDB names one of these if the query of the address is incomplete.
+/// InfluxDB's error mentions one of these words if the address lacks a query parameter.
 const ADDRESS_PARTS: [&str; 5] = ["database", "bucket", "orgID", "'db'", "precision"];
-/// The status alone decides about a batch, so a slow body must not delay the sink.
+/// The timeout for a response body. The status alone decides the batch's result, so a slow body must not delay the
+/// sink.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends one request at a time. The clients of a sink share their connections, and open one only if none is idle.
@@ -46,11 +48,11 @@ pub(crate) struct Client {
     endpoint: Arc<Endpoint>,
     target: Target,
     clock: Clock,
-    idle: Arc<Mutex<Vec<Open>>>,
-    names: Arc<Mutex<Names>>,
+    idle: Arc<Mutex<Vec<HttpConnection>>>,
+    names: Arc<Mutex<FieldRenamer>>,
 }
 
-struct Open {
+struct HttpConnection {
     sender: SendRequest<Full<Bytes>>,
     _driver: AbortOnDrop,
 }
@@ -60,7 +62,8 @@ pub(crate) async fn connect(sink: &Sink, dialer: &Dialer, clock: &Clock) -> Resu
     let (endpoint, address, names) = (sink.endpoint()?, &sink.settings.address, Arc::clone(&sink.names));
     let target = dialer.target(&address.host, address.port);
     let client = Client { endpoint: Arc::new(endpoint), target, clock: clock.clone(), idle: Arc::default(), names };
-    // This connection is not kept: a single-threaded server would wait for its request, and serve nobody else.
+    // This connection is not kept, because a single-threaded server would wait for its request and serve no other
+    // client.
     client.dial().await?;
     Ok(client)
 }
@@ -77,13 +80,13 @@ impl Client {
             };
             let reports = report::reports(response.body());
             self.learn(&reports, &body, renames == 0);
-            // Points that a partial write has stored overwrite themselves.
+            // Resending is safe, because points that a partial write has stored are overwritten with the same values.
             let renamed = encode();
             // InfluxDB 1 and 2 do not name a field that is new and has several types within the request.
             if renamed == body
                 && !has_set_types
                 && reports.iter().any(|report| report.text.contains("field type conflict"))
-                && let Some(first) = lines::with_first_types(&String::from_utf8_lossy(&body))
+                && let Some(first) = lines::without_type_conflicts(&String::from_utf8_lossy(&body))
             {
                 self.post(batch, first.into()).await?;
                 has_set_types = true;
@@ -111,7 +114,7 @@ impl Client {
         }
     }
 
-    fn learn(&self, reports: &[Report], body: &[u8], may_log: bool) {
+    fn learn(&self, reports: &[ServerError], body: &[u8], may_log: bool) {
         let (body, mut names) = (String::from_utf8_lossy(body), self.names.lock());
         let lines: Vec<&str> = body.split_terminator('\n').collect();
         let fields: Vec<String> = reports.iter().filter_map(|report| names.learn(report, &lines)).collect();
@@ -121,11 +124,12 @@ impl Client {
         }
     }
 
-    /// The indexes of the records whose lines the server has named, with its complaints.
-    fn blame(&self, batch: &[&Record], reports: &[Report]) -> BTreeMap<usize, String> {
+    /// The indexes of the records whose lines the server has rejected, with its error messages.
+    fn blame(&self, batch: &[&Record], reports: &[ServerError]) -> BTreeMap<usize, String> {
         let lines = |index: usize| batch[index].body().iter().filter(|byte| **byte == b'\n').map(move |_| index);
         let records: Vec<usize> = (0..batch.len()).flat_map(lines).collect();
-        let blame = |report: &Report| Some((*records.get(report.line?)?, excerpt(&self.endpoint.mask(&report.text))));
+        let blame =
+            |report: &ServerError| Some((*records.get(report.line?)?, excerpt(&self.endpoint.mask(&report.text))));
         reports.iter().filter_map(blame).collect()
     }
 
@@ -145,32 +149,36 @@ impl Client {
     async fn send(&self, request: &Request<Full<Bytes>>) -> Result<Response<Vec<u8>>, String> {
         // A server may close an idle connection at any moment, so a failure on it deserves one more attempt.
         let idle = self.idle.lock().pop();
-        if let Some(open) = idle
-            && let Ok(response) = self.exchange(open, request).await
+        if let Some(connection) = idle
+            && let Ok(response) = self.exchange(connection, request).await
         {
             return Ok(response);
         }
-        let open = self.dial().await?;
-        self.exchange(open, request).await.map_err(|error| format!("the request failed: {}", with_causes(&error)))
+        let connection = self.dial().await?;
+        self.exchange(connection, request).await.map_err(|error| format!("the request failed: {}", with_causes(&error)))
     }
 
-    async fn exchange(&self, mut open: Open, request: &Request<Full<Bytes>>) -> hyper::Result<Response<Vec<u8>>> {
-        open.sender.ready().await?;
-        let (head, incoming) = open.sender.send_request(request.clone()).await?.into_parts();
+    async fn exchange(
+        &self,
+        mut connection: HttpConnection,
+        request: &Request<Full<Bytes>>,
+    ) -> hyper::Result<Response<Vec<u8>>> {
+        connection.sender.ready().await?;
+        let (head, incoming) = connection.sender.send_request(request.clone()).await?.into_parts();
         let mut body = Vec::new();
         if task::timeout(BODY_TIMEOUT, read_body(incoming, &mut body)).await == Ok(true) {
-            self.idle.lock().push(open);
+            self.idle.lock().push(connection);
         }
         Ok(Response::from_parts(head, body))
     }
 
-    async fn dial(&self) -> Result<Open, String> {
+    async fn dial(&self) -> Result<HttpConnection, String> {
         let dialed = task::timeout(self.endpoint.connect_timeout, dial(&self.target)).await;
         let socket = dialed.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
         let (sender, connection) =
             handshake(TokioIo::new(Stream(socket))).await.map_err(|error| with_causes(&error))?;
         // The next request reports a failure of the connection.
-        Ok(Open { sender, _driver: task::spawn_owned(async move { drop(connection.await) }) })
+        Ok(HttpConnection { sender, _driver: task::spawn_owned(async move { drop(connection.await) }) })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Renames the fields that a line protocol server has rejected. Names that the server accepts never change.
 
-use super::report::{Cause, Report};
+use super::report::{Cause, ServerError};
 use crate::format::lines::{Line, type_of};
 use nightjar_base::fnv1a;
 use std::collections::HashSet;
@@ -12,16 +12,16 @@ const MAX_SUFFIXES: usize = 3;
 const INVALID_IN_TABLE: &str = "?,'\"/:()+*%~\u{feff}";
 const INVALID_IN_COLUMN: &str = "?,'\"/:()+*%~\u{feff}.-";
 
-/// What a sink has learnt about the names at its server.
+/// The naming conflicts and restrictions that a sink has learnt from its server's errors.
 #[derive(Debug, Default)]
-pub(crate) struct Names {
+pub(crate) struct FieldRenamer {
     /// Hashes of a measurement, a field and the type that it cannot have.
     conflicts: HashSet<u64>,
     has_questdb_rules: bool,
     reserves_timestamp: bool,
 }
 
-fn conflict(measurement: &str, field: &str, value: &str) -> u64 {
+fn conflict_hash(measurement: &str, field: &str, value: &str) -> u64 {
     fnv1a([measurement, "\n", field, "\n", type_of(value)].iter().flat_map(|part| part.as_bytes()))
 }
 
@@ -30,9 +30,9 @@ fn is_named(escaped: &str, name: &str) -> bool {
     escaped.bytes().filter(plain).eq(name.bytes().filter(plain))
 }
 
-impl Names {
-    /// Learns from a complaint about the request that had these lines. Returns the field if its conflict is new.
-    pub(super) fn learn(&mut self, report: &Report, lines: &[&str]) -> Option<String> {
+impl FieldRenamer {
+    /// Learns from an error about the request that had these lines. Returns the field if its conflict is new.
+    pub(super) fn learn(&mut self, report: &ServerError, lines: &[&str]) -> Option<String> {
         let (measurement, field, rejected) = match report.cause()? {
             Cause::Conflict { measurement, field, rejected } => (measurement, field, rejected),
             cause => {
@@ -50,11 +50,11 @@ impl Names {
                     && measurement.is_none_or(|measurement| is_named(line.measurement, measurement))
             };
             suspects.extend(
-                line.fields.iter().find(is_suspect).map(|(name, value)| conflict(line.measurement, name, value)),
+                line.fields.iter().find(is_suspect).map(|(name, value)| conflict_hash(line.measurement, name, value)),
             );
         }
         suspects.dedup();
-        // With several suspects, a name that works could change. The caller halves the batch instead.
+        // With several candidates, a working field could be renamed by mistake. The caller halves the batch instead.
         let [suspect] = suspects[..] else { return None };
         if self.conflicts.len() == MAX_CONFLICTS {
             self.conflicts.clear();
@@ -86,7 +86,7 @@ impl Names {
                         name = format!("{name}_{index}");
                     }
                 }
-                if index < line.tags.len() || !self.conflicts.contains(&conflict(&measurement, &name, value)) {
+                if index < line.tags.len() || !self.conflicts.contains(&conflict_hash(&measurement, &name, value)) {
                     break;
                 }
                 name = format!("{name}_{}", type_of(value));
@@ -119,7 +119,7 @@ mod tests {
     use serde_json::{Value, json};
 
     fn renamed(body: &str, response: &Value) -> String {
-        let (mut names, lines) = (Names::default(), body.lines().collect::<Vec<_>>());
+        let (mut names, lines) = (FieldRenamer::default(), body.lines().collect::<Vec<_>>());
         reports(response.to_string().as_bytes()).iter().for_each(|report| drop(names.learn(report, &lines)));
         String::from_utf8(names.apply(body.into())).expect("text")
     }

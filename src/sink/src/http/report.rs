@@ -1,44 +1,44 @@
-//! Reads what a line protocol server says about a rejected request.
+//! Parses the errors that a line protocol server returns for a rejected request.
 
 use serde_json::Value;
 
-/// One complaint of the server.
+/// One error in the server's response.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Report {
+pub(super) struct ServerError {
     /// The index of the line in the request, if the server names it.
     pub(super) line: Option<usize>,
     pub(super) text: String,
 }
 
-/// A cause that other names can avoid.
+/// A cause of rejection that renaming can avoid.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Cause<'a> {
     /// The field exists with another type. Servers that name no line report the rejected type instead.
     Conflict { measurement: Option<&'a str>, field: &'a str, rejected: Option<&'a str> },
     /// QuestDB does not allow a character in a name.
     Name,
-    /// QuestDB fails in this way on a field with the name of its timestamp column.
+    /// A field has the name of QuestDB's timestamp column.
     Timestamp,
 }
 
-/// The complaints in the body of a response.
-pub(super) fn reports(body: &[u8]) -> Vec<Report> {
+/// Parses the errors in a response body.
+pub(super) fn reports(body: &[u8]) -> Vec<ServerError> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let report = |line: &Value, text: &Value| {
         let line = line.as_u64().and_then(|number| usize::try_from(number).ok()?.checked_sub(1));
-        Some(Report { line, text: text.as_str()?.to_owned() })
+        Some(ServerError { line, text: text.as_str()?.to_owned() })
     };
-    let of_influxdb3 = |one: &Value| report(&one["line_number"], &one["error_message"]);
+    let influxdb3_report = |one: &Value| report(&one["line_number"], &one["error_message"]);
     match &body["data"] {
-        Value::Array(all) => all.iter().filter_map(of_influxdb3).collect(),
-        one => of_influxdb3(one)
+        Value::Array(all) => all.iter().filter_map(influxdb3_report).collect(),
+        one => influxdb3_report(one)
             .or_else(|| report(&body["line"], body.get("message").unwrap_or(&body["error"])))
             .into_iter()
             .collect(),
     }
 }
 
-impl Report {
+impl ServerError {
     pub(super) fn cause(&self) -> Option<Cause<'_>> {
         let text = self.text.as_str();
         let after = |start: &str| text.split_once(start).map(|(_, rest)| rest);

@@ -1,4 +1,4 @@
-//! What a response means for its batch.
+//! Classifies an HTTP response as a success, a rejection or a reason to retry.
 
 use crate::http::Endpoint;
 use crate::{Rejection, WriteError, excerpt};

@@ -24,8 +24,8 @@ const NO_LEADER: i32 = -1;
 
 type Address = (String, u16);
 
-/// What every connection of a sink needs.
-pub(super) struct Login {
+/// The settings that every connection of a sink needs.
+pub(super) struct Connector {
     pub(super) topic: String,
     bootstrap: Vec<Address>,
     dialer: Dialer,
@@ -36,7 +36,7 @@ pub(super) struct Login {
     timeout: Duration,
 }
 
-impl Login {
+impl Connector {
     pub(super) fn new(sink: &Sink, dialer: Dialer, may_create: bool) -> Result<Self, String> {
         let (bridge, address) = (&sink.bridge, &sink.settings.address);
         let password = password(bridge).map_err(|(_, problem)| problem)?.unwrap_or_default();
@@ -111,7 +111,7 @@ impl Login {
     }
 }
 
-/// The leaders of the topic at one time.
+/// A snapshot of the topic's partition leaders, with a connection to each.
 pub(super) struct Cluster {
     /// The ID of each partition's leader. There is at least one partition.
     pub(super) leaders: Vec<i32>,
@@ -122,10 +122,10 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Asks the configured and the `known` brokers at once, and uses the first answer.
-    pub(super) async fn connect(login: &Login, known: &[Address]) -> Result<Self, String> {
-        let addresses: BTreeSet<&Address> = login.bootstrap.iter().chain(known).collect();
-        let ask = |address| Box::pin(login.step(address, login.metadata(address)));
-        let metadata = select_ok(addresses.into_iter().map(ask)).await?.0;
+    pub(super) async fn connect(connector: &Connector, known: &[Address]) -> Result<Self, String> {
+        let addresses: BTreeSet<&Address> = connector.bootstrap.iter().chain(known).collect();
+        let fetch_metadata = |address| Box::pin(connector.step(address, connector.metadata(address)));
+        let metadata = select_ok(addresses.into_iter().map(fetch_metadata)).await?.0;
         let partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
         let by_index: BTreeMap<i32, i32> = partitions.map(|one| (one.partition_index.0, one.leader_id.0)).collect();
         let leaders: Vec<i32> =
@@ -136,7 +136,8 @@ impl Cluster {
             .filter(|broker| leaders.contains(&broker.node_id.0))
             .map(|broker| (broker.node_id.0, (broker.host.0, u16::try_from(broker.port.0).unwrap_or(0))))
             .unzip();
-        let connections = join_all(brokers.iter().map(|address| login.step(address, login.open(address)))).await;
+        let connections =
+            join_all(brokers.iter().map(|address| connector.step(address, connector.open(address)))).await;
         Ok(Self { leaders, brokers, connections: ids.into_iter().zip(connections).collect() })
     }
 

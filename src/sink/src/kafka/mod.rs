@@ -9,7 +9,7 @@ mod records;
 pub(crate) use records::{overhead, preview};
 
 use crate::{Dialer, Record, Rejection, Sink, WriteError};
-use cluster::{Cluster, Login, describe};
+use cluster::{Cluster, Connector, describe};
 use futures_util::future::join_all;
 use nightjar_base::Tick;
 use nightjar_config::internal::Compression;
@@ -30,7 +30,7 @@ type Partitions = BTreeMap<i32, Vec<usize>>;
 
 /// A producer for one topic.
 pub(crate) struct Client {
-    login: Login,
+    connector: Connector,
     cluster: Cluster,
     compression: Option<Compression>,
     clock: Clock,
@@ -40,10 +40,10 @@ pub(crate) struct Client {
 impl Client {
     /// `may_create` lets Kafka create a missing topic, if its configuration allows that.
     pub(crate) async fn connect(sink: &Sink, dialer: Dialer, may_create: bool, clock: &Clock) -> Result<Self, String> {
-        let login = Login::new(sink, dialer, may_create)?;
-        let cluster = Cluster::connect(&login, &[]).await?;
+        let connector = Connector::new(sink, dialer, may_create)?;
+        let cluster = Cluster::connect(&connector, &[]).await?;
         Ok(Self {
-            login,
+            connector,
             cluster,
             compression: sink.settings.compression,
             clock: clock.clone(),
@@ -70,7 +70,7 @@ impl Client {
     }
 
     async fn reconnect(&mut self) -> Result<(), WriteError> {
-        self.cluster = Cluster::connect(&self.login, &self.cluster.brokers).await.map_err(WriteError::retry)?;
+        self.cluster = Cluster::connect(&self.connector, &self.cluster.brokers).await.map_err(WriteError::retry)?;
         self.connected_at = self.clock.tick();
         Ok(())
     }
@@ -120,7 +120,7 @@ impl Client {
             records: Records(vec![records::batch(indexes.iter().map(|index| batch[*index]), self.compression)]),
         };
         let topic = ProduceRequestTopicData {
-            name: String_(self.login.topic.clone()),
+            name: String_(self.connector.topic.clone()),
             partition_data: partitions.iter().map(data).collect(),
         };
         let request = ProduceRequest {

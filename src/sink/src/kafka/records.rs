@@ -11,14 +11,14 @@ use rskafka::protocol::record::{
 
 /// An upper bound for the framing of a record and for the headers that all records have, without the topic.
 const RECORD_BYTES: usize = 150;
-/// The same for the name and framing of a property's header.
+/// An upper bound for the name and framing of a property's header.
 const HEADER_BYTES: usize = 24;
 
 fn key(record: &Record) -> Option<&str> {
     record.mapped.as_ref().and_then(|mapped| mapped.key.as_ref()).map_or(Some(&record.topic), Option::as_deref)
 }
 
-/// What each record needs in addition to the topic and the value.
+/// The bytes that each record needs in addition to the topic and the value.
 pub(crate) fn overhead(record: &Record) -> usize {
     let properties = record.message.properties();
     RECORD_BYTES + key(record).map_or(0, str::len) + properties.len() + forwarded_in(properties).count() * HEADER_BYTES

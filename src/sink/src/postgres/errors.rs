@@ -1,4 +1,4 @@
-//! What an error of the database means for its batch.
+//! Classifies database errors as rejections or reasons to retry.
 
 use crate::{Rejection, WriteError, excerpt, with_causes};
 use tokio_postgres::Error;
@@ -29,7 +29,7 @@ fn rejection(error: &DbError, is_table: bool) -> Option<Rejection> {
         "22P03" | "22P04" if is_table => None,
         // The table has a mandatory column that the sink does not fill.
         "23502" if is_table && error.column() != Some("json") => None,
-        // Nobody has created the partition for this time yet.
+        // The partition for this time has not been created yet.
         "23514" if error.routine() == Some("ExecFindPartition") => None,
         // A row-level security policy rejects this row, or all rows.
         "42501" if error.routine() == Some("ExecWithCheckOptions") => Some(Rejection::Ambiguous),

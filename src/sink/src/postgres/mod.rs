@@ -78,9 +78,9 @@ impl Client {
             if *is_utf8 { None } else { Some(values::representable_rows(client, batch).await.map_err(retry)?) };
         // The progress comes first. A batch that another node has stored then fails here, and not later at a unique
         // constraint, which would make dead letters of its messages.
-        let (begun, advanced, insert) =
+        let (started, advanced, insert) =
             join3(client.batch_execute(BEGIN), progress.advance(client, &next), rows.start(client)).await;
-        if !begun.and(advanced).map_err(retry)? {
+        if !started.and(advanced).map_err(retry)? {
             return Err(WriteError::retry(
                 "another connection has changed this bridge's row in nightjar_progress, so the batch was not written",
             ));

@@ -33,7 +33,8 @@ impl Progress {
         origin.sequence.is_some_and(|sequence| sequence <= self.upto) && stamp_number(origin) <= self.newest_stamp
     }
 
-    /// The progress after `batch`. A message without a time or stamp cannot mark it, because its ID may recur.
+    /// The progress after `batch`. A message without an arrival time or a stamp cannot mark the position, because its
+    /// ID may recur.
     pub(super) fn after(&self, batch: &[&Record]) -> Self {
         let newest_stamp = batch.iter().map(|record| stamp_number(&record.origin)).fold(self.newest_stamp, u64::max);
         let mark = |record: &&Record| {

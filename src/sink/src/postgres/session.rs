@@ -46,7 +46,7 @@ impl Session {
         let negotiate =
             async |stream: &mut TcpStream| if target.tls.is_some() { request_tls(stream).await } else { Ok(()) };
         let socket = dial_with(target, negotiate).await.map_err(|error| error.to_string())?;
-        let (client, connection) = config.connect_raw(Stream(socket), Established).await.map_err(describe)?;
+        let (client, connection) = config.connect_raw(Stream(socket), ExistingTls).await.map_err(describe)?;
         let is_utf8 = connection.parameter("server_encoding").is_none_or(|encoding| encoding == "UTF8");
         let (report, lost) = oneshot::channel();
         let driver = task::spawn_owned(async move {
@@ -96,10 +96,10 @@ async fn request_tls(stream: &mut TcpStream) -> io::Result<()> {
     }
 }
 
-/// The socket already has TLS when the library gets it. The library only needs its channel binding.
-struct Established;
+/// A no-op TLS connector. The socket already uses TLS, and tokio-postgres needs only its channel binding.
+struct ExistingTls;
 
-impl TlsConnect<Stream> for Established {
+impl TlsConnect<Stream> for ExistingTls {
     type Stream = Stream;
     type Error = io::Error;
     type Future = Ready<io::Result<Stream>>;
