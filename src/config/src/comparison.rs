@@ -1,6 +1,7 @@
 //! Compares configurations: those of two nodes, and the versions before and after a reload.
 
-use crate::effective::{all_settings, needs_restart};
+use crate::changes::needs_restart;
+use crate::effective::all_settings;
 use crate::internal::{Bridge, Config, Listener, Loaded, Stream};
 use crate::names::manual_name;
 use crate::sink_address::mask_http_paths;

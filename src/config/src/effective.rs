@@ -1,11 +1,12 @@
-//! Writes a configuration as TOML with the origin of every value, and as the manual's reference page.
+//! Lists the tables and settings of a configuration, and writes them as TOML with the origin of every value.
 
 use super::bridge::{self, Bridge};
+use super::changes::Changes;
 use super::internal::{
     Access, Admin, Auth, Backup, Cluster, Config, Limits, Loaded, Log, Mqtt, Node, Session, Store, Sys,
 };
 use super::listener::{self, Listener};
-use super::names::{manual_name, older_names};
+use super::names::manual_name;
 use super::preset::Preset;
 use super::sections::{Section, SettingInfo};
 use super::stream::{self, Stream};
@@ -33,13 +34,13 @@ pub(super) fn keys() -> Vec<String> {
 }
 
 /// One table of the config file.
-struct Table {
-    name: String,
-    about: String,
-    settings: Vec<SettingInfo>,
+pub(super) struct Table {
+    pub(super) name: String,
+    pub(super) about: String,
+    pub(super) settings: Vec<SettingInfo>,
 }
 
-fn tables(config: &Config) -> Vec<Table> {
+pub(super) fn tables(config: &Config) -> Vec<Table> {
     fn table<S: Section>(section: &S) -> Table {
         Table { name: S::KEY.to_owned(), about: S::ABOUT.to_owned(), settings: section.describe() }
     }
@@ -62,11 +63,11 @@ pub(super) fn all_settings(config: &Config) -> Vec<SettingInfo> {
     tables(config).into_iter().flat_map(|table| table.settings).collect()
 }
 
-fn bridge_table(bridge: &Bridge) -> Table {
+pub(super) fn bridge_table(bridge: &Bridge) -> Table {
     Table { name: format!("bridges.{}", bridge.name), about: bridge::ABOUT.to_owned(), settings: bridge.describe() }
 }
 
-fn stream_table(stream: &Stream) -> Table {
+pub(super) fn stream_table(stream: &Stream) -> Table {
     Table { name: format!("streams.{}", stream.name), about: stream::ABOUT.to_owned(), settings: stream.describe() }
 }
 
@@ -116,24 +117,6 @@ impl Loaded {
     }
 }
 
-/// Prefixes of keys that need a restart.
-const RESTART_KEYS: &[&str] = &[
-    "node.",
-    "store.",
-    "cluster.",
-    "admin.address",
-    "admin.socket",
-    "auth.admin_password",
-    "sys.",
-    "log.format",
-    "log.file",
-    "limits.backlog",
-];
-
-/// Exceptions to [`RESTART_KEYS`]. A reload applies them as long as connections between nodes stay encrypted.
-const NODE_CREDENTIAL_KEYS: &[&str] =
-    &["cluster.ca", "cluster.certificate", "cluster.key", "cluster.secret", "cluster.secret_file"];
-
 /// Keys with secret values. Each can also be given as a file with `KEY_file`.
 pub(super) const SECRETS: &[&str] =
     &["auth.jwt_secret", "auth.http_token", "auth.admin_password", "admin.token", "admin.read_token"];
@@ -150,70 +133,7 @@ pub(super) fn is_secret(key: &str) -> bool {
     SECRETS.contains(&key) || key == "cluster.secret" || key.strip_prefix("bridges.").is_some_and(is_bridge_secret)
 }
 
-pub(super) fn needs_restart(key: &str) -> bool {
-    RESTART_KEYS.iter().any(|fixed| key.starts_with(fixed))
-        && !NODE_CREDENTIAL_KEYS.contains(&key)
-        && key != "cluster.may_differ"
-}
-
-/// When a change takes effect, for a setting that a reload cannot change.
-fn effective_when(key: &str) -> Option<&'static str> {
-    match key {
-        "store.shards" => Some("when the data directory is created"),
-        "cluster.replicas" => Some("when the cluster forms"),
-        _ => needs_restart(key).then_some("after a restart"),
-    }
-}
-
-/// The differences between two configurations.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
-    /// Keys that a reload can change.
-    pub applied: Vec<String>,
-    /// Keys that need a restart.
-    pub needs_restart: Vec<String>,
-    /// Keys that are fixed once the data directory or the cluster has been created.
-    pub fixed: Vec<String>,
-}
-
 impl Config {
-    /// Compares with the configuration `new`.
-    #[must_use]
-    pub fn changes(&self, new: &Self) -> Changes {
-        let values = |config: &Self| -> BTreeMap<String, _> {
-            let mut masked = config.masked_values();
-            all_settings(config)
-                .into_iter()
-                .map(|setting| (setting.key.clone(), (setting.value, masked.remove(&setting.key))))
-                .collect()
-        };
-        let (before, after) = (values(self), values(new));
-        let changes_encryption = self.cluster.uses_tls() != new.cluster.uses_tls();
-        let mut changes = Changes::default();
-        let keys: std::collections::BTreeSet<&String> = before.keys().chain(after.keys()).collect();
-        for key in keys.into_iter().filter(|key| before.get(*key) != after.get(*key)) {
-            // Report an added or removed table once, not each of its settings.
-            let table = key.rsplit_once('.').map_or(key.as_str(), |(table, _)| table);
-            let named = |config: &Self| config.has_table(table);
-            if table.contains('.') && named(self) != named(new) {
-                if changes.applied.last().is_none_or(|last| last != table) {
-                    changes.applied.push(table.to_owned());
-                }
-                continue;
-            }
-            let is_fixed = key == "store.shards" || (key == "cluster.replicas" && self.cluster.listen.is_some());
-            let list = if is_fixed {
-                &mut changes.fixed
-            } else if needs_restart(key) || (changes_encryption && NODE_CREDENTIAL_KEYS.contains(&key.as_str())) {
-                &mut changes.needs_restart
-            } else {
-                &mut changes.applied
-            };
-            list.push(key.clone());
-        }
-        changes
-    }
-
     /// The tables of the listeners, bridges and streams.
     pub(super) fn named_tables(&self) -> impl Iterator<Item = String> {
         let listeners = self.listeners.iter().map(|listener| format!("listeners.{}", listener.name));
@@ -224,98 +144,4 @@ impl Config {
     pub(super) fn has_table(&self, name: &str) -> bool {
         self.named_tables().any(|table| table == name)
     }
-
-    /// An example config file that lists every key with its default and description.
-    #[must_use]
-    pub fn example() -> String {
-        let mut text = String::from(
-            "# Example configuration: every setting with its default. Omitted settings keep their defaults.\n\
-             # Sizes and durations have units: \"64KiB\", \"2MB\"; \"500ms\", \"30s\", \"7d\".\n",
-        );
-        for table in documented_tables() {
-            // There are no bridges or streams by default.
-            let off = if table.name.starts_with("bridges.") || table.name.starts_with("streams.") { "#" } else { "" };
-            let _ = write!(text, "\n{}{off}[{}]\n", comment(&table.about), table.name);
-            for setting in table.settings {
-                let about = format!("{}\nExpected: {}.", setting.about.trim(), setting.expected);
-                let _ = write!(text, "{}{off}{} = {}\n\n", comment(&about), manual_name(&setting.key), setting.value);
-            }
-            text.truncate(text.trim_end().len());
-            text.push('\n');
-        }
-        text
-    }
-
-    /// The manual's reference page of all settings.
-    #[must_use]
-    pub fn manual() -> String {
-        let mut text = String::from(include_str!("manual.md"));
-        let tables = documented_tables();
-        let name = |table: &Table| table.name.replace("listeners.main", "listeners.NAME");
-        let links = tables.iter().map(|table| {
-            let name = name(table);
-            format!("[`[{name}]`](#{})", name.replace('.', "").to_lowercase())
-        });
-        let _ = write!(text, "\n{}\n", links.collect::<Vec<_>>().join(" · "));
-        for table in &tables {
-            let name = name(table);
-            let _ = write!(text, "\n## `[{name}]`\n\n{}\n", paragraph(&table.about));
-            for setting in &table.settings {
-                let (key, value, expected) = (manual_name(&setting.key), &setting.value, &setting.expected);
-                let when =
-                    effective_when(&setting.key).map_or_else(String::new, |when| format!(". Takes effect {when}"));
-                let about = paragraph(&setting.about) + &setting.role.describe();
-                // Links and scripts depend on this heading, which has the full name of the setting.
-                let _ =
-                    write!(text, "\n### `{name}.{key}`\n\n{about}\n\nDefault: `{value}`. Values: {expected}{when}.\n");
-            }
-        }
-        text + &older_names()
-    }
-}
-
-/// All possible tables with their defaults.
-fn documented_tables() -> Vec<Table> {
-    let mut tables = tables(&Config::default());
-    let bridge = Bridge::default();
-    tables.push(Table { settings: bridge.describe_all(), ..bridge_table(&bridge) });
-    tables.push(stream_table(&Stream::defaults("NAME")));
-    tables
-}
-
-/// Formats doc lines as a paragraph of the manual, and turns page names into links.
-fn paragraph(text: &str) -> String {
-    let text = join_lines(text);
-    let mut parts = text.split("docs/");
-    let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |linked, part| match part.split_once(".md") {
-        Some((page, rest)) => format!("{linked}[{page}.md]({page}.md){rest}"),
-        None => format!("{linked}docs/{part}"),
-    })
-}
-
-/// Joins doc lines into one paragraph.
-fn join_lines(text: &str) -> String {
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-/// Wraps text into TOML comment lines of at most 100 characters.
-fn comment(text: &str) -> String {
-    let mut lines = String::new();
-    for paragraph in text
-        .split("\nExpected")
-        .enumerate()
-        .map(|(part, text)| if part == 0 { text.to_owned() } else { format!("Expected{text}") })
-    {
-        let mut line = String::from("#");
-        for word in paragraph.split_whitespace() {
-            if line.chars().count() + 1 + word.chars().count() > 100 {
-                let _ = writeln!(lines, "{line}");
-                line = String::from("#");
-            }
-            let _ = write!(line, " {word}");
-        }
-        let _ = writeln!(lines, "{line}");
-    }
-    lines
 }

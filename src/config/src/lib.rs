@@ -14,6 +14,7 @@
 
 mod access_sections;
 mod bridge;
+mod changes;
 mod cluster;
 mod comparison;
 mod compat;
@@ -23,6 +24,7 @@ mod files;
 mod layers;
 mod limits;
 mod listener;
+mod manual;
 mod mosquitto;
 mod names;
 mod overlay;
@@ -41,13 +43,13 @@ pub use crate::access_sections::{DeniedPublish, ForeignSession, HttpBody, HttpFo
 pub use crate::error::{ConfigError, ConfigErrors};
 pub use crate::value::network::{ListenAddress, Secret, shown_address};
 pub use bridge::{Mode, QueueOverflow, Start, Version};
+pub use changes::Changes;
 pub use cluster::{NodeRole, is_host};
 #[allow(deprecated)]
 pub use compat::{
     Access, Admin, Auth, Backup, Bridge, Cluster, Config, Limits, Listener, Loaded, Log, Mqtt, Node, Session, Store,
     Sys,
 };
-pub use effective::Changes;
 pub use layers::Sources;
 pub use limits::RatePolicy;
 pub use listener::{Anonymous, Identity};
