@@ -10,6 +10,8 @@
 //! | `running` | runs a node on its own thread: the only way to start and stop one |
 //! | `process` | adds what the program needs: signals, systemd, limits and exit codes |
 //! | `source`, `build` | where the configuration comes from; builds the parts from it |
+//! | `config_warnings` | warns about settings that are valid but probably unintended |
+//! | `event_loop` | the threads that serve connections |
 //! | `listeners`, `bridges`, `cluster` | listeners; bridges; the node as part of a cluster |
 //! | `reload`, `bridge_changes` | applies a new configuration; bridge settings that change at run time |
 //! | `cluster_bridges` | applies those changes on each node of a cluster |
@@ -32,7 +34,9 @@ mod cluster;
 mod cluster_bridges;
 mod compat;
 mod config_status;
+mod config_warnings;
 mod config_watch;
+mod event_loop;
 mod files;
 mod listeners;
 mod mounts;
@@ -49,8 +53,9 @@ mod systemd;
 mod watcher;
 
 use crate::node::bridge_changes::OverridesStore;
+use crate::node::event_loop::run_loop;
 pub(crate) use crate::node::listeners::LocalListener;
-use crate::node::listeners::{ListenerChange, LoopCommand, MAX_PENDING_COMMANDS, OpenListeners};
+use crate::node::listeners::{ListenerChange, MAX_PENDING_COMMANDS, OpenListeners};
 pub(crate) use crate::node::running::{Lifecycle, Phase, Running, StopError};
 pub(crate) use crate::node::source::ConfigSource;
 #[doc(hidden)]
@@ -73,14 +78,14 @@ pub use reload::ReloadError;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use systemd::LoopHeartbeats;
 pub use systemd::notify_failed;
 use thiserror::Error;
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::mpsc::{Receiver, channel};
+use tokio::runtime::Builder;
+use tokio::sync::mpsc::channel;
 use tokio::sync::watch;
 
 /// How long a stop waits for the last checkpoint.
@@ -450,51 +455,6 @@ fn detach_all(broker: &Arc<Broker>, store: &Store, mut stopped: watch::Receiver<
         std::thread::sleep(Duration::from_millis(1));
     }
     Ok(())
-}
-
-/// Runs a loop thread: its runtime, its sockets and its connections.
-fn run_loop(
-    broker: &Arc<Broker>,
-    number: usize,
-    heartbeats: LoopHeartbeats,
-    sys_interval: Option<Duration>,
-    mut inbox: Receiver<LoopCommand>,
-    prepared: SyncSender<std::io::Result<tokio::runtime::Handle>>,
-    mut stopped: watch::Receiver<bool>,
-) {
-    let mut serve = |runtime: Runtime, prepared: SyncSender<_>| {
-        runtime.block_on(async {
-            let thread = broker.start_thread(number == 0, sys_interval);
-            task::spawn(heartbeats.clone().run(number));
-            let _ = prepared.send(Ok(runtime.handle().clone()));
-            // `Node::start` detects a failed thread only after all senders are dropped.
-            drop(prepared);
-            let open = async {
-                while let Some(command) = inbox.recv().await {
-                    match command {
-                        LoopCommand::Adopt(adopted, listener) => thread.adopt(adopted, &listener),
-                        LoopCommand::Accept(socket, listener, in_use) => match socket.start() {
-                            Ok(acceptor) => {
-                                thread.accept_until(acceptor, listener, async move { in_use.closed().await })
-                            }
-                            Err(error) => tracing::error!(%error, name = %listener.name, "a worker thread cannot accept connections on this listener"),
-                        },
-                    }
-                }
-                std::future::pending::<()>().await;
-            };
-            tokio::select! {
-                () = open => {}
-                _ = stopped.wait_for(|stopped| *stopped) => {}
-            }
-        });
-        // Connections that did not end in time are dropped here.
-        runtime.shutdown_background();
-    };
-    match Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => serve(runtime, prepared),
-        Err(error) => drop(prepared.send(Err(error))),
-    }
 }
 
 fn unix_mode(config: &Config, listener: &str) -> u32 {

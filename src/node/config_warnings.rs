@@ -1,0 +1,78 @@
+//! Warnings about settings and access rules that are valid but probably unintended.
+
+use nightjar_auth::Auth;
+use nightjar_config::internal::{ClientIdNamespace, Config};
+use nightjar_config::{HttpFormat, access};
+use nightjar_policy::internal::{Reach, mount_point_warning};
+use nightjar_policy::{Direction, FileError, Policy, TopicRule};
+
+/// How many warnings about the rules file are shown.
+const MAX_RULE_WARNINGS: usize = 20;
+
+/// Warns about origins with a path or a wildcard, which no browser sends. This is not an error, because the other
+/// origins still work.
+pub(super) fn warn_about_unmatchable_origins(listener: &nightjar_config::internal::Listener) {
+    let has_path_or_wildcard =
+        |origin: &&String| origin.trim_end_matches('/').matches('/').count() > 2 || origin.contains(['*', '?', '#']);
+    for origin in listener.origins.iter().flatten().filter(has_path_or_wildcard) {
+        tracing::warn!(
+            listener = %listener.name, origin,
+            "this origin can never match: expected a scheme, a host and an optional port, without a path or wildcard"
+        );
+    }
+}
+
+/// Warns if a bridge has a filter and rules in both directions, because a filter for outgoing readings would also
+/// discard incoming commands.
+pub(crate) fn filter_warning(bridge: &str, filter: &str, rules: &[impl AsRef<str>]) -> Option<String> {
+    let carries =
+        |direction| rules.iter().any(|line| line.as_ref().parse().is_ok_and(|rule: TopicRule| rule.carries(direction)));
+    (carries(Direction::In) && carries(Direction::Out) && !filter.contains("direction")).then(|| {
+        format!("bridges.{bridge}.filter also discards incoming messages: to keep them, begin it with `direction == 'in' or`")
+    })
+}
+
+/// Warnings about rules that can never match, or about settings that need rules if there are none.
+pub(super) fn rule_warnings(config: &Config, policy: &Policy, auth: &Auth) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if config.access.rules.is_none()
+        && config.auth.jwt_groups_claim != nightjar_config::internal::Auth::default().jwt_groups_claim
+    {
+        warnings.push("auth.jwt_groups_claim has no effect without access.rules".to_owned());
+    }
+    let Some(path) = config.access.rules.as_ref().or(config.access.mosquitto_acl.as_ref()) else {
+        if config.auth.http_format != HttpFormat::Nightjar {
+            warnings.push(
+                "auth.http_format: the service is asked about logins only; set access.rules to restrict topics"
+                    .to_owned(),
+            );
+        }
+        return warnings;
+    };
+    let mut found = policy.warnings(auth.may_grant());
+    let reach = Reach {
+        mount_points: config.mount_points(|listener| listener.access_rules),
+        queue_prefix: config.mqtt.queue_prefix,
+        delayed_publish: config.mqtt.delayed_publish,
+    };
+    found.extend(reach.file_warnings(policy));
+    let describe =
+        |warning: &FileError| access::shorten(format!("{}:{}: {}", path.display(), warning.line, warning.problem));
+    warnings.extend(found.iter().take(MAX_RULE_WARNINGS).map(describe));
+    if found.len() > MAX_RULE_WARNINGS {
+        warnings.push(format!("{}: {} more warnings", path.display(), found.len() - MAX_RULE_WARNINGS));
+    }
+    warnings
+}
+
+/// Warnings about mount points and client ID namespaces.
+pub(super) fn tenant_warnings(config: &Config) -> Vec<String> {
+    let may_be_assigned = config.auth.http_url.is_some() || config.auth.jwt_mount_point_claim.is_some();
+    let warnings = config.listeners.iter().filter_map(|listener| match &listener.mount_point {
+        Some(text) => Some(format!("listeners.{}.mount_point: {}", listener.name, mount_point_warning(text)?)),
+        None => (listener.client_id_namespace == ClientIdNamespace::MountPoint && !may_be_assigned).then(|| {
+            format!("listeners.{}.client_id_namespace has no effect without a mount point; use \"user\"", listener.name)
+        }),
+    });
+    warnings.collect()
+}
