@@ -5,7 +5,8 @@
 
 use super::certificate;
 use super::chain::{self, ChainVerifier, Purpose, Signed};
-use super::tls::{CertificateId, TlsProblem, TlsSettings, certificates, problem, read_file};
+use super::tls::{CertificateId, TlsSettings};
+use super::tls_files::{TlsProblem, certificates, problem, read_file};
 use nightjar_base::Wall;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;

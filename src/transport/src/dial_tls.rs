@@ -2,7 +2,7 @@
 
 use super::certificate;
 use super::chain::{self, ChainVerifier, Purpose};
-use super::tls::{TlsProblem, certificates, load_pair, problem};
+use super::tls_files::{TlsProblem, certificates, load_pair, problem};
 use nightjar_base::hex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};

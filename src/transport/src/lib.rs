@@ -16,7 +16,7 @@
 //! | `client_verifier`, `chain` | verifies client certificates; verifies formats that rustls rejects |
 //! | `certificate_resolver`, `certificate_names` | selects the server certificate; the subject of a client certificate |
 //! | `cluster_secret` | derives the certificates of cluster nodes from a shared secret |
-//! | `file_versions` | detects changed files |
+//! | `tls_files`, `file_versions` | reads PEM files; detects changed files |
 //! | `client_hello` | reads the client's record size limit |
 //! | `client_address` | the client's address and transport |
 
@@ -44,6 +44,7 @@ mod socket;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod tls_files;
 
 pub use crate::accept::{AcceptError, Accepted, Options, WebSocket, accept_within};
 pub use crate::client_address::{ClientAddress, TransportKind};
@@ -58,5 +59,5 @@ pub use handshake::MayHold;
 #[doc(hidden)]
 pub use http::parse_hop;
 pub use socket::Socket;
-pub use tls::{CertificateInfo, CertificateUser, Renewal, Tls, TlsInfo, TlsProblem, TlsSettings};
-pub use tls::{certificates, expiry, private_key, problem, unreadable_files};
+pub use tls::{CertificateInfo, CertificateUser, Renewal, Tls, TlsInfo, TlsSettings, unreadable_files};
+pub use tls_files::{TlsProblem, certificates, expiry, private_key, problem};
