@@ -1,7 +1,7 @@
 //! The node: builds all parts from the configuration, and starts and stops them in order.
 //!
 //! - Start: read files, recover the store, load sessions and routes, start threads, detach the sessions that a crash
-//!   left attached, listen, and start bridges.
+//!   left attached, start bridges and the admin API, and listen.
 //! - Stop: stop bridges, disconnect clients, checkpoint and sync.
 //! - Reload: read the new configuration and the files that it names, bind new sockets, and only then change anything.
 //!
