@@ -10,7 +10,7 @@ use nightjar_shard::internal::Publisher;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// What happens when a client before MQTT 5 publishes without the right to: there is no reason code for it.
+/// How to handle an unauthorized PUBLISH before MQTT 5, which has no reason code for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeniedPublish {
     /// The message is acknowledged and dropped.
@@ -30,13 +30,13 @@ pub enum ForeignSession {
 
 /// Authentication and access rules.
 pub struct Access {
-    /// Authentication.
+    /// The authentication methods.
     pub auth: Auth,
     /// The access rules.
     pub policy: Policy,
-    /// The names of the listeners whose clients the rules do not apply to.
+    /// The listeners whose clients are exempt from the access rules.
     pub exempt_listeners: Vec<Arc<str>>,
-    /// What happens when a client before MQTT 5 publishes without the right to.
+    /// How to handle an unauthorized PUBLISH before MQTT 5.
     pub denied_publish: DeniedPublish,
     /// What happens to a session when another user connects with its client identifier.
     pub other_user: ForeignSession,
@@ -82,7 +82,7 @@ impl Access {
         self.rights_from(client, None)
     }
 
-    /// The same for a client at `address`.
+    /// Like [`Self::rights_of`], for a client at `address`.
     #[must_use]
     pub fn rights_from(&self, client: &Subject<'_>, address: Option<IpAddr>) -> Rights {
         self.combine(&self.policy, client, address, "")
@@ -104,7 +104,7 @@ impl Access {
         let Some(roles) = self.auth.role_rights(user, client.client_id) else { return rest };
         let rest = Some(rest).filter(|rest| !rest.is_open() || self.keeps_access(client.client_id, user, method));
         match is_bridge(client.client_id) {
-            // A bridge has the rights of a user, and a client identifier of its own.
+            // A bridge has its user's rights, but is not bound to that user's client ID.
             true => Rights::with_roles(roles.unbound(), rest).for_bridge(),
             false => Rights::with_roles(roles, rest),
         }
@@ -141,14 +141,14 @@ impl Access {
         matches!(self.policy, Policy::Open) || !self.exempt_listeners.is_empty()
     }
 
-    /// The rights of a session's owner while it is not connected. What a token granted counts only while the client
-    /// shows it.
+    /// The rights of an offline session's owner. Permissions from a token apply only while the client is connected with
+    /// it.
     pub(crate) fn rights_of_absent(&self, client_id: &str, user: Option<&str>) -> Rights {
         absent(client_id, user).map_or_else(Rights::open, |client| self.rights_of(&client))
     }
 
-    /// The most that the next login of a session's owner can allow. `None` if that is no more than
-    /// [`Self::rights_of_absent`]. `may_have_grants` is false if the last login is known to have brought no permissions.
+    /// The widest rights that the owner's next login could have, or `None` if they equal [`Self::rights_of_absent`].
+    /// `may_have_grants` is false if the last login is known to have carried no permissions.
     pub(crate) fn possible_rights(&self, client_id: &str, user: Option<&str>, may_have_grants: bool) -> Option<Rights> {
         let client = absent(client_id, user).filter(|_| !is_bridge(client_id))?;
         let may_be_exempt = !self.exempt_listeners.is_empty() && self.keeps_access(client_id, user, None);
@@ -166,7 +166,7 @@ impl Access {
         }
     }
 
-    /// The most that the rules of another node can allow the owner of a session.
+    /// The widest rights that another node's rules could give the owner of a session.
     pub(crate) fn possible_rights_under(&self, policy: &Policy, client_id: &str, user: Option<&str>) -> Rights {
         match absent(client_id, user) {
             None => Rights::open(),
@@ -208,7 +208,8 @@ impl Access {
             && self.keeps_access("", None, None)
     }
 
-    /// What is stored with a will or a delayed message. `is_granted`: the client's credentials have allowed it.
+    /// The publisher details that are stored with a will or a delayed message. `is_granted` means that the client's
+    /// credentials allowed the message.
     pub(crate) fn publisher(&self, ingress: &Ingress, identity: &Identity, is_granted: bool) -> Box<Publisher> {
         Box::new(Publisher {
             user: identity.user.clone(),
@@ -238,7 +239,7 @@ impl Access {
         )
     }
 
-    /// Whether any login of a user could publish a message. This decides where the actual login is unknown.
+    /// Whether any login of a user could publish a message. Used when the actual login is unknown.
     pub(crate) fn could_publish(
         &self,
         client_id: &str,
@@ -264,13 +265,13 @@ impl Access {
         self.offers(LoginMethod::Password) && !self.auth.has_password_user(user) && !self.manages(user)
     }
 
-    /// Whether a client that proves no name is let in where it has come.
+    /// Whether an anonymous client is accepted through `ingress`.
     pub(crate) fn takes_anonymous(&self, ingress: &Ingress) -> bool {
         let is_open = ingress.listener.settings().takes_anonymous(ingress.is_local) && !ingress.is_left_behind();
         is_open && !self.auth.closes(&ingress.listener.name)
     }
 
-    /// Checks that a login which has succeeded would succeed now.
+    /// Checks that an earlier successful login would still succeed.
     pub(crate) fn check_again(&self, identity: &Identity, client_id: &str, ingress: &Ingress) -> Result<(), Denied> {
         if let Some(why) = self.auth.keeps_out(identity, client_id) {
             return Err(Denied::KeptOut(why));
@@ -310,7 +311,7 @@ fn subject<'a>(client_id: &'a str, identity: &'a Identity) -> Subject<'a> {
     }
 }
 
-/// An offline client, as the rules see it; `None` for a bridge without a user, which may do everything.
+/// The rule subject for an offline client, or `None` for a bridge without a user, which is unrestricted.
 fn absent<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> {
     let is_free = user.is_none() && is_bridge(client_id);
     (!is_free).then(|| Subject { user, client_id, ..Subject::default() })

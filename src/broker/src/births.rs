@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// The memory for all messages. Beyond it, the oldest are forgotten.
+/// The memory limit for all messages. Above it, the oldest are evicted.
 const MAX_BYTES: usize = 16 << 20;
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// The approximate memory that a message needs besides its topic and payload.

@@ -39,7 +39,7 @@ impl DelayError {
 pub(crate) struct Delay(u64);
 
 impl Delay {
-    /// The delay of a name, if it has that prefix.
+    /// The delay in a topic name, if the name has the `$delayed` prefix.
     pub(crate) fn of(name: &Name<'_>) -> Option<Result<Self, DelayError>> {
         match name.prefix() {
             Prefix::Delay(number) => Some(Ok(Self(number))),

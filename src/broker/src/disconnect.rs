@@ -11,7 +11,7 @@ use std::io;
 /// How a connection ended.
 #[derive(Debug)]
 pub(crate) enum DisconnectCause {
-    /// DISCONNECT without will.
+    /// The client sent DISCONNECT, and its will is discarded.
     Disconnected,
     /// DISCONNECT 0x04: the will must be published.
     WithWill,
@@ -21,13 +21,13 @@ pub(crate) enum DisconnectCause {
     Decode(DecodeError),
     /// The client violated the protocol or a limit.
     Violation(ReasonCode, &'static str),
-    /// A limit has refused a message, and before MQTT 5 an acknowledgement cannot say so.
+    /// A limit refused a message, which an acknowledgement cannot report before MQTT 5.
     LimitReached(LimitReached),
     KeepAlive,
     PacketTimeout,
     WriteTimeout,
     Told(CloseReason),
-    /// Its code failed.
+    /// The connection's task panicked.
     Panicked,
 }
 

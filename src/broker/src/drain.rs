@@ -1,7 +1,7 @@
-//! Clients that have to use another node: all of them, a few at a time, while this node is being drained; and at once those that
-//! it cannot serve, while it cannot acknowledge or has less room than others.
+//! Moves clients to other nodes. A drain moves all clients, a few at a time. A node that cannot acknowledge, or has
+//! less room than others, immediately turns away the clients that it cannot serve.
 //!
-//! Our own bridges stay: they move with the node that runs them.
+//! This broker's own bridges are not drained, because they move with the node that runs them.
 
 use crate::Broker;
 use crate::limits::overload::Shortage;
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-/// Whether the node is being drained or stopped, and the addresses for clients that have to go.
+/// Whether the node is draining or stopping, and the addresses to which clients are referred.
 #[derive(Default)]
 pub(crate) struct Drain {
     on: AtomicBool,
@@ -23,7 +23,7 @@ pub(crate) struct Drain {
     /// `host:port` of other nodes, as clients reach them.
     other_nodes: Mutex<Vec<Arc<str>>>,
     next_index: AtomicUsize,
-    /// The clients that are told next.
+    /// The clients that the drain has yet to disconnect.
     next: Mutex<Vec<Weak<ClientHandle>>>,
 }
 
@@ -35,19 +35,19 @@ impl Drain {
         other_nodes.get(index % other_nodes.len().max(1)).cloned()
     }
 
-    /// Sets `host:port` of the other nodes for clients that have to go, as far as known.
+    /// Sets the known `host:port` addresses of other nodes, to which clients are referred.
     pub(crate) fn set_other_nodes(&self, other_nodes: Vec<Arc<str>>) {
         *self.other_nodes.lock() = other_nodes;
     }
 
-    /// Starts draining: no client is let in, and [`Self::disconnect_clients`] moves the present
-    /// ones. `other_nodes` is `host:port` of the nodes for them, as far as known.
+    /// Starts draining: new clients are rejected, and [`Self::disconnect_clients`] moves the connected ones.
+    /// `other_nodes` has the known `host:port` addresses to refer them to.
     pub(crate) fn start(&self, other_nodes: Vec<Arc<str>>) {
         self.set_other_nodes(other_nodes);
         self.on.store(true, Ordering::Release);
     }
 
-    /// Clients are let in again, and stay.
+    /// Stops draining, and accepts clients again.
     pub(crate) fn end(&self) {
         self.on.store(false, Ordering::Release);
         self.next.lock().clear();
@@ -92,14 +92,15 @@ impl Drain {
         self.stopping.load(Ordering::Acquire)
     }
 
-    /// The broker stops: no client is let in any more.
+    /// Marks the broker as stopping, so that new clients are rejected.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
     }
 }
 
-/// Sends clients to other nodes, because this one cannot acknowledge. If `others_serve`, all of them; otherwise those that
-/// wait for an acknowledgement or are owed messages. The rest may be better served here than anywhere.
+/// Disconnects clients because this node cannot acknowledge. If `others_serve`, it disconnects all of them. Otherwise,
+/// it keeps those that neither wait for an acknowledgement nor expect reliable delivery, because no other node would
+/// serve them better.
 pub(crate) fn send_elsewhere(broker: &Broker, others_serve: bool) {
     for client in broker.registry.clients() {
         let is_own_bridge = client.info.ingress.listener.settings().bridge;
@@ -109,7 +110,7 @@ pub(crate) fn send_elsewhere(broker: &Broker, others_serve: bool) {
     }
 }
 
-/// Why a client that connects should use another node, if it should.
+/// The error that refers a connecting client to another node, if this node should not serve it.
 pub(crate) fn why_elsewhere(broker: &Broker) -> Option<ConnectError> {
     if broker.cluster.is_witness() {
         return Some(ConnectError::new(ReasonCode::UseAnotherServer, Cause::Witness, "this node is a witness"));

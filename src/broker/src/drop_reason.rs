@@ -1,17 +1,19 @@
-//! Why a receiver does not get a message: the one table of reasons.
+//! The table of reasons for which a message is dropped.
 //!
-//! A row gives the counter in [`Totals`](crate::Totals), the label of the metric, the value in the API, the line in the manual,
-//! the words of `explain`, and the alert. [`stats::dropped`](crate::stats::dropped) counts one. A test of the dashboard asks for its text,
-//! and `make config-docs` writes the manual.
+//! Each row defines the counter in [`Totals`](crate::Totals), the metric label, the API value, the line in the manual,
+//! the text for `explain`, and the alert. [`stats::dropped`](crate::stats::dropped) counts a drop. A dashboard test
+//! requires a text for each reason, and `make config-docs` regenerates the manual.
 
 use crate::trouble::Trouble;
 
-/// Hands the table to the macro `$with`, behind `$before`. The names are values of a label and of the API: they stay.
+/// Calls the macro `$with` with `$before` followed by the table. The names are metric labels and API values, so they
+/// must not change.
 macro_rules! drop_reasons {
     ($with:ident $(, $before:tt)*) => {
         $with! {
             $($before)*
-            // variant, counter, name, the alert unless somebody wants it so; what it means; why, as it is said of one client
+            // Columns: variant, counter, name, alert (`None` if the drop is intended), description, explanation for one
+            // client.
             Slow, dropped_slow, "slow", Some(Trouble::Dropped),
                 "The subscriber reads too slowly (QoS 0), or its cluster node is slow or unreachable.",
                 "the subscriber read too slowly";
@@ -37,7 +39,7 @@ pub(crate) use drop_reasons;
 
 macro_rules! define {
     ($($variant:ident, $counter:ident, $name:literal, $trouble:expr, $meaning:literal, $why:literal;)*) => {
-        /// Why a receiver does not get a message.
+        /// The reason why a message was dropped for a receiver.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum DropReason {
             $(#[doc = $meaning] $variant,)*
@@ -47,24 +49,24 @@ macro_rules! define {
             /// All reasons, in the order of the table.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// Its name in the API and as a label of the metrics.
+            /// The name in the API and in metric labels.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// What it means, for the manual.
+            /// The description for the manual.
             #[must_use]
             pub fn meaning(self) -> &'static str {
                 match self { $(Self::$variant => $meaning,)* }
             }
 
-            /// What needs attention then, if anything.
+            /// The alert that such drops raise, if any.
             pub(crate) fn trouble(self) -> Option<Trouble> {
                 match self { $(Self::$variant => $trouble,)* }
             }
 
-            /// Why one client did not get a message, as an operator reads it.
+            /// The explanation that an operator sees for one client.
             pub(crate) fn why(self) -> &'static str {
                 match self { $(Self::$variant => $why,)* }
             }

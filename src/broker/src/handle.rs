@@ -3,14 +3,14 @@
 use crate::Broker;
 use std::sync::Arc;
 
-/// A handle of the broker for code that lives in the same process.
+/// A handle to the broker for code in the same process.
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) broker: Arc<Broker>,
 }
 
 impl Handle {
-    /// A handle of `broker`.
+    /// Creates a handle to `broker`.
     #[must_use]
     pub fn new(broker: Arc<Broker>) -> Self {
         Self { broker }

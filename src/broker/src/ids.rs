@@ -1,13 +1,13 @@
-//! The numbers that tell brokers, subscribers and connections apart.
+//! The IDs of brokers, subscribers and connections.
 
 use crate::Broker;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The part of a broker's id that stays when a standalone node becomes a cluster, and when a cluster is recovered as
-/// another one. Remotes recognize our bridges by it, and keep their sessions.
+/// A mask for the bits of a broker ID that survive when a standalone node becomes a cluster, or a cluster is recovered
+/// as a new one. Remote brokers recognize this broker's bridges by these bits, and keep their sessions.
 pub const LASTING: u64 = 0xffff_ffff_0000_0000;
 
-/// Numbers that this process gives out once.
+/// Generates IDs that are unique within this process.
 pub(crate) struct Ids {
     next_id: AtomicU64,
     next_connection_epoch: AtomicU64,
@@ -29,13 +29,12 @@ impl Ids {
     }
 }
 
-/// The id of this broker, or of its cluster: no other broker has it. Its [`LASTING`] part is that of the first
-/// node.
+/// The globally unique ID of this broker or its cluster. The [`LASTING`] bits come from the first node.
 pub(crate) fn broker_id(broker: &Broker) -> u64 {
     broker.cluster.id().unwrap_or(broker.store.node())
 }
 
-/// The id in hexadecimal, as others see it.
+/// The broker ID in hexadecimal, as other brokers see it.
 pub(crate) fn broker_id_hex(broker: &Broker) -> String {
     format!("{:016x}", broker_id(broker))
 }

@@ -28,9 +28,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const MAX_OF_ONE: usize = 16;
 /// The number of examples for all clients together. The least recently active client is evicted first.
 const MAX_REFUSALS: usize = 8_192;
-/// The same for disconnections, which have their own table so that a network outage does not evict the refusals.
+/// The limit for disconnections, which have their own table so that a network outage does not evict the refusals.
 const MAX_ENDS: usize = 16_384;
-/// The same for refused connections, which have their own table so that password guessing evicts nothing else.
+/// The limit for refused connections, which have their own table so that password guessing evicts nothing else.
 const MAX_STRANGERS: usize = 2_048;
 
 /// The reason for an incident, in a form that is cheap to record and compare.
@@ -38,11 +38,11 @@ const MAX_STRANGERS: usize = 2_048;
 pub(crate) enum Why {
     Refused(AckReason),
     Dropped(DropReason),
-    /// Dropped from a queue in the store. Each node of a cluster has the same queue, and knows it.
+    /// A stored queue dropped messages. Every node of a cluster records this.
     DroppedFromStore(DropReason),
     /// A queue was full, so a publisher was refused.
     QueueRefused,
-    /// The process that had the connection was fenced. Each node of a cluster knows it.
+    /// The process with the client's connection was fenced. Every node of a cluster records this.
     NodeLost(IncarnationId),
     /// An error, with its log message.
     Logged(Cause, Box<str>),
@@ -59,14 +59,14 @@ impl Why {
     }
 }
 
-/// Incidents in a row of one kind, on one topic, for one reason, of one user and from one address.
+/// Repeated incidents with the same kind, topic, reason, user and address.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
     pub(crate) kind: Kind,
     pub(crate) why: Why,
     /// The topic or filter; empty if there is none.
     pub(crate) topic: Box<str>,
-    /// As it may be shown.
+    /// The user name, in a form that is safe to display.
     pub(crate) user: Option<Box<str>>,
     pub(crate) address: Option<ClientAddress>,
     pub(crate) streak: Streak,
@@ -77,14 +77,14 @@ pub(crate) struct Run {
 pub(crate) struct Tally {
     pub(crate) trouble: Trouble,
     pub(crate) streak: Streak,
-    /// The last of them.
+    /// The most recent incident.
     pub(crate) last: Run,
-    /// Whether all were on its topic, or of strangers, claimed its client identifier.
+    /// Whether all incidents had the same topic. For refused connections, the topic field holds the claimed client ID.
     pub(crate) is_one_topic: bool,
     pub(crate) is_one_user: bool,
 }
 
-/// Something that has just happened.
+/// A new incident, which borrows its text until it must be stored.
 struct Incident<'a> {
     kind: Kind,
     why: Why,
@@ -107,7 +107,7 @@ impl<'a> Incident<'a> {
 
     fn repeats(&self, run: &Run) -> bool {
         let ip = |address: Option<ClientAddress>| address.and_then(|address| address.ip());
-        // The texts last: they take longest.
+        // Compare the strings last, because that is slowest.
         (run.kind, ip(run.address)) == (self.kind, ip(self.address))
             && (&run.why, &*run.topic, run.user.as_deref()) == (&self.why, &*self.topic, self.user.as_deref())
     }
@@ -118,15 +118,15 @@ impl<'a> Incident<'a> {
     }
 }
 
-/// All that is remembered.
+/// The recent incidents of this node.
 pub(crate) struct Incidents {
     refusals: Mutex<Table>,
     ends: Mutex<Table>,
-    /// By address. The client ID of a refused connection is not trustworthy.
+    /// Refused connections by address, because their client IDs are not trustworthy.
     strangers: Mutex<Table>,
     /// Messages that were dropped from queues in the store.
     stored_drops: AtomicU64,
-    /// How many messages had been dropped when the connections were last asked for theirs.
+    /// The total of dropped messages when the connections' drops were last collected.
     collected_drops: AtomicU64,
 }
 
@@ -175,21 +175,21 @@ impl Incidents {
         self.refusals.lock().note(&client.client_id, &incident, Some(trouble));
     }
 
-    /// A PUBLISH breaks the settings, and its connection ends for it.
+    /// Records a PUBLISH that violates the settings and so ends its connection.
     pub(crate) fn violated(&self, client: &ClientHandle, topic: &str, end: &DisconnectCause, now: Wall) {
         let incident =
             Incident::new(Kind::PublishRefused, of_disconnect(end), topic, Streak::new(1, now)).of(Some(client));
         self.refusals.lock().note(&client.client_id, &incident, None);
     }
 
-    /// So many messages were dropped from a queue in the store.
+    /// Records that a stored queue dropped `count` messages.
     pub(crate) fn dropped_from_store(&self, name: &str, reason: DropReason, count: u64, now: Wall) {
         self.stored_drops.fetch_add(count, Ordering::Relaxed);
         let incident = Incident::new(Kind::Dropped, Why::DroppedFromStore(reason), "", Streak::new(count, now));
         self.refusals.lock().note(name, &incident, reason.trouble());
     }
 
-    /// A publisher was refused, because the queue of this client or shared subscription was full.
+    /// Records that a publisher was refused because the queue of this client or shared subscription was full.
     pub(crate) fn queue_refused(&self, name: &str, now: Wall) {
         let incident = Incident::new(Kind::QueueRefused, Why::QueueRefused, "", Streak::new(1, now));
         self.refusals.lock().note(name, &incident, Some(Trouble::QueueFull));
@@ -213,7 +213,7 @@ impl Incidents {
         self.collected_drops.swap(dropped, Ordering::Relaxed) != dropped
     }
 
-    /// How many of the dropped messages each node of a cluster counts.
+    /// The number of messages dropped from stored queues. Every node of a cluster counts these same drops.
     pub(crate) fn stored_drops(&self) -> u64 {
         self.stored_drops.load(Ordering::Relaxed)
     }
@@ -237,7 +237,7 @@ impl Incidents {
         });
     }
 
-    /// The connection of a persistent session is over, because its node is.
+    /// Records that a persistent session lost its connection because its node failed.
     pub(crate) fn lost_with_node(&self, client_id: &str, incarnation: IncarnationId, now: Wall) {
         let incident = Incident::new(Kind::Disconnected, Why::NodeLost(incarnation), "", Streak::new(1, now));
         self.ends.lock().change(client_id, |entries| {
@@ -270,7 +270,7 @@ impl Incidents {
         with_last_run.collect()
     }
 
-    /// A connection was refused.
+    /// Records a refused connection.
     pub(crate) fn connect_refused(&self, address: &ClientAddress, refusal: &ConnectRefused, now: Wall) {
         let why = logged(refusal.cause(), &refusal.stable_reason());
         let client_id = refusal.client_id().unwrap_or_default();
@@ -286,8 +286,8 @@ impl Incidents {
         self.strangers.lock().note(&host(address), &incident, (!has_gone).then_some(Trouble::Connect));
     }
 
-    /// Shows all examples, those of one client after the other, with the client's identifier as it is kept. Those of strangers
-    /// have the identifier that they claimed.
+    /// Visits all examples, grouped by client, with the possibly shortened client ID. Refused connections have the ID
+    /// that they claimed.
     pub(crate) fn for_each(&self, mut look: impl FnMut(&str, &Run)) {
         for table in [&self.refusals, &self.ends] {
             table.lock().for_each(|key, of| of.runs.iter().for_each(|run| look(key, run)));
@@ -295,7 +295,8 @@ impl Incidents {
         self.strangers.lock().for_each(|_, of| of.runs.iter().for_each(|run| look(&run.topic, run)));
     }
 
-    /// Shows all tallies in the same way. The identifier is empty for strangers of one address that claimed none, or several.
+    /// Visits all tallies like [`Self::for_each`]. The ID is empty if the refused connections of an address claimed
+    /// none, or several.
     pub(crate) fn for_each_tally(&self, mut look: impl FnMut(&str, &Tally)) {
         for table in [&self.refusals, &self.ends] {
             table.lock().for_each(|key, of| of.tallies.iter().for_each(|tally| look(key, tally)));
@@ -311,7 +312,7 @@ pub(crate) fn host(address: &ClientAddress) -> String {
     address.ip().map_or_else(|| "unix".to_owned(), |ip| ip.to_string())
 }
 
-/// Entries by client or address, in the order in which these were heard of.
+/// An LRU table of incidents, by client ID or address.
 #[derive(Debug)]
 struct Table {
     most: usize,
@@ -323,7 +324,7 @@ struct Table {
 
 #[derive(Debug, Default)]
 struct Entries {
-    /// Its place in the order.
+    /// The key in the table's `order`.
     place: u64,
     runs: Vec<Run>,
     tallies: Vec<Tally>,
@@ -340,7 +341,7 @@ impl Entries {
         }
     }
 
-    /// What it counts against the bound of its table.
+    /// The size that counts against the table's capacity.
     fn size(&self) -> usize {
         self.runs.len().max(self.tallies.len())
     }
@@ -357,7 +358,7 @@ impl Entries {
         {
             self.runs.remove(oldest);
         }
-        // Most clients have one.
+        // Most clients have only one run, so avoid spare capacity.
         self.runs.reserve_exact(1);
         self.runs.push(incident.to_run());
     }
@@ -389,7 +390,7 @@ impl Table {
         self.change(key, |entries| entries.note(incident, trouble));
     }
 
-    /// Changes the entries of one, who is then the one that was heard of last.
+    /// Changes the entries for `key`, and marks them as most recently used.
     fn change(&mut self, key: &str, change: impl FnOnce(&mut Entries)) {
         let key = short(key);
         let (key, is_new) = match self.entries.get_key_value(&*key) {
@@ -414,7 +415,7 @@ impl Table {
         }
     }
 
-    /// Those that were heard of last come first.
+    /// Visits the entries, most recently used first.
     fn for_each(&self, mut look: impl FnMut(&str, &Entries)) {
         for key in self.order.values().rev() {
             self.entries.get(key).into_iter().for_each(|of| look(key, of));

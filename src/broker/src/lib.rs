@@ -1,51 +1,52 @@
 //! The broker: connections, sessions, and the path of every message.
 //!
-//! Read first: [`Broker`], the parts that all threads share; `connection::Connection`, the task of one client; and
-//! `outbound::client::ClientHandle`, that client as other threads see it.
+//! Start with [`Broker`], the state that all threads share; `connection::Connection`, the task of one client; and
+//! `outbound::client::ClientHandle`, through which other threads send to that client.
 //!
-//! A PUBLISH goes through `connection/packets.rs` (checks), `publish/mod.rs` (who receives it), `deliver/mod.rs` (live or
-//! queued), the store, `apply_effects.rs` (durable messages reach connected clients), and `outbound/flush.rs` (one write for
-//! each client).
+//! A PUBLISH goes through `connection/packets.rs` (validation), `publish/mod.rs` (routing), `deliver/mod.rs` (live or
+//! queued delivery), the store, `apply_effects.rs` (sends durable messages to connected clients), and
+//! `outbound/flush.rs` (one write per client).
 //!
-//! The modules, lowest first. Each uses only those that stand before it, and the type [`Broker`] to reach their parts.
+//! The table lists the modules from the lowest layer up. A module may use only earlier modules, and the type [`Broker`]
+//! to reach their state.
 //!
-//! | module | what it does |
+//! | module | purpose |
 //! | --- | --- |
-//! | `time`, `names`, `message` | deadlines and timestamps; shortened names; a message on its way |
-//! | `trouble`, `drop_reason`, `stats` | what needs attention; why a receiver does not get a message; counters |
-//! | `births`, `topic_history`, `topics`, `sys_topics` | Sparkplug BIRTHs; a watched topic's messages; who publishes what; the broker's own topics |
-//! | `cluster`, `ids` | the other nodes, if there are any; the numbers of brokers, subscribers and connections |
-//! | `handle` | the broker for code in the same process |
-//! | `limits`, `listener`, `access` | limits, quotas and overload; listeners; authentication and access rules in force |
+//! | `time`, `names`, `message` | deadlines and timestamps; shortened names; a message during routing |
+//! | `trouble`, `drop_reason`, `stats` | kinds of client problems; reasons for dropping a message; counters |
+//! | `births`, `topic_history`, `topics`, `sys_topics` | Sparkplug BIRTHs; a watched topic's messages; topic activity; `$SYS` topics |
+//! | `cluster`, `ids` | access to other nodes; IDs of brokers, subscribers and connections |
+//! | `handle` | the in-process API |
+//! | `limits`, `listener`, `access` | limits, quotas and overload; listeners; the current authentication and access rules |
 //! | `tenant`, `delays`, `topic_policies` | mount points and client ID namespaces; due times; options by topic |
-//! | `refusal`, `stream_refusal`, `trace` | why a client is refused; why a stream cannot be read; the live trace |
-//! | `outbound` | the state of sending: clients, subscribers, outboxes, windows, the members of groups |
-//! | `disconnect`, `registry`, `drain` | how a connection ends; who is connected; clients that have to go |
+//! | `refusal`, `stream_refusal`, `trace` | reasons for refusing a connection or a stream subscription; the live trace |
+//! | `outbound` | send state: clients, subscribers, outboxes, send windows, group members |
+//! | `disconnect`, `registry`, `drain` | disconnect causes; connected clients; moving clients to other nodes |
 //! | `events` | collects client events |
-//! | `incidents`, `users` | what was refused lately and why; users, groups and roles as they are asked for |
+//! | `incidents`, `users` | recent refusals, drops and disconnections; the shared state of dynamic security |
 //! | `reporting` | passes each client event to the log, the trace, `incidents` and `events` |
 //! | `notices` | topics that are accepted, but probably do not do what their clients expect |
 //! | `routes`, `retained`, `rights` | subscriptions; retained messages in the store; keeps the rights of sessions current |
-//! | `rule_warnings` | mistakes that show only when the sources of permissions are combined |
-//! | `loops` | messages that go round between bridged brokers |
+//! | `rule_warnings` | mistakes that appear only when the sources of permissions are combined |
+//! | `loops` | detects message loops between bridged brokers |
 //! | `stream_catalog` | which streams exist, and which topics they record |
-//! | `deliver` | one message to one subscriber; what waits in a session's queue |
+//! | `deliver` | delivers one message to one subscriber; sends a session's backlog |
 //! | `groups` | shared subscriptions: which member gets a message |
-//! | `publish` | one message to all recipients, if there is room |
-//! | `backlog_reader` | the threads that read queues and retained messages for clients that are behind |
+//! | `publish` | admits a message and delivers it to all recipients |
+//! | `backlog_reader` | the threads that read queues and retained messages for lagging clients |
 //! | `consumer`, `dead_letters` | reads queues for code in this process; stores, replays and evicts dead letters |
 //! | `admin_data` | stores the admin API's accounts and the audit log |
 //! | `streams` | manages, trims, reads and replays streams |
 //! | `session` | takeover, wills, expiry, recovery, the sessions of bridges |
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
 //! | `event_topics` | publishes client events under `$events` |
-//! | `former_users` | what removed users leave behind |
+//! | `former_users` | cleans up after removed users |
 //! | `dynsec` | changes users, groups and roles at run time |
-//! | `connection` | reads packets, and what each of them leads to; timeouts; the end of a connection |
+//! | `connection` | reads and handles packets; timeouts; connection teardown |
 //! | `connect` | from an accepted socket to a connection: handshake, authentication, CONNACK |
-//! | `apply_effects` | brings what is durable to connected clients |
-//! | `worker`, `inspect` | the tasks of one event-loop thread; what operators see and do |
-//! | `broker` | the parts, and what other crates call |
+//! | `apply_effects` | passes durable changes on to connected clients |
+//! | `worker`, `inspect` | the tasks of one event-loop thread; queries and actions for operators |
+//! | `broker` | the shared state, and the entry points for other crates |
 //! | `compat` | released API that the product no longer uses |
 
 mod access;
@@ -163,11 +164,10 @@ pub mod internal {
 mod tests {
     use std::path::Path;
 
-    /// The size of an idle connection besides its socket: the design allows 2 KiB with all the bookkeeping around it.
-    /// Eight bytes of the socket are tokio's, whose multi-threaded scheduler openraft enables. Eight more in each of
-    /// the two distinguish sessions of a cluster, and eight are for shared subscriptions. Eight keep the order of jobs,
-    /// sixteen count packets that have arrived in part, and forty say how far the client lags and what it waits for. Eight
-    /// are for requests to change users, sixteen for the mount point, 24 for the last topic, and eight for stream readers.
+    /// An idle connection may use 2 KiB in total, excluding its socket. The limits below include 8 bytes in the socket
+    /// for tokio's multi-threaded scheduler, which openraft enables, and 8 bytes in each struct to distinguish the
+    /// sessions of a cluster. They also include bytes for shared subscriptions (8), job ordering (8), partial packets
+    /// (16), lag tracking (40), user changes (8), the mount point (16), the last topic (24) and stream readers (8).
     #[test]
     fn an_idle_connection_is_small() {
         assert!(size_of::<super::connection::Connection>() <= 320, "{}", size_of::<super::connection::Connection>());
@@ -179,7 +179,7 @@ mod tests {
         assert!(super::connect::accept::task_size() <= 104, "{}", super::connect::accept::task_size());
     }
 
-    /// The code of a file or of all files below a folder, without comments and tests.
+    /// The code of a file or of all files in a directory, without comments and tests.
     fn code_of(path: &Path) -> String {
         if let Ok(folder) = path.read_dir() {
             return folder.map(|entry| code_of(&entry.expect("sources can be listed").path())).collect();

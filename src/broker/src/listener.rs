@@ -14,43 +14,43 @@ use tokio::sync::Notify;
 
 /// The settings of a listener. A reload may replace them.
 pub struct ListenerSettings {
-    /// Where it listens.
+    /// The address to listen on.
     pub address: ListenAddress,
-    /// Whether anonymous clients are let in.
+    /// Whether anonymous clients are accepted.
     pub anonymous: bool,
-    /// Whether these are only programs on this machine.
+    /// Whether anonymous access is restricted to programs on this machine.
     pub anonymous_is_local: bool,
     /// The identity of clients that have authenticated elsewhere.
     pub known: Option<Arc<Identity>>,
-    /// Whether only a bridge of our own connects here.
+    /// Whether the listener serves only one of this broker's own bridges.
     pub bridge: bool,
-    /// Connections at a time.
+    /// The maximum number of concurrent connections.
     pub max_connections: usize,
-    /// New connections a second; 0 for any number.
+    /// New connections per second, or 0 for unlimited.
     pub connection_rate: u64,
-    /// Whether clients are held to the letter where brokers are usually lenient.
+    /// Whether to enforce the specification where brokers are usually lenient.
     pub strict: bool,
     /// The layers below MQTT.
     pub transport: nightjar_transport::Options,
-    /// The authentication methods that are allowed; `None`: those of the node.
+    /// The allowed authentication methods, or `None` for all methods of the node.
     pub methods: Option<Vec<String>>,
     /// The limits of its connections.
     pub limits: Arc<Limits>,
 }
 
 impl ListenerSettings {
-    /// Whether a client is let in that proves no name.
+    /// Whether the listener accepts a client without verified credentials.
     pub(crate) fn takes_anonymous(&self, is_local: bool) -> bool {
         self.anonymous && (is_local || !self.anonymous_is_local)
     }
 }
 
-/// An open listener, shared by the threads that accept for it and by its connections.
+/// An open listener, shared by its accepting threads and its connections.
 pub struct Listener {
-    /// Its name in the configuration.
+    /// The listener's name in the configuration.
     pub name: Arc<str>,
     settings: ArcSwap<ListenerSettings>,
-    /// Sockets that have not been let in yet.
+    /// The number of half-open connections.
     arriving: AtomicUsize,
     clients: AtomicUsize,
     rate: Mutex<Option<Bucket>>,
@@ -59,7 +59,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// A listener without connections.
+    /// Creates a listener without connections.
     #[must_use]
     pub fn new(name: Arc<str>, settings: ListenerSettings) -> Arc<Self> {
         let rate = Mutex::new(bucket(settings.connection_rate));
@@ -74,17 +74,17 @@ impl Listener {
         })
     }
 
-    /// The present settings.
+    /// The current settings.
     pub fn settings(&self) -> Guard<Arc<ListenerSettings>> {
         self.settings.load()
     }
 
-    /// The present limits of its connections.
+    /// The current limits for this listener's connections.
     pub(crate) fn limits(&self) -> Arc<Limits> {
         Arc::clone(&self.settings.load().limits)
     }
 
-    /// Replaces the settings. Present connections stay.
+    /// Replaces the settings. Existing connections stay open.
     pub fn replace(&self, settings: ListenerSettings) {
         if self.settings.load().connection_rate != settings.connection_rate {
             *self.rate.lock() = bucket(settings.connection_rate);
@@ -92,13 +92,13 @@ impl Listener {
         self.settings.store(Arc::new(settings));
     }
 
-    /// Stops accepting. Present connections stay as long as another listener would let them in.
+    /// Stops accepting. Existing connections stay open as long as another listener would accept them.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.closing.notify_waiters();
     }
 
-    /// Whether it has stopped accepting.
+    /// Whether the listener has stopped accepting.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
@@ -113,19 +113,19 @@ impl Listener {
         }
     }
 
-    /// Connections now.
+    /// The current number of connections, including half-open ones.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.arriving.load(Ordering::Relaxed) + self.clients.load(Ordering::Relaxed)
     }
 
-    /// Its TLS side, if it has one.
+    /// The TLS configuration, if any.
     #[must_use]
     pub fn tls(&self) -> Option<Arc<Tls>> {
         self.settings.load().transport.tls.clone()
     }
 
-    /// Counts a new socket. Refuses it if too many come at once, or if as many as the limit on clients are half open.
+    /// Counts a new socket. Refuses it if the connection rate is exceeded, or `max_connections` sockets are half-open.
     pub(crate) fn admit(self: &Arc<Self>, now: Tick) -> Result<Arrival, &'static str> {
         let place = Arrival(Arc::clone(self));
         if self.arriving.fetch_add(1, Ordering::Relaxed) >= self.settings.load().max_connections {
@@ -138,19 +138,19 @@ impl Listener {
     }
 }
 
-/// The listeners that sockets are accepted at.
+/// The listeners that currently accept connections.
 #[derive(Default)]
 pub(crate) struct OpenListeners(Mutex<Vec<Weak<Listener>>>);
 
 impl OpenListeners {
-    /// A thread accepts for `listener`.
+    /// Registers a listener when a thread starts accepting on it.
     pub(crate) fn opened(&self, listener: &Arc<Listener>) {
         let mut all = self.0.lock();
         all.retain(|one| one.strong_count() > 0 && one.as_ptr() != Arc::as_ptr(listener));
         all.push(Arc::downgrade(listener));
     }
 
-    /// All, by name.
+    /// The open listeners, sorted by name.
     pub(crate) fn all(&self) -> Vec<Arc<Listener>> {
         let all = self.0.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
         let mut open: Vec<_> = all.into_iter().filter(|one| !one.is_closed()).collect();
@@ -169,7 +169,7 @@ fn bucket(rate: u64) -> Option<Bucket> {
 pub(crate) struct Arrival(Arc<Listener>);
 
 impl Arrival {
-    /// Counts the client. With `replaces` it takes over the place of a connection that is still counted.
+    /// Counts the connection as accepted. With `replaces`, it takes over another connection and may exceed the limit.
     pub(crate) fn connect(self, replaces: bool) -> Result<ConnectionPermit, &'static str> {
         let places = self.0.settings.load().max_connections;
         let enter = |clients| (replaces || clients < places).then_some(clients + 1);
@@ -184,7 +184,7 @@ impl Drop for Arrival {
     }
 }
 
-/// One of a listener's clients, until it is dropped.
+/// Counts an accepted connection against its listener until it is dropped.
 pub(crate) struct ConnectionPermit(Arc<Listener>);
 
 impl Drop for ConnectionPermit {
@@ -202,12 +202,12 @@ pub(crate) struct Ingress {
     pub(crate) transport: TransportKind,
     /// Whether the client itself is a program on this machine.
     pub(crate) is_local: bool,
-    /// Whether it has come from another machine, to an address that those reach.
+    /// Whether the client connected from another machine, to a non-local address.
     pub(crate) is_by_network: bool,
 }
 
 impl Ingress {
-    /// Whether its listener has moved to where it could not have come.
+    /// Whether the client connected over the network, but its listener has since moved to a local address.
     pub(crate) fn is_left_behind(&self) -> bool {
         self.is_by_network && self.listener.settings().address.is_local()
     }

@@ -1,4 +1,4 @@
-//! A message on its way to its recipients. It borrows from the read buffer until it must be stored.
+//! A message during routing. It borrows from the read buffer until it must be stored.
 
 use nightjar_base::{Position, Wall};
 use nightjar_mqtt::{Message, PublishParts, QoS, disallowed};
@@ -6,17 +6,17 @@ use nightjar_proposals::Publication;
 use std::cell::OnceCell;
 use std::sync::Arc;
 
-/// Messages of one publisher on their way to the queue of a shared subscription in the store.
+/// A publisher's messages for a shared subscription's stored queue that are not applied yet.
 pub(crate) struct QueuedJob {
     /// `$share/group/filter`.
     pub(crate) share: Arc<str>,
-    /// Whether any of them has no member yet.
+    /// Whether any of the messages is not assigned to a member yet.
     pub(crate) waits: bool,
-    /// Where the last of them was submitted, if it was.
+    /// The store position of the last message, once it is submitted.
     pub(crate) submitted: Option<Position>,
 }
 
-/// One application message. An `Arc` of it is made only when it must be stored.
+/// One application message. It is copied into an `Arc` only when it must be stored.
 pub(crate) struct MessageView<'a> {
     topic: &'a [u8],
     properties: &'a [u8],
@@ -25,15 +25,15 @@ pub(crate) struct MessageView<'a> {
     pub(crate) retain: bool,
     /// Identifies the publication if it may be published again through another node. Shards use it to drop duplicates.
     pub(crate) publication: Option<Publication>,
-    /// Where older messages of the publisher are on their way to, in the order of the names.
+    /// The shared subscriptions for which the publisher has earlier messages pending, sorted by name.
     pub(crate) queued_jobs: &'a [QueuedJob],
-    /// Full queues are skipped, and all others get the message: there is no publisher that could be told.
+    /// Whether to skip full queues and deliver to all others, because there is no publisher to reject.
     pub(crate) skip_full_queues: bool,
-    /// It was published before the retained message of its topic, and does not replace it.
+    /// Whether the message is older than its topic's retained message, and so must not replace it.
     pub(crate) is_outdated: bool,
-    /// A topic policy retains it, although it lacks the retain flag.
+    /// Whether a topic policy retains the message although it lacks the retain flag.
     pub(crate) is_kept: bool,
-    /// Its topic or a property contains a control character.
+    /// Whether the topic or a property contains a control character.
     pub(crate) has_control_characters: bool,
     expiry: Option<u32>,
     expires: Option<Wall>,
@@ -41,7 +41,7 @@ pub(crate) struct MessageView<'a> {
 }
 
 enum Origin<'a> {
-    /// From a read, with this topic; and the message, once it is made.
+    /// Borrowed from the read buffer: the topic, and the owned message once it is allocated.
     Arrived(&'a str, OnceCell<Arc<Message>>),
     Stored(&'a Arc<Message>),
 }
@@ -74,7 +74,7 @@ impl<'a> MessageView<'a> {
         }
     }
 
-    /// A stored message. The rest of its expiry interval at `now` is passed on [MQTT-3.3.2-6].
+    /// Wraps a stored message. Recipients get the expiry interval that remains at `now` [MQTT-3.3.2-6].
     pub(crate) fn of_message(message: &'a Arc<Message>, now: Wall) -> Self {
         let left = |at: Wall| u32::try_from(now.seconds_until(at)).unwrap_or(u32::MAX);
         Self {
@@ -96,18 +96,18 @@ impl<'a> MessageView<'a> {
         }
     }
 
-    /// Whether it replaces or deletes the retained message of its topic.
+    /// Whether the message replaces or deletes the retained message of its topic.
     #[inline]
     pub(crate) fn updates_retained(&self) -> bool {
         (self.retain || self.is_kept) && !self.is_outdated
     }
 
-    /// When it expires, if it does.
+    /// The expiry time, if any.
     pub(crate) fn expires(&self) -> Option<Wall> {
         self.expires
     }
 
-    /// The message as it is stored, if it is already.
+    /// The owned message, if it is already allocated.
     pub(crate) fn allocated(&self) -> Option<&Arc<Message>> {
         match &self.origin {
             Origin::Arrived(_, message) => message.get(),
@@ -115,7 +115,7 @@ impl<'a> MessageView<'a> {
         }
     }
 
-    /// The message as it is stored.
+    /// The owned message, which is allocated on first use.
     pub(crate) fn message(&self) -> &Arc<Message> {
         let (topic, message) = match &self.origin {
             Origin::Arrived(topic, message) => (topic, message),
@@ -130,13 +130,13 @@ impl<'a> MessageView<'a> {
         })
     }
 
-    /// Its parts, for the codec.
+    /// The fields that the encoder needs.
     #[inline]
     pub(crate) fn parts(&self) -> PublishParts<'a> {
         PublishParts { topic: self.topic, properties: self.properties, payload: self.payload, expiry: self.expiry }
     }
 
-    /// The older messages of its publisher that are on their way to the queue of `share`.
+    /// The publisher's earlier messages that are pending for the queue of `share`.
     pub(crate) fn queued_job(&self, share: &Arc<str>) -> Option<&'a QueuedJob> {
         self.queued_jobs.binary_search_by(|job| job.share.cmp(share)).ok().map(|at| &self.queued_jobs[at])
     }

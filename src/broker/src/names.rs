@@ -4,14 +4,15 @@ use nightjar_flow::digest;
 use nightjar_mqtt::Version;
 use std::borrow::Cow;
 
-/// The most bytes of a name that are kept.
+/// The longest name that is stored unchanged, in bytes.
 const MAX_NAME: usize = 256;
-/// What stands between the beginning of a longer one and its digest.
+/// Separates the prefix of a shortened name from its digest.
 const CUT: char = '…';
-/// The digits of that digest.
+/// The number of hexadecimal digits in the digest.
 const DIGITS: usize = 16;
 
-/// A name as it is kept. A long one is cut, and its digest tells it from others that begin alike, at every node.
+/// Shortens a long name to a prefix and a digest. The digest keeps names with the same prefix distinct, and is the same
+/// on every node.
 pub(crate) fn short(name: &str) -> Cow<'_, str> {
     if name.len() <= MAX_NAME {
         return name.into();
@@ -20,7 +21,7 @@ pub(crate) fn short(name: &str) -> Cow<'_, str> {
     format!("{begin}{CUT}{:0DIGITS$x}", digest(&[name.as_bytes()])).into()
 }
 
-/// Whether it may be what [`short`] has made of a longer name.
+/// Whether `name` looks like a name that [`short`] has shortened.
 pub(crate) fn is_cut(name: &str) -> bool {
     name.len() > MAX_NAME / 2 && name.rsplit_once(CUT).is_some_and(|(_, digest)| digest.len() == DIGITS)
 }

@@ -1,4 +1,4 @@
-//! Why a connection is refused, and the CONNACK that says so.
+//! The reasons for refusing a connection, and the CONNACK that reports them.
 
 use crate::stats;
 use nightjar_auth::Denied;
@@ -16,11 +16,11 @@ pub(crate) const DRAINING: ConnectError =
 /// Why a well-formed CONNECT is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectError {
-    /// For the client, in CONNACK.
+    /// The reason code for CONNACK.
     pub(crate) reason: ReasonCode,
-    /// For alerts.
+    /// The cause for alerts.
     pub(crate) cause: Cause,
-    /// For the log.
+    /// The message for the log.
     pub(crate) message: &'static str,
 }
 
@@ -60,7 +60,7 @@ pub(crate) enum ConnectRefused {
 }
 
 impl ConnectRefused {
-    /// Whether it is logged only at debug level: a health check, or a refusal that can come in floods.
+    /// Whether the refusal is logged only at debug level, because it is a health check or can occur in floods.
     pub(crate) fn is_quiet(&self) -> bool {
         match self {
             Self::Transport(refused) => refused.is_quiet(),

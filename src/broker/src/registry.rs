@@ -27,20 +27,21 @@ pub(crate) struct Registry {
 }
 
 struct Slot {
-    /// One permit: the client lock.
+    /// The client lock, as a semaphore with one permit.
     lock: Semaphore,
     current: Mutex<Option<Arc<ClientHandle>>>,
 }
 
-/// How often a client may be taken over yet.
+/// The remaining takeover allowance of one client.
 struct Takeovers {
     left: Bucket,
     last: Tick,
 }
 
-/// After this time a client may be taken over as often as at first.
+/// After this time without a takeover, the allowance is reset.
 const TAKEOVERS_MILLIS: u64 = 60_000;
-/// The most clients whose takeovers are counted. Beyond it, older ones are forgotten, and if that is not enough all.
+/// The maximum number of clients whose takeovers are counted. At the limit, old entries are removed, or all if none is
+/// old.
 const MAX_TAKEOVER_ENTRIES: usize = 10_000;
 
 /// The exclusive right to change a client's session from outside its connection.
@@ -69,8 +70,7 @@ impl Registry {
         }
     }
 
-    /// Counts that the client's connection is taken over. Returns false if that happened more than `a_minute` times in a
-    /// minute.
+    /// Counts a takeover of the client's connection. Returns false if the rate exceeds `a_minute` takeovers per minute.
     pub(crate) fn count_takeover(&self, client_id: &str, a_minute: u64, now: Tick) -> bool {
         use std::hash::BuildHasher;
         let mut takeovers = self.takeovers.lock();
@@ -80,7 +80,7 @@ impl Registry {
                 takeovers.clear();
             }
         }
-        // The bucket counts sixtieths, since its rate is by the second.
+        // The bucket refills per second, so a takeover costs 60 tokens.
         let new = || Takeovers { left: Bucket::new(a_minute, a_minute * 60), last: now };
         let of = takeovers.entry(self.hasher.hash_one(client_id)).or_insert_with(new);
         if now.since(of.last) >= TAKEOVERS_MILLIS {
@@ -109,7 +109,7 @@ impl Registry {
         client_lock
     }
 
-    /// The connection `client` of this client is over.
+    /// Unregisters `client`, unless another connection has replaced it.
     pub(crate) fn disconnected(&self, client: &Arc<ClientHandle>) {
         let mut part = self.part(&client.client_id).lock();
         let Some(slot) = part.get(&client.client_id) else { return };
@@ -120,18 +120,18 @@ impl Registry {
         *current = None;
         drop(current);
         self.connected.fetch_sub(1, Ordering::Relaxed);
-        // No one waits for the lock, and no one can begin to while the part is locked.
+        // No task waits for the client lock, and none can start waiting while the stripe is locked.
         if Arc::strong_count(slot) == 1 {
             part.remove(&client.client_id);
         }
     }
 
-    /// Connections now.
+    /// The current number of connections.
     pub(crate) fn connected(&self) -> usize {
         self.connected.load(Ordering::Relaxed)
     }
 
-    /// The most connections there ever were at a time.
+    /// The peak number of concurrent connections.
     pub(crate) fn maximum(&self) -> usize {
         self.maximum.load(Ordering::Relaxed)
     }
@@ -141,7 +141,7 @@ impl Registry {
         self.part(client_id).lock().get(client_id).and_then(|slot| slot.current.lock().clone())
     }
 
-    /// Shows every connection to `look`, which must lock nothing.
+    /// Calls `look` for every connection. The callback must not take any lock.
     pub(crate) fn for_each(&self, mut look: impl FnMut(&Arc<ClientHandle>)) {
         for part in &self.parts {
             for slot in part.lock().values() {
@@ -152,7 +152,7 @@ impl Registry {
         }
     }
 
-    /// All connections there are now.
+    /// A snapshot of all connections.
     pub(crate) fn clients(&self) -> Vec<Arc<ClientHandle>> {
         let of = |part: &Mutex<HashMap<ClientId, Arc<Slot>>>| -> Vec<_> {
             part.lock().values().filter_map(|slot| slot.current.lock().clone()).collect()
@@ -167,7 +167,7 @@ impl ClientLock<'_> {
         self.slot.current.lock().clone()
     }
 
-    /// Makes `client` the client's connection. The previous one must have ended.
+    /// Registers `client` as the current connection. The previous one must have ended.
     pub(crate) fn connect(&self, client: &Arc<ClientHandle>) {
         let before = self.slot.current.lock().replace(Arc::clone(client));
         if before.is_none() {
@@ -183,7 +183,7 @@ impl Drop for ClientLock<'_> {
             self.slot.lock.add_permits(1);
         }
         let mut part = self.registry.part(&self.client_id).lock();
-        // The two are the map's and this one: there is no connection, and no one waits for the lock.
+        // The only references are the map's and this one: there is no connection, and no task waits for the lock.
         if self.slot.current.lock().is_none() && Arc::strong_count(&self.slot) == 2 {
             part.remove(&self.client_id);
         }

@@ -6,7 +6,8 @@ use nightjar_mqtt::{Message, topic};
 use nightjar_shard::RetainedMessage;
 use std::sync::Arc;
 
-/// The message that is retained on `topic`, and since when. It may read the disk: not for event loops.
+/// The retained message of `topic`, and when it was retained. This may read the disk, so do not call it on an event
+/// loop.
 pub(crate) fn message(broker: &Broker, topic: &str) -> Option<(Arc<Message>, Wall)> {
     let mut found = Vec::new();
     let read = broker.store.read(broker.store.shard_of(topic), |shard, tables| {
@@ -19,8 +20,8 @@ pub(crate) fn message(broker: &Broker, topic: &str) -> Option<(Arc<Message>, Wal
     is_there.then_some((message, at))
 }
 
-/// Whether a replay of `filter` would find nothing: no such message is retained, and none is on its way to the store.
-/// For a filter with wildcards there must be no retained message at all.
+/// Whether a replay of `filter` would certainly find nothing: no matching message is retained, and no operation is
+/// pending. A wildcard filter qualifies only if there are no retained messages at all.
 pub(crate) fn none_for(broker: &Broker, filter: &str) -> bool {
     if filter.starts_with('$') || broker.store.submitted() != broker.store.applied() {
         return false;

@@ -1,7 +1,7 @@
-//! Whose a session is, what that one may do, and the routes that follow.
+//! Keeps each session's owner, rights and routes up to date.
 //!
-//! While its client is connected to this node, all three follow from the login; otherwise from the stored session, the same on
-//! every node. Whatever may change them ends in [`renew`].
+//! While the client is connected to this node, they derive from its login. Otherwise, they derive from the stored
+//! session, and are the same on every node. Every change goes through [`renew`].
 
 use crate::access::Access;
 use crate::listener::{Ingress, Listener};
@@ -18,11 +18,12 @@ use nightjar_shard::internal::Publisher;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// One renewal of a subscriber at a time, so that old rights never replace newer ones. Taken before any other lock.
+/// Locks that serialize the renewals of a subscriber, so that old rights never replace newer ones. Take one before any
+/// other lock.
 #[derive(Default)]
 pub(crate) struct Renewals([Mutex<()>; 32]);
 
-/// Gives a session the present rights of its owner, connected or not, and the routes that go with them.
+/// Recomputes a session's rights and routes, whether or not it is connected.
 fn renew(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let locks = &broker.renewals.0;
     let _alone = locks[(subscriber.id % locks.len() as u64) as usize].lock();
@@ -39,7 +40,7 @@ fn renew(broker: &Broker, subscriber: &Arc<Subscriber>) {
 
 fn renew_connected(broker: &Broker, subscriber: &Arc<Subscriber>, client: &Arc<ClientHandle>) {
     let identity = &client.info.identity;
-    // First, so that a change of the user either finds it or is known below.
+    // Index the owner first, so that a concurrent change to the user either finds this session or is visible below.
     broker.dynsec.note_owner(identity.owner(), subscriber);
     let mount_point = client.info.mount_point.as_ref();
     let rights = broker.access.load().rights_at(&client.info.ingress, &client.client_id, identity, mount_point);
@@ -62,7 +63,7 @@ fn stored_owner(broker: &Broker, subscriber: &Subscriber) -> Option<Arc<str>> {
     subscriber.session.and_then(stored).unwrap_or_else(|| subscriber.user())
 }
 
-/// A connection was attached to the session, with credentials that this node has not seen unless it `is_here`.
+/// Updates the rights after a connection was attached to the session. `is_here` means that it logged in on this node.
 pub(crate) fn follow_login(broker: &Broker, subscriber: &Arc<Subscriber>, is_here: bool) {
     let had_login = !is_here && subscriber.forget_login();
     if had_login || stored_owner(broker, subscriber) != subscriber.user() {
@@ -85,16 +86,16 @@ fn muted_filters(broker: &Broker, subscriber: &Subscriber, rights: &Rights) -> O
     Some(MutedFilters { muted, others, before: broker.store.lock(shard).session(id)?.next_sequence() })
 }
 
-/// Removes the routes of subscriptions that are not allowed any more, and adds those of others.
+/// Removes the routes of subscriptions that are no longer allowed, and restores those that are allowed again.
 fn correct_routes(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let correct = |filter: &str, options: SubscriptionOptions| match subscriber.mutes(filter) {
         true => routes::remove(broker, subscriber, filter),
         false => routes::add(broker, subscriber, filter, options),
     };
-    // UNSUBSCRIBE removes a filter here first and its route then, so none comes back.
+    // UNSUBSCRIBE removes the filter before its route, so this cannot restore an unsubscribed route.
     subscriber.filters().iter().for_each(|(filter, options)| correct(filter, *options));
     let Some((shard, session)) = subscriber.session else { return };
-    // A client that comes back meanwhile is not read before its own renewal, which waits for this one.
+    // A client that reconnects meanwhile is not read until its own renewal, which waits for this one.
     let is_away = subscriber.client().is_none();
     let store = broker.store.lock(shard);
     let stored = store.session(session).filter(|_| broker.routes.is_kept(subscriber));
@@ -114,7 +115,7 @@ pub(crate) fn replace_access(broker: &Broker, access: Access) {
     changed(broker);
 }
 
-/// Gives a session its present rights, and disconnects its client if that could not log in any more.
+/// Renews a session's rights, and disconnects its client if it could no longer log in.
 pub(crate) fn hold_to_access(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let client = subscriber.client().clone();
     if let Some(client) = client {
@@ -132,10 +133,10 @@ pub(crate) fn recheck_credentials(broker: &Broker, client: &ClientHandle) {
     }
 }
 
-/// Applies what has changed while this client connected with `used`.
+/// Applies the changes that occurred while this client was connecting. `used` is the `Access` that admitted it.
 pub(crate) fn catch_up(broker: &Broker, client: &ClientHandle, subscriber: &Arc<Subscriber>, used: &Arc<Access>) {
     let is_reloaded = !Arc::ptr_eq(&broker.access.load(), used);
-    // Meanwhile the session may have been treated as one without a connection.
+    // The session may have been treated as offline while the client was connecting.
     if is_reloaded || !subscriber.has_rights_of_login() || broker.dynsec.directory.has_been_on() {
         hold_to_access(broker, subscriber);
     } else if client.info.identity.method == "jwt" {
@@ -145,12 +146,14 @@ pub(crate) fn catch_up(broker: &Broker, client: &ClientHandle, subscriber: &Arc<
     hold_to_listener(broker, client);
 }
 
-/// Disconnects clients whose certificates are no longer accepted, and those of closed listeners that no other would let in.
+/// Disconnects clients whose certificates are no longer accepted, and clients of closed listeners that no open listener
+/// would accept.
 pub(crate) fn drop_revoked(broker: &Broker) {
     broker.registry.clients().iter().for_each(|client| hold_to_listener(broker, client));
 }
 
-/// A listener that is closed has no rules that a reload could change, so its clients are held to those of the others.
+/// Disconnects a client that its listener no longer accepts. A reload cannot change a closed listener, so its clients
+/// are checked against the open ones.
 fn hold_to_listener(broker: &Broker, client: &ClientHandle) {
     let own = &client.info.ingress;
     let access = broker.access.load();
@@ -184,7 +187,7 @@ pub(crate) fn has_same_placement(access: &Access, client: &ClientHandle, listene
     wanted.is_ok_and(|wanted| wanted.mount_point == client.info.mount_point && wanted.client_id == client.client_id)
 }
 
-/// Whether a listener accepts the certificate that a client has come with, or that it has none.
+/// Whether a listener accepts the client's certificate, or its lack of one.
 fn passes_tls(client: &ClientHandle, listener: &Listener) -> bool {
     let certificate = client.info.tls.as_ref().and_then(|tls| tls.certificate.as_ref());
     match certificate.filter(|certificate| certificate.proxied_name().is_none()) {
@@ -216,12 +219,12 @@ pub(crate) fn may_still_publish(
     let access = broker.access.load();
     let request = Request::Publish { qos: message.qos, retain: message.retain };
     let allows = |policy: &Policy| access.rights_of_publisher(policy, client_id, publisher).allows(request, name);
-    // `Open` also stands for rules that this node could not read, and no later check would correct that.
+    // `Open` also represents rules that this node could not read, and no later check would correct that.
     allows(&access.policy)
         || broker.other_policies.load().iter().any(|policy| !matches!(**policy, Policy::Open) && allows(policy))
 }
 
-/// What was decided by the old rights of sessions is decided again.
+/// Invalidates the routes and group scans that depended on the old rights.
 pub(crate) fn changed(broker: &Broker) {
     broker.groups.look_again();
     broker.routes.changed();

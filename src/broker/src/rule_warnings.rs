@@ -111,7 +111,7 @@ pub(crate) fn denied_bridges(broker: &Broker) -> BTreeMap<String, String> {
 }
 
 impl Handle {
-    /// Why the `local_user` of a bridge keeps it from forwarding, by the name of the bridge.
+    /// For each affected bridge, by name, the reason why its `local_user` prevents forwarding.
     #[doc(hidden)]
     #[must_use]
     pub fn denied_bridges(&self) -> BTreeMap<String, String> {

@@ -1,4 +1,4 @@
-//! Counters: each thread counts in its own, readers add them up.
+//! Per-thread counters, which readers add up.
 //!
 //! A counter is written by one thread only (load, add, store: no locked instruction), so counting costs the hot path
 //! about a nanosecond. `$SYS` and the logs read the sums.
@@ -14,11 +14,11 @@ macro_rules! counters {
         { $(#[doc = $doc:literal] $name:ident,)* }
         $($variant:ident, $dropped:ident, $label:literal, $trouble:expr, $meaning:literal, $why:literal;)*
     ) => {
-        /// One thread's counters; also the shape of their sums (see [`Totals`]).
+        /// One thread's counters. [`Totals`] holds their sums.
         #[derive(Debug, Default)]
         pub(crate) struct Stats {
             $(#[doc = $doc] pub(crate) $name: AtomicU64,)*
-            // Private: only `dropped` counts in these.
+            // Private, so that all drops are counted through `dropped`.
             $($dropped: AtomicU64,)*
         }
 
@@ -37,10 +37,10 @@ macro_rules! counters {
         }
 
         impl Totals {
-            /// What each counter counts, by its name, but for those of dropped messages.
+            /// The name and description of each counter, except the counters of dropped messages.
             pub const MEANINGS: &[(&str, &str)] = &[$((stringify!($name), $doc.trim_ascii()),)*];
 
-            /// Every counter by its name.
+            /// The name and value of every counter.
             #[must_use]
             pub fn each(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($name), self.$name),)* $((stringify!($dropped), self.$dropped),)*]
@@ -51,7 +51,7 @@ macro_rules! counters {
                 [$(($label, self.$dropped),)*].into_iter()
             }
 
-            /// Messages that were dropped for a reason that makes this trouble.
+            /// The number of messages dropped for reasons that raise `trouble`.
             #[must_use]
             pub fn dropped_with(&self, trouble: Trouble) -> u64 {
                 let counts = [$(($trouble, self.$dropped),)*].into_iter();
@@ -66,7 +66,7 @@ macro_rules! counters {
     };
 }
 
-// These, and one for each reason to drop a message.
+// The macro adds one counter for each drop reason.
 crate::drop_reason::drop_reasons!(counters, {
     /// Bytes read from clients.
     bytes_received,
@@ -132,7 +132,7 @@ impl Totals {
         self.beginning("refused_")
     }
 
-    /// Requests without the right to, by kind.
+    /// Requests denied by authorization, by kind.
     pub fn denied(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.beginning("denied_")
     }
@@ -142,12 +142,12 @@ thread_local! {
     static OWN: RefCell<Option<Arc<Stats>>> = const { RefCell::new(None) };
 }
 
-/// Makes `stats` the counters of this thread. Called once, when a thread starts.
+/// Installs `stats` as this thread's counters. Called once, when a thread starts.
 pub(crate) fn set_thread_counters(stats: Arc<Stats>) {
     OWN.with(|own| *own.borrow_mut() = Some(stats));
 }
 
-/// Adds `amount` to one of this thread's counters. A thread that never entered counts nothing.
+/// Adds `amount` to one of this thread's counters. Does nothing on a thread without counters.
 #[inline]
 pub(crate) fn add(counter: impl Fn(&Stats) -> &AtomicU64, amount: u64) {
     OWN.with(|own| {
@@ -158,7 +158,7 @@ pub(crate) fn add(counter: impl Fn(&Stats) -> &AtomicU64, amount: u64) {
     });
 }
 
-/// Counts a message that a receiver does not get.
+/// Counts a dropped message.
 #[inline]
 pub(crate) fn dropped(reason: DropReason) {
     add(|stats| stats.dropped(reason), 1);
@@ -169,14 +169,14 @@ pub(crate) fn dropped(reason: DropReason) {
 pub(crate) struct CounterRegistry(parking_lot::Mutex<Vec<Arc<Stats>>>);
 
 impl CounterRegistry {
-    /// New counters for one more thread.
+    /// Creates and registers the counters for a new thread.
     pub(crate) fn register_thread(&self) -> Arc<Stats> {
         let stats = Arc::<Stats>::default();
         self.0.lock().push(Arc::clone(&stats));
         stats
     }
 
-    /// The sums.
+    /// Sums the counters of all threads.
     pub(crate) fn totals(&self) -> Totals {
         let mut totals = Totals::default();
         self.0.lock().iter().for_each(|stats| totals.add(stats));

@@ -1,5 +1,4 @@
-//! The topics under `$SYS`: which of them are the broker's own, and what it keeps of them in memory. `sys` and `presence`
-//! publish there.
+//! Classifies the topics under `$SYS`, and keeps their current values in memory. `sys` and `presence` publish them.
 
 use nightjar_mqtt::{Message, topic};
 use nightjar_policy::bridge_of;
@@ -9,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The beginning of the topics that tell whether a client is connected.
+/// The prefix of the topics that report whether a client is connected.
 pub(crate) const PRESENCE_PREFIX: &str = "$SYS/broker/connection/client/";
 
 /// Whether clients may not publish on `topic`: `$SYS`, except the states of bridges that connect here, as in mosquitto.
@@ -17,15 +16,15 @@ pub(crate) fn is_reserved_topic(topic: &str) -> bool {
     (topic == "$SYS" || topic.starts_with("$SYS/")) && bridge_of(topic).is_none()
 }
 
-/// Whether it is the topic of a client. One node publishes it for all.
+/// Whether `topic` reports a client's presence. One node publishes it for the whole cluster.
 pub(crate) fn is_presence(topic: &str) -> bool {
     topic.starts_with(PRESENCE_PREFIX)
 }
 
-/// The beginning of the topics of client events in EMQX's format.
+/// The prefix of the topics for client events in EMQX's format.
 pub(crate) const EMQX_PREFIX: &str = "$SYS/brokers/";
 
-/// The beginning of the topics of alert notifications. One node publishes them for the cluster.
+/// The prefix of the topics for alert notifications. One node publishes them for the whole cluster.
 pub(crate) const ALERT_PREFIX: &str = "$SYS/broker/alerts/";
 
 /// Whether each node of a cluster has its own values on this topic, so that they are not forwarded.
@@ -36,7 +35,7 @@ pub(crate) fn is_of_one_node(topic: &str) -> bool {
         && !topic.starts_with(ALERT_PREFIX)
 }
 
-/// The present values.
+/// The current value of each `$SYS` topic.
 #[derive(Default)]
 pub(crate) struct SysTopics(RwLock<BTreeMap<Arc<str>, Arc<Message>>>);
 
@@ -60,13 +59,13 @@ impl SysTopics {
         Some(message)
     }
 
-    /// How many there are.
+    /// The number of topics.
     pub(crate) fn len(&self) -> usize {
         self.0.read().len()
     }
 }
 
-/// How many topics tell the presence of clients, and their bytes, as far as this node knows.
+/// The number and total size of the retained presence messages, as far as this node knows.
 #[derive(Default)]
 pub(crate) struct PresenceTopics {
     topics: AtomicU64,
@@ -74,7 +73,7 @@ pub(crate) struct PresenceTopics {
 }
 
 impl PresenceTopics {
-    /// The limits of the store, with room for these topics beside them.
+    /// Raises the store's limits, so that presence messages do not count against them.
     pub(crate) fn beside(&self, most: Stored) -> Stored {
         let retained = most.retained.saturating_add(self.topics.load(Ordering::Relaxed));
         Stored {
@@ -93,7 +92,7 @@ impl PresenceTopics {
         );
     }
 
-    /// They were counted anew.
+    /// Replaces the totals after a recount.
     pub(crate) fn set(&self, topics: u64, bytes: u64) {
         self.topics.store(topics, Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);

@@ -9,14 +9,14 @@ use nightjar_mqtt::{disallowed, topic};
 use nightjar_policy::internal::{qualified_client_id, sent_client_id};
 use std::sync::Arc;
 
-/// Where a listener and the credentials place a client.
+/// A client's mount point and full client ID, as determined by its listener and credentials.
 pub(crate) struct Placement {
     pub(crate) mount_point: Option<Arc<str>>,
     /// Includes the namespace, if there is one.
     pub(crate) client_id: ClientId,
 }
 
-/// Places a client of the listener with these `limits`.
+/// Determines the placement of a client on the listener with these `limits`.
 ///
 /// # Errors
 /// Returns the message for the log if the client cannot be confined as its listener or its credentials require.

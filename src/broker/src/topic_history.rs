@@ -5,7 +5,7 @@ use nightjar_mqtt::QoS;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The most messages that are kept for one topic, and their total payload size.
+/// The limits of one topic's history: the number of messages, and their total payload size.
 const MAX_MESSAGES: usize = 1_000;
 const MAX_BYTES: usize = 1 << 20;
 /// A longer payload is truncated.
@@ -26,7 +26,7 @@ pub(crate) struct Recorded {
 #[derive(Debug)]
 pub(crate) struct TopicHistory {
     pub(crate) topic: Box<str>,
-    /// When an operator last asked for it.
+    /// When an operator last requested this history.
     pub(crate) asked: Tick,
     pub(crate) started: Tick,
     pub(crate) last_evicted: Option<(u64, Wall)>,

@@ -4,7 +4,7 @@ use crate::limits::Limits;
 use crate::sys_topics::is_reserved_topic;
 use nightjar_mqtt::topic;
 
-/// What the policies say about one topic.
+/// The options that the policies set for one topic.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TopicOptions {
     /// Whether a message is retained without the retain flag.

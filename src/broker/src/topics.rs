@@ -1,7 +1,7 @@
-//! Who published last on a topic, and what moves at the moment.
+//! Tracks the last publisher of each topic, and live traffic for the dashboard.
 //!
-//! The first is always known: each message compares a time, and at most once in a millisecond writes it. The second is
-//! collected only while somebody looks, and forgotten soon after.
+//! The last publisher is always tracked: each message compares a timestamp, and writes at most once per millisecond.
+//! Live traffic is collected only while an operator is viewing it, and is discarded soon afterwards.
 
 use crate::births::{Births, is_birth};
 use crate::names::short;
@@ -15,35 +15,34 @@ use std::hash::BuildHasher as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Topics whose last publisher is remembered: 3 MB if all are in use. Two that share a place remember the later message.
+/// The size of the table of last publishers: 3 MB if all slots are in use. On a collision, the later message wins.
 const PLACES: usize = 1 << 17;
-/// Places that are made at a time, when the first of them is needed.
+/// The number of slots that are allocated together, on first use.
 const PART: usize = 512;
-/// Bytes of each live topic's last payload that are kept, and those of them that lists show.
+/// How many bytes of a live topic's last payload are stored, and how many are shown in lists.
 const KEPT_BYTES: usize = 1_024;
 const PREVIEW_BYTES: usize = 256;
-/// Topics that are followed at a time.
+/// The maximum number of live topics.
 const MAX_FOLLOWED: usize = 16_384;
-/// Locks that they are spread over.
+/// The number of locks over which the live topics are spread.
 const SHARES: usize = 16;
-/// Topics in one share whose messages are recorded at a time.
+/// The maximum number of topics with a message history, per stripe.
 const MAX_WATCHED: usize = 4;
 /// Recording continues for this many milliseconds after a request. It outlasts a visit to another page or browser tab.
 const FOLLOWED_MS: u64 = 300_000;
 
-/// Who publishes what no client does. No connected client has such an identifier [MQTT-1.5.4-2].
+/// Pseudo client IDs for messages from the API and for wills. No connected client can have them [MQTT-1.5.4-2].
 pub(crate) const BY_API: &str = "";
 pub(crate) const BY_WILL: &str = "\0";
 
-/// Hashes of a topic and of a client that publishes there; 0 for none.
+/// The hashes of a topic and of the publisher's client ID, or 0 for none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Publisher {
     pub(crate) topic: u64,
     pub(crate) client: u64,
 }
 
-/// The last message of a topic. The three are written one after the other: a reader that meets a writer may take one message
-/// for the next.
+/// The last message of a topic. The fields are not written atomically, so a concurrent reader may mix two messages.
 #[derive(Debug, Default)]
 struct Place {
     topic: AtomicU64,
@@ -53,37 +52,37 @@ struct Place {
 
 type Part = OnceLock<Box<[Place]>>;
 
-/// Topics that move, by name.
+/// The live topics, by name.
 type Followed = HashMap<Arc<str>, Moving>;
 
-/// The topics behind one lock.
+/// The topics that share one lock.
 #[derive(Default)]
 struct Share {
     followed: Followed,
     watched: Vec<TopicHistory>,
 }
 
-/// What is known of topics.
+/// The last publishers, live traffic and Sparkplug BIRTHs of all topics.
 pub(crate) struct Topics {
     hasher: foldhash::fast::RandomState,
     parts: Box<[Part]>,
     is_followed: AtomicBool,
-    /// Whether topics had to make room for others since somebody looks.
+    /// Whether live topics were evicted since tracking started.
     has_forgotten: AtomicBool,
-    /// When somebody looked last.
+    /// When an operator last requested live traffic.
     asked: Mutex<Tick>,
     shares: Box<[Mutex<Share>]>,
     pub(crate) births: Births,
 }
 
-/// A message as those who look see it.
+/// The fields of a message that live traffic shows.
 pub(crate) struct Seen<'a> {
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
     pub(crate) payload: &'a [u8],
 }
 
-/// A topic on which something was published while somebody looked.
+/// A topic that had traffic while tracking was on.
 #[derive(Clone, Debug)]
 pub(crate) struct Moving {
     pub(crate) client: Arc<str>,
@@ -98,7 +97,7 @@ pub(crate) struct Moving {
 }
 
 impl Moving {
-    /// The last message, with as much of its payload as is known.
+    /// Converts the last message to a history entry with the given, possibly truncated, payload.
     fn recorded(&self, payload: &[u8]) -> Recorded {
         let Self { at, qos, retain, bytes, .. } = *self;
         Recorded { client: Arc::clone(&self.client), at, qos, retain, bytes, payload: payload.into() }
@@ -119,7 +118,7 @@ impl Default for Topics {
     }
 }
 
-/// The number of a place from a hash.
+/// Maps a hash to a slot index.
 fn index(hash: u64) -> usize {
     usize::try_from(hash % PLACES as u64).unwrap_or_default()
 }
@@ -130,18 +129,18 @@ impl Topics {
         self.hasher.hash_one(name).max(1)
     }
 
-    /// `client` as a publisher on `topic`.
+    /// Hashes a topic and the client ID of its publisher.
     pub(crate) fn publisher(&self, topic: &str, client: &str) -> Publisher {
         Publisher { topic: self.hash(topic), client: self.hash(client) }
     }
 
-    /// Notes that a message was accepted.
+    /// Records the publisher of an accepted message.
     #[inline]
     pub(crate) fn published(&self, publisher: Publisher, now: Wall) {
         let index = index(publisher.topic);
         let part = self.parts[index / PART].get_or_init(|| (0..PART).map(|_| Place::default()).collect());
         let place = &part[index % PART];
-        // Most messages come in the same millisecond as another one, and write nothing that other threads read.
+        // Most messages share their millisecond with another one, and so avoid writing to shared memory.
         if place.at.load(Ordering::Relaxed) != now.0 {
             place.topic.store(publisher.topic, Ordering::Relaxed);
             place.client.store(publisher.client, Ordering::Relaxed);
@@ -149,7 +148,7 @@ impl Topics {
         }
     }
 
-    /// Notes a message that was accepted, and that no client has sent.
+    /// Records an accepted message that did not come from a client connection.
     pub(crate) fn published_inside(&self, message: &Message, by: &str, now: Wall) {
         self.published(self.publisher(message.topic(), by), now);
         if is_birth(message.topic()) {
@@ -169,13 +168,13 @@ impl Topics {
         is_same.then(|| (place.client.load(Ordering::Relaxed), Wall(place.at.load(Ordering::Relaxed))))
     }
 
-    /// Whether somebody looks at what moves.
+    /// Whether live traffic is being tracked.
     #[inline]
     pub(crate) fn is_followed(&self) -> bool {
         self.is_followed.load(Ordering::Relaxed)
     }
 
-    /// Follows topics for a while.
+    /// Starts or extends the tracking of live traffic.
     pub(crate) fn follow(&self, now: Tick) {
         *self.asked.lock() = now;
         self.is_followed.store(true, Ordering::Relaxed);
@@ -209,7 +208,7 @@ impl Topics {
         Some((now.since(history.started), history.last_evicted))
     }
 
-    /// Forgets the traffic that no operator has asked for recently.
+    /// Discards the traffic that no operator has requested recently.
     pub(crate) fn rest(&self, now: Tick) {
         if !self.is_followed() {
             return;
@@ -259,12 +258,12 @@ impl Topics {
         }
     }
 
-    /// Whether more topics have moved than are followed.
+    /// Whether live topics were evicted because there were too many.
     pub(crate) fn has_forgotten(&self) -> bool {
         self.has_forgotten.load(Ordering::Relaxed)
     }
 
-    /// Shows each topic that moves.
+    /// Visits each live topic.
     pub(crate) fn for_each_moving(&self, mut look: impl FnMut(&str, &Moving)) {
         for share in &self.shares {
             share.lock().followed.iter().for_each(|(topic, moving)| look(topic, moving));
@@ -272,7 +271,7 @@ impl Topics {
     }
 }
 
-/// A name as it is kept.
+/// Shortens a long name, and borrows any other.
 fn kept(name: &Arc<str>) -> Cow<'_, Arc<str>> {
     match short(name) {
         Cow::Borrowed(_) => Cow::Borrowed(name),
@@ -280,14 +279,14 @@ fn kept(name: &Arc<str>) -> Cow<'_, Arc<str>> {
     }
 }
 
-/// Forgets the topics that have been quiet longest: many at a time, so that few messages pay for it.
+/// Evicts the least recently active half of the topics. Evicting in bulk amortizes the cost.
 #[cold]
 fn forget_older_half(followed: &mut Followed) {
     let mut times: Vec<Wall> = followed.values().map(|moving| moving.at).collect();
     let half = times.len() / 2;
     let (older, middle, _) = times.select_nth_unstable(half);
     let middle = *middle;
-    // Many may be of one millisecond.
+    // Many topics may share the median timestamp.
     let mut of_middle = older.iter().filter(|at| **at == middle).count();
     followed.retain(|_, moving| {
         let goes = moving.at == middle && of_middle > 0;
@@ -301,7 +300,7 @@ pub(crate) fn preview(moving: &Moving) -> Option<String> {
     text_of(&moving.payload[..moving.payload.len().min(PREVIEW_BYTES)], moving.bytes <= PREVIEW_BYTES)
 }
 
-/// The level below `under` that a topic lies in: the topic down to there, and whether it ends there.
+/// Returns the child of `under` that contains `topic`, as a full path, and whether that child is the topic itself.
 pub(crate) fn level_below<'t>(under: Option<&str>, topic: &'t str) -> Option<(&'t str, bool)> {
     let rest = match under {
         None => topic,
@@ -314,7 +313,7 @@ pub(crate) fn level_below<'t>(under: Option<&str>, topic: &'t str) -> Option<(&'
     }
 }
 
-/// The text of a payload's beginning, if it is text; a character that is cut in two is left out.
+/// Decodes the start of a payload as UTF-8, if possible. A character split by truncation is omitted.
 pub(crate) fn text_of(payload: &[u8], is_whole: bool) -> Option<String> {
     match std::str::from_utf8(payload) {
         Ok(text) => Some(text.to_owned()),
@@ -337,7 +336,7 @@ mod tests {
             topics.published(topics.publisher("a/b", client), Wall(now));
         }
         topics.published(topics.publisher("a/c", "four"), Wall(9));
-        // Of those within a millisecond any is the last.
+        // Within one millisecond, the first publisher is kept.
         assert_eq!(topics.last("a/b"), Some((topics.hash("two"), Wall(2))));
         assert_eq!(topics.last("a"), None);
     }

@@ -1,4 +1,4 @@
-//! Live trace of clients or topics. Without a subscriber it costs one load of a number that never changes.
+//! A live trace of clients or topics. Without subscribers, it costs one atomic load.
 
 use crate::listener::Ingress;
 use nightjar_auth::{Identity, shown_user};
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// Events that may wait for a subscriber. Further ones are counted and left out.
+/// The size of a subscriber's buffer. Further events are counted and dropped.
 const MAX_WAITING_EVENTS: usize = 4096;
 
 static SUBSCRIBERS: AtomicUsize = AtomicUsize::new(0);
@@ -30,11 +30,11 @@ pub(crate) fn is_enabled() -> bool {
 /// The events that a subscriber wants: all conditions that are set must match.
 #[derive(Clone, Debug, Default)]
 pub struct TraceFilter {
-    /// This client identifier.
+    /// Matches events of this client ID.
     pub client: Option<String>,
-    /// Topics that this filter matches; events without a topic are left out.
+    /// Matches events whose topic matches this filter. Events without a topic never match.
     pub topic: Option<String>,
-    /// Clients of this address.
+    /// Matches events of clients at this address.
     pub address: Option<IpAddr>,
 }
 
@@ -145,7 +145,7 @@ impl TraceSubscriber {
     }
 }
 
-/// Sends an event to the subscribers. Call it only if [`is_enabled`]: the event is made for them alone.
+/// Sends an event to the matching subscribers. Check [`is_enabled`] first, to avoid building an unused event.
 fn publish(at: Wall, client: Option<&Arc<str>>, remote: Option<&ClientAddress>, event: Event) {
     for subscriber in HUB.read().iter() {
         if subscriber.sees(client.map(|client| &**client), remote, event.topic.as_deref()) {
@@ -159,7 +159,7 @@ fn publish(at: Wall, client: Option<&Arc<str>>, remote: Option<&ClientAddress>, 
     }
 }
 
-/// What a trace tells of a connected client.
+/// The details of a connected client that trace events include.
 #[derive(Clone, Copy)]
 pub(crate) struct Client<'a> {
     pub(crate) client_id: &'a Arc<str>,
@@ -167,12 +167,12 @@ pub(crate) struct Client<'a> {
     pub(crate) ingress: &'a Ingress,
 }
 
-/// Tells of something that happened to a connected client.
+/// Sends an event about a connected client.
 fn publish_of(at: Wall, client: Client<'_>, event: Event) {
     publish(at, Some(client.client_id), Some(&client.ingress.client_address), event);
 }
 
-/// A client was let in.
+/// Traces an accepted connection.
 pub(crate) fn connected(at: Wall, client: Client<'_>, present: bool) {
     let user = client.identity.user.as_deref().map_or("-", shown_user);
     let (listener, kind) = (&client.ingress.listener.name, client.ingress.transport.name());
@@ -180,24 +180,24 @@ pub(crate) fn connected(at: Wall, client: Client<'_>, present: bool) {
     publish_of(at, client, Event { event: "connected", detail: Some(detail), ..Event::default() });
 }
 
-/// A connection was not let in.
+/// Traces a refused connection.
 pub(crate) fn refused(at: Wall, remote: &ClientAddress, why: String) {
     publish(at, None, Some(remote), Event { event: "refused", detail: Some(why), ..Event::default() });
 }
 
-/// A connection is over.
+/// Traces the end of a connection.
 pub(crate) fn disconnected(at: Wall, client: Client<'_>, why: String) {
     publish_of(at, client, Event { event: "disconnected", detail: Some(why), ..Event::default() });
 }
 
-/// A client sent a packet. The topic of a PUBLISH is reported when it is routed.
+/// Traces a received packet. The topic of a PUBLISH is reported when it is routed.
 pub(crate) fn received(at: Wall, client: Client<'_>, frame: &Frame<'_>) {
     let event =
         Event { event: "received", packet: Some(name(frame.kind)), bytes: Some(frame.size), ..Event::default() };
     publish_of(at, client, event);
 }
 
-/// A client's message was routed, or was not.
+/// Traces the result of routing a client's message.
 pub(crate) fn routed(
     at: Wall,
     client: Client<'_>,
@@ -220,7 +220,7 @@ pub(crate) fn routed(
     publish_of(at, client, event);
 }
 
-/// A message was sent to a client.
+/// Traces a message that was sent to a client.
 pub(crate) fn sent(at: Wall, client: Client<'_>, topic: &[u8], qos: u8, packet_id: u16, bytes: usize) {
     let event = Event {
         event: "sent",
@@ -234,7 +234,7 @@ pub(crate) fn sent(at: Wall, client: Client<'_>, topic: &[u8], qos: u8, packet_i
     publish_of(at, client, event);
 }
 
-/// A message was not sent to a client.
+/// Traces a message that was dropped for a client.
 pub(crate) fn dropped(at: Wall, client: Client<'_>, topic: &[u8], reason: &'static str) {
     let event = Event {
         event: "dropped",

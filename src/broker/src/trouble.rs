@@ -2,22 +2,22 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What happens to a client.
+/// A kind of problem that affects a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Trouble {
-    /// What it publishes is refused.
+    /// The broker refuses the client's messages.
     Publish,
-    /// What it subscribes to is refused.
+    /// The broker refuses the client's subscriptions.
     Subscribe,
-    /// It is not let in.
+    /// The broker rejects the connection.
     Connect,
-    /// The broker ends its connection for what it does.
+    /// The broker closes the connection because of the client's behaviour.
     ThrownOut,
-    /// Another connection takes its identifier.
+    /// Another connection takes over the client ID.
     TakenOver,
-    /// Messages for it are dropped or refused, because its queue is full.
+    /// Messages for the client are dropped or refused because its queue is full.
     QueueFull,
-    /// Messages for it are dropped, because it is too slow for them, or they are too large for it.
+    /// Messages for the client are dropped because it reads too slowly or they are too large.
     Dropped,
 }

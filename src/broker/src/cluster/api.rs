@@ -1,8 +1,8 @@
 //! The interface to the other nodes.
 //!
-//! Every node stores every persistent session, queue and retained message, and routes to all of them. It does not have
-//! the connections of other nodes. Live messages (QoS 0, and all for transient sessions) are forwarded to these through
-//! this interface.
+//! Every node stores every persistent session, queue and retained message, and routes to all of them. Connections,
+//! however, are local to one node. This interface forwards live messages (QoS 0, and all messages for transient
+//! sessions) to the connections of other nodes.
 
 use nightjar_base::{ClientId, IncarnationId, ShardId};
 use nightjar_dynsec::UserRange;
@@ -12,27 +12,27 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// A future of any kind.
+/// A boxed future that can be sent between threads.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// The other nodes.
+/// The cluster operations that the broker needs.
 pub trait ClusterHandle: Send + Sync {
-    /// This process in the cluster. It changes if the cluster fences the process.
+    /// The ID of this process in the cluster. It changes if the cluster fences the process.
     fn incarnation(&self) -> IncarnationId;
 
-    /// The cluster as a whole, as other brokers know it.
+    /// The cluster ID that other brokers see.
     fn cluster(&self) -> u64;
 
-    /// The version of the protocol that all nodes speak: newer operations are used from their version on.
+    /// The protocol version that all nodes support. An operation is used only once this reaches its version.
     fn protocol(&self) -> u16;
 
-    /// Whether this node may acknowledge: it knows every subscription that any client was told of.
+    /// Whether this node may acknowledge messages, because it knows every acknowledged subscription.
     fn may_acknowledge(&self) -> bool;
 
-    /// Whether it was long ago that this node could acknowledge, so that clients are refused instead of held back.
+    /// Whether this node has been unable to acknowledge for so long that clients are refused instead of paused.
     fn has_lost_quorum(&self) -> bool;
 
-    /// Whether this node is short of memory or disk, and another one that serves is less so.
+    /// Whether this node is low on memory or disk space, and another serving node has more.
     fn others_have_more_room(&self) -> bool {
         false
     }
@@ -48,29 +48,29 @@ pub trait ClusterHandle: Send + Sync {
         false
     }
 
-    /// Whether this process has only just continued after a pause, so that others may have its clients.
+    /// Whether this process has just resumed after a pause, so that other nodes may have taken over its sessions.
     fn is_resuming(&self) -> bool;
 
     /// Whether this node leads `shard`, and so handles its wills and expired sessions.
     fn leads(&self, shard: ShardId) -> bool;
 
-    /// A transient subscriber of this node has subscribed to `filter` (as sent, `$share/…/` included).
+    /// Announces that a transient subscriber of this node has subscribed to `filter`, including any `$share/…/` prefix.
     fn route_added(&self, filter: &str);
 
-    /// A transient subscriber of this node has unsubscribed from `filter`.
+    /// Announces that a transient subscriber of this node has unsubscribed from `filter`.
     fn route_removed(&self, filter: &str);
 
-    /// Returns when every node that may acknowledge routes to all present subscriptions of this node, and this node has
-    /// applied everything that any client was told of before.
+    /// Completes when every node with a lease routes to all current subscriptions of this node, and this node has
+    /// applied everything that was acknowledged to any client before the call.
     fn subscription_barrier(&self) -> BoxFuture<()>;
 
-    /// The same for a single SUBSCRIBE: only what it concerns is waited for.
+    /// Like [`Self::subscription_barrier`], but waits only for the shards that one SUBSCRIBE affects.
     fn subscription_barrier_for(&self, _: SubscriptionScope) -> BoxFuture<()> {
         self.subscription_barrier()
     }
 
-    /// Returns when this node has applied everything in `shard` that any client was told of. Returns false if that
-    /// cannot be found out soon.
+    /// Completes when this node has applied everything in `shard` that was acknowledged to any client. Yields false if
+    /// that cannot be confirmed in time.
     fn read_barrier(&self, shard: ShardId) -> BoxFuture<bool>;
 
     /// The other nodes with transient subscribers for `topic`.
@@ -87,13 +87,13 @@ pub trait ClusterHandle: Send + Sync {
     /// Forwards `message` to the process `to`. Messages for one process arrive in order and once, as long as it lives.
     fn forward(&self, to: IncarnationId, message: Forwarded);
 
-    /// Returns when the other processes have what was forwarded to them until now, or have ended, or after a timeout.
-    /// `None` if nothing is in transit.
+    /// Completes when the other processes have received all messages forwarded so far or have ended, or after a
+    /// timeout. Returns `None` if no message is in transit.
     fn forwarded(&self) -> Option<BoxFuture<()>> {
         None
     }
 
-    /// The name of the node that runs this process; `None` if the process has ended.
+    /// The name of the node that runs `incarnation`, or `None` if the process has ended.
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>>;
 
     /// The names of all members, including those that are down.
@@ -102,23 +102,23 @@ pub trait ClusterHandle: Send + Sync {
         None
     }
 
-    /// The name of the node that ran this process, which has ended.
+    /// The name of the node that ran the given process, which has ended.
     fn former_node_name(&self, _incarnation: IncarnationId) -> Option<Arc<str>> {
         None
     }
 
-    /// How large the cluster is.
+    /// The numbers of nodes and of shards that this node leads.
     fn counts(&self) -> ClusterCounts;
 
-    /// Whether so much waits to be forwarded that publishers are not to be read.
+    /// Whether the forwarding backlog is so large that publishers must be paused.
     fn is_behind(&self) -> bool;
 
-    /// Makes the process `incarnation` close the connection that `client_id` has there since `epoch`. Returns when
-    /// nothing of it can arrive any more; false after a timeout.
+    /// Asks the process `incarnation` to close the connection of `client_id` with `epoch`. Completes when no more
+    /// operations of that connection can arrive. Yields false on timeout.
     fn evict(&self, incarnation: IncarnationId, client_id: ClientId, epoch: u64) -> BoxFuture<bool>;
 
-    /// The user and the address of each connection that these users have to other nodes. A node that does not answer soon is
-    /// left out.
+    /// The user name and address of each connection of these users to other nodes. Nodes that answer slowly are
+    /// omitted.
     fn user_connections(&self, _: UserRange) -> BoxFuture<Vec<(String, String)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -128,38 +128,38 @@ pub trait ClusterHandle: Send + Sync {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Whether another node is still giving its sessions the rights that a change of users has brought.
+    /// Whether another node is still applying a change of users to the rights of its sessions.
     fn others_follow_users(&self) -> BoxFuture<bool> {
         Box::pin(std::future::ready(false))
     }
 }
 
-/// What a SUBSCRIBE concerns.
+/// The shards that a SUBSCRIBE affects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionScope {
     /// The shard that stores the subscriptions; `None` if the other nodes know them only as routes.
     pub session: Option<ShardId>,
-    /// The shards that may have retained messages for them.
+    /// The shards that may have matching retained messages.
     pub retained: BTreeSet<ShardId>,
 }
 
-/// A few figures of the cluster.
+/// Summary counts for the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterCounts {
-    /// Nodes that belong to it.
+    /// The number of member nodes.
     pub nodes: usize,
     /// The number of nodes that are up.
     pub up: usize,
-    /// Shards that this node leads.
+    /// The number of shards that this node leads.
     pub leads: usize,
 }
 
 /// The processes of other nodes that have transient subscribers for a topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterRoutes {
-    /// By subscriptions that are not shared.
+    /// The processes with non-shared subscriptions.
     pub plain: Vec<IncarnationId>,
-    /// By shared subscriptions: `$share/group/filter`, and the processes with members. A process is listed about as
-    /// often as it has members.
+    /// Each shared subscription (`$share/group/filter`) and the processes with members. A process is listed about once
+    /// per member.
     pub groups: Vec<(Arc<str>, Vec<IncarnationId>)>,
 }

@@ -1,6 +1,6 @@
 //! Delays the detach of a session that has neither a queue nor a will, so that it shares a log entry with the next CONNECT.
 //!
-//! No client waits for such a detach, and nothing is lost with it: fencing detaches all sessions of a process.
+//! No client waits for such a detach, and losing it is harmless, because fencing detaches all sessions of a process.
 
 use nightjar_base::ShardId;
 use nightjar_platform::task;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 const MAX_DELAY: Duration = Duration::from_millis(250);
-/// So many detaches are worth an entry of their own.
+/// At this number, the deferred detaches are submitted in their own log entry.
 const MAX_DEFERRED: usize = 64;
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl DeferredDetaches {
         }
     }
 
-    /// Submits the detaches that no CONNECT has taken in time, until the task is dropped.
+    /// Submits the detaches that no CONNECT has picked up within [`MAX_DELAY`]. Runs until the task is dropped.
     pub(crate) async fn run(&self, store: &Store) {
         loop {
             self.added.notified().await;

@@ -1,17 +1,17 @@
-//! The other processes that get one live message.
+//! The processes to which one live message is forwarded.
 
 use nightjar_base::IncarnationId;
 use std::sync::Arc;
 
-/// Among the hops of a message: it has waited in the queue of another node, so no limit is asked again.
+/// A flag in a forwarded message's hop count: the message was already queued on another node, so no limit applies.
 pub(crate) const HANDED_OVER: u8 = 0x80;
 
-/// Each process, whether its plain subscriptions get the message, and which of its shared ones do.
+/// For each process: whether its non-shared subscriptions get the message, and which shared subscriptions do.
 #[derive(Default)]
 pub(crate) struct ForwardTargets(Vec<(IncarnationId, bool, Vec<Arc<str>>)>);
 
 impl ForwardTargets {
-    /// A connection of `incarnation` gets it; by a shared subscription, any member there.
+    /// Adds `incarnation` as a target, for the shared subscription `share` or else for its non-shared subscriptions.
     pub(crate) fn add(&mut self, incarnation: IncarnationId, share: Option<&Arc<str>>) {
         let at = self.0.iter().position(|(of, ..)| *of == incarnation).unwrap_or_else(|| {
             self.0.push((incarnation, false, Vec::new()));

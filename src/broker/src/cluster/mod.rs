@@ -1,12 +1,12 @@
-//! The other nodes, if there are any. [`Cluster`] alone holds them, and answers for a standalone node too.
+//! Access to the other nodes. All calls go through [`Cluster`], which also works on a standalone node.
 //!
-//! | file | what it has |
+//! | file | contents |
 //! | --- | --- |
-//! | `api` | what the crate `nightjar-cluster` does for the broker |
-//! | `recent_publications` | the QoS 2 messages that live subscribers have had |
-//! | `pending_attaches` | the attachments whose outcome is waited for |
+//! | `api` | the interface that `nightjar-cluster` implements |
+//! | `recent_publications` | deduplicates QoS 2 messages for live subscribers |
+//! | `pending_attaches` | session attachments that wait for their outcome |
 //! | `deferred_detaches` | detaches that wait to share a log entry |
-//! | `forward_targets` | the other processes that get one message |
+//! | `forward_targets` | the processes to which one message is forwarded |
 //! | `remote_routes` | the other nodes with subscribers for a topic |
 
 pub(crate) mod api;
@@ -32,21 +32,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// How long a connecting client waits for the cluster to commit its attachment. If this node has its lease then, commits are
-/// only slow: the client waits on, up to the second time.
+/// How long a connecting client waits for the cluster to commit its attachment. If this node still has its lease then,
+/// commits are merely slow, and the client waits up to `SLOW_ATTACH_TIMEOUT`.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(12);
 /// How often a node without a lease checks whether it has one again.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// This node among the others. A standalone node has an answer to each question too: it leads every shard, may always
-/// acknowledge, and waits for nobody.
+/// This node's view of the cluster. A standalone node leads every shard, may always acknowledge, and never waits for
+/// other nodes.
 pub(crate) struct Cluster {
     others: Option<Arc<dyn ClusterHandle>>,
     pub(crate) recent_publications: RecentPublications,
     pub(crate) pending_attaches: PendingAttaches,
     pub(crate) deferred_detaches: DeferredDetaches,
-    /// Whose turn it is among the nodes with members of a shared subscription.
+    /// Rotates among the nodes with members of a shared subscription.
     round_robin: AtomicUsize,
 }
 
@@ -56,29 +56,29 @@ impl Cluster {
         Self { others, recent_publications, pending_attaches, deferred_detaches, round_robin }
     }
 
-    /// Whether there is no cluster. Whoever asks does something else then, and says why.
+    /// Whether this node runs without a cluster. Callers should explain why they need a special case.
     #[inline]
     pub(crate) fn is_standalone(&self) -> bool {
         self.others.is_none()
     }
 
-    /// The id of the cluster, as other brokers know it.
+    /// The cluster ID that other brokers see.
     pub(crate) fn id(&self) -> Option<u64> {
         self.others.as_ref().map(|others| others.cluster())
     }
 
-    /// How large the cluster is.
+    /// The numbers of nodes and of shards that this node leads.
     pub(crate) fn counts(&self) -> Option<ClusterCounts> {
         self.others.as_ref().map(|others| others.counts())
     }
 
-    /// This process, as sessions and holders of messages name it. It changes if the cluster fences the process, and drops
-    /// what was not committed.
+    /// The ID of this process in sessions and message holders. It changes when the cluster fences the process, which
+    /// drops its uncommitted operations.
     pub(crate) fn incarnation(&self) -> u64 {
         self.others.as_ref().map_or(STANDALONE, |others| others.incarnation().0)
     }
 
-    /// The name of the node that runs this process; `None` if the process has ended, or there is no cluster.
+    /// The name of the node that runs `incarnation`, or `None` if the process has ended or there is no cluster.
     pub(crate) fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
         self.others.as_ref()?.node_name(incarnation)
     }
@@ -96,19 +96,19 @@ impl Cluster {
         }
     }
 
-    /// The name of the node that ran this process, which has ended.
+    /// The name of the node that ran `incarnation`, a process that has ended.
     pub(crate) fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
         self.others.as_ref()?.former_node_name(incarnation)
     }
 
-    /// The other process that has the connection of `session`.
+    /// The process to which `session` is attached, unless it is this one.
     pub(crate) fn elsewhere(&self, session: &Session) -> Option<IncarnationId> {
         let others = self.others.as_ref()?;
         (session.attached() && session.incarnation() != others.incarnation().0)
             .then(|| IncarnationId(session.incarnation()))
     }
 
-    /// Whether a session is at the connection `epoch` of this run of the node.
+    /// Whether `session` is attached to this process's connection with `epoch`.
     pub(crate) fn is_at(&self, session: &Session, epoch: u64) -> bool {
         let is_own = self.others.as_ref().is_none_or(|others| session.incarnation() == others.incarnation().0);
         session.attached() && session.epoch() == epoch && is_own
@@ -119,13 +119,13 @@ impl Cluster {
         self.others.as_ref().is_none_or(|others| others.leads(shard))
     }
 
-    /// Whether this node has its lease: it knows every subscription that any client was told of.
+    /// Whether this node has its lease, and so knows every acknowledged subscription.
     pub(crate) fn may_acknowledge(&self) -> bool {
         self.others.as_ref().is_none_or(|others| others.may_acknowledge())
     }
 
-    /// Whether this node may not acknowledge for the moment: clients of other nodes may have been told of subscriptions
-    /// that it does not know.
+    /// Whether this node has temporarily lost its lease. Other nodes may have acknowledged subscriptions that it does
+    /// not know.
     #[inline]
     pub(crate) fn lacks_quorum_for_now(&self) -> bool {
         self.others.as_ref().is_some_and(|others| !others.may_acknowledge() && !others.has_lost_quorum())
@@ -152,23 +152,23 @@ impl Cluster {
         self.others.as_ref().is_some_and(|others| others.is_witness())
     }
 
-    /// Whether clients must wait because others may have them, after a pause of this process.
+    /// Whether clients must wait after a pause of this process, because other nodes may have taken over their sessions.
     #[inline]
     pub(crate) fn is_resuming(&self) -> bool {
         self.others.as_ref().is_some_and(|others| others.is_resuming())
     }
 
-    /// [`Self::is_resuming`] as a function of its own; `None` on a standalone node.
+    /// [`Self::is_resuming`] as an owned closure, or `None` on a standalone node.
     pub(crate) fn resuming_check(&self) -> Option<impl Fn() -> bool + Send + Sync + use<>> {
         self.others.clone().map(|others| move || others.is_resuming())
     }
 
-    /// Whether publishers must not be read for the sake of other nodes.
+    /// Whether publishers must be paused because forwarding to other nodes is congested.
     pub(crate) fn is_behind(&self) -> bool {
         self.others.as_ref().is_some_and(|others| others.is_behind())
     }
 
-    /// Whether this node may acknowledge, or may do so again within a moment: another node may just begin to lead the cluster.
+    /// Waits briefly for the lease, which may be missing only because of a leader change. Returns false on timeout.
     pub(crate) async fn has_lease_soon(&self) -> bool {
         let Some(others) = &self.others else { return true };
         let lease = async {
@@ -179,15 +179,16 @@ impl Cluster {
         task::timeout(ATTACH_TIMEOUT, lease).await.is_ok()
     }
 
-    /// The incarnation of this process, if it [has its lease soon](Self::has_lease_soon). What it submits next is not dropped
-    /// unless [`incarnation`](Self::incarnation) changes.
+    /// The incarnation of this process, if it [gets its lease in time](Self::has_lease_soon). Operations submitted
+    /// afterwards are not dropped unless [`incarnation`](Self::incarnation) changes.
     pub(crate) async fn leased_incarnation(&self) -> Option<u64> {
-        // Before the lease is looked at: a new incarnation has none until the operations of the old one are dropped.
+        // Read before checking the lease: a new incarnation gets a lease only after the old one's operations are
+        // dropped.
         let incarnation = self.incarnation();
         (self.has_lease_soon().await && incarnation == self.incarnation()).then_some(incarnation)
     }
 
-    /// Waits until something is `applied`. False if that takes too long for a client, which it may only in a cluster.
+    /// Waits for `applied`. Returns false if that takes too long for a client. A standalone node never times out.
     pub(crate) async fn is_applied_in_time(&self, applied: impl Future<Output = ()>) -> bool {
         let mut applied = pin!(applied);
         let Some(others) = &self.others else {
@@ -236,14 +237,14 @@ impl Cluster {
         }
     }
 
-    /// A transient subscriber of this node has subscribed to `filter`.
+    /// Announces that a transient subscriber of this node has subscribed to `filter`.
     pub(crate) fn route_added(&self, filter: &str) {
         if let Some(others) = &self.others {
             others.route_added(filter);
         }
     }
 
-    /// A transient subscriber of this node has unsubscribed from `filter`.
+    /// Announces that a transient subscriber of this node has unsubscribed from `filter`.
     pub(crate) fn route_removed(&self, filter: &str) {
         if let Some(others) = &self.others {
             others.route_removed(filter);
@@ -259,7 +260,7 @@ impl Cluster {
         (!routes.is_empty()).then(|| Box::new(routes))
     }
 
-    /// One of the processes with members of a shared subscription, in rotation.
+    /// Picks one of the processes with members of a shared subscription, round robin.
     pub(crate) fn in_turn(&self, incarnations: &[IncarnationId]) -> Option<IncarnationId> {
         let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
         incarnations.get(turn % incarnations.len().max(1)).copied()
@@ -301,45 +302,45 @@ impl Cluster {
         }
     }
 
-    /// Whether shared subscriptions have queues of their own: all nodes of a cluster must know them.
+    /// Whether all nodes support stored queues for shared subscriptions.
     pub(crate) fn has_group_queues(&self) -> bool {
         const SINCE: u16 = 2;
         self.speaks(SINCE)
     }
 
-    /// Whether sessions store digests and packet identifiers of messages, and queues replace their oldest message: all
-    /// nodes of a cluster must know that.
+    /// Whether all nodes support storing digests and packet identifiers in sessions, and replacing a queue's oldest
+    /// message.
     pub(crate) fn knows_identifiers(&self) -> bool {
         const SINCE: u16 = 3;
         self.speaks(SINCE)
     }
 
-    /// Whether all nodes of a cluster know [`HANDED_OVER`](crate::cluster::forward_targets::HANDED_OVER), and keep the queue of a group
-    /// without persistent members until it is empty.
+    /// Whether all nodes support [`HANDED_OVER`](crate::cluster::forward_targets::HANDED_OVER), and keep the queue of a
+    /// group without persistent members until it is empty.
     pub(crate) fn knows_handing_over(&self) -> bool {
         const SINCE: u16 = 3;
         self.speaks(SINCE)
     }
 
-    /// Whether users, groups and roles can be changed: all nodes of a cluster must know them.
+    /// Whether all nodes support changes to users, groups and roles.
     pub(crate) fn knows_users(&self) -> bool {
         const SINCE: u16 = 3;
         self.speaks(SINCE)
     }
 
-    /// Whether all nodes of a cluster know delayed messages and the hash strategies of shared subscriptions.
+    /// Whether all nodes support delayed messages and the hash strategies of shared subscriptions.
     pub(crate) fn knows_delays_and_keys(&self) -> bool {
         const SINCE: u16 = 4;
         self.speaks(SINCE)
     }
 
-    /// Whether all nodes of a cluster know dead letters and arrival times.
+    /// Whether all nodes support dead letters and arrival times.
     pub(crate) fn knows_dead_letters(&self) -> bool {
         const SINCE: u16 = 5;
         self.speaks(SINCE)
     }
 
-    /// Whether all nodes speak `version` of the cluster's protocol.
+    /// Whether all nodes support `version` of the cluster protocol.
     fn speaks(&self, version: u16) -> bool {
         self.others.as_ref().is_none_or(|others| others.protocol() >= version)
     }

@@ -1,15 +1,15 @@
-//! The attachments that connections of this node have submitted, until their outcome is known.
+//! Tracks the session attachments that this node's connections have submitted, until their outcome is known.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 
-/// What became of an attachment.
+/// The outcome of attaching a connection to its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttachOutcome {
-    /// It was not seen to be applied. It may have been: before a snapshot that replaced the shard, or before this
-    /// process was fenced.
+    /// This node has not seen the operation applied. It may still have been applied before a snapshot replaced the
+    /// shard, or before this process was fenced.
     Unknown,
-    /// It was ignored.
+    /// The shard ignored the operation.
     Refused,
     Attached {
         /// Whether there was a session to resume.
@@ -17,11 +17,11 @@ pub(crate) enum AttachOutcome {
     },
 }
 
-/// Attachments that were submitted, by epoch.
+/// The outcomes of submitted attachments, by connection epoch.
 #[derive(Default)]
 pub(crate) struct PendingAttaches(Mutex<HashMap<u64, AttachOutcome>>);
 
-/// An attachment that is waited for.
+/// A guard that keeps one attachment registered until it is dropped.
 pub(crate) struct ExpectedAttach<'a> {
     pending_attaches: &'a PendingAttaches,
     epoch: u64,

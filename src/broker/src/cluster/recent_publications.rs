@@ -1,25 +1,25 @@
-//! Tells the repetition of a QoS 2 message from a new one, for live subscribers, which have no queue that would know it.
+//! Deduplicates QoS 2 messages for live subscribers, which have no stored queue to do so.
 //!
-//! The publisher's node says whether a message may be a repetition. The subscriber's node leaves it out if it is the last one
-//! that it has delivered under this identifier.
+//! The publisher's node marks a message that may be a duplicate. The subscriber's node drops it if it equals the last
+//! message delivered under the same identifier.
 
 use nightjar_proposals::Publication;
 use nightjar_shard::PublicationId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 
-/// Publications that are remembered at least: more than are in flight when a node dies.
+/// The minimum number of remembered publications. It exceeds the number in flight when a node fails.
 const REMEMBERED: usize = 65_536;
 
 #[derive(Default)]
 pub(crate) struct RecentPublications {
-    /// The digest of the last message that live subscribers of this node were given.
+    /// The digest of the last message delivered to this node's live subscribers, by identifier.
     delivered: Mutex<Recent<u64>>,
     /// The identifiers that were released, at any node, since the cluster last lost a process.
     released: Mutex<Recent<()>>,
 }
 
-/// The newest values, in two generations.
+/// A bounded map that keeps its newest entries, in two generations.
 #[derive(Default)]
 struct Recent<T> {
     young: HashMap<PublicationId, T, foldhash::fast::RandomState>,
@@ -41,7 +41,7 @@ impl<T: Copy> Recent<T> {
 }
 
 impl RecentPublications {
-    /// Whether live subscribers should get the message: not if it is a repetition and they have it.
+    /// Records a delivery. Returns false if live subscribers have already received this message.
     pub(crate) fn admit(&self, publication: Option<Publication>) -> bool {
         let Some(Publication { id, digest, again }) = publication else { return true };
         let mut delivered = self.delivered.lock();
@@ -50,17 +50,18 @@ impl RecentPublications {
         !is_known
     }
 
-    /// The log says that the exchange with this identifier is over.
+    /// Records that the log has completed the QoS 2 exchange with this identifier.
     pub(crate) fn note_released(&self, id: PublicationId) {
         self.released.lock().insert(id, ());
     }
 
-    /// A process was lost, or may have been, and with it the record of messages that it had passed on.
+    /// Forgets all releases, because a process may have failed and lost its record of forwarded messages.
     pub(crate) fn note_loss(&self) {
         *self.released.lock() = Recent::default();
     }
 
-    /// Whether the session would know of any message that has come with this identifier since its last release.
+    /// Whether `id` was released since the last process loss. If so, the session knows every later message with this
+    /// identifier.
     pub(crate) fn is_released(&self, id: PublicationId) -> bool {
         self.released.lock().get(id).is_some()
     }

@@ -1,6 +1,6 @@
-//! Sends what waits in the queue of a persistent session, a page at a time.
+//! Sends the backlog of a persistent session, a page at a time.
 //!
-//! What is in memory is read on the caller's thread, and the rest by the [backlog reader](crate::backlog_reader).
+//! Entries in memory are read on the caller's thread. The [backlog reader](crate::backlog_reader) reads the rest.
 
 use crate::Broker;
 use crate::deliver::held;
@@ -13,7 +13,7 @@ use nightjar_shard::Entry;
 use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
-/// Entries and bytes read at a time.
+/// The maximum entries and bytes in one page.
 const PAGE_ENTRIES: usize = 256;
 const PAGE_BYTES: usize = 256 * 1024;
 
@@ -56,14 +56,14 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
     }
 }
 
-/// From here on others only mark the connection as lagging. Returns the sequence to go on from, and for how many
-/// entries there is room.
+/// Starts reading a page. Until it is sent, other threads only mark the connection as lagging. Returns the first
+/// sequence number and the number of entries to read.
 pub(crate) fn begin(state: &mut SendState) -> (u64, usize) {
     (state.lagging, state.reading) = (false, Reading::Page);
     (state.out.next(), state.entries_wanted(PAGE_ENTRIES))
 }
 
-/// What was read is sent. The client's groups may have found it busy meanwhile.
+/// Ends a read, and wakes the client's groups, which may have found it busy meanwhile.
 fn end_reading(broker: &Broker, state: &mut SendState) {
     state.reading = Reading::Idle;
     if state.is_member() && state.readiness_for(QoS::AtLeastOnce) == Readiness::Ready {
@@ -72,7 +72,7 @@ fn end_reading(broker: &Broker, state: &mut SendState) {
     }
 }
 
-/// Sends a page of the queue. `end` is the sequence behind the page, `next` the one behind the queue.
+/// Sends a page of the queue. `end` is the sequence number after the page, and `next` the one after the whole queue.
 fn send_page(
     broker: &Broker,
     client: &Arc<ClientHandle>,
@@ -117,8 +117,8 @@ fn send_page(
     }
 }
 
-/// Sends a message of a shared subscription again that an earlier connection was sent. Returns false, still
-/// [`Reading::Busy`], if it is on a disk that `lane` must not wait for.
+/// Resends a shared message that was sent to an earlier connection. Returns false, and stays [`Reading::Busy`], if that
+/// needs a disk read that `lane` must not wait for.
 pub(crate) fn send_left_again(broker: &Broker, client: &Arc<ClientHandle>, left: &LeftMessage, lane: Lane) -> bool {
     if !held::send_left(broker, left, lane != Lane::Memory) {
         return false;
@@ -129,7 +129,7 @@ pub(crate) fn send_left_again(broker: &Broker, client: &Arc<ClientHandle>, left:
     true
 }
 
-/// The same for a page of the queue.
+/// Reads and sends a page of the queue. Returns false under the same condition as [`send_left_again`].
 pub(crate) fn read_page(
     broker: &Broker,
     client: &Arc<ClientHandle>,
@@ -152,8 +152,8 @@ pub(crate) fn read_page(
         }
         Some(Ok((end, next))) => send_page(broker, client, (shard, session), &page, end, next),
         Some(Err(error)) => {
-            // Never skip an entry that cannot be read. The session stays as it is, and the client is told to reconnect.
-            // Until then it counts as being read, so that nothing newer is sent.
+            // Never skip an unreadable entry. Keep the session and disconnect the client. The state stays marked as
+            // reading, so that nothing newer is sent.
             tracing::error!(
                 %error, client = %nightjar_telemetry::escape(&client.client_id),
                 "cannot read queued messages"

@@ -19,8 +19,8 @@ pub fn count_dropped() {
     stats::dropped(DropReason::Slow);
 }
 
-/// Chooses the processes for all plain subscriptions, and for shared ones without a member here. Returns whether
-/// there are any.
+/// Adds the target processes for all non-shared subscriptions, and for shared ones without a local member. Returns
+/// whether there are any targets.
 pub(crate) fn add_targets(
     broker: &Broker,
     routes: &RemoteRoutes,
@@ -37,9 +37,9 @@ pub(crate) fn add_targets(
     !forward_targets.is_empty()
 }
 
-/// Hands a message on to those of other nodes.
+/// Forwards a message to the target processes.
 pub(crate) fn to_other_nodes(broker: &Broker, source: &MessageView<'_>, forward_targets: ForwardTargets, hops: u8) {
-    // Before the message is made, which a standalone node mostly does not need.
+    // Check this before allocating the message, which a standalone node usually does not need.
     if broker.cluster.is_standalone() {
         return;
     }

@@ -1,6 +1,6 @@
-//! Messages of a shared subscription that a member holds: they are sent to it, or go back to the group's queue.
+//! Sends a shared message to the member that holds it, or returns it to the group's queue.
 //!
-//! A message that goes back is in [transit](crate::outbound::local_group::transits) until the operation is applied.
+//! A returned message is in [transit](crate::outbound::local_group::transits) until the operation is applied.
 
 use crate::Broker;
 use crate::outbound::client::CloseReason;
@@ -46,7 +46,7 @@ pub(crate) fn send(
     };
     match outcome {
         HeldOutcome::Sent => {}
-        // An earlier connection was sent it: it stays with the session, for the next one.
+        // The message was sent to an earlier connection, so the session keeps it for the next one.
         HeldOutcome::Returned if message.begun => {}
         HeldOutcome::Expired => {
             broker.undelivered.add(queue, sequence, Reason::Expired);
@@ -69,7 +69,8 @@ pub(crate) fn send(
     }
 }
 
-/// Sends a message again that an earlier connection was sent. Returns false if it has to be read from disk and may not.
+/// Resends a message that was sent to an earlier connection. Returns false if that needs a disk read that is not
+/// allowed.
 pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool) -> bool {
     let LeftMessage { group, message: SharedMessage { queue: (shard, queue), sequence }, holder } = left;
     let mut found = Vec::new();
@@ -80,7 +81,7 @@ pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool
         });
         if let Err(error) = read {
             tracing::error!(%error, share = %nightjar_telemetry::escape(&group.share), "cannot read queued messages");
-            // The session still holds it, for the next connection.
+            // The session still holds the message for its next connection.
             broker.groups.member(holder.connection).iter().for_each(|of| of.close(CloseReason::StoreFailed));
             return true;
         }
@@ -93,7 +94,7 @@ pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool
             let message = HeldMessage { queue: *queue, holder: *holder, entry, begun: true, maybe_sent: true };
             send(broker, (*shard, *queue), &group.share, message, &mut ops);
         }
-        // It was removed meanwhile.
+        // The message was removed meanwhile.
         None => broker.groups.member(holder.connection).iter().for_each(|of| of.cancel_shared(holder.packet_id)),
     }
     if !ops.is_empty() {
@@ -102,8 +103,8 @@ pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool
     true
 }
 
-/// Returns a message from its holder, if that still has it. `sent`: it may have been sent. Those of one holder in a row
-/// share an operation.
+/// Returns a message to its queue if `holder` still holds it. `sent` means that it may have been sent. Consecutive
+/// messages of one holder share an operation.
 pub(crate) fn give_back(
     (shard, queue): (ShardId, SessionId),
     holder: (u64, u64),
@@ -121,7 +122,7 @@ pub(crate) fn give_back(
     }
 }
 
-/// Has the backlog reader look at a group when a submission is applied.
+/// Queues a group for the backlog reader when a transit is applied.
 struct Arrival {
     group: Arc<LocalGroup>,
     backlog_reader: Arc<BacklogReader>,
@@ -133,7 +134,7 @@ impl Waiter for Arrival {
     }
 }
 
-/// Submits the operations of a transit. `round` is that of `group`.
+/// Submits the operations of a transit. `round` must be the locked round of `group`.
 pub(crate) fn begin_transit(
     broker: &Broker,
     group: &Arc<LocalGroup>,
@@ -149,8 +150,8 @@ pub(crate) fn begin_transit(
     round.transits.open.push_back((broker.store.submit_ops(&mut ops, Some(Arc::new(arrival))), transit));
 }
 
-/// Returns a message that a persistent session was never sent. What was chosen for the session since then follows it,
-/// since it finds its place gone.
+/// Returns a message that was never sent to its persistent session. This cancels the session's other reservations, so
+/// the messages assigned to it later are returned too.
 pub(crate) fn give_back_unsent(
     broker: &Broker,
     group: &Arc<LocalGroup>,
@@ -169,7 +170,7 @@ pub(crate) fn give_back_unsent(
     {
         let mut state = client.lock();
         state.out.cancel_reserved(group.number);
-        // Another message may have waited for a place.
+        // Another message may have been waiting for a window slot.
         client.schedule(&mut state);
     }
 }

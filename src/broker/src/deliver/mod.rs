@@ -1,12 +1,12 @@
-//! Brings one message to one subscriber: into its outbox, into its queue, or to the node that it is connected to.
+//! Delivers one message to one subscriber: to its outbox, to its queue, or to the node that it is connected to.
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! | --- | --- |
-//! | this one | chooses the way for one subscriber |
-//! | `queued` | collects the queues that get one message, and makes the operations |
-//! | `forward` | hands live messages to other nodes |
-//! | `backlog` | sends what waits in the queue of a session |
-//! | `held` | sends a message of a shared subscription to the member that holds it, or gives it back |
+//! | this one | chooses the delivery path for one subscriber |
+//! | `queued` | collects the queues that get one message, and builds the store operations |
+//! | `forward` | forwards live messages to other nodes |
+//! | `backlog` | sends the backlog of a persistent session |
+//! | `held` | sends a shared message to the member that holds it, or returns it to the group |
 
 pub(crate) mod backlog;
 pub(crate) mod forward;
@@ -30,10 +30,10 @@ use nightjar_shard::{QueueKey, QueueOwner, bytes_in_queue};
 use nightjar_store::{Durability, Store};
 use std::sync::Arc;
 
-/// Roughly the memory of an entry of a queue that stays there.
+/// The approximate size of a queue entry that stays in memory.
 pub(crate) const ENTRY_BYTES: usize = 64;
 
-/// Delivers to one subscriber. Returns false if the subscriber is absent and has no queue for it.
+/// Delivers to one subscriber. Returns false if the subscriber is offline and the message is not queued for it.
 pub(crate) fn to_subscriber(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -73,14 +73,14 @@ pub(crate) fn to_subscriber(
     }
     let current = subscriber.client();
     let Some(client) = &*current else {
-        // `to_subscriber` looks at the connection again.
+        // Release the lock, because `queue_for` locks the connection again.
         drop(current);
         if let Some(incarnation) = subscriber.remote_incarnation() {
             queued.forward_targets.add(incarnation, share);
             return true;
         }
-        // [MQTT-3.1.2-5]: queueing QoS 0 for an absent session is the server's choice. A bridge that wants the retain
-        // flag wants to know of each change.
+        // Queueing QoS 0 for an offline session is optional [MQTT-3.1.2-5]. A bridge that asks for the retain flag
+        // needs every change of a retained message.
         let keeps = queued.queue_qos0
             || (retain && subscriber.is_bridge_connection())
             || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);
@@ -104,8 +104,8 @@ pub(crate) fn to_subscriber(
         )
 }
 
-/// Puts a message into the queue of a session, if there is room. Where the publisher can be told, that was checked
-/// before.
+/// Adds a message to a session's queue if there is room. If the publisher can be refused, admission has already checked
+/// that.
 fn queue_for(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -137,8 +137,8 @@ fn waits_for_older(broker: &Broker, subscriber: &Subscriber) -> bool {
         || shard.session(session).is_some_and(|of| of.may_have_qos0_from(reached))
 }
 
-/// Reserves a place for one copy, of a will or a message of QoS 0: each recipient is handled by itself. Returns
-/// false if there is no room; the copy is then dropped and counted.
+/// Reserves queue space for one copy of a will or QoS 0 message, whose recipients are handled independently. Returns
+/// false and counts a drop if there is no room.
 pub(crate) fn reserve_one(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -148,7 +148,7 @@ pub(crate) fn reserve_one(
     identifiers: usize,
 ) -> bool {
     let bytes = size_in_queue(source, identifiers);
-    // Others were admitted, and wills are not held back.
+    // Admission has already checked other messages, and wills are exempt.
     let lacks_memory = source.qos == QoS::AtMostOnce
         && stays_in_memory(broker, source)
         && !overload::has_memory_for(broker, Lasting::Subscription, source.parts().payload.len() + ENTRY_BYTES);
@@ -160,7 +160,7 @@ pub(crate) fn reserve_one(
     taken
 }
 
-/// Whether a checkpoint leaves more of a message in memory than two bytes for each queue.
+/// Whether a queued message needs more than two bytes of memory per queue after a checkpoint.
 #[inline]
 pub(crate) fn stays_in_memory(broker: &Broker, source: &MessageView<'_>) -> bool {
     source.expires().is_some() || broker.store.durability() == Durability::Memory

@@ -18,13 +18,13 @@ use std::sync::Arc;
 pub(crate) struct QueuedDeliveries {
     /// Whether QoS 0 is queued for absent sessions.
     pub(crate) queue_qos0: bool,
-    /// Live subscribers have had it.
+    /// Whether live subscribers have already received the message.
     pub(crate) skip_live: bool,
     /// The other processes that get the message.
     pub(crate) forward_targets: ForwardTargets,
-    /// The token under which places were reserved for it; 0 if none were.
+    /// The token of the message's queue reservations, or 0 if there are none.
     pub(crate) reservation_token: u64,
-    /// Whether admission has reserved the places of copies that have QoS 1 or 2 by their subscriptions.
+    /// Whether admission has reserved queue space for the recipients that subscribed with QoS 1 or 2.
     pub(crate) was_admitted: bool,
     /// Most messages enter no queue, and then there is nothing to initialise or drop.
     queues: Option<Queues>,
@@ -91,7 +91,8 @@ impl QueuedDeliveries {
             .add(shard, Target { session, qos, retain, identifiers: Vec::new(), share: None });
     }
 
-    /// In a cluster one op for each shard: a second one of the same publication would be taken for the first.
+    /// Appends the store operations. A publication must use one operation per shard, because a second would count as a
+    /// duplicate.
     pub(crate) fn into_ops(self, source: &MessageView<'_>, now: Wall, ops: &mut Vec<(ShardId, Op)>) {
         let Self { queues, reservation_token, .. } = self;
         let Some(Queues { mut shards, groups, age_limited }) = queues else { return };

@@ -62,7 +62,7 @@ impl State {
     }
 }
 
-/// The setting.
+/// Configuration.
 impl Events {
     /// Selects the kinds to record. Pending events of other kinds are discarded.
     pub(crate) fn select(&self, kinds: EventKinds) {

@@ -19,7 +19,7 @@ use nightjar_config::SharedStrategy;
 use nightjar_mqtt::{QoS, topic};
 use std::sync::Arc;
 
-/// Who gets the messages with a key.
+/// The receiver of all messages with one key.
 enum Owner<'a> {
     Member(&'a Member),
     /// One of the transient members of another node.

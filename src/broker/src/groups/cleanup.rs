@@ -1,5 +1,5 @@
-//! Cleans up queues of shared subscriptions where no event says so: the last member has left, a session that holds
-//! messages has ended, or a whole shard was replaced.
+//! Cleans up the queues of shared subscriptions in cases that no event covers: the last member has left, a session that
+//! holds messages has ended, or a snapshot has replaced a shard.
 
 use crate::Broker;
 use crate::deliver::held;
@@ -16,15 +16,15 @@ struct Found {
     share: Arc<str>,
     queue: SessionId,
     next: u64,
-    /// How many messages it has, and whether members hold any, those with a PUBREC included.
+    /// The number of queued messages, and whether members hold any, including those with a PUBREC.
     messages: u64,
     is_held: bool,
-    /// The persistent sessions that have some of its messages.
+    /// The persistent sessions that hold messages of this queue.
     holders: Vec<(ShardId, SessionId)>,
 }
 
-/// Ends the queues of shared subscriptions without persistent members, and takes messages back from sessions that
-/// have ended. The leader of a shard does it.
+/// Removes unused and abandoned group queues, and returns the messages that ended sessions hold. Only a shard's leader
+/// does this.
 pub(crate) async fn sweep(broker: &Broker) {
     broker.groups.sweep();
     broker.groups.abandoned.lock().retain(|(shard, queue), _| broker.store.lock(*shard).session(*queue).is_some());
@@ -67,14 +67,14 @@ pub(crate) async fn sweep(broker: &Broker) {
     }
 }
 
-/// Whether a queue without members is to end. Until then whoever joins gets what waits. It is kept as long as a session
-/// whose client cannot say how long.
+/// Whether a queue without members has expired. It is kept as long as an MQTT 3 session, so that a new member can get
+/// its backlog.
 fn is_abandoned(broker: &Broker, found: &Found) -> bool {
     let (now, kept) = (broker.clock.tick(), broker.limits.load().expiry_v3);
     let mut abandoned = broker.groups.abandoned.lock();
     let (since, messages) = abandoned.entry((found.shard, found.queue)).or_insert((now, found.messages));
     if *messages != found.messages {
-        // Members at other nodes take them.
+        // Members on other nodes are consuming the queue.
         (*since, *messages) = (now, found.messages);
     }
     let is_over = kept != NEVER && now.since(*since) >= u64::from(kept) * 1_000;
@@ -88,7 +88,7 @@ fn leads(broker: &Broker, shard: ShardId) -> bool {
     broker.cluster.may_acknowledge() && broker.cluster.leads(shard)
 }
 
-/// Whether this node has applied everything that any client was told of: a session that is not here has ended then.
+/// Whether this node has applied everything that was acknowledged to any client. If so, a missing session has ended.
 async fn knows_all_sessions(broker: &Broker) -> bool {
     for shard in (0..broker.store.shard_count()).map(ShardId) {
         if !broker.cluster.read_barrier(shard).await {
@@ -108,9 +108,8 @@ fn find_groups(broker: &Broker, shard: ShardId) -> Vec<Found> {
     store.groups().map(find).collect()
 }
 
-/// Restores the members' state after a shard was replaced by a snapshot, since there were no effects for its shared
-/// subscriptions. Members here are sent the messages that they hold and have not received, and return those that
-/// they do not know of.
+/// Restores the members' state after a snapshot replaced a shard, which produces no effects for its groups. Local
+/// members are sent the messages that they have claimed and now hold. Held messages that they do not know are returned.
 pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) {
     let own = broker.cluster.incarnation();
     let held: Vec<(Arc<str>, SessionId, u64, Holder)> = {
@@ -134,7 +133,7 @@ pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(Sha
         let is_this = |queue_of: (ShardId, SessionId), at| queue_of == (shard, queue) && at == sequence;
         let is_known = match &client {
             Some(client) => client.lock().shared_messages().iter().any(|of| is_this(of.queue, of.sequence)),
-            // It stays for the session's next connection.
+            // The session keeps the message for its next connection.
             None => holder.session.is_some(),
         };
         if !is_known {
@@ -145,7 +144,7 @@ pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(Sha
     for group in broker.groups.of_shard(shard) {
         let mut round = group.round.lock();
         round.roster.look_again();
-        // The rest is on its way, or another member held it: asking again tells.
+        // The remaining claims are still pending, or lost to another member. Repeating them reveals which.
         let takes = round.wanted.values().filter_map(|messages| Some(group.take(messages.front()?, messages.iter())));
         ops.extend(takes.map(|op| (shard, op)));
         round.unknown = round.wanted.len();

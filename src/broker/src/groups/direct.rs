@@ -19,13 +19,13 @@ use nightjar_mqtt::QoS;
 use nightjar_shard::{GroupTarget, QueueKey, QueueLimits, QueueOwner, Session};
 use std::sync::Arc;
 
-/// How a message has come to this node.
+/// How a message reached this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     Published,
     /// Another node has chosen this one.
     Forwarded,
-    /// It has waited at another node, so no limit is asked again.
+    /// The message was already queued on another node, so no limit applies.
     HandedOver,
 }
 
@@ -33,7 +33,7 @@ pub(crate) enum Origin {
 #[derive(Clone, Copy)]
 pub(crate) struct GroupOffer {
     pub(crate) origin: Origin,
-    /// Whose turn it is.
+    /// The starting position in the rotation.
     pub(crate) start: usize,
     pub(crate) by_reference: bool,
 }
@@ -65,7 +65,8 @@ pub(crate) fn deliver(
     deliver_to_member(broker, source, group, offer, || remote_members.candidates().first().copied(), queued)
 }
 
-/// The same when it is this node's turn. If no member here can ever take the message, it goes to `next_node`.
+/// Like [`deliver()`], once this node is selected. If no local member can ever take the message, it goes to
+/// `next_node`.
 pub(crate) fn deliver_to_member(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -81,7 +82,7 @@ pub(crate) fn deliver_to_member(
     {
         return queue_qos0_for_group(broker, source, group, limits, queued);
     }
-    // Only `next_node` decides where a forwarded message goes on to, so that it comes to an end.
+    // Only `next_node` may forward a message again, so that forwarding terminates.
     let in_turn = dispatch::rotation(group, start)
         .filter(|member| origin == Origin::Published || forwarded_to(member, source.qos).is_none());
     let mut busy = Vec::new();
@@ -134,7 +135,7 @@ pub(crate) fn deliver_to_member(
         let mut drops = Drops::default();
         let kept = queued.skip_live || local.keep(source, &limits, queued.now(), &mut drops);
         report_group_drops(broker, &group.share, drops);
-        // A member may have got room meanwhile.
+        // A member may have gained room meanwhile.
         hand_out(broker, &local);
         return kept;
     }
@@ -144,7 +145,7 @@ pub(crate) fn deliver_to_member(
         .any(|member| deliver::to_subscriber(broker, source, member, Some(&group.share), by_reference, queued))
 }
 
-/// Delivers to the next ready member that is connected here, without a look at those that are away, which may be thousands.
+/// Delivers to the next ready local member, without scanning the offline members, of which there may be thousands.
 fn offer_to_connected(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -165,14 +166,14 @@ fn offer_to_connected(
     if connected == 0 { Readiness::Absent } else { Readiness::Busy }
 }
 
-/// Whether the members that are not connected here all do the same with a message. In a cluster some may be at other nodes,
-/// and bridges keep what others do not: see [`deliver::to_subscriber`].
+/// Whether all members without a local connection would treat the message in the same way. In a cluster, some may be
+/// connected to other nodes, and bridges queue more than other sessions: see [`deliver::to_subscriber`].
 fn are_absent_alike(broker: &Broker, source: &MessageView<'_>) -> bool {
     broker.cluster.is_standalone() && !source.retain && !broker.expected_bridges.any_keeps_qos0()
 }
 
-/// Whether messages of QoS 0 are in a group's queue, on their way to it, or on their way from it to a member. A new one
-/// must not overtake them [MQTT-4.6.0-5]; it does overtake what waits for a window.
+/// Whether QoS 0 messages are entering, in, or leaving a group's queue. A new QoS 0 message must not overtake them
+/// [MQTT-4.6.0-5], but it may overtake messages that wait for a send window.
 fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
     // No member is connected here, but one may be in a moment. In a cluster the message may be for another node.
     let Some(group) = broker.groups.get(share) else { return broker.cluster.is_standalone() };
@@ -180,10 +181,10 @@ fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
     let shard = broker.store.lock(group.shard);
     round.expects_qos0 &= shard.is_reserved(&QueueKey::Group(Arc::clone(share)));
     let waits = |queue: &Session| {
-        // What is on its way back still seems to be held.
+        // The store still shows messages that are being returned as held.
         let returning = queue.held().next().filter(|_| group.has(Waiting::Transit)).map(|(sequence, _)| sequence);
         let has_qos0 = |from: Option<u64>| from.is_some_and(|from| queue.may_have_qos0_from(from));
-        // What waits for a member that is away holds up no other.
+        // Messages that only an offline member can take do not delay the others.
         let is_for_those_here =
             || has_qos0(queue.unheld_from(if round.in_store { round.roster.passed_by_all() } else { 0 }));
         has_qos0(returning) || (has_qos0(queue.oldest_waiting()) && is_for_those_here())
@@ -211,7 +212,8 @@ fn queue_qos0_for_group(
     has_room
 }
 
-/// Delivers to a member of a group if it is ready. Returns whether it was. `is_idle`: nothing that waits is for it.
+/// Delivers to a member if it is ready, and returns its readiness. `is_idle` means that it can take none of the
+/// backlog.
 #[inline]
 fn offer_to(
     broker: &Broker,
@@ -224,7 +226,7 @@ fn offer_to(
 ) -> Readiness {
     let current = member.handle.client();
     let Some(client) = &*current else {
-        // `to_subscriber` looks at the connection again.
+        // Release the lock, because `to_subscriber` locks the connection again.
         drop(current);
         let elsewhere = member.handle.remote_incarnation().is_some();
         let taken = elsewhere && deliver::to_subscriber(broker, source, member, Some(share), by_reference, queued);

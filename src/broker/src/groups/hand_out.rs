@@ -1,7 +1,7 @@
-//! Hands out waiting messages of a shared subscription to local members with room.
+//! Dispatches the backlog of a shared subscription to local members with room.
 //!
-//! That happens in rounds: the next begins when it is known who holds the messages of the last. Messages on disk are
-//! read by the backlog reader, so that no event loop waits for them.
+//! Dispatch works in rounds. A round starts once the holders of the previous round's messages are known. The backlog
+//! reader reads messages on disk, so that no event loop blocks.
 
 use crate::Broker;
 use crate::cluster::remote_routes::RemoteMembers;
@@ -25,10 +25,10 @@ use std::convert::identity;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Entries and bytes that are read together, and handed out together.
+/// The maximum entries and bytes that are read and dispatched together.
 const PAGE_ENTRIES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
-/// Messages that no ready member may have, before others go first. The search goes on behind them.
+/// After skipping this many messages, a search yields to other work, and continues later from that position.
 const MAX_PASSED: usize = 4096;
 
 /// A member with room, and the messages that it gets.
@@ -37,9 +37,9 @@ struct ReadyMember<'a> {
     client: Arc<ClientHandle>,
     room: usize,
     entries: Vec<Entry>,
-    /// Those of them that have a place in its window.
+    /// The entries that have a reserved slot in the member's send window.
     reserved: Vec<HeldMessage>,
-    /// What waits before this sequence is not for it.
+    /// The member cannot take any queued message before this sequence number.
     next: u64,
 }
 
@@ -51,9 +51,9 @@ impl ReadyMember<'_> {
 
 /// The result of a search for messages.
 enum Search {
-    /// The queue that was searched, and whether it has messages that none of these members may have.
+    /// The queue that was searched, and whether it has messages that none of the ready members can take.
     Done { queue: SessionId, has_passed: bool },
-    /// It has to go on, or to read the disk: that is left to the backlog reader.
+    /// The search is incomplete or needs the disk, so the backlog reader must continue it.
     Unfinished,
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn hand_out(broker: &Broker, group: &Arc<LocalGroup>) {
     begin_round(broker, group, &members, false);
 }
 
-/// Hands out what waits in all groups, for members that got room in a way that no event tells. Called at intervals.
+/// Dispatches the backlogs of all groups. Called periodically, because a member can gain room without an event.
 pub(crate) fn hand_out_all(broker: &Broker) {
     for group in broker.groups.waiting() {
         hand_out(broker, &group);
@@ -83,13 +83,13 @@ pub(crate) fn hand_out_all(broker: &Broker) {
     }
 }
 
-/// Hands out messages that came back to a group. Called by the backlog reader.
+/// Dispatches the messages that were returned to a group. Called by the backlog reader.
 pub(crate) fn hand_out_returned(broker: &Broker, group: &Arc<LocalGroup>) {
     hand_out(broker, group);
     flush::flush();
 }
 
-/// Goes on with a round, and reads messages on disk for it. Called by the backlog reader.
+/// Continues a round, reading messages from disk if necessary. Called by the backlog reader.
 pub(crate) fn hand_out_from_disk(broker: &Broker, group: &Arc<LocalGroup>) {
     group.round.lock().is_outdated = false;
     match broker.routes.members_of(&group.share) {
@@ -104,7 +104,7 @@ fn waits_in_store(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -
     let has_queues = broker.cluster.has_group_queues();
     let mut round = group.round.lock();
     if round.are_others(members) && round.largest_passed > 0 && !may_any_take(group, members, round.largest_passed) {
-        // What is too large for all is dropped when it is looked at.
+        // The rescan drops the messages that are now too large for every member.
         round.largest_passed = 0;
         round.roster.look_again();
     }
@@ -113,7 +113,7 @@ fn waits_in_store(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -
         let shard = broker.store.lock(group.shard);
         let has_queue = has_queues && shard.group(&group.share).is_some();
         if !has_queue {
-            // Under the lock, so that a message that is queued from here on sets the mark again.
+            // Clear the flag under the shard's lock, so that any later message sets it again.
             group.note_none(Waiting::Store);
         }
         has_queue
@@ -133,10 +133,10 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
     }
     let mut round = group.round.lock();
     if round.in_store {
-        // Another thread is about to move them, and the roster has the sequences of the store already.
+        // Another thread is about to move the messages, and the roster already uses the store's sequence numbers.
         return;
     }
-    // The largest message that a member has found too large, and where the first such member began to look.
+    // The size of the largest message that did not fit a member, and the earliest scan start of such a member.
     let (largest, large_from) = (Cell::new(0), Cell::new(u64::MAX));
     let mut candidates = Candidates::all(members);
     while !kept.is_empty()
@@ -172,7 +172,7 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
             }
         }
         if next == candidate.next {
-            // Nothing is new to it, nor to those behind it.
+            // This member found nothing new, so neither will the members after it.
             break;
         }
         round.roster.advance(client.id, next, is_served);
@@ -192,7 +192,8 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
     }
 }
 
-/// Lets members take messages from the store. The round stays open if any does, or the backlog reader goes on with it.
+/// Lets members claim stored messages. The round stays open if any member claims one, or the backlog reader continues
+/// it.
 fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers, may_read_disk: bool) {
     let mut round = group.round.lock();
     let mut ready = ready_members(members, &mut round);
@@ -209,12 +210,12 @@ fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers,
     (round.unknown, round.takes_qos0) = (0, false);
     let mut unasked = None;
     if let Search::Done { queue, .. } = search {
-        // The search has not seen what was given back meanwhile, which may be older messages of the same session.
+        // The search has missed messages that were returned meanwhile, which may be older messages of the same session.
         let may_overtake = round.transits.given_back != given_back;
         unasked = reserve_found(broker, group, queue, &mut ready, may_overtake);
     }
     for ReadyMember { client, next, reserved, .. } in ready {
-        // What was returned meanwhile may be for anybody.
+        // A message that was returned meanwhile may suit any member, so advance only within the same epoch.
         if round.roster.epoch() == epoch {
             round.roster.advance(client.id, next.min(unasked.unwrap_or(next)), !reserved.is_empty());
         }
@@ -240,8 +241,8 @@ fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers,
     }
 }
 
-/// Reserves places for the messages that were found. Returns the first one whose member has no room any more, or
-/// `may_overtake` its own. It goes on waiting, and so do all behind it.
+/// Reserves window slots for the messages that were found. Returns the first sequence number whose member has no room
+/// left, or `may_overtake` its own returned messages. That message and all later ones stay in the queue.
 fn reserve_found(
     broker: &Broker,
     group: &LocalGroup,
@@ -274,8 +275,8 @@ fn reserve_found(
     Some(unasked)
 }
 
-/// Finds the oldest messages that wait in the store for members that are ready, in rotation. Each member looks at a
-/// message once: what is not for it is passed.
+/// Assigns the oldest stored messages to the ready members, round robin. Each member examines a message only once, and
+/// skips it if it cannot take it.
 fn find_messages(
     broker: &Broker,
     group: &LocalGroup,
@@ -292,7 +293,7 @@ fn find_messages(
         let read = broker.store.read(group.shard, |shard, tables| {
             page.clear();
             let Some(waiting) = shard.group(&group.share).filter(|queue| queue.oldest_waiting().is_some()) else {
-                // Under the lock, so that a message that is queued from here on sets the mark again.
+                // Clear the flag under the shard's lock, so that any later message sets it again.
                 group.note_none(Waiting::Store);
                 return Ok(Err(Search::Done { queue, has_passed: false }));
             };
@@ -306,7 +307,7 @@ fn find_messages(
             } else {
                 match shard.read_queue_from_memory(queue, from, most, PAGE_BYTES, &mut page) {
                     Some(end) => end,
-                    // What was found so far is handed out first.
+                    // Dispatch the messages found so far before reading the disk.
                     None if given > 0 => return Ok(Err(Search::Done { queue, has_passed: passed > 0 })),
                     None => return Ok(Err(Search::Unfinished)),
                 }
@@ -367,8 +368,8 @@ fn find_messages(
     }
 }
 
-/// Lets the members with room skip what they have passed before, and moves `from` to the first of them. Returns whether
-/// any has skipped something.
+/// Advances the members with room past the messages that they have examined, and sets `from` to their lowest position.
+/// Returns whether any member skipped a message.
 fn skip_seen(roster: &Roster, ready: &mut [ReadyMember<'_>], from: &mut u64) -> bool {
     let (mut has_skipped, mut first) = (false, u64::MAX);
     for member in ready.iter_mut().filter(|member| member.has_room()) {
@@ -381,7 +382,7 @@ fn skip_seen(roster: &Roster, ready: &mut [ReadyMember<'_>], from: &mut u64) -> 
     has_skipped
 }
 
-/// Whether a member is away, or takes messages of this [size](Message::size), which is more than that of their packets.
+/// Whether any member is offline or accepts this [message size](Message::size), which is larger than the packet size.
 fn may_any_take(group: &LocalGroup, members: &GroupMembers, size: usize) -> bool {
     is_any_away_or(group, members, |state, _| state.takes(size))
 }
@@ -393,8 +394,8 @@ fn is_too_large_for_all(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         && !is_any_away_or(group, members, |state, member| fits(state, member, message))
 }
 
-/// Whether a member `takes` something, or is away: then it may come back with another Maximum Packet Size. It is mostly the
-/// same one, so that is asked first.
+/// Whether any member `takes` the message, or is offline and may return with another Maximum Packet Size. The last
+/// match is checked first, because it usually matches again.
 fn is_any_away_or(group: &LocalGroup, members: &GroupMembers, takes: impl Fn(&SendState, &Member) -> bool) -> bool {
     let (members, first) = (&members.members, group.large_taker.load(Ordering::Relaxed));
     let may_take = |member: &Member| member.handle.client().as_ref().is_none_or(|client| takes(&client.lock(), member));

@@ -1,5 +1,5 @@
-//! Moves the messages that wait in the memory of this node to where others can take them: all at once, in their order. They
-//! were accepted, so no limit is asked again.
+//! Moves a group's in-memory queue to the store or to another node, all at once and in order. The messages were already
+//! accepted, so no limit applies.
 
 use crate::Broker;
 use crate::cluster::forward_targets::{ForwardTargets, HANDED_OVER};
@@ -31,8 +31,8 @@ fn view_of(waiting: &TransientMessage, now: Wall) -> MessageView<'_> {
     source
 }
 
-/// Gives the messages of a connection that has ended back to their groups. Very many may end together, so the messages
-/// are handed out later, those of all at a time. Messages of a hash strategy go to their next member at once.
+/// Returns the messages of an ended connection to their groups. Many connections may end together, so dispatch is
+/// deferred and batched. Messages of a hash strategy go to their next member at once.
 pub(crate) fn take_back(broker: &Broker, mut messages: Vec<SharedInFlight>) {
     let (now, mut ops) = (broker.clock.now(), Vec::new());
     for keyed in messages.extract_if(.., |message| share_label::parse(&message.share).is_some()) {
@@ -62,7 +62,7 @@ fn take_all(broker: &Broker, group: &LocalGroup, kept: &mut TransientQueue, now:
     std::mem::take(kept).into_messages().filter(is_alive).collect()
 }
 
-/// Moves the messages to the group's queue in the store. When it returns they are submitted, by this thread or another one.
+/// Moves the in-memory messages to the group's stored queue. On return, this or another thread has submitted them.
 pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has(Waiting::Memory) {
         return;
@@ -70,7 +70,7 @@ pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
     let mut kept = group.memory_queue.lock();
     let (now, mut ops) = (broker.clock.now(), Vec::new());
     for waiting in take_all(broker, group, &mut kept, now) {
-        // Each new message brings the limits of the queue.
+        // Each new message carries the queue's limits, so these do not persist.
         let (share, limits) = (Arc::clone(&group.share), QueueLimits::UNLIMITED);
         let mut queued = QueuedDeliveries::at(now);
         queued.add_group(group.shard, GroupTarget { share, qos: waiting.qos, limits, holder: None, incarnation: 0 });
@@ -84,7 +84,7 @@ pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
     group.note_none(Waiting::Memory);
 }
 
-/// Gives the messages to other members, when none is connected here any more.
+/// Passes the in-memory messages to other members after the last local member has left.
 pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has(Waiting::Memory) {
         return;
@@ -95,19 +95,19 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
         return move_to_store(broker, group);
     }
     if members.as_ref().is_some_and(|members| persistent_members(members) < members.members.len() as u64) {
-        // One is about to join.
+        // A transient member is about to join.
         return;
     }
     let (mut kept, now) = (group.memory_queue.lock(), broker.clock.now());
     if members.is_none() && broker.routes.members_of(&group.share).is_some() {
-        // One has joined meanwhile, and messages may have been accepted for it.
+        // A member has joined meanwhile, and messages may have been accepted for it.
         return;
     }
     let messages = take_all(broker, group, &mut kept, now);
     group.round.lock().progress = Progress::default();
     group.note_none(Waiting::Memory);
     if members.is_none() {
-        // Under the lock, so that they arrive in their order.
+        // Forward under the lock, so that the messages arrive in order.
         return messages.iter().for_each(|waiting| forward_accepted(broker, group, &view_of(waiting, now)));
     }
     drop(kept);
@@ -136,7 +136,7 @@ fn forward_accepted(broker: &Broker, group: &LocalGroup, source: &MessageView<'_
     forward::to_other_nodes(broker, source, targets, if broker.cluster.knows_handing_over() { HANDED_OVER } else { 0 });
 }
 
-/// Gives the group a queue in the store, from which the members of all nodes take, if those of this node have stopped.
+/// Moves a stalled in-memory queue to the store, where the members of all nodes can consume it.
 pub(super) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
     // An older leader ends a queue without persistent members, with the messages that members hold.
     if broker.cluster.is_standalone() || !broker.cluster.knows_handing_over() || broker.pressure.disk() {

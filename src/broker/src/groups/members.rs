@@ -1,4 +1,4 @@
-//! Members that join and leave a group, and what the store says of the messages of its queue.
+//! Handles members that join or leave a group, and the store's results for the group's queue.
 
 use crate::Broker;
 use crate::deliver::held;
@@ -13,7 +13,7 @@ use nightjar_shard::internal::Op;
 use nightjar_shard::{GroupEntry, Session, TakeResult};
 use std::sync::Arc;
 
-/// A client that is connected here is a member of `share` from now on.
+/// Adds a locally connected client to the group `share`.
 pub(crate) fn join(broker: &Broker, share: &Arc<str>, client: &Arc<ClientHandle>) {
     let group = broker.groups.join(share, broker.store.shard_of(share), client);
     if let Some(subscriber) = client.subscriber.upgrade() {
@@ -25,7 +25,7 @@ pub(crate) fn join(broker: &Broker, share: &Arc<str>, client: &Arc<ClientHandle>
     }
 }
 
-/// A member whose window was full has acknowledged something.
+/// Makes a member a candidate again after an acknowledgement has freed its full send window.
 pub(crate) fn note_room(client: &ClientHandle) {
     let groups = client.lock().groups().to_vec();
     groups.iter().for_each(|group| group.round.lock().roster.note_room(client.id));
@@ -69,9 +69,9 @@ pub(crate) fn leave_all(broker: &Broker, client: &Arc<ClientHandle>, goes_on: bo
     groups.iter().for_each(|group| leave_roster(broker, group, client));
 }
 
-/// Returns the messages that an ended session held, so that they wait for other members. The leader of the queue's
-/// shard does it. A QoS 2 message is left out, since its connection may still say that it was never sent;
-/// [`sweep`](crate::groups::cleanup::sweep) finds the rest.
+/// Returns the messages that an ended session held to their queues. Only the leader of a queue's shard does this. QoS 2
+/// messages are skipped, because the connection may still report them as never sent.
+/// [`sweep`](crate::groups::cleanup::sweep) handles the remaining ones.
 pub(crate) fn session_ended<'a>(
     broker: &Broker,
     session: (ShardId, SessionId),
@@ -105,8 +105,8 @@ fn leave_roster(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle)
     }
 }
 
-/// Handles a new message in the queue of a shared subscription: sends it to its holder. Appends operations that
-/// follow to `ops`. Returns a group with messages to hand out.
+/// Handles a new message in a group's stored queue, and sends it to its holder. Appends follow-up operations to `ops`.
+/// Returns the group if it has messages to dispatch.
 pub(crate) fn on_queued(
     broker: &Broker,
     shard: ShardId,
@@ -114,7 +114,7 @@ pub(crate) fn on_queued(
     ops: &mut Vec<(ShardId, Op)>,
 ) -> Option<Arc<LocalGroup>> {
     if queued.is_first() {
-        // No subscription has changed, and publishers must know of the new queue.
+        // No subscription has changed, but publishers must learn of the new queue.
         broker.routes.changed();
     }
     let GroupEntry { queue, share, entry, holder, incarnation } = queued;
@@ -156,7 +156,7 @@ pub(crate) fn on_take_result(
         is_of_round |= wanted.is_some();
         match wanted {
             Some(message) if is_taken => held::send(broker, (shard, *queue), share, message, ops),
-            // It stays with its session: see `confirm_resumed`.
+            // The session keeps the message: see `confirm_resumed`.
             None if is_taken && holder.session.is_some() => {}
             None if is_taken => returned.push(sequence),
             _ => broker.groups.member(holder.connection).iter().for_each(|client| client.cancel_shared(packet_id)),

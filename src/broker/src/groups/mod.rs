@@ -1,8 +1,8 @@
 //! Shared subscriptions (`$share/group/filter`): each message goes to one member of the group.
 //!
-//! The state of a group is in [`local_group`](crate::outbound::local_group), beside the clients that point at it.
+//! The state of a group is in [`local_group`](crate::outbound::local_group), because clients refer to it.
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! | --- | --- |
 //! | `dispatch` | the rules that select a member, shared by the next three files |
 //! | `stored_queue` | dispatches a new message through the group's queue in the store |
@@ -10,11 +10,11 @@
 //! | `hand_out` | dispatches the backlog to members with room |
 //! | `affinity` | chooses the member by a hash of the topic or the publisher instead |
 //! | `redistribute` | returns the messages of a leaving member to the group |
-//! | `members` | members that join and leave, and what the store says of the messages that they hold |
-//! | `hand_over` | moves messages that wait in memory to the store, or to another node |
-//! | `transit` | goes on when messages that were on their way to the queue have arrived |
-//! | `resume` | sends again what a member was sent before its connection broke |
-//! | `cleanup` | gives back what members left behind, and removes unused queues |
+//! | `members` | handles joins, leaves, and the store's results for a group's queue |
+//! | `hand_over` | moves the in-memory queue to the store, or to another node |
+//! | `transit` | resumes dispatch when moved messages have reached the queue |
+//! | `resume` | resends a member's unacknowledged messages after it reconnects |
+//! | `cleanup` | returns the messages of ended sessions, and removes unused queues |
 
 pub(crate) mod affinity;
 mod cleanup;

@@ -24,7 +24,7 @@ const PAGE_ENTRIES: usize = 256;
 
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Among the numbers of a session's publications, those that went to another member of a group have this bit.
+/// The bit that marks a publication number as a redistribution to another group member.
 const REDISTRIBUTION_NUMBER: u64 = 1 << 62;
 
 /// Gives a message of a shared subscription to its group again, without the member `leaver`.
@@ -76,7 +76,7 @@ fn offer_again(
     let remote_routes = broker.cluster.remote_routes(message.topic());
     let remote_members = RemoteMembers::of(remote_routes.as_deref(), share);
     let group = plan.groups.iter().find(|group| group.share == *share).and_then(|group| {
-        // Mostly its route is gone already.
+        // The leaver's route is usually already removed.
         let is_there = leaver.is_some_and(|leaver| group.members.binary_search_by_key(&leaver, |of| of.id).is_ok());
         let others = if is_there { group.only(|member| Some(member.id) != leaver) } else { group.clone() };
         Some(others).filter(|others| !others.members.is_empty())
@@ -92,7 +92,7 @@ fn offer_again(
                 deliver(broker, source, &group, remote_members, true, queued)
             }
         }
-        // All others are at other nodes.
+        // All other members are on other nodes.
         (None, Some(incarnation)) => {
             queued.forward_targets.add(*incarnation, Some(share));
             true
@@ -108,7 +108,7 @@ fn member_and_first_unsent(broker: &Broker, shard: ShardId, session: SessionId) 
     subscriber.map_or((0, stored), |subscriber| (subscriber.id, subscriber.first_unsent().max(stored)))
 }
 
-/// A QoS 2 message that was sent stays with the client that was sent it [MQTT-4.8.2-5].
+/// Whether an entry may go to another member. A QoS 2 message that was sent must stay with its client [MQTT-4.8.2-5].
 fn may_move(entry: &Entry, first_unsent: u64) -> bool {
     !entry.pubrec_received && (entry.qos != QoS::ExactlyOnce || entry.sequence >= first_unsent)
 }
@@ -175,7 +175,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
             }
         }
         if !broker.cluster.is_standalone() && !ops.is_empty() {
-            // Other shards have them before this one removes them; repeated ones are ignored.
+            // The target shards must have the messages before this shard removes them. They ignore duplicates.
             let position = broker.store.submit_ops(&mut ops, None);
             broker.store.wait(position).await;
             if incarnation != broker.cluster.incarnation() {

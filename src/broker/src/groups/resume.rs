@@ -1,4 +1,4 @@
-//! Messages of shared subscriptions that an earlier connection of a session was sent.
+//! Resumes the shared messages that were sent to an earlier connection of a session.
 
 use crate::Broker;
 use crate::deliver::held;
@@ -12,9 +12,9 @@ use nightjar_shard::Holder;
 use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
-/// Takes over the messages that the session holds. The client may acknowledge them at once. They are sent again under
-/// their packet identifiers when it is durable that this connection holds them ([`confirm_resumed`]), as far as the
-/// window has room ([`send_left`](crate::deliver::held::send_left)).
+/// Claims the messages that the session holds for its new connection. The client may acknowledge them at once. Once the
+/// claim is durable ([`confirm_resumed`]), they are resent with their original packet identifiers as the send window
+/// allows ([`send_left`](crate::deliver::held::send_left)).
 pub(crate) fn resume_held(broker: &Broker, client: &Arc<ClientHandle>, session: (ShardId, SessionId)) {
     let mut groups = client.lock().groups().to_vec();
     for shard in (0..broker.store.shard_count()).map(ShardId) {
@@ -22,7 +22,7 @@ pub(crate) fn resume_held(broker: &Broker, client: &Arc<ClientHandle>, session: 
         left.retain(|share| groups.iter().all(|group| group.share != *share));
         for share in &left {
             groups.push(broker.groups.join(share, shard, client));
-            // So that its end is noticed.
+            // Create the membership state, so that `leave_all` cleans up when the connection ends.
             client.lock().groups_mut();
         }
     }
@@ -55,8 +55,8 @@ fn resume_in(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle, se
     held::begin_transit(broker, group, &mut round, ops, Transit { session: Some(session), resumed });
 }
 
-/// A connection's request for the messages of its session is applied. Those that it holds now are sent again; others were
-/// on their way back to the queue. Returns the connection.
+/// Handles an applied claim of a new connection. The messages that it now holds are queued for resending, and the
+/// others were already being returned to the queue. Returns the connection.
 pub(super) fn confirm_resumed(
     broker: &Broker,
     group: &Arc<LocalGroup>,

@@ -86,31 +86,31 @@ fn assign(
     dispatch::find_idle(broker, source, &local, group, true, hold).unwrap_or(Assignment::Unassigned)
 }
 
-/// The room for new messages in a group's queue in the store; `None` if it has none. Each persistent member adds the
-/// room of its own queue. After the last one has left, the queue stays until it is empty, with the room that a group
-/// has in memory.
+/// The limits of a group's stored queue, or `None` if it has none. Each persistent member adds the capacity of one
+/// session queue. After the last one has left, the queue remains until it is empty, with the limits of an in-memory
+/// queue.
 ///
-/// It is the same for all messages of the group: members count whether they may receive one or not.
+/// The limits are the same for all messages, regardless of which members may receive them.
 ///
-/// Whoever asks is about to put messages there. So those that still wait in memory go there first.
+/// The caller is about to add messages, so this first moves the in-memory queue to the store.
 pub(crate) fn queue_limits(broker: &Broker, share: &str) -> Option<QueueLimits> {
     let limits = queue_limits_with(broker, share, broker.routes.members_of(share).as_ref())?;
     broker.groups.get(share).iter().for_each(|group| move_to_store(broker, group));
     Some(limits)
 }
 
-/// The room alone, if all members are known already.
+/// Like [`queue_limits`] for known members, but does not move the in-memory queue.
 pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
     let has_persistent = members.is_some_and(|of| persistent_members(of) > 0);
     let has_queue = || broker.store.lock(broker.store.shard_of(share)).group(share).is_some();
     (broker.cluster.has_group_queues() && (has_persistent || has_queue())).then(|| room_in_store(broker, members))
 }
 
-/// The room in the store that a group with these members has, or will have once its queue is there.
+/// The limits that a stored queue has, or would have, for a group with these members.
 pub(crate) fn room_in_store(broker: &Broker, members: Option<&GroupMembers>) -> QueueLimits {
     let (persistent, limits) = (members.map_or(0, persistent_members), broker.limits.load());
     let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.waiting };
-    // What was accepted stays, however few members are left.
+    // Replace one message at a time, so that losing members does not drop the accepted backlog.
     let policy = if policy == Overflow::DropOldest && broker.cluster.knows_identifiers() {
         Overflow::ReplaceOldest
     } else {

@@ -7,12 +7,12 @@ use crate::outbound::local_group::transits::Transit;
 use crate::outbound::local_group::{LocalGroup, Waiting};
 use std::sync::Arc;
 
-/// The queue of `share` in the store has ended, and new messages wait in memory again. Those that are on their way to it
-/// begin another one, so they are waited for.
+/// Handles the removal of the stored queue of `share`. New messages wait in memory again. Operations that are already
+/// submitted may create a new stored queue, so dispatch waits for them.
 pub(crate) fn queue_ended(broker: &Broker, share: &str) {
     if let Some(group) = broker.groups.get(share) {
         let mut round = group.round.lock();
-        // The next queue counts from 1.
+        // A new queue numbers its messages from 1 again.
         round.roster.look_again();
         held::begin_transit(broker, &group, &mut round, Vec::new(), Transit::default());
     }

@@ -1,4 +1,4 @@
-//! The connections that count against limits, beside those of each listener.
+//! Node-wide connection counts for limits. Each listener also has its own.
 
 use crate::limits::Limits;
 use crate::limits::quotas::{QuotaExceeded, QuotaLimits, QuotaTable, UserQuota};
@@ -8,19 +8,20 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-/// Connections by address and by user, and those that have not been let in yet.
+/// The number of connections by address and by user, and of half-open connections.
 #[derive(Default)]
 pub(crate) struct ConnectionCounts {
     pub(crate) addresses: Arc<QuotaTable<IpAddr>>,
     users: Arc<QuotaTable<Arc<str>>>,
-    /// Sockets that have not been let in yet.
+    /// Sockets whose CONNECT has not been accepted yet.
     pub(crate) half_open: AtomicUsize,
     /// Half-open connections that wait only because the disk is full.
     pub(crate) waiting_for_disk: AtomicUsize,
 }
 
 impl ConnectionCounts {
-    /// Counts a client of a user, if users are counted. With `replaces` it takes over the place of another connection.
+    /// Counts a connection against its user's quota, if there is one. With `replaces`, it takes over another connection
+    /// and may exceed the limit.
     pub(crate) fn count_user(
         &self,
         identity: &Identity,
@@ -34,7 +35,7 @@ impl ConnectionCounts {
         self.users.enter(Arc::clone(user), &bounds, replaces, clock.tick()).map(Some)
     }
 
-    /// Counts a client that came in before its user was counted.
+    /// Counts a client that connected before user quotas were enabled. It is never rejected.
     pub(crate) fn count_late(&self, identity: &Identity, limits: &Limits, clock: &Clock) -> UserQuota {
         self.count_user(identity, limits, usize::MAX, false, clock).ok().flatten()
     }

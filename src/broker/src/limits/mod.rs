@@ -21,18 +21,18 @@ use std::time::Duration;
 
 const RESERVED_FILES: usize = 512;
 
-/// The settings of the protocol, in the units that the connections use.
+/// The protocol settings and limits, converted to the units that connections use.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Limits {
     pub(crate) connect_timeout: Duration,
     pub(crate) transfer: TransferLimits,
-    /// Above it nothing is added to an outbox but acknowledgements and, for a while, QoS 0.
+    /// Above this size, an outbox accepts only acknowledgements and, for a limited time, QoS 0 messages.
     pub(crate) outbox_high: usize,
-    /// Above it the connection is closed.
+    /// Above this outbox size, the connection is closed.
     pub(crate) outbox_max: usize,
     pub(crate) max_connections: usize,
     pub(crate) half_open: usize,
-    /// Connections that the limit on open files leaves room for.
+    /// The number of connections that the limit on open files allows.
     pub(crate) max_sockets: usize,
     pub(crate) receive_maximum: u16,
     pub(crate) max_packet: usize,
@@ -52,7 +52,7 @@ pub struct Limits {
     pub(crate) allow_v31: bool,
     /// Whether clients get the reason codes of temporary conditions.
     pub(crate) sends_temporary_reasons: bool,
-    /// `%c` stands for the client identifier.
+    /// The template for Response Information, in which `%c` is replaced by the client ID.
     pub(crate) response_information: Option<String>,
     /// The value of `mqtt.client_events`.
     pub(crate) client_events: Vec<String>,
@@ -69,22 +69,22 @@ pub struct Limits {
     pub(crate) mount_point: Option<String>,
     pub(crate) client_id_namespace: ClientIdNamespace,
     pub(crate) escape_properties: EscapeProperties,
-    /// Which names the roles can see.
+    /// The topic names that access rules can match, given the mount points and prefixes.
     pub(crate) reach: Reach,
     pub(crate) uses_user_as_client_id: bool,
-    /// Seconds that a session of 3.1 and 3.1.1 outlives its connection.
+    /// The session expiry interval for MQTT 3.1 and 3.1.1, in seconds.
     pub(crate) expiry_v3: u32,
     /// The longest session expiry interval in seconds.
     pub(crate) max_expiry: u32,
     pub(crate) queue: QueueLimits,
     pub(crate) overflow: Overflow,
     pub(crate) queue_qos0: bool,
-    /// The bounds of the queue of a transient session.
+    /// The queue limits of a transient session.
     pub(crate) waiting: QueueLimits,
     pub(crate) max_inflight: u16,
     pub(crate) connections_per_address: usize,
     pub(crate) connections_per_user: usize,
-    /// New connections a second of one address; 0 for any number.
+    /// New connections per second from one address, or 0 for unlimited.
     pub(crate) connect_rate_per_address: u64,
     pub(crate) rate: RateLimit,
     pub(crate) user_rate: RateLimit,
@@ -96,9 +96,9 @@ pub struct Limits {
     pub(crate) delayed_messages: u64,
     pub(crate) queued_messages: u64,
     pub(crate) queued_bytes: u64,
-    /// Resident bytes above which new work is refused.
+    /// The resident memory in bytes above which new work is refused.
     pub(crate) memory_mark: u64,
-    /// Free bytes of the disk below which no more messages are stored.
+    /// The free disk space in bytes below which no more messages are stored.
     pub(crate) disk_mark: u64,
     pub(crate) dead_letters: storage::DeadLetterLimits,
     /// A `Consumer` reads the queue, so the connection gets only messages that bypass it.
@@ -107,7 +107,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Nothing that clients of a simulation do is too much.
+    /// Limits that simulated clients never reach.
     #[cfg(feature = "simulation")]
     #[must_use]
     pub fn unlimited() -> Self {
@@ -118,14 +118,14 @@ impl Limits {
         }
     }
 
-    /// The same, but for queues.
+    /// Like [`Self::unlimited`], but with the given queue limits.
     #[cfg(feature = "simulation")]
     #[must_use]
     pub fn of_queues(queue: QueueLimits) -> Self {
         Self { queue, overflow: queue.policy, ..Self::unlimited() }
     }
 
-    /// The same with marks for memory and disk.
+    /// Sets the memory and disk watermarks.
     #[cfg(feature = "simulation")]
     #[must_use]
     pub fn with_marks(self, memory_mark: u64, disk_mark: u64) -> Self {
@@ -156,8 +156,8 @@ impl Limits {
         }
     }
 
-    /// The limits of a bridge's session and its connections. Limits for clients do not apply: the remote's clients are
-    /// not ours, and what it sends must not end the bridge's connection.
+    /// The limits of a bridge's session and its connections. Client limits do not apply, because messages that the
+    /// remote has accepted from its own clients must not end the bridge's connection.
     #[must_use]
     #[doc(hidden)]
     pub fn for_bridge(config: &Config, bridge: &nightjar_config::internal::Bridge) -> Self {
@@ -206,19 +206,19 @@ impl Limits {
         self.retain_available
     }
 
-    /// The bounds of its queues.
+    /// The queue limits of a persistent session.
     #[must_use]
     pub fn queue(&self) -> QueueLimits {
         self.queue
     }
 
-    /// The largest packet that is taken, in bytes.
+    /// The largest accepted packet, in bytes.
     #[must_use]
     pub fn largest_packet(&self) -> usize {
         self.max_packet
     }
 
-    /// These limits for a connection that connected with `old`: what CONNACK has promised stays.
+    /// Adapts these limits to a connection that started with `old`, keeping the values that its CONNACK announced.
     pub(crate) fn after(self: &Arc<Self>, old: &Self) -> Arc<Self> {
         let promised = |limits: &Self| {
             let announced = (limits.receive_maximum, limits.max_packet, limits.topic_alias_maximum);
@@ -237,13 +237,13 @@ impl Limits {
         })
     }
 
-    /// How many connections the limit on open files leaves room for.
+    /// The number of connections that the limit on open files allows.
     #[must_use]
     pub fn max_sockets(&self) -> usize {
         self.max_sockets
     }
 
-    /// The largest packet before CONNECT was read, in bytes.
+    /// The maximum size of a connection's first packet, in bytes.
     #[must_use]
     pub fn first_packet(&self) -> usize {
         self.max_connect
@@ -282,7 +282,7 @@ impl Limits {
         self.check_topic(parsed.map_or(filter, |parsed| parsed.filter))
     }
 
-    /// The maximum of all queues together, and of all retained messages.
+    /// The limits for all queues together, and for all retained messages.
     pub(crate) fn total(&self) -> Stored {
         Stored {
             queued: self.queued_messages,
@@ -292,7 +292,7 @@ impl Limits {
         }
     }
 
-    /// Whether a message may have to be refused for want of room in a queue.
+    /// Whether a full queue can cause a message to be refused.
     pub(crate) fn may_refuse(&self) -> bool {
         self.overflow == Overflow::Refuse || self.queued_messages != u64::MAX || self.queued_bytes != u64::MAX
     }
@@ -385,8 +385,8 @@ impl Limits {
     }
 }
 
-/// The connections that may be open at a time with a limit of `files`: some files stay for the store, the cluster, bridges,
-/// the health check and the administrators.
+/// The maximum number of connections for a limit of `files` open files. Some descriptors are reserved for the store,
+/// the cluster, bridges, health checks and the admin API.
 fn max_sockets(files: usize) -> usize {
     files - (files / 4).min(RESERVED_FILES)
 }
@@ -395,7 +395,7 @@ fn seconds(duration: Duration) -> u32 {
     u32::try_from(duration.as_secs().max(1)).unwrap_or(NEVER)
 }
 
-/// A setting of the size of a whole packet; the largest stands for "unlimited".
+/// Converts a packet size setting. Its maximum value means unlimited.
 fn packet_size(setting: u32) -> usize {
     match usize::try_from(setting) {
         Ok(size) if size < 268_435_455 => size,

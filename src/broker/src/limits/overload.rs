@@ -1,5 +1,5 @@
-//! Overload: whether memory or disk are nearly used up, and whether publishers have to wait for the store. Checked once a second,
-//! so that each message can ask cheaply, and memory again whenever much was taken since.
+//! Detects overload: memory or disk space is nearly exhausted, or publishers must wait for the store. The checks run
+//! once per second, so each message only reads a flag. Memory is also checked after large allocations.
 
 use crate::Broker;
 use nightjar_base::Tick;
@@ -7,18 +7,17 @@ use nightjar_platform::clock::Clock;
 use nightjar_platform::memory;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-/// The time for which publishers may be held back without a break, in milliseconds. A node that is only busy lets some through
-/// all the time.
+/// How long publishers may be paused continuously, in milliseconds. A node that is merely busy keeps admitting some.
 const HELD_BACK_AFTER_MS: u64 = 2_000;
-/// Bytes after which memory is measured again: a fast client takes more in a second than there is above the mark.
+/// Memory is measured again after this many bytes, because a fast client can exhaust the headroom within a second.
 const MEASURED_EVERY: u64 = 1 << 20;
-/// Memory that was freed and that the allocator keeps does not count as used, up to this part of the mark: only some threads
-/// can use it again, and to the system it is resident all the same.
+/// Freed memory that the allocator keeps counts as available, up to the watermark divided by this value. Only some
+/// threads can reuse such memory, and the system still counts it as resident.
 const FREED_PART: u64 = 8;
-/// To find out how much that is stops other threads. It may take a hundredth of the time.
+/// Measuring freed memory blocks other threads, so each measurement is followed by a pause this many times as long.
 const FREED_PAUSE: u64 = 100;
 
-/// What stays in memory for long. What is stored is refused first, so that clients still get in who would delete it.
+/// A kind of long-lived allocation. Stored data is refused first, so that clients can still connect and delete it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Lasting {
     RetainedTopic,
@@ -27,7 +26,8 @@ pub(crate) enum Lasting {
 }
 
 impl Lasting {
-    /// The used memory above which it is refused. What was stored last takes more once a checkpoint writes it.
+    /// The memory use above which this kind is refused. Recently stored data needs more memory when a checkpoint writes
+    /// it.
     fn mark(self, mark: u64) -> u64 {
         match self {
             Self::RetainedTopic => mark - mark / 4,
@@ -37,33 +37,33 @@ impl Lasting {
     }
 }
 
-/// What a node refuses for want of memory or disk. The later it stands here, the less the node is of use to clients.
+/// The work that a node refuses for lack of memory or disk space, in order of increasing severity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shortage {
-    /// It has room for everything.
+    /// Nothing is refused.
     #[default]
     None,
-    /// Memory is near its mark: no new retained topics.
+    /// Memory use is near its watermark, so new retained topics are refused.
     RetainedTopics,
-    /// Memory is nearer: no new subscriptions either.
+    /// Memory use is closer to its watermark, so new subscriptions are refused too.
     Subscriptions,
-    /// The disk is below its mark: no messages for queues.
+    /// Free disk space is below its watermark, so messages for queues are refused.
     Messages,
-    /// Memory is above its mark: no new connections.
+    /// Memory use is above its watermark, so new connections are refused.
     Connections,
 }
 
-/// How it stands.
+/// The results of the latest overload checks.
 #[derive(Debug, Default)]
 pub(crate) struct Pressure {
-    /// By [`Lasting`]: whether memory is above its mark.
+    /// Whether memory use is above the threshold of each [`Lasting`].
     memory: [AtomicBool; 3],
     disk: AtomicBool,
-    /// When publishers were last seen not to be held back.
+    /// When publishers were last seen without backpressure.
     room_at: AtomicU64,
-    /// Bytes that were taken since memory was measured.
+    /// The bytes requested since memory was last measured.
     taken: AtomicU64,
-    /// Bytes that the allocator keeps for later, and when it may be asked again.
+    /// The freed bytes that the allocator keeps, and when they may be measured again.
     freed: AtomicU64,
     freed_due: AtomicU64,
     /// The number of clients when memory was last at or below the mark. See [`has_lost_clients`].
@@ -71,19 +71,19 @@ pub(crate) struct Pressure {
 }
 
 impl Pressure {
-    /// Whether memory is above its mark.
+    /// Whether memory use is above its watermark.
     #[inline]
     pub(crate) fn memory(&self) -> bool {
         self.memory[Lasting::Connection as usize].load(Ordering::Relaxed)
     }
 
-    /// Whether the disk is below its mark.
+    /// Whether free disk space is below its watermark.
     #[inline]
     pub(crate) fn disk(&self) -> bool {
         self.disk.load(Ordering::Relaxed)
     }
 
-    /// The worst that is refused.
+    /// The most severe current shortage.
     pub(crate) fn shortage(&self) -> Shortage {
         let lacks_memory = |what: Lasting| self.memory[what as usize].load(Ordering::Relaxed);
         if lacks_memory(Lasting::Connection) {
@@ -99,7 +99,7 @@ impl Pressure {
         }
     }
 
-    /// What the allocator keeps for later, as it said a short while ago.
+    /// The freed bytes that the allocator keeps, from a recent measurement.
     fn freed_bytes(&self, clock: &Clock) -> u64 {
         let (begun, due) = (clock.micros(), &self.freed_due);
         let is_due = |at| (at <= begun).then_some(u64::MAX);
@@ -121,13 +121,13 @@ pub(crate) fn holds_publishers_back(broker: &Broker) -> bool {
     is_held_back
 }
 
-/// Whether publishers have been held back for so long that another node should have them.
+/// Whether backpressure has lasted so long that publishers should use another node.
 pub(crate) fn has_held_publishers_back(broker: &Broker) -> bool {
     let room_at = Tick(broker.pressure.room_at.load(Ordering::Relaxed));
     broker.clock.tick().since(room_at) >= HELD_BACK_AFTER_MS && holds_publishers_back(broker)
 }
 
-/// Whether `bytes` more may be taken for `what`. Asked before they are.
+/// Whether `bytes` more may be allocated for `kind`. Call this before allocating.
 pub(crate) fn has_memory_for(broker: &Broker, what: Lasting, bytes: usize) -> bool {
     let taken = broker.pressure.taken.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
     if taken >= MEASURED_EVERY {
@@ -151,7 +151,7 @@ fn has_lost_clients(broker: &Broker, is_above_mark: bool) -> bool {
 pub(crate) fn check_memory(broker: &Broker) {
     broker.pressure.taken.store(0, Ordering::Relaxed);
     let (mark, (resident, _)) = (broker.limits.load().memory_mark, memory::resident_bytes());
-    // Far above the mark, as below it, what was freed makes no difference.
+    // Freed memory affects the result only near the watermark.
     let is_near = resident > Lasting::RetainedTopic.mark(mark);
     let is_reused = is_near && memory::has_one_pool();
     let matters = is_reused || (is_near && resident <= mark.saturating_add(mark / FREED_PART));

@@ -12,25 +12,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The connections and rates of one address or user.
 struct Entry {
-    /// Clients.
+    /// The number of accepted connections.
     connections: usize,
-    /// Sockets that have not been let in yet.
+    /// The number of half-open connections.
     arriving: usize,
-    /// The limits that apply to it.
     bounds: QuotaLimits,
-    /// New connections.
+    /// Limits the rate of new connections.
     arrivals: Option<Bucket>,
-    /// The last arrival.
+    /// When the last connection arrived.
     last: Tick,
     rates: Arc<Mutex<Rates>>,
 }
 
-/// The addresses or users with connections, and those that had one a moment ago.
+/// The addresses or users that have connections, or had one recently.
 pub(crate) struct QuotaTable<K: Eq + Hash + Clone>(Mutex<HashMap<K, Entry, foldhash::fast::RandomState>>);
 
-/// How long an address without connections is remembered for the rate of its arrivals.
+/// How long an address without connections is remembered, to enforce its connection rate.
 const REMEMBERED_MILLIS: u64 = 10_000;
-/// Entries from which on those without connections are looked for.
+/// The table size from which unused entries are swept.
 const SWEEP_FROM: usize = 1024;
 
 impl<K: Eq + Hash + Clone> Default for QuotaTable<K> {
@@ -39,27 +38,27 @@ impl<K: Eq + Hash + Clone> Default for QuotaTable<K> {
     }
 }
 
-/// Why one more connection is not let in.
+/// The reason why a quota rejects a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QuotaExceeded {
-    /// Too many are there.
+    /// There are too many concurrent connections.
     Connections,
-    /// Too many come at once.
+    /// Connections arrive too quickly.
     Arrivals,
 }
 
 /// The limits of one address or user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct QuotaLimits {
-    /// Connections at a time.
+    /// The maximum number of concurrent connections.
     pub(crate) connections: usize,
-    /// New connections a second; 0 for any number.
+    /// New connections per second, or 0 for unlimited.
     pub(crate) arrivals: u64,
     pub(crate) rate: RateLimit,
 }
 
 impl QuotaLimits {
-    /// Whether nothing needs counting.
+    /// Whether no limit is set, so that counting is unnecessary.
     pub(crate) fn is_unlimited(&self) -> bool {
         self.connections == usize::MAX && self.arrivals == 0 && self.rate.is_unlimited()
     }
@@ -85,7 +84,8 @@ impl<K: Eq + Hash + Clone> QuotaTable<K> {
         })
     }
 
-    /// Counts a client of `who`. With `replaces` it takes over the place of a connection that is still counted.
+    /// Counts an accepted connection of `who`. With `replaces`, it takes over another connection and may exceed the
+    /// limit.
     pub(crate) fn enter(
         self: &Arc<Self>,
         who: K,
@@ -145,7 +145,7 @@ impl Entry {
         Ok(())
     }
 
-    /// A reload may have changed the bounds since the entry was made.
+    /// Updates the entry's limits, which a reload may have changed.
     fn apply_limits(&mut self, bounds: &QuotaLimits) {
         if self.bounds.arrivals != bounds.arrivals {
             self.arrivals = bucket(bounds.arrivals, 1);
@@ -157,12 +157,12 @@ impl Entry {
     }
 }
 
-/// A token bucket that holds 1/`part` of a second's rate; 0 for no limit.
+/// A token bucket with a capacity of `rate / part`, or `None` if `rate` is 0 (unlimited).
 fn bucket(rate: u64, part: u64) -> Option<Bucket> {
     (rate > 0).then(|| Bucket::new(rate, rate / part))
 }
 
-/// One connection's share of an address or user, until it is dropped.
+/// Counts one connection against an address or user until it is dropped.
 pub(crate) struct QuotaGuard<K: Eq + Hash + Clone> {
     people: Arc<QuotaTable<K>>,
     who: K,
@@ -171,8 +171,8 @@ pub(crate) struct QuotaGuard<K: Eq + Hash + Clone> {
 }
 
 impl<K: Eq + Hash + Clone> QuotaGuard<K> {
-    /// Counts a half-open connection as a client. With `replaces` it takes over the place of a connection that is still
-    /// counted.
+    /// Turns a half-open connection into an accepted one. With `replaces`, it takes over another connection and may
+    /// exceed the limit.
     pub(crate) fn connect(&mut self, replaces: bool) -> Result<(), QuotaExceeded> {
         let mut people = self.people.0.lock();
         let Some(entry) = people.get_mut(&self.who) else { return Ok(()) };
@@ -182,7 +182,7 @@ impl<K: Eq + Hash + Clone> QuotaGuard<K> {
         Ok(())
     }
 
-    /// A reload may have changed how much may be published.
+    /// Updates the publish rate limit after a reload.
     pub(crate) fn set_rate(&self, rate: RateLimit) {
         if let Some(entry) = self.people.0.lock().get_mut(&self.who) {
             entry.apply_limits(&QuotaLimits { rate, ..entry.bounds });
@@ -212,15 +212,15 @@ impl Drop for Counted<'_> {
     }
 }
 
-/// A client's part in the quota of its user, if users are counted.
+/// A connection's guard for its user's quota, if there is one.
 pub(crate) type UserQuota = Option<QuotaGuard<Arc<str>>>;
 
-/// How much may be published in a second; 0 for any amount.
+/// A publish rate limit. In each field, 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RateLimit {
-    /// Messages.
+    /// Messages per second.
     pub messages: u64,
-    /// Bytes of their payloads and topics.
+    /// Payload and topic bytes per second.
     pub bytes: u64,
 }
 
@@ -238,12 +238,12 @@ pub struct Rates {
 }
 
 impl Rates {
-    /// A second's worth may go at once.
+    /// Creates buckets that allow a burst of one second's traffic.
     pub fn new(limit: RateLimit) -> Self {
         Self::with_burst(limit, 1)
     }
 
-    /// Of which only this part of a second's worth may go at once.
+    /// Creates buckets that allow a burst of one second's traffic divided by `part`.
     pub fn with_burst(limit: RateLimit, part: u64) -> Self {
         Self { messages: bucket(limit.messages, part), bytes: bucket(limit.bytes, part) }
     }
@@ -255,7 +255,7 @@ impl Rates {
     }
 }
 
-/// Limits how much one connection publishes: by its own rate, and its user's.
+/// Applies a connection's own publish rate limit and that of its user.
 pub(crate) struct Throttle {
     own: Rates,
     user: Option<Arc<Mutex<Rates>>>,
@@ -264,20 +264,20 @@ pub(crate) struct Throttle {
 }
 
 impl Throttle {
-    /// `None` if there is no bound.
+    /// Returns `None` if neither rate is limited.
     pub(crate) fn new(own: RateLimit, user: Option<(RateLimit, &Arc<Mutex<Rates>>)>) -> Option<Box<Self>> {
         let user = user.filter(|(limit, _)| !limit.is_unlimited()).map(|(_, rates)| Arc::clone(rates));
         (!own.is_unlimited() || user.is_some())
             .then(|| Box::new(Self { own: Rates::new(own), user, messages: 0, bytes: 0 }))
     }
 
-    /// Notes a message.
+    /// Records a message for the next [`Self::charge`].
     pub(crate) fn note(&mut self, bytes: usize) {
         self.messages += 1;
         self.bytes += bytes as u64;
     }
 
-    /// Charges the noted messages. Returns for how many milliseconds to hold the client back.
+    /// Charges the recorded messages. Returns how many milliseconds to pause the client.
     pub(crate) fn charge(&mut self, now: Tick) -> u64 {
         let (messages, bytes) = (std::mem::take(&mut self.messages), std::mem::take(&mut self.bytes));
         if messages == 0 {

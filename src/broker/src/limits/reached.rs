@@ -1,4 +1,4 @@
-//! Which limit has refused a message or a subscription, by the setting that an operator would change.
+//! Identifies the limit that refused a message or subscription, and the setting that controls it.
 
 use crate::drop_reason::DropReason;
 use crate::stats;
@@ -45,7 +45,7 @@ impl LimitReached {
         }
     }
 
-    /// The limit of a queue in memory: of a shared subscription whose members have no persistent sessions.
+    /// The limit of the in-memory queue of a shared subscription without persistent members.
     pub(crate) fn of_transient_queue(quantity: Quantity) -> Self {
         match quantity {
             Quantity::Messages => Self::TransientQueueMessages,
@@ -53,7 +53,7 @@ impl LimitReached {
         }
     }
 
-    /// Whether one queue is full, and others may have room for the message.
+    /// Whether the limit applies to a single queue, so that other queues may still have room.
     pub(crate) fn is_of_one_queue(self) -> bool {
         matches!(
             self,
@@ -61,7 +61,7 @@ impl LimitReached {
         )
     }
 
-    /// Whether it is a limit of this machine, which another node may be far from.
+    /// Whether the limit concerns this machine's resources, so that another node may have room.
     pub(crate) fn is_of_machine(self) -> bool {
         matches!(self, Self::Memory | Self::Disk)
     }

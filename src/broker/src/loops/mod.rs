@@ -1,9 +1,9 @@
 //! Loop detection: messages that travel in circles between bridged brokers are dropped.
 //!
-//! A message that a bridge will carry away gets a stamp, and a message that a bridge brings is checked for one. The stamp
-//! says when the message was published, so an older value does not replace a newer retained one either. A
-//! *bridge connection* is one of our own bridges, or of another broker's. The latter says so by the bridge flag before
-//! MQTT 5, and by a user property from then on.
+//! A message gets a stamp if a bridge will forward it, and a message that arrives from a bridge is checked for one. The
+//! stamp also records the publication time, so an older value does not replace a newer retained one. A *bridge
+//! connection* belongs to a bridge of this or another broker. Another broker identifies its bridge by the bridge flag
+//! before MQTT 5, and by a user property in MQTT 5.
 
 pub(crate) mod reverse_bridges;
 
@@ -26,68 +26,68 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 pub use nightjar_shard::STAMP_PROPERTY;
 
-/// The user property of CONNACK by which a bridge learns the highest number of the remote's stamps: what it publishes from
-/// then on is newer, even if its clock is behind.
+/// The CONNACK user property that carries the remote's highest stamp number. The bridge's broker stamps later messages
+/// with higher numbers, even if its clock is behind.
 pub const CLOCK_PROPERTY: &str = "nightjar-clock";
 
-/// For how many milliseconds a message is recognized by its content, and how many bridges it may pass, unless one of
-/// our own bridges sets this.
+/// The defaults for how many milliseconds a message is recognized by its content, and how many bridges it may cross.
+/// This broker's own bridges can override them.
 const WINDOW: u64 = 10_000;
 const HOPS: u8 = 8;
 
-/// How often a bridge is logged that brings messages by a second way, in milliseconds.
+/// The minimum time between log lines about duplicates from one bridge, in milliseconds.
 const REPORT_INTERVAL_MS: u64 = 3_600_000;
-/// Bridges whose dropped messages are counted at a time.
+/// The maximum number of bridges with drop counters.
 const MAX_WAYS: usize = 1_024;
-/// The part of a number that tells the processes of a cluster apart.
+/// The bits of a stamp number that distinguish the processes of a cluster.
 const PROCESS_BITS: u64 = 0x3f_f000;
 
-/// What a bridge has brought that had come by another way.
+/// The messages from one bridge that were dropped because they had already arrived by another path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoopDrops {
-    /// How many messages were dropped for it.
+    /// The number of dropped messages.
     pub messages: u64,
-    /// The topic of the last one.
+    /// The topic of the last dropped message.
     pub topic: String,
     reported_at: Option<Tick>,
 }
 
 /// The state of loop detection.
 pub(crate) struct LoopDetection {
-    /// Two of our bridges have the same remote, which is a cycle even if they only receive.
+    /// Whether two of this broker's bridges have the same remote, which forms a cycle even if they only receive.
     has_parallel_bridges: AtomicBool,
     guard: Mutex<LoopGuard>,
     pub(crate) reverse_bridges: ReverseBridges,
-    /// Bridges of our own.
+    /// The number of this broker's own bridges.
     own: AtomicUsize,
-    /// Connections of bridges of others.
+    /// The number of connections from other brokers' bridges.
     incoming: AtomicUsize,
-    /// Milliseconds; 0 for not at all.
+    /// How long content is remembered, in milliseconds. 0 disables the comparison.
     window: AtomicU64,
     hops: AtomicU64,
     /// The number of the last stamp, or a higher one that was seen.
     last_number: AtomicU64,
     process: u64,
-    /// By the client identifier of the bridge.
+    /// The drop counters by the bridge's client ID.
     drops: Mutex<HashMap<ClientId, LoopDrops>>,
-    /// Connected bridges by client identifier, with the numbers of their subscribers.
+    /// The subscriber ID of each connected bridge, by client ID.
     bridge_connections: Mutex<HashMap<ClientId, u64>>,
 }
 
 /// The result of checking a message.
 pub(crate) enum LoopVerdict {
-    /// Pass it on unchanged.
+    /// Deliver the message unchanged.
     Plain,
-    /// Pass it on with these properties.
+    /// Deliver the message with these properties.
     Stamped(Vec<u8>),
-    /// The same, but not as the retained message: that is newer.
+    /// Deliver the message with these properties, but do not retain it, because the retained message is newer.
     Outdated(Vec<u8>),
-    /// It was here before.
+    /// Drop the message, because it has already reached this broker.
     Known,
 }
 
 impl LoopDetection {
-    /// Nothing is remembered yet. `process` is random in a cluster.
+    /// Creates an empty state. `process` is random in a cluster.
     pub(crate) fn new(process: u64) -> Self {
         Self {
             has_parallel_bridges: AtomicBool::new(false),
@@ -128,7 +128,7 @@ impl LoopDetection {
         let mut ids = self.bridge_connections.lock();
         if ids.get(client_id) == Some(&subscriber) {
             ids.remove(client_id);
-            // The connection that is left carries everything again.
+            // The remaining connection of a pair must carry all messages again.
             self.reverse_bridges.forget(client_id);
         }
         if !own {
@@ -152,7 +152,7 @@ impl LoopDetection {
         Stamp { node, number, hops: 0, payload_hash: Stamp::hash_payload(payload), is_timed: true }
     }
 
-    /// What is published from now on is newer than a message with this number.
+    /// Advances the logical clock, so that later stamps are newer than `number`.
     fn observe(&self, number: u64) {
         self.last_number.fetch_max(number, Ordering::Relaxed);
     }
@@ -162,7 +162,7 @@ impl LoopDetection {
         format!("{:x}", self.last_number.load(Ordering::Relaxed).max(Stamp::first_number(now)))
     }
 
-    /// Counts a message that was dropped because it had come by another way than this `client`.
+    /// Counts a message from the bridge `client` that was dropped because it had already arrived by another path.
     fn count_drop(&self, client: &ClientId, topic: &str, now: Tick) {
         let mut drops = self.drops.lock();
         if drops.len() >= MAX_WAYS && !drops.contains_key(client) {
@@ -196,7 +196,7 @@ impl LoopDetection {
         }
         let mut guard = self.guard.lock();
         let known = match stamp {
-            // A repetition is no other message.
+            // A retransmission over the same connection does not indicate a loop.
             _ if is_repeated && guard.has_come_by(content, by) => false,
             Some(stamp) if stamp.is_timed => guard.is_repetition_of_original(content, by, quality, now, window),
             _ => guard.is_repetition(content, (by, stamp.is_some()), quality, now, window),
@@ -226,19 +226,19 @@ impl Handle {
         self.broker.loops.has_parallel_bridges.store(are_parallel, Ordering::Relaxed);
     }
 
-    /// What was dropped of a bridge's messages because they had come by another way.
+    /// The messages from a bridge that were dropped because they had already arrived by another path.
     #[must_use]
     pub fn loop_drops(&self, client_id: &str) -> LoopDrops {
         self.broker.loops.drops.lock().get(client_id).cloned().unwrap_or_default()
     }
 
-    /// Whether there are several bridges, ours and those of others, so that a message may have two ways.
+    /// Whether there are several bridges, counting those of other brokers, so that a message can arrive by two paths.
     #[must_use]
     pub fn has_several_bridges(&self) -> bool {
         self.broker.loops.bridge_count() > 1
     }
 
-    /// A remote has told the highest number of its stamps, by [`CLOCK_PROPERTY`].
+    /// Advances the logical clock to the value of a remote's [`CLOCK_PROPERTY`].
     pub fn observe_clock(&self, told: &str) {
         let (node, now) = (ids::broker_id(&self.broker), self.broker.clock.now());
         let number = u64::from_str_radix(told, 16).unwrap_or_default();
@@ -248,7 +248,7 @@ impl Handle {
         }
     }
 
-    /// A remote took this many milliseconds to answer.
+    /// Records a remote's response time, in milliseconds.
     pub fn record_round_trip(&self, time: u64) {
         self.broker.loops.guard.lock().record_round_trip(time, self.broker.clock.tick());
     }
@@ -268,12 +268,13 @@ fn retained_stamp(broker: &Broker, topic: &str, now: Wall) -> Option<(Option<Sta
     expires.is_none_or(|end| broker.time.now_for(expires, now) < end).then_some((stamp, at))
 }
 
-/// Whether a message has got its stamp at this node.
+/// Whether this broker stamped the message, so that it has crossed no bridge yet.
 pub(crate) fn has_new_stamp(message: &Message) -> bool {
     stamp_of(message).is_some_and(|stamp| stamp.hops == 0)
 }
 
-/// What is published from now on is newer than the value of `topic`, even if that came before the start, by a clock that is ahead.
+/// Advances the logical clock past the retained message of `topic`, which a fast clock may have stamped before this
+/// process started.
 fn observe_retained(broker: &Broker, topic: &str, now: Wall) {
     let stamp = retained_stamp(broker, topic, now).and_then(|(stamp, _)| stamp);
     if let Some(stamp) = stamp.filter(|stamp| stamp.published(now).is_some()) {
@@ -281,19 +282,19 @@ fn observe_retained(broker: &Broker, topic: &str, now: Wall) {
     }
 }
 
-/// When the message was published that is retained on `topic`.
+/// The publication time of the retained message of `topic`.
 fn retained_since(broker: &Broker, topic: &str, now: Wall) -> Option<Published> {
     let (stamp, at) = retained_stamp(broker, topic, now)?;
     published(broker, topic, stamp, at, now)
 }
 
-/// When a message was published that was retained here `at` this time. Without a stamp it is a client's of this broker.
+/// The publication time of a message that was retained at the time `at`. An unstamped message came from a local client.
 pub(crate) fn published(broker: &Broker, topic: &str, stamp: Option<Stamp>, at: Wall, now: Wall) -> Option<Published> {
-    // The payload has no part in the time.
+    // The payload does not affect the time.
     stamp.unwrap_or_else(|| Stamp::of_retained(ids::broker_id(broker), at, topic, &[])).published(now)
 }
 
-/// A message that was retained `at` this time, for a bridge, which tells the other broker how old it is.
+/// Stamps a message that was retained at the time `at`, so that a bridge can tell the remote its age.
 pub(crate) fn retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: Wall) -> Arc<Message> {
     if stamp_of(message).is_some() || is_reserved_topic(message.topic()) {
         return Arc::clone(message);
@@ -302,7 +303,7 @@ pub(crate) fn retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: W
     with_stamp(message, &stamp)
 }
 
-/// A message from inside (a will, an operator's), stamped if bridges may carry it away.
+/// Stamps an internal message, such as a will or an operator's message, if bridges may forward it.
 pub(crate) fn stamped(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
     // Sinks take their times from stamps until all nodes record arrival times.
     let is_for_sink = || !broker.cluster.knows_dead_letters() && !broker.expected_bridges.is_empty();
@@ -326,31 +327,32 @@ pub(crate) fn with_stamp(message: &Message, stamp: &Stamp) -> Arc<Message> {
     Arc::new(stamped)
 }
 
-/// The user property by which Nightjars know each other's bridges: CONNECT and CONNACK carry the node's id.
+/// The user property by which Nightjar brokers recognize each other's bridges. In CONNECT and CONNACK, it carries the
+/// broker ID.
 pub const BRIDGE_PROPERTY: &str = "nightjar-bridge";
 
-/// Whether a client says that it is a bridge of another Nightjar.
+/// Whether the client identifies itself as a bridge of another Nightjar broker.
 pub(crate) fn is_nightjar(connect: &Connect) -> bool {
     connect.properties.user_properties.iter().any(|(name, _)| name == BRIDGE_PROPERTY)
 }
 
-/// The connection that a message has come by.
+/// The connection on which a message arrived.
 pub(crate) struct Sender<'a> {
     pub(crate) subscriber: &'a Subscriber,
     pub(crate) is_bridge_connection: bool,
-    /// When it has connected.
+    /// When the connection was established.
     pub(crate) since: Wall,
     /// When the message was read.
     pub(crate) now: Wall,
 }
 
-/// Checks a message that a bridge brought, that a bridge will carry away, or that has a stamp. It may clear the
+/// Checks a message that arrived from a bridge, that a bridge will forward, or that has a stamp. It may clear the
 /// retain flag of a repeated value.
 pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef<'_>, route: &Route) -> LoopVerdict {
     let (loops, now) = (&broker.loops, broker.clock.tick());
     let (topic, content) = (&*route.topic, (&*route.topic, publish.payload));
     let by = if from.is_bridge_connection { PublisherKind::Bridge(from.subscriber.id) } else { PublisherKind::Client };
-    // Only a bridge is believed, and only for the message that it was put on.
+    // A stamp is trusted only if it comes from a bridge and matches the payload.
     let carried = if from.is_bridge_connection { publish.properties.user(STAMP_PROPERTY) } else { None };
     let stamp = carried.and_then(|text| text.parse::<Stamp>().ok());
     let stamp = stamp.filter(|stamp| stamp.payload_hash == Stamp::hash_payload(publish.payload));
@@ -360,7 +362,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
     }
     let known = match &stamp {
         Some(stamp) => {
-            // A message of this node's own has come back.
+            // A stamp with this broker's ID means that the message has looped back.
             stamp.node == ids::broker_id(broker) || u64::from(stamp.hops) >= loops.hops.load(Ordering::Relaxed) || {
                 let way = Way { bridge: from.subscriber.id, connection: from.since.0 };
                 loops.guard.lock().is_duplicate(stamp, topic, way, quality)
@@ -390,7 +392,8 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
     let stamp = match stamp {
         Some(stamp) => Stamp { hops: stamp.hops.saturating_add(1), ..stamp },
         None if route.has_bridge_receiver || (publish.retain && from.is_bridge_connection) => {
-            // When a message of a remote was published is not known: it may have waited there.
+            // The publication time of an unstamped message from a remote is unknown, because it may have been queued
+            // there.
             let is_timed = !from.is_bridge_connection;
             if is_timed && publish.retain && !loops.guard.lock().knows_value(topic) {
                 observe_retained(broker, topic, from.now);
@@ -406,7 +409,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
     if !publish.retain {
         return LoopVerdict::Stamped(properties);
     }
-    // What a client publishes here is the newest value.
+    // A message from a local client is always the newest value.
     let stored = if carried.is_some() { retained_since(broker, topic, from.now) } else { None };
     let is_outdated = loops.guard.lock().is_outdated(topic, published, stored);
     if is_outdated && carried.is_some() { LoopVerdict::Outdated(properties) } else { LoopVerdict::Stamped(properties) }

@@ -1,8 +1,9 @@
-//! Two bridge connections to one broker: a bridge of ours to it, and one of its own to us. One of them carries what both could.
+//! Handles two brokers that each have a bridge to the other. A message that matches both bridges should use only one.
 //!
-//! But theirs may rename topics, which nothing here shows: then the two carry different messages. So at first a message is routed
-//! to both, and our bridge holds its copy back. If the other copy returns under the same topic, that filter of theirs renames
-//! nothing, and one way is enough from then on. If it does not return, both carry.
+//! However, the remote's bridge may rewrite topics, which this broker cannot see, and then the two carry different
+//! messages. So a message is first routed to both, and our bridge holds its copy back. If the other copy returns under
+//! the same topic, the remote's filter preserves topics, and one bridge suffices from then on. Otherwise, both bridges
+//! forward such messages.
 
 use crate::Handle;
 use crate::outbound::subscriber::Subscriber;
@@ -17,45 +18,45 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Messages that are followed at a time. Beyond it they are forgotten, and carried by both.
+/// The maximum number of tracked messages. At the limit, all are forgotten, and both bridges forward them.
 const MAX_FOLLOWED: usize = 16_384;
 
-/// What the remote's own bridge does with a message that ours is about to send.
+/// Whether the remote's own bridge also carries a message that our bridge is about to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OtherWay {
-    /// It does not carry it, or not as well, or under another topic.
+    /// The remote's bridge does not carry the message, or uses a lower QoS or another topic.
     None,
-    /// It has carried it, and the remote has not yet shown under which topic.
+    /// The remote's bridge has carried the message, but the resulting topic is not known yet.
     Unknown,
-    /// It has brought it to the remote under the same topic.
+    /// The remote's bridge has delivered the message under the same topic.
     Same,
 }
 
 /// The messages with one topic and payload that were routed to both bridges.
 #[derive(Debug)]
 struct Followed {
-    /// The filter of their bridge that has matched.
+    /// The matching filter of the remote's bridge.
     filter: Arc<str>,
     at: Tick,
-    /// How many of them our bridge has still to deal with.
+    /// The number of copies that our bridge has yet to send or skip.
     held: u32,
 }
 
 #[derive(Debug)]
 struct Pair {
-    /// Client identifier here and subscriber of our bridge, and of theirs.
+    /// The local client ID and subscriber ID of our bridge, and of the remote's.
     ours: (ClientId, u64),
     theirs: (ClientId, u64),
-    /// For the filters of theirs of which that is known: whether topics stay as they are.
+    /// Whether each filter of the remote's bridge preserves topics, where that is known.
     keeps_topics: HashMap<Arc<str>, bool>,
     followed: HashMap<u64, Followed>,
 }
 
-/// The pairs that are connected.
+/// The connected pairs of opposite bridges.
 #[derive(Debug, Default)]
 pub(crate) struct ReverseBridges {
     pairs: Mutex<Vec<Pair>>,
-    /// How many there are, to be asked without a lock.
+    /// The number of pairs, readable without the lock.
     count: AtomicUsize,
 }
 
@@ -80,13 +81,13 @@ impl ReverseBridges {
         changed
     }
 
-    /// A bridge has disconnected.
+    /// Removes the pairs of a bridge that has disconnected.
     pub(super) fn forget(&self, client_id: &ClientId) {
         self.change(|pairs| pairs.retain(|pair| pair.ours.0 != *client_id && pair.theirs.0 != *client_id));
     }
 
-    /// Of two ways to one topic of the remote, leaves that with the higher QoS, or ours. A message does not go back by the other
-    /// one.
+    /// If both bridges of a pair lead to the same remote topic, keeps the one with the higher QoS, or ours on a tie. A
+    /// message that arrived over one bridge never returns over the other.
     pub(crate) fn keep_one_way(&self, plan: &mut Recipients<Arc<Subscriber>>, name: &str, publisher: u64) {
         if self.is_empty() {
             return;
@@ -104,7 +105,7 @@ impl ReverseBridges {
         }
     }
 
-    /// Follows a message if it is routed to both bridges of a pair.
+    /// Tracks a message if it is routed to both bridges of a pair.
     #[inline]
     pub(super) fn record_routed(&self, route: &Route, publish: &PublishRef<'_>, now: Tick) {
         if self.is_empty() {
@@ -122,12 +123,12 @@ impl ReverseBridges {
             }
             let new = Followed { filter, at: now, held: 0 };
             let followed = pair.followed.entry(hash((&route.topic, publish.payload))).or_insert(new);
-            // A copy of QoS 0 is no reason to leave out a better one.
+            // A QoS 0 copy on their bridge cannot replace an acknowledged copy on ours.
             followed.held += u32::from(theirs.qos >= publish.qos.min(ours.qos).min(QoS::AtLeastOnce));
         }
     }
 
-    /// A bridge has brought this message. Returns whether routes change by that.
+    /// Records a message that arrived from a bridge. Returns whether routes must be recomputed.
     #[inline]
     pub(super) fn record_arrival(&self, subscriber: u64, content: (&str, &[u8])) -> bool {
         if self.is_empty() {
@@ -160,7 +161,7 @@ impl ReverseBridges {
             if now.since(followed.at) < patience {
                 return OtherWay::Unknown;
             }
-            // It is followed on: the remote may only be slow.
+            // Keep tracking the message, because the remote may only be slow.
             pair.keeps_topics.insert(Arc::clone(&followed.filter), false);
         }
         followed.held -= 1;
@@ -175,13 +176,13 @@ impl ReverseBridges {
 }
 
 impl Handle {
-    /// Records what the remote of our bridge `ours`, at `address`, says: whether a bridge of its own is connected here,
-    /// as `theirs`. That is trusted only for a connection from its own address.
+    /// Records whether the remote of our bridge `ours` reports its own bridge as connected here with the client ID
+    /// `theirs`. The report is trusted only if that connection comes from the remote's `address`.
     pub fn record_reverse_bridge(&self, ours: &str, theirs: &str, is_connected: bool, address: Option<IpAddr>) {
         let loops = &self.broker.loops;
         let client = self.broker.registry.find(theirs).filter(|client| !client.info.ingress.listener.settings().bridge);
         let same = client.is_some_and(|client| address.is_some() && client.info.ingress.client_address.ip() == address);
-        // Held to the end, so that neither disconnects unnoticed.
+        // Hold the lock during the change, so that neither bridge disconnects unnoticed.
         let connections = loops.bridge_connections.lock();
         let connected = |client_id: &str| Some((ClientId::from(client_id), *connections.get(client_id)?));
         let is_this = |pair: &Pair| (&*pair.ours.0, &*pair.theirs.0) == (ours, theirs);
@@ -209,14 +210,15 @@ impl Handle {
         }
     }
 
-    /// Whether the remote of our bridge `ours` has a bridge to here.
+    /// Whether the remote of our bridge `ours` has a bridge to this broker.
     #[must_use]
     pub fn has_reverse_bridge(&self, ours: &str) -> bool {
         self.broker.loops.reverse_bridges.pairs.lock().iter().any(|pair| &*pair.ours.0 == ours)
     }
 
-    /// What has become of a message with this topic and payload that our bridge `ours` is about to send. `patience`: how many
-    /// milliseconds the other copy may take to return, if the bridge's rules bring it back at all.
+    /// Whether the remote's bridge also carries the message with this topic and payload, which our bridge `ours` is
+    /// about to send. `patience` is how many milliseconds to wait for the other copy to return, or `None` if the
+    /// bridge's rules never bring it back.
     #[must_use]
     pub fn other_way(&self, ours: &str, content: (&str, &[u8]), patience: Option<u64>) -> OtherWay {
         self.broker.loops.reverse_bridges.other_way(ours, content, patience, self.broker.clock.tick())

@@ -44,7 +44,7 @@ pub struct PrefixNotice {
     pub meaning: &'static str,
     /// The alternative, as a sentence.
     pub advice: &'static str,
-    /// Who has used it.
+    /// The client that used the prefix.
     pub notice: Notice,
 }
 

@@ -10,7 +10,7 @@ use nightjar_policy::overlaps;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ForeignPrefix {
     pub(crate) name: &'static str,
-    /// What it does at its origin.
+    /// What the prefix means in the other broker.
     pub(crate) meaning: &'static str,
     pub(crate) advice: &'static str,
 }

@@ -1,4 +1,4 @@
-//! How messages for a bridge of our own differ from those for other subscribers: in its queue, and when they are retained.
+//! Special rules for this broker's own bridges: their queues, and their replays of retained messages.
 
 use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{ClientId, Wall};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// How the queue of a bridge differs from others.
+/// The options and counters of a bridge's queue.
 #[derive(Debug, Default)]
 pub(crate) struct BridgeQueuePolicy {
     /// Milliseconds after which a queued message is dropped; 0 for never.
@@ -20,7 +20,7 @@ pub(crate) struct BridgeQueuePolicy {
     /// Whether QoS 0 messages are queued.
     qos0: AtomicBool,
     is_sink: AtomicBool,
-    /// Messages that were dropped because it was full.
+    /// The number of messages that were dropped because the queue was full.
     overflowed: AtomicU64,
     /// The QoS 0 messages that were dropped for the disconnected bridge, and that its session does not count yet.
     pub(crate) missed_qos0: AtomicU64,
@@ -38,7 +38,7 @@ impl BridgeQueuePolicy {
         self.is_sink.load(Ordering::Relaxed)
     }
 
-    /// When a message that is queued at `now` is too old.
+    /// When a message queued at `now` reaches the age limit, if there is one.
     pub(crate) fn too_old(&self, now: Wall) -> Option<Wall> {
         let age = self.max_age.load(Ordering::Relaxed);
         (age > 0).then(|| Wall(now.0.saturating_add(age)))
@@ -53,14 +53,14 @@ impl BridgeQueuePolicy {
     }
 }
 
-/// The subscription identifier with which a bridge of our own gets a message that was retained before, and the one if several
-/// of its filters bring it. Its other messages have none.
+/// The subscription identifier that marks a replayed retained message for one of this broker's bridges. Live messages
+/// have none.
 pub const REPLAYED_IDENTIFIER: u32 = 1;
 
-/// See [`REPLAYED_IDENTIFIER`].
+/// Replaces [`REPLAYED_IDENTIFIER`] if several of the bridge's filters match the message.
 pub const OVERLAPPING_IDENTIFIER: u32 = 2;
 
-/// The filters that overlap the one whose retained messages a bridge of our own gets, with their QoS. `None` for other clients.
+/// A bridge's filters that overlap the replayed filter, with their QoS. `None` for other clients.
 #[derive(Debug, Default)]
 pub(crate) struct OverlappingRules(Option<Vec<(Arc<str>, QoS)>>);
 
@@ -75,7 +75,7 @@ impl OverlappingRules {
 }
 
 impl Subscriber {
-    /// What overlaps `filter`, if this is a bridge of our own.
+    /// The other filters that overlap `filter`, if this is one of this broker's bridges.
     pub(crate) fn overlapping_rules(&self, filter: &str) -> OverlappingRules {
         if !is_bridge(&self.client_id) {
             return OverlappingRules::default();

@@ -25,14 +25,14 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use tokio::sync::Semaphore;
 
-/// The connection was closed: the task must check why.
+/// Signal: the connection must close, and the task must check why.
 const CLOSED: u8 = 1;
-/// The socket is full: the task must wait until it takes bytes again.
+/// Signal: the socket is full, and the task must wait until it is writable.
 const BLOCKED: u8 = 2;
-/// A deadline may have passed.
+/// Signal: a deadline may have passed.
 const TIMER: u8 = 4;
 
-/// Writes in one flush before the rest is left to the next pass.
+/// The maximum number of writes in one flush. Remaining bytes wait for the next pass.
 const WRITES_PER_FLUSH: usize = 3;
 
 /// A connected client as other threads see it.
@@ -40,19 +40,19 @@ const WRITES_PER_FLUSH: usize = 3;
 /// Any thread may deliver to it: lock its [`SendState`], append to the outbox, and [`schedule`](Self::schedule) it. The
 /// thread writes what it scheduled at the end of its pass. The handle may outlive the connection's task.
 pub(crate) struct ClientHandle {
-    /// The subscriber's number in the router, unique in this process.
+    /// The subscriber's ID in the router, unique in this process.
     pub(crate) id: u64,
     pub(crate) client_id: ClientId,
     pub(crate) version: Version,
     pub(crate) info: ConnectionInfo,
     pub(crate) stream: Socket,
-    /// The thread that the connection lives on.
+    /// The event loop that runs the connection's task.
     pub(crate) event_loop: Arc<EventLoop>,
     pub(crate) backlog_reader: Arc<BacklogReader>,
     pub(crate) subscriber: Weak<Subscriber>,
     state: Mutex<SendState>,
     pub(crate) activity: Activity,
-    /// Bytes written on this connection, from 0 again after the largest number.
+    /// The bytes written on this connection. The counter wraps around.
     written: AtomicU32,
     signals: AtomicU8,
     waker: Mutex<Option<Waker>>,
@@ -65,22 +65,22 @@ pub(crate) struct ConnectionInfo {
     pub(crate) tls: Option<Box<TlsInfo>>,
     /// The authenticated user, and the method.
     pub(crate) identity: Arc<Identity>,
-    /// The prefix of all its topics.
+    /// The prefix of all the client's topics.
     pub(crate) mount_point: Option<Arc<str>>,
     /// The keep alive in force, in seconds.
     pub(crate) keep_alive: u16,
     pub(crate) clean_start: bool,
-    /// Whether there was a session to go on with.
+    /// The Session Present flag of the CONNACK.
     pub(crate) present: bool,
     /// The session expiry interval granted at CONNECT, in seconds.
     pub(crate) expiry: u32,
-    /// The number under which the session is attached; 0 where there is nothing durable.
+    /// The epoch under which the session is attached, or 0 if nothing is stored for it.
     pub(crate) epoch: u64,
     pub(crate) since: Wall,
 }
 
 impl ConnectionInfo {
-    /// When the client has no proof of its identity any more: its credentials expire then, or its certificate.
+    /// When the client's credentials or its certificate expire, whichever is first.
     pub(crate) fn proof_ends(&self, credentials: Option<Wall>) -> Option<Wall> {
         self.tls.as_ref().and_then(|tls| tls.expires()).into_iter().chain(credentials).min()
     }
@@ -91,25 +91,25 @@ impl ConnectionInfo {
 pub(crate) enum CloseReason {
     /// Another connection uses the client identifier [MQTT-3.1.4-3].
     TakenOver,
-    /// The broker stops.
+    /// The broker is shutting down.
     ShuttingDown,
-    /// The receiver's queue overflowed and its policy says so.
+    /// The client's queue overflowed, and its policy is to disconnect.
     QueueFull,
-    /// More waits to be sent to it than one connection may hold.
+    /// The outbox exceeds `outbox_max`.
     TooSlow,
-    /// All connections together hold more memory than they may, and this one holds most.
+    /// The buffers of all connections exceed their memory budget, and this connection uses the most.
     MemoryShort,
     /// The client's Maximum Packet Size is too small for a packet that it must get.
     TooSmall,
     /// Queued or retained messages for the client cannot be read from the store.
     StoreFailed,
-    /// Its credentials do not stand any more.
+    /// The client's credentials are no longer valid.
     Revoked,
-    /// Its credentials have expired.
+    /// The client's credentials have expired.
     Expired,
-    /// An operator has disconnected it.
+    /// An operator has disconnected the client.
     Kicked,
-    /// Its user, or a role or group of the user, has changed.
+    /// The client's user, or one of that user's roles or groups, has changed.
     RightsChanged,
     /// This node cannot acknowledge for a while: the client should use another one.
     CutOff,
@@ -164,13 +164,13 @@ impl ClientHandle {
         }
     }
 
-    /// The sending state. Never held over a system call or an `await`.
+    /// Locks the send state. Never hold the lock across a system call or an `await`.
     #[inline]
     pub(crate) fn lock(&self) -> MutexGuard<'_, SendState> {
         self.state.lock()
     }
 
-    /// Bytes written on this connection, from 0 again after the largest number.
+    /// The bytes written on this connection. The counter wraps around.
     pub(crate) fn written(&self) -> u32 {
         self.written.load(Ordering::Relaxed)
     }
@@ -184,11 +184,11 @@ impl ClientHandle {
         }
     }
 
-    /// Frees the place in the window of a message that was not published. Another message may have waited for it.
+    /// Releases the window slot that was reserved for a shared message. Another message may be waiting for it.
     pub(crate) fn cancel_shared(self: &Arc<Self>, packet_id: u16) {
         let mut state = self.lock();
         state.out.cancel_shared(packet_id);
-        // Its size is not known here. Too little costs no more than a burst.
+        // The message's size is unknown here, so reset the total. Underestimating it only allows one burst.
         state.expect_less(usize::MAX);
         self.schedule(&mut state);
     }
@@ -205,7 +205,7 @@ impl ClientHandle {
         self.close(CloseReason::CutOff);
     }
 
-    /// Whether messages for it have to arrive: its session is persistent, or it has subscribed with a QoS above 0.
+    /// Whether the client expects reliable delivery: its session is persistent, or it has a subscription above QoS 0.
     pub(crate) fn is_owed_messages(&self) -> bool {
         let is_owed = |of: Arc<Subscriber>| {
             of.session.is_some() || of.filters().values().any(|options| options.qos > QoS::AtMostOnce)
@@ -230,7 +230,7 @@ impl ClientHandle {
         }
     }
 
-    /// The reasons why the connection's task was woken. Leaves its waker behind. Called by that task alone.
+    /// Takes the pending signals and registers the waker. Only the connection's task calls this.
     pub(crate) fn poll_signals(&self, context: &Context<'_>) -> Signals {
         {
             let mut waker = self.waker.lock();
@@ -241,7 +241,7 @@ impl ClientHandle {
         Signals(self.signals.fetch_and(BLOCKED, Ordering::AcqRel))
     }
 
-    /// Waits until a full socket takes bytes, and writes the outbox. Called by the connection's task alone.
+    /// Waits until a full socket is writable, then flushes the outbox. Only the connection's task calls this.
     pub(crate) fn poll_unblock(self: &Arc<Self>, context: &mut Context<'_>) -> Poll<()> {
         loop {
             match self.stream.poll_write_ready(context) {
@@ -253,7 +253,7 @@ impl ClientHandle {
                         state.socket = SocketState::Broken;
                         return Poll::Ready(());
                     }
-                    // The signal may have come late: then another thread may be writing already.
+                    // The signal may be stale, in which case another thread may already be writing.
                     if state.socket == SocketState::Blocked {
                         state.socket = SocketState::Ready;
                     }
@@ -267,9 +267,9 @@ impl ClientHandle {
         }
     }
 
-    /// Writes to a socket that was full as much as it takes by now. Returns how many bytes it has taken in all; `None`
-    /// if nothing waits for it. The system reports a socket as writable only when much of its buffer is free, which
-    /// takes a slow reader a while.
+    /// Retries writing to a full socket. Returns the total bytes written on the connection, or `None` if nothing is
+    /// pending. The system reports a socket as writable only when much of its buffer is free, which takes long for a
+    /// slow reader.
     pub(crate) fn write_blocked(&self) -> Option<u32> {
         let mut state = self.state.lock();
         if state.socket != SocketState::Blocked || self.event_loop.closed_gate().is_some() {
@@ -279,7 +279,7 @@ impl ClientHandle {
         state.socket = SocketState::Retrying;
         drop(state);
         let before = batch.len();
-        // An error shows itself at the next write.
+        // The next regular write reports any error.
         while let Ok(count @ 1..) = self.stream.try_write_unannounced(&batch.slices()) {
             batch.advance(count);
         }
@@ -291,12 +291,12 @@ impl ClientHandle {
         state.socket.set(SocketState::Blocked);
         let later = std::mem::replace(&mut state.outbox, batch);
         state.outbox.append(later);
-        // Whatever is still on its way, the broker waits for nothing if all is written.
+        // Once everything is written, the write timeout does not apply, even if the kernel still buffers bytes.
         (!state.outbox.is_empty() || self.stream.holds_back())
             .then(|| self.stream.written_by_layers().unwrap_or(self.written.load(Ordering::Relaxed)))
     }
 
-    /// Writes the outbox, as far as the socket takes it.
+    /// Writes as much of the outbox as the socket accepts.
     pub(crate) fn flush(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.scheduled = false;
@@ -307,7 +307,7 @@ impl ClientHandle {
             return;
         }
         for _ in 0..WRITES_PER_FLUSH {
-            // Bytes that a layer holds back go first, if nothing else waits.
+            // A transport layer may have buffered bytes to flush even if the outbox is empty.
             if state.outbox.is_empty() && !self.stream.holds_back() {
                 break;
             }
@@ -375,7 +375,7 @@ impl ClientHandle {
         self.stream.try_read(buffer)
     }
 
-    /// The connection has ended, and its task has cleaned up.
+    /// Records that the connection's task has finished its cleanup, and wakes the tasks that wait for it.
     pub(crate) fn set_closed(&self) {
         let mut state = self.lock();
         state.is_gone = true;
@@ -398,11 +398,11 @@ impl ClientHandle {
             }
             Arc::clone(state.gone_signal.get_or_insert_with(|| Arc::new(Semaphore::new(0))))
         };
-        // Its error says that it is closed.
+        // An error means that the semaphore was closed, which is the signal.
         let _ = signal.acquire().await;
     }
 
-    /// The client as a trace tells of it.
+    /// The client's details for trace events.
     pub(crate) fn traced(&self) -> trace::Client<'_> {
         trace::Client { client_id: &self.client_id, identity: &self.info.identity, ingress: &self.info.ingress }
     }

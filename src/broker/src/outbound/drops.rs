@@ -7,30 +7,30 @@ use nightjar_base::Wall;
 use nightjar_platform::clock;
 use std::collections::VecDeque;
 
-/// Runs of drops that are remembered of one connection.
+/// The number of runs that are remembered per connection.
 const REMEMBERED: usize = 8;
 
-/// Drops in a row on one topic for one reason.
+/// Consecutive drops with the same topic and reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DropRun {
-    /// When it began.
+    /// The time of the first drop.
     pub(crate) since: Wall,
-    /// Empty where it is not known any more.
+    /// Empty if the topic is unknown.
     pub(crate) topic: String,
     pub(crate) reason: DropReason,
     pub(crate) count: u64,
-    /// Those of them that are not among the [incidents](crate::incidents) yet.
+    /// The drops that are not yet reported to [incidents](crate::incidents).
     pub(crate) new: Option<Streak>,
 }
 
-/// The last runs of one connection; nothing is held until something was dropped.
+/// The recent runs of one connection. Nothing is allocated until the first drop.
 #[derive(Debug, Default)]
 pub(crate) struct Drops(Option<Box<Runs>>);
 
 #[derive(Debug, Default)]
 struct Runs {
     last: VecDeque<DropRun>,
-    /// What was new of older runs: one for each reason, without a topic.
+    /// The unreported drops of evicted runs: one run per reason, without a topic.
     older: Vec<DropRun>,
 }
 
@@ -44,8 +44,8 @@ impl DropRun {
 }
 
 impl Drops {
-    /// Counts and remembers one. A client that is slow loses many in a row: they cost a comparison each, and no lock that
-    /// others need.
+    /// Counts and records one drop. A slow client loses many messages in a row, so each costs only a comparison and
+    /// takes no shared lock.
     pub(crate) fn note(&mut self, reason: DropReason, topic: &[u8]) {
         stats::dropped(reason);
         let (runs, now) = (self.0.get_or_insert_default(), clock::wall());
@@ -56,7 +56,7 @@ impl Drops {
         }
         let Some(run) = runs.last.back_mut() else { return };
         run.count += 1;
-        // Only a queue in the store drops without a topic, and that is an incident where it is applied.
+        // Only stored queues drop messages without a topic, and those drops are reported when they are applied.
         if !topic.is_empty() {
             run.add_new(Streak::new(1, now));
         }
@@ -73,7 +73,7 @@ impl Drops {
         self.0.as_ref().map(|runs| runs.last.iter().cloned().collect()).unwrap_or_default()
     }
 
-    /// The runs with something new, which is then new no more.
+    /// Returns the runs with unreported drops, and marks them as reported.
     pub(crate) fn take_new(&mut self) -> Vec<DropRun> {
         let Some(runs) = &mut self.0 else { return Vec::new() };
         let mut found = std::mem::take(&mut runs.older);
@@ -86,7 +86,7 @@ impl Drops {
 }
 
 impl Runs {
-    /// Forgets the oldest run if there are enough. Returns memory for the topic of the next.
+    /// Evicts the oldest run if the list is full. Returns its topic buffer for reuse.
     fn make_room(&mut self) -> String {
         let is_full = self.last.len() >= REMEMBERED;
         let Some(mut oldest) = self.last.pop_front_if(|_| is_full) else { return String::new() };

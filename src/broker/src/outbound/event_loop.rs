@@ -1,4 +1,4 @@
-//! What the connections of one event-loop thread share.
+//! The state that the connections of one event-loop thread share.
 
 use crate::outbound::flush::FlushInbox;
 use crate::outbound::timers::Timers;

@@ -1,8 +1,8 @@
 //! Batches socket writes. A delivery only appends to the client's outbox and schedules the client here.
 //!
-//! At the end of each event-loop pass, the thread writes every scheduled outbox with one system call per client,
-//! whichever thread the client lives on. If very many were scheduled in one pass, those of other threads are
-//! transferred to these.
+//! At the end of each event-loop pass, the thread writes every scheduled outbox with one system call per client, even
+//! for clients of other threads. If one pass schedules very many clients, each is transferred to its own thread
+//! instead.
 
 use crate::outbound::client::ClientHandle;
 use crate::outbound::event_loop::EventLoop;
@@ -12,13 +12,13 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-/// From this many scheduled clients on, those of other threads are transferred.
+/// Above this number of scheduled clients, the clients of other threads are transferred.
 const TRANSFER_FROM: usize = 32;
-/// Buffers that are pooled, and the largest one.
+/// The maximum number of pooled buffers, and the maximum capacity of each.
 const POOL_SIZE: usize = 64;
 const POOL_BUFFER: usize = 64 * 1024;
 
-/// Where other threads leave clients for this thread to write to.
+/// The clients that other threads have transferred to this thread for flushing.
 #[derive(Default)]
 pub(crate) struct FlushInbox {
     handed_over: Mutex<Vec<Arc<ClientHandle>>>,
@@ -78,11 +78,10 @@ pub(super) fn schedule_flush(client: &Arc<ClientHandle>) {
     });
 }
 
-/// Writes to the clients that this thread has scheduled. Threads without an event loop call it after each piece of
-/// work.
+/// Flushes the clients that this thread has scheduled. Threads without an event loop call it after each unit of work.
 ///
-/// Each client is written to once, so one that is filled as fast as it is written to does not block the thread. It is
-/// scheduled again meanwhile, and written to in the next pass, or by its own thread if this one has no event loop.
+/// Each client is flushed once, so an outbox that refills continuously cannot block the thread. Such a client is
+/// scheduled again and flushed in the next pass, or by its own thread if this one has no event loop.
 pub fn flush() {
     let mut scheduled = QUEUE.with(|queue| std::mem::take(&mut queue.borrow_mut().scheduled));
     if scheduled.len() > TRANSFER_FROM {
@@ -105,7 +104,7 @@ pub fn flush() {
     }
 }
 
-/// Transfers the clients of other threads to these. Returns this thread's own.
+/// Transfers each client to the thread that owns it. Returns the clients of this thread.
 fn transfer_to_owners(scheduled: Vec<Arc<ClientHandle>>) -> Vec<Arc<ClientHandle>> {
     let own = QUEUE.with(|queue| queue.borrow().event_loop.clone());
     let is_own = |client: &Arc<ClientHandle>| own.as_ref().is_some_and(|own| Arc::ptr_eq(own, &client.event_loop));
@@ -119,8 +118,8 @@ fn transfer_to_owners(scheduled: Vec<Arc<ClientHandle>>) -> Vec<Arc<ClientHandle
     mine
 }
 
-/// The task that ends each pass of an event loop. The first scheduled client wakes it. It then stands behind the tasks
-/// that are ready, so it runs after all of them.
+/// The task that ends each event-loop pass. Scheduling the first client wakes it, so it runs after all tasks that are
+/// already ready.
 pub(crate) async fn flusher(event_loop: Arc<EventLoop>) {
     QUEUE.with(|queue| queue.borrow_mut().event_loop = Some(Arc::clone(&event_loop)));
     let inbox = &event_loop.inbox;

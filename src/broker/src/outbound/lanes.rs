@@ -1,4 +1,4 @@
-//! The queues of the backlog reader, one for each [`Lane`]: whoever finds a client or a group behind asks for it here.
+//! The work queues of the backlog reader, one for each [`Lane`]. Clients and groups with a backlog are queued here.
 
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::LocalGroup;
@@ -13,19 +13,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long a step is held back while the store is behind, at a time and in all: the client may be the one to make room on a
-/// full disk, by reading its queue.
+/// The length and maximum number of pauses before a step while the store is congested. The wait is bounded, because
+/// reading this client's queue may be the only way to free a full disk.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 const CONGESTION_PAUSES: u32 = 1000;
 
-/// What a step may wait for. Each begins in the first lane, and moves on when it would have to wait there.
+/// Classifies a step by what it may block on. Each step starts in the first lane, and moves on if it would block there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// For nothing.
+    /// Never blocks.
     Memory,
-    /// For reads of the disk.
+    /// May block on disk reads.
     Disk,
-    /// Also for the store while that is behind, as a publisher does: the step adds much to it.
+    /// May also wait for a congested store, like a publisher, because the step writes a lot.
     Store,
 }
 
@@ -41,17 +41,17 @@ impl Lane {
     }
 }
 
-/// A client or a group that waits for the backlog reader; each is queued at most once.
+/// A task for the backlog reader. Each client or group is queued at most once.
 pub(crate) enum Waiting {
     Client(Arc<ClientHandle>),
     Group(Arc<LocalGroup>),
-    /// Messages came back to the group.
+    /// A group to which messages were returned.
     Returned(Arc<LocalGroup>),
-    /// The memory of what waits for all clients has to be counted.
+    /// Measures the memory of all clients' backlogs.
     Count,
 }
 
-/// What waits in one lane, and whether the broker stops.
+/// The tasks of one lane, and a flag that is set when the broker stops.
 #[derive(Default)]
 struct LaneQueue {
     queue: Mutex<(VecDeque<Waiting>, bool)>,
@@ -61,9 +61,9 @@ struct LaneQueue {
 /// The queues of the backlog reader.
 #[derive(Default)]
 pub(crate) struct BacklogReader {
-    /// By [`Lane`].
+    /// Indexed by [`Lane`].
     lanes: [LaneQueue; 3],
-    /// The position of the last page that the store lane paces itself by.
+    /// The store position of the last page, which throttles the store lane.
     paced_page: AtomicU64,
     pub(crate) waiting_memory: WaitingMemory,
 }
@@ -72,21 +72,21 @@ impl BacklogReader {
     pub(crate) fn push(&self, lane: Lane, waiting: Waiting) {
         let LaneQueue { queue, wake } = &self.lanes[lane as usize];
         match waiting {
-            // Memory may run out meanwhile.
+            // Measuring goes first, because memory could run out while it waits.
             Waiting::Count => queue.lock().0.push_front(waiting),
             _ => queue.lock().0.push_back(waiting),
         }
         wake.notify_one();
     }
 
-    /// Notes that `bytes` more of memory wait for a client that is behind.
+    /// Records that a lagging client's backlog has grown by `bytes`.
     pub(crate) fn note_waiting(&self, bytes: usize) {
         if self.waiting_memory.add(bytes) {
             self.push(Lane::Memory, Waiting::Count);
         }
     }
 
-    /// Has the memory counted that waits for all clients, since less of it may wait than before.
+    /// Requests a measurement of all backlogs, after their memory limit may have been lowered.
     pub(crate) fn count_waiting(&self) {
         if self.waiting_memory.ask_for_count() {
             self.push(Lane::Memory, Waiting::Count);
@@ -126,13 +126,13 @@ impl BacklogReader {
         }
     }
 
-    /// Whether nothing waits in any lane.
+    /// Whether all lanes are empty.
     #[cfg(feature = "simulation")]
     pub(crate) fn is_empty(&self) -> bool {
         self.lanes.iter().all(|lane| lane.queue.lock().0.is_empty())
     }
 
-    /// Takes all that waits in `lane`.
+    /// Removes all tasks from `lane`.
     #[cfg(feature = "simulation")]
     pub(crate) fn take_all(&self, lane: Lane) -> VecDeque<Waiting> {
         std::mem::take(&mut self.lanes[lane as usize].queue.lock().0)
@@ -152,7 +152,7 @@ pub(crate) fn request_group(backlog_reader: &BacklogReader, group: &Arc<LocalGro
     backlog_reader.push(Lane::Disk, Waiting::Group(Arc::clone(group)));
 }
 
-/// Queues a group, so that its messages are handed out: some came back, or a member has caught up. Once for all at a time.
+/// Queues a group for dispatch after messages were returned or a member has caught up. Repeated requests are merged.
 pub(crate) fn request_returned(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
     if group.set_requested(true) {
         backlog_reader.push(Lane::Memory, Waiting::Returned(Arc::clone(group)));

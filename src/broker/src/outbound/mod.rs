@@ -1,16 +1,17 @@
-//! The state of sending to clients. These types point at each other, so they lie together; `deliver` and `groups` use them.
+//! The state for sending to clients. These types refer to each other, so they share a module. `deliver` and `groups`
+//! use them.
 //!
-//! | file | what it has |
+//! | file | contents |
 //! | --- | --- |
-//! | `subscriber`, `bridge_queue` | a session as the target of routes, connected or not; what differs for a bridge |
-//! | `client`, `send_state`, `socket_state` | a connected client as other threads see it, and what is behind its lock |
-//! | `outbox`, `flush` | the bytes for a client, and the one write at the end of a pass |
+//! | `subscriber`, `bridge_queue` | a session as the target of routes, connected or not; special rules for bridges |
+//! | `client`, `send_state`, `socket_state` | the handle of a connected client, and the state that its lock protects |
+//! | `outbox`, `flush` | a client's unsent bytes, and the batched write after each event-loop pass |
 //! | `write_gate` | delays writes after a pause of the process |
-//! | `event_loop`, `timers` | what the connections of one thread share; their deadlines |
-//! | `transient_queue`, `waiting`, `drops` | what waits in memory, how much that is for all clients, and what was dropped |
+//! | `event_loop`, `timers` | the state that one thread's connections share; their deadlines |
+//! | `transient_queue`, `waiting`, `drops` | in-memory queues; their total memory; recent drops |
 //! | `retained_replay`, `replays` | retained messages that are still to be sent |
-//! | `local_group` | a shared subscription with members here |
-//! | `lanes` | who waits for the backlog reader |
+//! | `local_group` | a shared subscription with members on this node |
+//! | `lanes` | the work queues of the backlog reader |
 
 pub(crate) mod activity;
 pub(crate) mod bridge_queue;

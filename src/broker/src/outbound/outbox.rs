@@ -11,7 +11,7 @@ use std::sync::Arc;
 /// A message of this many bytes or more is shared between its receivers instead of copied, if there are several:
 /// sharing halves the cost at 16 KiB and gains nothing at 4 KiB.
 pub(crate) const MIN_REFERENCED: usize = 8 * 1024;
-/// The same for a receiver that is behind, where a copy would stay in memory.
+/// The lower threshold for a lagging receiver, for which a copy would stay in memory for long.
 const MIN_REFERENCED_WHILE_BEHIND: usize = 1024;
 /// The unsent bytes above which a receiver is behind even if no write has failed yet: the thread that writes to it may be
 /// busy. This is as much as one publisher can send in one pass of the event loop.
@@ -20,15 +20,15 @@ const BEHIND_ABOVE: usize = 256 * 1024;
 /// At most this many slices go into one write.
 const MAX_SLICES: usize = 64;
 
-/// A number of bytes in 32 bits, to keep idle connections small.
+/// Saturates a byte count to 32 bits, to keep idle connections small.
 fn short(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// The end of a packet that is not copied.
+/// The tail of a packet, which is referenced instead of copied.
 #[derive(Debug)]
 struct Reference {
-    /// Its place in the buffer.
+    /// The buffer offset at which the referenced bytes are inserted.
     offset: usize,
     message: Arc<Message>,
     with_properties: bool,
@@ -44,21 +44,21 @@ impl Reference {
     }
 }
 
-/// The waiting bytes, in order.
+/// The unsent bytes of one client, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     buffer: Vec<u8>,
     referenced: Vec<Reference>,
     shared_bytes: usize,
-    /// Bytes of all this that have been written already.
+    /// The number of leading bytes that are already written.
     sent: usize,
-    /// A large message among them, mostly the largest; 0 when it is written.
+    /// The size of a large queued message, usually the largest. It is reset to 0 when that message is written.
     largest: u32,
     /// How many bytes to write until the largest message is written.
     largest_end: u32,
-    /// Bytes of acknowledgements and other answers among them.
+    /// The approximate bytes of queued acknowledgements and other responses.
     answers: u32,
-    /// Bytes at the beginning whose memory [`Self::take_new_memory`] has returned.
+    /// The number of leading bytes that [`Self::take_new_memory`] has already reported.
     counted: u32,
 }
 
@@ -69,7 +69,6 @@ impl Outbox {
         self.buffer.len() + self.shared_bytes - self.sent
     }
 
-    /// Whether nothing waits.
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
@@ -81,7 +80,7 @@ impl Outbox {
         self.len().saturating_sub(self.largest as usize)
     }
 
-    /// A message of this many bytes was appended.
+    /// Records that a message of this size was appended.
     #[inline]
     pub(crate) fn note_message(&mut self, bytes: usize) {
         if bytes >= self.largest.min(self.largest_end) as usize {
@@ -89,18 +88,18 @@ impl Outbox {
         }
     }
 
-    /// An answer of this many bytes was appended.
+    /// Records that a response of this size was appended.
     #[inline]
     pub(crate) fn note_answer(&mut self, bytes: usize) {
         self.answers = self.answers.saturating_add(short(bytes));
     }
 
-    /// Bytes of answers among them, roughly.
+    /// The approximate bytes of queued responses.
     pub(crate) fn answers(&self) -> usize {
         self.answers as usize
     }
 
-    /// The buffer to append packets to. It is taken from `pool` if it has none of its own yet.
+    /// The buffer to append packets to. It is taken from the thread's pool on first use.
     #[inline]
     pub(crate) fn buffer(&mut self) -> &mut Vec<u8> {
         if self.buffer.capacity() == 0 {
@@ -115,19 +114,19 @@ impl Outbox {
         bytes >= MIN_REFERENCED_WHILE_BEHIND && (bytes >= MIN_REFERENCED || is_socket_full || self.len() > BEHIND_ABOVE)
     }
 
-    /// Appends the payload of `message` by reference, behind the present end of the buffer; its properties too, or not.
+    /// Appends the payload of `message` by reference, optionally with its properties.
     pub(crate) fn reference(&mut self, message: Arc<Message>, with_properties: bool) {
         let reference = Reference { offset: self.buffer.len(), message, with_properties };
         self.shared_bytes += reference.bytes().len();
         self.referenced.push(reference);
     }
 
-    /// The memory that it holds. A message that others hold too counts in part.
+    /// The memory that the outbox uses. A shared message counts proportionally.
     pub(crate) fn memory(&self) -> usize {
         self.buffer.capacity() + self.referenced.iter().map(Reference::memory).sum::<usize>()
     }
 
-    /// The same for what was appended since the last call, roughly.
+    /// The approximate memory that was added since the last call.
     pub(crate) fn take_new_memory(&mut self) -> usize {
         let mut copied = self.len().saturating_sub(self.counted as usize);
         self.counted = short(self.len());
@@ -141,7 +140,7 @@ impl Outbox {
 
     /// Notes that `count` more bytes have been written.
     pub(crate) fn advance(&mut self, count: usize) {
-        // Answers are assumed to be spread evenly over the bytes.
+        // Responses are assumed to be spread evenly over the bytes.
         let before = self.len().max(1) as u64;
         self.sent += count;
         self.answers = short((u64::from(self.answers) * self.len() as u64 / before) as usize);
@@ -151,7 +150,7 @@ impl Outbox {
         }
     }
 
-    /// Frees the memory of written bytes, so that a client that never catches up holds no more than what waits.
+    /// Removes the written bytes, so that a client that never catches up holds only unsent ones.
     pub(crate) fn compact(&mut self) {
         let (mut left, waiting) = (self.sent, self.len());
         let mut start = 0;
@@ -190,7 +189,7 @@ impl Outbox {
         crate::outbound::flush::return_buffer(later.buffer);
     }
 
-    /// Whether one plain write is enough: the bytes to write then.
+    /// The unsent bytes, if they are contiguous and need no vectored write.
     #[inline]
     pub(crate) fn plain(&self) -> Option<&[u8]> {
         self.referenced.is_empty().then(|| &self.buffer[self.sent..])

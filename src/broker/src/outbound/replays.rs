@@ -1,10 +1,10 @@
-//! The replays of retained messages of one connection. Those that wait for its window are kept apart: one SUBSCRIBE can bring
-//! ten thousand, and every acknowledgement asks whether one can go on.
+//! The retained replays of one connection. Replays that wait for the send window have their own list, because one
+//! SUBSCRIBE can start ten thousand, and every acknowledgement checks whether one can continue.
 
 use crate::outbound::retained_replay::RetainedReplay;
 use std::collections::VecDeque;
 
-/// In their order, by whether they do not wait for the window. Most connections have none.
+/// Two FIFO lists: the replays that wait for the send window, and all others. Most connections have none.
 #[derive(Default)]
 pub(crate) struct Replays(Option<Box<[VecDeque<RetainedReplay>; 2]>>);
 
@@ -38,13 +38,14 @@ impl Replays {
         self.0.iter_mut().flat_map(|lists| lists.iter_mut()).flatten()
     }
 
-    /// Where the first one is that `is_ready`. Those that wait for the window go first if it `has_room`.
+    /// The position of the first replay that `is_ready`. If the window `has_room`, the replays that wait for it come
+    /// first.
     pub(crate) fn find(&self, has_room: bool, is_ready: impl Fn(&RetainedReplay) -> bool) -> Option<(usize, usize)> {
         let mut lists = self.0.as_ref()?.iter().enumerate().skip(usize::from(!has_room));
         lists.find_map(|(list, replays)| Some((list, replays.iter().position(&is_ready)?)))
     }
 
-    /// Takes the one that was found.
+    /// Removes the replay at a position that [`Self::find`] returned.
     pub(crate) fn remove(&mut self, (list, at): (usize, usize)) -> Option<RetainedReplay> {
         self.0.as_mut()?[list].remove(at)
     }

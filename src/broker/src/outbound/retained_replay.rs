@@ -1,41 +1,41 @@
 //! The retained messages that follow a SUBSCRIBE: a page at a time, as fast as the client takes them.
 //!
-//! A replay starts with the SUBACK and walks the shards in order, each in the order of topics. Only a cursor is held.
-//! Messages that are published meanwhile reach the client live. So a topic that had no message when the replay began is
-//! left out, and of the others the newest message is sent. For a persistent session the messages at QoS 1 and 2 go
-//! through its queue, and the cursor is durable with them: a resumed session gets the rest.
+//! A replay starts after the SUBACK and scans the shards in order, each in topic order. It holds only a cursor.
+//! Messages published meanwhile reach the client live, so the replay skips topics that had no message when it began,
+//! and sends the newest message of the others. For a persistent session, QoS 1 and 2 messages go through its queue, and
+//! the cursor is stored with them, so a resumed session gets the rest.
 //!
-//! Copies of QoS 0 need no place in the client's window. When that is full, the replay is split: one part
-//! sends these at once, the other one the rest when there is room.
+//! QoS 0 messages do not use the client's send window. When the window is full, the replay is split: one part sends the
+//! QoS 0 messages at once, and the other sends the rest when there is room.
 
 use crate::Broker;
 use nightjar_base::{Position, ShardId, Wall};
 use nightjar_mqtt::{SubscriptionOptions, topic};
 use std::sync::Arc;
 
-/// The copies that a replay sends.
+/// Selects the messages that a replay sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Whole,
-    /// Those of QoS 0.
+    /// Only QoS 0 messages.
     Unacknowledged,
-    /// Those of QoS 1 and 2.
+    /// Only QoS 1 and 2 messages.
     Acknowledged,
 }
 
-/// The retained messages of one filter, on their way to one connection.
+/// The progress of sending one filter's retained messages to one connection.
 #[derive(Clone)]
 pub(crate) struct RetainedReplay {
     pub(crate) filter: Arc<str>,
     pub(crate) options: SubscriptionOptions,
-    /// The topic after which to go on; with it the shard.
+    /// The cursor: the replay continues after this topic in `shard`.
     pub(crate) after: Option<Arc<str>>,
     pub(crate) shard: u16,
-    /// Not before this is applied.
+    /// The replay starts when the store has applied this position.
     pub(crate) position: Position,
     pub(crate) begun: bool,
-    /// The log index of each shard where the replay ends: that of its start, or earlier. Newer messages were delivered
-    /// live.
+    /// For each shard, the last log index that the replay covers: the index at its start, or an earlier one. Newer
+    /// messages were delivered live.
     pub(crate) ceilings: Vec<u64>,
     /// The log index of each shard when the replay was requested. Newer messages were delivered live, or were in flight
     /// then.
@@ -47,12 +47,12 @@ pub(crate) struct RetainedReplay {
     /// Messages that were retained before this time are left out.
     pub(crate) not_before: Wall,
     pub(crate) part: Part,
-    /// The next message needs a place in the window, and there was none.
+    /// Whether the next message is blocked by a full send window.
     pub(crate) waits_for_window: bool,
 }
 
 impl RetainedReplay {
-    /// A replay of `filter` (not a shared one). `durable`: for a persistent session.
+    /// Creates a replay of a non-shared `filter`. Set `durable` for a persistent session.
     pub(crate) fn new(filter: Arc<str>, options: SubscriptionOptions, durable: bool) -> Self {
         let (after, position, ceilings) = (None, Position(0), Vec::new());
         let (asked_at, not_before) = (Vec::new(), Wall::default());
@@ -74,7 +74,7 @@ impl RetainedReplay {
         }
     }
 
-    /// Goes on with a replay that an earlier connection did not finish, from `after` on; `asked` is when it began.
+    /// Resumes an earlier connection's unfinished replay after the topic `after`. `asked` is the time of its SUBSCRIBE.
     pub(crate) fn resume(filter: Arc<str>, options: SubscriptionOptions, after: Option<Arc<str>>, asked: Wall) -> Self {
         Self { asked: Some(asked), after, ..Self::new(filter, options, true) }
     }
@@ -83,7 +83,7 @@ impl RetainedReplay {
         &self.filter
     }
 
-    /// The shards that may have messages for it.
+    /// The shards that may have matching messages.
     pub(crate) fn shards(&self, broker: &Broker) -> Vec<ShardId> {
         match topic::has_wildcard(&self.filter) {
             true => (0..broker.store.shard_count()).map(ShardId).collect(),
@@ -96,22 +96,22 @@ impl RetainedReplay {
         self.position = position;
     }
 
-    /// Whether it waits for nothing but the client.
+    /// Whether the store has applied the position that the replay waits for.
     pub(crate) fn is_ready(&self, applied: Position) -> bool {
         self.position <= applied
     }
 
-    /// Whether it waits for a place in the client's window.
+    /// Whether the replay is blocked by a full send window.
     pub(crate) fn waits_for_window(&self) -> bool {
         self.waits_for_window
     }
 
-    /// The present index of each shard.
+    /// The applied log index of each shard.
     pub(crate) fn ceilings(broker: &Broker) -> Vec<u64> {
         (0..broker.store.shard_count()).map(|shard| broker.store.lock(ShardId(shard)).applied()).collect()
     }
 
-    /// It is asked for now.
+    /// Records the log index of each shard at the time of the request.
     pub(crate) fn asked_at(&mut self, ceilings: &[u64]) {
         self.asked_at = ceilings.to_vec();
     }

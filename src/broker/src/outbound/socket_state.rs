@@ -1,4 +1,4 @@
-//! Who writes to a client's socket, and whether it takes bytes.
+//! Tracks whether a client's socket is writable, and whether a thread is writing to it.
 //!
 //! ```text
 //! Ready ── flush ──► Writing ── the socket is full ──► Blocked ── a deadline is checked ──► Retrying
@@ -6,7 +6,7 @@
 //!   ├─── all written ───┘                               │  └───────────────────────────────────┘
 //!   └────────────────── the socket has room ────────────┘
 //!
-//! any ── the socket fails, or is given up ──► Broken
+//! any ── the socket fails, or is abandoned ──► Broken
 //! ```
 
 /// The state of a client's socket. It changes under the lock of the client's send state.
@@ -14,29 +14,30 @@
 pub(crate) enum SocketState {
     /// Any thread may write.
     Ready,
-    /// Some thread is in a system call with the outbox's bytes.
+    /// A thread is writing the outbox's bytes.
     Writing,
-    /// It was full; the connection's task waits for it.
+    /// The socket is full, and the connection's task waits until it is writable.
     Blocked,
-    /// It was full, and the connection's task is in a system call to see how much it takes by now.
+    /// The socket was full, and the connection's task is retrying a write.
     Retrying,
-    /// It has failed; nothing more is written.
+    /// The socket has failed, so nothing more is written.
     Broken,
 }
 
 impl SocketState {
-    /// Whether some thread has taken bytes of the outbox.
+    /// Whether a thread has taken the outbox's bytes to write them.
     pub(crate) fn is_writing(self) -> bool {
         matches!(self, Self::Writing | Self::Retrying)
     }
 
-    /// Whether it was full, and has not reported room since.
+    /// Whether the socket was full and has not reported being writable since.
     #[inline]
     pub(crate) fn is_full(self) -> bool {
         matches!(self, Self::Blocked | Self::Retrying)
     }
 
-    /// Goes on to `next`. A socket stays broken: the connection's task may find it so while another thread writes.
+    /// Changes to `next`, unless the socket is broken. The connection's task may detect a failure while another thread
+    /// writes.
     #[inline]
     pub(crate) fn set(&mut self, next: Self) {
         if *self != Self::Broken {

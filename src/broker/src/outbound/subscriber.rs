@@ -1,4 +1,4 @@
-//! Subscribers: the sessions that the router leads to, connected or not.
+//! Subscribers: the sessions that the router delivers to, connected or not.
 
 use crate::outbound::bridge_queue::BridgeQueuePolicy;
 use crate::outbound::client::ClientHandle;
@@ -24,13 +24,13 @@ struct OwnerRights {
     source: Source,
 }
 
-/// Where rights come from.
+/// The origin of an owner's rights.
 enum Source {
     /// A login at this node.
     Login,
-    /// Rules and roles alone.
+    /// Only the access rules and roles, because the owner is not connected to this node.
     Stored {
-        /// The most that the next login can allow, if that is more.
+        /// The widest rights that the next login could have, if they exceed the current ones.
         possible: Option<Rights>,
     },
 }
@@ -51,23 +51,24 @@ impl OwnerRights {
 ///
 /// For a transient session it exists as long as the connection, for a persistent one as long as the session.
 pub(crate) struct Subscriber {
-    /// Unique in this process, and never used again: nothing done late for one can touch another.
+    /// Unique in this process and never reused, so a late operation cannot affect another subscriber.
     pub(crate) id: u64,
     pub(crate) client_id: ClientId,
-    /// Where the queue is, if the session is persistent.
+    /// The location of the queue, if the session is persistent.
     pub(crate) session: Option<(ShardId, SessionId)>,
     owner: Mutex<OwnerRights>,
-    /// The subscriptions of the present connection; when there is none, those of a persistent session are in the store.
+    /// The subscriptions of the current connection. An offline persistent session has its subscriptions only in the
+    /// store.
     filters: Mutex<Filters>,
     client: Mutex<Option<Arc<ClientHandle>>>,
-    /// The process of another node that has the session's connection; else 0.
+    /// The remote process to which the session is connected, or 0.
     incarnation: AtomicU64,
     first_unsent: AtomicU64,
-    /// The policy of its queue, if it is a bridge's.
+    /// The queue policy, if the session belongs to one of this broker's bridges.
     bridge_queue: OnceLock<Box<BridgeQueuePolicy>>,
-    /// Whether it is a bridge's, of our own or of another broker.
+    /// Whether the session belongs to a bridge of this or another broker.
     is_bridge_connection: AtomicBool,
-    /// Whether a message of QoS 0 may be on its way to its queue.
+    /// Whether a QoS 0 message may be pending for the session's queue.
     has_queued_qos0: AtomicBool,
 }
 
@@ -100,17 +101,17 @@ impl Subscriber {
         }
     }
 
-    /// The process of another node that has its connection.
+    /// The remote process to which the session is connected, if any.
     pub(crate) fn remote_incarnation(&self) -> Option<IncarnationId> {
         Some(IncarnationId(self.incarnation.load(Ordering::Relaxed))).filter(|incarnation| incarnation.0 != 0)
     }
 
-    /// Sets the process of another node that has the connection; `None` if none has.
+    /// Sets the remote process to which the session is connected, if any.
     pub(crate) fn set_remote_incarnation(&self, incarnation: Option<IncarnationId>) {
         self.incarnation.store(incarnation.map_or(0, |incarnation| incarnation.0), Ordering::Relaxed);
     }
 
-    /// Whether it is a bridge's.
+    /// Whether the session belongs to a bridge of this or another broker.
     pub(crate) fn is_bridge_connection(&self) -> bool {
         self.is_bridge_connection.load(Ordering::Relaxed)
     }
@@ -120,7 +121,7 @@ impl Subscriber {
         self.is_bridge_connection.swap(is_bridge_connection, Ordering::Relaxed) != is_bridge_connection
     }
 
-    /// The policy of its queue, if it is a bridge's.
+    /// The queue policy, if the session belongs to one of this broker's bridges.
     #[inline]
     pub(crate) fn bridge_queue_policy(&self) -> Option<&BridgeQueuePolicy> {
         self.bridge_queue.get().map(|bridge_queue| &**bridge_queue)
@@ -134,7 +135,7 @@ impl Subscriber {
         self.bridge_queue.get_or_init(Box::default)
     }
 
-    /// The subscriptions of the present connection. Locked only while they are read or changed.
+    /// The subscriptions of the current connection. Hold the lock only to read or change them.
     pub(crate) fn filters(&self) -> MutexGuard<'_, Filters> {
         self.filters.lock()
     }
@@ -154,7 +155,7 @@ impl Subscriber {
         self.owner.lock().granted
     }
 
-    /// Whether its rights are those of a login at this node.
+    /// Whether the rights come from a login on this node.
     pub(crate) fn has_rights_of_login(&self) -> bool {
         matches!(self.owner.lock().source, Source::Login)
     }
@@ -167,7 +168,7 @@ impl Subscriber {
         }
     }
 
-    /// Sets the owner and its rights by rules and roles, unless it is connected here.
+    /// Sets the owner and the rights derived from rules and roles, unless the session is connected to this node.
     pub(crate) fn set_offline_rights(&self, user: Option<Arc<str>>, rights: Rights, possible: Option<Rights>) {
         let client = self.client.lock();
         if client.is_none() {
@@ -177,7 +178,7 @@ impl Subscriber {
         }
     }
 
-    /// The owner has logged in elsewhere. Returns whether the rights went by an earlier login here.
+    /// Records a login on another node. Returns whether the rights depended on an earlier login on this node.
     pub(crate) fn forget_login(&self) -> bool {
         let mut owner = self.owner.lock();
         !std::mem::replace(&mut owner.granted, true) || matches!(owner.source, Source::Login)
@@ -188,37 +189,37 @@ impl Subscriber {
         self.owner.lock().user.clone()
     }
 
-    /// Another connection takes the session.
+    /// Sets the owner and rights from a login on this node.
     pub(crate) fn set_owner(&self, identity: &Identity, rights: Rights) {
         *self.owner.lock() = OwnerRights::of_login(identity, rights);
     }
 
-    /// The connection, if there is one. Held only while something is appended to its outbox.
+    /// The current connection, if any. Hold the lock only while appending to its outbox.
     #[inline]
     pub(crate) fn client(&self) -> MutexGuard<'_, Option<Arc<ClientHandle>>> {
         self.client.lock()
     }
 
-    /// The QoS of a copy that would be sent at `qos`. A retained message is a state that is not published again, so our
-    /// own bridges always acknowledge it. A bridge also acknowledges every message that it queues.
+    /// The QoS for a delivery that would normally use `qos`. This broker's bridges get at least QoS 1 for retained
+    /// messages, which are not published again, and for all messages if they queue QoS 0.
     #[inline]
     pub(crate) fn copy_qos(&self, qos: QoS, retain: bool) -> QoS {
         let is_upgraded = self.bridge_queue_policy().is_some_and(|policy| retain || policy.keeps_qos0());
         if is_upgraded { qos.max(QoS::AtLeastOnce) } else { qos }
     }
 
-    /// A place in its queue was reserved for a message of QoS 0.
+    /// Records that queue space was reserved for a QoS 0 message.
     pub(crate) fn note_queued_qos0(&self) {
         self.has_queued_qos0.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a message of QoS 0 may be on its way to its queue. Call with the lock of its shard, which tells whether any
-    /// place `is_reserved`.
+    /// Whether a QoS 0 message may be pending for the queue. Call it under the shard's lock, and pass whether the queue
+    /// has any reservation.
     pub(crate) fn expects_qos0(&self, is_reserved: bool) -> bool {
         self.has_queued_qos0.fetch_and(is_reserved, Ordering::Relaxed) && is_reserved
     }
 
-    /// The kind of owner that its queue has, for reservations.
+    /// The kind of queue owner, for reservations.
     pub(crate) fn as_queue_owner(&self) -> QueueOwner {
         let is_connected = self.client().is_some() || self.remote_incarnation().is_some();
         if is_connected { QueueOwner::Connected } else { QueueOwner::Absent }
@@ -249,13 +250,13 @@ impl Subscriber {
         self.first_unsent.fetch_max(first_unsent, Ordering::Relaxed);
     }
 
-    /// Whether a subscription is suspended, because no login of the owner could make it now.
+    /// Whether a subscription is suspended, because no login of the owner would be allowed to create it now.
     pub(crate) fn mutes(&self, filter: &str) -> bool {
         self.owner.lock().widest().mutes(filter)
     }
 
-    /// Whether to route messages on `topic` to it. The credentials of an absent owner may grant more than the
-    /// rules, which is unknown until it connects. So the message is queued, and the right is checked again when it is sent.
+    /// Whether to route messages on `topic` to this subscriber. An offline owner's credentials may grant more than the
+    /// rules do, so the message is queued, and authorized again when it is sent.
     pub(crate) fn is_for(&self, topic: &str) -> bool {
         self.owner.lock().widest().receive(topic)
     }

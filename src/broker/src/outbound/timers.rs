@@ -16,22 +16,22 @@ use tokio::sync::Notify;
 /// The resolution of deadlines, in milliseconds.
 const RESOLUTION_MS: u64 = 100;
 
-/// How late a thread is that was stopped rather than busy, in milliseconds.
+/// A delay above this many milliseconds means that the thread was suspended rather than busy.
 const PAUSE_MS: u64 = 500;
 
 /// The scheduled checks of one event loop. Only its thread takes the lock.
 #[derive(Default)]
 pub(crate) struct Timers {
     state: Mutex<State>,
-    /// A check was scheduled before the one that the task sleeps for.
+    /// Notified when a check is scheduled earlier than the task's next wake-up.
     earlier: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// By slot and connection. Weak, because each client owns its event loop.
+    /// The checks by time slot and connection ID. The references are weak, because each client owns its event loop.
     checks: BTreeMap<(u64, u64), Weak<ClientHandle>>,
-    /// The slot that the task sleeps for.
+    /// The slot in which the task next wakes up.
     next: Option<u64>,
     resumed_at: Tick,
 }

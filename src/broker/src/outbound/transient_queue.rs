@@ -1,5 +1,5 @@
-//! A queue in memory, for messages beyond the window of a transient session, or of a group without persistent members.
-//! It ends with them, and has limits like the queues on disk.
+//! An in-memory queue for a transient session, or for a group without persistent members. It holds the messages that do
+//! not fit in the send window, ends with its owner, and has limits like a stored queue.
 
 use crate::drop_reason::DropReason;
 use crate::outbound::drops::Drops;
@@ -11,13 +11,13 @@ use nightjar_shard::{Overflow, Quantity, QueueLimits};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Below it are the numbers of messages that came back.
+/// The first sequence number. Lower numbers are left for returned messages.
 const FIRST_NUMBER: u64 = 1 << 62;
-/// New memory is told in steps of this size: the short queue of a burst bothers no other thread.
+/// Memory growth is reported in steps of this size, so that a short burst touches no shared state.
 const MEMORY_STEP: usize = 16 * 1024;
 const ENTRY_BYTES: usize = size_of::<(u64, TransientMessage)>();
 
-/// One message that waits.
+/// One queued message.
 pub(crate) struct TransientMessage {
     pub(crate) message: Arc<Message>,
     pub(crate) qos: QoS,
@@ -27,21 +27,22 @@ pub(crate) struct TransientMessage {
 }
 
 impl TransientMessage {
-    /// The memory that it holds. A message that others hold too counts in part.
+    /// The memory that the entry uses. A shared message counts proportionally.
     fn memory(&self) -> usize {
         ENTRY_BYTES + size_of_val(&*self.identifiers) + share_of(&self.message)
     }
 }
 
-/// The messages that wait, in order.
+/// A bounded FIFO queue of messages in memory.
 #[derive(Default)]
 pub(crate) struct TransientQueue {
-    /// Each with its number, ascending.
+    /// The messages with their sequence numbers, in ascending order.
     messages: VecDeque<(u64, TransientMessage)>,
-    /// Behind every number that was given, so that none is given again: whoever has passed one does not look at it any more.
+    /// The next sequence number. Numbers are never reused, because a group member does not rescan a number that it has
+    /// passed.
     next_number: u64,
     bytes: u64,
-    /// No message expires before.
+    /// A lower bound for the expiry times of the messages.
     next_expiry: Option<Wall>,
     /// The memory of the messages that were pushed since [`Self::take_new_memory`].
     new_memory: usize,
@@ -76,8 +77,8 @@ impl TransientQueue {
         true
     }
 
-    /// Puts a message back that was taken before all that wait. It was accepted, so no limit applies. Returns its
-    /// number.
+    /// Returns a message to the front of the queue, and returns its number. It was already accepted, so no limit
+    /// applies.
     pub(crate) fn push_front(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> u64 {
         let waiting = self.add(message, options);
         let number = self.messages.front().map_or(self.next_number.max(FIRST_NUMBER), |(first, _)| *first) - 1;
@@ -100,7 +101,7 @@ impl TransientQueue {
     /// Checks that there is room for `message`, after removing expired ones.
     ///
     /// # Errors
-    /// When there is none: the limit that is reached.
+    /// Returns the limit that is reached.
     pub(crate) fn check_room(
         &mut self,
         message: &Message,
@@ -138,7 +139,7 @@ impl TransientQueue {
         self.messages.front().map(|(_, waiting)| &waiting.message)
     }
 
-    /// Whether a message waits with number `next` or a later one.
+    /// Whether any message has the number `next` or a higher one.
     pub(crate) fn has_from(&self, next: u64) -> bool {
         self.messages.back().is_some_and(|(number, _)| *number >= next)
     }
@@ -150,8 +151,8 @@ impl TransientQueue {
         Some(waiting)
     }
 
-    /// Takes the oldest message from number `next` on that is `wanted`, and moves `next` behind it. `first_unseen` says
-    /// which number to go on with, from a given one on.
+    /// Removes the oldest `wanted` message from number `next` on, and advances `next` past it. `first_unseen` maps a
+    /// number to the first one from there on that needs examining.
     pub(crate) fn take_from(
         &mut self,
         next: &mut u64,
@@ -178,19 +179,20 @@ impl TransientQueue {
         Some(waiting)
     }
 
-    /// The memory that it holds.
+    /// The memory that the queue uses.
     pub(crate) fn memory(&self) -> usize {
         self.messages.iter().map(|(_, waiting)| waiting.memory()).sum()
     }
 
-    /// The memory of the messages that were pushed since it last returned any, if that is worth telling.
+    /// The memory added since the last report, once it reaches [`MEMORY_STEP`].
     #[inline]
     pub(crate) fn take_new_memory(&mut self) -> Option<usize> {
         (self.new_memory >= MEMORY_STEP).then(|| std::mem::take(&mut self.new_memory))
     }
 
-    /// Keeps `part` of `whole` of itself, and drops the oldest messages or the newest, as the policy says. Queues with the same
-    /// messages drop the same ones, which frees them. Those of shared subscriptions stay, since another member may get them.
+    /// Shrinks the queue to the fraction `part / whole`, dropping the oldest or newest messages according to the
+    /// policy. Queues with the same messages drop the same ones, which frees them. Shared messages stay, because
+    /// another member may need them.
     pub(crate) fn shrink(&mut self, (part, whole): (usize, usize), policy: Overflow, drops: &mut Drops) {
         let weight = |queue: &Self| u128::from(queue.bytes) + (queue.messages.len() * ENTRY_BYTES) as u128;
         let goal = weight(self) * part as u128 / whole.max(1) as u128;
@@ -211,7 +213,7 @@ impl TransientQueue {
         self.messages.shrink_to(2 * self.messages.len());
     }
 
-    /// How many wait, and their bytes.
+    /// The number of messages, and their total size.
     pub(crate) fn size(&self) -> (usize, u64) {
         (self.messages.len(), self.bytes)
     }
@@ -268,7 +270,7 @@ mod tests {
         assert_eq!(left(Overflow::DropNewest), ["job", "a"]);
     }
 
-    /// A member that may not have the first message takes the second, and has to see what comes next.
+    /// A member that skips the first message and takes the second must still see later messages.
     #[test]
     fn no_number_is_given_twice() {
         let limits = QueueLimits { messages: 9, bytes: 1_000, policy: Overflow::Refuse };

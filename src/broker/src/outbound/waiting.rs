@@ -1,19 +1,19 @@
-//! The memory of all that waits for connected clients, in outboxes and transient queues. It has one limit together, and who
-//! holds most of it gives some up.
+//! Tracks the memory of all outboxes and transient queues. They share one limit, and the largest are shrunk when it is
+//! exceeded.
 //!
-//! Messages are shared, so no running sum can be right. Connections only tell what they add while they are behind. When that
-//! could have filled the room that was left, the backlog reader goes through all of them and counts.
+//! Messages are shared, so a running total cannot be exact. Instead, lagging connections report what they add. When
+//! those additions could have used up the remaining room, the backlog reader measures all connections.
 
 use nightjar_mqtt::Message;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// One holder's part of the memory of a message.
+/// One holder's share of a message's memory.
 pub(super) fn share_of(message: &Arc<Message>) -> usize {
     message.size() / Arc::strong_count(message)
 }
 
-/// The memory of what waits for one client.
+/// The memory of one client's backlog.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HeldMemory {
     pub(crate) outbox: usize,
@@ -26,33 +26,33 @@ impl HeldMemory {
     }
 }
 
-/// When the next count is due.
+/// Decides when the backlogs must be measured again.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingMemory {
-    /// Bytes that were added since the last count, and those for which there was room then.
+    /// The bytes added since the last measurement, and the room that it found.
     added: AtomicUsize,
     room: AtomicUsize,
     is_due: AtomicBool,
 }
 
 impl WaitingMemory {
-    /// Notes that `bytes` more wait. Returns true once if a count is due.
+    /// Records `bytes` of growth. Returns true for the one call that makes a measurement due.
     pub(crate) fn add(&self, bytes: usize) -> bool {
         let added = self.added.fetch_add(bytes, Ordering::Relaxed) + bytes;
         added > self.room.load(Ordering::Relaxed) && self.ask_for_count()
     }
 
-    /// Returns true unless a count is due already.
+    /// Marks a measurement as due. Returns false if it already was.
     pub(crate) fn ask_for_count(&self) -> bool {
         !self.is_due.swap(true, Ordering::AcqRel)
     }
 
-    /// What is added from now on is for the next count.
+    /// Starts a measurement. Later growth counts towards the next one.
     pub(crate) fn begin_count(&self) {
         self.added.store(0, Ordering::Relaxed);
     }
 
-    /// The count has found `room` for so many bytes more.
+    /// Ends a measurement that found `room` for this many more bytes.
     pub(crate) fn end_count(&self, room: usize) {
         self.room.store(room, Ordering::Relaxed);
         self.is_due.store(false, Ordering::Release);

@@ -1,4 +1,4 @@
-//! Which subscriptions there are, and whose they are. `route` has the recipients of one topic.
+//! The subscriptions and their subscribers. The module `route` holds the recipients of one topic.
 
 pub(crate) mod route;
 
@@ -23,7 +23,8 @@ pub(crate) struct Routes {
     version: AtomicU64,
     /// The subscribers of persistent sessions, by shard.
     subscribers: Vec<Mutex<Subscribers>>,
-    /// Read while a retained message is submitted and delivered. Who writes it knows that none is half delivered.
+    /// Read-locked while a retained message is submitted and delivered. The write lock guarantees that none is partly
+    /// delivered.
     pub(crate) retained_deliveries: RwLock<()>,
     /// Whether a client with a mount point or its own permissions has connected. Rights then matter without access rules.
     pub(crate) has_restricted_clients: AtomicBool,
@@ -41,7 +42,7 @@ impl Routes {
         }
     }
 
-    /// The router, to be read.
+    /// Read-locks the router.
     pub(crate) fn router(&self) -> RwLockReadGuard<'_, Router<Arc<Subscriber>>> {
         self.router.read()
     }
@@ -72,25 +73,26 @@ impl Routes {
         self.of_shard(shard).get(&session).cloned()
     }
 
-    /// Whether the routes of the session lead to this subscriber.
+    /// Whether this is the current subscriber of its persistent session.
     pub(crate) fn is_kept(&self, subscriber: &Subscriber) -> bool {
         let kept = subscriber.session.and_then(|(shard, session)| self.subscriber(shard, session));
         kept.is_some_and(|kept| kept.id == subscriber.id)
     }
 
-    /// The subscribers of all persistent sessions, shard by shard. One that is added meanwhile may be left out.
+    /// The subscribers of all persistent sessions, shard by shard. Subscribers added during the iteration may be
+    /// missed.
     pub(crate) fn persistent(&self) -> impl Iterator<Item = Arc<Subscriber>> {
         self.subscribers.iter().flat_map(|shard| shard.lock().values().cloned().collect::<Vec<_>>())
     }
 
-    /// All members of a group, whatever they may receive.
+    /// All members of a group, regardless of their permissions.
     pub(crate) fn members_of(&self, share: &str) -> Option<GroupMembers> {
         let parsed = topic::parse_filter(share).ok()?;
         self.router().group(parsed.filter, parsed.share?)
     }
 }
 
-/// The subscriber of a persistent session; made if there is none yet.
+/// Returns the subscriber of a persistent session, creating it if necessary.
 pub(crate) fn add_subscriber(
     broker: &Broker,
     shard: ShardId,
@@ -142,7 +144,7 @@ pub(crate) fn add(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str, o
     }
 }
 
-/// Takes back [`add`].
+/// Removes a route that [`add`] has added.
 pub(crate) fn remove(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str) {
     let Ok(parsed) = topic::parse_filter(filter) else { return };
     if broker.routes.router.write().unsubscribe(parsed.filter, parsed.share, subscriber.id) {
@@ -153,7 +155,7 @@ pub(crate) fn remove(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str
     }
 }
 
-/// The subscribers of all persistent sessions, and those of connected clients without one.
+/// The subscribers of all persistent sessions and of this node's transient sessions.
 pub(crate) fn all_subscribers(broker: &Broker) -> Vec<Arc<Subscriber>> {
     let mut found: Vec<_> = broker.routes.persistent().collect();
     broker.registry.for_each(|client| {

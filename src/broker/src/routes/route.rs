@@ -17,12 +17,12 @@ use std::collections::HashSet;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// The number of routes that one connection caches, and of their recipients. Beyond it the cache is cleared.
+/// The limits of one connection's cache: the number of routes, and of their recipients. At either limit, it is cleared.
 const CACHED_ROUTES: usize = 1024;
 
 const CACHED_RECEIVERS: u32 = 16_384;
 
-/// Bytes of topics that a connection's routes may hold.
+/// The limit for the topic bytes in one connection's cache.
 const CACHED_TOPICS: u32 = 256 * 1024;
 
 /// The bytes of each cache that are not charged to the memory budget.
@@ -30,7 +30,7 @@ const FREE_BYTES: usize = 2048;
 
 /// A topic and its recipients.
 pub(crate) struct Route {
-    /// The count of changes to the routes when it was drawn, and for whom.
+    /// The version of the routes when this route was computed, and the publisher's subscriber ID.
     pub(crate) version: u64,
     pub(crate) publisher: u64,
     /// The hash of the publisher's client ID, if a client publishes.
@@ -49,20 +49,20 @@ pub(crate) struct Route {
     pub(crate) plan: Recipients<Arc<Subscriber>>,
     /// The streams that record the topic.
     pub(crate) streams: Box<[(ShardId, SessionId)]>,
-    /// Clients may not publish here.
+    /// Whether the topic is reserved, so that clients may not publish to it.
     pub(crate) is_reserved_topic: bool,
     /// Whether the topic is that of a Sparkplug BIRTH.
     pub(crate) is_birth: bool,
     /// The rights of the publisher on this topic.
     pub(crate) may_publish: MayPublish,
-    /// The room in the queue of each group of the plan, if that is in the store.
+    /// For each group in the plan, the limits of its stored queue, if it has one.
     pub(crate) group_queues: Vec<Option<QueueLimits>>,
     pub(crate) queue_qos0: bool,
-    /// Whether places in queues can be reserved: all nodes of a cluster must know the operation.
+    /// Whether all nodes support reserving space in queues.
     pub(crate) may_reserve: bool,
     /// Whether the digest of a QoS 2 message can be stored with its packet identifier.
     pub(crate) has_digests: bool,
-    /// Whether a limit may leave no room for a message, so that the publisher must be told.
+    /// Whether a limit can refuse a message, so that admission must check for room first.
     pub(crate) may_refuse: bool,
     /// Whether a bridge is among the recipients.
     pub(crate) has_bridge_receiver: bool,
@@ -121,17 +121,17 @@ impl Route {
 pub(crate) struct RouteCache {
     version: u64,
     last: Option<Arc<Route>>,
-    /// Receivers that all remembered routes hold together.
+    /// The total number of receivers in the cached routes.
     receivers: u32,
-    /// Bytes of their topics.
+    /// The total length of the cached topics.
     topics: u32,
     charge: Option<Box<Charge>>,
-    /// Only for a publisher with several topics.
+    /// Allocated only for a publisher with several topics.
     #[allow(clippy::box_collection, reason = "seldom there")]
     routes: Option<Box<HashSet<ByTopic, foldhash::fast::RandomState>>>,
 }
 
-/// A route, which is found by the bytes of its topic.
+/// A route that is hashed and compared by its topic as sent.
 struct ByTopic(Arc<Route>);
 
 impl Borrow<[u8]> for ByTopic {
@@ -155,7 +155,7 @@ impl PartialEq for ByTopic {
 impl Eq for ByTopic {}
 
 impl RouteCache {
-    /// Forgets the routes if all caches together are too large. Each publisher has its own copy of a topic's recipients.
+    /// Clears the cache if all caches together are too large. Each publisher has its own copy of a topic's recipients.
     #[inline]
     pub(crate) fn keep_within(&mut self, memory: &Arc<MemoryBudget>, memory_mark: u64) {
         let bytes = self.receivers as usize * size_of::<Recipient<Arc<Subscriber>>>()
@@ -196,7 +196,7 @@ impl RouteCache {
         self.last.as_deref()
     }
 
-    /// The remembered route of the topic with these bytes.
+    /// The cached route for a topic as sent.
     #[inline(always)]
     pub(crate) fn get(&mut self, topic: &[u8]) -> Option<Arc<Route>> {
         if let Some(last) = &self.last

@@ -85,7 +85,7 @@ pub enum StreamState {
 /// The replicated definition of a stream. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
-    /// Why it records, or does not.
+    /// Why the stream is recording, or is not.
     pub state: StreamState,
     /// The requested settings. A stream that does not record keeps its last ones.
     pub settings: StreamSettings,
@@ -106,7 +106,7 @@ impl Definition {
         matches!(self.state, StreamState::Configured | StreamState::Managed)
     }
 
-    /// Follows the configuration of `node`, and forgets those of nodes that are no longer members.
+    /// Applies the configuration of `node`, and forgets the configurations of former members.
     pub(crate) fn configure(
         &mut self,
         node: &str,

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tokio::sync::watch;
 
-/// Begins the key of a definition, and the name that decides the shard.
+/// The prefix of a definition's record key. The key also determines the stream's shard.
 pub(crate) const KEY_PREFIX: &str = "stream/";
 
 pub(crate) type StreamId = (ShardId, SessionId);

@@ -1,10 +1,10 @@
-//! Time as the broker judges it and shows it. The clocks themselves are read by `nightjar-platform`.
+//! Deadlines and timestamps. `nightjar-platform` reads the clocks themselves.
 //!
-//! | file | what it has |
+//! | file | contents |
 //! | --- | --- |
-//! | `steps` | which deadlines have passed, although the clock may be set |
-//! | `timestamp` | a moment as people read it |
-//! | `streak` | something that happens again and again |
+//! | `steps` | decides which deadlines have passed when the wall clock jumps |
+//! | `timestamp` | human-readable timestamps |
+//! | `streak` | counts a recurring event |
 
 pub(crate) mod steps;
 pub(crate) mod streak;

@@ -1,31 +1,31 @@
-//! Which deadlines have passed. Deadlines that outlive a process are in wall-clock time, which may be set. A deadline
-//! that the clock has only jumped over has not passed.
+//! Decides which deadlines have passed. Deadlines that outlive the process use the wall clock, which can jump. A
+//! deadline does not count as passed merely because the clock jumped over it.
 
 use nightjar_base::{Tick, Wall, millis};
 use nightjar_platform::clock::Clock;
 use parking_lot::Mutex;
 use std::time::Duration;
 
-/// By how much the wall clock may get ahead of the monotonic one between two readings without counting as set, in
-/// milliseconds. A process may be suspended between reading the one and the other.
+/// The drift between the wall clock and the monotonic clock that does not count as a jump, in milliseconds. The process
+/// may be suspended between reading the two clocks.
 const TOLERANCE_MS: u64 = 10_000;
-/// A clock that was set forward is trusted after this time, which leaves time to correct it.
+/// A forward jump is trusted after this time, which gives an operator time to correct the clock.
 const BELIEVED_AFTER: Duration = Duration::from_secs(60 * 60);
 
-/// How the wall clock was set while the process ran, seen beside the monotonic one.
+/// Detects jumps of the wall clock by comparing it with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockSteps {
-    /// Both clocks at the last look.
+    /// Both clocks at the last reading.
     wall: Wall,
     tick: Tick,
-    /// By how much the wall clock was set forward and is not believed yet, in milliseconds.
+    /// The total of the forward jumps that are not trusted yet, in milliseconds.
     ahead: u64,
-    /// Both clocks when the wall clock was seen to have been set last.
+    /// Both clocks when the last jump was detected.
     set: (Wall, Tick),
 }
 
 impl ClockSteps {
-    /// The clocks at the start of the process: nothing tells yet whether the wall clock is right.
+    /// Starts from the given readings, and assumes that the wall clock is correct.
     pub(crate) fn new(wall: Wall, tick: Tick) -> Self {
         Self { wall, tick, ahead: 0, set: (wall, tick) }
     }
@@ -49,19 +49,19 @@ impl ClockSteps {
         Wall(self.wall.0.saturating_sub(self.ahead))
     }
 
-    /// The time that the clock was set forward to, and the present time, while the step is not trusted yet. A deadline
-    /// in between was most likely set by the new time, so for what must not be late it has passed.
+    /// The time that the clock jumped to and the current time, while the jump is not trusted yet. A deadline in this
+    /// range was most likely computed from the new time, so callers that must not be late treat it as passed.
     pub(crate) fn since_set(&self) -> Option<(Wall, Wall)> {
         Some((self.set.0, self.wall)).filter(|_| self.ahead > 0)
     }
 
-    /// The time to compare with `deadline`, for what must be neither early nor late.
+    /// The time to compare with `deadline`, so that it expires neither early nor late.
     fn expiry_clock(&self, deadline: Wall) -> Wall {
         if deadline <= self.set.0 { self.expired_before() } else { self.wall }
     }
 }
 
-/// The clock of a node, and how far it can be trusted.
+/// A node's clock, with protection against forward jumps.
 pub(crate) struct TrustedTime {
     clock: Clock,
     steps: Mutex<ClockSteps>,
@@ -72,19 +72,19 @@ impl TrustedTime {
         Self { steps: Mutex::new(ClockSteps::new(clock.now(), clock.tick())), clock }
     }
 
-    /// Takes the present time of the clock as that of the cluster. It was not set: this process has only learned the time, which
-    /// others have set forward by `untrusted_ms` lately.
+    /// Accepts the clock's current time as the cluster time, without treating the change as a jump. `untrusted_ms` is
+    /// the total of the recent forward jumps on other nodes.
     pub(crate) fn adopt(&self, untrusted_ms: u64) {
         let steps = ClockSteps::new(self.clock.now(), self.clock.tick());
         *self.steps.lock() = ClockSteps { ahead: untrusted_ms, ..steps };
     }
 
-    /// By how many milliseconds the clock was set forward and is not trusted yet.
+    /// The total of the forward jumps that are not trusted yet, in milliseconds.
     pub(crate) fn untrusted(&self) -> u64 {
         self.steps().ahead
     }
 
-    /// How the clocks stand.
+    /// Reads the clocks, logs a forward jump, and returns the updated state.
     pub(crate) fn steps(&self) -> ClockSteps {
         let mut steps = self.steps.lock();
         if let Some(forward) = steps.observe(self.clock.now(), self.clock.tick()) {
@@ -98,7 +98,7 @@ impl TrustedTime {
         *steps
     }
 
-    /// `now` as it counts for a message that expires at `expires`: no message expires because the clock was set.
+    /// The time to compare with a message's `expires`, so that a clock jump does not expire the message.
     #[inline]
     pub(crate) fn now_for(&self, expires: Option<Wall>, now: Wall) -> Wall {
         match expires {
@@ -107,7 +107,7 @@ impl TrustedTime {
         }
     }
 
-    /// What the wall clock says, trusted or not.
+    /// The wall-clock time, including untrusted jumps.
     #[inline]
     pub(crate) fn now(&self) -> Wall {
         self.clock.now()
@@ -123,7 +123,7 @@ mod tests {
     const HOUR: u64 = 3_600 * SECOND;
     const START: Wall = Wall(1_000 * HOUR);
 
-    /// A clock that is read every second while it is moved.
+    /// A manual clock that is observed after every simulated second.
     struct Watched(Clock, ClockSteps);
 
     impl Watched {
@@ -180,7 +180,7 @@ mod tests {
         clock.pass(60 * SECOND);
         assert_eq!(clock.set(START.0 + 60 * SECOND), None);
         assert_eq!((clock.past(), clock.1.since_set()), (60 * SECOND, None));
-        // Back and forth, with a deadline that was set in between.
+        // Jump back and then forward, with a deadline computed between the jumps.
         clock.set(START.0 - 2 * HOUR);
         let deadline = Wall(START.0 - HOUR);
         assert!(clock.1.expired_before() < deadline);

@@ -1,41 +1,41 @@
-//! Something that happens again and again, and when it is over.
+//! Counts a recurring event, and estimates when it has stopped.
 
 use crate::time::timestamp::Time;
 use nightjar_base::Wall;
 use serde::{Deserialize, Serialize};
 
-/// After a pause of so many milliseconds the same thing begins anew.
+/// A pause of this many milliseconds ends a streak.
 pub(crate) const PAUSE_MS: u64 = 600_000;
-/// What has happened is not over before so many milliseconds have passed.
+/// A streak stays active for at least this many milliseconds after its last occurrence.
 const SHORTEST_QUIET_MS: u64 = 120_000;
 
-/// How often something has happened, without a pause of ten minutes.
+/// A series of occurrences of an event, with pauses of less than ten minutes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Streak {
-    /// How often.
+    /// The number of occurrences.
     pub count: u64,
-    /// When it began.
+    /// The time of the first occurrence.
     pub since: Time,
-    /// When it happened last.
+    /// The time of the last occurrence.
     pub last: Time,
-    /// The longest pause in it.
+    /// The longest pause between two occurrences.
     longest_pause_ms: u64,
 }
 
 impl Streak {
-    /// Something has happened `count` times at this moment.
+    /// Creates a streak of `count` occurrences at the time `at`.
     #[must_use]
     pub fn new(count: u64, at: Wall) -> Self {
         Self { count, since: Time(at), last: Time(at), longest_pause_ms: 0 }
     }
 
-    /// Whether what happens at this moment belongs to it.
+    /// Whether an occurrence at the time `at` would continue this streak.
     #[must_use]
     pub fn reaches(&self, at: Wall) -> bool {
         at.0 < self.last.0.0 + PAUSE_MS
     }
 
-    /// It has happened again.
+    /// Appends later occurrences. After a long pause, they replace this streak.
     pub fn add(&mut self, more: Self) {
         if !self.reaches(more.since.0) {
             *self = more;
@@ -46,15 +46,15 @@ impl Streak {
         self.longest_pause_ms = self.longest_pause_ms.max(pause);
     }
 
-    /// Adds what was counted elsewhere meanwhile.
+    /// Merges a streak that was counted elsewhere over the same period.
     pub fn join(&mut self, other: Self) {
         self.count += other.count;
         (self.since, self.last) = (self.since.min(other.since), self.last.max(other.last));
         self.longest_pause_ms = self.longest_pause_ms.max(other.longest_pause_ms);
     }
 
-    /// Whether it may happen again, by its own rhythm: a burst is over after two minutes, and a device that tries every five
-    /// minutes is not taken for mended in between.
+    /// Whether the event is likely to recur, judging by its past intervals. A burst ends after two minutes, but a
+    /// device that retries every five minutes does not count as fixed between its attempts.
     #[must_use]
     pub fn goes_on(&self, now: Wall) -> bool {
         let usual = self.last.0.0.saturating_sub(self.since.0.0) / self.count.saturating_sub(1).max(1);

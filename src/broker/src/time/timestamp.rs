@@ -12,7 +12,7 @@ use std::fmt;
 pub struct Time(pub Wall);
 
 impl Time {
-    /// Reads a moment as it is written.
+    /// Parses exactly the format that `Display` writes.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         Wall::from_date_time(text).map(Self).filter(|time| time.to_string() == text)
@@ -32,7 +32,7 @@ impl Serialize for Time {
 }
 
 impl<'de> Deserialize<'de> for Time {
-    /// People may leave out the milliseconds, or the time of the day.
+    /// Also accepts input without milliseconds or without a time of day.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let wrong = || D::Error::custom(format!("expected a time such as 2026-12-23T07:00:00Z, found {text:?}"));

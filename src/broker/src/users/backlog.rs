@@ -1,18 +1,18 @@
-//! Changes of users that concern so many sessions that a task follows them.
+//! Changes to users that affect so many sessions that a background task applies them.
 
 use nightjar_base::Wall;
 use nightjar_dynsec::Concerned;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// The changes that the task has still to follow.
+/// The changes that the task has yet to apply.
 pub(crate) struct Backlog {
-    /// Whom they concern, and how many there have ever been.
+    /// The users that the pending changes affect, and the total number of changes ever added.
     pub(crate) waiting: Mutex<(Concerned, u64)>,
-    /// How many it has followed.
+    /// The number of changes that the task has applied.
     pub(crate) followed: watch::Sender<u64>,
     pub(crate) changed: Notify,
-    /// No session had rights before this time.
+    /// No session's rights were computed before this time.
     pub(crate) since: Wall,
 }
 
@@ -27,14 +27,14 @@ impl Backlog {
         *count += 1;
     }
 
-    /// Waits until all changes so far have been followed.
+    /// Waits until all changes added so far are applied.
     pub(crate) async fn followed(&self) {
         let wanted = self.waiting.lock().1;
-        // The sender is here, so this cannot fail.
+        // `self` owns the sender, so this cannot fail.
         let _ = self.followed.subscribe().wait_for(|followed| *followed >= wanted).await;
     }
 
-    /// Whether a change has yet to be followed.
+    /// Whether any change is not applied yet.
     pub(crate) fn has_some(&self) -> bool {
         let count = self.waiting.lock().1;
         *self.followed.borrow() < count

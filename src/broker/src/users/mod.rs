@@ -1,4 +1,4 @@
-//! Users, groups and roles as the rest of the broker asks for them, and what is under way with them. `dynsec` changes them.
+//! The shared state of dynamic security: users, groups, roles and pending changes. The module `dynsec` changes it.
 
 pub(crate) mod backlog;
 pub(crate) mod owners;
@@ -20,10 +20,10 @@ use tokio::sync::{Semaphore, oneshot};
 /// The shard that holds users, groups and roles.
 pub(crate) const SHARD: ShardId = ShardId(0);
 
-/// Requests of operators that are served at a time.
+/// The maximum number of operator requests that are handled concurrently.
 const MAX_SERVED: usize = 64;
 
-/// Users, groups and roles, and what is under way with them.
+/// Users, groups and roles, and the changes to them that are in progress.
 pub(crate) struct DynamicSecurity {
     pub(crate) directory: Directory,
     pub(crate) requests: Mutex<Requests>,
@@ -35,9 +35,10 @@ pub(crate) struct DynamicSecurity {
 /// The requests of this node that have no answer yet.
 #[derive(Default)]
 pub(crate) struct Requests {
-    /// Those that are on their way through the log, with the connection that has asked.
+    /// The requests that are proposed but not yet applied, each with the requesting connection.
     pub(crate) pending: HashMap<u64, (Option<u64>, oneshot::Sender<Applied>)>,
-    /// Connections whose request was applied, and why they are to end when they have the answer.
+    /// The connections that await the response to an applied request, each with the reason to close it afterwards, if
+    /// any.
     pub(crate) answering: HashMap<u64, Option<CloseReason>>,
 }
 
@@ -52,21 +53,21 @@ impl DynamicSecurity {
         }
     }
 
-    /// Whether `topic` is reserved for the control of the broker. It stays so while users are off, since tools go on sending
-    /// passwords there.
+    /// Whether `topic` is a reserved control topic. It stays reserved after dynamic security is disabled, because tools
+    /// may keep sending passwords to it.
     #[inline]
     pub(crate) fn is_reserved(&self, topic: &str) -> bool {
         self.directory.has_been_on() && is_control_topic(topic)
     }
 
-    /// Notes whose session it is, so that a change of that user finds it.
+    /// Indexes a session by its owner, so that a change to that user can find it.
     pub(crate) fn note_owner(&self, user: Option<&Arc<str>>, subscriber: &Arc<Subscriber>) {
         if let Some(user) = user.filter(|_| self.directory.has_been_on()) {
             self.owners.note(user, subscriber);
         }
     }
 
-    /// Ends a connection. One that has changed its own rights gets the answer first.
+    /// Closes a connection. If it has changed its own rights, the close is deferred until it has the response.
     pub(crate) fn put_out(&self, client: &ClientHandle, reason: CloseReason) {
         let waits = self.requests.lock().answering.get_mut(&client.id).map(|later| *later.get_or_insert(reason));
         if waits.is_none() {
@@ -74,7 +75,7 @@ impl DynamicSecurity {
         }
     }
 
-    /// A connection has the answer to its request.
+    /// Records that a connection has its response, and performs any deferred close.
     pub(crate) fn answered(&self, client: &ClientHandle) {
         let reason = self.requests.lock().answering.remove(&client.id).flatten();
         reason.into_iter().for_each(|reason| client.close(reason));

@@ -1,4 +1,4 @@
-//! The sessions of each user, so that a change of one user need not look at all sessions.
+//! An index of sessions by user, so that a change to one user need not scan all sessions.
 
 use crate::outbound::subscriber::Subscriber;
 use nightjar_dynsec::UserRange;
@@ -6,15 +6,15 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-/// Sessions by user, connected or not. Kept from the time when users, groups and roles first count.
+/// The sessions of each user, connected or not. The index is maintained once dynamic security has been enabled.
 #[derive(Default)]
 pub(crate) struct Owners(Mutex<Sessions>);
 
 #[derive(Default)]
 struct Sessions {
-    /// By user and the number of the subscriber: all devices may share one user.
+    /// Keyed by user and subscriber ID, because all devices may share one user.
     by_user: BTreeMap<(Arc<str>, u64), Weak<Subscriber>>,
-    /// The number of entries at which those of ended sessions are forgotten.
+    /// The size at which the entries of ended sessions are removed.
     sweep_at: usize,
 }
 
@@ -33,10 +33,10 @@ impl Owners {
         users.iter().flat_map(|user| self.of(Arc::clone(user)..=Arc::clone(user), most)).take(most).collect()
     }
 
-    /// The sessions of these users, and no more than `most`. One may have another owner by now.
+    /// Up to `most` sessions of the users in this range. A session's owner may have changed since it was indexed.
     pub(crate) fn of(&self, users: UserRange, most: usize) -> Vec<Arc<Subscriber>> {
         let (first, last) = users.into_inner();
-        // A range that ends before it begins is none to the map.
+        // `BTreeMap::range` panics on an inverted range.
         if first > last {
             return Vec::new();
         }

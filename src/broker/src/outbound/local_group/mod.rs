@@ -1,4 +1,4 @@
-//! A group with local members, and the messages of its queue.
+//! The local state of a shared subscription: its connected members and its backlog.
 //!
 //! ```text
 //! publisher ── a member has room ──► QueuedForGroup, with its holder ──► sent
@@ -6,8 +6,8 @@
 //!                                   ▲                                     └── session ends ──► Return
 //!                                   └────────────────────────────────────────────────────────────┘
 //! ```
-//! A message is sent only when its holder is durable, so no two members get the same one. In a cluster, the log of the
-//! queue's shard decides between nodes that want it at the same time.
+//! A message is sent only after its holder (the member that it is assigned to) is durable, so no two members get the
+//! same message. In a cluster, the log of the queue's shard decides between nodes that claim a message concurrently.
 
 pub(crate) mod progress;
 pub(crate) mod roster;
@@ -33,27 +33,28 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-/// A shared subscription with members that are connected here, or with messages that they have left.
+/// A shared subscription that has members connected to this node, or messages that former members have returned.
 ///
 /// Lock order: `memory_queue`, `round`, then a shard or a client.
 pub(crate) struct LocalGroup {
     /// `$share/group/filter`.
     pub(crate) share: Arc<str>,
-    /// Unique in this process. Places in the windows of members are reserved under it.
+    /// Unique in this process. It labels the group's reservations in its members' send windows.
     pub(crate) number: u64,
     pub(crate) shard: ShardId,
     /// Waiting messages, if the group has no queue in the store.
     pub(crate) memory_queue: Mutex<TransientQueue>,
-    /// Where anything may wait: bits of [`Waiting`].
+    /// A set of [`Waiting`] bits for the locations that may have messages.
     waiting: AtomicU8,
-    /// The backlog reader will look at it.
+    /// Whether the group is queued for the backlog reader.
     is_requested: AtomicBool,
     pub(crate) round: Mutex<Round>,
-    /// The place of the member that was last found to be away, or to take a message that is too large for others.
+    /// The index of the member that was last found to be offline, or to accept a message too large for others.
     pub(crate) large_taker: AtomicUsize,
 }
 
-/// Where messages may wait. Each mark is taken away under a lock that whoever adds such a message needs.
+/// A location that may hold a group's backlog. Each flag is cleared under the lock that adding a message there
+/// requires.
 #[derive(Clone, Copy)]
 pub(crate) enum Waiting {
     Memory = 1,
@@ -62,35 +63,36 @@ pub(crate) enum Waiting {
     Transit = 4,
 }
 
-/// A round of handing out messages. The next one begins when the holders of this one's messages are known.
+/// The state of dispatching the backlog in rounds. A round starts when the previous round's holders are known.
 #[derive(Default)]
 pub(crate) struct Round {
     pub(crate) is_open: bool,
-    /// Something has changed since it began.
+    /// Whether another dispatch was requested during this round.
     pub(crate) is_outdated: bool,
-    /// Members of this round whose result is not known yet.
+    /// The number of members whose `Take` result is pending.
     pub(crate) unknown: usize,
-    /// They have asked for a message of QoS 0.
+    /// Whether any member has claimed a QoS 0 message in this round.
     pub(crate) takes_qos0: bool,
-    /// A message of QoS 0 may be on its way to the queue in the store.
+    /// Whether a QoS 0 message may be pending for the stored queue.
     pub(crate) expects_qos0: bool,
-    /// By connection: the messages that it asked for, mostly in the order in which it will get them.
+    /// The messages that each connection has claimed, mostly in delivery order.
     pub(crate) wanted: HashMap<u64, VecDeque<HeldMessage>>,
     pub(crate) roster: Roster,
     pub(crate) transits: Transits,
     pub(crate) progress: Progress,
-    /// The size of the largest message that was too large for some members. It may be so for all, once the members change.
+    /// The size of the largest message that some members skipped as too large. After a change of members, it may fit
+    /// none.
     pub(crate) largest_passed: usize,
-    /// Whether the queue is in the store, so that the roster has its sequences.
+    /// Whether the queue is in the store, in which case the roster's positions are stored sequence numbers.
     pub(crate) in_store: bool,
-    /// The members at the last look.
+    /// The member list at the last check.
     members: Option<Weak<[Member]>>,
 }
 
 pub(crate) type Member = Recipient<Arc<Subscriber>>;
 
 impl Round {
-    /// Removes the message that `connection` asked for under this sequence and packet identifier.
+    /// Removes the message that `connection` claimed with this sequence number and packet identifier.
     pub(crate) fn take_wanted(&mut self, connection: u64, sequence: u64, packet_id: u16) -> Option<HeldMessage> {
         let wanted = self.wanted.get_mut(&connection)?;
         let is_this = |of: &HeldMessage| (of.entry.sequence, of.holder.packet_id) == (sequence, packet_id);
@@ -101,7 +103,7 @@ impl Round {
         message
     }
 
-    /// Whether `members` are others than at the last call.
+    /// Whether `members` has changed since the last call.
     pub(crate) fn are_others(&mut self, members: &GroupMembers) -> bool {
         let are_others = self.members.as_ref().is_none_or(|last| !std::ptr::eq(last.as_ptr(), &*members.members));
         if are_others {
@@ -120,14 +122,14 @@ impl Round {
     }
 }
 
-/// The shared subscriptions that have members here.
+/// The shared subscriptions that have members on this node.
 #[derive(Default)]
 pub(crate) struct LocalGroups {
     by_share: Mutex<HashMap<Arc<str>, Arc<LocalGroup>>>,
     last_number: AtomicU64,
-    /// The connections that are members of any, by their numbers.
+    /// The connections that belong to any group, by connection ID.
     members: Mutex<HashMap<u64, Arc<ClientHandle>>>,
-    /// Queues in the store whose groups have no members: since when, and how many messages they had then.
+    /// The stored queues whose groups have no members, each with the time and message count when that was first seen.
     pub(crate) abandoned: Mutex<HashMap<(ShardId, SessionId), (Tick, u64)>>,
 }
 
@@ -141,12 +143,12 @@ impl LocalGroups {
         self.members.lock().get(&connection).cloned()
     }
 
-    /// The groups for which something may wait.
+    /// The groups that may have a backlog.
     pub(crate) fn waiting(&self) -> Vec<Arc<LocalGroup>> {
         self.by_share.lock().values().filter(|group| group.has_waiting()).cloned().collect()
     }
 
-    /// The group called `share`, which is made if there is none.
+    /// Returns the group called `share`, creating it if necessary.
     pub(crate) fn open(&self, share: &Arc<str>, shard: ShardId) -> Arc<LocalGroup> {
         let new = || LocalGroup {
             share: Arc::clone(share),
@@ -155,7 +157,7 @@ impl LocalGroups {
             memory_queue: Mutex::default(),
             waiting: AtomicU8::new(Waiting::Store as u8),
             is_requested: AtomicBool::new(false),
-            // Nobody has noted what was sent on its way before.
+            // QoS 0 messages submitted before the group existed were not tracked.
             round: Mutex::new(Round { expects_qos0: true, ..Round::default() }),
             large_taker: AtomicUsize::new(0),
         };
@@ -167,7 +169,7 @@ impl LocalGroups {
         self.open(share, shard)
     }
 
-    /// The connection is a member of no group any more.
+    /// Removes a connection that no longer belongs to any group.
     pub(crate) fn forget_member(&self, connection: u64) {
         self.members.lock().remove(&connection);
     }
@@ -177,7 +179,7 @@ impl LocalGroups {
         self.by_share.lock().retain(|_, group| Arc::strong_count(group) > 1 || group.has_messages());
     }
 
-    /// What waits is looked at from its beginning again: rights have changed.
+    /// Makes all members rescan their backlogs from the start, after a change of rights.
     pub(crate) fn look_again(&self) {
         self.by_share.lock().values().for_each(|group| group.round.lock().roster.look_again());
     }
@@ -201,7 +203,7 @@ impl LocalGroups {
     /// Removes a group without local members and without messages.
     pub(crate) fn close(&self, group: &Arc<LocalGroup>) {
         let mut by_share = self.by_share.lock();
-        // The two are the map's and this one.
+        // The only references are the map's and the caller's.
         if Arc::strong_count(group) == 2 && !group.has_messages() {
             by_share.remove(&group.share);
         }
@@ -209,7 +211,7 @@ impl LocalGroups {
 }
 
 impl LocalGroup {
-    /// Whether older messages may wait, so that a new one must not go to a member at once.
+    /// Whether there may be a backlog, which a new message must not overtake.
     pub(crate) fn has_waiting(&self) -> bool {
         self.waiting.load(Ordering::Acquire) != 0
     }
@@ -235,14 +237,15 @@ impl LocalGroup {
         self.has(Waiting::Memory) || self.has(Waiting::Transit) || !self.round.lock().wanted.is_empty()
     }
 
-    /// Sets whether the backlog reader will look at it. Returns whether that has changed.
+    /// Sets whether the group is queued for the backlog reader. Returns whether that has changed.
     pub(crate) fn set_requested(&self, is_requested: bool) -> bool {
         self.is_requested.swap(is_requested, Ordering::AcqRel) != is_requested
     }
 
-    /// Keeps messages that a member had and did not complete, before all that wait. They were accepted, so no limit applies.
+    /// Puts a member's unacknowledged messages at the front of the queue. They were already accepted, so no limit
+    /// applies.
     pub(crate) fn keep_returned(&self, returned: &[SharedInFlight]) {
-        // Under one lock: nobody is handed the newest before the oldest is back.
+        // One lock covers all messages, so that no member gets the newest before the oldest is back.
         let mut kept = self.memory_queue.lock();
         let mut round = self.round.lock();
         self.note(Waiting::Memory);
@@ -252,23 +255,23 @@ impl LocalGroup {
         }
     }
 
-    /// A message that a member had waits in the store again.
+    /// Records that a member's message has returned to the stored queue.
     pub(crate) fn note_returned(&self, sequence: u64) {
         self.round.lock().roster.note_returned(sequence);
         self.note(Waiting::Store);
     }
 
-    /// Takes messages for the connection that `first` is for, as all others are.
+    /// Builds the operation that claims `messages`. They must all be for the same connection as `first`.
     pub(crate) fn take<'a>(&self, first: &HeldMessage, messages: impl Iterator<Item = &'a HeldMessage>) -> Op {
         let entry = |message: &HeldMessage| (message.entry.sequence, message.holder.packet_id, message.holder.qos);
         let (queue, holder, entries) = (first.queue, Box::new(first.holder), messages.map(entry).collect());
         Op::Take { queue, share: Arc::clone(&self.share), holder, entries }
     }
 
-    /// Checks that there is room in memory for a message that waits.
+    /// Checks that the in-memory queue has room for a message.
     ///
     /// # Errors
-    /// When there is none: the limit that is reached.
+    /// Returns the limit that is reached.
     pub(crate) fn check_room(
         &self,
         source: &MessageView<'_>,
@@ -279,7 +282,7 @@ impl LocalGroup {
         self.memory_queue.lock().check_room(source.message(), limits, now, drops)
     }
 
-    /// How many messages wait in memory, and their bytes.
+    /// The number of messages in the in-memory queue, and their total size.
     pub(crate) fn waiting_in_memory(&self) -> (usize, u64) {
         self.memory_queue.lock().size()
     }
@@ -289,15 +292,15 @@ impl LocalGroup {
         self.memory_queue.lock().oldest().cloned()
     }
 
-    /// Queues a message in memory until a member has room. Returns false if it was dropped. If the policy is to refuse,
-    /// the publisher was asked before ([`Self::check_room`]).
+    /// Queues a message in memory until a member has room. Returns false if it was dropped. With the `Refuse` policy,
+    /// admission has already called [`Self::check_room`].
     pub(crate) fn keep(&self, source: &MessageView<'_>, limits: &QueueLimits, now: Wall, drops: &mut Drops) -> bool {
         let options = DeliveryOptions { qos: source.qos, retain: source.retain, identifiers: &[], share: None };
         let mut kept = self.memory_queue.lock();
         let (messages, bytes) = kept.size();
         let limits = match limits.policy {
             Overflow::Refuse if !source.skip_full_queues => QueueLimits::UNLIMITED,
-            // Messages came back, or the limits have become smaller: what was accepted stays, as in the store.
+            // Returned messages or lowered limits have overfilled the queue. Keep accepted messages, as the store does.
             Overflow::DropOldest if messages as u64 > limits.messages || bytes > limits.bytes => {
                 QueueLimits { policy: Overflow::DropNewest, ..*limits }
             }

@@ -1,20 +1,20 @@
-//! Whether the members of this node take what waits in memory.
+//! Detects when this node's members stop consuming a group's in-memory queue.
 
 use nightjar_base::Tick;
 use nightjar_mqtt::Message;
 use std::sync::{Arc, Weak};
 
-/// Whether the queue in memory moves.
+/// The progress of a group's in-memory queue.
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// Its oldest message at the last look, and since when it stands still.
+    /// The oldest message at the last check, and when the queue stalled.
     stalled: Option<(Weak<Message>, Tick)>,
-    /// A member has taken a message since the last look.
+    /// Whether a member has taken a message since the last check.
     pub(crate) is_served: bool,
 }
 
 impl Progress {
-    /// For how many milliseconds no message was taken, or only others than the oldest.
+    /// For how many milliseconds the members have taken no message, or have left the oldest one in the queue.
     pub(crate) fn stalled_for(&mut self, oldest: &Arc<Message>, now: Tick) -> u64 {
         let (oldest, is_served) = (Arc::downgrade(oldest), std::mem::take(&mut self.is_served));
         let stalled = self.stalled.take().filter(|(last, _)| !is_served || last.ptr_eq(&oldest));

@@ -1,20 +1,21 @@
-//! The connected members of a group, in the order in which they are asked for messages that wait.
+//! The connected members of a group, in the order in which they are offered the backlog.
 //!
-//! Whoever has seen least of the queue comes first. So if nothing waits for the first, nothing waits for the others, and each
-//! member looks at a message once. Members whose window is full are not asked until they acknowledge something.
+//! The member that has scanned the least of the queue comes first. If it finds nothing new, neither will the others,
+//! and each member examines a message only once. Members with a full send window are skipped until they acknowledge a
+//! message.
 //!
-//! When messages come back, all members begin at the start again, but skip what they have passed and has not come back.
+//! When messages are returned, all members restart their scans, but skip the examined messages that were not returned.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// So many messages that came back are remembered. With one more, members look at everything again.
+/// The maximum number of returned messages that are tracked. Beyond it, members rescan the whole queue.
 const MAX_RETURNED: usize = 1024;
 
-/// Where a member stands in the order.
+/// A member's sort key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    /// `next` counts only in the present epoch.
+    /// The epoch in which `next` was set. In a later epoch, `next` counts as 0.
     epoch: u64,
     next: u64,
     turn: u64,
@@ -23,7 +24,7 @@ struct Rank {
 struct Listed {
     subscriber: u64,
     rank: Rank,
-    /// The furthest that it has come: `next` of then, and the epoch.
+    /// The highest `next` that the member has reached, and the epoch at that time.
     furthest: (u64, u64),
 }
 
@@ -32,24 +33,24 @@ struct Listed {
 pub(crate) struct Candidate {
     pub(crate) connection: u64,
     pub(crate) subscriber: u64,
-    /// What waits before this sequence is not for it.
+    /// The member cannot take any queued message before this sequence number.
     pub(crate) next: u64,
     rank: Rank,
 }
 
 #[derive(Default)]
 pub(crate) struct Roster {
-    /// By connection.
+    /// The members by connection ID.
     members: BTreeMap<u64, Listed>,
-    /// Connection and subscriber of those that may have room.
+    /// The connection and subscriber IDs of the members that may have room.
     candidates: BTreeMap<Rank, (u64, u64)>,
     epoch: u64,
-    /// What members have passed before this epoch does not count.
+    /// Scan progress from before this epoch is invalid.
     first_epoch: u64,
-    /// The sequences of the messages that came back since then, each with the epoch that it began.
+    /// The sequence numbers of the messages returned since `first_epoch`, each with the epoch that its return started.
     returned: BTreeMap<u64, u64>,
     turns: u64,
-    /// The connection that [`Self::next_in_turn`] has named last.
+    /// The connection that [`Self::next_in_turn`] returned last.
     named: u64,
 }
 
@@ -62,7 +63,7 @@ impl Roster {
         self.members.len()
     }
 
-    /// Names each member in turn, also those whose window is full: QoS 0 needs no place there.
+    /// Returns the members round robin. This includes those with a full window, because QoS 0 does not use it.
     pub(crate) fn next_in_turn(&mut self) -> Option<Candidate> {
         let mut later = self.members.range((Bound::Excluded(self.named), Bound::Unbounded));
         let (&connection, member) = later.next().or_else(|| self.members.first_key_value())?;
@@ -70,7 +71,7 @@ impl Roster {
         Some(self.candidate((&member.rank, &(connection, member.subscriber))))
     }
 
-    /// Adds a member. One that subscribes again begins anew.
+    /// Adds a member. A member that subscribes again restarts its scan.
     pub(crate) fn join(&mut self, connection: u64, subscriber: u64) {
         self.leave(connection);
         self.turns += 1;
@@ -84,7 +85,7 @@ impl Roster {
         self.members.remove(&connection);
     }
 
-    /// The member is not asked until [`Self::note_room`].
+    /// Excludes the member from the candidates until [`Self::note_room`].
     pub(crate) fn note_full(&mut self, connection: u64) {
         if let Some(member) = self.members.get(&connection) {
             self.candidates.remove(&member.rank);
@@ -97,14 +98,14 @@ impl Roster {
         }
     }
 
-    /// All that was passed is looked at again: rights have changed, or what sequences mean.
+    /// Makes all members rescan the queue, after a change of rights or of the sequence numbering.
     pub(crate) fn look_again(&mut self) {
         self.epoch += 1;
         self.first_epoch = self.epoch;
         self.returned.clear();
     }
 
-    /// The message with `sequence` waits again.
+    /// Records that the message with `sequence` has returned to the queue.
     pub(crate) fn note_returned(&mut self, sequence: u64) {
         if self.returned.len() >= MAX_RETURNED {
             return self.look_again();
@@ -113,12 +114,12 @@ impl Roster {
         self.returned.insert(sequence, self.epoch);
     }
 
-    /// Changes whenever members have to look at something again.
+    /// A counter that increases whenever members must rescan messages.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// The first sequence from `from` on that a member has not passed, or that came back since.
+    /// The first sequence number from `from` on that the member has not examined, or that was returned since.
     pub(crate) fn first_unseen(&self, connection: u64, from: u64) -> u64 {
         let furthest = self.members.get(&connection).map(|member| member.furthest);
         let Some((end, epoch)) = furthest.filter(|&(end, epoch)| from < end && epoch >= self.first_epoch) else {
@@ -127,18 +128,18 @@ impl Roster {
         self.returned.range(from..end).find(|(_, since)| **since > epoch).map_or(end, |(&sequence, _)| sequence)
     }
 
-    /// The candidate behind `last`, or the first one.
+    /// The candidate after `last`, or the first one.
     pub(crate) fn behind(&self, last: Option<Candidate>) -> Option<Candidate> {
         let from = last.map_or(Bound::Unbounded, |last| Bound::Excluded(last.rank));
         self.candidates.range((from, Bound::Unbounded)).next().map(|listed| self.candidate(listed))
     }
 
-    /// The candidate that has seen most.
+    /// The candidate that has scanned furthest.
     pub(crate) fn last(&self) -> Option<Candidate> {
         self.candidates.last_key_value().map(|listed| self.candidate(listed))
     }
 
-    /// What waits before this sequence is for none of the members.
+    /// No member can take any queued message before this sequence number.
     pub(crate) fn passed_by_all(&self) -> u64 {
         self.members.values().map(|member| self.next_of(member.rank)).min().unwrap_or(0)
     }
@@ -151,7 +152,7 @@ impl Roster {
         Candidate { connection, subscriber, next: self.next_of(rank), rank }
     }
 
-    /// A member has seen what waits before `next`. If it `was_served`, the others that have seen as much come first.
+    /// Records that a member has scanned up to `next`. If it `was_served`, it moves after the others at that position.
     pub(crate) fn advance(&mut self, connection: u64, next: u64, was_served: bool) {
         let Some(Listed { rank, furthest, .. }) = self.members.get_mut(&connection) else { return };
         if next >= furthest.0 || furthest.1 < self.first_epoch {
@@ -193,7 +194,7 @@ mod tests {
         roster.note_returned(2);
         roster.advance(1, 100, false);
         [7, 50, 120].into_iter().for_each(|sequence| roster.note_returned(sequence));
-        // It takes the first, and has no room for more.
+        // The member takes the first returned message, and has no room for more.
         roster.advance(1, 8, true);
         assert_eq!([0, 8, 51, 110].map(|from| roster.first_unseen(1, from)), [7, 50, 100, 110]);
         roster.advance(1, 100, true);

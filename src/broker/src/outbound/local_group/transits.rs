@@ -1,7 +1,8 @@
-//! Messages on their way to a group's queue in the store, or from one connection of a session to the next.
+//! Tracks transits: submitted operations that move messages to a group's stored queue, or from one connection of a
+//! session to the next.
 //!
-//! The store shows them where they were, until the operation is applied. So meanwhile the group is behind: new messages go
-//! to its queue, and the session that they were chosen for is given no others.
+//! Until such an operation is applied, the store shows the messages in their old location. Meanwhile, the group counts
+//! as having a backlog: new messages go to its queue, and the affected session gets no others.
 
 use crate::outbound::send_state::LeftMessage;
 use nightjar_base::{Position, SessionId, ShardId};
@@ -9,12 +10,12 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 
 type SessionKey = (ShardId, SessionId);
 
-/// One submission.
+/// One submitted move of messages.
 #[derive(Default)]
 pub(crate) struct Transit {
-    /// The session that had its messages.
+    /// The session that held the messages.
     pub(crate) session: Option<SessionKey>,
-    /// What the session's new connection has asked for.
+    /// The messages that the session's new connection has claimed.
     pub(crate) resumed: Vec<LeftMessage>,
 }
 
@@ -22,16 +23,16 @@ pub(crate) struct Transit {
 #[derive(Default)]
 pub(crate) struct Unsettled {
     pub(crate) transits: usize,
-    /// The sequences of those that it was never sent.
+    /// The sequence numbers of the messages in transit that were never sent to the session.
     pub(crate) unsent: BTreeSet<u64>,
 }
 
-/// The submissions of a group that are not known to be applied.
+/// A group's transits that are not yet known to be applied.
 #[derive(Default)]
 pub(crate) struct Transits {
     pub(crate) open: VecDeque<(Position, Transit)>,
     pub(crate) sessions: HashMap<SessionKey, Unsettled>,
-    /// How many messages of sessions were given back so far.
+    /// The total number of unsent messages that sessions have returned.
     pub(crate) given_back: u64,
 }
 
@@ -41,7 +42,7 @@ impl Transits {
         self.sessions.contains_key(&session)
     }
 
-    /// Whether the session was never sent a message that it seems to hold.
+    /// Whether a message that the store shows as held by the session was never sent to it.
     pub(crate) fn is_unsent(&self, session: SessionKey, sequence: u64) -> bool {
         self.sessions.get(&session).is_some_and(|unsettled| unsettled.unsent.contains(&sequence))
     }

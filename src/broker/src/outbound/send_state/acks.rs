@@ -6,7 +6,7 @@ use nightjar_base::Position;
 use nightjar_mqtt::{Ack, Packet, PacketType, encode};
 use std::collections::VecDeque;
 
-/// The position of an acknowledgement that also waits for a barrier: one that is never reached.
+/// Marks a position as unreachable, for an acknowledgement that must also wait for a barrier.
 pub(crate) fn before_barrier(position: Position) -> Position {
     Position(position.0 | 1 << 63)
 }
@@ -15,7 +15,7 @@ pub(crate) fn before_barrier(position: Position) -> Position {
 #[derive(Default)]
 pub(super) struct PendingAcks {
     queue: VecDeque<(Position, PendingAck)>,
-    /// How many of them are a PUBACK.
+    /// The number of PUBACKs in the queue.
     pubacks: usize,
 }
 
@@ -25,7 +25,7 @@ impl PendingAcks {
         self.queue.push_back((position, pending));
     }
 
-    /// Takes the first one, if it has waited for `applied` or less.
+    /// Removes the first acknowledgement if its position is at most `applied`.
     fn pop(&mut self, applied: Position) -> Option<PendingAck> {
         self.queue.front().filter(|(position, _)| *position <= applied)?;
         let (_, pending) = self.queue.pop_front()?;
@@ -35,8 +35,8 @@ impl PendingAcks {
 }
 
 impl SendState {
-    /// Queues an acknowledgement until `position` is durable, behind those before it: acknowledgements keep the order
-    /// of the messages [MQTT-4.6.0-2], [MQTT-4.6.0-3]. `None`: send it as soon as those before it are sent.
+    /// Queues an acknowledgement until `position` is durable. Acknowledgements keep the order of their messages
+    /// [MQTT-4.6.0-2], [MQTT-4.6.0-3]. Without a position, it waits only for the earlier ones.
     pub(crate) fn queue_ack(&mut self, position: Option<Position>, pending: PendingAck) {
         match position.or_else(|| self.pending.as_ref()?.queue.back().map(|(last, _)| *last)) {
             Some(position) => self.pending.get_or_insert_default().push(position, pending),
@@ -44,17 +44,17 @@ impl SendState {
         }
     }
 
-    /// Drops the waiting acknowledgements, since they will never be true.
+    /// Drops the pending acknowledgements, because their operations will never be durable.
     pub(crate) fn drop_acks(&mut self) {
         self.pending = None;
     }
 
-    /// Whether anything waits to be acknowledged.
+    /// Whether any acknowledgement is pending.
     pub(crate) fn has_pending(&self) -> bool {
         self.pending.as_ref().is_some_and(|pending| !pending.queue.is_empty())
     }
 
-    /// Releases what waited for the barrier at `position`: from now on it waits for the position alone.
+    /// Lifts the barrier at `position`. The affected acknowledgements then wait only for that position.
     pub(crate) fn pass_barrier(&mut self, position: Position) {
         let (held, all) = (before_barrier(position), self.pending.iter_mut().flat_map(|pending| &mut pending.queue));
         all.filter(|(at, _)| *at == held).for_each(|(at, _)| *at = position);

@@ -13,7 +13,8 @@ use nightjar_shard::{Entry, Holder};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Milliseconds after which messages that were chosen for a member are not expected any more: the store may have refused them.
+/// After this many milliseconds, assigned messages that were not sent stop counting, because the store may have refused
+/// them.
 const EXPECTED_MS: u64 = 5_000;
 
 /// A message of a shared subscription, and its holder.
@@ -21,14 +22,13 @@ pub(crate) struct HeldMessage {
     pub(crate) queue: SessionId,
     pub(crate) holder: Holder,
     pub(crate) entry: Entry,
-    /// An earlier connection of the session may have been sent it.
+    /// Whether the message may have been sent to an earlier connection of the session.
     pub(crate) begun: bool,
-    /// Any member may have been sent it, by the broker that this one was restored from.
+    /// Whether the message may have been sent to any member before this broker was restored.
     pub(crate) maybe_sent: bool,
 }
 
-/// A message of a shared subscription that an earlier connection was sent. It is sent again as soon as the window has
-/// room for it.
+/// A shared message that was sent to an earlier connection. It is resent as soon as the send window has room.
 #[derive(Clone)]
 pub(crate) struct LeftMessage {
     pub(crate) group: Arc<LocalGroup>,
@@ -44,9 +44,9 @@ pub(crate) enum HeldOutcome {
     Done,
     /// Expired before it was sent.
     Expired,
-    /// It is for another member.
+    /// The message must go to another member.
     Returned,
-    /// An earlier connection was sent it, and it is too large for this one [MQTT-3.1.2-24].
+    /// The message was sent to an earlier connection, but is too large for this one [MQTT-3.1.2-24].
     TooLarge,
 }
 
@@ -55,13 +55,13 @@ pub(crate) enum HeldOutcome {
 pub(super) struct Membership {
     groups: Vec<Arc<LocalGroup>>,
     left: VecDeque<LeftMessage>,
-    /// A group has found its window full, and does not ask it until it is told otherwise.
+    /// Whether a group has found the send window full, and skips this member until it is notified.
     is_marked_full: bool,
-    /// A group has found that too much waits for its socket, and is told when that has left.
+    /// Whether a group has found the outbox too full, and must be notified when it has drained.
     is_marked_slow: bool,
-    /// Bytes of the messages that were chosen for it, and are sent when that is durable.
+    /// The bytes of the messages that are assigned to this member, and will be sent once the assignment is durable.
     expected: usize,
-    /// When they became too many.
+    /// When the assigned bytes reached `outbox_high`.
     expected_since: Option<Tick>,
     /// Messages of groups without a queue in the store, by their sequence on this connection. They go to another member
     /// if this one leaves.
@@ -74,14 +74,14 @@ impl SendState {
         self.membership.as_ref().map_or(&[], |membership| &membership.groups)
     }
 
-    /// Lets another group be the first that is asked for messages.
+    /// Rotates the groups, so that each in turn is the first to fill the send window.
     pub(crate) fn turn_groups(&mut self) {
         if let Some(membership) = self.membership.as_mut().filter(|of| of.groups.len() > 1) {
             membership.groups.rotate_left(1);
         }
     }
 
-    /// A message of `bytes` was chosen for the member.
+    /// Records that a message of `bytes` was assigned to this member.
     pub(crate) fn expect(&mut self, bytes: usize) {
         let membership = self.membership.get_or_insert_default();
         if membership.expected_since.take().is_some() {
@@ -93,7 +93,7 @@ impl SendState {
         }
     }
 
-    /// Messages of so many `bytes` are sent, or never will be.
+    /// Records that assigned messages of `bytes` were sent or cancelled.
     pub(crate) fn expect_less(&mut self, bytes: usize) {
         let Some(membership) = &mut self.membership else { return };
         membership.expected = membership.expected.saturating_sub(bytes);
@@ -102,7 +102,7 @@ impl SendState {
         }
     }
 
-    /// Whether so much waits for the member's socket, or soon will, that no further message is chosen for it.
+    /// Whether the outbox is too full for further assignments, or will be once the assigned messages are sent.
     pub(super) fn is_slow_member(&self) -> bool {
         let since = self.membership.as_ref().and_then(|membership| membership.expected_since);
         self.is_slow() || since.is_some_and(|since| clock::uptime().since(since) < EXPECTED_MS)
@@ -113,14 +113,14 @@ impl SendState {
         self.membership.as_ref().is_some_and(|of| of.in_flight.exceeds_budget(self.limits.memory_mark))
     }
 
-    /// Notes if the member is too slow for a message that waits, which [`Self::take_slow_mark`] then tells.
+    /// Marks the member if it is slow, so that [`Self::take_slow_mark`] reports when it has caught up.
     pub(crate) fn mark_if_slow(&mut self) {
         if self.is_slow_member() {
             self.membership.get_or_insert_default().is_marked_slow = true;
         }
     }
 
-    /// Whether a group has found the member too slow, and it is not any more.
+    /// Clears the slow mark and returns true if the member has caught up.
     #[inline]
     pub(crate) fn take_slow_mark(&mut self) -> bool {
         let has_caught_up = self.is_marked_slow() && !self.is_slow_member();
@@ -135,7 +135,7 @@ impl SendState {
         self.membership.as_ref().is_some_and(|membership| membership.is_marked_slow)
     }
 
-    /// Whether the client ever was a member of one.
+    /// Whether this connection has ever been a member of a shared subscription.
     pub(crate) fn is_member(&self) -> bool {
         self.membership.is_some()
     }
@@ -150,8 +150,8 @@ impl SendState {
         self.membership.as_ref().is_some_and(|membership| !membership.left.is_empty())
     }
 
-    /// Goes on with the exchange of a message that an earlier connection was sent. One that the client has needs no more than
-    /// PUBREL, which waits for nothing.
+    /// Resumes the exchange of a message that was sent to an earlier connection. If the client has already `received`
+    /// it, PUBREL is sent at once.
     pub(crate) fn resume_exchange(&mut self, message: SharedMessage, holder: &Holder, received: bool) {
         if holder.qos > QoS::AtMostOnce {
             self.out.keep_shared(holder.packet_id, message, holder.qos, received);
@@ -161,18 +161,18 @@ impl SendState {
         }
     }
 
-    /// Has the message sent again.
+    /// Queues a message for resending.
     pub(crate) fn keep_left(&mut self, left: LeftMessage) {
         self.membership.get_or_insert_default().left.push_back(left);
     }
 
-    /// The next message that is sent again, if there is room for it. It stays the first until [`Self::pass_left`]: it is read
-    /// without this lock, and no newer one may take its turn or its place in the window meanwhile.
+    /// The next message to resend, if there is room. It stays at the front until [`Self::pass_left`], because it is
+    /// read from the store without this lock, and no newer message may overtake it or take its window slot meanwhile.
     pub(crate) fn next_left(&self) -> Option<LeftMessage> {
         if self.is_over() || !self.has_room() { None } else { self.membership.as_ref()?.left.front().cloned() }
     }
 
-    /// That message was sent, or never will be.
+    /// Removes the front message after it was resent or abandoned.
     pub(crate) fn pass_left(&mut self) {
         self.membership.get_or_insert_default().left.pop_front();
     }
@@ -180,20 +180,20 @@ impl SendState {
     /// All messages of shared subscriptions that the client holds and has not completed.
     pub(crate) fn shared_messages(&self) -> Vec<SharedMessage> {
         let left = self.membership.iter().flat_map(|membership| &membership.left);
-        // The others have a packet identifier.
+        // Resends above QoS 0 have a packet identifier, so `out` already lists them.
         self.out
             .shared()
             .chain(left.filter(|left| left.holder.qos == QoS::AtMostOnce).map(|left| left.message))
             .collect()
     }
 
-    /// The number of a group of which the client is a member, unless older messages of it wait for this client or for others.
+    /// The number of the client's group `share`, unless that group has a backlog.
     pub(crate) fn number_unless_behind(&self, share: &str) -> Option<u64> {
         let group = self.groups().iter().find(|group| *group.share == *share)?;
         (!group.has_waiting()).then_some(group.number)
     }
 
-    /// Whether the member has no room until it acknowledges something, which [`Self::take_full_mark`] then tells.
+    /// Returns whether the send window is full. If so, marks the member for [`Self::take_full_mark`].
     pub(crate) fn mark_if_full(&mut self) -> bool {
         let is_full = self.out.is_full();
         self.membership.get_or_insert_default().is_marked_full |= is_full;
@@ -240,7 +240,7 @@ impl SendState {
                 self.out.cancel_shared(packet_id);
                 return HeldOutcome::Expired;
             }
-            // Its rights have changed since it was chosen.
+            // The client's rights have changed since the message was assigned.
             if !self.may_receive(entry.message.topic_bytes()) {
                 self.out.cancel_shared(packet_id);
                 return HeldOutcome::Returned;

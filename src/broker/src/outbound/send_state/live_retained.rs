@@ -14,20 +14,20 @@ const BATCH_BYTES: usize = 1024 * 1024;
 /// The most batches that may wait for the store.
 const MAX_BATCHES: usize = 16;
 
-/// The newest messages by topic. They replace what a replay reads of the same topic, which may be older. A message is
-/// held until the store has it, since a replay finds it there from then on.
+/// The newest message of each topic, which supersedes an older one that a replay reads. A message is kept until the
+/// store has applied it, because replays then find it there.
 #[derive(Default)]
 pub(crate) struct LiveRetained {
     newer: HashMap<Arc<str>, Arc<Message>>,
     bytes: usize,
     older: HashMap<Arc<str>, Arc<Message>>,
-    /// The store has all of `older` when this is applied.
+    /// Once this position is applied, the store has all messages in `older`.
     until: Position,
 }
 
 impl LiveRetained {
-    /// Records a message that was submitted to `store` before. `reading`: a replay has read a page and not sent it.
-    /// Returns false if too much is not in the store yet.
+    /// Records a message that is already submitted to `store`. `reading` means that a replay has read a page and not
+    /// sent it yet. Returns false if too many messages are still waiting for the store.
     pub(crate) fn note(&mut self, message: &Arc<Message>, store: &Store, reading: bool) -> bool {
         self.note_at(message, reading, || store.applied(), || store.submitted())
     }
@@ -55,7 +55,7 @@ impl LiveRetained {
 }
 
 impl SendState {
-    /// Whether a message of a topic went to the client live while something was replayed.
+    /// Whether a message on `topic` was delivered live during a replay.
     pub(crate) fn was_sent_live(&self, topic: &str) -> bool {
         self.live_retained.as_ref().is_some_and(|fresh| fresh.get(topic).is_some())
     }

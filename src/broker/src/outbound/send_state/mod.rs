@@ -1,4 +1,4 @@
-//! The state of sending to one client, behind the lock of its handle.
+//! The send state of one client, protected by the lock of its handle.
 
 mod acks;
 mod escaping;
@@ -51,71 +51,73 @@ use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 use tokio::sync::Semaphore;
 
-/// Everything about sending to one client, behind the lock of its [`ClientHandle`].
+/// The send state of one client, protected by the lock of its [`ClientHandle`].
 ///
-/// Whoever appends to the outbox schedules the client. At the end of the pass it is written, if [`SocketState`] allows it.
+/// A thread that appends to the outbox must schedule the client. The outbox is written at the end of that thread's
+/// event-loop pass, if [`SocketState`] allows it.
 pub(crate) struct SendState {
     pub(crate) version: Version,
     pub(crate) outbox: Outbox,
-    /// Scheduled by a thread, which flushes it at the end of its event-loop pass.
+    /// Whether a thread will flush the outbox at the end of its event-loop pass.
     pub(crate) scheduled: bool,
     pub(crate) socket: SocketState,
-    /// The connection is over: nothing more is appended.
+    /// Whether the connection has ended, so that nothing more is appended.
     pub(crate) closed: bool,
     pub(crate) close: Option<CloseReason>,
-    /// Its task has cleaned up.
+    /// Whether the connection's task has finished its cleanup.
     pub(super) is_gone: bool,
-    /// For those who wait for that, which is seldom: it has no permits, and is closed then.
+    /// A semaphore without permits that is closed after the cleanup. It is created only when a task waits, which is
+    /// rare.
     pub(super) gone_signal: Option<Arc<Semaphore>>,
-    /// Whether an acknowledgement may say in words why a message was refused [MQTT-3.1.2-29].
+    /// Whether acknowledgements may include a Reason String [MQTT-3.1.2-29].
     pub(crate) explains_refusals: bool,
     /// Whether control characters are replaced for this client.
     escapes: bool,
     /// Whether that includes the properties, which MQTT requires to stay unaltered [MQTT-3.3.2-17].
     pub(crate) escapes_properties: bool,
     pub(crate) out: Outbound,
-    /// Most clients allow none.
+    /// The outgoing topic aliases. Most clients allow none.
     aliases: Option<Box<Aliases>>,
-    /// Those that were in force at CONNECT.
+    /// The limits that were in effect at CONNECT.
     limits: Arc<Limits>,
     memory: Arc<MemoryBudget>,
     /// The client's Maximum Packet Size [MQTT-3.1.2-24].
     max_packet: usize,
-    /// What the client may receive; `None` for everything.
+    /// The client's receive permissions, or `None` if it may receive everything.
     rights: Option<Box<Receivable>>,
-    /// Everything before this in the session's queue was certainly sent before. It is sent again even if it has
-    /// expired, or a right was withdrawn since [MQTT-4.3.3-7].
+    /// Queue entries before this sequence number were certainly sent. They are resent even if they have expired or the
+    /// permission was withdrawn [MQTT-4.3.3-7].
     pub(crate) certainly_sent: u64,
-    /// Everything before this was in flight when the last connection ended, as the store knows it.
+    /// According to the store, entries before this sequence number were in flight when the last connection ended.
     pub(crate) in_flight_before: u64,
-    /// Most clients never wait for the store.
+    /// Acknowledgements that wait for the store. Most clients never have any.
     pending: Option<Box<PendingAcks>>,
     /// The persistent session whose queue this connection reads; a transient one has `waiting` instead.
     pub(crate) session: Option<(ShardId, SessionId)>,
-    /// The queue of a transient session; idle and persistent ones have none.
+    /// The queue of a transient session. It is allocated only while it has messages.
     waiting: Option<Box<TransientQueue>>,
-    /// The session's queue holds messages that were not offered yet.
+    /// Whether the session's queue has entries that were not offered to the client yet.
     pub(crate) lagging: bool,
-    /// What the next entry of the session's queue waits for, if it was offered.
+    /// Why the next queue entry could not be sent when it was last offered.
     blocked_by: Option<Blocked>,
     pub(crate) reading: Reading,
     pub(crate) replays: Replays,
     /// The filter of the replay that the backlog reader is working on; `None` once another request has replaced it.
     pub(crate) active_replay: Option<Arc<str>>,
-    /// Most clients are members of no shared subscription.
+    /// The state for shared subscriptions. Most clients have none.
     membership: Option<Box<Membership>>,
-    /// Since when it is behind, if it is.
+    /// Set while the client is a slow reader.
     lag: Option<Box<Lag>>,
     /// PUBLISH packets sent on this connection.
     pub(crate) sent: u64,
     pub(crate) drops: Drops,
-    /// A SUBSCRIBE is being handled whose replays follow.
+    /// Whether a SUBSCRIBE is in progress that will add replays.
     pub(crate) awaits_replays: bool,
-    /// The number of SUBSCRIBEs whose replays wait until all nodes know of them.
+    /// The number of SUBSCRIBEs whose replays wait for the subscription barrier.
     pub(crate) replays_at_barrier: u32,
-    /// Messages that were retained during a replay: they replace what the replay still finds.
+    /// Messages that were retained during a replay. They supersede the values that the replay reads.
     live_retained: Option<Box<LiveRetained>>,
-    /// The client that this state belongs to; set once, when its handle is made.
+    /// The handle that owns this state. It is set once, when the handle is created.
     pub(crate) client: Weak<ClientHandle>,
 }
 
@@ -168,12 +170,12 @@ impl SendState {
         }
     }
 
-    /// Sets what the client may receive.
+    /// Sets the client's receive permissions.
     pub(crate) fn set_rights(&mut self, rights: &Rights, muted: Option<MutedFilters>) {
         self.rights = (!rights.is_open()).then(|| Box::new(Receivable { rights: rights.clone(), muted }));
     }
 
-    /// Counts and remembers a message that the client is not sent.
+    /// Counts, records and traces a dropped message.
     fn dropped(&mut self, reason: DropReason, topic: &[u8]) {
         self.drops.note(reason, topic);
         if trace::is_enabled()
@@ -183,7 +185,7 @@ impl SendState {
         }
     }
 
-    /// Whether the client may receive messages on `topic`. Checked again for queued messages.
+    /// Whether the client may receive messages on `topic`. A denial is recorded as a drop.
     #[inline]
     pub(crate) fn may_receive(&mut self, topic: &[u8]) -> bool {
         let may = self.rights.as_ref().is_none_or(|of| str::from_utf8(topic).is_ok_and(|name| of.rights.receive(name)));
@@ -193,7 +195,7 @@ impl SendState {
         may
     }
 
-    /// The same, without a note of what is denied.
+    /// Like [`Self::may_receive`], but does not record a denial.
     pub(crate) fn may_have(&self, message: &Message) -> bool {
         self.rights.as_ref().is_none_or(|of| of.rights.receive(message.topic()))
     }
@@ -204,7 +206,7 @@ impl SendState {
         self.out.has_room() && !self.is_slow()
     }
 
-    /// Whether a message of a shared subscription can go here now. One of QoS 0 needs no place in the window.
+    /// Whether the client can take a shared subscription's message now. QoS 0 needs no room in the send window.
     #[inline]
     pub(crate) fn readiness_for(&self, qos: QoS) -> Readiness {
         let has_place = || self.has_room() && !self.has_older() && !self.holds_too_much();
@@ -216,19 +218,19 @@ impl SendState {
         }
     }
 
-    /// Whether messages of QoS 1 or 2 wait for this client.
+    /// Whether the client has a backlog of QoS 1 or 2 messages.
     #[inline]
     fn has_older(&self) -> bool {
         self.lagging || self.reading == Reading::Page || self.has_waiting() || self.has_left()
     }
 
-    /// Whether so many answers wait that the client is not read before it reads some.
+    /// Whether so many responses are unsent that the broker stops reading from the client.
     pub(crate) fn has_many_answers(&self) -> bool {
         const MAX_BYTES: usize = 64 * 1024;
         self.outbox.answers() >= MAX_BYTES
     }
 
-    /// Whether more waits than one connection may hold.
+    /// Whether the outbox exceeds `outbox_max`.
     pub(crate) fn is_overfull(&self) -> bool {
         self.outbox.backlog() > self.limits.outbox_max
     }
@@ -248,12 +250,12 @@ impl SendState {
         Arc::clone(fresh.unwrap_or(found))
     }
 
-    /// Whether a replay runs or is to come.
+    /// Whether a replay is running or pending.
     fn has_replays(&self) -> bool {
         self.active_replay.is_some() || !self.replays.is_empty() || self.awaits_replays || self.replays_at_barrier > 0
     }
 
-    /// The last replay is over.
+    /// Frees the replay state once no replay is running or pending.
     pub(crate) fn end_replays(&mut self) {
         if !self.has_replays() {
             self.live_retained = None;
@@ -261,7 +263,7 @@ impl SendState {
         }
     }
 
-    /// Makes the replays of `filters` void.
+    /// Cancels the replays of `filters`.
     pub(crate) fn drop_replays(&mut self, filters: &HashSet<&str>) {
         self.replays.retain(|replay| !filters.contains(&**replay.filter()));
         self.active_replay.take_if(|filter| filters.contains(&**filter));
@@ -279,7 +281,7 @@ impl SendState {
         self.has_backlog(None)
     }
 
-    /// The same, for replays that may begin when `applied` is applied.
+    /// Like [`Self::needs_backlog`]. If `applied` is given, replays that wait for a later position do not count.
     pub(crate) fn has_backlog(&self, applied: Option<Position>) -> bool {
         let sends = self.has_room() && (self.has_waiting() || self.has_left());
         let has_work = sends || (self.lagging && self.may_read_queue()) || self.next_replay(applied).is_some();
@@ -296,7 +298,7 @@ impl SendState {
         self.replays.find(has_room, |replay| applied.is_none_or(|at| replay.is_ready(at)))
     }
 
-    /// Delivers the answer to a request of the client, even if that request has taken its rights.
+    /// Delivers the response to a client's request, even if that request has revoked the client's rights.
     pub(crate) fn deliver_answer(&mut self, source: &MessageView<'_>, options: &DeliveryOptions<'_>) -> bool {
         let rights = self.rights.take();
         let has_grown = self.deliver(source, options, false);
@@ -304,7 +306,7 @@ impl SendState {
         has_grown
     }
 
-    /// Delivers a live message: any at QoS 0, all of a transient session. Returns whether the outbox has grown.
+    /// Delivers a live message: one with QoS 0, or any for a transient session. Returns whether the outbox has grown.
     pub(crate) fn deliver(
         &mut self,
         source: &MessageView<'_>,
@@ -314,7 +316,7 @@ impl SendState {
         if self.is_over() {
             return false;
         }
-        // The route of a persistent session may have been drawn while it was away, and its rights were not known.
+        // The route may have been computed while the persistent session was offline and its rights were unknown.
         if self.session.is_some() && !self.may_receive(source.parts().topic) {
             return false;
         }
@@ -428,7 +430,7 @@ impl SendState {
         topic.strip_prefix(prefix.as_bytes()).filter(|rest| !rest.is_empty())
     }
 
-    /// The same; a message that is too large is counted as dropped.
+    /// Like [`Self::takes_message`], but records an oversized message as dropped.
     fn fits(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
         let fits = self.takes_message(parts, options);
         if !fits {
@@ -437,7 +439,7 @@ impl SendState {
         fits
     }
 
-    /// The alias for the topic. A new one makes the packet larger: not where that could be too large.
+    /// The topic alias to use. A new alias enlarges the packet, so none is assigned near the Maximum Packet Size.
     fn alias(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
         let limit = self.max_packet;
         let aliases = self.aliases.as_mut()?;
@@ -449,8 +451,8 @@ impl SendState {
         aliases.get(parts.topic)
     }
 
-    /// Appends one PUBLISH. `by_reference`: the message has other recipients too, or is in memory anyway, so a large
-    /// one is not copied.
+    /// Appends one PUBLISH. Set `by_reference` if the message has other recipients or is already allocated, so that a
+    /// large payload is not copied.
     #[inline]
     fn send(
         &mut self,
@@ -512,7 +514,7 @@ impl SendState {
         }
     }
 
-    /// Whether the client takes a packet of `size` bytes [MQTT-3.1.2-24].
+    /// Whether the client accepts a packet of `size` bytes [MQTT-3.1.2-24].
     pub(crate) fn takes(&self, size: usize) -> bool {
         size <= self.max_packet
     }
@@ -529,14 +531,15 @@ impl SendState {
     /// Appends DISCONNECT, if there is one. Nothing follows it [MQTT-3.14.4-1].
     pub(crate) fn close_with(&mut self, disconnect: Option<&[u8]>) {
         if let Some(bytes) = disconnect {
-            // An abandoned connection is closed for everything else.
+            // An abandoned connection is already marked as closed, but may still send DISCONNECT.
             self.closed = false;
             self.packet(bytes);
         }
         self.closed = true;
     }
 
-    /// Sends nothing more, except DISCONNECT. Not even that if the outbox has bytes: they may start in the middle of a packet.
+    /// Stops sending everything except DISCONNECT. A non-empty outbox may start in the middle of a packet, so it
+    /// prevents DISCONNECT too.
     pub(crate) fn abandon(&mut self) {
         self.drop_acks();
         if !self.closed && !self.outbox.is_empty() {
@@ -545,15 +548,14 @@ impl SendState {
         self.closed = true;
     }
 
-    /// The message with `sequence` is with the client: it need not go to another member of its group any more.
+    /// Records that the client has received the shared message with `sequence`, so no other member needs it.
     pub(crate) fn shared_done(&mut self, sequence: u64) {
         if let Some(membership) = self.membership.as_deref_mut() {
             membership.in_flight.done(sequence);
         }
     }
 
-    /// Ends the state: nothing is appended any more. Returns the messages of shared subscriptions that another member
-    /// should get, in order.
+    /// Closes the state for further appends. Returns the shared messages that must go to other members, in order.
     pub(crate) fn finish(&mut self) -> Vec<SharedInFlight> {
         self.closed = true;
         self.lagging = false;

@@ -1,4 +1,4 @@
-//! Entries of a persistent session's queue on their way to the client.
+//! Sends the entries of a persistent session's queue to its client.
 
 use crate::Broker;
 use crate::drop_reason::DropReason;
@@ -12,20 +12,21 @@ use nightjar_shard::Entry;
 use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
-/// What the next entry waits for.
+/// The reason why the next entry cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Blocked {
-    /// A place in the window.
+    /// The send window is full.
     Window,
-    /// Another packet identifier, which is durable at this position.
+    /// The entry has a new packet identifier, which becomes durable at this position.
     Renamed(Position),
-    /// Its own packet identifier, which another message has: a cluster with older nodes knows no others.
+    /// Another message still uses the entry's packet identifier. A cluster with older nodes cannot assign a different
+    /// one.
     Identifier,
 }
 
 impl SendState {
-    /// Whether the next entry could be sent, as far as that is known. It is unknown which quality of service it has, and
-    /// QoS 0 waits for no window.
+    /// Whether the next entry may be sendable. A full window alone does not rule that out, because the entry may have
+    /// QoS 0.
     pub(crate) fn may_read_queue(&self) -> bool {
         let may = match self.blocked_by {
             None => true,
@@ -35,19 +36,19 @@ impl SendState {
         may && !self.is_slow() && !self.limits.has_consumer
     }
 
-    /// How many entries to read: one more than the window takes, since that one may be of QoS 0.
+    /// How many entries to read: one more than fits in the window, because that entry may have QoS 0.
     pub(crate) fn entries_wanted(&self, most: usize) -> usize {
         (self.out.room() + 1).min(most)
     }
 
-    /// Operations are durable up to `position`, and with them maybe another packet identifier.
+    /// Unblocks the next entry if its new packet identifier is durable at `position`.
     pub(crate) fn note_durable(&mut self, position: Position) {
         if matches!(self.blocked_by, Some(Blocked::Renamed(at)) if at <= position) {
             self.blocked_by = None;
         }
     }
 
-    /// The client has completed something, and with it maybe freed a packet identifier.
+    /// Unblocks the next entry after a completed exchange, which may have freed its packet identifier.
     pub(crate) fn note_completed(&mut self) {
         if self.blocked_by == Some(Blocked::Identifier) {
             self.blocked_by = None;
@@ -90,8 +91,9 @@ impl SendState {
         if entry.sequence < self.out.next() {
             return OfferResult::Sent;
         }
-        // A message that was sent must be sent again [MQTT-4.4.0-1], even if it has expired. After a crash, that is known of
-        // those in flight. But a client with half of a QoS 2 exchange needs the rest in any case.
+        // A message that was sent must be resent, even if it has expired [MQTT-4.4.0-1]. After a crash, only the
+        // messages stored as in flight are known to be sent. A QoS 2 exchange that may have begun must be completed in
+        // any case.
         let sent = entry.sequence < self.certainly_sent;
         let begun = sent
             || entry.sequence < self.in_flight_before
@@ -135,8 +137,8 @@ impl SendState {
     }
 }
 
-/// If the next entry of the queue waits for a packet identifier that a message has which takes long, it gets another
-/// one. That is durable before it is used, since a message keeps its identifier after a crash [MQTT-4.4.0-1].
+/// Assigns a new packet identifier to the next entry if a long-unacknowledged message still uses its own. The
+/// identifier is made durable before use, because a message must keep it after a crash [MQTT-4.4.0-1].
 pub(crate) fn rename_next(broker: &Broker, client: &Arc<ClientHandle>, state: &mut SendState) {
     let Some((shard, session)) = state.session else { return };
     if state.blocked_by != Some(Blocked::Identifier) {

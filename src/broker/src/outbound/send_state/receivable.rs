@@ -1,26 +1,26 @@
-//! What a client may be sent of its queue.
+//! Decides which entries of its queue a client may receive.
 
 use nightjar_mqtt::topic;
 use nightjar_policy::Rights;
 use nightjar_shard::Entry;
 use std::sync::Arc;
 
-/// The rights of a client that may not receive everything.
+/// The rights of a client with restricted receive permissions.
 pub(super) struct Receivable {
     pub(super) rights: Rights,
     pub(super) muted: Option<MutedFilters>,
 }
 
-/// The subscriptions of a session at the time when some of them were found not to be allowed any more.
+/// A snapshot of a session's subscriptions, taken when some of them lost their authorization.
 pub(crate) struct MutedFilters {
     pub(crate) muted: Vec<Arc<str>>,
     pub(crate) others: Vec<Arc<str>>,
-    /// The sequence of the next entry at that time.
+    /// The queue's next sequence number at the time of the snapshot.
     pub(crate) before: u64,
 }
 
 impl Receivable {
-    /// Whether the client may receive an entry, which more than a muted subscription has brought.
+    /// Whether the client may receive an entry. An entry that matches only muted subscriptions is denied.
     pub(super) fn allows(&self, entry: &Entry) -> bool {
         let name = entry.message.topic();
         let matches = |sent: &Arc<str>| topic::parse_filter(sent).is_ok_and(|of| topic::matches(of.filter, name));

@@ -1,16 +1,16 @@
-//! Figures of the sending to one client, for operators.
+//! The send statistics of one client, for operators.
 
 use crate::outbound::send_state::SendState;
 
-/// The figures of one moment.
+/// A snapshot of a client's send state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SendStats {
-    /// Messages of a transient session that wait; those of a persistent one wait in the store.
+    /// The number of messages in a transient session's queue. A persistent session's queue is in the store.
     pub(crate) waiting: usize,
     pub(crate) waiting_bytes: u64,
     /// Messages sent and not yet acknowledged by the client.
     pub(crate) in_flight: usize,
-    /// How many of these there may be.
+    /// The maximum number of messages in flight.
     pub(crate) window: usize,
     pub(crate) outbox_bytes: usize,
     /// QoS 1 messages of the client that are not acknowledged yet.
@@ -19,7 +19,7 @@ pub(crate) struct SendStats {
 }
 
 impl SendState {
-    /// How the sending stands.
+    /// Takes a snapshot of the statistics.
     pub(crate) fn send_stats(&self) -> SendStats {
         let (waiting, waiting_bytes) = self.waiting.as_ref().map_or((0, 0), |queue| queue.size());
         let in_flight = self.out.under_way();

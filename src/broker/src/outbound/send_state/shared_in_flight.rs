@@ -1,9 +1,8 @@
-//! Messages of shared subscriptions that the client has not acknowledged, and that no queue in the store has. Another member gets
-//! them if this one leaves.
+//! The unacknowledged messages of shared subscriptions without a stored queue. They go to another member if this one
+//! leaves.
 //!
-//! Nearly all are acknowledged within a moment, so their bytes go one behind the other into one buffer of the client. Allocating
-//! each of them would cost more than all else that is done for it. The few that take long are allocated once most others
-//! are done.
+//! Nearly all are acknowledged quickly, so their bytes are appended to one buffer per client. An allocation per message
+//! would cost more than the rest of its delivery. The few slow ones are allocated once most others are acknowledged.
 
 use crate::limits::memory_budget::{Charge, MemoryBudget, Pool};
 use crate::message::MessageView;
@@ -14,9 +13,9 @@ use nightjar_mqtt::{Message, QoS};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// From this size on a message is allocated.
+/// A larger message is allocated instead of copied into the buffer.
 const MAX_COPIED_BYTES: usize = 4 * 1024;
-/// From so many records on, those that are done are removed once they are most of them.
+/// Above this number of records, the list is compacted if most of them are acknowledged.
 const MAX_DONE_RECORDS: usize = 1024;
 /// A larger buffer is not kept when it is empty.
 const MAX_KEPT_BYTES: usize = 64 * 1024;
@@ -26,11 +25,11 @@ pub(super) struct InFlightMessages {
     /// The bytes of the messages above [`MAX_COPIED_BYTES`].
     large: Option<Charge>,
     records: VecDeque<Record>,
-    /// Topic, properties and payload of each record that has them here.
+    /// The concatenated topics, properties and payloads of the copied messages.
     bytes: VecDeque<u8>,
-    /// Records that are not done.
+    /// The number of unacknowledged records.
     open: usize,
-    /// The subscriptions that the records name by their place here.
+    /// The shared subscriptions that records refer to by index.
     shares: Vec<Arc<str>>,
 }
 
@@ -44,7 +43,7 @@ struct Record {
 }
 
 enum Share {
-    /// A place in `shares`.
+    /// An index into `shares`.
     Listed(usize),
     /// A label with a key. There are as many as topics or publishers, which is too many for the list.
     Keyed(Arc<str>),
@@ -105,7 +104,7 @@ impl InFlightMessages {
         Share::Listed(self.shares.len() - 1)
     }
 
-    /// The client has the message with `sequence`.
+    /// Records that the client has received the message with `sequence`.
     pub(super) fn done(&mut self, sequence: u64) {
         // Clients acknowledge in order [MQTT-4.6.0-2], so it is nearly always the first.
         let index = match self.records.front() {
@@ -122,7 +121,8 @@ impl InFlightMessages {
                 charge.set(charge.bytes() - record.content.large_bytes());
             }
             if matches!(record.content, Content::Allocated(_)) {
-                // The record may stay for long, behind one that takes long.
+                // Free the message now, because an earlier unacknowledged record may keep this one in the list for
+                // long.
                 record.content = Content::Copied { lengths: [0; 3], qos: record.qos, retain: false, expires: None };
             }
         }
@@ -139,7 +139,7 @@ impl InFlightMessages {
         }
     }
 
-    /// Keeps nothing but what is not done.
+    /// Removes the acknowledged records, and moves the others out of the buffer.
     fn compact(&mut self) {
         let mut bytes = &*self.bytes.make_contiguous();
         for record in &mut self.records {
@@ -153,7 +153,7 @@ impl InFlightMessages {
         self.bytes = VecDeque::new();
     }
 
-    /// All messages that the client does not have.
+    /// Returns all unacknowledged messages, in order.
     pub(super) fn into_messages(mut self) -> Vec<SharedInFlight> {
         let mut bytes = &*self.bytes.make_contiguous();
         let mut messages = Vec::with_capacity(self.open);
@@ -180,7 +180,7 @@ impl Content {
             .map_or(0, |bytes| bytes as u64)
     }
 
-    /// Topic, properties and payload, if they are the next ones of `bytes`.
+    /// Splits a copied message's topic, properties and payload off the front of `bytes`.
     fn fields<'a>(&self, bytes: &mut &'a [u8]) -> [&'a [u8]; 3] {
         match self {
             Self::Allocated(_) => [&[]; 3],
@@ -219,7 +219,7 @@ mod tests {
             let view = MessageView::arrived("topic", &[], payload.as_bytes(), QoS::ExactlyOnce, true, expiry);
             in_flight.push(10 + number as u64, &view, QoS::AtLeastOnce, &shares[number % 2], &Arc::default());
         }
-        // The second before the first, and one that is not there.
+        // Acknowledge out of order, and include an unknown sequence number.
         [11, 10, 13, 99].into_iter().for_each(|sequence| in_flight.done(sequence));
         let left = in_flight.into_messages();
         let seen: Vec<_> = left.iter().map(|of| (of.message.payload(), &*of.share, of.message.expires)).collect();

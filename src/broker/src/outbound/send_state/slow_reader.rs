@@ -1,5 +1,5 @@
-//! Clients that read more slowly than they are written to. They lose messages of QoS 0, but not for a burst: one that reads
-//! all the time gets whatever comes at once. What waits for all of them has a limit: see [`crate::outbound::waiting`].
+//! Handles clients that read more slowly than their messages arrive. They lose QoS 0 messages, but a client that keeps
+//! reading survives a burst. All backlogs together also have a limit: see [`crate::outbound::waiting`].
 
 use crate::limits::memory_budget::{Charge, Pool};
 use crate::outbound::client::CloseReason;
@@ -11,34 +11,34 @@ use nightjar_base::Tick;
 use nightjar_platform::clock;
 use nightjar_shard::Overflow;
 
-/// How long the bytes that wait may take to leave before more of them are dropped, in milliseconds.
+/// How long the outbox may take to drain before QoS 0 messages are dropped, in milliseconds.
 const MAX_LAG_MS: u64 = 5_000;
 
-/// A client that is behind.
+/// The state of a lagging client.
 pub(super) struct Lag {
     began: Tick,
     /// When `until` was set.
     since: Tick,
-    /// The count of written bytes at which everything is written that waited then.
+    /// The value of the written-bytes counter at which the outbox contents from `since` are fully written.
     until: u32,
     burst: Charge,
 }
 
 impl SendState {
-    /// Whether so much waits for the client that nothing is added that can wait elsewhere. A message beyond
-    /// `outbox_max` has to leave first: a second one would end the connection.
+    /// Whether the outbox is so full that messages should stay in their queues. A message larger than `outbox_max` must
+    /// be written first, because a second one would close the connection.
     #[inline]
     pub(crate) fn is_slow(&self) -> bool {
         self.outbox.backlog() >= self.limits.outbox_high || self.outbox.len() > self.limits.outbox_max
     }
 
-    /// Whether a message of QoS 0 with `bytes` is dropped: the client lags by time, or memory is short.
+    /// Whether to drop a QoS 0 message of `bytes`, because the client has lagged for too long or memory is short.
     #[inline]
     pub(super) fn has_fallen_behind(&mut self, bytes: usize) -> bool {
         self.starves_others() || (self.is_slow() && self.lags(bytes))
     }
 
-    /// Whether messages that are never dropped have waited too long for the outbox to become empty.
+    /// Whether messages that cannot be dropped have waited too long for the outbox to drain.
     #[inline]
     fn starves_others(&self) -> bool {
         let is_overdue = |lag: &Lag| clock::uptime().since(lag.began) > MAX_LAG_MS;
@@ -48,7 +48,7 @@ impl SendState {
     }
 
     fn lags(&mut self, bytes: usize) -> bool {
-        // Most of what may wait before the connection is closed: QoS 0 is no reason for that.
+        // Stay well below `outbox_max`, so that QoS 0 messages never cause a disconnect.
         if self.outbox.backlog() + bytes > self.limits.outbox_max / 4 * 3 {
             return true;
         }
@@ -58,19 +58,19 @@ impl SendState {
         let lag = self.lag.get_or_insert_with(|| {
             Box::new(Lag { began: now, since: now, until, burst: self.memory.charge(Pool::Bursts) })
         });
-        // What waited then is written: the count has passed it, by less than half of all numbers.
+        // The wrapping counter has passed `until`, so the earlier backlog is written.
         if written.wrapping_sub(lag.until) < u32::MAX / 2 {
             (lag.since, lag.until) = (now, until);
         }
         if now.since(lag.since) > MAX_LAG_MS {
             return true;
         }
-        // What has left since does not count any more.
+        // Recompute the charge, so that written bytes no longer count.
         lag.burst.set((self.outbox.backlog() + bytes).saturating_sub(self.limits.outbox_high) as u64);
         lag.burst.is_pool_exceeded(self.limits.memory_mark)
     }
 
-    /// The memory of what waits for the client. None if that is about to be freed, or the client is a bridge of our own.
+    /// The memory of the client's backlog. It is zero for a closing connection and for this broker's own bridges.
     pub(crate) fn held_memory(&self) -> HeldMemory {
         if self.is_over() || self.close.is_some() || self.limits.memory_mark == u64::MAX {
             return HeldMemory::default();
@@ -78,8 +78,8 @@ impl SendState {
         HeldMemory { outbox: self.outbox.memory(), queue: self.waiting.as_ref().map_or(0, |queue| queue.memory()) }
     }
 
-    /// Brings the memory that was `held` down to `level`, as a full queue would: by dropping messages, or else by the end of
-    /// the connection, which frees all of it. Returns whether the connection has to end.
+    /// Reduces the backlog's memory from `held` to `level`. As with a full queue, it drops messages or else closes the
+    /// connection, which frees everything. Returns whether the connection must close.
     pub(crate) fn give_up_memory(&mut self, held: HeldMemory, level: usize) -> bool {
         let policy = self.limits.waiting.policy;
         let kept = level.checked_sub(held.outbox).filter(|_| policy != Overflow::Refuse);
@@ -91,13 +91,13 @@ impl SendState {
         }
         self.close.get_or_insert(CloseReason::MemoryShort);
         if self.socket == SocketState::Blocked {
-            // It does not read, so DISCONNECT would only keep all this in memory for longer.
+            // The client is not reading, so sending DISCONNECT would only delay freeing the outbox.
             (self.outbox, self.socket) = (Outbox::default(), SocketState::Broken);
         }
         true
     }
 
-    /// The client has read: a burst is over once little enough waits.
+    /// Ends the lag once the outbox has drained far enough.
     pub(crate) fn note_read(&mut self) {
         if self.lag.is_some() && !self.is_slow() {
             self.lag = None;

@@ -1,4 +1,4 @@
-//! The parts of a send state.
+//! The helper types of the send state.
 
 use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
@@ -71,22 +71,23 @@ pub(crate) struct DeliveryOptions<'a> {
 pub(crate) enum Readiness {
     /// Connected, with room in its window.
     Ready,
-    /// Connected, but behind.
+    /// Connected, but without room or with a backlog.
     Busy,
     /// Not connected; its session may keep messages.
     Absent,
-    /// The message is too large for it.
+    /// The message exceeds the member's Maximum Packet Size.
     Unfit,
 }
 
 /// The result of offering a queue entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OfferResult {
-    /// Sent, or sent before: nothing to do.
+    /// The entry was sent now or earlier.
     Sent,
-    /// Not now; offer it again when there is room.
+    /// The entry must be offered again when there is room.
     Later,
-    /// Its packet identifier is in use: [`rename_next`](crate::outbound::send_state::queue_entries::rename_next), and offer it again.
+    /// The entry's packet identifier is in use. Call
+    /// [`rename_next`](crate::outbound::send_state::queue_entries::rename_next), and offer it again.
     Taken,
     /// Sent with QoS 0, so no acknowledgement follows.
     Done,
@@ -94,12 +95,12 @@ pub(crate) enum OfferResult {
     Undeliverable(Reason),
 }
 
-/// Whether a thread reads the backlog of a connection. Only one does at a time.
+/// Whether a thread is reading a connection's backlog. At most one thread does so at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reading {
     Idle,
-    /// One does, or it waits for its turn.
+    /// A thread is reading, or the client is queued for the backlog reader.
     Busy,
-    /// One has a page of the session's queue, or is reading it: newer messages must not pass those.
+    /// A thread is reading or sending a page of the session's queue. Newer messages must not overtake that page.
     Page,
 }
