@@ -49,18 +49,18 @@ impl Access {
     }
 
     /// The rights of a connected client.
-    pub(crate) fn rights_at(
+    pub(crate) fn rights_for_ingress(
         &self,
         ingress: &Ingress,
         client_id: &str,
         identity: &Identity,
         mount_point: Option<&Arc<str>>,
     ) -> Rights {
-        self.rights_on(&ingress.listener.name, ingress.client_address.ip(), client_id, identity, mount_point)
+        self.rights_for_listener(&ingress.listener.name, ingress.client_address.ip(), client_id, identity, mount_point)
     }
 
     /// The rights of a client that connects to a listener from an address.
-    pub(crate) fn rights_on(
+    pub(crate) fn rights_for_listener(
         &self,
         listener: &Arc<str>,
         address: Option<IpAddr>,
@@ -93,20 +93,21 @@ impl Access {
         if method == Identity::operator().method {
             return Rights::open();
         }
-        let rest = policy.rights_from(&Subject { client_id: sent_client_id(client.client_id), ..*client }, address);
-        self.behind_roles(rest, client, Some(method).filter(|method| !method.is_empty()))
+        let fallback = policy.rights_from(&Subject { client_id: sent_client_id(client.client_id), ..*client }, address);
+        self.with_roles(fallback, client, Some(method).filter(|method| !method.is_empty()))
     }
 
-    /// Puts the client's roles in front of `rest` if dynamic security is on. The absence of rules then grants nothing,
+    /// Puts the client's roles in front of `fallback` if dynamic security is on. The absence of rules then grants nothing,
     /// unless the client [keeps its access](Self::keeps_access).
-    fn behind_roles(&self, rest: Rights, client: &Subject<'_>, method: Option<&str>) -> Rights {
+    fn with_roles(&self, fallback: Rights, client: &Subject<'_>, method: Option<&str>) -> Rights {
         let user = client.user.filter(|_| !client.is_claimed);
-        let Some(roles) = self.auth.role_rights(user, client.client_id) else { return rest };
-        let rest = Some(rest).filter(|rest| !rest.is_open() || self.keeps_access(client.client_id, user, method));
+        let Some(roles) = self.auth.role_rights(user, client.client_id) else { return fallback };
+        let fallback =
+            Some(fallback).filter(|fallback| !fallback.is_open() || self.keeps_access(client.client_id, user, method));
         match is_bridge(client.client_id) {
             // A bridge has its user's rights, but is not bound to that user's client ID.
-            true => Rights::with_roles(roles.unbound(), rest).for_bridge(),
-            false => Rights::with_roles(roles, rest),
+            true => Rights::with_roles(roles.unbound(), fallback).for_bridge(),
+            false => Rights::with_roles(roles, fallback),
         }
     }
 
@@ -143,14 +144,14 @@ impl Access {
 
     /// The rights of an offline session's owner. Permissions from a token apply only while the client is connected with
     /// it.
-    pub(crate) fn rights_of_absent(&self, client_id: &str, user: Option<&str>) -> Rights {
-        absent(client_id, user).map_or_else(Rights::open, |client| self.rights_of(&client))
+    pub(crate) fn offline_rights(&self, client_id: &str, user: Option<&str>) -> Rights {
+        offline_subject(client_id, user).map_or_else(Rights::open, |client| self.rights_of(&client))
     }
 
-    /// The widest rights that the owner's next login could have, or `None` if they equal [`Self::rights_of_absent`].
+    /// The widest rights that the owner's next login could have, or `None` if they equal [`Self::offline_rights`].
     /// `may_have_grants` is false if the last login is known to have carried no permissions.
     pub(crate) fn possible_rights(&self, client_id: &str, user: Option<&str>, may_have_grants: bool) -> Option<Rights> {
-        let client = absent(client_id, user).filter(|_| !is_bridge(client_id))?;
+        let client = offline_subject(client_id, user).filter(|_| !is_bridge(client_id))?;
         let may_be_exempt = !self.exempt_listeners.is_empty() && self.keeps_access(client_id, user, None);
         if may_be_exempt
             || (may_have_grants && self.credentials_may_grant(user))
@@ -168,7 +169,7 @@ impl Access {
 
     /// The widest rights that another node's rules could give the owner of a session.
     pub(crate) fn possible_rights_under(&self, policy: &Policy, client_id: &str, user: Option<&str>) -> Rights {
-        match absent(client_id, user) {
+        match offline_subject(client_id, user) {
             None => Rights::open(),
             Some(client) if self.may_claim_name(policy, user) => self.roles_only(&client),
             Some(_) => self.widest_rights(policy, client_id, user, self.credentials_may_grant(user)),
@@ -177,7 +178,7 @@ impl Access {
 
     fn widest_rights(&self, policy: &Policy, client_id: &str, user: Option<&str>, any_group: bool) -> Rights {
         let client = Subject { user, client_id, ..Subject::default() };
-        self.behind_roles(
+        self.with_roles(
             policy.widest_rights(&Subject { client_id: sent_client_id(client_id), ..client }, any_group),
             &client,
             None,
@@ -249,10 +250,10 @@ impl Access {
         retain: bool,
     ) -> bool {
         let rights =
-            self.possible_rights(client_id, user, true).unwrap_or_else(|| self.rights_of_absent(client_id, user));
+            self.possible_rights(client_id, user, true).unwrap_or_else(|| self.offline_rights(client_id, user));
         let is_denied_by_name = |client| !rights.has_roles() && self.policy.withdraws(&client, topic, qos, retain);
         rights.allows(Request::Publish { qos, retain }, &Name::routed(topic))
-            && !absent(sent_client_id(client_id), user).is_some_and(is_denied_by_name)
+            && !offline_subject(sent_client_id(client_id), user).is_some_and(is_denied_by_name)
     }
 
     /// Whether dynamic security is on and has this user.
@@ -266,19 +267,21 @@ impl Access {
     }
 
     /// Whether an anonymous client is accepted through `ingress`.
-    pub(crate) fn takes_anonymous(&self, ingress: &Ingress) -> bool {
-        let is_open = ingress.listener.settings().takes_anonymous(ingress.is_local) && !ingress.is_left_behind();
+    pub(crate) fn accepts_anonymous(&self, ingress: &Ingress) -> bool {
+        let is_open =
+            ingress.listener.settings().accepts_anonymous(ingress.is_local) && !ingress.is_cut_off_by_rebind();
         is_open && !self.auth.closes(&ingress.listener.name)
     }
 
     /// Checks that an earlier successful login would still succeed.
-    pub(crate) fn check_again(&self, identity: &Identity, client_id: &str, ingress: &Ingress) -> Result<(), Denied> {
+    pub(crate) fn recheck_login(&self, identity: &Identity, client_id: &str, ingress: &Ingress) -> Result<(), Denied> {
         if let Some(why) = self.auth.keeps_out(identity, client_id) {
             return Err(Denied::KeptOut(why));
         }
         let settings = ingress.listener.settings().clone();
-        let here = AllowedMethods { anonymous: self.takes_anonymous(ingress), methods: settings.methods.as_deref() };
-        match self.auth.still_stands(identity, &here) {
+        let allowed =
+            AllowedMethods { anonymous: self.accepts_anonymous(ingress), methods: settings.methods.as_deref() };
+        match self.auth.still_stands(identity, &allowed) {
             true => Ok(()),
             false if identity.owner().is_none() => Err(Denied::NoCredentials),
             false => Err(Denied::BadCredentials),
@@ -312,9 +315,9 @@ fn subject<'a>(client_id: &'a str, identity: &'a Identity) -> Subject<'a> {
 }
 
 /// The rule subject for an offline client, or `None` for a bridge without a user, which is unrestricted.
-fn absent<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> {
-    let is_free = user.is_none() && is_bridge(client_id);
-    (!is_free).then(|| Subject { user, client_id, ..Subject::default() })
+fn offline_subject<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> {
+    let is_unrestricted = user.is_none() && is_bridge(client_id);
+    (!is_unrestricted).then(|| Subject { user, client_id, ..Subject::default() })
 }
 
 /// The rights of one publisher on one topic: a bit for each QoS, with and without the retain flag.
@@ -324,7 +327,7 @@ pub(crate) struct MayPublish(u8);
 impl MayPublish {
     pub(crate) const ALL: Self = Self(0b11_1111);
 
-    pub(crate) fn of(rights: &Rights, name: &Name<'_>) -> Self {
+    pub(crate) fn for_topic(rights: &Rights, name: &Name<'_>) -> Self {
         if rights.is_open() {
             return Self::ALL;
         }

@@ -62,7 +62,7 @@ impl EffectApplier {
             policy.queued.notify_one();
         }
         let offered = subscriber.client().as_ref().map(|client| offer_live(client, entry, now));
-        let client = if offered == Some(OfferResult::Taken) { subscriber.client().clone() } else { None };
+        let client = if offered == Some(OfferResult::PacketIdInUse) { subscriber.client().clone() } else { None };
         if let Some(OfferResult::Undeliverable(reason)) = offered {
             self.broker.undelivered.add((shard, session), entry.sequence, reason);
         }
@@ -71,7 +71,7 @@ impl EffectApplier {
             self.done.push((shard, Op::RemoveEntries { session, sequences }));
         }
         if let Some(client) = client {
-            queue_entries::rename_next(&self.broker, &client, &mut client.lock());
+            queue_entries::reassign_packet_id(&self.broker, &client, &mut client.lock());
         }
     }
 
@@ -112,12 +112,12 @@ impl EffectApplier {
     fn note_overflow(&mut self, shard: ShardId, session: SessionId) {
         let subscriber = self.subscriber(shard, session).map(Arc::clone);
         if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
-            policy.note_overflow();
+            policy.count_overflow();
         }
         *self.lost.entry((shard, session, DropReason::QueueFull)).or_default() += 1;
         let client = subscriber.and_then(|subscriber| subscriber.client().clone());
         match client {
-            Some(client) => client.lock().drops.note(DropReason::QueueFull, b""),
+            Some(client) => client.lock().drops.record(DropReason::QueueFull, b""),
             None => stats::dropped(DropReason::QueueFull),
         }
     }
@@ -129,7 +129,7 @@ impl EffectApplier {
             let session = store.session(session)?;
             let subscriber =
                 routes::add_subscriber(&self.broker, shard, session.id(), session.client_id(), session.user());
-            subscriber.set_remote_incarnation(self.broker.cluster.elsewhere(session));
+            subscriber.set_remote_incarnation(self.broker.cluster.remote_incarnation(session));
             Some(subscriber)
         });
         if let Some(subscriber) = subscriber {
@@ -174,7 +174,7 @@ fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> OfferResu
     }
     let offered = state.offer_entry(entry, now);
     match offered {
-        OfferResult::Later | OfferResult::Taken => state.lagging = true,
+        OfferResult::Later | OfferResult::PacketIdInUse => state.lagging = true,
         OfferResult::Sent | OfferResult::Done | OfferResult::Undeliverable(_) => client.schedule(&mut state),
     }
     offered
@@ -207,7 +207,7 @@ impl EffectHandler for EffectApplier {
                 }
                 Effect::Returned { share, sequence } => {
                     let group = self.broker.groups.get(&share);
-                    group.iter().for_each(|group| group.note_returned(sequence));
+                    group.iter().for_each(|group| group.record_returned(sequence));
                     self.hand_out(group);
                 }
                 Effect::Ended { client_id, .. } if client_id.starts_with('\0') => {
@@ -225,7 +225,7 @@ impl EffectHandler for EffectApplier {
                     let client_id = &client_id;
                     if nightjar_policy::is_bridge(client_id) {
                         // Routes depend on the overflow policy, which the attachment may have changed.
-                        self.broker.routes.changed();
+                        self.broker.routes.invalidate();
                     }
                     if incarnation != self.broker.cluster.incarnation() {
                         report(&self.broker, ClientEvent::ConnectedElsewhere { client_id });
@@ -241,7 +241,7 @@ impl EffectHandler for EffectApplier {
                     takeover::detached(&self.broker, shard, session, incarnation);
                     if !self.broker.cluster.is_standalone() && self.broker.store.lock(shard).is_fenced(incarnation) {
                         takeover::fenced(&self.broker, &client_id, incarnation);
-                        self.broker.cluster.recent_publications.note_loss();
+                        self.broker.cluster.recent_publications.record_process_loss();
                         // A node that catches up cannot tell when it was.
                         if !self.broker.cluster.has_lost_quorum() {
                             let node = IncarnationId(incarnation);
@@ -263,7 +263,7 @@ impl EffectHandler for EffectApplier {
                 Effect::UsersChanged(applied) => dynsec::users_changed(&self.broker, *applied),
                 Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };
-                    self.broker.cluster.recent_publications.note_released(id);
+                    self.broker.cluster.recent_publications.record_release(id);
                 }
                 // Those who wait for it wait for the position.
                 Effect::InboundReleased { .. } => {}
@@ -273,7 +273,7 @@ impl EffectHandler for EffectApplier {
 
     fn replacing(&mut self, shard: ShardId) {
         self.last = None;
-        self.broker.cluster.recent_publications.note_loss();
+        self.broker.cluster.recent_publications.record_process_loss();
         shard_replacement::begin(&self.broker, shard);
     }
 

@@ -1,6 +1,6 @@
 //! The parts of a node, and what other crates call.
 //!
-//! State lives in a part, with its methods: `broker.routes.changed()`. What needs several parts is a function of its module:
+//! State lives in a part, with its methods: `broker.routes.invalidate()`. What needs several parts is a function of its module:
 //! `wills::publish_due(broker, …)`. So no other file has methods of [`Broker`], and this crate calls none of them.
 
 use crate::access::Access;
@@ -248,7 +248,7 @@ impl Broker {
         self.events.select(EventKinds::from_names(&limits.client_events));
         let before = self.limits.swap(Arc::new(limits));
         stream_catalog::reload(self);
-        self.routes.changed();
+        self.routes.invalidate();
         if before.queue != self.limits.load().queue && self.cluster.has_group_queues() {
             let leads = |shard: &ShardId| self.cluster.leads(*shard);
             (0..self.store.shard_count())
@@ -284,14 +284,14 @@ impl Broker {
     #[doc(hidden)]
     #[must_use]
     pub fn role_warnings(&self) -> Vec<String> {
-        crate::rule_warnings::of_all_roles(self)
+        crate::rule_warnings::all_role_warnings(self)
     }
 
     /// Sets the access rules of the nodes whose rules differ from this node's.
     #[doc(hidden)]
     pub fn set_other_policies(&self, policies: Vec<Arc<Policy>>) {
         self.other_policies.store(Arc::new(policies));
-        self.routes.changed();
+        self.routes.invalidate();
     }
 
     /// Makes a listener known before a thread accepts for it, so that the clients of one that it replaces can stay.
@@ -314,7 +314,7 @@ impl Broker {
 
     /// Invalidates cached routes after a change other than of subscriptions.
     pub fn routes_changed(&self) {
-        self.routes.changed();
+        self.routes.invalidate();
     }
 
     /// Delivers a message that another node has forwarded to the connections of this one.
@@ -340,13 +340,13 @@ impl Broker {
     /// By how many milliseconds the clock was set forward and is not trusted yet.
     #[must_use]
     pub fn untrusted_time(&self) -> u64 {
-        self.time.untrusted()
+        self.time.untrusted_ms()
     }
 
     /// Whether this node has yet to follow a change of users. Another node asks that before it answers one.
     #[must_use]
     pub fn is_following_users(&self) -> bool {
-        self.dynsec.backlog.has_some()
+        self.dynsec.backlog.has_pending()
     }
 
     /// The user and the address of each connection that these users have to this node, for another one.
@@ -378,7 +378,7 @@ impl Broker {
     #[doc(hidden)]
     #[must_use]
     pub fn blocks_publishers(&self) -> bool {
-        crate::limits::overload::has_held_publishers_back(self)
+        crate::limits::overload::has_prolonged_backpressure(self)
     }
 
     /// Sets `host:port` of the other nodes for clients that have to go, as far as known.
@@ -399,7 +399,7 @@ impl Broker {
 
     /// Whether the node is being drained, and no client is left.
     pub fn is_emptied(&self) -> bool {
-        self.drain.is_emptied(&self.registry)
+        self.drain.is_drained(&self.registry)
     }
 
     /// Tells up to `most` clients to use another node.
@@ -409,6 +409,6 @@ impl Broker {
 
     /// Sends clients to other nodes, because this one cannot acknowledge.
     pub fn send_elsewhere(&self, others_serve: bool) {
-        drain::send_elsewhere(self, others_serve);
+        drain::disconnect_unservable_clients(self, others_serve);
     }
 }

@@ -115,13 +115,14 @@ impl Consumer {
     /// Takes the expired and denied messages out of a page, and counts the others as sent.
     fn take_undeliverable(&self, page: &mut Vec<StoredEntry>) -> Result<Vec<(StoredEntry, Reason, String)>, String> {
         let mut state = self.client.lock();
-        if state.is_over() || state.close.is_some() {
+        if state.is_closed() || state.close.is_some() {
             return Err("the local broker has closed the bridge's connection".to_owned());
         }
         let now = self.broker.clock.now();
         let mut undeliverable = Vec::new();
         page.retain(|entry| {
-            let obstacle = state.obstacle(entry, false, self.broker.time.now_for(entry.message.expires, now));
+            let obstacle =
+                state.undeliverable_reason(entry, false, self.broker.time.now_for(entry.message.expires, now));
             undeliverable.extend(obstacle.map(|reason| (entry.clone(), reason, String::new())));
             obstacle.is_none()
         });

@@ -40,7 +40,7 @@ pub(crate) struct Delay(u64);
 
 impl Delay {
     /// The delay in a topic name, if the name has the `$delayed` prefix.
-    pub(crate) fn of(name: &Name<'_>) -> Option<Result<Self, DelayError>> {
+    pub(crate) fn from_name(name: &Name<'_>) -> Option<Result<Self, DelayError>> {
         match name.prefix() {
             Prefix::Delay(number) => Some(Ok(Self(number))),
             Prefix::MalformedDelay => Some(Err(DelayError::Malformed)),
@@ -69,7 +69,7 @@ mod tests {
     fn a_delay_is_an_interval_or_a_timestamp() {
         let resolver = Resolver { delayed_publish: true, ..Resolver::default() };
         let now = Wall(1_800_000_000_500);
-        let due = |name| Delay::of(&resolver.topic(name)).map(|delay| delay.and_then(|delay| delay.due(now)));
+        let due = |name| Delay::from_name(&resolver.topic(name)).map(|delay| delay.and_then(|delay| delay.due(now)));
         assert_eq!(due("$delayed/0/a"), Some(Ok(now)));
         assert_eq!(due("$delayed/42949669//"), Some(Ok(now.plus_seconds(MAX_DELAY))));
         assert_eq!(due("$delayed/1800000060/a"), Some(Ok(Wall(1_800_000_060_000))));

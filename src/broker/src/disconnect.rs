@@ -26,7 +26,7 @@ pub(crate) enum DisconnectCause {
     KeepAlive,
     PacketTimeout,
     WriteTimeout,
-    Told(CloseReason),
+    ClosedByBroker(CloseReason),
     /// The connection's task panicked.
     Panicked,
 }
@@ -41,7 +41,7 @@ impl DisconnectCause {
             Self::LimitReached(_) => Some(ReasonCode::QuotaExceeded),
             Self::KeepAlive => Some(ReasonCode::KeepAliveTimeout),
             Self::PacketTimeout => Some(ReasonCode::MaximumConnectTime),
-            Self::Told(close) => Some(close.reason()),
+            Self::ClosedByBroker(close) => Some(close.reason()),
             Self::Panicked => Some(ReasonCode::UnspecifiedError),
         }
     }
@@ -51,13 +51,13 @@ impl DisconnectCause {
         match self {
             Self::Disconnected | Self::WithWill => Cause::ClientDisconnected,
             Self::Decode(DecodeError { reason, .. }) | Self::Violation(reason, _) => cause_of_violation(*reason),
-            Self::LimitReached(_) | Self::Told(Close::QueueFull) => Cause::Quota,
+            Self::LimitReached(_) | Self::ClosedByBroker(Close::QueueFull) => Cause::Quota,
             Self::KeepAlive | Self::PacketTimeout | Self::WriteTimeout => Cause::SlowClient,
-            Self::Told(Close::TooSlow | Close::MemoryShort) => Cause::SlowClient,
-            Self::Told(Close::TakenOver) => Cause::DuplicateClientId,
-            Self::Told(Close::ShuttingDown | Close::Moved) => Cause::Maintenance,
-            Self::Told(Close::Revoked | Close::Expired) => Cause::Credentials,
-            Self::Closed | Self::Io(_) | Self::Panicked | Self::Told(_) => Cause::Other,
+            Self::ClosedByBroker(Close::TooSlow | Close::OutOfMemory) => Cause::SlowClient,
+            Self::ClosedByBroker(Close::TakenOver) => Cause::DuplicateClientId,
+            Self::ClosedByBroker(Close::ShuttingDown | Close::Draining) => Cause::Maintenance,
+            Self::ClosedByBroker(Close::Revoked | Close::Expired) => Cause::Credentials,
+            Self::Closed | Self::Io(_) | Self::Panicked | Self::ClosedByBroker(_) => Cause::Other,
         }
     }
 
@@ -68,18 +68,20 @@ impl DisconnectCause {
             Self::Disconnected | Self::WithWill => "normal",
             Self::Closed | Self::Io(_) => "tcp_closed",
             Self::KeepAlive => "keepalive_timeout",
-            Self::Told(Close::TakenOver) => "takenover",
-            Self::Told(Close::Kicked) => "kicked",
+            Self::ClosedByBroker(Close::TakenOver) => "takenover",
+            Self::ClosedByBroker(Close::Kicked) => "kicked",
             Self::Violation(ReasonCode::NotAuthorized, _)
-            | Self::Told(Close::Revoked | Close::Expired | Close::RightsChanged) => "not_authorized",
-            Self::LimitReached(_) | Self::Violation(ReasonCode::QuotaExceeded, _) | Self::Told(Close::QueueFull) => {
-                "quota_exceeded"
+            | Self::ClosedByBroker(Close::Revoked | Close::Expired | Close::RightsChanged) => "not_authorized",
+            Self::LimitReached(_)
+            | Self::Violation(ReasonCode::QuotaExceeded, _)
+            | Self::ClosedByBroker(Close::QueueFull) => "quota_exceeded",
+            Self::Decode(_) | Self::Violation(..) | Self::ClosedByBroker(Close::MaxPacketTooSmall) => "protocol_error",
+            Self::PacketTimeout | Self::WriteTimeout | Self::ClosedByBroker(Close::TooSlow | Close::OutOfMemory) => {
+                "slow_client"
             }
-            Self::Decode(_) | Self::Violation(..) | Self::Told(Close::TooSmall) => "protocol_error",
-            Self::PacketTimeout | Self::WriteTimeout | Self::Told(Close::TooSlow | Close::MemoryShort) => "slow_client",
-            Self::Told(Close::ShuttingDown) => "server_shutting_down",
-            Self::Told(Close::Moved | Close::CutOff) => "use_another_server",
-            Self::Panicked | Self::Told(Close::StoreFailed) => "internal_error",
+            Self::ClosedByBroker(Close::ShuttingDown) => "server_shutting_down",
+            Self::ClosedByBroker(Close::Draining | Close::NoQuorum) => "use_another_server",
+            Self::Panicked | Self::ClosedByBroker(Close::StoreFailed) => "internal_error",
         }
     }
 
@@ -90,7 +92,7 @@ impl DisconnectCause {
             Self::Closed => "closed by the client without DISCONNECT".into(),
             Self::Io(error) => format!("socket error: {error}"),
             Self::Decode(error) => error.to_string(),
-            Self::Violation(reason, what) => format!("{what} (0x{:02x})", reason.as_u8()),
+            Self::Violation(reason, message) => format!("{message} (0x{:02x})", reason.as_u8()),
             Self::LimitReached(limit) => {
                 format!("a message was refused by {} (0x{:02x})", limit.setting(), ReasonCode::QuotaExceeded.as_u8())
             }
@@ -98,22 +100,22 @@ impl DisconnectCause {
             Self::PacketTimeout => "timeout while receiving a packet".into(),
             Self::WriteTimeout => "the client stopped reading (limits.write_timeout)".into(),
             Self::Panicked => "internal error in the broker".into(),
-            Self::Told(reason) => match reason {
+            Self::ClosedByBroker(reason) => match reason {
                 CloseReason::TakenOver => "another connection took over the client ID",
                 CloseReason::ShuttingDown => SHUTTING_DOWN.message,
                 CloseReason::QueueFull => "the client's queue is full",
                 CloseReason::TooSlow => "the client's send buffer is full (limits.outbox_max)",
-                CloseReason::MemoryShort => {
+                CloseReason::OutOfMemory => {
                     "buffer memory is exhausted, and this client used the most (limits.memory_high_watermark)"
                 }
-                CloseReason::TooSmall => "the client's Maximum Packet Size is too small for CONNACK",
+                CloseReason::MaxPacketTooSmall => "the client's Maximum Packet Size is too small for CONNACK",
                 CloseReason::StoreFailed => "the client's queue cannot be read",
                 CloseReason::Revoked => "the client's credentials were revoked",
                 CloseReason::Expired => "the client's credentials have expired",
                 CloseReason::RightsChanged => "the client's user, roles or groups have changed",
                 CloseReason::Kicked => "disconnected by an operator",
-                CloseReason::CutOff => "this node is temporarily unable to acknowledge messages",
-                CloseReason::Moved => DRAINING.message,
+                CloseReason::NoQuorum => "this node is temporarily unable to acknowledge messages",
+                CloseReason::Draining => DRAINING.message,
             }
             .into(),
         }

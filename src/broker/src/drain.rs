@@ -18,13 +18,13 @@ use std::sync::{Arc, Weak};
 /// Whether the node is draining or stopping, and the addresses to which clients are referred.
 #[derive(Default)]
 pub(crate) struct Drain {
-    on: AtomicBool,
+    draining: AtomicBool,
     stopping: AtomicBool,
     /// `host:port` of other nodes, as clients reach them.
     other_nodes: Mutex<Vec<Arc<str>>>,
     next_index: AtomicUsize,
     /// The clients that the drain has yet to disconnect.
-    next: Mutex<Vec<Weak<ClientHandle>>>,
+    remaining: Mutex<Vec<Weak<ClientHandle>>>,
 }
 
 impl Drain {
@@ -44,36 +44,36 @@ impl Drain {
     /// `other_nodes` has the known `host:port` addresses to refer them to.
     pub(crate) fn start(&self, other_nodes: Vec<Arc<str>>) {
         self.set_other_nodes(other_nodes);
-        self.on.store(true, Ordering::Release);
+        self.draining.store(true, Ordering::Release);
     }
 
     /// Stops draining, and accepts clients again.
     pub(crate) fn end(&self) {
-        self.on.store(false, Ordering::Release);
-        self.next.lock().clear();
+        self.draining.store(false, Ordering::Release);
+        self.remaining.lock().clear();
     }
 
     /// Whether the node is being drained.
     pub(crate) fn is_draining(&self) -> bool {
-        self.on.load(Ordering::Acquire)
+        self.draining.load(Ordering::Acquire)
     }
 
     /// Whether the node is being drained, and no client is left.
-    pub(crate) fn is_emptied(&self, registry: &Registry) -> bool {
+    pub(crate) fn is_drained(&self, registry: &Registry) -> bool {
         self.is_draining() && registry.clients().iter().all(|client| client.info.ingress.listener.settings().bridge)
     }
 
-    /// Tells up to `most` clients to use another node.
-    pub(crate) fn disconnect_clients(&self, registry: &Registry, most: usize) {
-        let mut next = self.next.lock();
-        if next.is_empty() {
+    /// Tells up to `limit` clients to use another node.
+    pub(crate) fn disconnect_clients(&self, registry: &Registry, limit: usize) {
+        let mut remaining = self.remaining.lock();
+        if remaining.is_empty() {
             let clients = registry.clients();
             let movable = clients.iter().filter(|client| !client.info.ingress.listener.settings().bridge);
-            next.extend(movable.map(Arc::downgrade));
+            remaining.extend(movable.map(Arc::downgrade));
         }
-        let from = next.len().saturating_sub(most);
-        for client in next.drain(from..).filter_map(|client| client.upgrade()) {
-            client.close(CloseReason::Moved);
+        let from = remaining.len().saturating_sub(limit);
+        for client in remaining.drain(from..).filter_map(|client| client.upgrade()) {
+            client.close(CloseReason::Draining);
         }
     }
 
@@ -101,17 +101,18 @@ impl Drain {
 /// Disconnects clients because this node cannot acknowledge. If `others_serve`, it disconnects all of them. Otherwise,
 /// it keeps those that neither wait for an acknowledgement nor expect reliable delivery, because no other node would
 /// serve them better.
-pub(crate) fn send_elsewhere(broker: &Broker, others_serve: bool) {
+pub(crate) fn disconnect_unservable_clients(broker: &Broker, others_serve: bool) {
     for client in broker.registry.clients() {
         let is_own_bridge = client.info.ingress.listener.settings().bridge;
-        if client.lock().has_pending() || (!is_own_bridge && (others_serve || client.is_owed_messages())) {
-            client.close(CloseReason::CutOff);
+        if client.lock().has_pending_acks() || (!is_own_bridge && (others_serve || client.expects_reliable_delivery()))
+        {
+            client.close(CloseReason::NoQuorum);
         }
     }
 }
 
 /// The error that refers a connecting client to another node, if this node should not serve it.
-pub(crate) fn why_elsewhere(broker: &Broker) -> Option<ConnectError> {
+pub(crate) fn redirect_reason(broker: &Broker) -> Option<ConnectError> {
     if broker.cluster.is_witness() {
         return Some(ConnectError::new(ReasonCode::UseAnotherServer, Cause::Witness, "this node is a witness"));
     }
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_has_its_turn() {
+    fn referrals_rotate_among_the_nodes() {
         let drain = Drain::default();
         assert_eq!(drain.next_address(), None);
         *drain.other_nodes.lock() = vec!["a:1".into(), "b:1".into()];

@@ -67,7 +67,7 @@ macro_rules! define {
             }
 
             /// The explanation that an operator sees for one client.
-            pub(crate) fn why(self) -> &'static str {
+            pub(crate) fn explanation(self) -> &'static str {
                 match self { $(Self::$variant => $why,)* }
             }
         }

@@ -7,7 +7,7 @@
 use crate::disconnect::DisconnectCause;
 use crate::drop_reason::DropReason;
 use crate::events::event::Action;
-use crate::names::{is_assigned, short};
+use crate::names::{is_assigned, shorten};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::AckReason;
 use crate::refusal::{ConnectRefused, cause_of_violation};
@@ -25,17 +25,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The number of examples for one client or refused address. A further one replaces the oldest.
-const MAX_OF_ONE: usize = 16;
+const MAX_RUNS_PER_CLIENT: usize = 16;
 /// The number of examples for all clients together. The least recently active client is evicted first.
 const MAX_REFUSALS: usize = 8_192;
 /// The limit for disconnections, which have their own table so that a network outage does not evict the refusals.
-const MAX_ENDS: usize = 16_384;
+const MAX_DISCONNECTIONS: usize = 16_384;
 /// The limit for refused connections, which have their own table so that password guessing evicts nothing else.
-const MAX_STRANGERS: usize = 2_048;
+const MAX_REFUSED_CONNECTIONS: usize = 2_048;
 
 /// The reason for an incident, in a form that is cheap to record and compare.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum IncidentReason {
     Refused(AckReason),
     Dropped(DropReason),
     /// A stored queue dropped messages. Every node of a cluster records this.
@@ -48,7 +48,7 @@ pub(crate) enum Why {
     Logged(Cause, Box<str>),
 }
 
-impl Why {
+impl IncidentReason {
     pub(crate) fn cause(&self) -> Cause {
         match self {
             Self::Refused(AckReason { limit: Some(_), .. }) => Cause::Quota,
@@ -63,7 +63,7 @@ impl Why {
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
     pub(crate) kind: Kind,
-    pub(crate) why: Why,
+    pub(crate) reason: IncidentReason,
     /// The topic or filter; empty if there is none.
     pub(crate) topic: Box<str>,
     /// The user name, in a form that is safe to display.
@@ -87,7 +87,7 @@ pub(crate) struct Tally {
 /// A new incident, which borrows its text until it must be stored.
 struct Incident<'a> {
     kind: Kind,
-    why: Why,
+    reason: IncidentReason,
     topic: Cow<'a, str>,
     user: Option<Cow<'a, str>>,
     address: Option<ClientAddress>,
@@ -95,13 +95,13 @@ struct Incident<'a> {
 }
 
 impl<'a> Incident<'a> {
-    fn new(kind: Kind, why: Why, topic: &'a str, streak: Streak) -> Self {
-        Self { kind, why, topic: short(topic), user: None, address: None, streak }
+    fn new(kind: Kind, reason: IncidentReason, topic: &'a str, streak: Streak) -> Self {
+        Self { kind, reason, topic: shorten(topic), user: None, address: None, streak }
     }
 
-    fn of(self, client: Option<&'a ClientHandle>) -> Self {
+    fn with_client(self, client: Option<&'a ClientHandle>) -> Self {
         let Some(info) = client.map(|client| &client.info) else { return self };
-        let user = info.identity.user.as_deref().map(|user| short(shown_user(user)));
+        let user = info.identity.user.as_deref().map(|user| shorten(shown_user(user)));
         Self { user, address: Some(info.ingress.client_address), ..self }
     }
 
@@ -109,33 +109,33 @@ impl<'a> Incident<'a> {
         let ip = |address: Option<ClientAddress>| address.and_then(|address| address.ip());
         // Compare the strings last, because that is slowest.
         (run.kind, ip(run.address)) == (self.kind, ip(self.address))
-            && (&run.why, &*run.topic, run.user.as_deref()) == (&self.why, &*self.topic, self.user.as_deref())
+            && (&run.reason, &*run.topic, run.user.as_deref()) == (&self.reason, &*self.topic, self.user.as_deref())
     }
 
     fn to_run(&self) -> Run {
         let (topic, user) = (Box::from(&*self.topic), self.user.as_deref().map(Box::from));
-        Run { kind: self.kind, why: self.why.clone(), topic, user, address: self.address, streak: self.streak }
+        Run { kind: self.kind, reason: self.reason.clone(), topic, user, address: self.address, streak: self.streak }
     }
 }
 
 /// The recent incidents of this node.
 pub(crate) struct Incidents {
     refusals: Mutex<Table>,
-    ends: Mutex<Table>,
+    disconnections: Mutex<Table>,
     /// Refused connections by address, because their client IDs are not trustworthy.
-    strangers: Mutex<Table>,
+    refused_connections: Mutex<Table>,
     /// Messages that were dropped from queues in the store.
     stored_drops: AtomicU64,
     /// The total of dropped messages when the connections' drops were last collected.
     collected_drops: AtomicU64,
 }
 
-fn logged(cause: Cause, message: &str) -> Why {
-    Why::Logged(cause, short(message).into())
+fn logged_reason(cause: Cause, message: &str) -> IncidentReason {
+    IncidentReason::Logged(cause, shorten(message).into())
 }
 
-fn of_disconnect(end: &DisconnectCause) -> Why {
-    logged(end.cause(), &end.describe())
+fn disconnect_reason(end: &DisconnectCause) -> IncidentReason {
+    logged_reason(end.cause(), &end.describe())
 }
 
 /// Whether the broker closed the connection for the client's behaviour. A denial is already counted as a refused request.
@@ -143,8 +143,8 @@ fn is_client_fault(end: &DisconnectCause) -> bool {
     match end {
         DisconnectCause::Violation(reason, _) => *reason != ReasonCode::NotAuthorized,
         DisconnectCause::Decode(_) | DisconnectCause::PacketTimeout | DisconnectCause::WriteTimeout => true,
-        DisconnectCause::Told(reason) => {
-            matches!(reason, CloseReason::TooSlow | CloseReason::TooSmall | CloseReason::MemoryShort)
+        DisconnectCause::ClosedByBroker(reason) => {
+            matches!(reason, CloseReason::TooSlow | CloseReason::MaxPacketTooSmall | CloseReason::OutOfMemory)
         }
         _ => false,
     }
@@ -153,8 +153,15 @@ fn is_client_fault(end: &DisconnectCause) -> bool {
 impl Incidents {
     pub(crate) fn new() -> Self {
         let table = |capacity| Mutex::new(Table::new(capacity));
-        let (refusals, ends, strangers) = (table(MAX_REFUSALS), table(MAX_ENDS), table(MAX_STRANGERS));
-        Self { refusals, ends, strangers, stored_drops: AtomicU64::new(0), collected_drops: AtomicU64::new(0) }
+        let (refusals, disconnections, refused_connections) =
+            (table(MAX_REFUSALS), table(MAX_DISCONNECTIONS), table(MAX_REFUSED_CONNECTIONS));
+        Self {
+            refusals,
+            disconnections,
+            refused_connections,
+            stored_drops: AtomicU64::new(0),
+            collected_drops: AtomicU64::new(0),
+        }
     }
 
     /// Records a refused PUBLISH or SUBSCRIBE.
@@ -171,28 +178,30 @@ impl Incidents {
             Action::Subscribe => (Kind::SubscribeRefused, Trouble::Subscribe),
             Action::Unsubscribe => return,
         };
-        let incident = Incident::new(kind, Why::Refused(reason), topic, Streak::new(1, now)).of(Some(client));
-        self.refusals.lock().note(&client.client_id, &incident, Some(trouble));
+        let incident =
+            Incident::new(kind, IncidentReason::Refused(reason), topic, Streak::new(1, now)).with_client(Some(client));
+        self.refusals.lock().record(&client.client_id, &incident, Some(trouble));
     }
 
     /// Records a PUBLISH that violates the settings and so ends its connection.
     pub(crate) fn violated(&self, client: &ClientHandle, topic: &str, end: &DisconnectCause, now: Wall) {
-        let incident =
-            Incident::new(Kind::PublishRefused, of_disconnect(end), topic, Streak::new(1, now)).of(Some(client));
-        self.refusals.lock().note(&client.client_id, &incident, None);
+        let incident = Incident::new(Kind::PublishRefused, disconnect_reason(end), topic, Streak::new(1, now))
+            .with_client(Some(client));
+        self.refusals.lock().record(&client.client_id, &incident, None);
     }
 
     /// Records that a stored queue dropped `count` messages.
     pub(crate) fn dropped_from_store(&self, name: &str, reason: DropReason, count: u64, now: Wall) {
         self.stored_drops.fetch_add(count, Ordering::Relaxed);
-        let incident = Incident::new(Kind::Dropped, Why::DroppedFromStore(reason), "", Streak::new(count, now));
-        self.refusals.lock().note(name, &incident, reason.trouble());
+        let incident =
+            Incident::new(Kind::Dropped, IncidentReason::DroppedFromStore(reason), "", Streak::new(count, now));
+        self.refusals.lock().record(name, &incident, reason.trouble());
     }
 
     /// Records that a publisher was refused because the queue of this client or shared subscription was full.
     pub(crate) fn queue_refused(&self, name: &str, now: Wall) {
-        let incident = Incident::new(Kind::QueueRefused, Why::QueueRefused, "", Streak::new(1, now));
-        self.refusals.lock().note(name, &incident, Some(Trouble::QueueFull));
+        let incident = Incident::new(Kind::QueueRefused, IncidentReason::QueueRefused, "", Streak::new(1, now));
+        self.refusals.lock().record(name, &incident, Some(Trouble::QueueFull));
     }
 
     /// Records messages that were dropped in memory, for a client or a shared subscription.
@@ -204,8 +213,8 @@ impl Incidents {
         reason: DropReason,
         streak: Streak,
     ) {
-        let incident = Incident::new(Kind::Dropped, Why::Dropped(reason), topic, streak).of(client);
-        self.refusals.lock().note(queue, &incident, reason.trouble());
+        let incident = Incident::new(Kind::Dropped, IncidentReason::Dropped(reason), topic, streak).with_client(client);
+        self.refusals.lock().record(queue, &incident, reason.trouble());
     }
 
     /// Whether the node's total of dropped messages has changed since the previous call.
@@ -223,15 +232,16 @@ impl Incidents {
         if client.info.identity.is_operator() {
             return;
         }
-        let incident = Incident::new(Kind::Disconnected, of_disconnect(end), "", Streak::new(1, now)).of(Some(client));
+        let incident = Incident::new(Kind::Disconnected, disconnect_reason(end), "", Streak::new(1, now))
+            .with_client(Some(client));
         let trouble = (end.cause() == Cause::DuplicateClientId).then_some(Trouble::TakenOver);
         // A command such as `mosquitto_pub` has finished. It is not a missing device.
         let is_finished = end.cause() == Cause::ClientDisconnected && is_assigned(&client.client_id);
-        self.ends.lock().change(&client.client_id, |entries| {
+        self.disconnections.lock().update(&client.client_id, |entries| {
             if is_client_fault(end) {
                 entries.count(&incident, Trouble::ThrownOut);
             }
-            entries.note(&incident, trouble);
+            entries.record(&incident, trouble);
             (entries.is_offline, entries.last_message) =
                 (trouble.is_none() && !is_finished, client.activity.last_message());
         });
@@ -239,30 +249,31 @@ impl Incidents {
 
     /// Records that a persistent session lost its connection because its node failed.
     pub(crate) fn lost_with_node(&self, client_id: &str, incarnation: IncarnationId, now: Wall) {
-        let incident = Incident::new(Kind::Disconnected, Why::NodeLost(incarnation), "", Streak::new(1, now));
-        self.ends.lock().change(client_id, |entries| {
-            entries.note(&incident, None);
+        let incident =
+            Incident::new(Kind::Disconnected, IncidentReason::NodeLost(incarnation), "", Streak::new(1, now));
+        self.disconnections.lock().update(client_id, |entries| {
+            entries.record(&incident, None);
             (entries.is_offline, entries.last_message) = (true, None);
         });
     }
 
     /// Marks a client as connected, to any node. Returns the time of its last message on an earlier connection.
     pub(crate) fn connected(&self, client_id: &str) -> Option<Wall> {
-        let mut ends = self.ends.lock();
-        let entries = ends.entries.get_mut(&*short(client_id))?;
+        let mut disconnections = self.disconnections.lock();
+        let entries = disconnections.entries.get_mut(&*shorten(client_id))?;
         entries.is_offline = false;
         entries.last_message.take()
     }
 
     /// When a client last published, if it has disconnected from this node and not returned.
     pub(crate) fn last_message(&self, client_id: &str) -> Option<Wall> {
-        self.ends.lock().entries.get(&*short(client_id))?.last_message
+        self.disconnections.lock().entries.get(&*shorten(client_id))?.last_message
     }
 
     /// The clients that have not reconnected, each with its last disconnection and the time of its last message.
     pub(crate) fn offline_clients(&self) -> Vec<(Arc<str>, Run, Option<Wall>)> {
-        let ends = self.ends.lock();
-        let offline = ends.entries.iter().filter(|(_, entries)| entries.is_offline);
+        let disconnections = self.disconnections.lock();
+        let offline = disconnections.entries.iter().filter(|(_, entries)| entries.is_offline);
         let with_last_run = offline.filter_map(|(client_id, entries)| {
             let run = entries.runs.iter().max_by_key(|run| run.streak.last)?;
             Some((Arc::clone(client_id), run.clone(), entries.last_message))
@@ -272,37 +283,42 @@ impl Incidents {
 
     /// Records a refused connection.
     pub(crate) fn connect_refused(&self, address: &ClientAddress, refusal: &ConnectRefused, now: Wall) {
-        let why = logged(refusal.cause(), &refusal.stable_reason());
+        let reason = logged_reason(refusal.cause(), &refusal.stable_reason());
         let client_id = refusal.client_id().unwrap_or_default();
-        let mut incident = Incident::new(Kind::ConnectRefused, why, client_id, Streak::new(1, now));
-        (incident.user, incident.address) = (refusal.user().map(|user| short(shown_user(user))), Some(*address));
+        let mut incident = Incident::new(Kind::ConnectRefused, reason, client_id, Streak::new(1, now));
+        (incident.user, incident.address) = (refusal.user().map(|user| shorten(shown_user(user))), Some(*address));
         // A peer that closes or stays silent was not refused: load balancers probe ports in this way.
-        let has_gone = matches!(
+        let is_probe = matches!(
             refusal,
             ConnectRefused::Timeout
                 | ConnectRefused::Io(_)
                 | ConnectRefused::Transport(AcceptError::Io(_) | AcceptError::Closed)
         );
-        self.strangers.lock().note(&host(address), &incident, (!has_gone).then_some(Trouble::Connect));
+        self.refused_connections.lock().record(&host(address), &incident, (!is_probe).then_some(Trouble::Connect));
     }
 
     /// Visits all examples, grouped by client, with the possibly shortened client ID. Refused connections have the ID
     /// that they claimed.
-    pub(crate) fn for_each(&self, mut look: impl FnMut(&str, &Run)) {
-        for table in [&self.refusals, &self.ends] {
-            table.lock().for_each(|key, of| of.runs.iter().for_each(|run| look(key, run)));
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(&str, &Run)) {
+        for table in [&self.refusals, &self.disconnections] {
+            table.lock().for_each(|key, entries| entries.runs.iter().for_each(|run| visit(key, run)));
         }
-        self.strangers.lock().for_each(|_, of| of.runs.iter().for_each(|run| look(&run.topic, run)));
+        self.refused_connections
+            .lock()
+            .for_each(|_, entries| entries.runs.iter().for_each(|run| visit(&run.topic, run)));
     }
 
     /// Visits all tallies like [`Self::for_each`]. The ID is empty if the refused connections of an address claimed
     /// none, or several.
-    pub(crate) fn for_each_tally(&self, mut look: impl FnMut(&str, &Tally)) {
-        for table in [&self.refusals, &self.ends] {
-            table.lock().for_each(|key, of| of.tallies.iter().for_each(|tally| look(key, tally)));
+    pub(crate) fn for_each_tally(&self, mut visit: impl FnMut(&str, &Tally)) {
+        for table in [&self.refusals, &self.disconnections] {
+            table.lock().for_each(|key, entries| entries.tallies.iter().for_each(|tally| visit(key, tally)));
         }
-        self.strangers.lock().for_each(|_, of| {
-            of.tallies.iter().for_each(|tally| look(if tally.is_one_topic { &tally.last.topic } else { "" }, tally));
+        self.refused_connections.lock().for_each(|_, entries| {
+            entries
+                .tallies
+                .iter()
+                .for_each(|tally| visit(if tally.is_one_topic { &tally.last.topic } else { "" }, tally));
         });
     }
 }
@@ -315,7 +331,7 @@ pub(crate) fn host(address: &ClientAddress) -> String {
 /// An LRU table of incidents, by client ID or address.
 #[derive(Debug)]
 struct Table {
-    most: usize,
+    capacity: usize,
     size: usize,
     entries: HashMap<Arc<str>, Entries, foldhash::fast::RandomState>,
     order: BTreeMap<u64, Arc<str>>,
@@ -325,7 +341,7 @@ struct Table {
 #[derive(Debug, Default)]
 struct Entries {
     /// The key in the table's `order`.
-    place: u64,
+    lru_key: u64,
     runs: Vec<Run>,
     tallies: Vec<Tally>,
     /// In the table of disconnections: whether the client has not reconnected, and when it last published.
@@ -334,8 +350,8 @@ struct Entries {
 }
 
 impl Entries {
-    fn note(&mut self, incident: &Incident<'_>, trouble: Option<Trouble>) {
-        self.keep(incident);
+    fn record(&mut self, incident: &Incident<'_>, trouble: Option<Trouble>) {
+        self.add_example(incident);
         if let Some(trouble) = trouble {
             self.count(incident, trouble);
         }
@@ -346,14 +362,14 @@ impl Entries {
         self.runs.len().max(self.tallies.len())
     }
 
-    fn keep(&mut self, incident: &Incident<'_>) {
+    fn add_example(&mut self, incident: &Incident<'_>) {
         let same = |run: &&mut Run| incident.repeats(run) && run.streak.reaches(incident.streak.since.0);
         if let Some(run) = self.runs.iter_mut().rev().find(same) {
             run.streak.add(incident.streak);
             run.address = incident.address;
             return;
         }
-        if self.runs.len() >= MAX_OF_ONE
+        if self.runs.len() >= MAX_RUNS_PER_CLIENT
             && let Some(oldest) = (0..self.runs.len()).min_by_key(|index| self.runs[*index].streak.last)
         {
             self.runs.remove(oldest);
@@ -364,8 +380,8 @@ impl Entries {
     }
 
     fn count(&mut self, incident: &Incident<'_>, trouble: Trouble) {
-        let key = (trouble, incident.why.cause());
-        let is_same = |tally: &Tally| (tally.trouble, tally.last.why.cause()) == key;
+        let key = (trouble, incident.reason.cause());
+        let is_same = |tally: &Tally| (tally.trouble, tally.last.reason.cause()) == key;
         self.tallies.retain(|tally| !is_same(tally) || tally.streak.reaches(incident.streak.since.0));
         let Some(tally) = self.tallies.iter_mut().find(|tally| is_same(tally)) else {
             let (streak, last) = (incident.streak, incident.to_run());
@@ -382,69 +398,69 @@ impl Entries {
 }
 
 impl Table {
-    fn new(most: usize) -> Self {
-        Self { most, size: 0, entries: HashMap::default(), order: BTreeMap::new(), next: 0 }
+    fn new(capacity: usize) -> Self {
+        Self { capacity, size: 0, entries: HashMap::default(), order: BTreeMap::new(), next: 0 }
     }
 
-    fn note(&mut self, key: &str, incident: &Incident<'_>, trouble: Option<Trouble>) {
-        self.change(key, |entries| entries.note(incident, trouble));
+    fn record(&mut self, key: &str, incident: &Incident<'_>, trouble: Option<Trouble>) {
+        self.update(key, |entries| entries.record(incident, trouble));
     }
 
     /// Changes the entries for `key`, and marks them as most recently used.
-    fn change(&mut self, key: &str, change: impl FnOnce(&mut Entries)) {
-        let key = short(key);
+    fn update(&mut self, key: &str, change: impl FnOnce(&mut Entries)) {
+        let key = shorten(key);
         let (key, is_new) = match self.entries.get_key_value(&*key) {
             Some((key, _)) => (Arc::clone(key), false),
             None => (Arc::from(&*key), true),
         };
-        let of = self.entries.entry(Arc::clone(&key)).or_default();
-        self.size -= of.size();
-        change(of);
-        self.size += of.size();
-        if is_new || of.place + 1 != self.next {
+        let entries = self.entries.entry(Arc::clone(&key)).or_default();
+        self.size -= entries.size();
+        change(entries);
+        self.size += entries.size();
+        if is_new || entries.lru_key + 1 != self.next {
             if !is_new {
-                self.order.remove(&of.place);
+                self.order.remove(&entries.lru_key);
             }
-            of.place = self.next;
+            entries.lru_key = self.next;
             self.order.insert(self.next, key);
             self.next += 1;
         }
-        while self.size > self.most {
+        while self.size > self.capacity {
             let Some((_, key)) = self.order.pop_first() else { break };
-            self.size -= self.entries.remove(&key).map_or(0, |of| of.size());
+            self.size -= self.entries.remove(&key).map_or(0, |evicted| evicted.size());
         }
     }
 
     /// Visits the entries, most recently used first.
-    fn for_each(&self, mut look: impl FnMut(&str, &Entries)) {
+    fn for_each(&self, mut visit: impl FnMut(&str, &Entries)) {
         for key in self.order.values().rev() {
-            self.entries.get(key).into_iter().for_each(|of| look(key, of));
+            self.entries.get(key).into_iter().for_each(|entries| visit(key, entries));
         }
     }
 }
 
 impl Run {
     pub(crate) fn reason(&self) -> Reason {
-        let dropped = |reason: DropReason| Reason::Logged(Cause::Other, reason.why().into());
-        match &self.why {
-            Why::Refused(AckReason { limit: Some(limit), .. }) => Reason::Limit(limit.setting()),
-            Why::Refused(AckReason { delay_error: Some(error), .. }) => {
-                Reason::Logged(self.why.cause(), error.text().into())
+        let dropped = |reason: DropReason| Reason::Logged(Cause::Other, reason.explanation().into());
+        match &self.reason {
+            IncidentReason::Refused(AckReason { limit: Some(limit), .. }) => Reason::Limit(limit.setting()),
+            IncidentReason::Refused(AckReason { delay_error: Some(error), .. }) => {
+                Reason::Logged(self.reason.cause(), error.text().into())
             }
-            Why::Refused(AckReason { stream_refusal: Some(refusal), .. }) => {
-                Reason::Logged(self.why.cause(), refusal.text().into())
+            IncidentReason::Refused(AckReason { stream_refusal: Some(refusal), .. }) => {
+                Reason::Logged(self.reason.cause(), refusal.text().into())
             }
-            Why::Refused(AckReason { code, .. }) => match code {
+            IncidentReason::Refused(AckReason { code, .. }) => match code {
                 ReasonCode::NotAuthorized if self.kind == Kind::PublishRefused => Reason::PublishDenied,
                 ReasonCode::NotAuthorized => Reason::SubscribeDenied,
                 ReasonCode::PayloadFormatInvalid => Reason::InvalidPayload,
                 ReasonCode::TopicFilterInvalid => Reason::InvalidFilter,
-                code => Reason::Logged(self.why.cause(), code.to_string().into()),
+                code => Reason::Logged(self.reason.cause(), code.to_string().into()),
             },
-            Why::Logged(cause, message) => Reason::Logged(*cause, message.clone()),
-            Why::NodeLost(_) => Reason::NodeFailed(None),
-            Why::Dropped(reason) | Why::DroppedFromStore(reason) => dropped(*reason),
-            Why::QueueRefused => dropped(DropReason::QueueFull),
+            IncidentReason::Logged(cause, message) => Reason::Logged(*cause, message.clone()),
+            IncidentReason::NodeLost(_) => Reason::NodeFailed(None),
+            IncidentReason::Dropped(reason) | IncidentReason::DroppedFromStore(reason) => dropped(*reason),
+            IncidentReason::QueueRefused => dropped(DropReason::QueueFull),
         }
     }
 }
@@ -454,54 +470,54 @@ mod tests {
     use super::*;
     use crate::time::streak::PAUSE_MS;
 
-    fn note(table: &mut Table, key: &str, topic: &str, now: u64) {
-        let incident = Incident::new(Kind::Dropped, Why::QueueRefused, topic, Streak::new(1, Wall(now)));
-        table.note(key, &incident, Some(Trouble::QueueFull));
+    fn record(table: &mut Table, key: &str, topic: &str, now: u64) {
+        let incident = Incident::new(Kind::Dropped, IncidentReason::QueueRefused, topic, Streak::new(1, Wall(now)));
+        table.record(key, &incident, Some(Trouble::QueueFull));
     }
 
-    fn seen(table: &Table) -> Vec<(String, String, u64)> {
-        let mut seen = Vec::new();
-        table.for_each(|key, of| {
-            seen.extend(of.runs.iter().map(|run| (key.to_owned(), run.topic.to_string(), run.streak.count)));
+    fn examples(table: &Table) -> Vec<(String, String, u64)> {
+        let mut examples = Vec::new();
+        table.for_each(|key, entries| {
+            examples.extend(entries.runs.iter().map(|run| (key.to_owned(), run.topic.to_string(), run.streak.count)));
         });
-        seen
+        examples
     }
 
     #[test]
     fn repetitions_are_counted_until_there_is_a_pause() {
         let mut table = Table::new(100);
         for now in [1, 2, 3, 3 + PAUSE_MS] {
-            note(&mut table, "a", "t", now);
+            record(&mut table, "a", "t", now);
         }
-        note(&mut table, "b", "t", 4);
+        record(&mut table, "b", "t", 4);
         let row = |key: &str, count| (key.into(), "t".into(), count);
-        assert_eq!(seen(&table), [row("b", 1), row("a", 3), row("a", 1)]);
+        assert_eq!(examples(&table), [row("b", 1), row("a", 3), row("a", 1)]);
         assert_eq!(table.entries["a"].tallies[0].streak.count, 1);
     }
 
     #[test]
-    fn one_client_drives_out_only_its_own_examples_and_never_its_tally() {
+    fn a_client_evicts_only_its_own_examples_and_keeps_its_tally() {
         let mut table = Table::new(64);
-        note(&mut table, "quiet", "t", 1);
+        record(&mut table, "quiet", "t", 1);
         for number in 0..1000 {
-            note(&mut table, "loud", &number.to_string(), 2 + number);
+            record(&mut table, "loud", &number.to_string(), 2 + number);
         }
-        let all = seen(&table);
-        assert_eq!(all.len(), MAX_OF_ONE + 1);
+        let all = examples(&table);
+        assert_eq!(all.len(), MAX_RUNS_PER_CLIENT + 1);
         assert!(all.iter().any(|(key, ..)| key == "quiet") && all.iter().any(|(_, topic, _)| topic == "999"));
         assert_eq!(table.entries["loud"].tallies[0].streak.count, 1000);
         for number in 0..1000 {
-            note(&mut table, &format!("{number}"), "t", 5_000);
+            record(&mut table, &format!("{number}"), "t", 5_000);
         }
-        assert_eq!((seen(&table).len(), table.size, table.entries.len(), table.order.len()), (64, 64, 64, 64));
+        assert_eq!((examples(&table).len(), table.size, table.entries.len(), table.order.len()), (64, 64, 64, 64));
     }
 
     #[test]
-    fn long_names_take_little_room() {
+    fn long_names_are_shortened() {
         let (mut table, long) = (Table::new(8), "x".repeat(60_000));
-        note(&mut table, &long, &long, 1);
-        note(&mut table, &long, &long, 2);
-        let [(key, topic, count)] = &seen(&table)[..] else { panic!("one entry") };
+        record(&mut table, &long, &long, 1);
+        record(&mut table, &long, &long, 2);
+        let [(key, topic, count)] = &examples(&table)[..] else { panic!("one entry") };
         assert!(key.len() <= 256 && topic.len() <= 256 && *count == 2);
     }
 }

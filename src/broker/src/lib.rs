@@ -180,11 +180,11 @@ mod tests {
     }
 
     /// The code of a file or of all files in a directory, without comments and tests.
-    fn code_of(path: &Path) -> String {
-        if let Ok(folder) = path.read_dir() {
-            return folder.map(|entry| code_of(&entry.expect("sources can be listed").path())).collect();
+    fn read_code(path: &Path) -> String {
+        if let Ok(directory) = path.read_dir() {
+            return directory.map(|entry| read_code(&entry.expect("sources can be listed").path())).collect();
         }
-        let text = std::fs::read_to_string(path).expect("each module has a file or a folder");
+        let text = std::fs::read_to_string(path).expect("each module has a file or a directory");
         let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
         lines.filter(|line| !line.trim_start().starts_with("//")).collect()
     }
@@ -200,7 +200,7 @@ mod tests {
             let at =
                 order.iter().position(|listed| *listed == module).unwrap_or_else(|| panic!("{module} is not listed"));
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module);
-            let code = code_of(&if path.is_dir() { path } else { path.with_extension("rs") });
+            let code = read_code(&if path.is_dir() { path } else { path.with_extension("rs") });
             let has_methods = ["broker", "compat"].contains(&module);
             assert_eq!(code.contains("impl Broker {"), has_methods, "the methods of Broker belong in broker.rs");
             for rest in code.split("crate::").skip(1) {
@@ -208,7 +208,7 @@ mod tests {
                 let list =
                     rest.strip_prefix('{').map_or_else(|| rest.split(is_other).next(), |list| list.split('}').next());
                 for used in list.unwrap_or_default().split(is_other) {
-                    assert!(!order[at + 1..].contains(&used), "{module} uses {used}, which stands behind it");
+                    assert!(!order[at + 1..].contains(&used), "{module} uses {used}, which is listed after it");
                 }
             }
         }

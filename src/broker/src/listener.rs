@@ -40,7 +40,7 @@ pub struct ListenerSettings {
 
 impl ListenerSettings {
     /// Whether the listener accepts a client without verified credentials.
-    pub(crate) fn takes_anonymous(&self, is_local: bool) -> bool {
+    pub(crate) fn accepts_anonymous(&self, is_local: bool) -> bool {
         self.anonymous && (is_local || !self.anonymous_is_local)
     }
 }
@@ -51,7 +51,7 @@ pub struct Listener {
     pub name: Arc<str>,
     settings: ArcSwap<ListenerSettings>,
     /// The number of half-open connections.
-    arriving: AtomicUsize,
+    half_open: AtomicUsize,
     clients: AtomicUsize,
     rate: Mutex<Option<Bucket>>,
     closed: AtomicBool,
@@ -66,7 +66,7 @@ impl Listener {
         Arc::new(Self {
             name,
             settings: ArcSwap::from_pointee(settings),
-            arriving: AtomicUsize::new(0),
+            half_open: AtomicUsize::new(0),
             clients: AtomicUsize::new(0),
             rate,
             closed: AtomicBool::new(false),
@@ -116,7 +116,7 @@ impl Listener {
     /// The current number of connections, including half-open ones.
     #[must_use]
     pub fn connections(&self) -> usize {
-        self.arriving.load(Ordering::Relaxed) + self.clients.load(Ordering::Relaxed)
+        self.half_open.load(Ordering::Relaxed) + self.clients.load(Ordering::Relaxed)
     }
 
     /// The TLS configuration, if any.
@@ -126,15 +126,15 @@ impl Listener {
     }
 
     /// Counts a new socket. Refuses it if the connection rate is exceeded, or `max_connections` sockets are half-open.
-    pub(crate) fn admit(self: &Arc<Self>, now: Tick) -> Result<Arrival, &'static str> {
-        let place = Arrival(Arc::clone(self));
-        if self.arriving.fetch_add(1, Ordering::Relaxed) >= self.settings.load().max_connections {
+    pub(crate) fn admit(self: &Arc<Self>, now: Tick) -> Result<HalfOpenPermit, &'static str> {
+        let permit = HalfOpenPermit(Arc::clone(self));
+        if self.half_open.fetch_add(1, Ordering::Relaxed) >= self.settings.load().max_connections {
             return Err(TOO_MANY);
         }
         if self.rate.lock().as_mut().is_some_and(|rate| !rate.try_take(1, now)) {
             return Err("the listener's connection rate limit was reached");
         }
-        Ok(place)
+        Ok(permit)
     }
 }
 
@@ -146,14 +146,14 @@ impl OpenListeners {
     /// Registers a listener when a thread starts accepting on it.
     pub(crate) fn opened(&self, listener: &Arc<Listener>) {
         let mut all = self.0.lock();
-        all.retain(|one| one.strong_count() > 0 && one.as_ptr() != Arc::as_ptr(listener));
+        all.retain(|known| known.strong_count() > 0 && known.as_ptr() != Arc::as_ptr(listener));
         all.push(Arc::downgrade(listener));
     }
 
     /// The open listeners, sorted by name.
     pub(crate) fn all(&self) -> Vec<Arc<Listener>> {
         let all = self.0.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
-        let mut open: Vec<_> = all.into_iter().filter(|one| !one.is_closed()).collect();
+        let mut open: Vec<_> = all.into_iter().filter(|listener| !listener.is_closed()).collect();
         open.sort_by(|one, other| one.name.cmp(&other.name));
         open
     }
@@ -166,21 +166,21 @@ fn bucket(rate: u64) -> Option<Bucket> {
 }
 
 /// A half-open connection, counted until it is dropped.
-pub(crate) struct Arrival(Arc<Listener>);
+pub(crate) struct HalfOpenPermit(Arc<Listener>);
 
-impl Arrival {
+impl HalfOpenPermit {
     /// Counts the connection as accepted. With `replaces`, it takes over another connection and may exceed the limit.
     pub(crate) fn connect(self, replaces: bool) -> Result<ConnectionPermit, &'static str> {
-        let places = self.0.settings.load().max_connections;
-        let enter = |clients| (replaces || clients < places).then_some(clients + 1);
-        self.0.clients.fetch_update(Ordering::Relaxed, Ordering::Relaxed, enter).map_err(|_| TOO_MANY)?;
+        let max_connections = self.0.settings.load().max_connections;
+        let increment = |clients| (replaces || clients < max_connections).then_some(clients + 1);
+        self.0.clients.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).map_err(|_| TOO_MANY)?;
         Ok(ConnectionPermit(Arc::clone(&self.0)))
     }
 }
 
-impl Drop for Arrival {
+impl Drop for HalfOpenPermit {
     fn drop(&mut self) {
-        self.0.arriving.fetch_sub(1, Ordering::Relaxed);
+        self.0.half_open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -203,12 +203,12 @@ pub(crate) struct Ingress {
     /// Whether the client itself is a program on this machine.
     pub(crate) is_local: bool,
     /// Whether the client connected from another machine, to a non-local address.
-    pub(crate) is_by_network: bool,
+    pub(crate) is_from_network: bool,
 }
 
 impl Ingress {
     /// Whether the client connected over the network, but its listener has since moved to a local address.
-    pub(crate) fn is_left_behind(&self) -> bool {
-        self.is_by_network && self.listener.settings().address.is_local()
+    pub(crate) fn is_cut_off_by_rebind(&self) -> bool {
+        self.is_from_network && self.listener.settings().address.is_local()
     }
 }

@@ -11,7 +11,7 @@ pub(crate) struct QueuedJob {
     /// `$share/group/filter`.
     pub(crate) share: Arc<str>,
     /// Whether any of the messages is not assigned to a member yet.
-    pub(crate) waits: bool,
+    pub(crate) has_unassigned: bool,
     /// The store position of the last message, once it is submitted.
     pub(crate) submitted: Option<Position>,
 }
@@ -32,7 +32,7 @@ pub(crate) struct MessageView<'a> {
     /// Whether the message is older than its topic's retained message, and so must not replace it.
     pub(crate) is_outdated: bool,
     /// Whether a topic policy retains the message although it lacks the retain flag.
-    pub(crate) is_kept: bool,
+    pub(crate) is_retained_by_policy: bool,
     /// Whether the topic or a property contains a control character.
     pub(crate) has_control_characters: bool,
     expiry: Option<u32>,
@@ -48,7 +48,7 @@ enum Origin<'a> {
 
 impl<'a> MessageView<'a> {
     /// A message that has just arrived; it expires `expiry` seconds after `now`.
-    pub(crate) fn arrived(
+    pub(crate) fn from_parts(
         topic: &'a str,
         properties: &'a [u8],
         payload: &'a [u8],
@@ -66,7 +66,7 @@ impl<'a> MessageView<'a> {
             queued_jobs: &[],
             skip_full_queues: false,
             is_outdated: false,
-            is_kept: false,
+            is_retained_by_policy: false,
             has_control_characters: false,
             expiry: expiry.map(|(seconds, _)| seconds),
             expires: expiry.map(|(seconds, now)| now.plus_seconds(seconds.into())),
@@ -75,8 +75,8 @@ impl<'a> MessageView<'a> {
     }
 
     /// Wraps a stored message. Recipients get the expiry interval that remains at `now` [MQTT-3.3.2-6].
-    pub(crate) fn of_message(message: &'a Arc<Message>, now: Wall) -> Self {
-        let left = |at: Wall| u32::try_from(now.seconds_until(at)).unwrap_or(u32::MAX);
+    pub(crate) fn from_message(message: &'a Arc<Message>, now: Wall) -> Self {
+        let remaining = |at: Wall| u32::try_from(now.seconds_until(at)).unwrap_or(u32::MAX);
         Self {
             topic: message.topic_bytes(),
             properties: message.properties(),
@@ -87,10 +87,10 @@ impl<'a> MessageView<'a> {
             queued_jobs: &[],
             skip_full_queues: false,
             is_outdated: false,
-            is_kept: false,
+            is_retained_by_policy: false,
             has_control_characters: disallowed::in_text(message.topic_bytes())
                 || disallowed::in_properties(message.properties()),
-            expiry: message.expires.map(left),
+            expiry: message.expires.map(remaining),
             expires: message.expires,
             origin: Origin::Stored(message),
         }
@@ -99,7 +99,7 @@ impl<'a> MessageView<'a> {
     /// Whether the message replaces or deletes the retained message of its topic.
     #[inline]
     pub(crate) fn updates_retained(&self) -> bool {
-        (self.retain || self.is_kept) && !self.is_outdated
+        (self.retain || self.is_retained_by_policy) && !self.is_outdated
     }
 
     /// The expiry time, if any.

@@ -5,25 +5,26 @@ use nightjar_mqtt::Version;
 use std::borrow::Cow;
 
 /// The longest name that is stored unchanged, in bytes.
-const MAX_NAME: usize = 256;
+const MAX_NAME_BYTES: usize = 256;
 /// Separates the prefix of a shortened name from its digest.
-const CUT: char = '…';
+const SEPARATOR: char = '…';
 /// The number of hexadecimal digits in the digest.
-const DIGITS: usize = 16;
+const DIGEST_DIGITS: usize = 16;
 
 /// Shortens a long name to a prefix and a digest. The digest keeps names with the same prefix distinct, and is the same
 /// on every node.
-pub(crate) fn short(name: &str) -> Cow<'_, str> {
-    if name.len() <= MAX_NAME {
+pub(crate) fn shorten(name: &str) -> Cow<'_, str> {
+    if name.len() <= MAX_NAME_BYTES {
         return name.into();
     }
-    let begin = &name[..name.floor_char_boundary(MAX_NAME / 2)];
-    format!("{begin}{CUT}{:0DIGITS$x}", digest(&[name.as_bytes()])).into()
+    let prefix = &name[..name.floor_char_boundary(MAX_NAME_BYTES / 2)];
+    format!("{prefix}{SEPARATOR}{:0DIGEST_DIGITS$x}", digest(&[name.as_bytes()])).into()
 }
 
-/// Whether `name` looks like a name that [`short`] has shortened.
-pub(crate) fn is_cut(name: &str) -> bool {
-    name.len() > MAX_NAME / 2 && name.rsplit_once(CUT).is_some_and(|(_, digest)| digest.len() == DIGITS)
+/// Whether `name` looks like a name that [`shorten`] has shortened.
+pub(crate) fn is_shortened(name: &str) -> bool {
+    name.len() > MAX_NAME_BYTES / 2
+        && name.rsplit_once(SEPARATOR).is_some_and(|(_, digest)| digest.len() == DIGEST_DIGITS)
 }
 
 /// Whether the broker has assigned this client ID, so that no later connection will have it.
@@ -45,10 +46,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_names_are_cut_and_stay_different() {
+    fn long_names_are_shortened_and_stay_distinct() {
         let [one, other] = ["1", "2"].map(|end| format!("{}{end}", "ä".repeat(30_000)));
-        assert!(short(&one).len() <= MAX_NAME && short(&one) != short(&other));
-        assert_eq!(short(&short(&one)), short(&one));
-        assert!(is_cut(&short(&one)) && !is_cut("lamp…"));
+        assert!(shorten(&one).len() <= MAX_NAME_BYTES && shorten(&one) != shorten(&other));
+        assert_eq!(shorten(&shorten(&one)), shorten(&one));
+        assert!(is_shortened(&shorten(&one)) && !is_shortened("lamp…"));
     }
 }

@@ -128,7 +128,7 @@ impl Presence {
             return;
         }
         let client_id = Arc::clone(&client.client_id);
-        if matches!(end, DisconnectCause::Told(CloseReason::TakenOver)) {
+        if matches!(end, DisconnectCause::ClosedByBroker(CloseReason::TakenOver)) {
             // The next connection tells that it is there. If it fails, the check does.
             return self.check_later(&client_id, clock);
         }
@@ -217,7 +217,7 @@ pub(crate) fn run(broker: &Broker) {
             Step::Count => count(broker),
         }
         evict_oldest(broker);
-        while overload::holds_publishers_back(broker) && !broker.presence.is_stopped() {
+        while overload::applies_backpressure(broker) && !broker.presence.is_stopped() {
             std::thread::sleep(STORE_PAUSE);
         }
     }
@@ -225,7 +225,7 @@ pub(crate) fn run(broker: &Broker) {
 
 fn whereabouts(broker: &Broker, client_id: &ClientId) -> Whereabouts {
     if let Some(client) = broker.registry.find(client_id) {
-        return Whereabouts::Here(client.info.since);
+        return Whereabouts::Here(client.info.connected_at);
     }
     if broker.cluster.is_standalone() {
         return Whereabouts::Nowhere;
@@ -233,7 +233,7 @@ fn whereabouts(broker: &Broker, client_id: &ClientId) -> Whereabouts {
     let store = broker.store.lock(broker.store.shard_of(client_id));
 
     match store.session_by_client(client_id) {
-        Some(session) if broker.cluster.elsewhere(session).is_some() => Whereabouts::Elsewhere,
+        Some(session) if broker.cluster.remote_incarnation(session).is_some() => Whereabouts::Elsewhere,
         _ => Whereabouts::Nowhere,
     }
 }

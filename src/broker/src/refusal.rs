@@ -54,7 +54,7 @@ pub(crate) enum ConnectRefused {
     #[error("{0}")]
     Protocol(&'static str),
     #[error("{}, client {client_id:?}", error.message)]
-    OfClient { client_id: String, error: ConnectError },
+    ForClient { client_id: String, error: ConnectError },
     #[error("{reason}, client {client_id:?}, user {user:?}")]
     Denied { client_id: String, user: String, cause: Cause, reason: String },
 }
@@ -81,7 +81,7 @@ impl ConnectRefused {
     /// The claimed client ID, if the CONNECT was read.
     pub(crate) fn client_id(&self) -> Option<&str> {
         match self {
-            Self::Denied { client_id, .. } | Self::OfClient { client_id, .. } => Some(client_id),
+            Self::Denied { client_id, .. } | Self::ForClient { client_id, .. } => Some(client_id),
             _ => None,
         }
     }
@@ -102,7 +102,7 @@ impl ConnectRefused {
             Self::Transport(error) => cause_of_transport(error),
             Self::Full => Cause::Resources,
             Self::Protocol(_) => Cause::Protocol,
-            Self::TooMany(error) | Self::OfClient { error, .. } => error.cause,
+            Self::TooMany(error) | Self::ForClient { error, .. } => error.cause,
             Self::Denied { cause, .. } => *cause,
         }
     }
@@ -111,7 +111,7 @@ impl ConnectRefused {
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Denied { reason, .. } => reason.clone(),
-            Self::OfClient { error, .. } => error.message.to_owned(),
+            Self::ForClient { error, .. } => error.message.to_owned(),
             other => other.to_string(),
         }
     }

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Semaphore;
 
-const PARTS: usize = 64;
+const STRIPES: usize = 64;
 
 /// The connections, by client identifier.
 pub(crate) struct Registry {
-    parts: Vec<Mutex<HashMap<ClientId, Arc<Slot>>>>,
+    stripes: Vec<Mutex<HashMap<ClientId, Arc<Slot>>>>,
     hasher: FastState,
     connected: AtomicUsize,
     maximum: AtomicUsize,
@@ -34,12 +34,12 @@ struct Slot {
 
 /// The remaining takeover allowance of one client.
 struct Takeovers {
-    left: Bucket,
+    allowance: Bucket,
     last: Tick,
 }
 
 /// After this time without a takeover, the allowance is reset.
-const TAKEOVERS_MILLIS: u64 = 60_000;
+const TAKEOVER_WINDOW_MS: u64 = 60_000;
 /// The maximum number of clients whose takeovers are counted. At the limit, old entries are removed, or all if none is
 /// old.
 const MAX_TAKEOVER_ENTRIES: usize = 10_000;
@@ -62,7 +62,7 @@ impl Default for Slot {
 impl Registry {
     pub(crate) fn new() -> Self {
         Self {
-            parts: (0..PARTS).map(|_| Mutex::default()).collect(),
+            stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
             hasher: FastState::default(),
             connected: AtomicUsize::new(0),
             maximum: AtomicUsize::new(0),
@@ -70,36 +70,36 @@ impl Registry {
         }
     }
 
-    /// Counts a takeover of the client's connection. Returns false if the rate exceeds `a_minute` takeovers per minute.
-    pub(crate) fn count_takeover(&self, client_id: &str, a_minute: u64, now: Tick) -> bool {
+    /// Counts a takeover of the client's connection. Returns false if the rate exceeds `per_minute` takeovers per minute.
+    pub(crate) fn count_takeover(&self, client_id: &str, per_minute: u64, now: Tick) -> bool {
         use std::hash::BuildHasher;
         let mut takeovers = self.takeovers.lock();
         if takeovers.len() >= MAX_TAKEOVER_ENTRIES {
-            takeovers.retain(|_, of| now.since(of.last) < TAKEOVERS_MILLIS);
+            takeovers.retain(|_, entry| now.since(entry.last) < TAKEOVER_WINDOW_MS);
             if takeovers.len() >= MAX_TAKEOVER_ENTRIES {
                 takeovers.clear();
             }
         }
         // The bucket refills per second, so a takeover costs 60 tokens.
-        let new = || Takeovers { left: Bucket::new(a_minute, a_minute * 60), last: now };
-        let of = takeovers.entry(self.hasher.hash_one(client_id)).or_insert_with(new);
-        if now.since(of.last) >= TAKEOVERS_MILLIS {
+        let new = || Takeovers { allowance: Bucket::new(per_minute, per_minute * 60), last: now };
+        let entry = takeovers.entry(self.hasher.hash_one(client_id)).or_insert_with(new);
+        if now.since(entry.last) >= TAKEOVER_WINDOW_MS {
             // A reload may have changed the limit.
-            *of = new();
+            *entry = new();
         }
-        of.last = now;
-        of.left.try_take(60, now)
+        entry.last = now;
+        entry.allowance.try_take(60, now)
     }
 
-    fn part(&self, client_id: &str) -> &Mutex<HashMap<ClientId, Arc<Slot>>> {
+    fn stripe(&self, client_id: &str) -> &Mutex<HashMap<ClientId, Arc<Slot>>> {
         use std::hash::BuildHasher;
-        let hash = usize::try_from(self.hasher.hash_one(client_id) % PARTS as u64).unwrap_or_default();
-        &self.parts[hash]
+        let hash = usize::try_from(self.hasher.hash_one(client_id) % STRIPES as u64).unwrap_or_default();
+        &self.stripes[hash]
     }
 
     /// Waits for the client lock.
     pub(crate) async fn lock_client(&self, client_id: &ClientId) -> ClientLock<'_> {
-        let slot = Arc::clone(self.part(client_id).lock().entry(Arc::clone(client_id)).or_default());
+        let slot = Arc::clone(self.stripe(client_id).lock().entry(Arc::clone(client_id)).or_default());
         let mut client_lock = ClientLock { registry: self, client_id: Arc::clone(client_id), slot, is_locked: false };
         // The permit is returned when the lock is dropped. The semaphore is never closed.
         if let Ok(permit) = client_lock.slot.lock.acquire().await {
@@ -111,8 +111,8 @@ impl Registry {
 
     /// Unregisters `client`, unless another connection has replaced it.
     pub(crate) fn disconnected(&self, client: &Arc<ClientHandle>) {
-        let mut part = self.part(&client.client_id).lock();
-        let Some(slot) = part.get(&client.client_id) else { return };
+        let mut stripe = self.stripe(&client.client_id).lock();
+        let Some(slot) = stripe.get(&client.client_id) else { return };
         let mut current = slot.current.lock();
         if !current.as_ref().is_some_and(|current| Arc::ptr_eq(current, client)) {
             return;
@@ -122,7 +122,7 @@ impl Registry {
         self.connected.fetch_sub(1, Ordering::Relaxed);
         // No task waits for the client lock, and none can start waiting while the stripe is locked.
         if Arc::strong_count(slot) == 1 {
-            part.remove(&client.client_id);
+            stripe.remove(&client.client_id);
         }
     }
 
@@ -138,15 +138,15 @@ impl Registry {
 
     /// The client's connection.
     pub(crate) fn find(&self, client_id: &str) -> Option<Arc<ClientHandle>> {
-        self.part(client_id).lock().get(client_id).and_then(|slot| slot.current.lock().clone())
+        self.stripe(client_id).lock().get(client_id).and_then(|slot| slot.current.lock().clone())
     }
 
-    /// Calls `look` for every connection. The callback must not take any lock.
-    pub(crate) fn for_each(&self, mut look: impl FnMut(&Arc<ClientHandle>)) {
-        for part in &self.parts {
-            for slot in part.lock().values() {
+    /// Calls `visit` for every connection. The callback must not take any lock.
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(&Arc<ClientHandle>)) {
+        for stripe in &self.stripes {
+            for slot in stripe.lock().values() {
                 if let Some(client) = &*slot.current.lock() {
-                    look(client);
+                    visit(client);
                 }
             }
         }
@@ -154,10 +154,10 @@ impl Registry {
 
     /// A snapshot of all connections.
     pub(crate) fn clients(&self) -> Vec<Arc<ClientHandle>> {
-        let of = |part: &Mutex<HashMap<ClientId, Arc<Slot>>>| -> Vec<_> {
-            part.lock().values().filter_map(|slot| slot.current.lock().clone()).collect()
+        let clients_in = |stripe: &Mutex<HashMap<ClientId, Arc<Slot>>>| -> Vec<_> {
+            stripe.lock().values().filter_map(|slot| slot.current.lock().clone()).collect()
         };
-        self.parts.iter().flat_map(of).collect()
+        self.stripes.iter().flat_map(clients_in).collect()
     }
 }
 
@@ -182,10 +182,10 @@ impl Drop for ClientLock<'_> {
         if self.is_locked {
             self.slot.lock.add_permits(1);
         }
-        let mut part = self.registry.part(&self.client_id).lock();
+        let mut stripe = self.registry.stripe(&self.client_id).lock();
         // The only references are the map's and this one: there is no connection, and no task waits for the lock.
         if self.slot.current.lock().is_none() && Arc::strong_count(&self.slot) == 2 {
-            part.remove(&self.client_id);
+            stripe.remove(&self.client_id);
         }
     }
 }

@@ -26,34 +26,35 @@ pub(crate) struct Renewals([Mutex<()>; 32]);
 /// Recomputes a session's rights and routes, whether or not it is connected.
 fn renew(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let locks = &broker.renewals.0;
-    let _alone = locks[(subscriber.id % locks.len() as u64) as usize].lock();
+    let _guard = locks[(subscriber.id % locks.len() as u64) as usize].lock();
     let client = subscriber.client().clone();
     match client {
         Some(client) => renew_connected(broker, subscriber, &client),
-        None => renew_absent(broker, subscriber),
+        None => renew_offline(broker, subscriber),
     }
     // Only roles mute subscriptions.
     if broker.dynsec.directory.has_been_on() {
-        correct_routes(broker, subscriber);
+        update_routes(broker, subscriber);
     }
 }
 
 fn renew_connected(broker: &Broker, subscriber: &Arc<Subscriber>, client: &Arc<ClientHandle>) {
     let identity = &client.info.identity;
     // Index the owner first, so that a concurrent change to the user either finds this session or is visible below.
-    broker.dynsec.note_owner(identity.owner(), subscriber);
+    broker.dynsec.index_owner(identity.owner(), subscriber);
     let mount_point = client.info.mount_point.as_ref();
-    let rights = broker.access.load().rights_at(&client.info.ingress, &client.client_id, identity, mount_point);
+    let rights =
+        broker.access.load().rights_for_ingress(&client.info.ingress, &client.client_id, identity, mount_point);
     let muted = muted_filters(broker, subscriber, &rights);
     client.lock().set_rights(&rights, muted);
     subscriber.set_rights_of(client, rights);
 }
 
-fn renew_absent(broker: &Broker, subscriber: &Arc<Subscriber>) {
+fn renew_offline(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let user = stored_owner(broker, subscriber);
-    broker.dynsec.note_owner(user.as_ref(), subscriber);
+    broker.dynsec.index_owner(user.as_ref(), subscriber);
     let access = broker.access.load();
-    let rights = access.rights_of_absent(&subscriber.client_id, user.as_deref());
+    let rights = access.offline_rights(&subscriber.client_id, user.as_deref());
     let possible = access.possible_rights(&subscriber.client_id, user.as_deref(), subscriber.may_have_grants());
     subscriber.set_offline_rights(user, rights, possible);
 }
@@ -64,13 +65,13 @@ fn stored_owner(broker: &Broker, subscriber: &Subscriber) -> Option<Arc<str>> {
 }
 
 /// Updates the rights after a connection was attached to the session. `is_here` means that it logged in on this node.
-pub(crate) fn follow_login(broker: &Broker, subscriber: &Arc<Subscriber>, is_here: bool) {
+pub(crate) fn on_login(broker: &Broker, subscriber: &Arc<Subscriber>, is_here: bool) {
     let had_login = !is_here && subscriber.forget_login();
     if had_login || stored_owner(broker, subscriber) != subscriber.user() {
         let was_open = subscriber.rights().is_open();
         renew(broker, subscriber);
         if !was_open || !subscriber.rights().is_open() {
-            broker.routes.changed();
+            broker.routes.invalidate();
         }
     }
 }
@@ -87,21 +88,21 @@ fn muted_filters(broker: &Broker, subscriber: &Subscriber, rights: &Rights) -> O
 }
 
 /// Removes the routes of subscriptions that are no longer allowed, and restores those that are allowed again.
-fn correct_routes(broker: &Broker, subscriber: &Arc<Subscriber>) {
-    let correct = |filter: &str, options: SubscriptionOptions| match subscriber.mutes(filter) {
+fn update_routes(broker: &Broker, subscriber: &Arc<Subscriber>) {
+    let update = |filter: &str, options: SubscriptionOptions| match subscriber.mutes(filter) {
         true => routes::remove(broker, subscriber, filter),
         false => routes::add(broker, subscriber, filter, options),
     };
     // UNSUBSCRIBE removes the filter before its route, so this cannot restore an unsubscribed route.
-    subscriber.filters().iter().for_each(|(filter, options)| correct(filter, *options));
+    subscriber.filters().iter().for_each(|(filter, options)| update(filter, *options));
     let Some((shard, session)) = subscriber.session else { return };
     // A client that reconnects meanwhile is not read until its own renewal, which waits for this one.
-    let is_away = subscriber.client().is_none();
+    let is_offline = subscriber.client().is_none();
     let store = broker.store.lock(shard);
-    let stored = store.session(session).filter(|_| broker.routes.is_kept(subscriber));
-    for (filter, of) in stored.into_iter().flat_map(|session| session.subscriptions()) {
-        if is_away || subscriber.mutes(filter) {
-            correct(filter, of.options);
+    let stored = store.session(session).filter(|_| broker.routes.is_current(subscriber));
+    for (filter, subscription) in stored.into_iter().flat_map(|session| session.subscriptions()) {
+        if is_offline || subscriber.mutes(filter) {
+            update(filter, subscription.options);
         }
     }
 }
@@ -111,12 +112,12 @@ fn correct_routes(broker: &Broker, subscriber: &Arc<Subscriber>) {
 pub(crate) fn replace_access(broker: &Broker, access: Access) {
     access.auth.use_directory(broker.dynsec.directory.clone());
     broker.access.store(Arc::new(access));
-    routes::all_subscribers(broker).iter().for_each(|subscriber| hold_to_access(broker, subscriber));
-    changed(broker);
+    routes::all_subscribers(broker).iter().for_each(|subscriber| enforce_access(broker, subscriber));
+    invalidate_decisions(broker);
 }
 
 /// Renews a session's rights, and disconnects its client if it could no longer log in.
-pub(crate) fn hold_to_access(broker: &Broker, subscriber: &Arc<Subscriber>) {
+pub(crate) fn enforce_access(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let client = subscriber.client().clone();
     if let Some(client) = client {
         recheck_credentials(broker, &client);
@@ -126,10 +127,10 @@ pub(crate) fn hold_to_access(broker: &Broker, subscriber: &Arc<Subscriber>) {
 
 /// Disconnects the client if its credentials are no longer valid.
 pub(crate) fn recheck_credentials(broker: &Broker, client: &ClientHandle) {
-    match broker.access.load().check_again(&client.info.identity, &client.client_id, &client.info.ingress) {
+    match broker.access.load().recheck_login(&client.info.identity, &client.client_id, &client.info.ingress) {
         Ok(()) => {}
-        Err(Denied::KeptOut(KeptOut::Ended(_))) => broker.dynsec.put_out(client, CloseReason::Expired),
-        Err(_) => broker.dynsec.put_out(client, CloseReason::Revoked),
+        Err(Denied::KeptOut(KeptOut::Ended(_))) => broker.dynsec.close_after_response(client, CloseReason::Expired),
+        Err(_) => broker.dynsec.close_after_response(client, CloseReason::Revoked),
     }
 }
 
@@ -137,24 +138,24 @@ pub(crate) fn recheck_credentials(broker: &Broker, client: &ClientHandle) {
 pub(crate) fn catch_up(broker: &Broker, client: &ClientHandle, subscriber: &Arc<Subscriber>, used: &Arc<Access>) {
     let is_reloaded = !Arc::ptr_eq(&broker.access.load(), used);
     // The session may have been treated as offline while the client was connecting.
-    if is_reloaded || !subscriber.has_rights_of_login() || broker.dynsec.directory.has_been_on() {
-        hold_to_access(broker, subscriber);
+    if is_reloaded || !subscriber.has_login_rights() || broker.dynsec.directory.has_been_on() {
+        enforce_access(broker, subscriber);
     } else if client.info.identity.method == "jwt" {
         // Signing keys change without a reload.
         recheck_credentials(broker, client);
     }
-    hold_to_listener(broker, client);
+    enforce_listener(broker, client);
 }
 
 /// Disconnects clients whose certificates are no longer accepted, and clients of closed listeners that no open listener
 /// would accept.
 pub(crate) fn drop_revoked(broker: &Broker) {
-    broker.registry.clients().iter().for_each(|client| hold_to_listener(broker, client));
+    broker.registry.clients().iter().for_each(|client| enforce_listener(broker, client));
 }
 
 /// Disconnects a client that its listener no longer accepts. A reload cannot change a closed listener, so its clients
 /// are checked against the open ones.
-fn hold_to_listener(broker: &Broker, client: &ClientHandle) {
+fn enforce_listener(broker: &Broker, client: &ClientHandle) {
     let own = &client.info.ingress;
     let access = broker.access.load();
     let stays = match own.listener.is_closed() {
@@ -177,8 +178,8 @@ fn hold_to_listener(broker: &Broker, client: &ClientHandle) {
 pub(crate) fn accepts(access: &Access, client: &ClientHandle, ingress: &Ingress) -> bool {
     passes_tls(client, &ingress.listener)
         && has_same_placement(access, client, &ingress.listener)
-        && !ingress.is_left_behind()
-        && access.check_again(&client.info.identity, &client.client_id, ingress).is_ok()
+        && !ingress.is_cut_off_by_rebind()
+        && access.recheck_login(&client.info.identity, &client.client_id, ingress).is_ok()
 }
 
 /// Whether a listener would give the client the mount point and the client ID namespace that it has.
@@ -225,7 +226,7 @@ pub(crate) fn may_still_publish(
 }
 
 /// Invalidates the routes and group scans that depended on the old rights.
-pub(crate) fn changed(broker: &Broker) {
-    broker.groups.look_again();
-    broker.routes.changed();
+pub(crate) fn invalidate_decisions(broker: &Broker) {
+    broker.groups.reset_scans();
+    broker.routes.invalidate();
 }

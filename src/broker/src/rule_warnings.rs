@@ -54,7 +54,7 @@ fn describe_override(deny: &RuleRef, who: &str, why: &str) -> String {
 }
 
 /// The ACLs of a role that cannot match.
-pub(crate) fn of_role(broker: &Broker, role: &Role) -> Vec<String> {
+pub(crate) fn role_warnings(broker: &Broker, role: &Role) -> Vec<String> {
     let limits = broker.limits.load();
     let problems: BTreeSet<_> =
         role.acls.iter().filter_map(|acl| limits.reach.acl_warning(acl)).take(MAX_WARNINGS).collect();
@@ -72,15 +72,15 @@ pub(crate) fn representatives<'u>(users: impl Iterator<Item = &'u User>) -> Vec<
 /// The denies of the rules file that the roles of these users override. Call it without the lock of the directory.
 pub(crate) fn overridden_for(broker: &Broker, users: &[User]) -> Vec<String> {
     let access = broker.access.load();
-    let of_user = |user: &User| {
-        let rights = access.rights_of_absent(user.client_id.as_deref().unwrap_or("CLIENT"), Some(&user.name));
+    let warnings_for = |user: &User| {
+        let rights = access.offline_rights(user.client_id.as_deref().unwrap_or("CLIENT"), Some(&user.name));
         let who = format!("user {}", user.name);
         rights.overridden_denies().into_iter().map(move |(deny, why)| describe_override(&deny, &who, &why))
     };
-    users.iter().flat_map(of_user).take(MAX_WARNINGS).collect()
+    users.iter().flat_map(warnings_for).take(MAX_WARNINGS).collect()
 }
 
-pub(crate) fn of_all_roles(broker: &Broker) -> Vec<String> {
+pub(crate) fn all_role_warnings(broker: &Broker) -> Vec<String> {
     if !broker.dynsec.directory.is_on() {
         return Vec::new();
     }
@@ -88,7 +88,7 @@ pub(crate) fn of_all_roles(broker: &Broker) -> Vec<String> {
     let users = representatives(broker.dynsec.directory.read().users().map(|user| &**user));
     roles
         .iter()
-        .flat_map(|role| of_role(broker, role))
+        .flat_map(|role| role_warnings(broker, role))
         .take(MAX_WARNINGS)
         .chain(overridden_for(broker, &users))
         .collect()
@@ -102,7 +102,7 @@ pub(crate) fn denied_bridges(broker: &Broker) -> BTreeMap<String, String> {
             let session = shard.session_by_client(&client_id)?;
             (Arc::clone(session.user()?), session.subscriptions().map(|(filter, _)| Arc::clone(filter)).collect())
         };
-        let rights = broker.access.load().rights_of_absent(&client_id, Some(&user));
+        let rights = broker.access.load().offline_rights(&client_id, Some(&user));
         let (filter, verdict) = filters.iter().find_map(|filter| Some((filter, rights.withholds_all(filter)?)))?;
         let problem = format!("its local_user {user} may receive no topic of {filter} ({})", verdict.why);
         Some((client_id.strip_prefix(BRIDGE_PREFIX)?.to_owned(), problem))

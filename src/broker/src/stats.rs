@@ -55,7 +55,7 @@ macro_rules! counters {
             #[must_use]
             pub fn dropped_with(&self, trouble: Trouble) -> u64 {
                 let counts = [$(($trouble, self.$dropped),)*].into_iter();
-                counts.filter(|(of, _)| *of == Some(trouble)).map(|(_, count)| count).sum()
+                counts.filter(|(raised, _)| *raised == Some(trouble)).map(|(_, count)| count).sum()
             }
 
             fn add(&mut self, stats: &Stats) {
@@ -123,34 +123,34 @@ crate::drop_reason::drop_reasons!(counters, {
 });
 
 impl Totals {
-    fn beginning(&self, with: &'static str) -> impl Iterator<Item = (&'static str, u64)> {
-        self.each().into_iter().filter_map(move |(name, count)| Some((name.strip_prefix(with)?, count)))
+    fn with_prefix(&self, prefix: &'static str) -> impl Iterator<Item = (&'static str, u64)> {
+        self.each().into_iter().filter_map(move |(name, count)| Some((name.strip_prefix(prefix)?, count)))
     }
 
     /// Refused connections and requests, by reason.
     pub fn refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.beginning("refused_")
+        self.with_prefix("refused_")
     }
 
     /// Requests denied by authorization, by kind.
     pub fn denied(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.beginning("denied_")
+        self.with_prefix("denied_")
     }
 }
 
 thread_local! {
-    static OWN: RefCell<Option<Arc<Stats>>> = const { RefCell::new(None) };
+    static THREAD_STATS: RefCell<Option<Arc<Stats>>> = const { RefCell::new(None) };
 }
 
 /// Installs `stats` as this thread's counters. Called once, when a thread starts.
 pub(crate) fn set_thread_counters(stats: Arc<Stats>) {
-    OWN.with(|own| *own.borrow_mut() = Some(stats));
+    THREAD_STATS.with(|own| *own.borrow_mut() = Some(stats));
 }
 
 /// Adds `amount` to one of this thread's counters. Does nothing on a thread without counters.
 #[inline]
 pub(crate) fn add(counter: impl Fn(&Stats) -> &AtomicU64, amount: u64) {
-    OWN.with(|own| {
+    THREAD_STATS.with(|own| {
         if let Some(stats) = &*own.borrow() {
             let counter = counter(stats);
             counter.store(counter.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_those_of_the_counters() {
+    fn totals_are_grouped_by_reason() {
         let totals = Totals { dropped_slow: 2, dropped_expired: 1, refused_user: 3, ..Totals::default() };
         assert!(totals.dropped().filter(|(_, count)| *count > 0).eq([("slow", 2), ("expired", 1)]));
         assert_eq!([Trouble::Dropped, Trouble::QueueFull].map(|trouble| totals.dropped_with(trouble)), [2, 0]);

@@ -140,7 +140,7 @@ fn publish_store(broker: &Broker, stored: &Stored) {
 fn publish_value(broker: &Broker, name: &str, value: &str) {
     let Some(message) = broker.sys.set(&format!("$SYS/broker/{name}"), value) else { return };
     let now = broker.clock.now();
-    let mut source = MessageView::of_message(&message, now);
+    let mut source = MessageView::from_message(&message, now);
     source.retain = true;
     let route: Route = publish::route_for(broker, message.topic(), 0, None);
     let mut ops = Vec::new();

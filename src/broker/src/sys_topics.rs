@@ -28,7 +28,7 @@ pub(crate) const EMQX_PREFIX: &str = "$SYS/brokers/";
 pub(crate) const ALERT_PREFIX: &str = "$SYS/broker/alerts/";
 
 /// Whether each node of a cluster has its own values on this topic, so that they are not forwarded.
-pub(crate) fn is_of_one_node(topic: &str) -> bool {
+pub(crate) fn is_node_local(topic: &str) -> bool {
     is_reserved_topic(topic)
         && !is_presence(topic)
         && !topic.starts_with(EMQX_PREFIX)
@@ -74,12 +74,12 @@ pub(crate) struct PresenceTopics {
 
 impl PresenceTopics {
     /// Raises the store's limits, so that presence messages do not count against them.
-    pub(crate) fn beside(&self, most: Stored) -> Stored {
-        let retained = most.retained.saturating_add(self.topics.load(Ordering::Relaxed));
+    pub(crate) fn extend_limits(&self, limits: Stored) -> Stored {
+        let retained = limits.retained.saturating_add(self.topics.load(Ordering::Relaxed));
         Stored {
             retained,
-            retained_bytes: most.retained_bytes.saturating_add(self.bytes.load(Ordering::Relaxed)),
-            ..most
+            retained_bytes: limits.retained_bytes.saturating_add(self.bytes.load(Ordering::Relaxed)),
+            ..limits
         }
     }
 

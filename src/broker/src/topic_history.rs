@@ -13,7 +13,7 @@ pub(crate) const MAX_PAYLOAD: usize = 256 << 10;
 
 /// One recorded message.
 #[derive(Clone, Debug)]
-pub(crate) struct Recorded {
+pub(crate) struct RecordedMessage {
     pub(crate) client: Arc<str>,
     pub(crate) at: Wall,
     pub(crate) qos: QoS,
@@ -27,20 +27,27 @@ pub(crate) struct Recorded {
 pub(crate) struct TopicHistory {
     pub(crate) topic: Box<str>,
     /// When an operator last requested this history.
-    pub(crate) asked: Tick,
+    pub(crate) requested_at: Tick,
     pub(crate) started: Tick,
     pub(crate) last_evicted: Option<(u64, Wall)>,
     /// The messages with their sequence numbers, oldest first.
-    messages: VecDeque<(u64, Recorded)>,
+    messages: VecDeque<(u64, RecordedMessage)>,
     bytes: usize,
 }
 
 impl TopicHistory {
     pub(crate) fn new(topic: &str, now: Tick) -> Self {
-        Self { topic: topic.into(), asked: now, started: now, last_evicted: None, messages: VecDeque::new(), bytes: 0 }
+        Self {
+            topic: topic.into(),
+            requested_at: now,
+            started: now,
+            last_evicted: None,
+            messages: VecDeque::new(),
+            bytes: 0,
+        }
     }
 
-    pub(crate) fn push(&mut self, message: Recorded) {
+    pub(crate) fn push(&mut self, message: RecordedMessage) {
         // Derived from the time, so that a reader's position stays valid when the history is started again.
         let next = self.messages.back().map_or(0, |(sequence, _)| sequence + 1);
         self.bytes += message.payload.len();
@@ -53,7 +60,7 @@ impl TopicHistory {
     }
 
     /// The messages that follow the sequence number `after`.
-    pub(crate) fn after(&self, after: u64) -> Vec<(u64, Recorded)> {
+    pub(crate) fn after(&self, after: u64) -> Vec<(u64, RecordedMessage)> {
         self.messages.iter().filter(|(sequence, _)| *sequence > after).cloned().collect()
     }
 }
@@ -62,9 +69,9 @@ impl TopicHistory {
 mod tests {
     use super::*;
 
-    fn message(at: u64, bytes: usize) -> Recorded {
+    fn message(at: u64, bytes: usize) -> RecordedMessage {
         let payload = vec![0; bytes].into();
-        Recorded { client: "c".into(), at: Wall(at), qos: QoS::AtMostOnce, retain: false, bytes, payload }
+        RecordedMessage { client: "c".into(), at: Wall(at), qos: QoS::AtMostOnce, retain: false, bytes, payload }
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub(crate) struct TopicOptions {
 
 impl TopicOptions {
     /// For each option, the first matching policy that sets it decides.
-    pub(crate) fn of(limits: &Limits, name: &str) -> Self {
+    pub(crate) fn for_topic(limits: &Limits, name: &str) -> Self {
         let applies = |filter: &str| topic::matches(filter, name) && !is_reserved_topic(name);
         let matching = || limits.topic_policies.iter().filter(|policy| applies(&policy.filter));
         let expiry = matching().find_map(|policy| policy.expiry);
@@ -27,7 +27,7 @@ impl TopicOptions {
 
     /// Whether the policy alone retains this message. Only the retain flag makes an empty payload a deletion.
     #[inline]
-    pub(crate) fn keeps(self, has_retain_flag: bool, payload: &[u8]) -> bool {
+    pub(crate) fn forces_retain(self, has_retain_flag: bool, payload: &[u8]) -> bool {
         self.retains && !has_retain_flag && !payload.is_empty()
     }
 }

@@ -18,13 +18,13 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 /// The size of a subscriber's buffer. Further events are counted and dropped.
 const MAX_WAITING_EVENTS: usize = 4096;
 
-static SUBSCRIBERS: AtomicUsize = AtomicUsize::new(0);
-static HUB: RwLock<Vec<Arc<TraceSubscriber>>> = RwLock::new(Vec::new());
+static SUBSCRIBER_COUNT: AtomicUsize = AtomicUsize::new(0);
+static SUBSCRIBER_LIST: RwLock<Vec<Arc<TraceSubscriber>>> = RwLock::new(Vec::new());
 
 /// Whether there is a subscriber.
 #[inline]
 pub(crate) fn is_enabled() -> bool {
-    SUBSCRIBERS.load(Ordering::Relaxed) > 0
+    SUBSCRIBER_COUNT.load(Ordering::Relaxed) > 0
 }
 
 /// The events that a subscriber wants: all conditions that are set must match.
@@ -87,7 +87,7 @@ struct TraceSubscriber {
     /// The node whose events the subscriber receives; `None` for all nodes of the process. It is only compared, so
     /// [`TraceStream`] stays unwind safe.
     scope: AssertUnwindSafe<Option<Scope>>,
-    lens: TraceFilter,
+    filter: TraceFilter,
     events: Sender<Event>,
     missed: AtomicU64,
 }
@@ -98,18 +98,18 @@ pub struct TraceStream {
     subscriber: Arc<TraceSubscriber>,
 }
 
-/// Subscribes to the events that match `lens`. On a thread of a node, these are the events of that node only.
+/// Subscribes to the events that match `filter`. On a thread of a node, these are the events of that node only.
 #[must_use]
-pub fn subscribe(lens: TraceFilter) -> TraceStream {
+pub fn subscribe(filter: TraceFilter) -> TraceStream {
     let (events, receiver) = channel(MAX_WAITING_EVENTS);
     let subscriber = Arc::new(TraceSubscriber {
         scope: AssertUnwindSafe(Scope::current()),
-        lens,
+        filter,
         events,
         missed: AtomicU64::new(0),
     });
-    HUB.write().push(Arc::clone(&subscriber));
-    SUBSCRIBERS.fetch_add(1, Ordering::Relaxed);
+    SUBSCRIBER_LIST.write().push(Arc::clone(&subscriber));
+    SUBSCRIBER_COUNT.fetch_add(1, Ordering::Relaxed);
     TraceStream { events: receiver, subscriber }
 }
 
@@ -122,21 +122,21 @@ impl TraceStream {
 
 impl Drop for TraceStream {
     fn drop(&mut self) {
-        SUBSCRIBERS.fetch_sub(1, Ordering::Relaxed);
-        HUB.write().retain(|subscriber| !Arc::ptr_eq(subscriber, &self.subscriber));
+        SUBSCRIBER_COUNT.fetch_sub(1, Ordering::Relaxed);
+        SUBSCRIBER_LIST.write().retain(|subscriber| !Arc::ptr_eq(subscriber, &self.subscriber));
     }
 }
 
 impl TraceSubscriber {
-    fn sees(&self, client: Option<&str>, remote: Option<&ClientAddress>, topic: Option<&str>) -> bool {
-        let lens = &self.lens;
+    fn matches(&self, client: Option<&str>, remote: Option<&ClientAddress>, topic: Option<&str>) -> bool {
+        let filter = &self.filter;
         (self.scope.is_none() || *self.scope == Scope::current())
-            && lens.client.as_deref().is_none_or(|wanted| client == Some(wanted))
-            && lens.address.is_none_or(|wanted| remote.and_then(ClientAddress::ip) == Some(wanted))
-            && lens.topic.as_deref().is_none_or(|filter| topic.is_some_and(|topic| topic::matches(filter, topic)))
+            && filter.client.as_deref().is_none_or(|wanted| client == Some(wanted))
+            && filter.address.is_none_or(|wanted| remote.and_then(ClientAddress::ip) == Some(wanted))
+            && filter.topic.as_deref().is_none_or(|pattern| topic.is_some_and(|topic| topic::matches(pattern, topic)))
     }
 
-    fn show(&self, mut event: Event) {
+    fn send(&self, mut event: Event) {
         event.missed = self.missed.swap(0, Ordering::Relaxed);
         let missed = event.missed;
         if self.events.try_send(event).is_err() {
@@ -147,9 +147,9 @@ impl TraceSubscriber {
 
 /// Sends an event to the matching subscribers. Check [`is_enabled`] first, to avoid building an unused event.
 fn publish(at: Wall, client: Option<&Arc<str>>, remote: Option<&ClientAddress>, event: Event) {
-    for subscriber in HUB.read().iter() {
-        if subscriber.sees(client.map(|client| &**client), remote, event.topic.as_deref()) {
-            subscriber.show(Event {
+    for subscriber in SUBSCRIBER_LIST.read().iter() {
+        if subscriber.matches(client.map(|client| &**client), remote, event.topic.as_deref()) {
+            subscriber.send(Event {
                 at: at.0,
                 client: client.cloned(),
                 address: remote.map(ToString::to_string),
@@ -168,33 +168,33 @@ pub(crate) struct Client<'a> {
 }
 
 /// Sends an event about a connected client.
-fn publish_of(at: Wall, client: Client<'_>, event: Event) {
+fn publish_for_client(at: Wall, client: Client<'_>, event: Event) {
     publish(at, Some(client.client_id), Some(&client.ingress.client_address), event);
 }
 
 /// Traces an accepted connection.
-pub(crate) fn connected(at: Wall, client: Client<'_>, present: bool) {
+pub(crate) fn connected(at: Wall, client: Client<'_>, session_present: bool) {
     let user = client.identity.user.as_deref().map_or("-", shown_user);
     let (listener, kind) = (&client.ingress.listener.name, client.ingress.transport.name());
-    let detail = format!("user {user}, listener {listener}, {kind}, session present {present}");
-    publish_of(at, client, Event { event: "connected", detail: Some(detail), ..Event::default() });
+    let detail = format!("user {user}, listener {listener}, {kind}, session present {session_present}");
+    publish_for_client(at, client, Event { event: "connected", detail: Some(detail), ..Event::default() });
 }
 
 /// Traces a refused connection.
-pub(crate) fn refused(at: Wall, remote: &ClientAddress, why: String) {
-    publish(at, None, Some(remote), Event { event: "refused", detail: Some(why), ..Event::default() });
+pub(crate) fn refused(at: Wall, remote: &ClientAddress, reason: String) {
+    publish(at, None, Some(remote), Event { event: "refused", detail: Some(reason), ..Event::default() });
 }
 
 /// Traces the end of a connection.
-pub(crate) fn disconnected(at: Wall, client: Client<'_>, why: String) {
-    publish_of(at, client, Event { event: "disconnected", detail: Some(why), ..Event::default() });
+pub(crate) fn disconnected(at: Wall, client: Client<'_>, reason: String) {
+    publish_for_client(at, client, Event { event: "disconnected", detail: Some(reason), ..Event::default() });
 }
 
 /// Traces a received packet. The topic of a PUBLISH is reported when it is routed.
 pub(crate) fn received(at: Wall, client: Client<'_>, frame: &Frame<'_>) {
     let event =
-        Event { event: "received", packet: Some(name(frame.kind)), bytes: Some(frame.size), ..Event::default() };
-    publish_of(at, client, event);
+        Event { event: "received", packet: Some(packet_name(frame.kind)), bytes: Some(frame.size), ..Event::default() };
+    publish_for_client(at, client, event);
 }
 
 /// Traces the result of routing a client's message.
@@ -217,7 +217,7 @@ pub(crate) fn routed(
         detail: Some(reason.to_string()),
         ..Event::default()
     };
-    publish_of(at, client, event);
+    publish_for_client(at, client, event);
 }
 
 /// Traces a message that was sent to a client.
@@ -231,7 +231,7 @@ pub(crate) fn sent(at: Wall, client: Client<'_>, topic: &[u8], qos: u8, packet_i
         bytes: Some(bytes),
         ..Event::default()
     };
-    publish_of(at, client, event);
+    publish_for_client(at, client, event);
 }
 
 /// Traces a message that was dropped for a client.
@@ -242,10 +242,10 @@ pub(crate) fn dropped(at: Wall, client: Client<'_>, topic: &[u8], reason: &'stat
         detail: Some(reason.to_owned()),
         ..Event::default()
     };
-    publish_of(at, client, event);
+    publish_for_client(at, client, event);
 }
 
-fn name(kind: PacketType) -> &'static str {
+fn packet_name(kind: PacketType) -> &'static str {
     match kind {
         PacketType::Connect => "CONNECT",
         PacketType::ConnAck => "CONNACK",
@@ -270,13 +270,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_sees_what_it_looks_for() {
+    async fn each_subscriber_gets_only_matching_events() {
         let here = ClientAddress::Ip(([10, 0, 0, 1], 1).into());
         let ann: Arc<str> = "trace-ann".into();
-        let of = |lens| subscribe(lens);
-        let mut by_client = of(TraceFilter { client: Some("trace-ann".into()), ..TraceFilter::default() });
-        let mut by_topic = of(TraceFilter { topic: Some("trace/#".into()), ..TraceFilter::default() });
-        let mut by_address = of(TraceFilter { address: Some([10, 0, 0, 2].into()), ..TraceFilter::default() });
+        let trace = |filter| subscribe(filter);
+        let mut by_client = trace(TraceFilter { client: Some("trace-ann".into()), ..TraceFilter::default() });
+        let mut by_topic = trace(TraceFilter { topic: Some("trace/#".into()), ..TraceFilter::default() });
+        let mut by_address = trace(TraceFilter { address: Some([10, 0, 0, 2].into()), ..TraceFilter::default() });
         assert!(is_enabled());
         let event = Event { event: "sent", topic: Some("trace/x".into()), ..Event::default() };
         publish(Wall(1), Some(&ann), Some(&here), event.clone());

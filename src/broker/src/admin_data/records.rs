@@ -29,7 +29,7 @@ impl Handle {
     #[must_use]
     pub fn can_store_admin_data(&self) -> bool {
         let cluster = &self.broker.cluster;
-        cluster.knows_dead_letters() && cluster.may_acknowledge() && self.broker.store.is_writable()
+        cluster.supports_dead_letters() && cluster.may_acknowledge() && self.broker.store.is_writable()
     }
 
     /// Applies each group of changes atomically if its conditions hold. Waits until this node has done so, durably.

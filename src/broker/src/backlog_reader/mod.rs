@@ -11,10 +11,10 @@ pub(crate) mod replay;
 pub(crate) mod waiting_memory;
 
 use crate::backlog_reader::replay::Step;
-use crate::deliver::backlog::{begin, read_page, send_left_again};
+use crate::deliver::backlog::{begin_page, read_page, resend_shared};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
-use crate::outbound::lanes::{Lane, Waiting, request};
+use crate::outbound::lanes::{BacklogTask, Lane, request};
 use crate::outbound::send_state::Reading;
 use crate::{Broker, groups};
 use nightjar_platform::task;
@@ -48,15 +48,15 @@ pub fn run_once(broker: &Broker) -> bool {
     !broker.backlog_reader.is_empty()
 }
 
-fn serve(broker: &Broker, waiting: &Waiting, lane: Lane) {
+fn serve(broker: &Broker, waiting: &BacklogTask, lane: Lane) {
     match waiting {
-        Waiting::Client(client) => serve_client(broker, client, lane),
-        Waiting::Group(group) => groups::hand_out_from_disk(broker, group),
-        Waiting::Returned(group) => {
+        BacklogTask::Client(client) => serve_client(broker, client, lane),
+        BacklogTask::Group(group) => groups::hand_out_from_disk(broker, group),
+        BacklogTask::Returned(group) => {
             group.set_requested(false);
             groups::hand_out_returned(broker, group);
         }
-        Waiting::Count => waiting_memory::limit(broker, &broker.backlog_reader.waiting_memory),
+        BacklogTask::MeasureMemory => waiting_memory::limit(broker, &broker.backlog_reader.waiting_memory),
     }
 }
 
@@ -64,7 +64,7 @@ fn serve_client(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) {
     let moves_to = step(broker, client, lane);
     flush::flush();
     if let Some(lane) = moves_to {
-        return broker.backlog_reader.push(lane, Waiting::Client(Arc::clone(client)));
+        return broker.backlog_reader.push(lane, BacklogTask::Client(Arc::clone(client)));
     }
     let mut state = client.lock();
     if state.has_backlog(Some(broker.store.applied())) {
@@ -76,20 +76,20 @@ fn serve_client(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) {
 /// for which it stays [`Reading::Busy`].
 fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane> {
     let mut state = client.lock();
-    if state.is_over() {
+    if state.is_closed() {
         state.reading = Reading::Idle;
         state.replays.clear();
         return None;
     }
-    if state.has_waiting() && state.send_queued(&broker.time) {
+    if state.has_transient_backlog() && state.send_queued(&broker.time) {
         client.schedule(&mut state);
     }
-    if let Some(left) = state.next_left() {
+    if let Some(left) = state.next_resend() {
         drop(state);
-        return (!send_left_again(broker, client, &left, lane)).then_some(Lane::Disk);
+        return (!resend_shared(broker, client, &left, lane)).then_some(Lane::Disk);
     }
     if let Some(session) = state.session.filter(|_| state.lagging && state.may_read_queue()) {
-        let (from, most) = begin(&mut state);
+        let (from, most) = begin_page(&mut state);
         drop(state);
         return (!read_page(broker, client, lane, session, from, most)).then_some(Lane::Disk);
     }
@@ -106,7 +106,7 @@ fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane>
     state.reading = if moves_to.is_some() { Reading::Busy } else { Reading::Idle };
     let replaced = state.active_replay.take().is_none();
     match step {
-        _ if state.is_over() || replaced => {}
+        _ if state.is_closed() || replaced => {}
         Step::Finished => {}
         Step::More | Step::Move(_) => state.replays.push_front(replay),
         // Other replays of the client continue while this one waits.

@@ -4,7 +4,7 @@ use super::pins;
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::lanes::Lane;
-use crate::outbound::retained_replay::{Part, RetainedReplay};
+use crate::outbound::retained_replay::{ReplayScope, RetainedReplay};
 use crate::outbound::send_state::{DeliveryOptions, SendState};
 use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, loops};
@@ -42,7 +42,7 @@ pub(crate) enum Step {
 
 impl RetainedReplay {
     fn begin(&mut self, broker: &Broker) {
-        self.begun = true;
+        self.has_started = true;
         if self.ceilings.is_empty() {
             self.ceilings = Self::ceilings(broker);
             // What is retained by now has reached its receivers after this, so that it is known what went to the client.
@@ -68,7 +68,7 @@ impl RetainedReplay {
             }
         }
         let now = broker.clock.now();
-        if !self.begun {
+        if !self.has_started {
             self.begin(broker);
             if self.filter.starts_with('$') {
                 self.send_sys(broker, client, now);
@@ -76,23 +76,23 @@ impl RetainedReplay {
         }
         let room = {
             let mut state = client.lock();
-            if state.is_over() || state.active_replay.is_none() {
+            if state.is_closed() || state.active_replay.is_none() {
                 return Step::Finished;
             }
             if state.is_slow() {
                 return Step::Wait;
             }
             let is_blocked = !state.has_room() || (self.durable && state.lagging);
-            if is_blocked && self.part == Part::Whole {
-                let rest = Self { part: Part::Acknowledged, waits_for_window: true, ..self.clone() };
+            if is_blocked && self.scope == ReplayScope::All {
+                let rest = Self { scope: ReplayScope::Qos1And2, waits_for_window: true, ..self.clone() };
                 state.replays.push_back(rest);
-                self.part = Part::Unacknowledged;
+                self.scope = ReplayScope::Qos0;
             }
-            self.waits_for_window = is_blocked && self.part != Part::Unacknowledged;
+            self.waits_for_window = is_blocked && self.scope != ReplayScope::Qos0;
             if self.waits_for_window {
                 return Step::Wait;
             }
-            if self.part == Part::Unacknowledged { FOUND } else { state.out.room().min(FOUND) }
+            if self.scope == ReplayScope::Qos0 { FOUND } else { state.out.room().min(FOUND) }
         };
         let mut page = Vec::new();
         let looked = lane.read(&broker.store, ShardId(self.shard), |shard, tables| {
@@ -148,7 +148,7 @@ impl RetainedReplay {
     /// The bytes of `page` that go through the session's queue.
     fn queued_bytes(&self, page: &[RetainedMessage]) -> usize {
         let queued = page.iter().filter(|found| found.message.qos.min(self.options.qos) > QoS::AtMostOnce);
-        let has_queue = self.durable && self.part != Part::Unacknowledged;
+        let has_queue = self.durable && self.scope != ReplayScope::Qos0;
         if has_queue { queued.map(|found| found.message.size()).sum() } else { 0 }
     }
 
@@ -156,7 +156,7 @@ impl RetainedReplay {
     /// sent.
     fn send_page(&mut self, broker: &Broker, client: &Arc<ClientHandle>, page: &[RetainedMessage], now: Wall) -> bool {
         let of = |ceilings: &[u64]| ceilings.get(usize::from(self.shard)).copied().unwrap_or(u64::MAX);
-        let (ceiling, asked_at) = (of(&self.ceilings), of(&self.asked_at));
+        let (ceiling, request_indexes) = (of(&self.ceilings), of(&self.request_indexes));
         let mut entries = Vec::new();
         let subscriber = client.subscriber.upgrade();
         let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
@@ -172,15 +172,16 @@ impl RetainedReplay {
             let options = overlaps.options(self.options, name);
             let qos = message.qos.min(options.qos);
             let qos = subscriber.as_ref().map_or(qos, |subscriber| subscriber.copy_qos(qos, true));
-            let is_other_part = match self.part {
-                Part::Whole => false,
-                Part::Unacknowledged => qos > QoS::AtMostOnce,
-                Part::Acknowledged => qos == QoS::AtMostOnce,
+            let is_other_part = match self.scope {
+                ReplayScope::All => false,
+                ReplayScope::Qos0 => qos > QoS::AtMostOnce,
+                ReplayScope::Qos1And2 => qos == QoS::AtMostOnce,
             };
             // Messages of QoS 0 were not queued while the session was away.
-            let queued = qos > QoS::AtMostOnce && self.asked.is_some_and(|asked| *at > asked);
+            let queued = qos > QoS::AtMostOnce && self.subscribed_at.is_some_and(|subscribed_at| *at > subscribed_at);
             let removed = message.payload().is_empty() || *at < self.not_before;
-            let live = *present_since_index > ceiling || (*present_since_index > asked_at && state.was_sent_live(name));
+            let live =
+                *present_since_index > ceiling || (*present_since_index > request_indexes && state.was_sent_live(name));
             if is_other_part
                 || live
                 || queued
@@ -204,7 +205,7 @@ impl RetainedReplay {
                 self.send(&mut state, message, qos, now);
             } else {
                 // A whole replay is split by its next step.
-                self.waits_for_window = self.part == Part::Acknowledged;
+                self.waits_for_window = self.scope == ReplayScope::Qos1And2;
                 complete = false;
                 break;
             }
@@ -270,7 +271,7 @@ impl RetainedReplay {
     fn send(&self, state: &mut SendState, message: &Arc<Message>, qos: QoS, now: Wall) {
         let identifiers = self.options.identifier.as_slice();
         let options = DeliveryOptions { qos, retain: true, identifiers, share: None };
-        state.deliver(&MessageView::of_message(message, now), &options, true);
+        state.deliver(&MessageView::from_message(message, now), &options, true);
     }
 
     fn send_sys(&self, broker: &Broker, client: &Arc<ClientHandle>, now: Wall) {
@@ -291,7 +292,7 @@ impl RetainedReplay {
         let session = {
             let state = client.lock();
             // Not the cursor of another SUBSCRIBE that has replaced this replay.
-            let has_cursor = self.durable && self.part != Part::Unacknowledged;
+            let has_cursor = self.durable && self.scope != ReplayScope::Qos0;
             state.session.filter(|_| has_cursor && state.active_replay.is_some())
         };
         if let Some((shard, session)) = session {

@@ -3,15 +3,15 @@
 use crate::Broker;
 use crate::limits::memory_budget::{Pool, eviction_headroom};
 use crate::limits::overload;
-use crate::outbound::waiting::WaitingMemory;
+use crate::outbound::waiting::BacklogMemory;
 use std::cmp::Reverse;
 
 /// While memory is above the watermark, the pool shrinks by this factor.
 const PRESSURE_DIVISOR: u64 = 4;
 
 /// Counts what waits for all clients, and takes from those who hold most until it is within its limit.
-pub(super) fn limit(broker: &Broker, account: &WaitingMemory) {
-    account.begin_count();
+pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
+    account.begin_measurement();
     overload::check_memory(broker);
     let divisor = if broker.pressure.memory() { PRESSURE_DIVISOR } else { 1 };
     let limit = usize::try_from(Pool::Backlogs.limit(broker.limits.load().memory_mark) / divisor).unwrap_or(usize::MAX);
@@ -38,7 +38,7 @@ pub(super) fn limit(broker: &Broker, account: &WaitingMemory) {
             if excess == 0 || held.bytes() <= level {
                 break;
             }
-            let ends = client.lock().give_up_memory(held, level);
+            let ends = client.lock().shed_memory(held, level);
             if ends {
                 client.close_now();
                 // Messages that it shared with others are not freed, so the next count must come soon.
@@ -47,7 +47,7 @@ pub(super) fn limit(broker: &Broker, account: &WaitingMemory) {
             excess = excess.saturating_sub(held.bytes() - if ends { 0 } else { level });
         }
     }
-    account.end_count(room);
+    account.end_measurement(room);
 }
 
 /// The size to which the largest of `sizes`, which descend, are cut so that `excess` is taken from them together.

@@ -13,7 +13,7 @@ pub(crate) struct ForwardTargets(Vec<(IncarnationId, bool, Vec<Arc<str>>)>);
 impl ForwardTargets {
     /// Adds `incarnation` as a target, for the shared subscription `share` or else for its non-shared subscriptions.
     pub(crate) fn add(&mut self, incarnation: IncarnationId, share: Option<&Arc<str>>) {
-        let at = self.0.iter().position(|(of, ..)| *of == incarnation).unwrap_or_else(|| {
+        let at = self.0.iter().position(|(target, ..)| *target == incarnation).unwrap_or_else(|| {
             self.0.push((incarnation, false, Vec::new()));
             self.0.len() - 1
         });
@@ -28,7 +28,7 @@ impl ForwardTargets {
         self.0.is_empty()
     }
 
-    pub(crate) fn into_each(self) -> impl Iterator<Item = (IncarnationId, bool, Vec<Arc<str>>)> {
+    pub(crate) fn into_targets(self) -> impl Iterator<Item = (IncarnationId, bool, Vec<Arc<str>>)> {
         self.0.into_iter()
     }
 }

@@ -42,7 +42,7 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// This node's view of the cluster. A standalone node leads every shard, may always acknowledge, and never waits for
 /// other nodes.
 pub(crate) struct Cluster {
-    others: Option<Arc<dyn ClusterHandle>>,
+    handle: Option<Arc<dyn ClusterHandle>>,
     pub(crate) recent_publications: RecentPublications,
     pub(crate) pending_attaches: PendingAttaches,
     pub(crate) deferred_detaches: DeferredDetaches,
@@ -51,36 +51,36 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(others: Option<Arc<dyn ClusterHandle>>) -> Self {
+    pub(crate) fn new(handle: Option<Arc<dyn ClusterHandle>>) -> Self {
         let (recent_publications, pending_attaches, deferred_detaches, round_robin) = Default::default();
-        Self { others, recent_publications, pending_attaches, deferred_detaches, round_robin }
+        Self { handle, recent_publications, pending_attaches, deferred_detaches, round_robin }
     }
 
     /// Whether this node runs without a cluster. Callers should explain why they need a special case.
     #[inline]
     pub(crate) fn is_standalone(&self) -> bool {
-        self.others.is_none()
+        self.handle.is_none()
     }
 
     /// The cluster ID that other brokers see.
     pub(crate) fn id(&self) -> Option<u64> {
-        self.others.as_ref().map(|others| others.cluster())
+        self.handle.as_ref().map(|handle| handle.cluster())
     }
 
     /// The numbers of nodes and of shards that this node leads.
     pub(crate) fn counts(&self) -> Option<ClusterCounts> {
-        self.others.as_ref().map(|others| others.counts())
+        self.handle.as_ref().map(|handle| handle.counts())
     }
 
     /// The ID of this process in sessions and message holders. It changes when the cluster fences the process, which
     /// drops its uncommitted operations.
     pub(crate) fn incarnation(&self) -> u64 {
-        self.others.as_ref().map_or(STANDALONE, |others| others.incarnation().0)
+        self.handle.as_ref().map_or(STANDALONE, |handle| handle.incarnation().0)
     }
 
     /// The name of the node that runs `incarnation`, or `None` if the process has ended or there is no cluster.
     pub(crate) fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
-        self.others.as_ref()?.node_name(incarnation)
+        self.handle.as_ref()?.node_name(incarnation)
     }
 
     /// The name of this node in its cluster.
@@ -90,114 +90,114 @@ impl Cluster {
 
     /// This node's name and those of all members, once they are known. A standalone node has an empty name.
     pub(crate) fn own_and_member_names(&self) -> Option<(Arc<str>, Vec<Arc<str>>)> {
-        match &self.others {
-            Some(others) => self.own_name().zip(others.member_names()),
+        match &self.handle {
+            Some(handle) => self.own_name().zip(handle.member_names()),
             None => Some(Default::default()),
         }
     }
 
     /// The name of the node that ran `incarnation`, a process that has ended.
     pub(crate) fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
-        self.others.as_ref()?.former_node_name(incarnation)
+        self.handle.as_ref()?.former_node_name(incarnation)
     }
 
     /// The process to which `session` is attached, unless it is this one.
-    pub(crate) fn elsewhere(&self, session: &Session) -> Option<IncarnationId> {
-        let others = self.others.as_ref()?;
-        (session.attached() && session.incarnation() != others.incarnation().0)
+    pub(crate) fn remote_incarnation(&self, session: &Session) -> Option<IncarnationId> {
+        let handle = self.handle.as_ref()?;
+        (session.attached() && session.incarnation() != handle.incarnation().0)
             .then(|| IncarnationId(session.incarnation()))
     }
 
     /// Whether `session` is attached to this process's connection with `epoch`.
-    pub(crate) fn is_at(&self, session: &Session, epoch: u64) -> bool {
-        let is_own = self.others.as_ref().is_none_or(|others| session.incarnation() == others.incarnation().0);
+    pub(crate) fn is_attached_here(&self, session: &Session, epoch: u64) -> bool {
+        let is_own = self.handle.as_ref().is_none_or(|handle| session.incarnation() == handle.incarnation().0);
         session.attached() && session.epoch() == epoch && is_own
     }
 
     /// Whether this node leads `shard`, and so handles its wills and expired sessions.
     pub(crate) fn leads(&self, shard: ShardId) -> bool {
-        self.others.as_ref().is_none_or(|others| others.leads(shard))
+        self.handle.as_ref().is_none_or(|handle| handle.leads(shard))
     }
 
     /// Whether this node has its lease, and so knows every acknowledged subscription.
     pub(crate) fn may_acknowledge(&self) -> bool {
-        self.others.as_ref().is_none_or(|others| others.may_acknowledge())
+        self.handle.as_ref().is_none_or(|handle| handle.may_acknowledge())
     }
 
     /// Whether this node has temporarily lost its lease. Other nodes may have acknowledged subscriptions that it does
     /// not know.
     #[inline]
-    pub(crate) fn lacks_quorum_for_now(&self) -> bool {
-        self.others.as_ref().is_some_and(|others| !others.may_acknowledge() && !others.has_lost_quorum())
+    pub(crate) fn is_lease_suspended(&self) -> bool {
+        self.handle.as_ref().is_some_and(|handle| !handle.may_acknowledge() && !handle.has_lost_quorum())
     }
 
     /// Whether this node has had no quorum for so long that clients are refused.
     #[inline]
     pub(crate) fn has_lost_quorum(&self) -> bool {
-        self.others.as_ref().is_some_and(|others| others.has_lost_quorum())
+        self.handle.as_ref().is_some_and(|handle| handle.has_lost_quorum())
     }
 
     /// See [`ClusterHandle::others_accept_publishers`].
     pub(crate) fn others_accept_publishers(&self) -> bool {
-        self.others.as_ref().is_some_and(|others| others.others_accept_publishers())
+        self.handle.as_ref().is_some_and(|handle| handle.others_accept_publishers())
     }
 
     /// See [`ClusterHandle::others_have_more_room`].
     pub(crate) fn others_have_more_room(&self) -> bool {
-        self.others.as_ref().is_some_and(|others| others.others_have_more_room())
+        self.handle.as_ref().is_some_and(|handle| handle.others_have_more_room())
     }
 
     /// See [`ClusterHandle::is_witness`].
     pub(crate) fn is_witness(&self) -> bool {
-        self.others.as_ref().is_some_and(|others| others.is_witness())
+        self.handle.as_ref().is_some_and(|handle| handle.is_witness())
     }
 
     /// Whether clients must wait after a pause of this process, because other nodes may have taken over their sessions.
     #[inline]
     pub(crate) fn is_resuming(&self) -> bool {
-        self.others.as_ref().is_some_and(|others| others.is_resuming())
+        self.handle.as_ref().is_some_and(|handle| handle.is_resuming())
     }
 
     /// [`Self::is_resuming`] as an owned closure, or `None` on a standalone node.
     pub(crate) fn resuming_check(&self) -> Option<impl Fn() -> bool + Send + Sync + use<>> {
-        self.others.clone().map(|others| move || others.is_resuming())
+        self.handle.clone().map(|handle| move || handle.is_resuming())
     }
 
     /// Whether publishers must be paused because forwarding to other nodes is congested.
-    pub(crate) fn is_behind(&self) -> bool {
-        self.others.as_ref().is_some_and(|others| others.is_behind())
+    pub(crate) fn is_forwarding_congested(&self) -> bool {
+        self.handle.as_ref().is_some_and(|handle| handle.is_behind())
     }
 
     /// Waits briefly for the lease, which may be missing only because of a leader change. Returns false on timeout.
-    pub(crate) async fn has_lease_soon(&self) -> bool {
-        let Some(others) = &self.others else { return true };
+    pub(crate) async fn wait_for_lease(&self) -> bool {
+        let Some(handle) = &self.handle else { return true };
         let lease = async {
-            while !others.may_acknowledge() {
+            while !handle.may_acknowledge() {
                 task::sleep(LEASE_POLL_INTERVAL).await;
             }
         };
         task::timeout(ATTACH_TIMEOUT, lease).await.is_ok()
     }
 
-    /// The incarnation of this process, if it [gets its lease in time](Self::has_lease_soon). Operations submitted
+    /// The incarnation of this process, if it [gets its lease in time](Self::wait_for_lease). Operations submitted
     /// afterwards are not dropped unless [`incarnation`](Self::incarnation) changes.
     pub(crate) async fn leased_incarnation(&self) -> Option<u64> {
         // Read before checking the lease: a new incarnation gets a lease only after the old one's operations are
         // dropped.
         let incarnation = self.incarnation();
-        (self.has_lease_soon().await && incarnation == self.incarnation()).then_some(incarnation)
+        (self.wait_for_lease().await && incarnation == self.incarnation()).then_some(incarnation)
     }
 
     /// Waits for `applied`. Returns false if that takes too long for a client. A standalone node never times out.
     pub(crate) async fn is_applied_in_time(&self, applied: impl Future<Output = ()>) -> bool {
         let mut applied = pin!(applied);
-        let Some(others) = &self.others else {
+        let Some(handle) = &self.handle else {
             applied.await;
             return true;
         };
         let is_applied = async {
             while task::timeout(ATTACH_TIMEOUT, &mut applied).await.is_err() {
-                if !others.may_acknowledge() {
+                if !handle.may_acknowledge() {
                     return false;
                 }
             }
@@ -208,140 +208,140 @@ impl Cluster {
 
     /// See [`ClusterHandle::read_barrier`].
     pub(crate) async fn read_barrier(&self, shard: ShardId) -> bool {
-        match &self.others {
-            Some(others) => others.read_barrier(shard).await,
+        match &self.handle {
+            Some(handle) => handle.read_barrier(shard).await,
             None => true,
         }
     }
 
     /// See [`ClusterHandle::subscription_barrier`]. A standalone node waits for its own `store`.
     pub(crate) async fn subscription_barrier(&self, store: &Store) {
-        match &self.others {
-            Some(others) => others.subscription_barrier().await,
+        match &self.handle {
+            Some(handle) => handle.subscription_barrier().await,
             None => store.wait(store.submitted()).await,
         }
     }
 
     /// See [`ClusterHandle::subscription_barrier_for`].
     pub(crate) async fn subscription_barrier_for(&self, scope: SubscriptionScope) {
-        if let Some(others) = &self.others {
-            others.subscription_barrier_for(scope).await;
+        if let Some(handle) = &self.handle {
+            handle.subscription_barrier_for(scope).await;
         }
     }
 
     /// See [`ClusterHandle::evict`].
     pub(crate) async fn evict(&self, incarnation: IncarnationId, client_id: ClientId, epoch: u64) -> bool {
-        match &self.others {
-            Some(others) => others.evict(incarnation, client_id, epoch).await,
+        match &self.handle {
+            Some(handle) => handle.evict(incarnation, client_id, epoch).await,
             None => true,
         }
     }
 
     /// Announces that a transient subscriber of this node has subscribed to `filter`.
     pub(crate) fn route_added(&self, filter: &str) {
-        if let Some(others) = &self.others {
-            others.route_added(filter);
+        if let Some(handle) = &self.handle {
+            handle.route_added(filter);
         }
     }
 
     /// Announces that a transient subscriber of this node has unsubscribed from `filter`.
     pub(crate) fn route_removed(&self, filter: &str) {
-        if let Some(others) = &self.others {
-            others.route_removed(filter);
+        if let Some(handle) = &self.handle {
+            handle.route_removed(filter);
         }
     }
 
     /// The other nodes with transient subscribers for `topic`.
     pub(crate) fn remote_routes(&self, topic: &str) -> Option<Box<RemoteRoutes>> {
-        let others = self.others.as_ref()?;
-        let routes = others.cluster_routes(topic);
-        let suspected = if routes.groups.is_empty() { Vec::new() } else { others.suspected_processes() };
+        let handle = self.handle.as_ref()?;
+        let routes = handle.cluster_routes(topic);
+        let suspected = if routes.groups.is_empty() { Vec::new() } else { handle.suspected_processes() };
         let routes = RemoteRoutes::new(routes, &suspected);
         (!routes.is_empty()).then(|| Box::new(routes))
     }
 
     /// Picks one of the processes with members of a shared subscription, round robin.
-    pub(crate) fn in_turn(&self, incarnations: &[IncarnationId]) -> Option<IncarnationId> {
+    pub(crate) fn next_round_robin(&self, incarnations: &[IncarnationId]) -> Option<IncarnationId> {
         let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
         incarnations.get(turn % incarnations.len().max(1)).copied()
     }
 
     /// See [`ClusterHandle::forward`].
     pub(crate) fn forward(&self, to: IncarnationId, message: Forwarded) {
-        if let Some(others) = &self.others {
-            others.forward(to, message);
+        if let Some(handle) = &self.handle {
+            handle.forward(to, message);
         }
     }
 
     /// See [`ClusterHandle::forwarded`].
     pub(crate) fn forwarded(&self) -> Option<BoxFuture<()>> {
-        self.others.as_ref()?.forwarded()
+        self.handle.as_ref()?.forwarded()
     }
 
     /// See [`ClusterHandle::user_connections`].
     pub(crate) async fn user_connections(&self, users: UserRange) -> Vec<(String, String)> {
-        match &self.others {
-            Some(others) => others.user_connections(users).await,
+        match &self.handle {
+            Some(handle) => handle.user_connections(users).await,
             None => Vec::new(),
         }
     }
 
     /// See [`ClusterHandle::connected_users`].
     pub(crate) async fn connected_users(&self) -> Vec<String> {
-        match &self.others {
-            Some(others) => others.connected_users().await,
+        match &self.handle {
+            Some(handle) => handle.connected_users().await,
             None => Vec::new(),
         }
     }
 
     /// See [`ClusterHandle::others_follow_users`].
     pub(crate) async fn others_follow_users(&self) -> bool {
-        match &self.others {
-            Some(others) => others.others_follow_users().await,
+        match &self.handle {
+            Some(handle) => handle.others_follow_users().await,
             None => false,
         }
     }
 
     /// Whether all nodes support stored queues for shared subscriptions.
     pub(crate) fn has_group_queues(&self) -> bool {
-        const SINCE: u16 = 2;
-        self.speaks(SINCE)
+        const MIN_VERSION: u16 = 2;
+        self.supports_version(MIN_VERSION)
     }
 
     /// Whether all nodes support storing digests and packet identifiers in sessions, and replacing a queue's oldest
     /// message.
-    pub(crate) fn knows_identifiers(&self) -> bool {
-        const SINCE: u16 = 3;
-        self.speaks(SINCE)
+    pub(crate) fn supports_packet_ids(&self) -> bool {
+        const MIN_VERSION: u16 = 3;
+        self.supports_version(MIN_VERSION)
     }
 
     /// Whether all nodes support [`HANDED_OVER`](crate::cluster::forward_targets::HANDED_OVER), and keep the queue of a
     /// group without persistent members until it is empty.
-    pub(crate) fn knows_handing_over(&self) -> bool {
-        const SINCE: u16 = 3;
-        self.speaks(SINCE)
+    pub(crate) fn supports_handover(&self) -> bool {
+        const MIN_VERSION: u16 = 3;
+        self.supports_version(MIN_VERSION)
     }
 
     /// Whether all nodes support changes to users, groups and roles.
-    pub(crate) fn knows_users(&self) -> bool {
-        const SINCE: u16 = 3;
-        self.speaks(SINCE)
+    pub(crate) fn supports_users(&self) -> bool {
+        const MIN_VERSION: u16 = 3;
+        self.supports_version(MIN_VERSION)
     }
 
     /// Whether all nodes support delayed messages and the hash strategies of shared subscriptions.
-    pub(crate) fn knows_delays_and_keys(&self) -> bool {
-        const SINCE: u16 = 4;
-        self.speaks(SINCE)
+    pub(crate) fn supports_delays_and_hashing(&self) -> bool {
+        const MIN_VERSION: u16 = 4;
+        self.supports_version(MIN_VERSION)
     }
 
     /// Whether all nodes support dead letters and arrival times.
-    pub(crate) fn knows_dead_letters(&self) -> bool {
-        const SINCE: u16 = 5;
-        self.speaks(SINCE)
+    pub(crate) fn supports_dead_letters(&self) -> bool {
+        const MIN_VERSION: u16 = 5;
+        self.supports_version(MIN_VERSION)
     }
 
     /// Whether all nodes support `version` of the cluster protocol.
-    fn speaks(&self, version: u16) -> bool {
-        self.others.as_ref().is_none_or(|others| others.protocol() >= version)
+    fn supports_version(&self, version: u16) -> bool {
+        self.handle.as_ref().is_none_or(|handle| handle.protocol() >= version)
     }
 }

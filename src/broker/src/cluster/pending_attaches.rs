@@ -22,31 +22,31 @@ pub(crate) enum AttachOutcome {
 pub(crate) struct PendingAttaches(Mutex<HashMap<u64, AttachOutcome>>);
 
 /// A guard that keeps one attachment registered until it is dropped.
-pub(crate) struct ExpectedAttach<'a> {
+pub(crate) struct AttachGuard<'a> {
     pending_attaches: &'a PendingAttaches,
     epoch: u64,
 }
 
 impl PendingAttaches {
-    pub(crate) fn expect(&self, epoch: u64) -> ExpectedAttach<'_> {
+    pub(crate) fn register(&self, epoch: u64) -> AttachGuard<'_> {
         self.0.lock().insert(epoch, AttachOutcome::Unknown);
-        ExpectedAttach { pending_attaches: self, epoch }
+        AttachGuard { pending_attaches: self, epoch }
     }
 
-    pub(crate) fn note(&self, epoch: u64, outcome: AttachOutcome) {
+    pub(crate) fn set_outcome(&self, epoch: u64, outcome: AttachOutcome) {
         if let Some(expected) = self.0.lock().get_mut(&epoch) {
             *expected = outcome;
         }
     }
 }
 
-impl ExpectedAttach<'_> {
+impl AttachGuard<'_> {
     pub(crate) fn outcome(&self) -> AttachOutcome {
         self.pending_attaches.0.lock().get(&self.epoch).copied().unwrap_or(AttachOutcome::Unknown)
     }
 }
 
-impl Drop for ExpectedAttach<'_> {
+impl Drop for AttachGuard<'_> {
     fn drop(&mut self) {
         self.pending_attaches.0.lock().remove(&self.epoch);
     }

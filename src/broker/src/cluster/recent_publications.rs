@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 
 /// The minimum number of remembered publications. It exceeds the number in flight when a node fails.
-const REMEMBERED: usize = 65_536;
+const GENERATION_SIZE: usize = 65_536;
 
 #[derive(Default)]
 pub(crate) struct RecentPublications {
@@ -32,7 +32,7 @@ impl<T: Copy> Recent<T> {
     }
 
     fn insert(&mut self, id: PublicationId, value: T) {
-        if self.young.len() >= REMEMBERED {
+        if self.young.len() >= GENERATION_SIZE {
             std::mem::swap(&mut self.young, &mut self.old);
             self.young.clear();
         }
@@ -45,18 +45,18 @@ impl RecentPublications {
     pub(crate) fn admit(&self, publication: Option<Publication>) -> bool {
         let Some(Publication { id, digest, again }) = publication else { return true };
         let mut delivered = self.delivered.lock();
-        let is_known = again && delivered.get(id) == Some(digest);
+        let is_duplicate = again && delivered.get(id) == Some(digest);
         delivered.insert(id, digest);
-        !is_known
+        !is_duplicate
     }
 
     /// Records that the log has completed the QoS 2 exchange with this identifier.
-    pub(crate) fn note_released(&self, id: PublicationId) {
+    pub(crate) fn record_release(&self, id: PublicationId) {
         self.released.lock().insert(id, ());
     }
 
     /// Forgets all releases, because a process may have failed and lost its record of forwarded messages.
-    pub(crate) fn note_loss(&self) {
+    pub(crate) fn record_process_loss(&self) {
         *self.released.lock() = Recent::default();
     }
 
@@ -87,11 +87,11 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_are_remembered_and_no_more_than_twice_as_many() {
-        let (recent, last) = (RecentPublications::default(), 2 * REMEMBERED as u64);
-        (0..=last).for_each(|number| recent.note_released(id(number)));
+    fn only_two_generations_are_kept() {
+        let (recent, last) = (RecentPublications::default(), 2 * GENERATION_SIZE as u64);
+        (0..=last).for_each(|number| recent.record_release(id(number)));
         assert_eq!([0, last / 2, last].map(|number| recent.is_released(id(number))), [false, true, true]);
-        recent.note_loss();
+        recent.record_process_loss();
         assert!(!recent.is_released(id(last)));
     }
 }

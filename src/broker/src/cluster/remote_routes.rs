@@ -44,7 +44,7 @@ impl RemoteMembers {
 
     /// The members of `share` in `routes`.
     #[inline]
-    pub(crate) fn of<'a>(routes: Option<&'a RemoteRoutes>, share: &str) -> &'a Self {
+    pub(crate) fn for_share<'a>(routes: Option<&'a RemoteRoutes>, share: &str) -> &'a Self {
         let group = routes.and_then(|routes| routes.groups.iter().find(|(name, _)| **name == *share));
         group.map_or(Self::NONE, |(_, members)| members)
     }

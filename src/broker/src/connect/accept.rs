@@ -6,8 +6,8 @@ use crate::connect::places::Places;
 use crate::connect::{places, session};
 use crate::connection::Connection;
 use crate::events::event::EventKind;
-use crate::limits::quotas::Counted;
-use crate::listener::{Arrival, Ingress, Listener};
+use crate::limits::quotas::CountGuard;
+use crate::listener::{HalfOpenPermit, Ingress, Listener};
 use crate::outbound::event_loop::EventLoop;
 use crate::refusal::{ConnectRefused, cause_of_transport};
 use crate::reporting::{ClientEvent, report};
@@ -84,7 +84,7 @@ async fn open(
     broker: Arc<Broker>,
     event_loop: Arc<EventLoop>,
     listener: Arc<Listener>,
-    place: Arrival,
+    place: HalfOpenPermit,
     socket: NewSocket,
 ) -> Option<(Box<Connection>, Places)> {
     let (mut remote, name) = (socket.remote(), Arc::clone(&listener.name));
@@ -108,16 +108,16 @@ async fn enter(
     broker: &Arc<Broker>,
     event_loop: &Arc<EventLoop>,
     listener: Arc<Listener>,
-    place: Arrival,
+    place: HalfOpenPermit,
     socket: NewSocket,
     remote: &mut ClientAddress,
     claimed_user: &mut Option<String>,
 ) -> Result<(Connection, Places), ConnectRefused> {
     let settings = listener.settings().clone();
-    let half_open = Counted::new(&broker.counts.half_open);
+    let half_open = CountGuard::new(&broker.counts.half_open);
     let direct = *remote;
     // The listener may have moved since the socket was accepted.
-    let is_by_network = !direct.is_local() && (!settings.address.is_local() || !socket.has_local_end());
+    let is_from_network = !direct.is_local() && (!settings.address.is_local() || !socket.has_local_end());
     // Counted before anything is waited for. The address of a proxy is not that of its clients.
     let by_balancer = settings.transport.trusts_proxy(&direct);
     let counted = if by_balancer { None } else { places::count_address(broker, &direct)? };
@@ -151,7 +151,7 @@ async fn enter(
         client_address: arrived.remote,
         transport: arrived.kind,
         is_local: arrived.is_local,
-        is_by_network,
+        is_from_network,
     };
     let entered =
         session::attach(broker, arrived.socket, ingress, arrived.tls, event_loop, request, (place, counted)).await?;

@@ -4,7 +4,7 @@ use crate::access::{Access, ForeignSession, belongs_to_another};
 use crate::cluster::pending_attaches::AttachOutcome;
 use crate::connect::authenticate::{Authenticated, reason_of};
 use crate::limits::Limits;
-use crate::limits::quotas::Counted;
+use crate::limits::quotas::CountGuard;
 use crate::listener::Ingress;
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
@@ -225,7 +225,7 @@ async fn try_session(
     if has_ledger && expiry > 0 && expiry == connect.properties.session_expiry {
         ops.push((shard, Op::SetOwnExpiry { client_id: Arc::clone(client_id), epoch }));
     }
-    let expected = broker.cluster.pending_attaches.expect(epoch);
+    let expected = broker.cluster.pending_attaches.register(epoch);
     let position = broker.store.submit_ops(&mut ops, None);
     let applied = broker.cluster.is_applied_in_time(broker.store.wait(position));
     let attached = unless_it_leaves(broker, &client.socket, applied).await;
@@ -243,8 +243,10 @@ async fn try_session(
     // meantime; its connections are then closed and their wills published. So the client must send CONNECT again:
     // another attachment would have the same will published twice.
     let lost = if seen.is_some() { IN_USE } else { NO_QUORUM };
-    let session =
-        store.session_by_client(client_id).filter(|session| broker.cluster.is_at(session, epoch)).ok_or(lost)?;
+    let session = store
+        .session_by_client(client_id)
+        .filter(|session| broker.cluster.is_attached_here(session, epoch))
+        .ok_or(lost)?;
     let id = session.id();
     // The log decides: this node's store may have been behind when it was read.
     let present = seen.unwrap_or(existing == Some(id));
@@ -313,7 +315,7 @@ pub(super) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Resu
         return Ok(());
     }
     let AuthenticatedClient { authenticated, connect, ingress, .. } = client;
-    access.check_again(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
+    access.recheck_login(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
         stats::add(|s| &s.refused_credentials, 1);
         ConnectError::new(
             reason_of(&denied, connect.version),
@@ -372,7 +374,7 @@ pub(super) async fn unless_it_leaves<T>(
         let mut waits = None;
         while broker.store.is_writable() || !socket.has_ended() {
             waits = (!broker.store.is_writable())
-                .then(|| waits.take().unwrap_or_else(|| Counted::new(&broker.counts.waiting_for_disk)));
+                .then(|| waits.take().unwrap_or_else(|| CountGuard::new(&broker.counts.waiting_for_disk)));
             task::sleep(FULL_DISK_POLL_INTERVAL).await;
         }
     };

@@ -109,7 +109,7 @@ async fn by_credentials(
         address: ingress.client_address.ip(),
         listener: &ingress.listener.name,
         certificate_user,
-        anonymous: access.takes_anonymous(ingress),
+        anonymous: access.accepts_anonymous(ingress),
         methods: settings.methods.as_deref(),
     };
     let mut details = ConnectionDetails::default();

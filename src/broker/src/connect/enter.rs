@@ -51,13 +51,13 @@ pub(super) fn connect(
         mount_point,
         keep_alive: limits.keep_alive(&connect).unwrap_or(connect.keep_alive),
         clean_start: connect.clean_start,
-        present: start.present,
+        session_present: start.present,
         expiry: limits.expiry(&connect),
         epoch: start.binding.as_ref().map_or(0, |binding| binding.epoch),
-        since: broker.clock.now(),
+        connected_at: broker.clock.now(),
     };
     let client = new_handle(broker, &start, info, socket, event_loop, state);
-    let credentials_expire = client.info.proof_ends(client.info.identity.expires);
+    let credentials_expire = client.info.auth_expiry(client.info.identity.expires);
 
     let mut connack = connack(broker, &client, &connect, &limits, is_assigned);
     (connack.properties.authentication_method, connack.properties.authentication_data) = (method.clone(), data);
@@ -111,7 +111,7 @@ fn send_state(
         }
         EscapeProperties::Always => true,
     };
-    start.filters.keys().for_each(|filter| state.note_filter(filter));
+    start.filters.keys().for_each(|filter| state.observe_filter(filter));
     state
 }
 
@@ -139,7 +139,7 @@ fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &L
         connect,
         sent_client_id(&client.client_id),
         assigned,
-        client.info.present,
+        client.info.session_present,
         limits.keep_alive(connect),
     );
     if is_nightjar(connect) {
@@ -157,10 +157,10 @@ fn queue_connack(client: &Arc<ClientHandle>, connack: ConnAck, start: &mut Sessi
     let mut state = client.lock();
     // A CONNACK that is too large for the client cannot be sent [MQTT-3.1.2-24], and nothing can follow without
     // it.
-    if state.takes(bytes.len()) {
+    if state.accepts_size(bytes.len()) {
         state.packet(&bytes);
     } else {
-        state.close = Some(CloseReason::TooSmall);
+        state.close = Some(CloseReason::MaxPacketTooSmall);
     }
     for sequence in &start.exchanges.received {
         let packet_id = state.out.release_again(*sequence);
@@ -209,7 +209,7 @@ fn subscribe_again(broker: &Broker, client: &Arc<ClientHandle>, start: &mut Sess
     if session.is_some() && !client.lock().replays.is_empty() {
         // Messages that are retained from here on arrive live, so a resumed replay may leave them out.
         let ceilings = RetainedReplay::ceilings(broker);
-        client.lock().replays.iter_mut().for_each(|replay| replay.asked_at(&ceilings));
+        client.lock().replays.iter_mut().for_each(|replay| replay.set_request_indexes(&ceilings));
     }
     shares
 }
@@ -232,7 +232,7 @@ fn resume_queues(broker: &Broker, client: &Arc<ClientHandle>, start: &SessionSta
     let session = start.queue();
     if session.is_some() && !start.subscriber.rights().is_open() {
         // While it was away its rights were not asked for.
-        broker.routes.changed();
+        broker.routes.invalidate();
     }
     if session.is_some() {
         backlog::read_next_page(broker, client);

@@ -2,7 +2,7 @@
 
 use crate::connect::handshake_memory::HandshakeMemory;
 use crate::delays::Delay;
-use crate::limits::overload::Lasting;
+use crate::limits::overload::AllocationKind;
 use crate::limits::{Limits, overload};
 use crate::refusal::{ConnectError, ConnectRefused, SHUTTING_DOWN, send_connack};
 use crate::sys_topics::is_reserved_topic;
@@ -96,7 +96,7 @@ pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits)
     }
     let will = connect.will.as_ref().map_or(0, |will| will.topic.len() + will.properties.len() + will.payload.len());
     // A large will may stay with its session, and must leave room for who would end that.
-    let what = if will > CONNECTION_BYTES { Lasting::RetainedTopic } else { Lasting::Connection };
+    let what = if will > CONNECTION_BYTES { AllocationKind::RetainedTopic } else { AllocationKind::Connection };
     // A bridge has no such limit, since it takes messages away.
     if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, what, CONNECTION_BYTES + will) {
         return low_memory("memory use is above limits.memory_high_watermark");
@@ -114,7 +114,7 @@ pub(super) fn check_new_session(
 ) -> Result<(), ConnectError> {
     let is_new = || broker.store.lock(broker.store.shard_of(client_id)).session_by_client(client_id).is_none();
     let stays = limits.memory_mark != u64::MAX && limits.expiry(connect) > 0;
-    if stays && !overload::has_memory_for(broker, Lasting::Subscription, 0) && is_new() {
+    if stays && !overload::has_memory_for(broker, AllocationKind::Subscription, 0) && is_new() {
         return low_memory("new sessions are refused: memory use is near limits.memory_high_watermark");
     }
     Ok(())
@@ -162,7 +162,7 @@ pub(super) fn check_will_topic(
     will: &Name<'_>,
 ) -> Result<(), (ReasonCode, &'static str)> {
     use ReasonCode::NotAuthorized;
-    if let Some(Err(error)) = Delay::of(will).map(|delay| delay?.due(broker.clock.now())) {
+    if let Some(Err(error)) = Delay::from_name(will).map(|delay| delay?.due(broker.clock.now())) {
         return Err((ReasonCode::TopicNameInvalid, error.text()));
     }
     let name = will.topic();
@@ -175,7 +175,7 @@ pub(super) fn check_will_topic(
     if broker.events.reserves(name) {
         return Err((NotAuthorized, "the last will uses a reserved $events topic (mqtt.client_events)"));
     }
-    if will.stored().len() > nightjar_mqtt::topic::MAX_LENGTH || !limits.takes_topic(name) {
+    if will.stored().len() > nightjar_mqtt::topic::MAX_LENGTH || !limits.accepts_topic(name) {
         return Err((
             ReasonCode::TopicNameInvalid,
             "the last will's topic exceeds mqtt.max_topic_length or mqtt.max_topic_levels",

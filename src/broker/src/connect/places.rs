@@ -5,7 +5,7 @@
 
 use crate::connect::acquire_session::AuthenticatedClient;
 use crate::limits::quotas::{QuotaExceeded, QuotaGuard, QuotaLimits, RateLimit, UserQuota};
-use crate::listener::{Arrival, ConnectionPermit, Ingress};
+use crate::listener::{ConnectionPermit, HalfOpenPermit, Ingress};
 use crate::outbound::client::ClientHandle;
 use crate::refusal::{ConnectError, ConnectRefused};
 use crate::{Broker, stats};
@@ -52,7 +52,7 @@ pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<A
         rate: RateLimit::default(),
     };
     let Some(address) = remote.ip().map(network).filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
-    match broker.counts.addresses.arrive(address, &bounds, broker.clock.tick()) {
+    match broker.counts.addresses.add_half_open(address, &bounds, broker.clock.tick()) {
         Ok(place) => Ok(Some(Box::new(place))),
         Err(why) => {
             stats::add(|s| &s.refused_address, 1);
@@ -68,7 +68,7 @@ pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<A
 /// that is about to end.
 pub(super) fn take(
     broker: &Broker,
-    (listener, mut address): (Arrival, AddressPlace),
+    (listener, mut address): (HalfOpenPermit, AddressPlace),
     client: &AuthenticatedClient,
     old: Option<&ClientHandle>,
 ) -> Result<(Places, UserQuota), ConnectError> {

@@ -53,7 +53,7 @@ impl Applicant<'_> {
     async fn refuse_with(self, connack: &ConnAck, error: ConnectError) -> ConnectRefused {
         stats::add(|s| &s.refused_connect, 1);
         self.answer(connack).await;
-        ConnectRefused::OfClient { client_id: self.connect.client_id.clone(), error }
+        ConnectRefused::ForClient { client_id: self.connect.client_id.clone(), error }
     }
 
     /// Refuses a client that should use another node.
@@ -92,13 +92,13 @@ pub(super) async fn unless_serving(
     if ingress.listener.settings().bridge {
         return Ok(());
     }
-    if let Some(why) = drain::why_elsewhere(broker) {
+    if let Some(why) = drain::redirect_reason(broker) {
         return Err(client.redirect(broker, why).await);
     }
     if broker.cluster.may_acknowledge() {
         return Ok(());
     }
-    if !broker.cluster.has_lease_soon().await {
+    if !broker.cluster.wait_for_lease().await {
         return Err(client.refuse_without_lease(broker).await);
     }
     // The CONNECT may have waited through a pause. It must not take the session from the client's next connection.

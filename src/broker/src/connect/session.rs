@@ -12,7 +12,7 @@ use crate::connect::places::{AddressPlace, Places};
 use crate::connect::refuse::{self, Applicant};
 use crate::connect::{acquire_session, authenticate, enter, handshake, places};
 use crate::connection::Connection;
-use crate::listener::{Arrival, Ingress};
+use crate::listener::{HalfOpenPermit, Ingress};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::event_loop::EventLoop;
 use crate::refusal::{ConnectError, ConnectRefused, SHUTTING_DOWN};
@@ -39,7 +39,7 @@ pub(super) async fn attach(
     tls: Option<TlsInfo>,
     event_loop: &Arc<EventLoop>,
     mut request: ConnectRequest,
-    arrival: (Arrival, AddressPlace),
+    arrival: (HalfOpenPermit, AddressPlace),
 ) -> Result<(Connection, Places), ConnectRefused> {
     refuse::unless_serving(broker, &socket, &ingress, &request).await?;
     let (limits, access) = (ingress.listener.limits(), broker.access.load_full());
@@ -85,7 +85,7 @@ pub(super) async fn attach(
 async fn start_session(
     broker: &Arc<Broker>,
     mut client: AuthenticatedClient,
-    arrival: (Arrival, AddressPlace),
+    arrival: (HalfOpenPermit, AddressPlace),
 ) -> Result<(Connection, Places), ConnectRefused> {
     let authorized = authorize(broker, &mut client);
     let applicant = Applicant { socket: &client.socket, ingress: &client.ingress, connect: &client.connect };
@@ -138,7 +138,7 @@ fn authorize(
     let tenant::Placement { mount_point, client_id } = tenant::place(&client.access, &client.limits, identity, sent_id)
         .map_err(|why| ConnectError::new(ReasonCode::NotAuthorized, Cause::Setting, why))?;
     handshake::check_new_session(broker, &client.connect, &client.limits, &client_id)?;
-    let rights = client.access.rights_at(&client.ingress, &client_id, identity, mount_point.as_ref());
+    let rights = client.access.rights_for_ingress(&client.ingress, &client_id, identity, mount_point.as_ref());
     if mount_point.is_some() || identity.grants.is_some() {
         broker.routes.has_restricted_clients.store(true, Ordering::SeqCst);
         rule_warnings::check_credentials(broker, &client_id, identity, &rights);
@@ -174,7 +174,7 @@ fn authorize_will(
 
 /// Waits until this node knows every change of users that was answered: it does while it has a lease.
 async fn has_newest_users(broker: &Broker) -> Result<(), ConnectError> {
-    let is_behind = broker.dynsec.directory.has_been_on() && !broker.cluster.has_lease_soon().await;
+    let is_behind = broker.dynsec.directory.has_been_on() && !broker.cluster.wait_for_lease().await;
     if is_behind { Err(NO_QUORUM) } else { Ok(()) }
 }
 
@@ -205,7 +205,7 @@ fn will_of(will: &nightjar_mqtt::Will, name: &Name<'_>, client: &AuthenticatedCl
     message.retain = will.retain;
     // [MQTT-3.3.2-6]: the will's expiry interval counts from its publication, see `wills::as_published`.
     let default =
-        TopicOptions::of(&client.limits, &will.topic).expiry.filter(|_| client.connect.version != Version::V5);
+        TopicOptions::for_topic(&client.limits, &will.topic).expiry.filter(|_| client.connect.version != Version::V5);
     message.expires = will.message_expiry.or(default).map(interval_as_expiry);
     Will { message: Arc::new(message), delay: will.delay }
 }

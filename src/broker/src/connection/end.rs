@@ -23,7 +23,7 @@ impl Connection {
         if self.is_bridge_connection {
             let own = self.client.info.ingress.listener.settings().bridge;
             self.broker.loops.bridge_disconnected(&self.client.client_id, self.subscriber.id, own);
-            self.broker.routes.changed();
+            self.broker.routes.invalidate();
         }
         let (shared, sent, is_exact, has_drops) = {
             let mut state = self.client.lock();
@@ -32,7 +32,7 @@ impl Connection {
             (state.finish(), sent, sent <= state.out.next().max(state.certainly_sent), has_drops)
         };
         // Before its routes go: with the last of them, what waits behind these is passed on.
-        groups::take_back(&self.broker, shared);
+        groups::return_to_groups(&self.broker, shared);
         if has_drops && !self.client.info.identity.is_operator() {
             report_client_drops(&self.broker, &self.client);
         }
@@ -48,10 +48,10 @@ impl Connection {
                 || !takeover::still_owns(&self.broker, &of, &self.subscriber)
         };
         if !self.broker.cluster.is_standalone() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
-            rights::follow_login(&self.broker, &self.subscriber, false);
+            rights::on_login(&self.broker, &self.subscriber, false);
         }
         if self.subscriber.session.is_some() && !self.subscriber.rights().is_open() {
-            self.broker.routes.changed();
+            self.broker.routes.invalidate();
         }
         drop_routes(&self.broker, &self.subscriber, &filters);
         let now = self.broker.clock.now();
@@ -126,9 +126,9 @@ impl Connection {
     fn loses_will(&self, end: &DisconnectCause) -> bool {
         let identity = &self.client.info.identity;
         match end {
-            DisconnectCause::Disconnected | DisconnectCause::Told(CloseReason::RightsChanged) => true,
+            DisconnectCause::Disconnected | DisconnectCause::ClosedByBroker(CloseReason::RightsChanged) => true,
             // It would be judged by the roles of a user that it has not proved to be.
-            DisconnectCause::Told(CloseReason::Revoked)
+            DisconnectCause::ClosedByBroker(CloseReason::Revoked)
                 if self.broker.access.load().auth.has_borrowed_name(identity) =>
             {
                 true
@@ -141,7 +141,7 @@ impl Connection {
     fn publishes_now(&self, will: &Will, end: &DisconnectCause) -> bool {
         match end {
             // The subscribers are disconnected too, so they get it after the restart.
-            DisconnectCause::Told(CloseReason::ShuttingDown) => false,
+            DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown) => false,
             _ => will.due_after(self.expiry) == 0,
         }
     }
@@ -151,14 +151,14 @@ impl Connection {
 fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters) {
     let is_replaced = |(shard, _)| broker.replaced_shards.contains(shard);
     if (broker.cluster.is_standalone() || subscriber.session.is_some_and(is_replaced))
-        && broker.routes.is_kept(subscriber)
+        && broker.routes.is_current(subscriber)
     {
         return;
     }
     let store = subscriber.session.map(|(shard, id)| (broker.store.lock(shard), id));
     // The session may have ended, or its shard may have been replaced, in the meantime.
     let session =
-        store.as_ref().filter(|_| broker.routes.is_kept(subscriber)).and_then(|(store, id)| store.session(*id));
+        store.as_ref().filter(|_| broker.routes.is_current(subscriber)).and_then(|(store, id)| store.session(*id));
     // In a cluster, a subscription that is not applied yet may never be. If it is, its route is added then.
     let stays = |filter| session.is_some_and(|of| of.subscription(filter).is_some());
     filters.keys().filter(|filter| !stays(filter)).for_each(|filter| routes::remove(broker, subscriber, filter));

@@ -131,7 +131,7 @@ impl Drop for Connection {
     fn drop(&mut self) {
         if !self.finished {
             let end = if self.broker.drain.is_stopping() {
-                DisconnectCause::Told(CloseReason::ShuttingDown)
+                DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown)
             } else {
                 DisconnectCause::Panicked
             };
@@ -144,7 +144,7 @@ impl Drop for Connection {
         }
         // Released before the client can see the socket close.
         self.user_quota = None;
-        self.client.shut();
+        self.client.shutdown_socket();
     }
 }
 
@@ -176,7 +176,7 @@ impl Connection {
         let events_forwarded = event_topics::publish_before_detach(&self.broker);
         // The wait for the client's messages includes its events.
         if let Some(forwarded) = self.forwarded().or(events_forwarded) {
-            if matches!(end, DisconnectCause::Told(_)) {
+            if matches!(end, DisconnectCause::ClosedByBroker(_)) {
                 // This wait can be long, and most clients get no DISCONNECT that would make them reconnect.
                 self.client.stream.shutdown();
             }
@@ -210,7 +210,7 @@ impl Connection {
         // A reload during the handshake may have ended it already.
         let told = self.client.lock().close;
         if let Some(close) = told.filter(|close| !matches!(close, CloseReason::TakenOver | CloseReason::ShuttingDown)) {
-            return Err(End::Now(DisconnectCause::Told(close)));
+            return Err(End::Now(DisconnectCause::ClosedByBroker(close)));
         }
         let result = self.handle_held();
         self.schedule_deadline();
@@ -225,7 +225,8 @@ impl Connection {
                 Event::Resumed => self.handle_held(),
                 Event::Timer => self.check_deadlines(),
                 Event::Closed => {
-                    let told = self.client.lock().close.map_or(DisconnectCause::Closed, DisconnectCause::Told);
+                    let told =
+                        self.client.lock().close.map_or(DisconnectCause::Closed, DisconnectCause::ClosedByBroker);
                     return Poll::Ready(End::AfterRest(told));
                 }
             };
@@ -243,7 +244,9 @@ impl Connection {
         if signals.timer() {
             return Poll::Ready(Event::Timer);
         }
-        if signals.blocked() && self.client.poll_unblock(context).is_pending() && self.client.lock().has_many_answers()
+        if signals.blocked()
+            && self.client.poll_unblock(context).is_pending()
+            && self.client.lock().has_too_many_responses()
         {
             // The client continues to send requests, and reads no answers.
             return Poll::Pending;
@@ -270,7 +273,7 @@ impl Connection {
 
     /// Submits the ops of this read together, lines up its acknowledgements, and uses the room that it made.
     fn finish_read(&mut self, results: &mut ReadResults) {
-        self.routes.keep_within(&self.broker.memory, self.limits.memory_mark);
+        self.routes.enforce_budget(&self.broker.memory, self.limits.memory_mark);
         if !results.is_empty() {
             self.waits_for_earlier = false;
             if let Some(position) = results.submit(&self.broker, &self.client, self.binding.as_ref()) {
@@ -287,13 +290,13 @@ impl Connection {
     pub(crate) fn window_opened(&mut self) {
         self.readers.iter().for_each(|readers| readers.wake());
         let mut state = self.client.lock();
-        state.note_completed();
-        if state.has_waiting() && state.send_queued(&self.broker.time) {
+        state.on_exchange_completed();
+        if state.has_transient_backlog() && state.send_queued(&self.broker.time) {
             self.client.schedule(&mut state);
         }
         let needs_backlog = state.needs_backlog();
-        state.turn_groups();
-        let groups: Vec<_> = state.groups().iter().filter(|group| group.has_waiting()).cloned().collect();
+        state.rotate_groups();
+        let groups: Vec<_> = state.groups().iter().filter(|group| group.has_backlog()).cloned().collect();
         drop(state);
         groups.iter().for_each(|group| groups::hand_out(&self.broker, group));
         if needs_backlog {
@@ -303,10 +306,10 @@ impl Connection {
 
     /// Tells a v5 client why, and gives the last bytes a chance to leave.
     async fn send_disconnect(&mut self, end: &DisconnectCause) {
-        let moves = matches!(end, DisconnectCause::Told(CloseReason::Moved | CloseReason::CutOff));
+        let moves = matches!(end, DisconnectCause::ClosedByBroker(CloseReason::Draining | CloseReason::NoQuorum));
         let moved = moves.then(|| self.broker.drain.referral()).flatten();
         // libmosquitto never reconnects after a DISCONNECT, although other nodes would serve it.
-        let node_stops = matches!(end, DisconnectCause::Told(CloseReason::ShuttingDown));
+        let node_stops = matches!(end, DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown));
         let is_temporary = (moves || node_stops) && !self.broker.cluster.is_standalone();
         let gets_reason = !is_temporary
             || self.is_bridge_connection
@@ -318,7 +321,7 @@ impl Connection {
                 state.abandon();
             }
             let mut packets = moved.as_deref().into_iter().chain(plain.as_ref().map(|packet| &packet[..]));
-            let packet = packets.find(|packet| self.client.version == Version::V5 && state.takes(packet.len()));
+            let packet = packets.find(|packet| self.client.version == Version::V5 && state.accepts_size(packet.len()));
             state.close_with(packet);
         }
         if !matches!(end, DisconnectCause::Io(_) | DisconnectCause::WriteTimeout) {

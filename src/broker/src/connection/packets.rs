@@ -12,7 +12,7 @@ use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::{AckReason, PendingAck, SendState};
 use crate::publish::{Outcome, admission, delayed};
 use crate::routes::route::Route;
-use crate::topics::Seen;
+use crate::topics::MessageSample;
 use crate::{groups, loops, notices, publish, stats, trace};
 use nightjar_base::Wall;
 use nightjar_flow::{Acked, Arrival, SharedMessage};
@@ -28,7 +28,7 @@ impl Connection {
     /// Handles one packet. Its results are collected and leave at the end of the read.
     pub(super) fn handle(&mut self, results: &mut ReadResults, frame: &Frame<'_>) -> Result<(), DisconnectCause> {
         if trace::is_enabled() {
-            trace::received(results.now, self.client.traced(), frame);
+            trace::received(results.now, self.client.trace_info(), frame);
         }
         if frame.kind == PacketType::Publish {
             let publish = decode_publish(frame, self.client.version)?;
@@ -81,7 +81,7 @@ impl Connection {
         stats::add(|s| &s.publish_received, 1);
         stats::add(|s| &s.publish_bytes_received, publish.payload.len() as u64);
         if let Some(throttle) = &mut self.throttle {
-            throttle.note(publish.payload.len());
+            throttle.record(publish.payload.len());
         }
         self.check_publish(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
         let route = self.resolve(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
@@ -100,12 +100,12 @@ impl Connection {
             }
         }
         let before = results.ops.len();
-        let mut verdict = LoopVerdict::Plain;
+        let mut verdict = LoopVerdict::Unchanged;
         let cut_off = publish.qos > QoS::AtMostOnce
-            && (self.broker.cluster.has_lost_quorum() || (self.ending && self.broker.cluster.lacks_quorum_for_now()));
+            && (self.broker.cluster.has_lost_quorum() || (self.ending && self.broker.cluster.is_lease_suspended()));
         if cut_off {
             // Any answer would make the client throw the message away, which another node can store.
-            return Err(DisconnectCause::Told(CloseReason::CutOff));
+            return Err(DisconnectCause::ClosedByBroker(CloseReason::NoQuorum));
         }
         if let Some(prefix) = &route.foreign_prefix {
             notices::prefix_used(&self.broker, &self.client, **prefix, &route.sent_topic, None);
@@ -130,7 +130,7 @@ impl Connection {
                 let from = Sender {
                     subscriber: &self.subscriber,
                     is_bridge_connection: self.is_bridge_connection,
-                    since: self.client.info.since,
+                    since: self.client.info.connected_at,
                     now: results.now,
                 };
                 checked = *publish;
@@ -140,14 +140,14 @@ impl Connection {
             let accepted = self.accept(results, publish, arrival, &route, &verdict);
             if !self.may_have_forwarded && !self.broker.cluster.is_standalone() {
                 // A retained message follows the newest route.
-                let is_retained = publish.retain || route.options.keeps(false, publish.payload);
+                let is_retained = publish.retain || route.options.forces_retain(false, publish.payload);
                 let was_rerouted = is_retained && route.version != self.broker.routes.version();
                 self.may_have_forwarded = was_rerouted || route.may_forward(publish.qos);
             }
             accepted?
         };
         if trace::is_enabled() {
-            trace::routed(results.now, self.client.traced(), &route.topic, publish, reason.code, route.receivers());
+            trace::routed(results.now, self.client.trace_info(), &route.topic, publish, reason.code, route.receivers());
         }
         if reason.code.is_error() {
             let topic = if reason.delay_error.is_some() { &route.sent_topic } else { &route.topic };
@@ -166,13 +166,13 @@ impl Connection {
             self.note_published(&route, publish, results.now);
         }
         if let Some(limit) = reason.limit
-            && (self.client.version != Version::V5 || (self.drops_refused && limit.is_of_one_queue()))
+            && (self.client.version != Version::V5 || (self.drops_refused && limit.is_per_queue()))
         {
             // Without an acknowledgement, the sender keeps the message. Before MQTT 5 there is no other way to refuse it.
             return Err(DisconnectCause::LimitReached(limit));
         }
         // A message that arrived here before is acknowledged when it is durable, as it was then.
-        let durable = results.ops.len() > before || self.waits_for_earlier || matches!(verdict, LoopVerdict::Known);
+        let durable = results.ops.len() > before || self.waits_for_earlier || matches!(verdict, LoopVerdict::Duplicate);
         match publish.qos {
             QoS::AtMostOnce => Ok(()),
             QoS::AtLeastOnce => {
@@ -194,15 +194,15 @@ impl Connection {
     #[inline]
     fn note_published(&self, route: &Route, publish: &PublishRef<'_>, now: Wall) {
         let topics = &self.broker.topics;
-        topics.published(route.source, now);
+        topics.record_publisher(route.source, now);
         if route.is_birth {
             topics.births.record(&route.topic, publish.payload, now);
         }
         // A request to change users may hold a password.
-        if topics.is_followed() && !self.broker.dynsec.is_reserved(&route.topic) {
+        if topics.is_tracking() && !self.broker.dynsec.is_reserved(&route.topic) {
             let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload);
-            let seen = Seen { qos, retain, payload };
-            topics.moved((&route.topic, &self.client.client_id), &seen, now);
+            let seen = MessageSample { qos, retain, payload };
+            topics.record_traffic((&route.topic, &self.client.client_id), &seen, now);
         }
     }
 
@@ -258,7 +258,7 @@ impl Connection {
             let is_queued = (publish.qos > QoS::AtMostOnce || route.queue_qos0 || route.upgrades_qos0())
                 && (route.has_queues() || route.group_queues.iter().any(Option::is_some));
             let is_recorded = !route.streams.is_empty() && publish::record::has_space_for_qos0(&broker, 0);
-            route.options.keeps(false, publish.payload)
+            route.options.forces_retain(false, publish.payload)
                 || (!is_refused && (is_queued || is_recorded || route.delay.is_some()))
         };
         is_retained || self.resolve(&publish).is_ok_and(is_stored)
@@ -290,7 +290,7 @@ impl Connection {
         let default = || Some((route.options.expiry.filter(|_| self.client.version != Version::V5)?, published));
         let expiry = publish.properties.message_expiry.map(|seconds| (seconds, now)).or_else(default);
         let mut source =
-            MessageView::arrived(&route.topic, properties, publish.payload, publish.qos, publish.retain, expiry);
+            MessageView::from_parts(&route.topic, properties, publish.payload, publish.qos, publish.retain, expiry);
         if route.has_control_characters || disallowed::in_properties(properties) {
             source.has_control_characters = true;
             self.note_control_character(&route.sent_topic);
@@ -342,7 +342,7 @@ impl Connection {
         route: &Arc<Route>,
         verdict: &LoopVerdict,
     ) -> Result<AckReason, DisconnectCause> {
-        if matches!(verdict, LoopVerdict::Known) {
+        if matches!(verdict, LoopVerdict::Duplicate) {
             return Ok(ReasonCode::Success.into());
         }
         let broker = &*self.broker;
@@ -352,14 +352,14 @@ impl Connection {
         let now = results.now;
         let before = results.ops.len();
         let is_outdated = matches!(verdict, LoopVerdict::Outdated(_));
-        let is_kept = route.options.keeps(publish.retain, publish.payload);
+        let is_kept = route.options.forces_retain(publish.retain, publish.payload);
         let outcome = {
             let properties = match verdict {
                 LoopVerdict::Stamped(properties) | LoopVerdict::Outdated(properties) => properties,
                 _ => publish.properties.forwarded(&mut results.scratch),
             };
             let mut source = self.view(publish, route, properties, (now, now));
-            (source.is_outdated, source.is_kept) = (is_outdated, is_kept);
+            (source.is_outdated, source.is_retained_by_policy) = (is_outdated, is_kept);
             // Not an assignment of `None` over `None`: copying its bytes stalls the processor at every message.
             if let Some(publication) = self.publication(publish, arrival, &source) {
                 source.publication = Some(publication);
@@ -376,7 +376,7 @@ impl Connection {
                     }
                     // The publisher has not asked for the message to be retained.
                     Err(_) if is_kept => {
-                        source.is_kept = false;
+                        source.is_retained_by_policy = false;
                         publish::deliver_admitted(broker, &source, route, admitted, &mut results.ops, now)
                     }
                     Err(limit) => {
@@ -506,7 +506,7 @@ impl Connection {
             (acked, state.take_full_mark())
         };
         if was_full {
-            groups::note_room(&self.client);
+            groups::mark_available(&self.client);
         }
         acked
     }

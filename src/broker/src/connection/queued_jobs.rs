@@ -40,10 +40,10 @@ impl QueuedJobs {
     }
 
     fn add(&mut self, GroupTarget { share, holder, .. }: &GroupTarget) {
-        let (jobs, waits) = (self.0.get_or_insert_default(), holder.is_none());
+        let (jobs, has_unassigned) = (self.0.get_or_insert_default(), holder.is_none());
         match jobs.binary_search_by(|job| job.share.cmp(share)) {
-            Ok(at) => (jobs[at].waits, jobs[at].submitted) = (jobs[at].waits || waits, None),
-            Err(at) => jobs.insert(at, QueuedJob { share: Arc::clone(share), waits, submitted: None }),
+            Ok(at) => (jobs[at].has_unassigned, jobs[at].submitted) = (jobs[at].has_unassigned || has_unassigned, None),
+            Err(at) => jobs.insert(at, QueuedJob { share: Arc::clone(share), has_unassigned, submitted: None }),
         }
     }
 

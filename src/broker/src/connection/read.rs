@@ -7,7 +7,7 @@
 use crate::connection::results::ReadResults;
 use crate::connection::{Connection, unfinished};
 use crate::disconnect::DisconnectCause;
-use crate::limits::overload::Lasting;
+use crate::limits::overload::AllocationKind;
 use crate::limits::quotas::Throttle;
 use crate::limits::reached::LimitReached;
 use crate::limits::{Limits, overload};
@@ -51,7 +51,7 @@ impl Connection {
     pub(super) fn poll_pause(&mut self, context: &mut Context<'_>) -> Poll<()> {
         loop {
             if self.store_backpressure && self.pause.is_none() {
-                self.store_backpressure = overload::holds_publishers_back(&self.broker);
+                self.store_backpressure = overload::applies_backpressure(&self.broker);
                 if self.store_backpressure {
                     self.pause = Some(Box::pin(task::sleep(CONGESTION_PAUSE)));
                 }
@@ -294,7 +294,7 @@ impl Connection {
     pub(super) async fn read_rest(&mut self, told: DisconnectCause) -> DisconnectCause {
         if !matches!(
             told,
-            DisconnectCause::Told(CloseReason::TakenOver | CloseReason::ShuttingDown | CloseReason::Moved)
+            DisconnectCause::ClosedByBroker(CloseReason::TakenOver | CloseReason::ShuttingDown | CloseReason::Draining)
         ) {
             // The last bytes to the client may take a while, and its own are of no use any more.
             (self.partial, self.held) = (Vec::new(), 0);
@@ -326,7 +326,7 @@ impl Connection {
     fn refresh_limits(&mut self) {
         let limits = self.client.info.ingress.listener.limits();
         if !Arc::ptr_eq(&limits, &self.limits) {
-            let limits = limits.after(&self.limits);
+            let limits = limits.for_existing_connection(&self.limits);
             if (limits.rate, limits.user_rate) != (self.limits.rate, self.limits.user_rate) {
                 self.refresh_rates(&limits);
             }
@@ -339,7 +339,11 @@ impl Connection {
             Some(quota) => quota.set_rate(limits.user_rate),
             // Users were not counted when this client connected. Count it now, even if there are too many.
             None => {
-                let quota = self.broker.counts.count_late(&self.client.info.identity, limits, &self.broker.clock);
+                let quota = self.broker.counts.count_existing_connection(
+                    &self.client.info.identity,
+                    limits,
+                    &self.broker.clock,
+                );
                 self.user_quota = quota.map(Box::new);
             }
         }
@@ -373,8 +377,8 @@ impl Connection {
     fn waits_for_store(&mut self) -> bool {
         if self.ending {
             overload::check_memory(&self.broker);
-            self.is_shedding |=
-                self.broker.store.lacks_space() || !overload::has_memory_for(&self.broker, Lasting::RetainedTopic, 0);
+            self.is_shedding |= self.broker.store.lacks_space()
+                || !overload::has_memory_for(&self.broker, AllocationKind::RetainedTopic, 0);
             return false;
         }
         self.store_backpressure = true;
@@ -390,7 +394,7 @@ impl Connection {
             frame.kind == PacketType::Subscribe || (frame.kind == PacketType::Publish && frame.flags & 6 != 0);
         // After a pause of the process even a message of QoS 0 could reach clients that have moved.
         let waits = (is_resuming && frame.kind == PacketType::Publish)
-            || (is_promise && self.broker.cluster.lacks_quorum_for_now());
+            || (is_promise && self.broker.cluster.is_lease_suspended());
         if !waits || self.ending {
             return false;
         }

@@ -49,7 +49,7 @@ impl Connection {
             Step::Continue(data) => auth_packet(ReasonCode::ContinueAuthentication, &renewal.method, Some(data)),
             Step::Done(identity, data) if identity.user == self.client.info.identity.user => {
                 renewal.exchange = None;
-                self.credentials_expire = self.client.info.proof_ends(identity.expires);
+                self.credentials_expire = self.client.info.auth_expiry(identity.expires);
                 auth_packet(ReasonCode::Success, &renewal.method, data)
             }
             // [MQTT-4.12.1-2]: a client that fails, or proves to be another user, is disconnected.

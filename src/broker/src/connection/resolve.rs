@@ -4,7 +4,7 @@ use crate::access::MayPublish;
 use crate::connection::Connection;
 use crate::delays::Delay;
 use crate::disconnect::DisconnectCause;
-use crate::limits::overload::{self, Lasting};
+use crate::limits::overload::{self, AllocationKind};
 use crate::limits::reached::LimitReached;
 use crate::notices::prefixes::{self, Usage};
 use crate::publish::delayed;
@@ -42,7 +42,7 @@ impl Connection {
         }
         let route = self.route_of(publish.topic)?;
         let bytes = publish.topic.len();
-        if bytes > SHORT_TOPIC && !overload::has_memory_for(&self.broker, Lasting::Subscription, bytes) {
+        if bytes > SHORT_TOPIC && !overload::has_memory_for(&self.broker, AllocationKind::Subscription, bytes) {
             return Err(DisconnectCause::LimitReached(LimitReached::Memory));
         }
         self.inbound.set_alias(alias, &route.sent_topic)?;
@@ -65,9 +65,9 @@ impl Connection {
         let (broker, client_id) = (&*self.broker, &self.client.client_id);
         let invalid = |why| Err(DisconnectCause::Violation(ReasonCode::TopicNameInvalid, why));
         let resolved = self.resolver().topic(sent);
-        let delay = Delay::of(&resolved);
+        let delay = Delay::from_name(&resolved);
         let name = resolved.topic();
-        if name.len() > topic::MAX_LENGTH || !self.limits.takes_topic(name) {
+        if name.len() > topic::MAX_LENGTH || !self.limits.accepts_topic(name) {
             return invalid("the topic exceeds mqtt.max_topic_length or mqtt.max_topic_levels");
         }
         let has_control_characters = disallowed::in_text(sent.as_bytes());
@@ -83,7 +83,7 @@ impl Connection {
         route.foreign_prefix = prefixes::find(broker, &self.limits, Usage::Publish, sent).map(Box::new);
         route.is_reserved_topic |=
             broker.events.reserves(name) || (delay.is_some() && delayed::is_reserved(broker, name));
-        route.may_publish = MayPublish::of(&self.subscriber.rights(), &resolved);
+        route.may_publish = MayPublish::for_topic(&self.subscriber.rights(), &resolved);
         route.source = broker.topics.publisher(&route.topic, client_id);
         Ok(route)
     }

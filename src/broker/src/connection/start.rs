@@ -64,7 +64,7 @@ impl Connection {
             broker.loops.bridge_connected(&client.client_id, subscriber.id, own);
         }
         if subscriber.set_bridge_connection(is_bridge_connection) {
-            broker.routes.changed();
+            broker.routes.invalidate();
         }
         Self {
             broker: Arc::clone(broker),

@@ -40,7 +40,7 @@ impl Connection {
         if !broker.streams.all().contains_key(stream) {
             return Err(StreamRefusal::Unknown);
         }
-        if !broker.cluster.knows_dead_letters() {
+        if !broker.cluster.supports_dead_letters() {
             return Err(StreamRefusal::OldNodes);
         }
         match &self.readers {

@@ -9,7 +9,7 @@ use crate::deliver::backlog;
 use crate::disconnect::DisconnectCause;
 use crate::events::event::Action;
 use crate::limits::overload;
-use crate::limits::overload::Lasting;
+use crate::limits::overload::AllocationKind;
 use crate::limits::reached::LimitReached;
 use crate::notices::prefixes::{self, Usage};
 use crate::outbound::client::{ClientHandle, CloseReason};
@@ -52,7 +52,7 @@ pub(super) async fn wait_for_barrier(
     }
     {
         let mut state = client.lock();
-        if state.is_over() {
+        if state.is_closed() {
             return;
         }
         state.pass_barrier(position);
@@ -161,10 +161,10 @@ impl Connection {
             ));
         }
         if self.broker.cluster.has_lost_quorum() {
-            return Err(DisconnectCause::Told(CloseReason::CutOff));
+            return Err(DisconnectCause::ClosedByBroker(CloseReason::NoQuorum));
         }
         let limits = &self.limits;
-        if !limits.takes_filter(name) {
+        if !limits.accepts_filter(name) {
             return Ok(Err(ReasonCode::TopicFilterInvalid));
         }
         if self.has_bridge_flag && !name.is_shared() {
@@ -209,7 +209,7 @@ impl Connection {
             };
         let is_known = known.is_some();
         let filter: Arc<str> = known.unwrap_or_else(|| filter.into());
-        self.client.lock().note_filter(&filter);
+        self.client.lock().observe_filter(&filter);
         routes::add(&self.broker, &self.subscriber, &filter, options);
         results.needs_barrier |= !self.broker.cluster.is_standalone();
         self.subscriber.filters().insert(Arc::clone(&filter), options);
@@ -232,7 +232,7 @@ impl Connection {
         if total != usize::MAX && self.broker.routes.router().len() >= total {
             return Some(LimitReached::SubscriptionsTotal);
         }
-        (!overload::has_memory_for(&self.broker, Lasting::Subscription, filter.len() + SUBSCRIPTION_BYTES))
+        (!overload::has_memory_for(&self.broker, AllocationKind::Subscription, filter.len() + SUBSCRIPTION_BYTES))
             .then_some(LimitReached::Memory)
     }
 
@@ -259,7 +259,7 @@ impl Connection {
         // In a cluster, other nodes may have acknowledged messages that are not here yet.
         if self.broker.cluster.is_standalone() {
             for grant in granted.iter_mut().filter(|grant| grant.replay) {
-                grant.replay = !retained::none_for(&self.broker, &grant.filter);
+                grant.replay = !retained::is_empty_for(&self.broker, &grant.filter);
             }
         }
         // A replay in progress for the same filter is replaced, also one of this packet.
@@ -270,7 +270,7 @@ impl Connection {
         for grant in replays().rev().filter(|grant| !renewed.contains(&*grant.filter) || seen.insert(&*grant.filter)) {
             let mut replay = RetainedReplay::new(Arc::clone(&grant.filter), grant.options, binding.is_some());
             replay.begin_at(since);
-            replay.asked_at(retained_until);
+            replay.set_request_indexes(retained_until);
             results.new_replays.push(replay);
         }
         results.new_replays[first..].reverse();
@@ -355,7 +355,7 @@ impl Connection {
         self.store_backpressure |= !results.ops.is_empty();
         let mut bytes = Vec::new();
         encode(packet, self.client.version, &mut bytes);
-        if !self.client.lock().takes(bytes.len()) {
+        if !self.client.lock().accepts_size(bytes.len()) {
             // An answer that is too large for the client [MQTT-3.1.2-24], and without which it cannot continue.
             return Err(DisconnectCause::Violation(
                 ReasonCode::PacketTooLarge,

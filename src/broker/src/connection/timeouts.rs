@@ -41,7 +41,7 @@ impl Connection {
             return Err(overdue.into());
         }
         if self.credentials_expired(self.broker.clock.now()) {
-            return Err(DisconnectCause::Told(CloseReason::Expired));
+            return Err(DisconnectCause::ClosedByBroker(CloseReason::Expired));
         }
         self.schedule_deadline();
         Ok(())
@@ -52,7 +52,7 @@ impl Connection {
         if self.pause.is_some() && !self.may_read_ahead() {
             // A client that is stuck writing to us may not read meanwhile. But one that leaves this many answers unread
             // never reads.
-            if self.client.lock().has_many_answers() {
+            if self.client.lock().has_too_many_responses() {
                 self.liveness.excuse_sender(now);
             } else {
                 self.liveness.excuse(now);

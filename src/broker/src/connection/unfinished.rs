@@ -100,6 +100,6 @@ fn evict(broker: &Broker) {
         }
         total -= bytes;
         upload.charge.set(0);
-        upload.client.upgrade().iter().for_each(|client| client.close(CloseReason::MemoryShort));
+        upload.client.upgrade().iter().for_each(|client| client.close(CloseReason::OutOfMemory));
     }
 }

@@ -138,9 +138,11 @@ impl Handle {
         let is_valid = !sent.starts_with('$')
             && topic::validate_name(name.topic().as_bytes()).is_ok()
             && name.topic().len() <= topic::MAX_LENGTH
-            && limits.takes_topic(name.topic())
+            && limits.accepts_topic(name.topic())
             && !(limits.control_characters == ControlCharacters::Reject && disallowed::in_text(sent.as_bytes()));
-        if !is_valid || original.is_expired(now) || !MayPublish::of(&bridge.rights(), &name).allows(original.qos, false)
+        if !is_valid
+            || original.is_expired(now)
+            || !MayPublish::for_topic(&bridge.rights(), &name).allows(original.qos, false)
         {
             return None;
         }
@@ -149,6 +151,6 @@ impl Handle {
         let message = Arc::new(message);
         let message = if loops::stamp_of(&message).is_some() { message } else { loops::stamped(broker, &message) };
         let route = publish::route_for(broker, name.topic(), bridge.id, Some(fnv1a(client_id.as_bytes())));
-        Some(publish::deliver(broker, &MessageView::of_message(&message, now), &route, ops, now))
+        Some(publish::deliver(broker, &MessageView::from_message(&message, now), &route, ops, now))
     }
 }

@@ -43,7 +43,7 @@ pub(crate) fn enable(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op
     if broker.store.lock(shard).has_ledger() {
         return true;
     }
-    let is_known = broker.cluster.knows_dead_letters();
+    let is_known = broker.cluster.supports_dead_letters();
     ops.extend(is_known.then_some((shard, Op::EnableLedger)));
     is_known
 }

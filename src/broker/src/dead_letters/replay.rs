@@ -111,7 +111,7 @@ impl Target {
             return Err("not_subscribed");
         }
         let receiver =
-            self.receivers.iter().find(|receiver| receiver.is_for(stored.message.topic())).ok_or("denied")?;
+            self.receivers.iter().find(|receiver| receiver.should_route(stored.message.topic())).ok_or("denied")?;
         let entry = &mut stored.entry;
         if is_for_group {
             entry.qos = entry.qos.max(QoS::AtLeastOnce);

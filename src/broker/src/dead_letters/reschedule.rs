@@ -56,7 +56,7 @@ fn schedule(
     };
     // The original login is unknown. It may have allowed what no rule mentions, but it is not assumed to override a deny.
     let request = Request::Publish { qos: message.qos, retain: message.retain };
-    let verdict = access.rights_of_absent(&client_id, name).verdict(request, &Name::routed(message.topic()));
+    let verdict = access.offline_rights(&client_id, name).verdict(request, &Name::routed(message.topic()));
     let has_deny = !verdict.allowed && verdict.rule.is_some();
     if has_deny
         || !name.is_none_or(exists)
@@ -66,7 +66,7 @@ fn schedule(
     }
     let publisher = Publisher::vouched_for(user.cloned());
     let author = Author { client_id: &client_id, publisher: Some(&publisher) };
-    let source = MessageView::of_message(&message, broker.clock.now());
+    let source = MessageView::from_message(&message, broker.clock.now());
     let reason =
         delayed::accept(broker, &source, &publish::find_route(broker, message.topic(), 0), due, Some(author), ops);
     match reason.delay_error {

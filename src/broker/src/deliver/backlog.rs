@@ -5,8 +5,8 @@
 use crate::Broker;
 use crate::deliver::held;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::lanes::{Lane, Waiting, request, request_returned};
-use crate::outbound::send_state::{LeftMessage, OfferResult, Readiness, Reading, SendState, queue_entries};
+use crate::outbound::lanes::{BacklogTask, Lane, request, request_dispatch};
+use crate::outbound::send_state::{OfferResult, PendingResend, Readiness, Reading, SendState, queue_entries};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_shard::Entry;
@@ -21,14 +21,14 @@ const PAGE_BYTES: usize = 256 * 1024;
 pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
     loop {
         let mut state = client.lock();
-        if state.is_over() || state.reading != Reading::Idle {
+        if state.is_closed() || state.reading != Reading::Idle {
             return;
         }
-        if let Some(left) = state.next_left() {
+        if let Some(resend) = state.next_resend() {
             state.reading = Reading::Busy;
             drop(state);
-            if !send_left_again(broker, client, &left, Lane::Memory) {
-                return client.backlog_reader.push(Lane::Disk, Waiting::Client(Arc::clone(client)));
+            if !resend_shared(broker, client, &resend, Lane::Memory) {
+                return client.backlog_reader.push(Lane::Disk, BacklogTask::Client(Arc::clone(client)));
             }
             continue;
         }
@@ -38,12 +38,12 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
             }
             return;
         };
-        let (from, most) = begin(&mut state);
+        let (from, limit) = begin_page(&mut state);
         drop(state);
         let mut page = Vec::new();
         let read = {
             let shard = broker.store.lock(shard);
-            let end = shard.read_queue_from_memory(session, from, most, PAGE_BYTES, &mut page);
+            let end = shard.read_queue_from_memory(session, from, limit, PAGE_BYTES, &mut page);
             end.map(|end| (end, shard.session(session).map_or(end, nightjar_shard::Session::next_sequence)))
         };
         let Some((end, next)) = read else {
@@ -58,7 +58,7 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
 
 /// Starts reading a page. Until it is sent, other threads only mark the connection as lagging. Returns the first
 /// sequence number and the number of entries to read.
-pub(crate) fn begin(state: &mut SendState) -> (u64, usize) {
+pub(crate) fn begin_page(state: &mut SendState) -> (u64, usize) {
     (state.lagging, state.reading) = (false, Reading::Page);
     (state.out.next(), state.entries_wanted(PAGE_ENTRIES))
 }
@@ -67,8 +67,8 @@ pub(crate) fn begin(state: &mut SendState) -> (u64, usize) {
 fn end_reading(broker: &Broker, state: &mut SendState) {
     state.reading = Reading::Idle;
     if state.is_member() && state.readiness_for(QoS::AtLeastOnce) == Readiness::Ready {
-        let waiting = state.groups().iter().filter(|group| group.has_waiting());
-        waiting.for_each(|group| request_returned(&broker.backlog_reader, group));
+        let waiting = state.groups().iter().filter(|group| group.has_backlog());
+        waiting.for_each(|group| request_dispatch(&broker.backlog_reader, group));
     }
 }
 
@@ -84,7 +84,7 @@ fn send_page(
     let now = broker.clock.now();
     let mut done = Vec::new();
     let mut state = client.lock();
-    let mut whole = true;
+    let mut is_page_sent = true;
     for entry in page {
         match state.offer_entry(entry, broker.time.now_for(entry.message.expires, now)) {
             OfferResult::Sent => {}
@@ -93,20 +93,20 @@ fn send_page(
                 broker.undelivered.add((shard, session), entry.sequence, reason);
             }
             OfferResult::Later => {
-                whole = false;
+                is_page_sent = false;
                 break;
             }
-            OfferResult::Taken => {
-                whole = false;
-                queue_entries::rename_next(broker, client, &mut state);
+            OfferResult::PacketIdInUse => {
+                is_page_sent = false;
+                queue_entries::reassign_packet_id(broker, client, &mut state);
                 break;
             }
         }
     }
-    if whole {
+    if is_page_sent {
         state.out.skip_to(end);
     }
-    state.lagging |= !whole || end < next;
+    state.lagging |= !is_page_sent || end < next;
     end_reading(broker, &mut state);
     if !state.outbox.is_empty() {
         client.schedule(&mut state);
@@ -119,29 +119,29 @@ fn send_page(
 
 /// Resends a shared message that was sent to an earlier connection. Returns false, and stays [`Reading::Busy`], if that
 /// needs a disk read that `lane` must not wait for.
-pub(crate) fn send_left_again(broker: &Broker, client: &Arc<ClientHandle>, left: &LeftMessage, lane: Lane) -> bool {
-    if !held::send_left(broker, left, lane != Lane::Memory) {
+pub(crate) fn resend_shared(broker: &Broker, client: &Arc<ClientHandle>, resend: &PendingResend, lane: Lane) -> bool {
+    if !held::resend(broker, resend, lane != Lane::Memory) {
         return false;
     }
     let mut state = client.lock();
-    state.pass_left();
+    state.pop_resend();
     end_reading(broker, &mut state);
     true
 }
 
-/// Reads and sends a page of the queue. Returns false under the same condition as [`send_left_again`].
+/// Reads and sends a page of the queue. Returns false under the same condition as [`resend_shared`].
 pub(crate) fn read_page(
     broker: &Broker,
     client: &Arc<ClientHandle>,
     lane: Lane,
     (shard, session): (ShardId, SessionId),
     from: u64,
-    most: usize,
+    limit: usize,
 ) -> bool {
     let mut page = Vec::new();
     let read = lane.read(&broker.store, shard, |shard, tables| {
         page.clear();
-        let end = shard.read_queue(tables, session, from, most, PAGE_BYTES, &mut page)?;
+        let end = shard.read_queue(tables, session, from, limit, PAGE_BYTES, &mut page)?;
         Ok((end, shard.session(session).map_or(0, nightjar_shard::Session::next_sequence)))
     });
     match read {

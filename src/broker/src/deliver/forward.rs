@@ -8,7 +8,7 @@ use crate::cluster::remote_routes::RemoteRoutes;
 use crate::drop_reason::DropReason;
 use crate::message::MessageView;
 use crate::outbound::subscriber::Subscriber;
-use crate::sys_topics::is_of_one_node;
+use crate::sys_topics::is_node_local;
 use crate::{Broker, stats};
 use nightjar_proposals::Forwarded;
 use nightjar_router::SharedRecipients;
@@ -30,7 +30,7 @@ pub(crate) fn add_targets(
     routes.plain.iter().for_each(|incarnation| forward_targets.add(*incarnation, None));
     let elsewhere = routes.groups.iter().filter(|(share, _)| !own.iter().any(|group| group.share == *share));
     for (share, members) in elsewhere {
-        if let Some(incarnation) = broker.cluster.in_turn(members.candidates()) {
+        if let Some(incarnation) = broker.cluster.next_round_robin(members.candidates()) {
             forward_targets.add(incarnation, Some(share));
         }
     }
@@ -44,14 +44,14 @@ pub(crate) fn to_other_nodes(broker: &Broker, source: &MessageView<'_>, forward_
         return;
     }
     let topic = source.message().topic();
-    if forward_targets.is_empty() || is_of_one_node(topic) {
+    if forward_targets.is_empty() || is_node_local(topic) {
         return;
     }
     let mut message = Arc::clone(source.message());
     if message.qos != source.qos {
         Arc::make_mut(&mut message).qos = source.qos;
     }
-    for (incarnation, plain, groups) in forward_targets.into_each() {
+    for (incarnation, plain, groups) in forward_targets.into_targets() {
         let message = Arc::clone(&message);
         broker
             .cluster

@@ -7,8 +7,8 @@ use crate::outbound::client::CloseReason;
 use crate::outbound::lanes;
 use crate::outbound::lanes::BacklogReader;
 use crate::outbound::local_group::transits::Transit;
-use crate::outbound::local_group::{LocalGroup, Round, Waiting};
-use crate::outbound::send_state::{HeldMessage, HeldOutcome, LeftMessage};
+use crate::outbound::local_group::{BacklogLocation, LocalGroup, Round};
+use crate::outbound::send_state::{HeldMessage, HeldOutcome, PendingResend};
 use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::SharedMessage;
 use nightjar_mqtt::SubscriptionOptions;
@@ -30,7 +30,7 @@ pub(crate) fn send(
     let client = broker.groups.member(message.holder.connection);
     let options = client.as_ref().and_then(|client| client.subscriber.upgrade()?.filters().get(&**share).copied());
     // A message that was sent is completed, even if the client has unsubscribed since.
-    let options = options.or_else(|| message.begun.then(SubscriptionOptions::default));
+    let options = options.or_else(|| message.is_resend.then(SubscriptionOptions::default));
     let outcome = match (client, options) {
         (Some(client), Some(options)) => {
             let mut state = client.lock();
@@ -47,32 +47,26 @@ pub(crate) fn send(
     match outcome {
         HeldOutcome::Sent => {}
         // The message was sent to an earlier connection, so the session keeps it for the next one.
-        HeldOutcome::Returned if message.begun => {}
+        HeldOutcome::Returned if message.is_resend => {}
         HeldOutcome::Expired => {
             broker.undelivered.add(queue, sequence, Reason::Expired);
         }
         HeldOutcome::Done => ops.push((shard, Op::RemoveEntries { session, sequences: vec![sequence] })),
         HeldOutcome::Returned if message.holder.session.is_some() => {
             let group = broker.groups.open(share, shard);
-            give_back_unsent(
-                broker,
-                &group,
-                &mut group.round.lock(),
-                SharedMessage { queue, sequence },
-                &message.holder,
-            );
+            return_unsent(broker, &group, &mut group.round.lock(), SharedMessage { queue, sequence }, &message.holder);
         }
         HeldOutcome::Returned | HeldOutcome::TooLarge => {
             let holder = (message.holder.incarnation, message.holder.connection);
-            give_back(queue, holder, sequence, message.begun, ops);
+            return_to_queue(queue, holder, sequence, message.is_resend, ops);
         }
     }
 }
 
 /// Resends a message that was sent to an earlier connection. Returns false if that needs a disk read that is not
 /// allowed.
-pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool) -> bool {
-    let LeftMessage { group, message: SharedMessage { queue: (shard, queue), sequence }, holder } = left;
+pub(super) fn resend(broker: &Broker, pending: &PendingResend, may_read_disk: bool) -> bool {
+    let PendingResend { group, message: SharedMessage { queue: (shard, queue), sequence }, holder } = pending;
     let mut found = Vec::new();
     if may_read_disk {
         let read = broker.store.read(*shard, |store, tables| {
@@ -82,7 +76,7 @@ pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool
         if let Err(error) = read {
             tracing::error!(%error, share = %nightjar_telemetry::escape(&group.share), "cannot read queued messages");
             // The session still holds the message for its next connection.
-            broker.groups.member(holder.connection).iter().for_each(|of| of.close(CloseReason::StoreFailed));
+            broker.groups.member(holder.connection).iter().for_each(|client| client.close(CloseReason::StoreFailed));
             return true;
         }
     } else if broker.store.lock(*shard).read_queue_from_memory(*queue, *sequence, 1, 1, &mut found).is_none() {
@@ -91,11 +85,13 @@ pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool
     let mut ops = Vec::new();
     match found.pop().filter(|entry| entry.sequence == *sequence) {
         Some(entry) => {
-            let message = HeldMessage { queue: *queue, holder: *holder, entry, begun: true, maybe_sent: true };
+            let message = HeldMessage { queue: *queue, holder: *holder, entry, is_resend: true, maybe_sent: true };
             send(broker, (*shard, *queue), &group.share, message, &mut ops);
         }
         // The message was removed meanwhile.
-        None => broker.groups.member(holder.connection).iter().for_each(|of| of.cancel_shared(holder.packet_id)),
+        None => {
+            broker.groups.member(holder.connection).iter().for_each(|client| client.cancel_shared(holder.packet_id))
+        }
     }
     if !ops.is_empty() {
         broker.store.submit_ops(&mut ops, None);
@@ -105,7 +101,7 @@ pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool
 
 /// Returns a message to its queue if `holder` still holds it. `sent` means that it may have been sent. Consecutive
 /// messages of one holder share an operation.
-pub(crate) fn give_back(
+pub(crate) fn return_to_queue(
     (shard, queue): (ShardId, SessionId),
     holder: (u64, u64),
     sequence: u64,
@@ -113,8 +109,8 @@ pub(crate) fn give_back(
     ops: &mut Vec<(ShardId, Op)>,
 ) {
     match ops.last_mut() {
-        Some((at, Op::Return { queue: of, holder: last, sequences, maybe_sent }))
-            if (*at, *of, *last, *maybe_sent) == (shard, queue, holder, sent) =>
+        Some((at, Op::Return { queue: last_queue, holder: last, sequences, maybe_sent }))
+            if (*at, *last_queue, *last, *maybe_sent) == (shard, queue, holder, sent) =>
         {
             sequences.push(sequence);
         }
@@ -123,14 +119,14 @@ pub(crate) fn give_back(
 }
 
 /// Queues a group for the backlog reader when a transit is applied.
-struct Arrival {
+struct TransitWaiter {
     group: Arc<LocalGroup>,
     backlog_reader: Arc<BacklogReader>,
 }
 
-impl Waiter for Arrival {
+impl Waiter for TransitWaiter {
     fn durable(self: Arc<Self>, _: Position) {
-        lanes::request_returned(&self.backlog_reader, &self.group);
+        lanes::request_dispatch(&self.backlog_reader, &self.group);
     }
 }
 
@@ -142,17 +138,17 @@ pub(crate) fn begin_transit(
     mut ops: Vec<(ShardId, Op)>,
     transit: Transit,
 ) {
-    group.note(Waiting::Transit);
+    group.mark_backlog(BacklogLocation::Transit);
     if let Some(session) = transit.session {
         round.transits.sessions.entry(session).or_default().transits += 1;
     }
-    let arrival = Arrival { group: Arc::clone(group), backlog_reader: Arc::clone(&broker.backlog_reader) };
-    round.transits.open.push_back((broker.store.submit_ops(&mut ops, Some(Arc::new(arrival))), transit));
+    let waiter = TransitWaiter { group: Arc::clone(group), backlog_reader: Arc::clone(&broker.backlog_reader) };
+    round.transits.open.push_back((broker.store.submit_ops(&mut ops, Some(Arc::new(waiter))), transit));
 }
 
 /// Returns a message that was never sent to its persistent session. This cancels the session's other reservations, so
 /// the messages assigned to it later are returned too.
-pub(crate) fn give_back_unsent(
+pub(crate) fn return_unsent(
     broker: &Broker,
     group: &Arc<LocalGroup>,
     round: &mut Round,
@@ -164,7 +160,7 @@ pub(crate) fn give_back_unsent(
     begin_transit(broker, group, round, vec![(shard, op)], Transit { session: holder.session, ..Transit::default() });
     let Some(session) = holder.session else { return };
     round.transits.sessions.entry(session).or_default().unsent.insert(sequence);
-    round.transits.given_back += 1;
+    round.transits.returned_count += 1;
     if let Some(client) =
         broker.routes.subscriber(session.0, session.1).and_then(|subscriber| subscriber.client().clone())
     {

@@ -15,7 +15,7 @@ pub(crate) mod queued;
 
 use crate::deliver::queued::QueuedDeliveries;
 use crate::drop_reason::DropReason;
-use crate::limits::overload::{self, Lasting};
+use crate::limits::overload::{self, AllocationKind};
 use crate::message::MessageView;
 use crate::outbound::bridge_queue::BridgeQueuePolicy;
 use crate::outbound::client::ClientHandle;
@@ -44,7 +44,7 @@ pub(crate) fn to_subscriber(
 ) -> bool {
     let subscriber = &receiver.handle;
     // The flag is passed on as published [MQTT-3.3.1-13], but a bridge mirrors this broker's retained messages.
-    let has_retain_flag = source.retain || (source.is_kept && subscriber.is_bridge_connection());
+    let has_retain_flag = source.retain || (source.is_retained_by_policy && subscriber.is_bridge_connection());
     let qos = subscriber.copy_qos(source.qos.min(receiver.qos), has_retain_flag);
     let identifiers = receiver.identifiers.as_slice();
     let retain = has_retain_flag && receiver.retain_as_published;
@@ -64,7 +64,7 @@ pub(crate) fn to_subscriber(
         queue_for(broker, source, receiver, session, DeliveryOptions { qos, retain, identifiers, share }, queued);
         return true;
     }
-    if queued.queue_qos0 && queued.reservation_token != 0 && waits_for_older(broker, subscriber) {
+    if queued.queue_qos0 && queued.reservation_token != 0 && has_older_qos0(broker, subscriber) {
         if let Some(session) = subscriber.session {
             let options = DeliveryOptions { qos, retain, identifiers, share };
             queue_for(broker, source, receiver, session, options, queued);
@@ -81,10 +81,10 @@ pub(crate) fn to_subscriber(
         }
         // Queueing QoS 0 for an offline session is optional [MQTT-3.1.2-5]. A bridge that asks for the retain flag
         // needs every change of a retained message.
-        let keeps = queued.queue_qos0
+        let should_queue = queued.queue_qos0
             || (retain && subscriber.is_bridge_connection())
             || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);
-        if let (Some(session), true) = (subscriber.session, keeps) {
+        if let (Some(session), true) = (subscriber.session, should_queue) {
             let options = DeliveryOptions { qos, retain, identifiers, share };
             queue_for(broker, source, receiver, session, options, queued);
             return true;
@@ -114,13 +114,13 @@ fn queue_for(
     options: DeliveryOptions<'_>,
     queued: &mut QueuedDeliveries,
 ) {
-    let (subscriber, asked_before) = (&receiver.handle, queued.was_admitted && receiver.qos > QoS::AtMostOnce);
-    if queued.reservation_token == 0 || asked_before || {
-        let (place, identifiers) = (QueueKey::Session(session.1), options.identifiers.len());
-        reserve_one(broker, source, session.0, &place, subscriber.as_queue_owner(), identifiers)
+    let (subscriber, is_reserved) = (&receiver.handle, queued.was_admitted && receiver.qos > QoS::AtMostOnce);
+    if queued.reservation_token == 0 || is_reserved || {
+        let (queue_key, identifiers) = (QueueKey::Session(session.1), options.identifiers.len());
+        reserve_one(broker, source, session.0, &queue_key, subscriber.as_queue_owner(), identifiers)
     } {
         if options.qos == QoS::AtMostOnce {
-            subscriber.note_queued_qos0();
+            subscriber.mark_qos0_queued();
         }
         queued.add(subscriber, session, options);
     } else {
@@ -129,12 +129,12 @@ fn queue_for(
 }
 
 /// Whether older messages of QoS 0 wait for a connected session, so that a new one must not overtake them [MQTT-4.6.0-5].
-fn waits_for_older(broker: &Broker, subscriber: &Subscriber) -> bool {
+fn has_older_qos0(broker: &Broker, subscriber: &Subscriber) -> bool {
     let Some((shard, session)) = subscriber.session else { return false };
     let Some(reached) = subscriber.client().as_ref().map(|client| client.lock().out.next()) else { return false };
     let shard = broker.store.lock(shard);
     subscriber.expects_qos0(shard.reserved_for(session) > 0)
-        || shard.session(session).is_some_and(|of| of.may_have_qos0_from(reached))
+        || shard.session(session).is_some_and(|stored| stored.may_have_qos0_from(reached))
 }
 
 /// Reserves queue space for one copy of a will or QoS 0 message, whose recipients are handled independently. Returns
@@ -143,21 +143,21 @@ pub(crate) fn reserve_one(
     broker: &Broker,
     source: &MessageView<'_>,
     shard: ShardId,
-    place: &QueueKey,
+    queue_key: &QueueKey,
     receiver: QueueOwner,
     identifiers: usize,
 ) -> bool {
     let bytes = size_in_queue(source, identifiers);
-    // Admission has already checked other messages, and wills are exempt.
+    // Above QoS 0, admission has already checked memory, or the message is a will, which is never held back.
     let lacks_memory = source.qos == QoS::AtMostOnce
         && stays_in_memory(broker, source)
-        && !overload::has_memory_for(broker, Lasting::Subscription, source.parts().payload.len() + ENTRY_BYTES);
-    let taken =
-        !lacks_memory && broker.store.reserve(shard, place, receiver, bytes, &broker.limits.load().total()).is_ok();
-    if !taken {
+        && !overload::has_memory_for(broker, AllocationKind::Subscription, source.parts().payload.len() + ENTRY_BYTES);
+    let is_reserved =
+        !lacks_memory && broker.store.reserve(shard, queue_key, receiver, bytes, &broker.limits.load().total()).is_ok();
+    if !is_reserved {
         stats::dropped(DropReason::QueueFull);
     }
-    taken
+    is_reserved
 }
 
 /// Whether a queued message needs more than two bytes of memory per queue after a checkpoint.
@@ -180,7 +180,7 @@ fn deliver_live(
     store: &Store,
 ) -> bool {
     let mut state = client.lock();
-    if state.is_over() {
+    if state.is_closed() {
         return false;
     }
     let sent = state.deliver(source, options, by_reference);
@@ -201,11 +201,12 @@ fn deliver_live(
 /// Removes recipients without the right to receive messages on `topic`. A persistent session stays if the rules of another
 /// node allow it, because the node that delivers a queued message authorizes it again.
 pub(crate) fn remove_unauthorized(broker: &Broker, plan: &mut Recipients<Arc<Subscriber>>, topic: &str) {
-    let elsewhere = |subscriber: &Subscriber| crate::rights::may_receive_on_other_node(broker, subscriber, topic);
-    plan.receivers.retain(|receiver| receiver.handle.is_for(topic) || elsewhere(&receiver.handle));
+    let is_allowed_elsewhere =
+        |subscriber: &Subscriber| crate::rights::may_receive_on_other_node(broker, subscriber, topic);
+    plan.receivers.retain(|receiver| receiver.handle.should_route(topic) || is_allowed_elsewhere(&receiver.handle));
     // A group has other members to choose from, so one that this node would deny is not kept.
     let permitted = |member: &Recipient<Arc<Subscriber>>| {
-        member.handle.is_for(topic) || (elsewhere(&member.handle) && member.handle.client().is_none())
+        member.handle.should_route(topic) || (is_allowed_elsewhere(&member.handle) && member.handle.client().is_none())
     };
     for group in &mut plan.groups {
         if !group.members.iter().all(permitted) {

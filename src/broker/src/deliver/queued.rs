@@ -42,7 +42,7 @@ struct Queues {
 impl Queues {
     #[inline]
     fn add(&mut self, shard: ShardId, target: Target) {
-        match self.shards.iter_mut().find(|(of, _)| *of == shard) {
+        match self.shards.iter_mut().find(|(other, _)| *other == shard) {
             Some((_, targets)) => targets.push(target),
             None => self.shards.push((shard, vec![target])),
         }
@@ -78,8 +78,8 @@ impl QueuedDeliveries {
         let DeliveryOptions { qos, retain, identifiers, share } = options;
         let target = Target { session, qos, retain, identifiers: identifiers.to_vec(), share: share.cloned() };
         let queues = self.queues.get_or_insert_default();
-        if let Some(too_old) = subscriber.bridge_queue_policy().and_then(|policy| policy.too_old(self.now)) {
-            queues.age_limited.push((shard, target, too_old));
+        if let Some(age_deadline) = subscriber.bridge_queue_policy().and_then(|policy| policy.age_deadline(self.now)) {
+            queues.age_limited.push((shard, target, age_deadline));
             return;
         }
         queues.add(shard, target);
@@ -104,17 +104,18 @@ impl QueuedDeliveries {
             return;
         }
         for shard in age_limited.iter().map(|(shard, ..)| shard).chain(groups.iter().map(|(shard, _)| shard)) {
-            if !shards.iter().any(|(of, _)| of == shard) {
+            if !shards.iter().any(|(other, _)| other == shard) {
                 shards.push((*shard, Vec::new()));
             }
         }
         for (shard, targets) in shards {
-            let of_shard = age_limited.iter().filter(|(of, ..)| *of == shard);
-            let variants =
-                of_shard.map(|(_, target, too_old)| (with_queue_age(source.message(), *too_old), vec![target.clone()]));
+            let in_shard = age_limited.iter().filter(|(other, ..)| *other == shard);
+            let variants = in_shard.map(|(_, target, age_deadline)| {
+                (with_queue_age(source.message(), *age_deadline), vec![target.clone()])
+            });
             let message = Arc::clone(source.message());
             let groups: Vec<GroupTarget> =
-                groups.iter().filter(|(of, _)| *of == shard).map(|(_, group)| group.clone()).collect();
+                groups.iter().filter(|(other, _)| *other == shard).map(|(_, group)| group.clone()).collect();
             let publication = source.publication.map(|Publication { id, digest, .. }| (id, digest));
             ops.push((
                 shard,

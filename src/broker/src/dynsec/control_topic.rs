@@ -60,7 +60,7 @@ pub(crate) async fn serve(
             }
         };
         answer(&broker, &client, own, endpoint, response);
-        broker.dynsec.answered(&client);
+        broker.dynsec.on_response_sent(&client);
     }
 }
 
@@ -111,7 +111,7 @@ fn entries_of(listener: &Listener) -> Vec<OpenListener> {
 /// Whether whoever sent a request may do so now.
 fn may_control(broker: &Broker, client: &ClientHandle, endpoint: Endpoint) -> bool {
     let (access, identity) = (broker.access.load(), &client.info.identity);
-    access.check_again(identity, &client.client_id, &client.info.ingress).is_ok()
+    access.recheck_login(identity, &client.client_id, &client.info.ingress).is_ok()
         && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
 }
 
@@ -158,10 +158,10 @@ fn answer(
     for receiver in &receivers {
         let Some(client) = receiver.handle.client().clone() else { continue };
         let mut state = client.lock();
-        let message = if state.takes(whole.payload().len() + HEAD_BYTES) { &whole } else { &too_large };
+        let message = if state.accepts_size(whole.payload().len() + HEAD_BYTES) { &whole } else { &too_large };
         let identifiers = receiver.identifiers.as_slice();
         let options = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
-        if state.deliver_answer(&MessageView::of_message(message, broker.clock.now()), &options) {
+        if state.deliver_response(&MessageView::from_message(message, broker.clock.now()), &options) {
             client.schedule(&mut state);
         }
         if state.close.is_some() {

@@ -97,7 +97,7 @@ fn permission_warnings(broker: &Broker, command: &Command) -> Vec<String> {
                     warnings.extend(broker.limits.load().reach.acl_warning(acl).filter(|_| acl.typo().is_none()))
                 }
                 AddGroupRole { .. } => {}
-                _ => warnings.extend(rule_warnings::of_role(broker, role)),
+                _ => warnings.extend(rule_warnings::role_warnings(broker, role)),
             }
             rule_warnings::representatives(state.users_with_role(role))
         }

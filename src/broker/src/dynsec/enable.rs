@@ -72,7 +72,7 @@ impl Handle {
         };
         self.change_all_users(commands, origin).await?;
         if is_import {
-            impact.notes.extend(rule_warnings::of_all_roles(&self.broker));
+            impact.notes.extend(rule_warnings::all_role_warnings(&self.broker));
         }
         impact
             .loses_access

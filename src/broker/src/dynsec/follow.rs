@@ -37,14 +37,14 @@ pub(crate) async fn run(broker: Arc<Broker>) {
         let now = broker.clock.now();
         let mut concerned = Concerned::by_time(&directory.read(), std::mem::replace(&mut before, now), now);
         let count = {
-            let (waiting, count) = &mut *backlog.waiting.lock();
+            let (waiting, count) = &mut *backlog.pending.lock();
             concerned.merge(std::mem::take(waiting));
             *count
         };
         if !concerned.is_empty() {
             in_turns(&broker, &concerned).await;
         }
-        backlog.followed.send_replace(count);
+        backlog.applied.send_replace(count);
         removed::see_to_removed(&broker, &mut removal);
         let note = requests::why_nobody_logs_in(&broker);
         if let (Some(note), false) = (note, std::mem::replace(&mut has_warned, note.is_some())) {
@@ -58,20 +58,20 @@ pub(super) fn change(broker: &Broker, concerned: Concerned) {
     match few_concerned(broker, &concerned) {
         Some(few) => {
             if few.iter().filter(|subscriber| hold_to_roles(broker, subscriber, &concerned)).count() > 0 {
-                rights::changed(broker);
+                rights::invalidate_decisions(broker);
             }
         }
         None => broker.dynsec.backlog.add(concerned),
     }
     // The routes of publishers that are not concerned may lack the check of rights.
-    broker.routes.changed();
+    broker.routes.invalidate();
     broker.dynsec.backlog.changed.notify_one();
 }
 
 /// A snapshot of another node has replaced a shard. Its sessions may have other owners and logins now.
 pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId) {
-    let all: Vec<_> = broker.routes.of_shard(shard).values().cloned().collect();
-    all.iter().for_each(|subscriber| rights::follow_login(broker, subscriber, false));
+    let all: Vec<_> = broker.routes.in_shard(shard).values().cloned().collect();
+    all.iter().for_each(|subscriber| rights::on_login(broker, subscriber, false));
     if shard == SHARD && broker.dynsec.directory.has_been_on() {
         change(broker, Concerned::everyone());
     }
@@ -84,14 +84,14 @@ fn few_concerned(broker: &Broker, concerned: &Concerned) -> Option<Vec<Arc<Subsc
         let stored = broker.routes.persistent_count();
         return (stored + broker.registry.connected() <= MAX_AT_ONCE).then(|| routes::all_subscribers(broker));
     };
-    let few = broker.dynsec.owners.of_users(&users, MAX_AT_ONCE + 1);
+    let few = broker.dynsec.owners.sessions_of(&users, MAX_AT_ONCE + 1);
     (few.len() <= MAX_AT_ONCE).then_some(few)
 }
 
 async fn in_turns(broker: &Broker, concerned: &Concerned) {
     let users = concerned.users(&broker.dynsec.directory.read(), MAX_LISTED);
     let subscribers = match users {
-        Some(users) => broker.dynsec.owners.of_users(&users, usize::MAX),
+        Some(users) => broker.dynsec.owners.sessions_of(&users, usize::MAX),
         None => routes::all_subscribers(broker),
     };
     for some in subscribers.chunks(AT_A_TIME) {
@@ -100,7 +100,7 @@ async fn in_turns(broker: &Broker, concerned: &Concerned) {
         }
         task::yield_now().await;
     }
-    rights::changed(broker);
+    rights::invalidate_decisions(broker);
 }
 
 /// Gives a session the rights of its owner, and ends its connection if that is due. Returns whether it is concerned.
@@ -113,8 +113,8 @@ fn hold_to_roles(broker: &Broker, subscriber: &Arc<Subscriber>, concerned: &Conc
     // Operators have no user name either, and a bridge of our own goes on with its new rights.
     let is_ours = |method| matches!(method, "admin" | "bridge");
     if let Some(client) = client.filter(|client| has_changed && !is_ours(client.info.identity.method)) {
-        broker.dynsec.put_out(&client, CloseReason::RightsChanged);
+        broker.dynsec.close_after_response(&client, CloseReason::RightsChanged);
     }
-    rights::hold_to_access(broker, subscriber);
+    rights::enforce_access(broker, subscriber);
     true
 }

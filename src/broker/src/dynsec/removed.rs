@@ -45,7 +45,7 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
     }
     // Then no node lets them in, and this one knows the sessions that they have made before.
     broker.cluster.subscription_barrier(&broker.store).await;
-    broker.dynsec.backlog.followed().await;
+    broker.dynsec.backlog.wait_applied().await;
     let mut sessions: Vec<_> = removed.iter().map(|user| (user.clone(), sessions_of(broker, &user.0))).collect();
     // Another leader may have been quicker, and a new user may have made one of these.
     if !broker.cluster.read_barrier(SHARD).await {
@@ -68,7 +68,7 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
 
 /// The stored sessions of a user. Those of our bridges belong to the configuration.
 fn sessions_of(broker: &Broker, user: &Arc<str>) -> Vec<(ShardId, SessionId)> {
-    let all = broker.dynsec.owners.of(Arc::clone(user)..=Arc::clone(user), usize::MAX);
+    let all = broker.dynsec.owners.in_range(Arc::clone(user)..=Arc::clone(user), usize::MAX);
     let stored = all.iter().filter(|of| !is_bridge(&of.client_id)).filter_map(|of| of.session);
     let is_its = |&(shard, id): &(ShardId, SessionId)| {
         broker.store.lock(shard).session(id).is_some_and(|session| session.user() == Some(user))

@@ -158,7 +158,7 @@ async fn commit(
     questions: &Questions,
     Asking { origin, client }: Asking<'_>,
 ) -> Result<Applied, Refusal> {
-    if !broker.cluster.knows_users() {
+    if !broker.cluster.supports_users() {
         return Err(OLD_NODES);
     }
     let asking_client = client.map(|client| control_topic::asking_client(broker, client, origin)).transpose()?;
@@ -191,14 +191,14 @@ async fn apply_users(broker: &Broker, request: u64, commands: Vec<Command>, clie
 /// Whether this node has applied all changes that were answered before, wherever that was.
 async fn knows_all_users(broker: &Broker) -> bool {
     // When this has been applied here, so has all that there was before it.
-    broker.cluster.knows_users() && apply_users(broker, entropy::u64(), Vec::new(), None).await.is_some()
+    broker.cluster.supports_users() && apply_users(broker, entropy::u64(), Vec::new(), None).await.is_some()
 }
 
 /// Waits until all that this node has applied holds at every node that may acknowledge, as SUBACK does: a right that was
 /// given loses no message there, and one that was taken lets nobody in.
 async fn holds_everywhere(broker: &Broker) {
     removed::removed_are_gone(broker).await;
-    broker.dynsec.backlog.followed().await;
+    broker.dynsec.backlog.wait_applied().await;
     let cluster = &broker.cluster;
     cluster.subscription_barrier_for(SubscriptionScope { session: Some(SHARD), ..Default::default() }).await;
     while cluster.others_follow_users().await {
@@ -227,7 +227,7 @@ impl Handle {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let place = Arc::clone(&self.broker.dynsec.places).acquire_owned().await;
+        let place = Arc::clone(&self.broker.dynsec.request_permits).acquire_owned().await;
         let work = work(Arc::clone(&self.broker));
         let done = task::spawn_isolated(async move {
             let done = work.await;
@@ -311,10 +311,10 @@ impl Handle {
     /// is not to come in here. Returns false if the log cannot tell in time.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
         let has_caught_up = async {
-            while self.broker.cluster.knows_users() && !knows_all_users(&self.broker).await {
+            while self.broker.cluster.supports_users() && !knows_all_users(&self.broker).await {
                 task::sleep(RETRY_DELAY).await;
             }
-            self.broker.dynsec.backlog.followed().await;
+            self.broker.dynsec.backlog.wait_applied().await;
         };
         task::timeout(limit, has_caught_up).await.is_ok()
     }

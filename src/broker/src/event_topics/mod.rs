@@ -133,7 +133,7 @@ fn publish_batch(broker: &Broker) -> Backlog {
         return Backlog::Empty;
     }
     // Without a lease this node may not know every subscription.
-    if !broker.cluster.may_acknowledge() || broker.cluster.is_behind() {
+    if !broker.cluster.may_acknowledge() || broker.cluster.is_forwarding_congested() {
         return Backlog::Blocked;
     }
     let applied = broker.store.applied();

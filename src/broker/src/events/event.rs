@@ -1,7 +1,7 @@
 //! What a client event records, independent of the format in which it is published.
 
 use crate::drop_reason::DropReason;
-use crate::names::short;
+use crate::names::shorten;
 use crate::outbound::client::ClientHandle;
 use nightjar_auth::shown_user;
 use nightjar_base::Wall;
@@ -59,7 +59,7 @@ impl EventClient {
         Self { id: id.and_then(name), user: user.map(shown_user).and_then(name), address }
     }
 
-    pub(super) fn of(client: &ClientHandle) -> Self {
+    pub(super) fn from_client(client: &ClientHandle) -> Self {
         let info = &client.info;
         Self::new(Some(&client.client_id), info.identity.user.as_deref(), Some(info.ingress.client_address))
     }
@@ -67,7 +67,7 @@ impl EventClient {
 
 /// Copies text that a client chose. Long text is shortened, so that the size of an event is bounded.
 pub(super) fn name(text: &str) -> Option<Box<str>> {
-    (!text.is_empty()).then(|| short(text).into())
+    (!text.is_empty()).then(|| shorten(text).into())
 }
 
 /// A request that the access rules can deny.

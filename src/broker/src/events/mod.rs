@@ -101,9 +101,9 @@ impl Events {
                 keep_alive: info.keep_alive,
                 clean_start: info.clean_start,
                 expiry: info.expiry,
-                session_present: info.present,
+                session_present: info.session_present,
             };
-            self.record(client, "", detail, info.since);
+            self.record(client, "", detail, info.connected_at);
         }
     }
 
@@ -116,7 +116,7 @@ impl Events {
             let mut state = self.state.lock();
             state.repeats.take_counts(&source).into_iter().for_each(|event| state.push(event));
         }
-        let (description, connected_at) = (end.describe().into(), client.info.since);
+        let (description, connected_at) = (end.describe().into(), client.info.connected_at);
         let (version, port, reason) = (client.version, listener_port(client), end.name());
         self.record(client, "", Detail::Disconnected { version, port, reason, description, connected_at }, now);
     }
@@ -141,7 +141,7 @@ impl Events {
             _ => return,
         };
         if self.records(detail.kind()) && is_client(client) && !(action == Action::Publish && is_report(topic)) {
-            let (client, topic) = (EventClient::of(client), name(topic));
+            let (client, topic) = (EventClient::from_client(client), name(topic));
             self.record_limited(client.id.clone(), QueuedEvent { at: now, client, topic, detail, count: 1 });
         }
     }
@@ -171,7 +171,7 @@ impl Events {
         let (id, client) = match receiver {
             Receiver::Connected(client) if !is_client(client) => return,
             Receiver::Queue { name, .. } if is_bridge(name) => return,
-            Receiver::Connected(client) => (&*client.client_id, EventClient::of(client)),
+            Receiver::Connected(client) => (&*client.client_id, EventClient::from_client(client)),
             Receiver::Queue { name, user } => (name, EventClient::new(Some(name), user, None)),
         };
         // The event would enter the same full queue and cause the next drop, without end.
@@ -184,7 +184,8 @@ impl Events {
 
     fn record(&self, client: &ClientHandle, topic: &str, detail: Detail, at: Wall) {
         if is_client(client) {
-            let event = QueuedEvent { at, client: EventClient::of(client), topic: name(topic), detail, count: 1 };
+            let event =
+                QueuedEvent { at, client: EventClient::from_client(client), topic: name(topic), detail, count: 1 };
             self.state.lock().push(event);
             self.changed.notify_one();
         }

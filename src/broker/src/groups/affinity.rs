@@ -92,10 +92,10 @@ pub(crate) fn strategy_of(limits: &Limits, share: &str) -> SharedStrategy {
 
 /// The key of a route's messages for this shared subscription, unless its members take turns.
 fn key_for(limits: &Limits, share: &str, route: &Route) -> Option<u64> {
-    let of_topic = || fnv1a(route.topic.as_bytes());
+    let topic_key = || fnv1a(route.topic.as_bytes());
     match strategy_of(limits, share) {
-        SharedStrategy::HashTopic => Some(of_topic()),
-        SharedStrategy::HashClientId => Some(route.publisher_key.unwrap_or_else(of_topic)),
+        SharedStrategy::HashTopic => Some(topic_key()),
+        SharedStrategy::HashClientId => Some(route.publisher_key.unwrap_or_else(topic_key)),
         _ => None,
     }
 }
@@ -103,7 +103,7 @@ fn key_for(limits: &Limits, share: &str, route: &Route) -> Option<u64> {
 /// Replaces each group with a hash strategy by the member, or the other node, that gets the route's messages.
 pub(crate) fn assign(broker: &Broker, limits: &Limits, route: &mut Route) {
     let is_used = limits.shared_strategy != SharedStrategy::RoundRobin || !limits.group_strategies.is_empty();
-    if !is_used || !broker.cluster.knows_delays_and_keys() {
+    if !is_used || !broker.cluster.supports_delays_and_hashing() {
         return;
     }
     let remote_shares = route.remote_routes.iter().flat_map(|routes| &routes.groups).map(|(share, _)| share);
@@ -117,7 +117,7 @@ pub(crate) fn assign(broker: &Broker, limits: &Limits, route: &mut Route) {
             route.plan.groups.remove(at)
         });
         let mut remote_groups = route.remote_routes.as_mut().map(|routes| &mut routes.groups);
-        let remote = remote_groups.as_mut().and_then(|groups| groups.extract_if(.., |(of, _)| *of == share).next());
+        let remote = remote_groups.as_mut().and_then(|groups| groups.extract_if(.., |(name, _)| *name == share).next());
         let members = local.as_ref().map_or(&[][..], |group| &group.members);
         let label = share_label::with_key(&share, key);
         match choose(broker, (&share, key), members, &remote.map(|(_, nodes)| nodes).unwrap_or_default(), &[]) {
@@ -164,7 +164,7 @@ pub(crate) fn reassign(
     remove_unauthorized(broker, &mut plan, name);
     let group = plan.groups.iter().find(|group| *group.share == *share);
     let remote_routes = broker.cluster.remote_routes(name);
-    let remote = RemoteMembers::of(remote_routes.as_deref(), share);
+    let remote = RemoteMembers::for_share(remote_routes.as_deref(), share);
     let members = group.map_or(&[][..], |group| &group.members);
     deliver_to_first(broker, source, label, (members, remote), leaver.into_iter().collect(), queued)
 }

@@ -3,15 +3,15 @@
 
 use crate::Broker;
 use crate::deliver::held;
-use crate::deliver::held::give_back;
-use crate::outbound::local_group::{Waiting, persistent_members};
+use crate::deliver::held::return_to_queue;
+use crate::outbound::local_group::{BacklogLocation, persistent_members};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_shard::internal::Op;
 use nightjar_shard::{Holder, NEVER, Session};
 use std::sync::Arc;
 
 /// The queue of a shared subscription at the time of the sweep.
-struct Found {
+struct QueueSnapshot {
     shard: ShardId,
     share: Arc<str>,
     queue: SessionId,
@@ -43,7 +43,7 @@ pub(crate) async fn sweep(broker: &Broker) {
                 let held = store.session(found.queue).into_iter().flat_map(|queue| queue.held_by(*session));
                 for (sequence, holder) in held {
                     let from = (holder.incarnation, holder.connection);
-                    give_back((found.shard, found.queue), from, sequence, true, &mut ops);
+                    return_to_queue((found.shard, found.queue), from, sequence, true, &mut ops);
                 }
             }
         }
@@ -54,7 +54,7 @@ pub(crate) async fn sweep(broker: &Broker) {
         let is_unused =
             found.messages == 0 && !found.is_held && members.is_none_or(|members| persistent_members(&members) == 0);
         if is_unused || is_abandoned {
-            let Found { shard, queue, next, .. } = found;
+            let QueueSnapshot { shard, queue, next, .. } = found;
             let op = match broker.store.lock(shard).has_ledger() {
                 true => Op::RetireGroup { queue, next, now: broker.clock.now() },
                 false => Op::EndGroup { queue, next },
@@ -69,19 +69,19 @@ pub(crate) async fn sweep(broker: &Broker) {
 
 /// Whether a queue without members has expired. It is kept as long as an MQTT 3 session, so that a new member can get
 /// its backlog.
-fn is_abandoned(broker: &Broker, found: &Found) -> bool {
-    let (now, kept) = (broker.clock.tick(), broker.limits.load().expiry_v3);
+fn is_abandoned(broker: &Broker, found: &QueueSnapshot) -> bool {
+    let (now, expiry) = (broker.clock.tick(), broker.limits.load().expiry_v3);
     let mut abandoned = broker.groups.abandoned.lock();
     let (since, messages) = abandoned.entry((found.shard, found.queue)).or_insert((now, found.messages));
     if *messages != found.messages {
         // Members on other nodes are consuming the queue.
         (*since, *messages) = (now, found.messages);
     }
-    let is_over = kept != NEVER && now.since(*since) >= u64::from(kept) * 1_000;
-    if is_over {
+    let is_expired = expiry != NEVER && now.since(*since) >= u64::from(expiry) * 1_000;
+    if is_expired {
         abandoned.remove(&(found.shard, found.queue));
     }
-    is_over
+    is_expired
 }
 
 fn leads(broker: &Broker, shard: ShardId) -> bool {
@@ -98,12 +98,12 @@ async fn knows_all_sessions(broker: &Broker) -> bool {
     true
 }
 
-fn find_groups(broker: &Broker, shard: ShardId) -> Vec<Found> {
+fn find_groups(broker: &Broker, shard: ShardId) -> Vec<QueueSnapshot> {
     let store = broker.store.lock(shard);
     let find = |(share, queue): (&Arc<str>, &Session)| {
         let (share, next) = (Arc::clone(share), queue.next_sequence());
         let (messages, is_held) = (queue.queued(), queue.held().next().is_some());
-        Found { shard, share, queue: queue.id(), next, messages, is_held, holders: queue.holders().collect() }
+        QueueSnapshot { shard, share, queue: queue.id(), next, messages, is_held, holders: queue.holders().collect() }
     };
     store.groups().map(find).collect()
 }
@@ -123,32 +123,35 @@ pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(Sha
     };
     for (share, queue, sequence, holder) in held {
         let group = broker.groups.get(&share);
-        let wanted =
-            group.and_then(|group| group.round.lock().take_wanted(holder.connection, sequence, holder.packet_id));
-        if let Some(message) = wanted {
+        let claim =
+            group.and_then(|group| group.round.lock().remove_claim(holder.connection, sequence, holder.packet_id));
+        if let Some(message) = claim {
             held::send(broker, (shard, queue), &share, message, ops);
             continue;
         }
         let client = broker.groups.member(holder.connection);
-        let is_this = |queue_of: (ShardId, SessionId), at| queue_of == (shard, queue) && at == sequence;
+        let is_this = |other_queue: (ShardId, SessionId), at| other_queue == (shard, queue) && at == sequence;
         let is_known = match &client {
-            Some(client) => client.lock().shared_messages().iter().any(|of| is_this(of.queue, of.sequence)),
+            Some(client) => {
+                client.lock().shared_messages().iter().any(|message| is_this(message.queue, message.sequence))
+            }
             // The session keeps the message for its next connection.
             None => holder.session.is_some(),
         };
         if !is_known {
-            give_back((shard, queue), (own, holder.connection), sequence, false, ops);
+            return_to_queue((shard, queue), (own, holder.connection), sequence, false, ops);
             client.iter().for_each(|client| client.cancel_shared(holder.packet_id));
         }
     }
-    for group in broker.groups.of_shard(shard) {
+    for group in broker.groups.in_shard(shard) {
         let mut round = group.round.lock();
-        round.roster.look_again();
+        round.roster.reset_scans();
         // The remaining claims are still pending, or lost to another member. Repeating them reveals which.
-        let takes = round.wanted.values().filter_map(|messages| Some(group.take(messages.front()?, messages.iter())));
+        let takes =
+            round.claims.values().filter_map(|messages| Some(group.claim_op(messages.front()?, messages.iter())));
         ops.extend(takes.map(|op| (shard, op)));
-        round.unknown = round.wanted.len();
-        round.is_open = round.unknown > 0;
-        group.note(Waiting::Store);
+        round.pending_results = round.claims.len();
+        round.is_open = round.pending_results > 0;
+        group.mark_backlog(BacklogLocation::Store);
     }
 }

@@ -10,7 +10,7 @@ use crate::groups::hand_out::hand_out;
 use crate::groups::stored_queue::queue_limits;
 use crate::message::MessageView;
 use crate::outbound::drops::Drops;
-use crate::outbound::local_group::{GroupMembers, Member, Waiting, persistent_members};
+use crate::outbound::local_group::{BacklogLocation, GroupMembers, Member, persistent_members};
 use crate::outbound::send_state::{DeliveryOptions, Readiness};
 use crate::reporting::report_group_drops;
 use crate::{Broker, deliver};
@@ -86,25 +86,25 @@ pub(crate) fn deliver_to_member(
     let in_turn = dispatch::rotation(group, start)
         .filter(|member| origin == Origin::Published || forwarded_to(member, source.qos).is_none());
     let mut busy = Vec::new();
-    let mut absent = Vec::new();
-    let mut unfit = Vec::new();
-    for (asked, member) in in_turn.enumerate() {
+    let mut offline = Vec::new();
+    let mut too_large = Vec::new();
+    for (skipped, member) in in_turn.enumerate() {
         match offer_to(broker, source, member, &group.share, by_reference, false, queued) {
             Readiness::Ready => {
-                dispatch::skip_turns(group, asked);
+                dispatch::skip_turns(group, skipped);
                 return true;
             }
-            Readiness::Absent => absent.push(member),
+            Readiness::Offline => offline.push(member),
             Readiness::Busy => busy.push(member),
-            Readiness::Unfit => unfit.push(member),
+            Readiness::TooLarge => too_large.push(member),
         }
-        if asked >= MAX_MEMBERS_TRIED && !busy.is_empty() {
+        if skipped >= MAX_MEMBERS_TRIED && !busy.is_empty() {
             break;
         }
-        if asked == MAX_MEMBERS_TRIED {
+        if skipped == MAX_MEMBERS_TRIED {
             match offer_to_connected(broker, source, group, by_reference, queued) {
                 Readiness::Ready => return true,
-                Readiness::Absent if are_absent_alike(broker, source) => break,
+                Readiness::Offline if are_offline_members_equivalent(broker, source) => break,
                 _ => {}
             }
         }
@@ -126,22 +126,23 @@ pub(crate) fn deliver_to_member(
         && member.handle.session.is_none()
         && let Some(local) = broker.groups.get(&group.share)
     {
-        let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { broker.limits.load().waiting };
+        let limits =
+            if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { broker.limits.load().transient_queue };
         if let Some(member) = dispatch::find_idle(broker, source, &local, group, true, |member, _, _| member)
             && offer_to(broker, source, member, &group.share, by_reference, true, queued) == Readiness::Ready
         {
             return true;
         }
         let mut drops = Drops::default();
-        let kept = queued.skip_live || local.keep(source, &limits, queued.now(), &mut drops);
+        let kept = queued.skip_live || local.enqueue(source, &limits, queued.now(), &mut drops);
         report_group_drops(broker, &group.share, drops);
         // A member may have gained room meanwhile.
         hand_out(broker, &local);
         return kept;
     }
     busy.into_iter()
-        .chain(absent)
-        .chain(unfit)
+        .chain(offline)
+        .chain(too_large)
         .any(|member| deliver::to_subscriber(broker, source, member, Some(&group.share), by_reference, queued))
 }
 
@@ -153,7 +154,7 @@ fn offer_to_connected(
     by_reference: bool,
     queued: &mut QueuedDeliveries,
 ) -> Readiness {
-    let Some(local) = broker.groups.get(&group.share) else { return Readiness::Absent };
+    let Some(local) = broker.groups.get(&group.share) else { return Readiness::Offline };
     let connected = local.round.lock().roster.len();
     let in_turn = std::iter::from_fn(|| local.round.lock().roster.next_in_turn());
     for candidate in in_turn.take(connected.min(MAX_MEMBERS_TRIED)) {
@@ -163,12 +164,12 @@ fn offer_to_connected(
             return Readiness::Ready;
         }
     }
-    if connected == 0 { Readiness::Absent } else { Readiness::Busy }
+    if connected == 0 { Readiness::Offline } else { Readiness::Busy }
 }
 
 /// Whether all members without a local connection would treat the message in the same way. In a cluster, some may be
 /// connected to other nodes, and bridges queue more than other sessions: see [`deliver::to_subscriber`].
-fn are_absent_alike(broker: &Broker, source: &MessageView<'_>) -> bool {
+fn are_offline_members_equivalent(broker: &Broker, source: &MessageView<'_>) -> bool {
     broker.cluster.is_standalone() && !source.retain && !broker.expected_bridges.any_keeps_qos0()
 }
 
@@ -180,16 +181,22 @@ fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
     let mut round = group.round.lock();
     let shard = broker.store.lock(group.shard);
     round.expects_qos0 &= shard.is_reserved(&QueueKey::Group(Arc::clone(share)));
-    let waits = |queue: &Session| {
+    let has_queued_qos0 = |queue: &Session| {
         // The store still shows messages that are being returned as held.
-        let returning = queue.held().next().filter(|_| group.has(Waiting::Transit)).map(|(sequence, _)| sequence);
+        let returning = queue
+            .held()
+            .next()
+            .filter(|_| group.has_backlog_in(BacklogLocation::Transit))
+            .map(|(sequence, _)| sequence);
         let has_qos0 = |from: Option<u64>| from.is_some_and(|from| queue.may_have_qos0_from(from));
         // Messages that only an offline member can take do not delay the others.
-        let is_for_those_here =
-            || has_qos0(queue.unheld_from(if round.in_store { round.roster.passed_by_all() } else { 0 }));
-        has_qos0(returning) || (has_qos0(queue.oldest_waiting()) && is_for_those_here())
+        let is_for_local_members =
+            || has_qos0(queue.unheld_from(if round.in_store { round.roster.min_scan_position() } else { 0 }));
+        has_qos0(returning) || (has_qos0(queue.oldest_waiting()) && is_for_local_members())
     };
-    round.expects_qos0 || (round.takes_qos0 && round.unknown > 0) || shard.group(share).is_some_and(waits)
+    round.expects_qos0
+        || (round.has_claimed_qos0 && round.pending_results > 0)
+        || shard.group(share).is_some_and(has_queued_qos0)
 }
 
 /// Puts a message of QoS 0 into the queue of a group, if there is room.
@@ -202,9 +209,9 @@ fn queue_qos0_for_group(
 ) -> bool {
     let share = Arc::clone(&group.share);
     let shard = broker.store.shard_of(&share);
-    let place = QueueKey::Group(Arc::clone(&share));
+    let queue_key = QueueKey::Group(Arc::clone(&share));
     let has_room = queued.reservation_token == 0
-        || deliver::reserve_one(broker, source, shard, &place, QueueOwner::Group(limits), 0);
+        || deliver::reserve_one(broker, source, shard, &queue_key, QueueOwner::Group(limits), 0);
     if has_room {
         broker.groups.get(&share).iter().for_each(|group| group.round.lock().expects_qos0 = true);
         queued.add_group(shard, GroupTarget { share, qos: source.qos, limits, holder: None, incarnation: 0 });
@@ -230,13 +237,14 @@ fn offer_to(
         drop(current);
         let elsewhere = member.handle.remote_incarnation().is_some();
         let taken = elsewhere && deliver::to_subscriber(broker, source, member, Some(share), by_reference, queued);
-        return if taken { Readiness::Ready } else { Readiness::Absent };
+        return if taken { Readiness::Ready } else { Readiness::Offline };
     };
     let mut state = client.lock();
-    let would_overtake = || source.qos > QoS::AtMostOnce && !is_idle && state.number_unless_behind(share).is_none();
+    let would_overtake =
+        || source.qos > QoS::AtMostOnce && !is_idle && state.group_number_if_no_backlog(share).is_none();
     match dispatch::readiness(&state, member, source) {
         // A message must not wait for a member that will never take it.
-        Readiness::Unfit => return Readiness::Unfit,
+        Readiness::TooLarge => return Readiness::TooLarge,
         _ if would_overtake() => return Readiness::Busy,
         Readiness::Ready => {}
         not_ready => return not_ready,

@@ -12,7 +12,7 @@ use crate::cluster::remote_routes::RemoteMembers;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::roster::{Candidate, Roster};
-use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Waiting};
+use crate::outbound::local_group::{BacklogLocation, GroupMembers, LocalGroup, Member};
 use crate::outbound::send_state::{DeliveryOptions, Readiness, SendState};
 use nightjar_base::{IncarnationId, Wall};
 use nightjar_mqtt::{Message, QoS};
@@ -68,13 +68,17 @@ pub(super) fn options_for(member: &Member, qos: QoS, retain: bool) -> DeliveryOp
 #[inline]
 pub(super) fn readiness(state: &SendState, member: &Member, source: &MessageView<'_>) -> Readiness {
     let options = options_for(member, source.qos, source.retain);
-    if state.takes_message(&source.parts(), &options) { state.readiness_for(options.qos) } else { Readiness::Unfit }
+    if state.accepts_message(&source.parts(), &options) {
+        state.readiness_for(options.qos)
+    } else {
+        Readiness::TooLarge
+    }
 }
 
 /// Whether a message of the backlog is within a member's Maximum Packet Size.
 pub(super) fn fits(state: &SendState, member: &Member, message: &Arc<Message>) -> bool {
-    let source = MessageView::of_message(message, Wall::default());
-    state.takes_message(&source.parts(), &options_for(member, message.qos, message.retain))
+    let source = MessageView::from_message(message, Wall::default());
+    state.accepts_message(&source.parts(), &options_for(member, message.qos, message.retain))
 }
 
 /// Whether a member has room for a message of the backlog. If not, it is marked, so that the group resumes when it has.
@@ -83,7 +87,7 @@ pub(super) fn has_room(roster: &mut Roster, member: &Member, client: &ClientHand
     if !has_room {
         state.mark_if_slow();
         if member.qos > QoS::AtMostOnce && state.mark_if_full() {
-            roster.note_full(client.id);
+            roster.mark_full(client.id);
         }
     }
     has_room
@@ -130,7 +134,7 @@ impl<'a> Candidates<'a> {
     pub(super) fn next(&mut self, roster: &Roster) -> Option<(Candidate, &'a Member, Arc<ClientHandle>)> {
         loop {
             self.remaining = self.remaining.checked_sub(1)?;
-            let candidate = *self.last.insert(roster.behind(self.last)?);
+            let candidate = *self.last.insert(roster.candidate_after(self.last)?);
             if let Some((member, client)) = connection_of(self.members, &candidate) {
                 return Some((candidate, member, client));
             }
@@ -158,11 +162,12 @@ pub(crate) fn find_idle<'a, T>(
         }
         false => !memory_queue.has_from(next),
     };
-    let is_moving = group.has(Waiting::Transit) || group.has(if in_store { Waiting::Memory } else { Waiting::Store });
+    let is_moving = group.has_backlog_in(BacklogLocation::Transit)
+        || group.has_backlog_in(if in_store { BacklogLocation::Memory } else { BacklogLocation::Store });
     let furthest = round.roster.last().filter(|last| !is_moving && is_empty_from(last.next))?.next;
     let mut candidates = Candidates { remaining: MAX_MEMBERS_TRIED, ..Candidates::all(members) };
     while let Some((candidate, member, client)) = candidates.next(&round.roster) {
-        if round.wanted.contains_key(&client.id) || (candidate.next < furthest && !is_empty_from(candidate.next)) {
+        if round.claims.contains_key(&client.id) || (candidate.next < furthest && !is_empty_from(candidate.next)) {
             continue;
         }
         let mut state = client.lock();

@@ -13,7 +13,7 @@ use crate::message::MessageView;
 use crate::outbound::lanes;
 use crate::outbound::local_group::progress::Progress;
 use crate::outbound::local_group::transits::Transit;
-use crate::outbound::local_group::{LocalGroup, Waiting, persistent_members};
+use crate::outbound::local_group::{BacklogLocation, LocalGroup, persistent_members};
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::share_label;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
@@ -25,15 +25,15 @@ use std::sync::Arc;
 /// For how many milliseconds the members of one node may leave a message waiting before those of other nodes get a chance.
 const MAX_STALL_MS: u64 = 1_000;
 
-fn view_of(waiting: &TransientMessage, now: Wall) -> MessageView<'_> {
-    let mut source = MessageView::of_message(&waiting.message, now);
-    source.qos = waiting.qos;
+fn view_of(entry: &TransientMessage, now: Wall) -> MessageView<'_> {
+    let mut source = MessageView::from_message(&entry.message, now);
+    source.qos = entry.qos;
     source
 }
 
 /// Returns the messages of an ended connection to their groups. Many connections may end together, so dispatch is
 /// deferred and batched. Messages of a hash strategy go to their next member at once.
-pub(crate) fn take_back(broker: &Broker, mut messages: Vec<SharedInFlight>) {
+pub(crate) fn return_to_groups(broker: &Broker, mut messages: Vec<SharedInFlight>) {
     let (now, mut ops) = (broker.clock.now(), Vec::new());
     for keyed in messages.extract_if(.., |message| share_label::parse(&message.share).is_some()) {
         redistribute(broker, &keyed, None, None, &mut ops, now);
@@ -42,75 +42,77 @@ pub(crate) fn take_back(broker: &Broker, mut messages: Vec<SharedInFlight>) {
         broker.store.submit_ops(&mut ops, None);
     }
     messages.sort_by(|one, other| one.share.cmp(&other.share));
-    for of_group in messages.chunk_by(|one, next| one.share == next.share) {
-        let share = &of_group[0].share;
+    for group_messages in messages.chunk_by(|one, next| one.share == next.share) {
+        let share = &group_messages[0].share;
         let group = broker.groups.open(share, broker.store.shard_of(share));
-        group.keep_returned(of_group);
-        lanes::request_returned(&broker.backlog_reader, &group);
+        group.requeue_returned(group_messages);
+        lanes::request_dispatch(&broker.backlog_reader, &group);
     }
 }
 
 /// Takes all messages out of a queue. Those that have expired are dropped.
-fn take_all(broker: &Broker, group: &LocalGroup, kept: &mut TransientQueue, now: Wall) -> Vec<TransientMessage> {
-    let is_alive = |TransientMessage { message, .. }: &TransientMessage| {
+fn take_all(broker: &Broker, group: &LocalGroup, queue: &mut TransientQueue, now: Wall) -> Vec<TransientMessage> {
+    let is_unexpired = |TransientMessage { message, .. }: &TransientMessage| {
         let is_expired = message.is_expired(broker.time.now_for(message.expires, now));
         if is_expired {
             report_group_drop(broker, &group.share, DropReason::Expired, message.topic_bytes());
         }
         !is_expired
     };
-    std::mem::take(kept).into_messages().filter(is_alive).collect()
+    std::mem::take(queue).into_messages().filter(is_unexpired).collect()
 }
 
 /// Moves the in-memory messages to the group's stored queue. On return, this or another thread has submitted them.
 pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
-    if !group.has(Waiting::Memory) {
+    if !group.has_backlog_in(BacklogLocation::Memory) {
         return;
     }
-    let mut kept = group.memory_queue.lock();
+    let mut queue = group.memory_queue.lock();
     let (now, mut ops) = (broker.clock.now(), Vec::new());
-    for waiting in take_all(broker, group, &mut kept, now) {
+    for entry in take_all(broker, group, &mut queue, now) {
         // Each new message carries the queue's limits, so these do not persist.
         let (share, limits) = (Arc::clone(&group.share), QueueLimits::UNLIMITED);
         let mut queued = QueuedDeliveries::at(now);
-        queued.add_group(group.shard, GroupTarget { share, qos: waiting.qos, limits, holder: None, incarnation: 0 });
-        queued.into_ops(&view_of(&waiting, now), now, &mut ops);
+        queued.add_group(group.shard, GroupTarget { share, qos: entry.qos, limits, holder: None, incarnation: 0 });
+        queued.into_ops(&view_of(&entry, now), now, &mut ops);
     }
     let mut round = group.round.lock();
     round.progress = Progress::default();
     if !ops.is_empty() {
         held::begin_transit(broker, group, &mut round, ops, Transit::default());
     }
-    group.note_none(Waiting::Memory);
+    group.clear_backlog(BacklogLocation::Memory);
 }
 
 /// Passes the in-memory messages to other members after the last local member has left.
 pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
-    if !group.has(Waiting::Memory) {
+    if !group.has_backlog_in(BacklogLocation::Memory) {
         return;
     }
     let members = broker.routes.members_of(&group.share);
     // Messages in transit will create the queue. If the rest were forwarded, the two sets would interleave.
-    if group.has(Waiting::Transit) || queue_limits_with(broker, &group.share, members.as_ref()).is_some() {
+    if group.has_backlog_in(BacklogLocation::Transit)
+        || queue_limits_with(broker, &group.share, members.as_ref()).is_some()
+    {
         return move_to_store(broker, group);
     }
     if members.as_ref().is_some_and(|members| persistent_members(members) < members.members.len() as u64) {
         // A transient member is about to join.
         return;
     }
-    let (mut kept, now) = (group.memory_queue.lock(), broker.clock.now());
+    let (mut queue, now) = (group.memory_queue.lock(), broker.clock.now());
     if members.is_none() && broker.routes.members_of(&group.share).is_some() {
         // A member has joined meanwhile, and messages may have been accepted for it.
         return;
     }
-    let messages = take_all(broker, group, &mut kept, now);
+    let messages = take_all(broker, group, &mut queue, now);
     group.round.lock().progress = Progress::default();
-    group.note_none(Waiting::Memory);
+    group.clear_backlog(BacklogLocation::Memory);
     if members.is_none() {
         // Forward under the lock, so that the messages arrive in order.
-        return messages.iter().for_each(|waiting| forward_accepted(broker, group, &view_of(waiting, now)));
+        return messages.iter().for_each(|entry| forward_accepted(broker, group, &view_of(entry, now)));
     }
-    drop(kept);
+    drop(queue);
     // With older nodes in the cluster, groups have no queue in the store.
     let mut ops = Vec::new();
     for TransientMessage { message, qos, .. } in messages {
@@ -130,23 +132,25 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
 
 fn forward_accepted(broker: &Broker, group: &LocalGroup, source: &MessageView<'_>) {
     let routes = broker.cluster.remote_routes(source.message().topic());
-    let Some(incarnation) = RemoteMembers::of(routes.as_deref(), &group.share).candidates().first() else { return };
+    let Some(incarnation) = RemoteMembers::for_share(routes.as_deref(), &group.share).candidates().first() else {
+        return;
+    };
     let mut targets = ForwardTargets::default();
     targets.add(*incarnation, Some(&group.share));
-    forward::to_other_nodes(broker, source, targets, if broker.cluster.knows_handing_over() { HANDED_OVER } else { 0 });
+    forward::to_other_nodes(broker, source, targets, if broker.cluster.supports_handover() { HANDED_OVER } else { 0 });
 }
 
 /// Moves a stalled in-memory queue to the store, where the members of all nodes can consume it.
 pub(super) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
     // An older leader ends a queue without persistent members, with the messages that members hold.
-    if broker.cluster.is_standalone() || !broker.cluster.knows_handing_over() || broker.pressure.disk() {
+    if broker.cluster.is_standalone() || !broker.cluster.supports_handover() || broker.pressure.disk() {
         return;
     }
     let Some(oldest) = group.oldest_in_memory() else { return };
     let stalled_for = group.round.lock().progress.stalled_for(&oldest, broker.clock.tick());
     let has_others = || {
         let routes = broker.cluster.remote_routes(oldest.topic());
-        !RemoteMembers::of(routes.as_deref(), &group.share).responsive().is_empty()
+        !RemoteMembers::for_share(routes.as_deref(), &group.share).responsive().is_empty()
     };
     if stalled_for >= MAX_STALL_MS && has_others() {
         move_to_store(broker, group);

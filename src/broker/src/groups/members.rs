@@ -2,10 +2,10 @@
 
 use crate::Broker;
 use crate::deliver::held;
-use crate::deliver::held::give_back;
+use crate::deliver::held::return_to_queue;
 use crate::groups::hand_over::hand_over;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::local_group::{LocalGroup, Waiting};
+use crate::outbound::local_group::{BacklogLocation, LocalGroup};
 use crate::outbound::send_state::HeldMessage;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
@@ -20,15 +20,15 @@ pub(crate) fn join(broker: &Broker, share: &Arc<str>, client: &Arc<ClientHandle>
         group.round.lock().roster.join(client.id, subscriber.id);
     }
     let mut state = client.lock();
-    if !state.groups().iter().any(|of| Arc::ptr_eq(of, &group)) {
+    if !state.groups().iter().any(|joined| Arc::ptr_eq(joined, &group)) {
         state.groups_mut().push(group);
     }
 }
 
 /// Makes a member a candidate again after an acknowledgement has freed its full send window.
-pub(crate) fn note_room(client: &ClientHandle) {
+pub(crate) fn mark_available(client: &ClientHandle) {
     let groups = client.lock().groups().to_vec();
-    groups.iter().for_each(|group| group.round.lock().roster.note_room(client.id));
+    groups.iter().for_each(|group| group.round.lock().roster.mark_available(client.id));
 }
 
 /// Removes a client from a group, after it has unsubscribed. Its session keeps the messages that it holds.
@@ -38,8 +38,8 @@ pub(crate) fn leave(broker: &Broker, share: &str, client: &Arc<ClientHandle>, op
     let left = {
         let state = client.lock();
         let held = state.shared_messages();
-        let has_some = |queue: &SessionId| held.iter().any(|message| message.queue == (shard, *queue));
-        queue.filter(has_some).zip(state.session)
+        let holds_messages = |queue: &SessionId| held.iter().any(|message| message.queue == (shard, *queue));
+        queue.filter(holds_messages).zip(state.session)
     };
     ops.extend(left.map(|(queue, session)| (shard, Op::Leave { queue, session })));
     let left = {
@@ -53,8 +53,13 @@ pub(crate) fn leave(broker: &Broker, share: &str, client: &Arc<ClientHandle>, op
 }
 
 /// Removes a client from its groups when its connection ends. Its session keeps the messages that were sent, if it
-/// `goes_on`.
-pub(crate) fn leave_all(broker: &Broker, client: &Arc<ClientHandle>, goes_on: bool, ops: &mut Vec<(ShardId, Op)>) {
+/// `session_continues`.
+pub(crate) fn leave_all(
+    broker: &Broker,
+    client: &Arc<ClientHandle>,
+    session_continues: bool,
+    ops: &mut Vec<(ShardId, Op)>,
+) {
     let (groups, held) = {
         let mut state = client.lock();
         if !state.is_member() {
@@ -63,8 +68,8 @@ pub(crate) fn leave_all(broker: &Broker, client: &Arc<ClientHandle>, goes_on: bo
         (std::mem::take(state.groups_mut()), state.shared_messages())
     };
     let holder = (broker.cluster.incarnation(), client.id);
-    let held = held.into_iter().filter(|_| !goes_on);
-    held.for_each(|message| give_back(message.queue, holder, message.sequence, true, ops));
+    let held = held.into_iter().filter(|_| !session_continues);
+    held.for_each(|message| return_to_queue(message.queue, holder, message.sequence, true, ops));
     broker.groups.forget_member(client.id);
     groups.iter().for_each(|group| leave_roster(broker, group, client));
 }
@@ -87,7 +92,7 @@ pub(crate) fn session_ended<'a>(
             let lost = queue.held_by(session).filter(|(_, holder)| holder.qos != QoS::ExactlyOnce);
             for (sequence, holder) in lost {
                 let from = (holder.incarnation, holder.connection);
-                give_back((shard, queue.id()), from, sequence, true, ops);
+                return_to_queue((shard, queue.id()), from, sequence, true, ops);
             }
         }
     }
@@ -115,13 +120,13 @@ pub(crate) fn on_queued(
 ) -> Option<Arc<LocalGroup>> {
     if queued.is_first() {
         // No subscription has changed, but publishers must learn of the new queue.
-        broker.routes.changed();
+        broker.routes.invalidate();
     }
     let GroupEntry { queue, share, entry, holder, incarnation } = queued;
     let own = broker.cluster.incarnation();
     let Some(holder) = holder else {
         let group = broker.groups.get(&share)?;
-        group.note(Waiting::Store);
+        group.mark_backlog(BacklogLocation::Store);
         return Some(group).filter(|_| incarnation == 0 || incarnation == own);
     };
     if holder.incarnation == own {
@@ -129,7 +134,7 @@ pub(crate) fn on_queued(
             broker,
             (shard, queue),
             &share,
-            HeldMessage { queue, holder, entry, begun: false, maybe_sent: false },
+            HeldMessage { queue, holder, entry, is_resend: false, maybe_sent: false },
             ops,
         );
     }
@@ -149,12 +154,12 @@ pub(crate) fn on_take_result(
     }
     let group = broker.groups.get(share);
     let mut returned = Vec::new();
-    let mut is_of_round = false;
+    let mut belongs_to_round = false;
     for &(sequence, packet_id, is_taken) in entries {
-        let take = |group: &Arc<LocalGroup>| group.round.lock().take_wanted(holder.connection, sequence, packet_id);
-        let wanted = group.as_ref().and_then(take);
-        is_of_round |= wanted.is_some();
-        match wanted {
+        let take = |group: &Arc<LocalGroup>| group.round.lock().remove_claim(holder.connection, sequence, packet_id);
+        let claim = group.as_ref().and_then(take);
+        belongs_to_round |= claim.is_some();
+        match claim {
             Some(message) if is_taken => held::send(broker, (shard, *queue), share, message, ops),
             // The session keeps the message: see `confirm_resumed`.
             None if is_taken && holder.session.is_some() => {}
@@ -169,11 +174,11 @@ pub(crate) fn on_take_result(
     let group = group?;
     {
         let mut round = group.round.lock();
-        round.unknown = round.unknown.saturating_sub(usize::from(is_of_round));
-        if !is_of_round || round.unknown > 0 {
+        round.pending_results = round.pending_results.saturating_sub(usize::from(belongs_to_round));
+        if !belongs_to_round || round.pending_results > 0 {
             return None;
         }
         round.is_open = false;
     }
-    Some(group).filter(|group| group.has_waiting())
+    Some(group).filter(|group| group.has_backlog())
 }

@@ -27,29 +27,29 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The bit that marks a publication number as a redistribution to another group member.
 const REDISTRIBUTION_NUMBER: u64 = 1 << 62;
 
-/// Gives a message of a shared subscription to its group again, without the member `leaver`.
+/// Gives a message of a shared subscription to its group again, without the member `leaving_member`.
 pub(super) fn redistribute(
     broker: &Broker,
-    of_group: &SharedInFlight,
-    leaver: Option<u64>,
+    shared: &SharedInFlight,
+    leaving_member: Option<u64>,
     publication: Option<Publication>,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) -> bool {
-    let SharedInFlight { message, qos, share } = of_group;
+    let SharedInFlight { message, qos, share } = shared;
     let keyed_share = share_label::parse(share).map(|(share, _)| share);
     if message.is_expired(broker.time.now_for(message.expires, now)) {
         report_group_drop(broker, keyed_share.unwrap_or(share), DropReason::Expired, message.topic_bytes());
         return true;
     }
-    let mut source = MessageView::of_message(message, now);
+    let mut source = MessageView::from_message(message, now);
     (source.qos, source.publication) = (*qos, publication);
     let mut queued = QueuedDeliveries::at(now);
     let taken = match keyed_share {
-        None => offer_again(broker, &source, share, leaver, &mut queued),
-        Some(_) if affinity::reassign(broker, &source, share, leaver, &mut queued) => true,
+        None => offer_again(broker, &source, share, leaving_member, &mut queued),
+        Some(_) if affinity::reassign(broker, &source, share, leaving_member, &mut queued) => true,
         // The last member's session may be replaced by a new one, which then finds the messages in the group's queue.
-        Some(share) if leaver.is_some() => {
+        Some(share) if leaving_member.is_some() => {
             let (limits, shard) = (QueueLimits::UNLIMITED, broker.store.shard_of(share));
             queued
                 .add_group(shard, GroupTarget { share: share.into(), qos: *qos, limits, holder: None, incarnation: 0 });
@@ -62,23 +62,26 @@ pub(super) fn redistribute(
     taken
 }
 
-/// Offers a message to the members other than `leaver`, in turn.
+/// Offers a message to the members other than `leaving_member`, in turn.
 fn offer_again(
     broker: &Broker,
     source: &MessageView<'_>,
     share: &Arc<str>,
-    leaver: Option<u64>,
+    leaving_member: Option<u64>,
     queued: &mut QueuedDeliveries,
 ) -> bool {
     let message = source.message();
     let mut plan = broker.routes.router().plan(message.topic(), 0);
     remove_unauthorized(broker, &mut plan, message.topic());
     let remote_routes = broker.cluster.remote_routes(message.topic());
-    let remote_members = RemoteMembers::of(remote_routes.as_deref(), share);
+    let remote_members = RemoteMembers::for_share(remote_routes.as_deref(), share);
     let group = plan.groups.iter().find(|group| group.share == *share).and_then(|group| {
         // The leaver's route is usually already removed.
-        let is_there = leaver.is_some_and(|leaver| group.members.binary_search_by_key(&leaver, |of| of.id).is_ok());
-        let others = if is_there { group.only(|member| Some(member.id) != leaver) } else { group.clone() };
+        let is_still_member = leaving_member.is_some_and(|leaving_member| {
+            group.members.binary_search_by_key(&leaving_member, |member| member.id).is_ok()
+        });
+        let others =
+            if is_still_member { group.only(|member| Some(member.id) != leaving_member) } else { group.clone() };
         Some(others).filter(|others| !others.members.is_empty())
     });
     match (group, remote_members.candidates().first()) {
@@ -121,12 +124,19 @@ pub(crate) fn redistribute_orphan(
     entry: Entry,
     ops: &mut Vec<(ShardId, Op)>,
 ) {
-    let (leaver, sent) = member_and_first_unsent(broker, shard, session);
+    let (leaving_member, sent) = member_and_first_unsent(broker, shard, session);
     if broker.cluster.leads(shard)
         && may_move(&entry, sent)
         && let Entry { message, qos, share: Some(share), .. } = entry
     {
-        redistribute(broker, &SharedInFlight { message, qos, share }, Some(leaver), None, ops, broker.clock.now());
+        redistribute(
+            broker,
+            &SharedInFlight { message, qos, share },
+            Some(leaving_member),
+            None,
+            ops,
+            broker.clock.now(),
+        );
     }
 }
 
@@ -138,7 +148,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
     if !broker.store.lock(shard).session(session).is_some_and(Session::may_have_shared) {
         return;
     }
-    let (leaver, sent) = member_and_first_unsent(broker, shard, session);
+    let (leaving_member, sent) = member_and_first_unsent(broker, shard, session);
     let mut from = 0;
     loop {
         let Some(incarnation) = broker.cluster.leased_incarnation().await else { continue };
@@ -169,8 +179,8 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
                 Publication::new((shard, session), number, &entry.message, true)
             });
             let (message, share) = (Arc::clone(&entry.message), Arc::clone(share));
-            let of_group = SharedInFlight { message, qos: entry.qos, share };
-            if redistribute(broker, &of_group, ends.then_some(leaver), publication, &mut ops, now) {
+            let shared = SharedInFlight { message, qos: entry.qos, share };
+            if redistribute(broker, &shared, ends.then_some(leaving_member), publication, &mut ops, now) {
                 moved.push(entry.sequence);
             }
         }

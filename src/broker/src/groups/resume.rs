@@ -5,7 +5,7 @@ use crate::deliver::held;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::transits::Transit;
 use crate::outbound::local_group::{LocalGroup, Round};
-use crate::outbound::send_state::LeftMessage;
+use crate::outbound::send_state::PendingResend;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::SharedMessage;
 use nightjar_shard::Holder;
@@ -14,13 +14,13 @@ use std::sync::Arc;
 
 /// Claims the messages that the session holds for its new connection. The client may acknowledge them at once. Once the
 /// claim is durable ([`confirm_resumed`]), they are resent with their original packet identifiers as the send window
-/// allows ([`send_left`](crate::deliver::held::send_left)).
+/// allows ([`resend`](crate::deliver::held::resend)).
 pub(crate) fn resume_held(broker: &Broker, client: &Arc<ClientHandle>, session: (ShardId, SessionId)) {
     let mut groups = client.lock().groups().to_vec();
     for shard in (0..broker.store.shard_count()).map(ShardId) {
-        let mut left: Vec<Arc<str>> = broker.store.lock(shard).left_groups(session).cloned().collect();
-        left.retain(|share| groups.iter().all(|group| group.share != *share));
-        for share in &left {
+        let mut left_shares: Vec<Arc<str>> = broker.store.lock(shard).left_groups(session).cloned().collect();
+        left_shares.retain(|share| groups.iter().all(|group| group.share != *share));
+        for share in &left_shares {
             groups.push(broker.groups.join(share, shard, client));
             // Create the membership state, so that `leave_all` cleans up when the connection ends.
             client.lock().groups_mut();
@@ -49,7 +49,7 @@ fn resume_in(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle, se
     for (sequence, holder, received) in held {
         let message = SharedMessage { queue: (group.shard, queue), sequence };
         state.resume_exchange(message, &holder, received);
-        resumed.extend((!received).then(|| LeftMessage { group: Arc::clone(group), message, holder }));
+        resumed.extend((!received).then(|| PendingResend { group: Arc::clone(group), message, holder }));
     }
     drop(state);
     held::begin_transit(broker, group, &mut round, ops, Transit { session: Some(session), resumed });
@@ -61,22 +61,23 @@ pub(super) fn confirm_resumed(
     broker: &Broker,
     group: &Arc<LocalGroup>,
     round: &mut Round,
-    resumed: Vec<LeftMessage>,
+    resumed: Vec<PendingResend>,
 ) -> Option<Arc<ClientHandle>> {
     let client = broker.groups.member(resumed.first()?.holder.connection);
-    for left in resumed {
-        let LeftMessage { message, holder, .. } = left;
-        let is_own = |of: &Holder| (of.incarnation, of.connection) == (holder.incarnation, holder.connection);
+    for resend in resumed {
+        let PendingResend { message, holder, .. } = resend;
+        let is_own =
+            |current: &Holder| (current.incarnation, current.connection) == (holder.incarnation, holder.connection);
         let is_held = {
             let shard = broker.store.lock(group.shard);
             shard.session(message.queue.1).and_then(|queue| queue.holder(message.sequence)).is_some_and(is_own)
         };
         let is_unsent = holder.session.is_some_and(|session| round.transits.is_unsent(session, message.sequence));
         if is_held && is_unsent {
-            held::give_back_unsent(broker, group, round, message, &holder);
+            held::return_unsent(broker, group, round, message, &holder);
         }
         match &client {
-            Some(client) if is_held && !is_unsent => client.lock().keep_left(left),
+            Some(client) if is_held && !is_unsent => client.lock().queue_resend(resend),
             Some(client) => client.cancel_shared(holder.packet_id),
             None => {}
         }

@@ -57,12 +57,12 @@ fn assign(
         Turn::Remote(node) => return Assignment::Node(node),
     };
     // This message must not overtake the publisher's earlier ones, which are submitted but unassigned.
-    if source.queued_job(&group.share).is_some_and(|job| job.waits) {
+    if source.queued_job(&group.share).is_some_and(|job| job.has_unassigned) {
         return Assignment::Unassigned;
     }
     let hold = |group_number, member: &Member, client: &Arc<ClientHandle>, state: &mut SendState| {
         let holder = dispatch::reserve(broker, group_number, member, client.id, state, source.qos);
-        state.expect(source.parts().payload.len());
+        state.add_assigned_bytes(source.parts().payload.len());
         Assignment::Member(holder, Arc::clone(client))
     };
     for (skipped, member) in dispatch::rotation(group, turn).take(MAX_MEMBERS_TRIED).enumerate() {
@@ -74,7 +74,7 @@ fn assign(
             continue;
         };
         let mut state = client.lock();
-        if let Some(group_number) = state.number_unless_behind(&group.share)
+        if let Some(group_number) = state.group_number_if_no_backlog(&group.share)
             && dispatch::readiness(&state, member, source) == Readiness::Ready
         {
             dispatch::skip_turns(group, skipped);
@@ -101,7 +101,7 @@ pub(crate) fn queue_limits(broker: &Broker, share: &str) -> Option<QueueLimits> 
 
 /// Like [`queue_limits`] for known members, but does not move the in-memory queue.
 pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
-    let has_persistent = members.is_some_and(|of| persistent_members(of) > 0);
+    let has_persistent = members.is_some_and(|members| persistent_members(members) > 0);
     let has_queue = || broker.store.lock(broker.store.shard_of(share)).group(share).is_some();
     (broker.cluster.has_group_queues() && (has_persistent || has_queue())).then(|| room_in_store(broker, members))
 }
@@ -109,9 +109,9 @@ pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&G
 /// The limits that a stored queue has, or would have, for a group with these members.
 pub(crate) fn room_in_store(broker: &Broker, members: Option<&GroupMembers>) -> QueueLimits {
     let (persistent, limits) = (members.map_or(0, persistent_members), broker.limits.load());
-    let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.waiting };
+    let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.transient_queue };
     // Replace one message at a time, so that losing members does not drop the accepted backlog.
-    let policy = if policy == Overflow::DropOldest && broker.cluster.knows_identifiers() {
+    let policy = if policy == Overflow::DropOldest && broker.cluster.supports_packet_ids() {
         Overflow::ReplaceOldest
     } else {
         policy

@@ -4,7 +4,7 @@ use crate::Broker;
 use crate::deliver::{backlog, held};
 use crate::groups::resume::confirm_resumed;
 use crate::outbound::local_group::transits::Transit;
-use crate::outbound::local_group::{LocalGroup, Waiting};
+use crate::outbound::local_group::{BacklogLocation, LocalGroup};
 use std::sync::Arc;
 
 /// Handles the removal of the stored queue of `share`. New messages wait in memory again. Operations that are already
@@ -13,15 +13,15 @@ pub(crate) fn queue_ended(broker: &Broker, share: &str) {
     if let Some(group) = broker.groups.get(share) {
         let mut round = group.round.lock();
         // A new queue numbers its messages from 1 again.
-        round.roster.look_again();
+        round.roster.reset_scans();
         held::begin_transit(broker, &group, &mut round, Vec::new(), Transit::default());
     }
-    broker.routes.changed();
+    broker.routes.invalidate();
 }
 
 /// Ends the transits that are applied.
 pub(super) fn end_transits(broker: &Broker, group: &Arc<LocalGroup>) {
-    if !group.has(Waiting::Transit) {
+    if !group.has_backlog_in(BacklogLocation::Transit) {
         return;
     }
     let (applied, mut resumed) = (broker.store.applied(), Vec::new());
@@ -29,10 +29,10 @@ pub(super) fn end_transits(broker: &Broker, group: &Arc<LocalGroup>) {
     while let Some((_, transit)) = round.transits.open.pop_front_if(|(position, _)| *position <= applied) {
         resumed.extend(confirm_resumed(broker, group, &mut round, transit.resumed));
         transit.session.into_iter().for_each(|session| round.transits.close(session));
-        group.note(Waiting::Store);
+        group.mark_backlog(BacklogLocation::Store);
     }
     if round.transits.open.is_empty() {
-        group.note_none(Waiting::Transit);
+        group.clear_backlog(BacklogLocation::Transit);
     }
     drop(round);
     resumed.iter().for_each(|client| backlog::read_next_page(broker, client));

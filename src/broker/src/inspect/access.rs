@@ -158,7 +158,8 @@ impl Handle {
             );
             return Ok((denied(why), test.topic.to_owned()));
         }
-        let rights = access.rights_on(&listener_name, test.address, &client_id, &identity, mount_point.as_ref());
+        let rights =
+            access.rights_for_listener(&listener_name, test.address, &client_id, &identity, mount_point.as_ref());
         let streams = self.broker.streams.all();
         let resolver = Resolver { stream_prefix: !streams.is_empty(), ..limits.resolver(mount_point.as_deref()) };
         let valid = topic::validate_name(test.topic.as_bytes());
@@ -181,7 +182,7 @@ impl Handle {
             && self.broker.dynsec.is_reserved(name.topic())
             && rights.allows_by_name(Act::Send, name.topic());
         let mut verdict = rights.verdict(test.request, &name);
-        if let Some(Err(error)) = Delay::of(&name).map(|delay| delay?.due(self.broker.clock.now())) {
+        if let Some(Err(error)) = Delay::from_name(&name).map(|delay| delay?.due(self.broker.clock.now())) {
             verdict = denied(error.text());
         } else if verdict.allowed
             && matches!(test.request, Request::Publish { .. })

@@ -63,7 +63,7 @@ impl<T> WithActivity<T> {
             client,
             last_message_at: activity.last_message().map(Time),
             message_rate: activity.rate(now),
-            last_topic: activity.last_topic().map(|topic| crate::names::short(&topic).into_owned()),
+            last_topic: activity.last_topic().map(|topic| crate::names::shorten(&topic).into_owned()),
         }
     }
 }
@@ -264,7 +264,7 @@ impl Handle {
             Column::Address => SortValue::Text(info.ingress.client_address.to_string()),
             Column::Listener => text(&info.ingress.listener.name),
             Column::Version => text(version_name(client.version)),
-            Column::ConnectedAt => SortValue::Number(info.since.0),
+            Column::ConnectedAt => SortValue::Number(info.connected_at.0),
             Column::Subscriptions | Column::Queued | Column::Inflight => {
                 SortValue::Number(self.count_of(client, column))
             }
@@ -322,7 +322,7 @@ impl Handle {
         summary.node = self.own_node();
         let subscriptions = client.subscriber.upgrade().map(|subscriber| self.filters_of(&subscriber));
         let limits = client.info.ingress.listener.limits();
-        let queue = stored.limits.unwrap_or((limits.waiting.messages, limits.waiting.bytes));
+        let queue = stored.limits.unwrap_or((limits.transient_queue.messages, limits.transient_queue.bytes));
         let queued_bytes = if stored.persistent { stored.queued_bytes } else { send_stats.waiting_bytes };
         let (sent, drops) = {
             let state = client.lock();
@@ -339,7 +339,7 @@ impl Handle {
             method: client.info.identity.method,
             tls: client.info.tls.as_ref().map(|tls| tls.version),
             session: SessionOfClient {
-                present: client.info.present,
+                present: client.info.session_present,
                 persistent: stored.persistent,
                 expiry_seconds: client.info.expiry,
                 expires_at: None,
@@ -373,7 +373,8 @@ impl Handle {
         if cluster.is_standalone() {
             return None;
         }
-        let incarnation = cluster.elsewhere(store.lock(store.shard_of(client_id)).session_by_client(client_id)?)?;
+        let incarnation =
+            cluster.remote_incarnation(store.lock(store.shard_of(client_id)).session_by_client(client_id)?)?;
         cluster.node_name(incarnation)
     }
 
@@ -433,7 +434,7 @@ impl Handle {
             listener: info.ingress.listener.name.to_string(),
             transport: info.ingress.transport.name(),
             version: version_name(client.version),
-            connected_at: Time(info.since),
+            connected_at: Time(info.connected_at),
             keep_alive: info.keep_alive,
             clean_start: info.clean_start,
             subscriptions: stored.subscriptions,
@@ -470,7 +471,7 @@ impl ClientSearch {
         // A bridge's connection is not a device, and publishes nothing unless it has incoming rules.
         let is_silent = |time| {
             !nightjar_policy::is_bridge(&client.client_id)
-                && client.activity.last_message().unwrap_or(info.since).0.saturating_add(millis(time)) < now.0
+                && client.activity.last_message().unwrap_or(info.connected_at).0.saturating_add(millis(time)) < now.0
         };
         let has_words = || {
             let user = info.identity.user.as_deref().map(shown_user).unwrap_or_default();

@@ -106,7 +106,7 @@ impl Handle {
 
 fn check_access(subscriber: &Subscriber, name: &str) -> Check {
     let verdict = subscriber.rights().verdict(Request::Receive, &Name::routed(name));
-    if !verdict.allowed && subscriber.is_for(name) {
+    if !verdict.allowed && subscriber.should_route(name) {
         Check::DependsOnCredentials(verdict)
     } else if subscriber.may_receive(name) {
         Check::Authorized(verdict)
@@ -118,7 +118,7 @@ fn check_access(subscriber: &Subscriber, name: &str) -> Check {
 fn check_connection(client: &ClientHandle, queue: Option<Queue>, qos: QoS, checks: &mut Vec<Check>) {
     let (stats, is_slow, is_lagging) = {
         let state = client.lock();
-        (state.send_stats(), state.is_slow(), state.is_behind())
+        (state.send_stats(), state.is_slow(), state.has_stored_backlog())
     };
     checks.push(Check::Outbox { bytes: stats.outbox_bytes, is_slow });
     if qos > QoS::AtMostOnce {

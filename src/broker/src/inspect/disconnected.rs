@@ -1,7 +1,7 @@
 //! Clients that have disconnected and not returned, including those with clean sessions.
 
 use crate::Handle;
-use crate::incidents::{Why, host};
+use crate::incidents::{IncidentReason, host};
 use crate::inspect::order::columns;
 use crate::inspect::{Order, Page, Search, SortValue, Sorting, Time};
 use nightjar_base::millis;
@@ -68,10 +68,10 @@ impl Handle {
             if run.streak.last.0.0 < earliest || is_bridge(&client_id) || !search.matches(&fields) {
                 continue;
             }
-            let (node, reason) = match run.why {
+            let (node, reason) = match run.reason {
                 // Every node records the clients of a failed node, so only one lists them.
-                Why::NodeLost(_) if !broker.cluster.leads(broker.store.shard_of(&client_id)) => continue,
-                Why::NodeLost(incarnation) => (
+                IncidentReason::NodeLost(_) if !broker.cluster.leads(broker.store.shard_of(&client_id)) => continue,
+                IncidentReason::NodeLost(incarnation) => (
                     broker.cluster.former_node_name(incarnation).map(|name| name.to_string()),
                     Reason::NodeFailed(None),
                 ),

@@ -1,7 +1,7 @@
 //! Turns this node's recorded incidents into findings.
 
 use crate::Handle;
-use crate::incidents::{Run, Why, host};
+use crate::incidents::{IncidentReason, Run, host};
 use nightjar_diagnostics::{Denial, Fact, Finding, Findings, Incident, IncidentKind, Reason};
 use nightjar_mqtt::{QoS, topic};
 use nightjar_policy::internal::{Name, Request};
@@ -27,7 +27,8 @@ impl Handle {
             let count = counts.entry(run.kind).or_default();
             *count += 1;
             if *count <= MAX_PER_KIND {
-                let is_replicated = matches!(run.why, Why::DroppedFromStore(_) | Why::NodeLost(_));
+                let is_replicated =
+                    matches!(run.reason, IncidentReason::DroppedFromStore(_) | IncidentReason::NodeLost(_));
                 let list = if is_replicated { &mut found.replicated } else { &mut found.events };
                 list.push(self.event(name, run));
             }
@@ -35,8 +36,8 @@ impl Handle {
     }
 
     fn event(&self, name: &str, run: &Run) -> Finding {
-        let reason = match &run.why {
-            Why::NodeLost(incarnation) => {
+        let reason = match &run.reason {
+            IncidentReason::NodeLost(incarnation) => {
                 Reason::NodeFailed(self.broker.cluster.former_node_name(*incarnation).as_deref().map(str::to_owned))
             }
             _ => run.reason(),
@@ -56,7 +57,7 @@ impl Handle {
     fn denial(&self, client_id: &str, run: &Run) -> Option<Denial> {
         let rights = match self.subscriber_of(client_id) {
             Some(subscriber) => subscriber.rights(),
-            None => self.broker.access.load().rights_of_absent(client_id, run.user.as_deref()),
+            None => self.broker.access.load().offline_rights(client_id, run.user.as_deref()),
         };
         if run.kind == IncidentKind::SubscribeRefused {
             let verdict = rights.verdict(Request::Subscribe(QoS::AtLeastOnce), &Name::subscribed(&run.topic));

@@ -6,7 +6,7 @@
 use crate::groups::affinity;
 use crate::incidents::Run;
 use crate::inspect::{ClientFilter, ClientSearch, SubscriptionOfClient};
-use crate::names::{is_cut, short, version_name};
+use crate::names::{is_shortened, shorten, version_name};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::Member;
 use crate::outbound::subscriber::Subscriber;
@@ -48,7 +48,7 @@ impl Handle {
             Subject::Client(client_id) => self.client_findings(client_id),
             Subject::User(user) => {
                 let filter = ClientFilter { user: Some(user.to_owned()), ..ClientFilter::default() };
-                let key = short(user);
+                let key = shorten(user);
                 let mut found = self.findings_of_clients(&filter, |_, run| run.user.as_deref() == Some(&*key));
                 found.state.extend(self.login(user).map(|login| Fact::User(user.to_owned(), login).into()));
                 found.is_known |= !found.state.is_empty();
@@ -66,12 +66,12 @@ impl Handle {
     fn client_findings(&self, client_id: &str) -> Findings {
         // Alerts and events refer to a long client ID by its shortened form.
         let by_short_id =
-            || routes::all_subscribers(&self.broker).into_iter().find(|other| short(&other.client_id) == client_id);
-        let subscriber = self.subscriber_of(client_id).or_else(|| is_cut(client_id).then(by_short_id)?);
+            || routes::all_subscribers(&self.broker).into_iter().find(|other| shorten(&other.client_id) == client_id);
+        let subscriber = self.subscriber_of(client_id).or_else(|| is_shortened(client_id).then(by_short_id)?);
         let client = subscriber.as_ref().and_then(|subscriber| subscriber.client().clone());
         let mut found = Findings::default();
         (found.is_here, found.is_known) = (client.is_some(), subscriber.is_some());
-        let mut keys = vec![short(client_id).into_owned()];
+        let mut keys = vec![shorten(client_id).into_owned()];
         if let Some(subscriber) = &subscriber {
             found.state.push(client.as_deref().map_or_else(|| self.session_fact(subscriber), connection_fact).into());
             let subscriptions = self.filters_of(subscriber);
@@ -82,7 +82,7 @@ impl Handle {
             for SubscriptionOfClient { filter, .. } in shared.take(MAX_LISTED) {
                 let queue = self.queue_of_share(filter).filter(|queue| queue.messages > 0);
                 found.state.extend(queue.map(|queue| Fact::SharedQueue(filter.clone(), queue).into()));
-                keys.push(short(filter).into_owned());
+                keys.push(shorten(filter).into_owned());
             }
         } else if topic::is_shared(client_id) {
             return found;
@@ -106,9 +106,9 @@ impl Handle {
                 client_id: client.client_id.to_string(),
                 user: client.info.identity.user.as_deref().map(|user| shown_user(user).to_owned()),
                 address: client.info.ingress.client_address.to_string(),
-                since: client.info.since,
+                since: client.info.connected_at,
             };
-            found.state.push(Finding::new(fact, None, Some(short(&client.client_id).into_owned())));
+            found.state.push(Finding::new(fact, None, Some(shorten(&client.client_id).into_owned())));
             (found.is_here, found.is_known) = (true, true);
         }
     }
@@ -175,7 +175,7 @@ impl Handle {
         let (mut found, has_more) = (Findings::default(), clients.len() > MAX_LISTED);
         (found.is_here, found.is_known) = (!clients.is_empty(), !clients.is_empty());
         found.state.extend(clients.into_iter().take(MAX_LISTED).map(|client| {
-            let (link, since) = (short(&client.client_id).into_owned(), client.connected_at.0);
+            let (link, since) = (shorten(&client.client_id).into_owned(), client.connected_at.0);
             let fact = Fact::Client { client_id: client.client_id, user: client.user, address: client.address, since };
             Finding::new(fact, None, Some(link))
         }));
@@ -199,7 +199,7 @@ impl Handle {
     fn topic_findings(&self, name: &str, include_offline: bool) -> Findings {
         let mut found = Findings::default();
         found.events.extend(self.last_published(name));
-        let key = short(name);
+        let key = shorten(name);
         self.add_events(&mut found, |_, run| match run.kind {
             IncidentKind::PublishRefused | IncidentKind::Dropped => *run.topic == *key,
             IncidentKind::SubscribeRefused => {
@@ -230,7 +230,7 @@ impl Handle {
             let members = members.iter().flat_map(|group| group.members.iter());
             found.state.extend(members.filter_map(backlog).take(MAX_LISTED));
         }
-        let key = short(share);
+        let key = shorten(share);
         self.add_events(&mut found, |name, _| name == key);
         found
     }
@@ -264,7 +264,7 @@ fn permission(subscriber: &Subscriber, subscription: &SubscriptionOfClient, deni
 fn connection_fact(client: &ClientHandle) -> Fact {
     let info = &client.info;
     Fact::Connected {
-        since: info.since,
+        since: info.connected_at,
         user: info.identity.user.as_deref().map(|user| shown_user(user).to_owned()),
         address: info.ingress.client_address.to_string(),
         listener: info.ingress.listener.name.to_string(),

@@ -74,7 +74,7 @@ impl Handle {
         let filters: Vec<Arc<str>> =
             subscriber.map(|subscriber| subscriber.filters().keys().cloned().collect()).unwrap_or_default();
         let rights = |access: &Access| {
-            access.rights_at(own, &client.client_id, &client.info.identity, client.info.mount_point.as_ref())
+            access.rights_for_ingress(own, &client.client_id, &client.info.identity, client.info.mount_point.as_ref())
         };
         let lost = || rights(&self.broker.access.load()).lost_in(&rights(&candidate.access), &filters);
         let (request, filter) = candidate.changes_rules.then(lost)??;
@@ -100,8 +100,8 @@ impl Handle {
         if !(is_sampled && (rules.is_some() || candidate.changes_rules)) {
             return None;
         }
-        let old = self.broker.access.load().rights_of_absent(name, user.as_deref());
-        let new = candidate.access.rights_of_absent(name, user.as_deref());
+        let old = self.broker.access.load().offline_rights(name, user.as_deref());
+        let new = candidate.access.offline_rights(name, user.as_deref());
         let is_lost = |topic: &&str| {
             (old.receive(topic) && !new.receive(topic))
                 || rules.is_some_and(|rules| rules.map(Direction::Out, topic).is_none())

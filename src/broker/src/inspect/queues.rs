@@ -3,7 +3,7 @@
 use crate::Handle;
 use crate::inspect::Trouble;
 use crate::limits::reached::LimitReached;
-use crate::names::short;
+use crate::names::shorten;
 use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_diagnostics::{Queue, WhenFull};
@@ -65,7 +65,7 @@ pub(super) fn stored_queue(session: &Session) -> Queue {
 }
 
 fn if_full(name: &str, Queue { messages, is_full, when_full, is_stored, .. }: Queue) -> Option<FullQueue> {
-    is_full.then(|| FullQueue { name: short(name).into(), messages, consequence: when_full.to_string(), is_stored })
+    is_full.then(|| FullQueue { name: shorten(name).into(), messages, consequence: when_full.to_string(), is_stored })
 }
 
 impl Handle {
@@ -75,7 +75,7 @@ impl Handle {
             return self.broker.store.lock(shard).session(id).map(stored_queue);
         }
         let client = subscriber.client().clone()?;
-        let (stats, limits) = (client.lock().send_stats(), client.info.ingress.listener.limits().waiting);
+        let (stats, limits) = (client.lock().send_stats(), client.info.ingress.listener.limits().transient_queue);
         let mut queue = queue((stats.waiting as u64, stats.waiting_bytes), &limits, false);
         if limits.policy == Overflow::Refuse {
             queue.when_full = WhenFull::Disconnect;
@@ -87,8 +87,8 @@ impl Handle {
     pub(super) fn queue_of_share(&self, share: &str) -> Option<Queue> {
         let stored = self.broker.store.lock(self.broker.store.shard_of(share)).group(share).map(stored_queue);
         stored.or_else(|| {
-            let (messages, bytes) = self.broker.groups.get(share)?.waiting_in_memory();
-            Some(queue((messages as u64, bytes), &self.broker.limits.load().waiting, false))
+            let (messages, bytes) = self.broker.groups.get(share)?.memory_queue_size();
+            Some(queue((messages as u64, bytes), &self.broker.limits.load().transient_queue, false))
         })
     }
 
@@ -108,7 +108,7 @@ impl Handle {
             queues.extend(used.map(|(share, queue)| (Reverse(queue.queued()), Arc::clone(share))));
         }
         queues.sort_unstable();
-        queues.iter().take(limit).map(|(Reverse(queued), share)| (short(share).into_owned(), *queued)).collect()
+        queues.iter().take(limit).map(|(Reverse(queued), share)| (shorten(share).into_owned(), *queued)).collect()
     }
 
     /// The queues in the store that are at their limit, and those in memory that are and have lost something.
@@ -145,7 +145,7 @@ impl Handle {
         let store = &self.broker.store;
         for shard in (0..store.shard_count()).map(ShardId).filter(|shard| store.lock(*shard).queued_messages() > 0) {
             store.lock(shard).groups().for_each(|(share, queue)| visit(share, queue));
-            let all: Vec<SessionId> = self.broker.routes.of_shard(shard).keys().copied().collect();
+            let all: Vec<SessionId> = self.broker.routes.in_shard(shard).keys().copied().collect();
             for ids in all.chunks(AT_A_TIME) {
                 let state = store.lock(shard);
                 ids.iter().filter_map(|id| state.session(*id)).for_each(|session| visit(session.client_id(), session));
@@ -157,7 +157,7 @@ impl Handle {
     #[must_use]
     pub fn full_limits(&self) -> Vec<FullLimit> {
         let (broker, limits) = (&*self.broker, self.broker.limits.load());
-        let (stored, most) = (broker.store.stored(), broker.presence_topics.beside(limits.total()));
+        let (stored, most) = (broker.store.stored(), broker.presence_topics.extend_limits(limits.total()));
         let (queued, retained) = ((stored.queued, stored.queued_bytes), (stored.retained, stored.retained_bytes));
         let no_queue = "QoS 1 and 2 messages for persistent sessions are refused";
         let no_topic = "new retained topics are refused";

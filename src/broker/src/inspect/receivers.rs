@@ -4,7 +4,7 @@
 
 use crate::Handle;
 use crate::inspect::findings::MAX_LISTED;
-use crate::names::{is_cut, short};
+use crate::names::{is_shortened, shorten};
 use crate::outbound::subscriber::Subscriber;
 use crate::topics::{BY_API, BY_WILL};
 use nightjar_base::Wall;
@@ -40,7 +40,7 @@ impl Handle {
             let has_problem = fact.is_ok() == Some(false);
             if listed[usize::from(has_problem)] < MAX_LISTED {
                 listed[usize::from(has_problem)] += 1;
-                found.state.push(Finding::new(fact, None, Some(short(&subscriber.client_id).into_owned())));
+                found.state.push(Finding::new(fact, None, Some(shorten(&subscriber.client_id).into_owned())));
             } else if has_problem {
                 others.hindered += 1;
             } else {
@@ -54,7 +54,7 @@ impl Handle {
     pub fn count_receivers(&self, names: &[String], include_offline: bool) -> Vec<Option<usize>> {
         let mut counted = 0;
         let count = |name: &String| {
-            if counted > MAX_COUNTED || is_cut(name) || topic::validate_name(name.as_bytes()).is_err() {
+            if counted > MAX_COUNTED || is_shortened(name) || topic::validate_name(name.as_bytes()).is_err() {
                 return None;
             }
             let (own, known) = self.own_subscribers(name, include_offline);
@@ -78,7 +78,7 @@ impl Handle {
         let inner = topic::parse_filter(filter).ok()?.filter;
         let mut last: Option<(Wall, String, Option<String>)> = None;
         if topic::has_wildcard(inner) {
-            self.broker.topics.for_each_moving(|name, moving| {
+            self.broker.topics.for_each_live_topic(|name, moving| {
                 if topic::matches(inner, name) && last.as_ref().is_none_or(|(at, ..)| *at < moving.at) {
                     last = Some((moving.at, name.to_owned(), Some(moving.client.to_string())));
                 }

@@ -195,7 +195,7 @@ impl Handle {
     /// Whether publishers have been held back for seconds, because the store or another node does not keep up.
     #[must_use]
     pub fn holds_publishers_back(&self) -> bool {
-        overload::has_held_publishers_back(&self.broker)
+        overload::has_prolonged_backpressure(&self.broker)
     }
 
     /// Whether another node of the cluster applies no backpressure.

@@ -2,7 +2,7 @@
 
 use crate::Handle;
 use crate::inspect::{Search, SeenLevels, Time};
-use crate::topic_history::{MAX_PAYLOAD, Recorded};
+use crate::topic_history::{MAX_PAYLOAD, RecordedMessage};
 use crate::topics::{BY_API, BY_WILL, level_below};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -84,7 +84,7 @@ pub struct TopicMessage {
 }
 
 impl TopicMessage {
-    fn new(message: &Recorded, node: Option<String>) -> Self {
+    fn new(message: &RecordedMessage, node: Option<String>) -> Self {
         Self {
             at: Time(message.at),
             client_id: Some(message.client.to_string()).filter(|client| client != BY_API && client != BY_WILL),
@@ -183,7 +183,7 @@ impl Handle {
         let Some(((message, _), at)) = found else { return Ok(None) };
         let (payload, qos) = (message.payload(), message.qos);
         let (bytes, payload) = (payload.len(), payload[..payload.len().min(MAX_PAYLOAD)].into());
-        let recorded = Recorded { client: BY_API.into(), at, qos, retain: true, bytes, payload };
+        let recorded = RecordedMessage { client: BY_API.into(), at, qos, retain: true, bytes, payload };
         let is_expired = message.is_expired(self.broker.time.now_for(message.expires, now));
         Ok((!is_expired).then(|| TopicMessage::new(&recorded, None)))
     }

@@ -2,7 +2,7 @@
 
 use super::{Time, TreeSelection};
 use crate::Handle;
-use crate::topics::{BY_WILL, Moving, preview};
+use crate::topics::{BY_WILL, LiveTopic, preview};
 use nightjar_flow::digest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,11 +113,11 @@ impl Handle {
     /// The live traffic on the selected levels. `is_counted` chooses the topics that count in [`TopicLevel::topics`].
     pub(super) fn seen_levels(&self, selection: &TreeSelection<'_>, is_counted: impl Fn(&str) -> bool) -> SeenLevels {
         let topics = &self.broker.topics;
-        topics.follow(self.broker.clock.tick());
+        topics.start_tracking(self.broker.clock.tick());
         let (now, node) = (self.broker.clock.now(), self.own_node());
-        let mut seen = SeenLevels { has_forgotten: topics.has_forgotten(), ..SeenLevels::default() };
+        let mut seen = SeenLevels { has_forgotten: topics.has_evicted(), ..SeenLevels::default() };
         let mut found = Vec::new();
-        topics.for_each_moving(|topic, moving| {
+        topics.for_each_live_topic(|topic, moving| {
             let Some((level, is_topic)) = selection.level_of(topic) else { return };
             let level = TopicLevel {
                 topic: level.to_owned(),
@@ -139,12 +139,12 @@ impl Handle {
 
     /// Stops following topics once nobody looks any more. Called every few seconds.
     pub fn rest_from_topics(&self) {
-        self.broker.topics.rest(self.broker.clock.tick());
+        self.broker.topics.discard_idle(self.broker.clock.tick());
     }
 }
 
 impl MovingTopic {
-    fn new(moving: &Moving) -> Self {
+    fn new(moving: &LiveTopic) -> Self {
         Self {
             client_id: moving.client.replace(BY_WILL, ""),
             is_will: *moving.client == *BY_WILL,

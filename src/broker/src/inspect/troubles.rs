@@ -48,7 +48,7 @@ impl Handle {
                 reason: last.reason().to_string(),
                 streak: tally.streak,
             };
-            found.push((troubled, last.why.cause()));
+            found.push((troubled, last.reason.cause()));
         });
         found
     }

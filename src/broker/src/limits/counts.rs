@@ -30,13 +30,13 @@ impl ConnectionCounts {
         replaces: bool,
         clock: &Clock,
     ) -> Result<UserQuota, QuotaExceeded> {
-        let bounds = QuotaLimits { connections, arrivals: 0, rate: limits.user_rate };
-        let Some(user) = identity.owner().filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
-        self.users.enter(Arc::clone(user), &bounds, replaces, clock.tick()).map(Some)
+        let quota_limits = QuotaLimits { connections, arrivals: 0, rate: limits.user_rate };
+        let Some(user) = identity.owner().filter(|_| !quota_limits.is_unlimited()) else { return Ok(None) };
+        self.users.add_connection(Arc::clone(user), &quota_limits, replaces, clock.tick()).map(Some)
     }
 
     /// Counts a client that connected before user quotas were enabled. It is never rejected.
-    pub(crate) fn count_late(&self, identity: &Identity, limits: &Limits, clock: &Clock) -> UserQuota {
+    pub(crate) fn count_existing_connection(&self, identity: &Identity, limits: &Limits, clock: &Clock) -> UserQuota {
         self.count_user(identity, limits, usize::MAX, false, clock).ok().flatten()
     }
 }

@@ -80,7 +80,7 @@ pub struct Limits {
     pub(crate) overflow: Overflow,
     pub(crate) queue_qos0: bool,
     /// The queue limits of a transient session.
-    pub(crate) waiting: QueueLimits,
+    pub(crate) transient_queue: QueueLimits,
     pub(crate) max_inflight: u16,
     pub(crate) connections_per_address: usize,
     pub(crate) connections_per_user: usize,
@@ -136,7 +136,7 @@ impl Limits {
     #[must_use]
     #[doc(hidden)]
     pub fn for_clients(config: &Config, listener: Option<&nightjar_config::internal::Listener>) -> Self {
-        let node = Self::of_node(config);
+        let node = Self::for_node(config);
         let Some(listener) = listener else { return node };
         Self {
             max_packet: listener.max_packet_size.map_or(node.max_packet, packet_size),
@@ -161,7 +161,7 @@ impl Limits {
     #[must_use]
     #[doc(hidden)]
     pub fn for_bridge(config: &Config, bridge: &nightjar_config::internal::Bridge) -> Self {
-        let node = Self::of_node(config);
+        let node = Self::for_node(config);
         // A sink quotes topics itself. A remote broker may disconnect for a control character, as mosquitto does.
         let escapes = bridge.sink.is_none() && node.control_characters != ControlCharacters::Allow;
         Self {
@@ -219,7 +219,7 @@ impl Limits {
     }
 
     /// Adapts these limits to a connection that started with `old`, keeping the values that its CONNACK announced.
-    pub(crate) fn after(self: &Arc<Self>, old: &Self) -> Arc<Self> {
+    pub(crate) fn for_existing_connection(self: &Arc<Self>, old: &Self) -> Arc<Self> {
         let promised = |limits: &Self| {
             let announced = (limits.receive_maximum, limits.max_packet, limits.topic_alias_maximum);
             (announced, limits.max_qos, limits.retain_available)
@@ -250,12 +250,12 @@ impl Limits {
     }
 
     /// Whether a topic name or filter is neither too long nor too deep.
-    pub(crate) fn takes_topic(&self, topic: &str) -> bool {
+    pub(crate) fn accepts_topic(&self, topic: &str) -> bool {
         topic.len() <= self.max_topic_length && topic::depth(topic) <= self.max_topic_levels
     }
 
-    pub(crate) fn takes_filter(&self, name: &Name<'_>) -> bool {
-        name.stored().len() <= self.max_topic_length && self.takes_topic(name.topic())
+    pub(crate) fn accepts_filter(&self, name: &Name<'_>) -> bool {
+        name.stored().len() <= self.max_topic_length && self.accepts_topic(name.topic())
     }
 
     /// Applies the limits for MQTT clients to a topic name or filter from another source.
@@ -264,7 +264,7 @@ impl Limits {
     /// Names the limit that the topic exceeds.
     pub fn check_topic(&self, topic: &str) -> Result<(), String> {
         let (length, levels) = (self.max_topic_length, self.max_topic_levels);
-        if self.takes_topic(topic) {
+        if self.accepts_topic(topic) {
             Ok(())
         } else if topic.len() > length {
             Err(format!("expected at most {length} bytes (mqtt.max_topic_length), found {}", topic.len()))
@@ -297,7 +297,7 @@ impl Limits {
         self.overflow == Overflow::Refuse || self.queued_messages != u64::MAX || self.queued_bytes != u64::MAX
     }
 
-    fn of_node(config: &Config) -> Self {
+    fn for_node(config: &Config) -> Self {
         let (mqtt, session, limits) = (&config.mqtt, &config.session, &config.limits);
         let overflow = Overflow::from(session.queue_overflow);
         Self {
@@ -355,7 +355,7 @@ impl Limits {
             overflow,
             queue_qos0: session.queue_qos0,
             // With `refuse`, a transient session is disconnected, so that the client knows that it missed messages.
-            waiting: QueueLimits {
+            transient_queue: QueueLimits {
                 messages: session.transient_queue_messages as u64,
                 bytes: session.transient_queue_bytes as u64,
                 policy: overflow,

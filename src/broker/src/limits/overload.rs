@@ -8,24 +8,24 @@ use nightjar_platform::memory;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// How long publishers may be paused continuously, in milliseconds. A node that is merely busy keeps admitting some.
-const HELD_BACK_AFTER_MS: u64 = 2_000;
+const MAX_BACKPRESSURE_MS: u64 = 2_000;
 /// Memory is measured again after this many bytes, because a fast client can exhaust the headroom within a second.
-const MEASURED_EVERY: u64 = 1 << 20;
+const MEASURE_INTERVAL_BYTES: u64 = 1 << 20;
 /// Freed memory that the allocator keeps counts as available, up to the watermark divided by this value. Only some
 /// threads can reuse such memory, and the system still counts it as resident.
-const FREED_PART: u64 = 8;
+const FREED_DIVISOR: u64 = 8;
 /// Measuring freed memory blocks other threads, so each measurement is followed by a pause this many times as long.
-const FREED_PAUSE: u64 = 100;
+const FREED_PAUSE_FACTOR: u64 = 100;
 
 /// A kind of long-lived allocation. Stored data is refused first, so that clients can still connect and delete it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Lasting {
+pub(crate) enum AllocationKind {
     RetainedTopic,
     Subscription,
     Connection,
 }
 
-impl Lasting {
+impl AllocationKind {
     /// The memory use above which this kind is refused. Recently stored data needs more memory when a checkpoint writes
     /// it.
     fn mark(self, mark: u64) -> u64 {
@@ -56,16 +56,16 @@ pub enum Shortage {
 /// The results of the latest overload checks.
 #[derive(Debug, Default)]
 pub(crate) struct Pressure {
-    /// Whether memory use is above the threshold of each [`Lasting`].
+    /// Whether memory use is above the threshold of each [`AllocationKind`].
     memory: [AtomicBool; 3],
     disk: AtomicBool,
     /// When publishers were last seen without backpressure.
-    room_at: AtomicU64,
+    last_unblocked_at: AtomicU64,
     /// The bytes requested since memory was last measured.
-    taken: AtomicU64,
+    requested_bytes: AtomicU64,
     /// The freed bytes that the allocator keeps, and when they may be measured again.
     freed: AtomicU64,
-    freed_due: AtomicU64,
+    next_freed_check: AtomicU64,
     /// The number of clients when memory was last at or below the mark. See [`has_lost_clients`].
     clients_below_mark: AtomicUsize,
 }
@@ -74,7 +74,7 @@ impl Pressure {
     /// Whether memory use is above its watermark.
     #[inline]
     pub(crate) fn memory(&self) -> bool {
-        self.memory[Lasting::Connection as usize].load(Ordering::Relaxed)
+        self.memory[AllocationKind::Connection as usize].load(Ordering::Relaxed)
     }
 
     /// Whether free disk space is below its watermark.
@@ -85,14 +85,14 @@ impl Pressure {
 
     /// The most severe current shortage.
     pub(crate) fn shortage(&self) -> Shortage {
-        let lacks_memory = |what: Lasting| self.memory[what as usize].load(Ordering::Relaxed);
-        if lacks_memory(Lasting::Connection) {
+        let lacks_memory = |kind: AllocationKind| self.memory[kind as usize].load(Ordering::Relaxed);
+        if lacks_memory(AllocationKind::Connection) {
             Shortage::Connections
         } else if self.disk() {
             Shortage::Messages
-        } else if lacks_memory(Lasting::Subscription) {
+        } else if lacks_memory(AllocationKind::Subscription) {
             Shortage::Subscriptions
-        } else if lacks_memory(Lasting::RetainedTopic) {
+        } else if lacks_memory(AllocationKind::RetainedTopic) {
             Shortage::RetainedTopics
         } else {
             Shortage::None
@@ -101,39 +101,39 @@ impl Pressure {
 
     /// The freed bytes that the allocator keeps, from a recent measurement.
     fn freed_bytes(&self, clock: &Clock) -> u64 {
-        let (begun, due) = (clock.micros(), &self.freed_due);
-        let is_due = |at| (at <= begun).then_some(u64::MAX);
+        let (started, due) = (clock.micros(), &self.next_freed_check);
+        let is_due = |at| (at <= started).then_some(u64::MAX);
         if due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
             self.freed.store(memory::freed_bytes(), Ordering::Relaxed);
             let ended = clock.micros();
-            due.store(ended + FREED_PAUSE * ended.saturating_sub(begun), Ordering::Relaxed);
+            due.store(ended + FREED_PAUSE_FACTOR * ended.saturating_sub(started), Ordering::Relaxed);
         }
         self.freed.load(Ordering::Relaxed)
     }
 }
 
 /// Whether publishers of durable messages have to wait, for the store or for other nodes.
-pub(crate) fn holds_publishers_back(broker: &Broker) -> bool {
-    let is_held_back = broker.store.congested() || broker.cluster.is_behind();
+pub(crate) fn applies_backpressure(broker: &Broker) -> bool {
+    let is_held_back = broker.store.congested() || broker.cluster.is_forwarding_congested();
     if !is_held_back {
-        broker.pressure.room_at.store(broker.clock.tick().0, Ordering::Relaxed);
+        broker.pressure.last_unblocked_at.store(broker.clock.tick().0, Ordering::Relaxed);
     }
     is_held_back
 }
 
 /// Whether backpressure has lasted so long that publishers should use another node.
-pub(crate) fn has_held_publishers_back(broker: &Broker) -> bool {
-    let room_at = Tick(broker.pressure.room_at.load(Ordering::Relaxed));
-    broker.clock.tick().since(room_at) >= HELD_BACK_AFTER_MS && holds_publishers_back(broker)
+pub(crate) fn has_prolonged_backpressure(broker: &Broker) -> bool {
+    let last_unblocked_at = Tick(broker.pressure.last_unblocked_at.load(Ordering::Relaxed));
+    broker.clock.tick().since(last_unblocked_at) >= MAX_BACKPRESSURE_MS && applies_backpressure(broker)
 }
 
 /// Whether `bytes` more may be allocated for `kind`. Call this before allocating.
-pub(crate) fn has_memory_for(broker: &Broker, what: Lasting, bytes: usize) -> bool {
-    let taken = broker.pressure.taken.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
-    if taken >= MEASURED_EVERY {
+pub(crate) fn has_memory_for(broker: &Broker, kind: AllocationKind, bytes: usize) -> bool {
+    let requested_bytes = broker.pressure.requested_bytes.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
+    if requested_bytes >= MEASURE_INTERVAL_BYTES {
         check_memory(broker);
     }
-    !broker.pressure.memory[what as usize].load(Ordering::Relaxed)
+    !broker.pressure.memory[kind as usize].load(Ordering::Relaxed)
 }
 
 /// Whether fewer clients are connected than before memory rose above the mark.
@@ -149,46 +149,46 @@ fn has_lost_clients(broker: &Broker, is_above_mark: bool) -> bool {
 }
 
 pub(crate) fn check_memory(broker: &Broker) {
-    broker.pressure.taken.store(0, Ordering::Relaxed);
+    broker.pressure.requested_bytes.store(0, Ordering::Relaxed);
     let (mark, (resident, _)) = (broker.limits.load().memory_mark, memory::resident_bytes());
     // Freed memory affects the result only near the watermark.
-    let is_near = resident > Lasting::RetainedTopic.mark(mark);
+    let is_near = resident > AllocationKind::RetainedTopic.mark(mark);
     let is_reused = is_near && memory::has_one_pool();
-    let matters = is_reused || (is_near && resident <= mark.saturating_add(mark / FREED_PART));
-    let freed = if matters { broker.pressure.freed_bytes(&broker.clock) } else { 0 };
+    let needs_freed_bytes = is_reused || (is_near && resident <= mark.saturating_add(mark / FREED_DIVISOR));
+    let freed = if needs_freed_bytes { broker.pressure.freed_bytes(&broker.clock) } else { 0 };
     let can_replace_clients = !memory::has_glibc_allocator() && has_lost_clients(broker, resident > mark);
-    for what in [Lasting::RetainedTopic, Lasting::Subscription, Lasting::Connection] {
-        let reusable = match what {
+    for kind in [AllocationKind::RetainedTopic, AllocationKind::Subscription, AllocationKind::Connection] {
+        let reusable = match kind {
             // A connection fits into any gap. Otherwise large messages would keep clients out long after they are gone.
-            Lasting::Connection if is_reused => freed,
-            Lasting::Connection if can_replace_clients => mark / FREED_PART,
-            _ => freed.min(mark / FREED_PART),
+            AllocationKind::Connection if is_reused => freed,
+            AllocationKind::Connection if can_replace_clients => mark / FREED_DIVISOR,
+            _ => freed.min(mark / FREED_DIVISOR),
         };
-        let is_above = resident.saturating_sub(reusable) > what.mark(mark);
-        if broker.pressure.memory[what as usize].swap(is_above, Ordering::Relaxed) == is_above {
+        let is_above = resident.saturating_sub(reusable) > kind.mark(mark);
+        if broker.pressure.memory[kind as usize].swap(is_above, Ordering::Relaxed) == is_above {
             continue;
         }
-        match (what, is_above) {
-            (Lasting::RetainedTopic, true) => {
+        match (kind, is_above) {
+            (AllocationKind::RetainedTopic, true) => {
                 tracing::warn!(
                     resident,
                     mark,
                     "memory is near limits.memory_high_watermark: rejecting new retained topics"
                 );
             }
-            (Lasting::Connection, true) => tracing::warn!(
+            (AllocationKind::Connection, true) => tracing::warn!(
                 resident,
                 mark,
                 "memory is above limits.memory_high_watermark: rejecting new connections, subscriptions and \
                  retained topics"
             ),
-            (Lasting::Connection, false) => {
+            (AllocationKind::Connection, false) => {
                 tracing::info!(resident, "memory is below limits.memory_high_watermark again")
             }
-            (Lasting::RetainedTopic, false) => {
+            (AllocationKind::RetainedTopic, false) => {
                 tracing::info!(resident, "memory use has decreased: accepting new retained topics again")
             }
-            (Lasting::Subscription, _) => {}
+            (AllocationKind::Subscription, _) => {}
         }
     }
 }

@@ -15,12 +15,12 @@ struct Entry {
     /// The number of accepted connections.
     connections: usize,
     /// The number of half-open connections.
-    arriving: usize,
-    bounds: QuotaLimits,
+    half_open: usize,
+    limits: QuotaLimits,
     /// Limits the rate of new connections.
     arrivals: Option<Bucket>,
     /// When the last connection arrived.
-    last: Tick,
+    last_arrival: Tick,
     rates: Arc<Mutex<Rates>>,
 }
 
@@ -28,9 +28,9 @@ struct Entry {
 pub(crate) struct QuotaTable<K: Eq + Hash + Clone>(Mutex<HashMap<K, Entry, foldhash::fast::RandomState>>);
 
 /// How long an address without connections is remembered, to enforce its connection rate.
-const REMEMBERED_MILLIS: u64 = 10_000;
+const IDLE_RETENTION_MS: u64 = 10_000;
 /// The table size from which unused entries are swept.
-const SWEEP_FROM: usize = 1024;
+const SWEEP_THRESHOLD: usize = 1024;
 
 impl<K: Eq + Hash + Clone> Default for QuotaTable<K> {
     fn default() -> Self {
@@ -65,80 +65,80 @@ impl QuotaLimits {
 }
 
 impl<K: Eq + Hash + Clone> QuotaTable<K> {
-    /// Counts a half-open connection of `who`.
-    pub(crate) fn arrive(
+    /// Counts a half-open connection of `key`.
+    pub(crate) fn add_half_open(
         self: &Arc<Self>,
-        who: K,
-        bounds: &QuotaLimits,
+        key: K,
+        limits: &QuotaLimits,
         now: Tick,
     ) -> Result<QuotaGuard<K>, QuotaExceeded> {
-        self.count(who, bounds, now, |entry| {
-            if entry.arriving >= bounds.connections {
+        self.count(key, limits, now, |entry| {
+            if entry.half_open >= limits.connections {
                 return Err(QuotaExceeded::Connections);
             }
             if entry.arrivals.as_mut().is_some_and(|arrivals| !arrivals.try_take(1, now)) {
                 return Err(QuotaExceeded::Arrivals);
             }
-            entry.arriving += 1;
+            entry.half_open += 1;
             Ok(false)
         })
     }
 
-    /// Counts an accepted connection of `who`. With `replaces`, it takes over another connection and may exceed the
+    /// Counts an accepted connection of `key`. With `replaces`, it takes over another connection and may exceed the
     /// limit.
-    pub(crate) fn enter(
+    pub(crate) fn add_connection(
         self: &Arc<Self>,
-        who: K,
-        bounds: &QuotaLimits,
+        key: K,
+        limits: &QuotaLimits,
         replaces: bool,
         now: Tick,
     ) -> Result<QuotaGuard<K>, QuotaExceeded> {
-        self.count(who, bounds, now, |entry| entry.connect(replaces).map(|()| true))
+        self.count(key, limits, now, |entry| entry.connect(replaces).map(|()| true))
     }
 
     fn count(
         self: &Arc<Self>,
-        who: K,
-        bounds: &QuotaLimits,
+        key: K,
+        limits: &QuotaLimits,
         now: Tick,
-        enter: impl FnOnce(&mut Entry) -> Result<bool, QuotaExceeded>,
+        increment: impl FnOnce(&mut Entry) -> Result<bool, QuotaExceeded>,
     ) -> Result<QuotaGuard<K>, QuotaExceeded> {
-        let mut people = self.0.lock();
-        if people.len() >= SWEEP_FROM && people.len() == people.capacity() {
-            people.retain(|_, entry| entry.is_used() || now.since(entry.last) < REMEMBERED_MILLIS);
+        let mut table = self.0.lock();
+        if table.len() >= SWEEP_THRESHOLD && table.len() == table.capacity() {
+            table.retain(|_, entry| entry.is_used() || now.since(entry.last_arrival) < IDLE_RETENTION_MS);
         }
-        let entry = people.entry(who.clone()).or_insert_with(|| Entry {
+        let entry = table.entry(key.clone()).or_insert_with(|| Entry {
             connections: 0,
-            arriving: 0,
-            bounds: *bounds,
-            arrivals: bucket(bounds.arrivals, 1),
-            last: now,
-            rates: Arc::new(Mutex::new(Rates::new(bounds.rate))),
+            half_open: 0,
+            limits: *limits,
+            arrivals: bucket(limits.arrivals, 1),
+            last_arrival: now,
+            rates: Arc::new(Mutex::new(Rates::new(limits.rate))),
         });
-        entry.apply_limits(bounds);
-        let connected = enter(entry)?;
-        entry.last = now;
+        entry.apply_limits(limits);
+        let connected = increment(entry)?;
+        entry.last_arrival = now;
         let rates = Arc::clone(&entry.rates);
-        Ok(QuotaGuard { people: Arc::clone(self), who, connected, rates })
+        Ok(QuotaGuard { table: Arc::clone(self), key, connected, rates })
     }
 
-    fn leave(&self, who: &K, connected: bool) {
-        let mut people = self.0.lock();
-        let Some(entry) = people.get_mut(who) else { return };
-        *(if connected { &mut entry.connections } else { &mut entry.arriving }) -= 1;
+    fn leave(&self, key: &K, connected: bool) {
+        let mut table = self.0.lock();
+        let Some(entry) = table.get_mut(key) else { return };
+        *(if connected { &mut entry.connections } else { &mut entry.half_open }) -= 1;
         if !entry.is_used() && entry.arrivals.is_none() {
-            people.remove(who);
+            table.remove(key);
         }
     }
 }
 
 impl Entry {
     fn is_used(&self) -> bool {
-        self.connections + self.arriving > 0
+        self.connections + self.half_open > 0
     }
 
     fn connect(&mut self, replaces: bool) -> Result<(), QuotaExceeded> {
-        if !replaces && self.connections >= self.bounds.connections {
+        if !replaces && self.connections >= self.limits.connections {
             return Err(QuotaExceeded::Connections);
         }
         self.connections += 1;
@@ -146,26 +146,26 @@ impl Entry {
     }
 
     /// Updates the entry's limits, which a reload may have changed.
-    fn apply_limits(&mut self, bounds: &QuotaLimits) {
-        if self.bounds.arrivals != bounds.arrivals {
-            self.arrivals = bucket(bounds.arrivals, 1);
+    fn apply_limits(&mut self, limits: &QuotaLimits) {
+        if self.limits.arrivals != limits.arrivals {
+            self.arrivals = bucket(limits.arrivals, 1);
         }
-        if self.bounds.rate != bounds.rate {
-            *self.rates.lock() = Rates::new(bounds.rate);
+        if self.limits.rate != limits.rate {
+            *self.rates.lock() = Rates::new(limits.rate);
         }
-        self.bounds = *bounds;
+        self.limits = *limits;
     }
 }
 
-/// A token bucket with a capacity of `rate / part`, or `None` if `rate` is 0 (unlimited).
-fn bucket(rate: u64, part: u64) -> Option<Bucket> {
-    (rate > 0).then(|| Bucket::new(rate, rate / part))
+/// A token bucket with a capacity of `rate / burst_divisor`, or `None` if `rate` is 0 (unlimited).
+fn bucket(rate: u64, burst_divisor: u64) -> Option<Bucket> {
+    (rate > 0).then(|| Bucket::new(rate, rate / burst_divisor))
 }
 
 /// Counts one connection against an address or user until it is dropped.
 pub(crate) struct QuotaGuard<K: Eq + Hash + Clone> {
-    people: Arc<QuotaTable<K>>,
-    who: K,
+    table: Arc<QuotaTable<K>>,
+    key: K,
     connected: bool,
     pub(crate) rates: Arc<Mutex<Rates>>,
 }
@@ -174,39 +174,39 @@ impl<K: Eq + Hash + Clone> QuotaGuard<K> {
     /// Turns a half-open connection into an accepted one. With `replaces`, it takes over another connection and may
     /// exceed the limit.
     pub(crate) fn connect(&mut self, replaces: bool) -> Result<(), QuotaExceeded> {
-        let mut people = self.people.0.lock();
-        let Some(entry) = people.get_mut(&self.who) else { return Ok(()) };
+        let mut table = self.table.0.lock();
+        let Some(entry) = table.get_mut(&self.key) else { return Ok(()) };
         entry.connect(replaces)?;
-        entry.arriving -= 1;
+        entry.half_open -= 1;
         self.connected = true;
         Ok(())
     }
 
     /// Updates the publish rate limit after a reload.
     pub(crate) fn set_rate(&self, rate: RateLimit) {
-        if let Some(entry) = self.people.0.lock().get_mut(&self.who) {
-            entry.apply_limits(&QuotaLimits { rate, ..entry.bounds });
+        if let Some(entry) = self.table.0.lock().get_mut(&self.key) {
+            entry.apply_limits(&QuotaLimits { rate, ..entry.limits });
         }
     }
 }
 
 impl<K: Eq + Hash + Clone> Drop for QuotaGuard<K> {
     fn drop(&mut self) {
-        self.people.leave(&self.who, self.connected);
+        self.table.leave(&self.key, self.connected);
     }
 }
 
 /// Increments a counter until it is dropped.
-pub(crate) struct Counted<'a>(&'a AtomicUsize);
+pub(crate) struct CountGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Counted<'a> {
+impl<'a> CountGuard<'a> {
     pub(crate) fn new(counter: &'a AtomicUsize) -> Self {
         counter.fetch_add(1, Ordering::Relaxed);
         Self(counter)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -272,7 +272,7 @@ impl Throttle {
     }
 
     /// Records a message for the next [`Self::charge`].
-    pub(crate) fn note(&mut self, bytes: usize) {
+    pub(crate) fn record(&mut self, bytes: usize) {
         self.messages += 1;
         self.bytes += bytes as u64;
     }
@@ -292,73 +292,73 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    const BOUNDS: QuotaLimits = QuotaLimits { connections: 2, arrivals: 3, rate: RateLimit { messages: 0, bytes: 0 } };
+    const LIMITS: QuotaLimits = QuotaLimits { connections: 2, arrivals: 3, rate: RateLimit { messages: 0, bytes: 0 } };
 
     #[test]
-    fn clients_and_sockets_are_counted_and_let_go() {
-        let people = Arc::<QuotaTable<u32>>::default();
-        let mut first = people.arrive(1, &BOUNDS, Tick(0)).ok();
-        let second = people.arrive(1, &BOUNDS, Tick(0)).ok();
-        assert_eq!(people.arrive(1, &BOUNDS, Tick(0)).err(), Some(QuotaExceeded::Connections));
-        assert!(people.arrive(2, &BOUNDS, Tick(0)).is_ok());
+    fn connections_are_counted_until_their_guards_drop() {
+        let table = Arc::<QuotaTable<u32>>::default();
+        let mut first = table.add_half_open(1, &LIMITS, Tick(0)).ok();
+        let second = table.add_half_open(1, &LIMITS, Tick(0)).ok();
+        assert_eq!(table.add_half_open(1, &LIMITS, Tick(0)).err(), Some(QuotaExceeded::Connections));
+        assert!(table.add_half_open(2, &LIMITS, Tick(0)).is_ok());
         assert_eq!(first.as_mut().map(|first| first.connect(false)), Some(Ok(())));
-        assert!(people.arrive(1, &BOUNDS, Tick(0)).is_ok());
-        assert_eq!(people.arrive(1, &BOUNDS, Tick(0)).err(), Some(QuotaExceeded::Arrivals));
-        assert!(people.arrive(1, &BOUNDS, Tick(2_000)).is_ok());
+        assert!(table.add_half_open(1, &LIMITS, Tick(0)).is_ok());
+        assert_eq!(table.add_half_open(1, &LIMITS, Tick(0)).err(), Some(QuotaExceeded::Arrivals));
+        assert!(table.add_half_open(1, &LIMITS, Tick(2_000)).is_ok());
         drop((first, second));
-        assert_eq!(people.0.lock().get(&1).map(Entry::is_used), Some(false));
+        assert_eq!(table.0.lock().get(&1).map(Entry::is_used), Some(false));
     }
 
     #[test]
-    fn a_client_that_comes_back_takes_over_its_place() {
-        let people = Arc::<QuotaTable<u32>>::default();
-        let bounds = QuotaLimits { arrivals: 0, ..BOUNDS };
-        let old = people.enter(1, &bounds, false, Tick(0)).ok();
-        let _other = people.enter(1, &bounds, false, Tick(0)).ok();
-        assert_eq!(people.enter(1, &bounds, false, Tick(0)).err(), Some(QuotaExceeded::Connections));
-        let again = people.enter(1, &bounds, true, Tick(0)).ok();
+    fn a_takeover_may_exceed_the_connection_limit() {
+        let table = Arc::<QuotaTable<u32>>::default();
+        let limits = QuotaLimits { arrivals: 0, ..LIMITS };
+        let old = table.add_connection(1, &limits, false, Tick(0)).ok();
+        let _other = table.add_connection(1, &limits, false, Tick(0)).ok();
+        assert_eq!(table.add_connection(1, &limits, false, Tick(0)).err(), Some(QuotaExceeded::Connections));
+        let again = table.add_connection(1, &limits, true, Tick(0)).ok();
         assert!(again.is_some());
         drop(old);
-        assert_eq!(people.enter(1, &bounds, false, Tick(0)).err(), Some(QuotaExceeded::Connections));
+        assert_eq!(table.add_connection(1, &limits, false, Tick(0)).err(), Some(QuotaExceeded::Connections));
     }
 
     #[test]
-    fn bounds_that_a_reload_changed_hold_for_who_is_there() {
-        let people = Arc::<QuotaTable<u32>>::default();
-        let free = QuotaLimits { connections: usize::MAX, arrivals: 0, ..BOUNDS };
-        let share = people.arrive(1, &free, Tick(0)).unwrap_or_else(|_| panic!("nothing is bounded"));
-        share.set_rate(RateLimit { messages: 1, bytes: 0 });
-        assert_eq!(share.rates.lock().take(1, 0, Tick(0)), 0);
-        assert!(share.rates.lock().take(1, 0, Tick(0)) > 0);
-        let one = QuotaLimits { connections: usize::MAX, arrivals: 1, ..BOUNDS };
-        assert!(people.arrive(1, &one, Tick(0)).is_ok());
-        assert_eq!(people.arrive(1, &one, Tick(0)).err(), Some(QuotaExceeded::Arrivals));
-        assert_eq!(share.rates.lock().take(9, 0, Tick(0)), 0, "the bound of the rate is gone again");
+    fn reloaded_limits_apply_to_existing_entries() {
+        let table = Arc::<QuotaTable<u32>>::default();
+        let free = QuotaLimits { connections: usize::MAX, arrivals: 0, ..LIMITS };
+        let guard = table.add_half_open(1, &free, Tick(0)).unwrap_or_else(|_| panic!("nothing is limited"));
+        guard.set_rate(RateLimit { messages: 1, bytes: 0 });
+        assert_eq!(guard.rates.lock().take(1, 0, Tick(0)), 0);
+        assert!(guard.rates.lock().take(1, 0, Tick(0)) > 0);
+        let one = QuotaLimits { connections: usize::MAX, arrivals: 1, ..LIMITS };
+        assert!(table.add_half_open(1, &one, Tick(0)).is_ok());
+        assert_eq!(table.add_half_open(1, &one, Tick(0)).err(), Some(QuotaExceeded::Arrivals));
+        assert_eq!(guard.rates.lock().take(9, 0, Tick(0)), 0, "the rate limit is removed");
     }
 
     #[test]
-    fn who_is_gone_is_forgotten() {
-        let people = Arc::<QuotaTable<usize>>::default();
-        let bounds = QuotaLimits { arrivals: 0, ..BOUNDS };
-        drop(people.arrive(1, &bounds, Tick(0)).ok());
-        assert!(people.0.lock().is_empty());
+    fn unused_entries_are_removed() {
+        let table = Arc::<QuotaTable<usize>>::default();
+        let limits = QuotaLimits { arrivals: 0, ..LIMITS };
+        drop(table.add_half_open(1, &limits, Tick(0)).ok());
+        assert!(table.0.lock().is_empty());
         for number in 0..100_000 {
-            drop(people.arrive(number, &BOUNDS, Tick(number as u64)).ok());
+            drop(table.add_half_open(number, &LIMITS, Tick(number as u64)).ok());
         }
-        assert!(people.0.lock().len() < 30_000);
+        assert!(table.0.lock().len() < 30_000);
     }
 
     #[test]
     fn a_client_that_publishes_too_much_waits() {
         let limit = RateLimit { messages: 10, bytes: 0 };
-        let mut throttle = Throttle::new(limit, None).expect("there is a bound");
+        let mut throttle = Throttle::new(limit, None).expect("the rate is limited");
         for _ in 0..10 {
-            throttle.note(1);
+            throttle.record(1);
         }
         assert_eq!(throttle.charge(Tick(0)), 0);
-        throttle.note(1);
+        throttle.record(1);
         assert!(throttle.charge(Tick(0)) > 0);
-        assert_eq!(throttle.charge(Tick(0)), 0, "what is no message costs nothing");
+        assert_eq!(throttle.charge(Tick(0)), 0, "a charge without messages is free");
         assert!(Throttle::new(RateLimit::default(), None).is_none());
     }
 }

@@ -46,7 +46,7 @@ impl LimitReached {
     }
 
     /// The limit of the in-memory queue of a shared subscription without persistent members.
-    pub(crate) fn of_transient_queue(quantity: Quantity) -> Self {
+    pub(crate) fn for_transient_queue(quantity: Quantity) -> Self {
         match quantity {
             Quantity::Messages => Self::TransientQueueMessages,
             Quantity::Bytes => Self::TransientQueueBytes,
@@ -54,7 +54,7 @@ impl LimitReached {
     }
 
     /// Whether the limit applies to a single queue, so that other queues may still have room.
-    pub(crate) fn is_of_one_queue(self) -> bool {
+    pub(crate) fn is_per_queue(self) -> bool {
         matches!(
             self,
             Self::QueueMessages | Self::QueueBytes | Self::TransientQueueMessages | Self::TransientQueueBytes
@@ -62,13 +62,13 @@ impl LimitReached {
     }
 
     /// Whether the limit concerns this machine's resources, so that another node may have room.
-    pub(crate) fn is_of_machine(self) -> bool {
+    pub(crate) fn is_machine_resource(self) -> bool {
         matches!(self, Self::Memory | Self::Disk)
     }
 
     /// Counts a message that was refused.
     pub(crate) fn count_message(self) {
-        if self.is_of_one_queue() {
+        if self.is_per_queue() {
             stats::dropped(DropReason::QueueFull);
         } else {
             stats::add(|s| &s.refused_quota, 1);

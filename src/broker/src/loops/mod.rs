@@ -32,13 +32,13 @@ pub const CLOCK_PROPERTY: &str = "nightjar-clock";
 
 /// The defaults for how many milliseconds a message is recognized by its content, and how many bridges it may cross.
 /// This broker's own bridges can override them.
-const WINDOW: u64 = 10_000;
-const HOPS: u8 = 8;
+const DEFAULT_WINDOW_MS: u64 = 10_000;
+const DEFAULT_MAX_HOPS: u8 = 8;
 
 /// The minimum time between log lines about duplicates from one bridge, in milliseconds.
 const REPORT_INTERVAL_MS: u64 = 3_600_000;
 /// The maximum number of bridges with drop counters.
-const MAX_WAYS: usize = 1_024;
+const MAX_TRACKED_BRIDGES: usize = 1_024;
 /// The bits of a stamp number that distinguish the processes of a cluster.
 const PROCESS_BITS: u64 = 0x3f_f000;
 
@@ -77,13 +77,13 @@ pub(crate) struct LoopDetection {
 /// The result of checking a message.
 pub(crate) enum LoopVerdict {
     /// Deliver the message unchanged.
-    Plain,
+    Unchanged,
     /// Deliver the message with these properties.
     Stamped(Vec<u8>),
     /// Deliver the message with these properties, but do not retain it, because the retained message is newer.
     Outdated(Vec<u8>),
     /// Drop the message, because it has already reached this broker.
-    Known,
+    Duplicate,
 }
 
 impl LoopDetection {
@@ -95,8 +95,8 @@ impl LoopDetection {
             reverse_bridges: ReverseBridges::default(),
             own: AtomicUsize::new(0),
             incoming: AtomicUsize::new(0),
-            window: AtomicU64::new(WINDOW),
-            hops: AtomicU64::new(HOPS.into()),
+            window: AtomicU64::new(DEFAULT_WINDOW_MS),
+            hops: AtomicU64::new(DEFAULT_MAX_HOPS.into()),
             last_number: AtomicU64::new(0),
             process: process & PROCESS_BITS,
             drops: Mutex::default(),
@@ -107,8 +107,8 @@ impl LoopDetection {
     /// Sets the number of our bridges, how long content is remembered (ms, 0 = off), and the maximum number of hops.
     pub(crate) fn set(&self, bridges: usize, window: u64, hops: u8) {
         self.own.store(bridges, Ordering::Relaxed);
-        self.window.store(if bridges == 0 { WINDOW } else { window }, Ordering::Relaxed);
-        self.hops.store(if bridges == 0 { HOPS } else { hops }.into(), Ordering::Relaxed);
+        self.window.store(if bridges == 0 { DEFAULT_WINDOW_MS } else { window }, Ordering::Relaxed);
+        self.hops.store(if bridges == 0 { DEFAULT_MAX_HOPS } else { hops }.into(), Ordering::Relaxed);
     }
 
     /// Records that a bridge has connected: `own` for one of ours.
@@ -165,15 +165,15 @@ impl LoopDetection {
     /// Counts a message from the bridge `client` that was dropped because it had already arrived by another path.
     fn count_drop(&self, client: &ClientId, topic: &str, now: Tick) {
         let mut drops = self.drops.lock();
-        if drops.len() >= MAX_WAYS && !drops.contains_key(client) {
+        if drops.len() >= MAX_TRACKED_BRIDGES && !drops.contains_key(client) {
             drops.retain(|client, _| is_bridge(client));
         }
-        let of_client = drops.entry(Arc::clone(client)).or_default();
-        of_client.messages += 1;
-        of_client.topic.clear();
-        of_client.topic.push_str(topic);
-        if of_client.reported_at.is_none_or(|at| now.since(at) >= REPORT_INTERVAL_MS) {
-            of_client.reported_at = Some(now);
+        let counters = drops.entry(Arc::clone(client)).or_default();
+        counters.messages += 1;
+        counters.topic.clear();
+        counters.topic.push_str(topic);
+        if counters.reported_at.is_none_or(|at| now.since(at) >= REPORT_INTERVAL_MS) {
+            counters.reported_at = Some(now);
             tracing::info!(
                 client = %escape(client), topic = %escape(topic),
                 "dropping duplicate messages from this bridge: they already arrived by another route"
@@ -186,7 +186,7 @@ impl LoopDetection {
     fn compare_content(
         &self,
         content: (&str, &[u8]),
-        (by, stamp): (PublisherKind, Option<&Stamp>),
+        (publisher, stamp): (PublisherKind, Option<&Stamp>),
         (quality, is_repeated): (Quality, bool),
         now: Tick,
     ) -> (bool, bool) {
@@ -197,9 +197,9 @@ impl LoopDetection {
         let mut guard = self.guard.lock();
         let known = match stamp {
             // A retransmission over the same connection does not indicate a loop.
-            _ if is_repeated && guard.has_come_by(content, by) => false,
-            Some(stamp) if stamp.is_timed => guard.is_repetition_of_original(content, by, quality, now, window),
-            _ => guard.is_repetition(content, (by, stamp.is_some()), quality, now, window),
+            _ if is_repeated && guard.has_come_by(content, publisher) => false,
+            Some(stamp) if stamp.is_timed => guard.is_repetition_of_original(content, publisher, quality, now, window),
+            _ => guard.is_repetition(content, (publisher, stamp.is_some()), quality, now, window),
         };
         if guard.first_report() {
             tracing::warn!(
@@ -215,8 +215,8 @@ impl LoopDetection {
 /// Whether a CONNECT is that of another broker's bridge. In MQTT 5, mosquitto's bridges are recognized only by their
 /// will on the topic of their state.
 pub(crate) fn connects_as_bridge(connect: &Connect) -> bool {
-    let tells_state = connect.will.as_ref().is_some_and(|will| bridge_of(&will.topic).is_some());
-    connect.bridge || tells_state || is_nightjar(connect)
+    let has_state_will = connect.will.as_ref().is_some_and(|will| bridge_of(&will.topic).is_some());
+    connect.bridge || has_state_will || is_nightjar(connect)
 }
 
 impl Handle {
@@ -239,9 +239,9 @@ impl Handle {
     }
 
     /// Advances the logical clock to the value of a remote's [`CLOCK_PROPERTY`].
-    pub fn observe_clock(&self, told: &str) {
+    pub fn observe_clock(&self, value: &str) {
         let (node, now) = (ids::broker_id(&self.broker), self.broker.clock.now());
-        let number = u64::from_str_radix(told, 16).unwrap_or_default();
+        let number = u64::from_str_radix(value, 16).unwrap_or_default();
         let stamp = Stamp { node, number, hops: 0, payload_hash: 0, is_timed: true };
         if stamp.published(now).is_some() {
             self.broker.loops.observe(number);
@@ -306,7 +306,7 @@ pub(crate) fn retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: W
 /// Stamps an internal message, such as a will or an operator's message, if bridges may forward it.
 pub(crate) fn stamped(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
     // Sinks take their times from stamps until all nodes record arrival times.
-    let is_for_sink = || !broker.cluster.knows_dead_letters() && !broker.expected_bridges.is_empty();
+    let is_for_sink = || !broker.cluster.supports_dead_letters() && !broker.expected_bridges.is_empty();
     if (broker.loops.bridge_count() == 0 && !is_for_sink()) || is_reserved_topic(message.topic()) {
         return Arc::clone(message);
     }
@@ -351,14 +351,15 @@ pub(crate) struct Sender<'a> {
 pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef<'_>, route: &Route) -> LoopVerdict {
     let (loops, now) = (&broker.loops, broker.clock.tick());
     let (topic, content) = (&*route.topic, (&*route.topic, publish.payload));
-    let by = if from.is_bridge_connection { PublisherKind::Bridge(from.subscriber.id) } else { PublisherKind::Client };
+    let publisher =
+        if from.is_bridge_connection { PublisherKind::Bridge(from.subscriber.id) } else { PublisherKind::Client };
     // A stamp is trusted only if it comes from a bridge and matches the payload.
     let carried = if from.is_bridge_connection { publish.properties.user(STAMP_PROPERTY) } else { None };
     let stamp = carried.and_then(|text| text.parse::<Stamp>().ok());
     let stamp = stamp.filter(|stamp| stamp.payload_hash == Stamp::hash_payload(publish.payload));
     let quality = Quality::new(publish.qos, publish.retain).with_stamp(stamp.as_ref());
     if from.is_bridge_connection && loops.reverse_bridges.record_arrival(from.subscriber.id, content) {
-        broker.routes.changed();
+        broker.routes.invalidate();
     }
     let known = match &stamp {
         Some(stamp) => {
@@ -370,7 +371,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
         }
         None => false,
     };
-    let counts = from.is_bridge_connection || route.is_forwarded;
+    let can_loop = from.is_bridge_connection || route.is_forwarded;
     let is_one_way = || !from.subscriber.filters().keys().any(|filter| nightjar_mqtt::topic::matches(filter, topic));
     let quality = match loops.has_parallel_bridges.load(Ordering::Relaxed) {
         true => quality,
@@ -378,15 +379,15 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
             .forwarded(route.is_forwarded)
             .one_way(route.is_forwarded && from.is_bridge_connection && is_one_way()),
     };
-    let (is_duplicate, is_marked) = match counts && !known {
-        true => loops.compare_content(content, (by, stamp.as_ref()), (quality, publish.dup), now),
+    let (is_duplicate, is_marked) = match can_loop && !known {
+        true => loops.compare_content(content, (publisher, stamp.as_ref()), (quality, publish.dup), now),
         false => (known, false),
     };
     publish.retain &= !is_marked;
     if is_duplicate {
         stats::dropped(DropReason::Loop);
         loops.count_drop(&from.subscriber.client_id, topic, now);
-        return LoopVerdict::Known;
+        return LoopVerdict::Duplicate;
     }
     loops.reverse_bridges.record_routed(route, publish, now);
     let stamp = match stamp {
@@ -400,7 +401,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
             }
             Stamp { is_timed, ..loops.stamp(ids::broker_id(broker), publish.payload, publish.qos, from.now) }
         }
-        None => return LoopVerdict::Plain,
+        None => return LoopVerdict::Unchanged,
     };
     let mut properties = Vec::new();
     publish.properties.forwarded_with(STAMP_PROPERTY, &stamp.text(), &mut properties);

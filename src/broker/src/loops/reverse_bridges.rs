@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The maximum number of tracked messages. At the limit, all are forgotten, and both bridges forward them.
-const MAX_FOLLOWED: usize = 16_384;
+const MAX_TRACKED: usize = 16_384;
 
 /// Whether the remote's own bridge also carries a message that our bridge is about to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub enum OtherWay {
 
 /// The messages with one topic and payload that were routed to both bridges.
 #[derive(Debug)]
-struct Followed {
+struct TrackedMessage {
     /// The matching filter of the remote's bridge.
     filter: Arc<str>,
     at: Tick,
@@ -48,8 +48,8 @@ struct Pair {
     ours: (ClientId, u64),
     theirs: (ClientId, u64),
     /// Whether each filter of the remote's bridge preserves topics, where that is known.
-    keeps_topics: HashMap<Arc<str>, bool>,
-    followed: HashMap<u64, Followed>,
+    preserves_topics: HashMap<Arc<str>, bool>,
+    tracked: HashMap<u64, TrackedMessage>,
 }
 
 /// The connected pairs of opposite bridges.
@@ -88,20 +88,20 @@ impl ReverseBridges {
 
     /// If both bridges of a pair lead to the same remote topic, keeps the one with the higher QoS, or ours on a tie. A
     /// message that arrived over one bridge never returns over the other.
-    pub(crate) fn keep_one_way(&self, plan: &mut Recipients<Arc<Subscriber>>, name: &str, publisher: u64) {
+    pub(crate) fn remove_redundant_bridge(&self, plan: &mut Recipients<Arc<Subscriber>>, name: &str, publisher: u64) {
         if self.is_empty() {
             return;
         }
-        for Pair { ours: (_, ours), theirs: (_, theirs), keeps_topics, .. } in &*self.pairs.lock() {
-            let is_same = || keeps_topics.iter().any(|(filter, keeps)| *keeps && topic::matches(filter, name));
-            let left_out = match (find(plan, *ours), find(plan, *theirs)) {
+        for Pair { ours: (_, ours), theirs: (_, theirs), preserves_topics, .. } in &*self.pairs.lock() {
+            let is_same = || preserves_topics.iter().any(|(filter, keeps)| *keeps && topic::matches(filter, name));
+            let redundant = match (find(plan, *ours), find(plan, *theirs)) {
                 _ if publisher == *theirs => *ours,
                 _ if publisher == *ours => *theirs,
                 (Some(by_ours), Some(by_theirs)) if is_same() && by_theirs.qos > by_ours.qos => *ours,
                 (Some(_), Some(_)) if is_same() => *theirs,
                 _ => continue,
             };
-            plan.receivers.retain(|receiver| receiver.handle.id != left_out);
+            plan.receivers.retain(|receiver| receiver.handle.id != redundant);
         }
     }
 
@@ -117,14 +117,16 @@ impl ReverseBridges {
                 continue;
             };
             let filter = theirs.handle.filters().keys().find(|filter| topic::matches(filter, &route.topic)).cloned();
-            let Some(filter) = filter.filter(|filter| pair.keeps_topics.get(filter) != Some(&false)) else { continue };
-            if pair.followed.len() >= MAX_FOLLOWED {
-                pair.followed.clear();
+            let Some(filter) = filter.filter(|filter| pair.preserves_topics.get(filter) != Some(&false)) else {
+                continue;
+            };
+            if pair.tracked.len() >= MAX_TRACKED {
+                pair.tracked.clear();
             }
-            let new = Followed { filter, at: now, held: 0 };
-            let followed = pair.followed.entry(hash((&route.topic, publish.payload))).or_insert(new);
+            let new = TrackedMessage { filter, at: now, held: 0 };
+            let tracked = pair.tracked.entry(hash((&route.topic, publish.payload))).or_insert(new);
             // A QoS 0 copy on their bridge cannot replace an acknowledged copy on ours.
-            followed.held += u32::from(theirs.qos >= publish.qos.min(ours.qos).min(QoS::AtLeastOnce));
+            tracked.held += u32::from(theirs.qos >= publish.qos.min(ours.qos).min(QoS::AtLeastOnce));
         }
     }
 
@@ -134,42 +136,42 @@ impl ReverseBridges {
         if self.is_empty() {
             return false;
         }
-        let mut is_news = false;
-        for pair in self.pairs.lock().iter_mut().filter(|pair| !pair.followed.is_empty()) {
+        let mut has_changed = false;
+        for pair in self.pairs.lock().iter_mut().filter(|pair| !pair.tracked.is_empty()) {
             if (subscriber == pair.ours.1 || subscriber == pair.theirs.1)
-                && let Some(followed) = pair.followed.get_mut(&hash(content))
+                && let Some(tracked) = pair.tracked.get_mut(&hash(content))
             {
-                is_news |= pair.keeps_topics.insert(Arc::clone(&followed.filter), true) != Some(true);
-                if followed.held == 0 {
-                    pair.followed.remove(&hash(content));
+                has_changed |= pair.preserves_topics.insert(Arc::clone(&tracked.filter), true) != Some(true);
+                if tracked.held == 0 {
+                    pair.tracked.remove(&hash(content));
                 }
             }
         }
-        is_news
+        has_changed
     }
 
     fn other_way(&self, ours: &str, content: (&str, &[u8]), patience: Option<u64>, now: Tick) -> OtherWay {
         let mut pairs = self.pairs.lock();
-        let mut following = pairs.iter_mut().filter(|pair| &*pair.ours.0 == ours && !pair.followed.is_empty());
-        let Some(pair) = following.next() else { return OtherWay::None };
+        let mut tracking = pairs.iter_mut().filter(|pair| &*pair.ours.0 == ours && !pair.tracked.is_empty());
+        let Some(pair) = tracking.next() else { return OtherWay::None };
         let key = hash(content);
-        let Some(followed) = pair.followed.get_mut(&key).filter(|followed| followed.held > 0) else {
+        let Some(tracked) = pair.tracked.get_mut(&key).filter(|tracked| tracked.held > 0) else {
             return OtherWay::None;
         };
-        let keeps_topics = pair.keeps_topics.get(&followed.filter).copied();
-        if let (None, Some(patience)) = (keeps_topics, patience) {
-            if now.since(followed.at) < patience {
+        let preserves_topics = pair.preserves_topics.get(&tracked.filter).copied();
+        if let (None, Some(patience)) = (preserves_topics, patience) {
+            if now.since(tracked.at) < patience {
                 return OtherWay::Unknown;
             }
             // Keep tracking the message, because the remote may only be slow.
-            pair.keeps_topics.insert(Arc::clone(&followed.filter), false);
+            pair.preserves_topics.insert(Arc::clone(&tracked.filter), false);
         }
-        followed.held -= 1;
-        if keeps_topics != Some(true) {
+        tracked.held -= 1;
+        if preserves_topics != Some(true) {
             return OtherWay::None;
         }
-        if followed.held == 0 {
-            pair.followed.remove(&key);
+        if tracked.held == 0 {
+            pair.tracked.remove(&key);
         }
         OtherWay::Same
     }
@@ -181,16 +183,17 @@ impl Handle {
     pub fn record_reverse_bridge(&self, ours: &str, theirs: &str, is_connected: bool, address: Option<IpAddr>) {
         let loops = &self.broker.loops;
         let client = self.broker.registry.find(theirs).filter(|client| !client.info.ingress.listener.settings().bridge);
-        let same = client.is_some_and(|client| address.is_some() && client.info.ingress.client_address.ip() == address);
+        let is_same_address =
+            client.is_some_and(|client| address.is_some() && client.info.ingress.client_address.ip() == address);
         // Hold the lock during the change, so that neither bridge disconnects unnoticed.
         let connections = loops.bridge_connections.lock();
         let connected = |client_id: &str| Some((ClientId::from(client_id), *connections.get(client_id)?));
-        let is_this = |pair: &Pair| (&*pair.ours.0, &*pair.theirs.0) == (ours, theirs);
+        let is_this_pair = |pair: &Pair| (&*pair.ours.0, &*pair.theirs.0) == (ours, theirs);
         let has_changed = loops.reverse_bridges.change(|pairs| {
-            match (pairs.iter().position(is_this), connected(ours).zip(connected(theirs))) {
+            match (pairs.iter().position(is_this_pair), connected(ours).zip(connected(theirs))) {
                 (Some(known), _) if !is_connected => drop(pairs.remove(known)),
-                (None, Some((ours, theirs))) if is_connected && same => {
-                    pairs.push(Pair { ours, theirs, keeps_topics: HashMap::new(), followed: HashMap::new() });
+                (None, Some((ours, theirs))) if is_connected && is_same_address => {
+                    pairs.push(Pair { ours, theirs, preserves_topics: HashMap::new(), tracked: HashMap::new() });
                 }
                 _ => return false,
             }
@@ -200,7 +203,7 @@ impl Handle {
         if !has_changed {
             return;
         }
-        self.broker.routes.changed();
+        self.broker.routes.invalidate();
         if is_connected {
             loops.guard.lock().confirm_loop(self.broker.clock.tick());
             tracing::warn!(

@@ -4,7 +4,7 @@ pub(crate) mod prefixes;
 
 use crate::Broker;
 use crate::incidents::host;
-use crate::names::short;
+use crate::names::shorten;
 use crate::notices::prefixes::{ForeignPrefix, Usage};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// The number of clients that are remembered for their control characters.
 const MAX_CLIENTS: usize = 32;
 
-static LOGGED: LogThrottle = LogThrottle::new(Duration::from_secs(10));
+static CONTROL_CHARACTER_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(10));
 
 /// A client's use of a topic that needs an operator's attention.
 #[derive(Clone, Debug)]
@@ -64,13 +64,13 @@ pub(crate) struct Notices {
 
 impl Notice {
     fn new(client: &ClientHandle, topic: &str, now: Wall) -> Self {
-        let (client_id, address) = (short(&client.client_id).into(), host(&client.info.ingress.client_address));
-        Self { client_id, address, topic: short(topic).into(), streak: Streak::new(1, now) }
+        let (client_id, address) = (shorten(&client.client_id).into(), host(&client.info.ingress.client_address));
+        Self { client_id, address, topic: shorten(topic).into(), streak: Streak::new(1, now) }
     }
 
     /// Counts a repetition by the same client. Returns false if it is not one.
     fn repeat(&mut self, client: &ClientHandle, now: Wall) -> bool {
-        let is_repeated = self.streak.reaches(now) && self.client_id == short(&client.client_id);
+        let is_repeated = self.streak.reaches(now) && self.client_id == shorten(&client.client_id);
         if is_repeated {
             self.streak.add(Streak::new(1, now));
         }
@@ -92,14 +92,14 @@ pub(crate) fn prefix_used(
     if routed.is_none() && known.is_some_and(|at| uses[at].notice.repeat(client, now)) {
         return;
     }
-    let is_news = known.is_none_or(|at| !uses.swap_remove(at).notice.streak.reaches(now));
+    let is_new = known.is_none_or(|at| !uses.swap_remove(at).notice.streak.reaches(now));
     let subscription = routed.map(|filter| (Weak::clone(&client.subscriber), filter.into()));
     uses.push(PrefixUse { prefix, notice: Notice::new(client, topic, now), subscription });
     drop(uses);
-    if is_news {
+    if is_new {
         let ForeignPrefix { name, meaning, advice } = prefix;
         tracing::warn!(
-            client = %escape(&client.client_id), topic = %escape(&short(topic)), prefix = name, meaning, advice,
+            client = %escape(&client.client_id), topic = %escape(&shorten(topic)), prefix = name, meaning, advice,
             "a client uses a prefix of another broker, which has no special meaning here"
         );
     }
@@ -117,10 +117,10 @@ pub(crate) fn control_character_used(broker: &Broker, client: &ClientHandle, top
         notices.push(Notice::new(client, topic, now));
     }
     drop(notices);
-    if let Some(held_back) = LOGGED.admit(broker.clock.tick()) {
+    if let Some(held_back) = CONTROL_CHARACTER_LOG.admit(broker.clock.tick()) {
         tracing::warn!(
             client = %escape(&client.client_id), address = %client.info.ingress.client_address,
-            topic = %escape(&short(topic)), setting = "mqtt.control_characters", held_back,
+            topic = %escape(&shorten(topic)), setting = "mqtt.control_characters", held_back,
             "a client publishes a control character in a topic or property"
         );
     }
@@ -134,7 +134,9 @@ pub(crate) fn prefixes_in_use(broker: &Broker) -> Vec<PrefixNotice> {
             Some((subscriber, filter)) => {
                 let subscriber = subscriber.upgrade();
                 let name = limits.resolver(None).filter(filter).ok()?;
-                let has = |filter: &str| subscriber.as_ref().is_some_and(|of| of.filters().contains_key(filter));
+                let has = |filter: &str| {
+                    subscriber.as_ref().is_some_and(|subscriber| subscriber.filters().contains_key(filter))
+                };
                 // If the prefix works now, only a subscription that has not been renewed is a problem.
                 let is_in_use = match name.stored() == name.sent() {
                     true => has(filter) || notice.streak.goes_on(now),

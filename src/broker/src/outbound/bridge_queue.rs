@@ -39,12 +39,12 @@ impl BridgeQueuePolicy {
     }
 
     /// When a message queued at `now` reaches the age limit, if there is one.
-    pub(crate) fn too_old(&self, now: Wall) -> Option<Wall> {
+    pub(crate) fn age_deadline(&self, now: Wall) -> Option<Wall> {
         let age = self.max_age.load(Ordering::Relaxed);
         (age > 0).then(|| Wall(now.0.saturating_add(age)))
     }
 
-    pub(crate) fn note_overflow(&self) {
+    pub(crate) fn count_overflow(&self) {
         self.overflowed.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -98,16 +98,16 @@ impl Subscriber {
 /// expiry is replaced by the queue's age limit. The bridge removes the property again.
 pub const ORIGINAL_EXPIRY_PROPERTY: &str = "nightjar-expires";
 
-/// `message` with `too_old` as its expiry time, for a queue with an age limit.
-pub(crate) fn with_queue_age(message: &Arc<Message>, too_old: Wall) -> Arc<Message> {
-    if message.expires.is_some_and(|expires| expires <= too_old) {
+/// `message` with `age_deadline` as its expiry time, for a queue with an age limit.
+pub(crate) fn with_queue_age(message: &Arc<Message>, age_deadline: Wall) -> Arc<Message> {
+    if message.expires.is_some_and(|expires| expires <= age_deadline) {
         return Arc::clone(message);
     }
     let own = message.expires.map(|expires| expires.0.to_string()).unwrap_or_default();
     let mut properties = message.properties().to_vec();
     append_user(ORIGINAL_EXPIRY_PROPERTY, &own, &mut properties);
     let mut queued = Message::new(message.topic(), &properties, message.payload());
-    (queued.qos, queued.retain, queued.expires) = (message.qos, message.retain, Some(too_old));
+    (queued.qos, queued.retain, queued.expires) = (message.qos, message.retain, Some(age_deadline));
     Arc::new(queued)
 }
 
@@ -135,17 +135,17 @@ pub(crate) struct ExpectedBridges {
 }
 
 impl ExpectedBridges {
-    pub(crate) fn expect(&self, client_id: ClientId, options: BridgeOptions) {
+    pub(crate) fn register(&self, client_id: ClientId, options: BridgeOptions) {
         self.options.lock().insert(client_id, options);
     }
 
     /// Applies the options that a bridge's session stores, if they have changed. Returns whether they have.
-    pub(crate) fn follow(&self, subscriber: &Subscriber, stored: Option<BridgeOptions>) -> bool {
+    pub(crate) fn apply_stored_options(&self, subscriber: &Subscriber, stored: Option<BridgeOptions>) -> bool {
         let client_id = || Arc::clone(&subscriber.client_id);
         let Some(options) = stored.filter(|options| self.stored.lock().insert(client_id(), *options) != stored) else {
             return false;
         };
-        self.expect(client_id(), options);
+        self.register(client_id(), options);
         subscriber.set_bridge_options(options);
         true
     }

@@ -71,17 +71,17 @@ pub(crate) struct ConnectionInfo {
     pub(crate) keep_alive: u16,
     pub(crate) clean_start: bool,
     /// The Session Present flag of the CONNACK.
-    pub(crate) present: bool,
+    pub(crate) session_present: bool,
     /// The session expiry interval granted at CONNECT, in seconds.
     pub(crate) expiry: u32,
     /// The epoch under which the session is attached, or 0 if nothing is stored for it.
     pub(crate) epoch: u64,
-    pub(crate) since: Wall,
+    pub(crate) connected_at: Wall,
 }
 
 impl ConnectionInfo {
     /// When the client's credentials or its certificate expire, whichever is first.
-    pub(crate) fn proof_ends(&self, credentials: Option<Wall>) -> Option<Wall> {
+    pub(crate) fn auth_expiry(&self, credentials: Option<Wall>) -> Option<Wall> {
         self.tls.as_ref().and_then(|tls| tls.expires()).into_iter().chain(credentials).min()
     }
 }
@@ -98,9 +98,9 @@ pub(crate) enum CloseReason {
     /// The outbox exceeds `outbox_max`.
     TooSlow,
     /// The buffers of all connections exceed their memory budget, and this connection uses the most.
-    MemoryShort,
+    OutOfMemory,
     /// The client's Maximum Packet Size is too small for a packet that it must get.
-    TooSmall,
+    MaxPacketTooSmall,
     /// Queued or retained messages for the client cannot be read from the store.
     StoreFailed,
     /// The client's credentials are no longer valid.
@@ -112,9 +112,9 @@ pub(crate) enum CloseReason {
     /// The client's user, or one of that user's roles or groups, has changed.
     RightsChanged,
     /// This node cannot acknowledge for a while: the client should use another one.
-    CutOff,
+    NoQuorum,
     /// This node is being drained: the client should use another one.
-    Moved,
+    Draining,
 }
 
 impl CloseReason {
@@ -123,19 +123,19 @@ impl CloseReason {
         match self {
             Self::TakenOver => ReasonCode::SessionTakenOver,
             Self::ShuttingDown => ReasonCode::ServerShuttingDown,
-            Self::QueueFull | Self::TooSlow | Self::MemoryShort => ReasonCode::QuotaExceeded,
-            Self::TooSmall => ReasonCode::PacketTooLarge,
+            Self::QueueFull | Self::TooSlow | Self::OutOfMemory => ReasonCode::QuotaExceeded,
+            Self::MaxPacketTooSmall => ReasonCode::PacketTooLarge,
             Self::StoreFailed => ReasonCode::UnspecifiedError,
             Self::Revoked => ReasonCode::NotAuthorized,
             Self::Expired => ReasonCode::MaximumConnectTime,
             Self::Kicked | Self::RightsChanged => ReasonCode::AdministrativeAction,
-            Self::CutOff | Self::Moved => ReasonCode::UseAnotherServer,
+            Self::NoQuorum | Self::Draining => ReasonCode::UseAnotherServer,
         }
     }
 }
 
 impl ClientHandle {
-    #[allow(clippy::too_many_arguments, reason = "the parts of a peer meet here, once")]
+    #[allow(clippy::too_many_arguments, reason = "called from one place")]
     pub(crate) fn new(
         id: u64,
         client_id: ClientId,
@@ -189,7 +189,7 @@ impl ClientHandle {
         let mut state = self.lock();
         state.out.cancel_shared(packet_id);
         // The message's size is unknown here, so reset the total. Underestimating it only allows one burst.
-        state.expect_less(usize::MAX);
+        state.release_assigned_bytes(usize::MAX);
         self.schedule(&mut state);
     }
 
@@ -202,15 +202,15 @@ impl ClientHandle {
     /// Closes a connection whose session may be at another node. It gets no more messages or acknowledgements.
     pub(crate) fn fence(&self) {
         self.state.lock().abandon();
-        self.close(CloseReason::CutOff);
+        self.close(CloseReason::NoQuorum);
     }
 
     /// Whether the client expects reliable delivery: its session is persistent, or it has a subscription above QoS 0.
-    pub(crate) fn is_owed_messages(&self) -> bool {
-        let is_owed = |of: Arc<Subscriber>| {
-            of.session.is_some() || of.filters().values().any(|options| options.qos > QoS::AtMostOnce)
+    pub(crate) fn expects_reliable_delivery(&self) -> bool {
+        let is_reliable = |subscriber: Arc<Subscriber>| {
+            subscriber.session.is_some() || subscriber.filters().values().any(|options| options.qos > QoS::AtMostOnce)
         };
-        self.subscriber.upgrade().is_some_and(is_owed)
+        self.subscriber.upgrade().is_some_and(is_reliable)
     }
 
     /// Wakes the task to end the connection, after `close` was set in the state.
@@ -302,7 +302,7 @@ impl ClientHandle {
         state.scheduled = false;
         if state.socket != SocketState::Ready {
             if state.socket.is_full() {
-                self.backlog_reader.note_waiting(state.outbox.take_new_memory());
+                self.backlog_reader.record_backlog_growth(state.outbox.take_new_memory());
             }
             return;
         }
@@ -329,7 +329,7 @@ impl ClientHandle {
                     batch.compact();
                     let later = std::mem::replace(&mut state.outbox, batch);
                     state.outbox.append(later);
-                    self.backlog_reader.note_waiting(state.outbox.take_new_memory());
+                    self.backlog_reader.record_backlog_growth(state.outbox.take_new_memory());
                     let signals = if state.is_overfull() {
                         state.close.get_or_insert(CloseReason::TooSlow);
                         BLOCKED | CLOSED
@@ -344,12 +344,12 @@ impl ClientHandle {
                 }
             }
         }
-        state.note_read();
+        state.on_bytes_written();
         if state.take_slow_mark() {
             state
                 .groups()
                 .iter()
-                .for_each(|group| crate::outbound::lanes::request_returned(&self.backlog_reader, group));
+                .for_each(|group| crate::outbound::lanes::request_dispatch(&self.backlog_reader, group));
         }
         if !state.outbox.is_empty() {
             self.schedule(&mut state);
@@ -360,7 +360,7 @@ impl ClientHandle {
 
     fn write(&self, batch: &mut Outbox) -> io::Result<()> {
         while !batch.is_empty() {
-            let count = match batch.plain() {
+            let count = match batch.contiguous() {
                 Some(bytes) => self.stream.try_write(bytes)?,
                 None => self.stream.try_write_vectored(&batch.slices())?,
             };
@@ -378,12 +378,12 @@ impl ClientHandle {
     /// Records that the connection's task has finished its cleanup, and wakes the tasks that wait for it.
     pub(crate) fn set_closed(&self) {
         let mut state = self.lock();
-        state.is_gone = true;
-        state.gone_signal.iter().for_each(|signal| signal.close());
+        state.is_cleaned_up = true;
+        state.cleanup_signal.iter().for_each(|signal| signal.close());
     }
 
     /// Closes the socket now, even if other threads still hold this handle.
-    pub(crate) fn shut(self: &Arc<Self>) {
+    pub(crate) fn shutdown_socket(self: &Arc<Self>) {
         if Arc::strong_count(self) > 1 {
             self.stream.shutdown();
         }
@@ -393,17 +393,17 @@ impl ClientHandle {
     pub(crate) async fn wait_closed(&self) {
         let signal = {
             let mut state = self.lock();
-            if state.is_gone {
+            if state.is_cleaned_up {
                 return;
             }
-            Arc::clone(state.gone_signal.get_or_insert_with(|| Arc::new(Semaphore::new(0))))
+            Arc::clone(state.cleanup_signal.get_or_insert_with(|| Arc::new(Semaphore::new(0))))
         };
         // An error means that the semaphore was closed, which is the signal.
         let _ = signal.acquire().await;
     }
 
     /// The client's details for trace events.
-    pub(crate) fn traced(&self) -> trace::Client<'_> {
+    pub(crate) fn trace_info(&self) -> trace::Client<'_> {
         trace::Client { client_id: &self.client_id, identity: &self.info.identity, ingress: &self.info.ingress }
     }
 }
@@ -430,7 +430,7 @@ impl nightjar_store::Waiter for ClientHandle {
     /// Sends the acknowledgements that waited for `position`.
     fn durable(self: Arc<Self>, position: Position) {
         let mut state = self.lock();
-        state.note_durable(position);
+        state.on_durable(position);
         if state.release_acks(position) {
             self.schedule(&mut state);
         }

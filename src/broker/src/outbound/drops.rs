@@ -8,7 +8,7 @@ use nightjar_platform::clock;
 use std::collections::VecDeque;
 
 /// The number of runs that are remembered per connection.
-const REMEMBERED: usize = 8;
+const MAX_RUNS: usize = 8;
 
 /// Consecutive drops with the same topic and reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(crate) struct DropRun {
     pub(crate) reason: DropReason,
     pub(crate) count: u64,
     /// The drops that are not yet reported to [incidents](crate::incidents).
-    pub(crate) new: Option<Streak>,
+    pub(crate) unreported: Option<Streak>,
 }
 
 /// The recent runs of one connection. Nothing is allocated until the first drop.
@@ -35,10 +35,10 @@ struct Runs {
 }
 
 impl DropRun {
-    fn add_new(&mut self, more: Streak) {
-        match &mut self.new {
-            Some(new) => new.add(more),
-            None => self.new = Some(more),
+    fn add_unreported(&mut self, more: Streak) {
+        match &mut self.unreported {
+            Some(unreported) => unreported.add(more),
+            None => self.unreported = Some(more),
         }
     }
 }
@@ -46,19 +46,19 @@ impl DropRun {
 impl Drops {
     /// Counts and records one drop. A slow client loses many messages in a row, so each costs only a comparison and
     /// takes no shared lock.
-    pub(crate) fn note(&mut self, reason: DropReason, topic: &[u8]) {
+    pub(crate) fn record(&mut self, reason: DropReason, topic: &[u8]) {
         stats::dropped(reason);
         let (runs, now) = (self.0.get_or_insert_default(), clock::wall());
         if !runs.last.back().is_some_and(|last| last.reason == reason && last.topic.as_bytes() == topic) {
             let mut text = runs.make_room();
             text.push_str(std::str::from_utf8(topic).unwrap_or_default());
-            runs.last.push_back(DropRun { since: now, topic: text, reason, count: 0, new: None });
+            runs.last.push_back(DropRun { since: now, topic: text, reason, count: 0, unreported: None });
         }
         let Some(run) = runs.last.back_mut() else { return };
         run.count += 1;
         // Only stored queues drop messages without a topic, and those drops are reported when they are applied.
         if !topic.is_empty() {
-            run.add_new(Streak::new(1, now));
+            run.add_unreported(Streak::new(1, now));
         }
     }
 
@@ -74,12 +74,12 @@ impl Drops {
     }
 
     /// Returns the runs with unreported drops, and marks them as reported.
-    pub(crate) fn take_new(&mut self) -> Vec<DropRun> {
+    pub(crate) fn take_unreported(&mut self) -> Vec<DropRun> {
         let Some(runs) = &mut self.0 else { return Vec::new() };
         let mut found = std::mem::take(&mut runs.older);
-        for run in runs.last.iter_mut().filter(|run| run.new.is_some()) {
+        for run in runs.last.iter_mut().filter(|run| run.unreported.is_some()) {
             found.push(run.clone());
-            run.new = None;
+            run.unreported = None;
         }
         found
     }
@@ -88,12 +88,12 @@ impl Drops {
 impl Runs {
     /// Evicts the oldest run if the list is full. Returns its topic buffer for reuse.
     fn make_room(&mut self) -> String {
-        let is_full = self.last.len() >= REMEMBERED;
+        let is_full = self.last.len() >= MAX_RUNS;
         let Some(mut oldest) = self.last.pop_front_if(|_| is_full) else { return String::new() };
         let mut text = std::mem::take(&mut oldest.topic);
         text.clear();
-        match (oldest.new, self.older.iter_mut().find(|run| run.reason == oldest.reason)) {
-            (Some(new), Some(older)) => older.add_new(new),
+        match (oldest.unreported, self.older.iter_mut().find(|run| run.reason == oldest.reason)) {
+            (Some(unreported), Some(older)) => older.add_unreported(unreported),
             (Some(_), None) => self.older.push(oldest),
             (None, _) => {}
         }
@@ -111,15 +111,25 @@ mod tests {
         assert!(drops.runs().is_empty());
         for number in 0..20 {
             let topic = format!("t/{}", number / 2);
-            drops.note(DropReason::Slow, topic.as_bytes());
+            drops.record(DropReason::Slow, topic.as_bytes());
         }
-        drops.note(DropReason::Expired, b"t/9");
+        drops.record(DropReason::Expired, b"t/9");
         let runs = drops.runs();
-        assert_eq!(runs.len(), REMEMBERED);
+        assert_eq!(runs.len(), MAX_RUNS);
         assert_eq!((runs[0].topic.as_str(), runs[0].count), ("t/3", 2));
         assert_eq!((runs[7].reason, runs[7].topic.as_str(), runs[7].count), (DropReason::Expired, "t/9", 1));
-        let new =
-            |drops: &mut Drops| drops.take_new().iter().filter_map(|run| run.new).map(|new| new.count).sum::<u64>();
-        assert_eq!((new(&mut drops), new(&mut drops)), (21, 0), "each is taken once, also of runs that are forgotten");
+        let unreported = |drops: &mut Drops| {
+            drops
+                .take_unreported()
+                .iter()
+                .filter_map(|run| run.unreported)
+                .map(|unreported| unreported.count)
+                .sum::<u64>()
+        };
+        assert_eq!(
+            (unreported(&mut drops), unreported(&mut drops)),
+            (21, 0),
+            "each drop is reported once, even from evicted runs"
+        );
     }
 }

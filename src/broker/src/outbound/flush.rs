@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 /// Above this number of scheduled clients, the clients of other threads are transferred.
-const TRANSFER_FROM: usize = 32;
+const TRANSFER_THRESHOLD: usize = 32;
 /// The maximum number of pooled buffers, and the maximum capacity of each.
 const POOL_SIZE: usize = 64;
-const POOL_BUFFER: usize = 64 * 1024;
+const MAX_POOLED_CAPACITY: usize = 64 * 1024;
 
 /// The clients that other threads have transferred to this thread for flushing.
 #[derive(Default)]
@@ -52,7 +52,7 @@ pub(super) fn buffer() -> Vec<u8> {
 
 /// Gives a buffer back to this thread's pool.
 pub(super) fn return_buffer(mut buffer: Vec<u8>) {
-    if buffer.capacity() == 0 || buffer.capacity() > POOL_BUFFER {
+    if buffer.capacity() == 0 || buffer.capacity() > MAX_POOLED_CAPACITY {
         return;
     }
     buffer.clear();
@@ -84,13 +84,13 @@ pub(super) fn schedule_flush(client: &Arc<ClientHandle>) {
 /// scheduled again and flushed in the next pass, or by its own thread if this one has no event loop.
 pub fn flush() {
     let mut scheduled = QUEUE.with(|queue| std::mem::take(&mut queue.borrow_mut().scheduled));
-    if scheduled.len() > TRANSFER_FROM {
+    if scheduled.len() > TRANSFER_THRESHOLD {
         scheduled = transfer_to_owners(scheduled);
     }
     for client in scheduled.drain(..) {
         client.flush();
     }
-    let left = QUEUE.with(|queue| {
+    let rescheduled = QUEUE.with(|queue| {
         let mut queue = queue.borrow_mut();
         if queue.scheduled.is_empty() {
             queue.scheduled = scheduled;
@@ -99,8 +99,8 @@ pub fn flush() {
         }
         Vec::new()
     });
-    if !left.is_empty() {
-        transfer_to_owners(left);
+    if !rescheduled.is_empty() {
+        transfer_to_owners(rescheduled);
     }
 }
 

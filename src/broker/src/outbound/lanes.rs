@@ -3,7 +3,7 @@
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::LocalGroup;
 use crate::outbound::send_state::{Reading, SendState};
-use crate::outbound::waiting::WaitingMemory;
+use crate::outbound::waiting::BacklogMemory;
 use nightjar_base::{Position, ShardId};
 use nightjar_shard::{Shard, Tables, TablesError};
 use nightjar_store::Store;
@@ -42,19 +42,19 @@ impl Lane {
 }
 
 /// A task for the backlog reader. Each client or group is queued at most once.
-pub(crate) enum Waiting {
+pub(crate) enum BacklogTask {
     Client(Arc<ClientHandle>),
     Group(Arc<LocalGroup>),
     /// A group to which messages were returned.
     Returned(Arc<LocalGroup>),
     /// Measures the memory of all clients' backlogs.
-    Count,
+    MeasureMemory,
 }
 
 /// The tasks of one lane, and a flag that is set when the broker stops.
 #[derive(Default)]
 struct LaneQueue {
-    queue: Mutex<(VecDeque<Waiting>, bool)>,
+    queue: Mutex<(VecDeque<BacklogTask>, bool)>,
     wake: Condvar,
 }
 
@@ -65,31 +65,31 @@ pub(crate) struct BacklogReader {
     lanes: [LaneQueue; 3],
     /// The store position of the last page, which throttles the store lane.
     paced_page: AtomicU64,
-    pub(crate) waiting_memory: WaitingMemory,
+    pub(crate) waiting_memory: BacklogMemory,
 }
 
 impl BacklogReader {
-    pub(crate) fn push(&self, lane: Lane, waiting: Waiting) {
+    pub(crate) fn push(&self, lane: Lane, task: BacklogTask) {
         let LaneQueue { queue, wake } = &self.lanes[lane as usize];
-        match waiting {
+        match task {
             // Measuring goes first, because memory could run out while it waits.
-            Waiting::Count => queue.lock().0.push_front(waiting),
-            _ => queue.lock().0.push_back(waiting),
+            BacklogTask::MeasureMemory => queue.lock().0.push_front(task),
+            _ => queue.lock().0.push_back(task),
         }
         wake.notify_one();
     }
 
     /// Records that a lagging client's backlog has grown by `bytes`.
-    pub(crate) fn note_waiting(&self, bytes: usize) {
+    pub(crate) fn record_backlog_growth(&self, bytes: usize) {
         if self.waiting_memory.add(bytes) {
-            self.push(Lane::Memory, Waiting::Count);
+            self.push(Lane::Memory, BacklogTask::MeasureMemory);
         }
     }
 
     /// Requests a measurement of all backlogs, after their memory limit may have been lowered.
-    pub(crate) fn count_waiting(&self) {
-        if self.waiting_memory.ask_for_count() {
-            self.push(Lane::Memory, Waiting::Count);
+    pub(crate) fn request_measurement(&self) {
+        if self.waiting_memory.mark_due() {
+            self.push(Lane::Memory, BacklogTask::MeasureMemory);
         }
     }
 
@@ -99,7 +99,7 @@ impl BacklogReader {
     }
 
     /// The next client or group; `None` when the broker stops.
-    pub(crate) fn next(&self, lane: Lane, store: &Store) -> Option<Waiting> {
+    pub(crate) fn next(&self, lane: Lane, store: &Store) -> Option<BacklogTask> {
         let LaneQueue { queue, wake } = &self.lanes[lane as usize];
         let (mut queue, mut pauses, mut paced_pauses) = (queue.lock(), 0, 0);
         while !queue.1 {
@@ -134,7 +134,7 @@ impl BacklogReader {
 
     /// Removes all tasks from `lane`.
     #[cfg(feature = "simulation")]
-    pub(crate) fn take_all(&self, lane: Lane) -> VecDeque<Waiting> {
+    pub(crate) fn take_all(&self, lane: Lane) -> VecDeque<BacklogTask> {
         std::mem::take(&mut self.lanes[lane as usize].queue.lock().0)
     }
 }
@@ -143,18 +143,18 @@ impl BacklogReader {
 pub(crate) fn request(client: &Arc<ClientHandle>, state: &mut SendState) {
     if state.reading == Reading::Idle {
         state.reading = Reading::Busy;
-        client.backlog_reader.push(Lane::Memory, Waiting::Client(Arc::clone(client)));
+        client.backlog_reader.push(Lane::Memory, BacklogTask::Client(Arc::clone(client)));
     }
 }
 
 /// Queues a group, so that the backlog reader hands out its messages on disk.
 pub(crate) fn request_group(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
-    backlog_reader.push(Lane::Disk, Waiting::Group(Arc::clone(group)));
+    backlog_reader.push(Lane::Disk, BacklogTask::Group(Arc::clone(group)));
 }
 
 /// Queues a group for dispatch after messages were returned or a member has caught up. Repeated requests are merged.
-pub(crate) fn request_returned(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
+pub(crate) fn request_dispatch(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
     if group.set_requested(true) {
-        backlog_reader.push(Lane::Memory, Waiting::Returned(Arc::clone(group)));
+        backlog_reader.push(Lane::Memory, BacklogTask::Returned(Arc::clone(group)));
     }
 }

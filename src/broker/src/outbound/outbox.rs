@@ -3,7 +3,7 @@
 //! Small packets are copied into one buffer. Payload and properties of a large message with several recipients are
 //! held by reference, and are written between the buffer's bytes.
 
-use crate::outbound::waiting::share_of;
+use crate::outbound::waiting::memory_share;
 use nightjar_mqtt::Message;
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use std::sync::Arc;
 /// sharing halves the cost at 16 KiB and gains nothing at 4 KiB.
 pub(crate) const MIN_REFERENCED: usize = 8 * 1024;
 /// The lower threshold for a lagging receiver, for which a copy would stay in memory for long.
-const MIN_REFERENCED_WHILE_BEHIND: usize = 1024;
+const MIN_REFERENCED_WHILE_LAGGING: usize = 1024;
 /// The unsent bytes above which a receiver is behind even if no write has failed yet: the thread that writes to it may be
 /// busy. This is as much as one publisher can send in one pass of the event loop.
-const BEHIND_ABOVE: usize = 256 * 1024;
+const LAG_THRESHOLD: usize = 256 * 1024;
 
 /// At most this many slices go into one write.
 const MAX_SLICES: usize = 64;
 
 /// Saturates a byte count to 32 bits, to keep idle connections small.
-fn short(bytes: usize) -> u32 {
+fn saturating_u32(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
@@ -40,7 +40,7 @@ impl Reference {
     }
 
     fn memory(&self) -> usize {
-        size_of::<Self>() + share_of(&self.message)
+        size_of::<Self>() + memory_share(&self.message)
     }
 }
 
@@ -57,9 +57,9 @@ pub(crate) struct Outbox {
     /// How many bytes to write until the largest message is written.
     largest_end: u32,
     /// The approximate bytes of queued acknowledgements and other responses.
-    answers: u32,
+    response_bytes: u32,
     /// The number of leading bytes that [`Self::take_new_memory`] has already reported.
-    counted: u32,
+    reported_bytes: u32,
 }
 
 impl Outbox {
@@ -82,21 +82,21 @@ impl Outbox {
 
     /// Records that a message of this size was appended.
     #[inline]
-    pub(crate) fn note_message(&mut self, bytes: usize) {
+    pub(crate) fn record_message(&mut self, bytes: usize) {
         if bytes >= self.largest.min(self.largest_end) as usize {
-            (self.largest, self.largest_end) = (short(bytes), short(self.len()));
+            (self.largest, self.largest_end) = (saturating_u32(bytes), saturating_u32(self.len()));
         }
     }
 
     /// Records that a response of this size was appended.
     #[inline]
-    pub(crate) fn note_answer(&mut self, bytes: usize) {
-        self.answers = self.answers.saturating_add(short(bytes));
+    pub(crate) fn record_response(&mut self, bytes: usize) {
+        self.response_bytes = self.response_bytes.saturating_add(saturating_u32(bytes));
     }
 
     /// The approximate bytes of queued responses.
-    pub(crate) fn answers(&self) -> usize {
-        self.answers as usize
+    pub(crate) fn response_bytes(&self) -> usize {
+        self.response_bytes as usize
     }
 
     /// The buffer to append packets to. It is taken from the thread's pool on first use.
@@ -111,7 +111,8 @@ impl Outbox {
     /// Whether to append a shared message of this size by reference instead of copying it.
     #[inline]
     pub(crate) fn should_reference(&self, bytes: usize, is_socket_full: bool) -> bool {
-        bytes >= MIN_REFERENCED_WHILE_BEHIND && (bytes >= MIN_REFERENCED || is_socket_full || self.len() > BEHIND_ABOVE)
+        bytes >= MIN_REFERENCED_WHILE_LAGGING
+            && (bytes >= MIN_REFERENCED || is_socket_full || self.len() > LAG_THRESHOLD)
     }
 
     /// Appends the payload of `message` by reference, optionally with its properties.
@@ -128,8 +129,8 @@ impl Outbox {
 
     /// The approximate memory that was added since the last call.
     pub(crate) fn take_new_memory(&mut self) -> usize {
-        let mut copied = self.len().saturating_sub(self.counted as usize);
-        self.counted = short(self.len());
+        let mut copied = self.len().saturating_sub(self.reported_bytes as usize);
+        self.reported_bytes = saturating_u32(self.len());
         let mut shared = 0;
         for reference in self.referenced.iter().rev() {
             let Some(rest) = copied.checked_sub(reference.bytes().len()) else { break };
@@ -143,8 +144,8 @@ impl Outbox {
         // Responses are assumed to be spread evenly over the bytes.
         let before = self.len().max(1) as u64;
         self.sent += count;
-        self.answers = short((u64::from(self.answers) * self.len() as u64 / before) as usize);
-        self.largest_end = self.largest_end.saturating_sub(short(count));
+        self.response_bytes = saturating_u32((u64::from(self.response_bytes) * self.len() as u64 / before) as usize);
+        self.largest_end = self.largest_end.saturating_sub(saturating_u32(count));
         if self.largest_end == 0 {
             self.largest = 0;
         }
@@ -170,7 +171,7 @@ impl Outbox {
             self.shared_bytes -= reference.bytes().len();
         }
         self.referenced.iter_mut().for_each(|reference| reference.offset -= whole);
-        self.counted = self.counted.min(short(waiting));
+        self.reported_bytes = self.reported_bytes.min(saturating_u32(waiting));
         self.buffer.drain(..whole);
         self.sent = if self.referenced.is_empty() { 0 } else { left };
     }
@@ -178,20 +179,23 @@ impl Outbox {
     /// Appends the contents of `later`.
     pub(crate) fn append(&mut self, later: Outbox) {
         if later.largest >= self.largest.min(self.largest_end) {
-            (self.largest, self.largest_end) = (later.largest, later.largest_end.saturating_add(short(self.len())));
+            (self.largest, self.largest_end) =
+                (later.largest, later.largest_end.saturating_add(saturating_u32(self.len())));
         }
-        self.answers = self.answers.saturating_add(later.answers);
+        self.response_bytes = self.response_bytes.saturating_add(later.response_bytes);
         let base = self.buffer.len();
         self.buffer.extend_from_slice(&later.buffer);
-        self.referenced.extend(later.referenced.into_iter().map(|of| Reference { offset: base + of.offset, ..of }));
+        self.referenced.extend(
+            later.referenced.into_iter().map(|reference| Reference { offset: base + reference.offset, ..reference }),
+        );
         self.shared_bytes += later.shared_bytes;
-        debug_assert_eq!(later.sent, 0, "only what nobody has begun to write is appended");
+        debug_assert_eq!(later.sent, 0, "the appended outbox must not be partly written");
         crate::outbound::flush::return_buffer(later.buffer);
     }
 
     /// The unsent bytes, if they are contiguous and need no vectored write.
     #[inline]
-    pub(crate) fn plain(&self) -> Option<&[u8]> {
+    pub(crate) fn contiguous(&self) -> Option<&[u8]> {
         self.referenced.is_empty().then(|| &self.buffer[self.sent..])
     }
 
@@ -244,12 +248,12 @@ mod tests {
     fn a_backlog_stops_copying_before_the_socket_is_known_to_be_full() {
         let mut outbox = Outbox::default();
         assert!(!outbox.should_reference(7_000, false) && outbox.should_reference(7_000, true));
-        outbox.buffer().resize(BEHIND_ABOVE + 1, 0);
+        outbox.buffer().resize(LAG_THRESHOLD + 1, 0);
         assert!(outbox.should_reference(7_000, false) && !outbox.should_reference(100, false));
     }
 
     #[test]
-    fn a_shared_message_counts_once_in_all() {
+    fn a_shared_message_is_counted_once_in_total() {
         let message = Arc::new(Message::new("t", &[], &[0; 100_000]));
         let mut outboxes: Vec<Outbox> = (0..10).map(|_| Outbox::default()).collect();
         outboxes.iter_mut().for_each(|outbox| outbox.reference(Arc::clone(&message), false));
@@ -262,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_payloads_keep_their_place_however_it_is_written() {
+    fn referenced_payloads_keep_their_order_across_partial_writes() {
         for step in 1..30 {
             let mut outbox = Outbox::default();
             outbox.buffer().extend_from_slice(b"head1");

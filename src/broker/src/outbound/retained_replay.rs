@@ -15,12 +15,12 @@ use std::sync::Arc;
 
 /// Selects the messages that a replay sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
-    Whole,
+pub(crate) enum ReplayScope {
+    All,
     /// Only QoS 0 messages.
-    Unacknowledged,
+    Qos0,
     /// Only QoS 1 and 2 messages.
-    Acknowledged,
+    Qos1And2,
 }
 
 /// The progress of sending one filter's retained messages to one connection.
@@ -33,20 +33,20 @@ pub(crate) struct RetainedReplay {
     pub(crate) shard: u16,
     /// The replay starts when the store has applied this position.
     pub(crate) position: Position,
-    pub(crate) begun: bool,
+    pub(crate) has_started: bool,
     /// For each shard, the last log index that the replay covers: the index at its start, or an earlier one. Newer
     /// messages were delivered live.
     pub(crate) ceilings: Vec<u64>,
     /// The log index of each shard when the replay was requested. Newer messages were delivered live, or were in flight
     /// then.
-    pub(crate) asked_at: Vec<u64>,
+    pub(crate) request_indexes: Vec<u64>,
     pub(crate) durable: bool,
     /// The time of an earlier connection's SUBSCRIBE, if this continues its replay. Messages that were retained after
     /// it were queued too.
-    pub(crate) asked: Option<Wall>,
+    pub(crate) subscribed_at: Option<Wall>,
     /// Messages that were retained before this time are left out.
     pub(crate) not_before: Wall,
-    pub(crate) part: Part,
+    pub(crate) scope: ReplayScope,
     /// Whether the next message is blocked by a full send window.
     pub(crate) waits_for_window: bool,
 }
@@ -55,28 +55,33 @@ impl RetainedReplay {
     /// Creates a replay of a non-shared `filter`. Set `durable` for a persistent session.
     pub(crate) fn new(filter: Arc<str>, options: SubscriptionOptions, durable: bool) -> Self {
         let (after, position, ceilings) = (None, Position(0), Vec::new());
-        let (asked_at, not_before) = (Vec::new(), Wall::default());
-        let (shard, begun, asked) = (0, false, None);
+        let (request_indexes, not_before) = (Vec::new(), Wall::default());
+        let (shard, has_started, subscribed_at) = (0, false, None);
         Self {
             filter,
             options,
             after,
             shard,
             position,
-            begun,
+            has_started,
             ceilings,
-            asked_at,
+            request_indexes,
             durable,
-            asked,
+            subscribed_at,
             not_before,
-            part: Part::Whole,
+            scope: ReplayScope::All,
             waits_for_window: false,
         }
     }
 
-    /// Resumes an earlier connection's unfinished replay after the topic `after`. `asked` is the time of its SUBSCRIBE.
-    pub(crate) fn resume(filter: Arc<str>, options: SubscriptionOptions, after: Option<Arc<str>>, asked: Wall) -> Self {
-        Self { asked: Some(asked), after, ..Self::new(filter, options, true) }
+    /// Resumes an earlier connection's unfinished replay after the topic `after`. `subscribed_at` is the time of its SUBSCRIBE.
+    pub(crate) fn resume(
+        filter: Arc<str>,
+        options: SubscriptionOptions,
+        after: Option<Arc<str>>,
+        subscribed_at: Wall,
+    ) -> Self {
+        Self { subscribed_at: Some(subscribed_at), after, ..Self::new(filter, options, true) }
     }
 
     pub(crate) fn filter(&self) -> &Arc<str> {
@@ -112,8 +117,8 @@ impl RetainedReplay {
     }
 
     /// Records the log index of each shard at the time of the request.
-    pub(crate) fn asked_at(&mut self, ceilings: &[u64]) {
-        self.asked_at = ceilings.to_vec();
+    pub(crate) fn set_request_indexes(&mut self, ceilings: &[u64]) {
+        self.request_indexes = ceilings.to_vec();
     }
 
     /// Leaves out messages that were retained before `time`.
@@ -123,6 +128,6 @@ impl RetainedReplay {
 
     /// Sets where the replay ends: newer messages arrive live, from any node.
     pub(crate) fn end_at(&mut self, ceilings: &[u64]) {
-        (self.ceilings, self.asked_at) = (ceilings.to_vec(), Vec::new());
+        (self.ceilings, self.request_indexes) = (ceilings.to_vec(), Vec::new());
     }
 }

@@ -20,12 +20,12 @@ struct OwnerRights {
     user: Option<Arc<str>>,
     rights: Rights,
     /// Whether the last login had groups or grants, or may have had some.
-    granted: bool,
-    source: Source,
+    may_have_grants: bool,
+    source: RightsSource,
 }
 
 /// The origin of an owner's rights.
-enum Source {
+enum RightsSource {
     /// A login at this node.
     Login,
     /// Only the access rules and roles, because the owner is not connected to this node.
@@ -38,12 +38,12 @@ enum Source {
 impl OwnerRights {
     /// The rights that decide what is routed and queued.
     fn widest(&self) -> &Rights {
-        if let Source::Stored { possible: Some(possible) } = &self.source { possible } else { &self.rights }
+        if let RightsSource::Stored { possible: Some(possible) } = &self.source { possible } else { &self.rights }
     }
 
-    fn of_login(identity: &Identity, rights: Rights) -> Self {
-        let granted = identity.grants.is_some() || !identity.groups.is_empty();
-        Self { user: identity.owner().cloned(), rights, granted, source: Source::Login }
+    fn from_login(identity: &Identity, rights: Rights) -> Self {
+        let may_have_grants = identity.grants.is_some() || !identity.groups.is_empty();
+        Self { user: identity.owner().cloned(), rights, may_have_grants, source: RightsSource::Login }
     }
 }
 
@@ -81,7 +81,8 @@ impl Subscriber {
         rights: Rights,
         possible: Option<Rights>,
     ) -> Self {
-        let owner = Mutex::new(OwnerRights { user, rights, granted: true, source: Source::Stored { possible } });
+        let owner =
+            Mutex::new(OwnerRights { user, rights, may_have_grants: true, source: RightsSource::Stored { possible } });
         let filters = Mutex::default();
         let (client, bridge_queue) = (Mutex::new(None), OnceLock::new());
         let (incarnation, first_unsent, is_bridge_connection) =
@@ -152,12 +153,12 @@ impl Subscriber {
 
     /// Whether the last login had groups or permissions in its credentials, or may have had some.
     pub(crate) fn may_have_grants(&self) -> bool {
-        self.owner.lock().granted
+        self.owner.lock().may_have_grants
     }
 
     /// Whether the rights come from a login on this node.
-    pub(crate) fn has_rights_of_login(&self) -> bool {
-        matches!(self.owner.lock().source, Source::Login)
+    pub(crate) fn has_login_rights(&self) -> bool {
+        matches!(self.owner.lock().source, RightsSource::Login)
     }
 
     /// Sets the rights of `client`, unless its connection has ended.
@@ -173,15 +174,15 @@ impl Subscriber {
         let client = self.client.lock();
         if client.is_none() {
             let mut owner = self.owner.lock();
-            let source = Source::Stored { possible };
-            *owner = OwnerRights { user, rights, granted: owner.granted, source };
+            let source = RightsSource::Stored { possible };
+            *owner = OwnerRights { user, rights, may_have_grants: owner.may_have_grants, source };
         }
     }
 
     /// Records a login on another node. Returns whether the rights depended on an earlier login on this node.
     pub(crate) fn forget_login(&self) -> bool {
         let mut owner = self.owner.lock();
-        !std::mem::replace(&mut owner.granted, true) || matches!(owner.source, Source::Login)
+        !std::mem::replace(&mut owner.may_have_grants, true) || matches!(owner.source, RightsSource::Login)
     }
 
     /// The owner's user name, if it has one.
@@ -191,7 +192,7 @@ impl Subscriber {
 
     /// Sets the owner and rights from a login on this node.
     pub(crate) fn set_owner(&self, identity: &Identity, rights: Rights) {
-        *self.owner.lock() = OwnerRights::of_login(identity, rights);
+        *self.owner.lock() = OwnerRights::from_login(identity, rights);
     }
 
     /// The current connection, if any. Hold the lock only while appending to its outbox.
@@ -209,7 +210,7 @@ impl Subscriber {
     }
 
     /// Records that queue space was reserved for a QoS 0 message.
-    pub(crate) fn note_queued_qos0(&self) {
+    pub(crate) fn mark_qos0_queued(&self) {
         self.has_queued_qos0.store(true, Ordering::Relaxed);
     }
 
@@ -257,7 +258,7 @@ impl Subscriber {
 
     /// Whether to route messages on `topic` to this subscriber. An offline owner's credentials may grant more than the
     /// rules do, so the message is queued, and authorized again when it is sent.
-    pub(crate) fn is_for(&self, topic: &str) -> bool {
+    pub(crate) fn should_route(&self, topic: &str) -> bool {
         self.owner.lock().widest().receive(topic)
     }
 }

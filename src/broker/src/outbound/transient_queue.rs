@@ -4,7 +4,7 @@
 use crate::drop_reason::DropReason;
 use crate::outbound::drops::Drops;
 use crate::outbound::send_state::DeliveryOptions;
-use crate::outbound::waiting::share_of;
+use crate::outbound::waiting::memory_share;
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{Overflow, Quantity, QueueLimits};
@@ -29,7 +29,7 @@ pub(crate) struct TransientMessage {
 impl TransientMessage {
     /// The memory that the entry uses. A shared message counts proportionally.
     fn memory(&self) -> usize {
-        ENTRY_BYTES + size_of_val(&*self.identifiers) + share_of(&self.message)
+        ENTRY_BYTES + size_of_val(&*self.identifiers) + memory_share(&self.message)
     }
 }
 
@@ -59,20 +59,20 @@ impl TransientQueue {
         now: Wall,
         drops: &mut Drops,
     ) -> bool {
-        let hopeless = limits.messages == 0 || message.size() as u64 > limits.bytes;
+        let never_fits = limits.messages == 0 || message.size() as u64 > limits.bytes;
         while self.check_room(message, limits, now, drops).is_err() {
-            let makes_room = limits.policy == Overflow::DropOldest && !hopeless;
+            let makes_room = limits.policy == Overflow::DropOldest && !never_fits;
             let oldest = if makes_room { self.pop() } else { None };
             let dropped = oldest.as_ref().map_or(message, |oldest| &oldest.message);
-            drops.note(DropReason::QueueFull, dropped.topic_bytes());
+            drops.record(DropReason::QueueFull, dropped.topic_bytes());
             if oldest.is_none() {
                 return limits.policy != Overflow::Refuse;
             }
         }
-        let waiting = self.add(message, options);
-        self.new_memory = self.new_memory.saturating_add(waiting.memory());
+        let entry = self.add(message, options);
+        self.new_memory = self.new_memory.saturating_add(entry.memory());
         let next = self.next_number.max(FIRST_NUMBER);
-        self.messages.push_back((next, waiting));
+        self.messages.push_back((next, entry));
         self.next_number = next + 1;
         true
     }
@@ -80,9 +80,9 @@ impl TransientQueue {
     /// Returns a message to the front of the queue, and returns its number. It was already accepted, so no limit
     /// applies.
     pub(crate) fn push_front(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> u64 {
-        let waiting = self.add(message, options);
+        let entry = self.add(message, options);
         let number = self.messages.front().map_or(self.next_number.max(FIRST_NUMBER), |(first, _)| *first) - 1;
-        self.messages.push_front((number, waiting));
+        self.messages.push_front((number, entry));
         number
     }
 
@@ -109,13 +109,13 @@ impl TransientQueue {
         now: Wall,
         drops: &mut Drops,
     ) -> Result<(), Quantity> {
-        if self.reached(message, limits).is_some() {
+        if self.exceeded_limit(message, limits).is_some() {
             self.drop_expired(now, drops);
         }
-        self.reached(message, limits).map_or(Ok(()), Err)
+        self.exceeded_limit(message, limits).map_or(Ok(()), Err)
     }
 
-    fn reached(&self, message: &Message, limits: &QueueLimits) -> Option<Quantity> {
+    fn exceeded_limit(&self, message: &Message, limits: &QueueLimits) -> Option<Quantity> {
         limits.reached(self.messages.len() as u64, self.bytes, message.size() as u64)
     }
 
@@ -124,19 +124,19 @@ impl TransientQueue {
         if self.next_expiry.is_none_or(|first| first > now) {
             return;
         }
-        for (number, waiting) in std::mem::take(&mut self.messages) {
-            if waiting.message.is_expired(now) {
-                self.bytes -= waiting.message.size() as u64;
-                drops.note(DropReason::Expired, waiting.message.topic_bytes());
+        for (number, entry) in std::mem::take(&mut self.messages) {
+            if entry.message.is_expired(now) {
+                self.bytes -= entry.message.size() as u64;
+                drops.record(DropReason::Expired, entry.message.topic_bytes());
             } else {
-                self.messages.push_back((number, waiting));
+                self.messages.push_back((number, entry));
             }
         }
-        self.next_expiry = self.messages.iter().filter_map(|(_, waiting)| waiting.message.expires).min();
+        self.next_expiry = self.messages.iter().filter_map(|(_, entry)| entry.message.expires).min();
     }
 
     pub(crate) fn oldest(&self) -> Option<&Arc<Message>> {
-        self.messages.front().map(|(_, waiting)| &waiting.message)
+        self.messages.front().map(|(_, entry)| &entry.message)
     }
 
     /// Whether any message has the number `next` or a higher one.
@@ -146,9 +146,9 @@ impl TransientQueue {
 
     /// Takes the oldest message.
     pub(crate) fn pop(&mut self) -> Option<TransientMessage> {
-        let (_, waiting) = self.messages.pop_front()?;
-        self.bytes -= waiting.message.size() as u64;
-        Some(waiting)
+        let (_, entry) = self.messages.pop_front()?;
+        self.bytes -= entry.message.size() as u64;
+        Some(entry)
     }
 
     /// Removes the oldest `wanted` message from number `next` on, and advances `next` past it. `first_unseen` maps a
@@ -159,29 +159,29 @@ impl TransientQueue {
         first_unseen: impl Fn(u64) -> u64,
         wanted: impl Fn(&Arc<Message>) -> bool,
     ) -> Option<TransientMessage> {
-        let place_of = |next: u64| self.messages.partition_point(|(number, _)| *number < next);
-        let mut at = place_of(*next);
+        let index_of = |next: u64| self.messages.partition_point(|(number, _)| *number < next);
+        let mut at = index_of(*next);
         loop {
-            let (number, waiting) = self.messages.get(at)?;
+            let (number, entry) = self.messages.get(at)?;
             *next = first_unseen(*number);
             if *next > *number {
-                at = place_of(*next);
+                at = index_of(*next);
                 continue;
             }
             *next += 1;
-            if wanted(&waiting.message) {
+            if wanted(&entry.message) {
                 break;
             }
             at += 1;
         }
-        let (_, waiting) = self.messages.remove(at)?;
-        self.bytes -= waiting.message.size() as u64;
-        Some(waiting)
+        let (_, entry) = self.messages.remove(at)?;
+        self.bytes -= entry.message.size() as u64;
+        Some(entry)
     }
 
     /// The memory that the queue uses.
     pub(crate) fn memory(&self) -> usize {
-        self.messages.iter().map(|(_, waiting)| waiting.memory()).sum()
+        self.messages.iter().map(|(_, entry)| entry.memory()).sum()
     }
 
     /// The memory added since the last report, once it reaches [`MEMORY_STEP`].
@@ -199,13 +199,13 @@ impl TransientQueue {
         let (is_newest_first, mut kept) = (policy == Overflow::DropNewest, Vec::new());
         while weight(self) > goal {
             let next = if is_newest_first { self.messages.pop_back() } else { self.messages.pop_front() };
-            let Some((number, waiting)) = next else { break };
-            if waiting.share.is_some() {
-                kept.push((number, waiting));
+            let Some((number, entry)) = next else { break };
+            if entry.share.is_some() {
+                kept.push((number, entry));
                 continue;
             }
-            self.bytes -= waiting.message.size() as u64;
-            drops.note(DropReason::QueueFull, waiting.message.topic_bytes());
+            self.bytes -= entry.message.size() as u64;
+            drops.record(DropReason::QueueFull, entry.message.topic_bytes());
         }
         for message in kept.into_iter().rev() {
             if is_newest_first { self.messages.push_back(message) } else { self.messages.push_front(message) }
@@ -223,7 +223,7 @@ impl TransientQueue {
     }
 
     pub(crate) fn into_messages(self) -> impl Iterator<Item = TransientMessage> {
-        self.messages.into_iter().map(|(_, waiting)| waiting)
+        self.messages.into_iter().map(|(_, entry)| entry)
     }
 }
 
@@ -234,15 +234,15 @@ mod tests {
     fn queued(policy: Overflow, sizes: &[usize]) -> (Vec<usize>, bool) {
         let limits = QueueLimits { messages: 3, bytes: 1_000, policy };
         let mut queue = TransientQueue::default();
-        let mut stays = true;
+        let mut stays_connected = true;
         for &size in sizes {
             let mut message = Message::new("t", &[], &vec![0; size]);
             // Every message of an odd size expires at once.
             message.expires = (size % 2 == 1).then_some(Wall(1));
             let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
-            stays &= queue.push(&Arc::new(message), &options, &limits, Wall(9), &mut Drops::default());
+            stays_connected &= queue.push(&Arc::new(message), &options, &limits, Wall(9), &mut Drops::default());
         }
-        (queue.into_messages().map(|waiting| waiting.message.payload().len()).collect(), stays)
+        (queue.into_messages().map(|entry| entry.message.payload().len()).collect(), stays_connected)
     }
 
     #[test]
@@ -254,8 +254,8 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_given_up_by_the_policy() {
-        let left = |policy| {
+    fn shrinking_follows_the_overflow_policy() {
+        let remaining = |policy| {
             let (mut queue, limits) = (TransientQueue::default(), QueueLimits::UNLIMITED);
             let share: Arc<str> = "$share/g/t".into();
             for (topic, share) in [("job", Some(&share)), ("a", None), ("b", None), ("c", None)] {
@@ -264,15 +264,15 @@ mod tests {
                 queue.push(&message, &options, &limits, Wall(0), &mut Drops::default());
             }
             queue.shrink((6, 10), policy, &mut Drops::default());
-            queue.into_messages().map(|waiting| waiting.message.topic().to_owned()).collect::<Vec<_>>()
+            queue.into_messages().map(|entry| entry.message.topic().to_owned()).collect::<Vec<_>>()
         };
-        assert_eq!(left(Overflow::DropOldest), ["job", "c"]);
-        assert_eq!(left(Overflow::DropNewest), ["job", "a"]);
+        assert_eq!(remaining(Overflow::DropOldest), ["job", "c"]);
+        assert_eq!(remaining(Overflow::DropNewest), ["job", "a"]);
     }
 
     /// A member that skips the first message and takes the second must still see later messages.
     #[test]
-    fn no_number_is_given_twice() {
+    fn sequence_numbers_are_never_reused() {
         let limits = QueueLimits { messages: 9, bytes: 1_000, policy: Overflow::Refuse };
         let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
         let message = |topic: &str| Arc::new(Message::new(topic, &[], b""));
@@ -280,7 +280,7 @@ mod tests {
         ["second", "first"].iter().for_each(|topic| _ = queue.push_front(&message(topic), &options));
         let mut take = |queue: &mut TransientQueue| {
             let taken = queue.take_from(&mut next, |from| from, |message| message.topic() != "first");
-            taken.map(|waiting| waiting.message.topic().to_owned())
+            taken.map(|entry| entry.message.topic().to_owned())
         };
         assert_eq!(take(&mut queue).as_deref(), Some("second"));
         assert!(queue.push(&message("third"), &options, &limits, Wall(0), &mut Drops::default()));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_fits_drops_nothing_else() {
+    fn an_oversized_message_evicts_nothing() {
         assert_eq!(queued(Overflow::DropOldest, &[2, 4, 5_000]), (vec![2, 4], true));
         assert_eq!(queued(Overflow::Refuse, &[2, 5_000]), (vec![2], false));
     }

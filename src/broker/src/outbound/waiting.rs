@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// One holder's share of a message's memory.
-pub(super) fn share_of(message: &Arc<Message>) -> usize {
+pub(super) fn memory_share(message: &Arc<Message>) -> usize {
     message.size() / Arc::strong_count(message)
 }
 
@@ -28,32 +28,32 @@ impl HeldMemory {
 
 /// Decides when the backlogs must be measured again.
 #[derive(Debug, Default)]
-pub(crate) struct WaitingMemory {
+pub(crate) struct BacklogMemory {
     /// The bytes added since the last measurement, and the room that it found.
     added: AtomicUsize,
     room: AtomicUsize,
     is_due: AtomicBool,
 }
 
-impl WaitingMemory {
+impl BacklogMemory {
     /// Records `bytes` of growth. Returns true for the one call that makes a measurement due.
     pub(crate) fn add(&self, bytes: usize) -> bool {
         let added = self.added.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        added > self.room.load(Ordering::Relaxed) && self.ask_for_count()
+        added > self.room.load(Ordering::Relaxed) && self.mark_due()
     }
 
     /// Marks a measurement as due. Returns false if it already was.
-    pub(crate) fn ask_for_count(&self) -> bool {
+    pub(crate) fn mark_due(&self) -> bool {
         !self.is_due.swap(true, Ordering::AcqRel)
     }
 
     /// Starts a measurement. Later growth counts towards the next one.
-    pub(crate) fn begin_count(&self) {
+    pub(crate) fn begin_measurement(&self) {
         self.added.store(0, Ordering::Relaxed);
     }
 
     /// Ends a measurement that found `room` for this many more bytes.
-    pub(crate) fn end_count(&self, room: usize) {
+    pub(crate) fn end_measurement(&self, room: usize) {
         self.room.store(room, Ordering::Relaxed);
         self.is_due.store(false, Ordering::Release);
     }
@@ -64,9 +64,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_count_is_asked_for_once_when_the_room_is_used() {
-        let account = WaitingMemory::default();
-        account.end_count(100);
+    fn a_measurement_is_requested_once_when_the_room_is_used() {
+        let account = BacklogMemory::default();
+        account.end_measurement(100);
         assert_eq!([account.add(100), account.add(1), account.add(1)], [false, true, false]);
     }
 }

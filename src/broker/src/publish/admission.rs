@@ -7,7 +7,7 @@ use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::{ENTRY_BYTES, size_in_queue, stays_in_memory};
 use crate::groups::dispatch;
 use crate::limits::overload;
-use crate::limits::overload::Lasting;
+use crate::limits::overload::AllocationKind;
 use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
@@ -78,7 +78,7 @@ fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result
     let is_queued = || source.qos > QoS::AtMostOnce && !source.skip_full_queues && route.has_queues();
     if stays_in_memory(broker, source) && is_queued() {
         let bytes = source.parts().payload.len() + route.receivers() * ENTRY_BYTES;
-        if !overload::has_memory_for(broker, Lasting::Subscription, bytes) {
+        if !overload::has_memory_for(broker, AllocationKind::Subscription, bytes) {
             return Err(LimitReached::Memory);
         }
     }
@@ -102,7 +102,7 @@ pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Ro
     }
     for (group, limits) in groups_of(broker, source, route) {
         if let Some(limits) = limits {
-            let remote_members = RemoteMembers::of(route.remote_routes.as_deref(), &group.share);
+            let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), &group.share);
             let (target, member) = groups::offer(broker, source, group, remote_members, limits);
             admitted.members.extend(member);
             admitted.groups.push((broker.store.shard_of(&group.share), target));
@@ -132,17 +132,17 @@ fn reserve_all(
 ) -> Result<(), LimitReached> {
     let limits = broker.limits.load();
     let most = limits.total();
-    if limits.waiting.policy == Overflow::Refuse {
+    if limits.transient_queue.policy == Overflow::Refuse {
         let in_memory = groups_of(broker, source, route).filter(|(_, queue)| queue.is_none());
         for (group, members) in in_memory.filter_map(|(of, _)| Some((broker.groups.get(&of.share)?, of))) {
             let (now, mut drops) = (broker.clock.now(), Drops::default());
-            let room = group.check_room(source, &limits.waiting, now, &mut drops);
+            let room = group.check_room(source, &limits.transient_queue, now, &mut drops);
             report_group_drops(broker, &group.share, drops);
             if let Err(quantity) = room
                 && dispatch::find_idle(broker, source, &group, members, false, |_, _, _| ()).is_none()
             {
                 report(broker, ClientEvent::QueueRefusedPublisher { queue: &group.share });
-                return Err(LimitReached::of_transient_queue(quantity));
+                return Err(LimitReached::for_transient_queue(quantity));
             }
         }
     }
@@ -168,7 +168,7 @@ fn reserve_all(
 #[cold]
 fn refused_by(broker: &Broker, name: &str, full: Full) -> LimitReached {
     let limit = LimitReached::from(full);
-    if limit.is_of_one_queue() {
+    if limit.is_per_queue() {
         report(broker, ClientEvent::QueueRefusedPublisher { queue: name });
     }
     limit
@@ -198,7 +198,7 @@ pub(crate) fn admit_retained(broker: &Broker, source: &MessageView<'_>) -> Resul
 fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitReached> {
     let most = broker.limits.load().total();
     let (memory, disk) =
-        (!overload::has_memory_for(broker, Lasting::RetainedTopic, message.size()), broker.pressure.disk());
+        (!overload::has_memory_for(broker, AllocationKind::RetainedTopic, message.size()), broker.pressure.disk());
     if (memory || disk) && !message.payload().is_empty() {
         let shard = broker.store.lock(broker.store.shard_of(message.topic()));
         // Then the rows are in memory too.
@@ -213,7 +213,7 @@ fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitRea
     let is_limited = most.retained != u64::MAX || most.retained_bytes != u64::MAX;
     if is_limited && broker.store.reserve_retained(message, &most).is_err() && !is_presence(message.topic()) {
         // The limits are for what clients retain.
-        broker.store.reserve_retained(message, &broker.presence_topics.beside(most))?;
+        broker.store.reserve_retained(message, &broker.presence_topics.extend_limits(most))?;
     }
     Ok(())
 }

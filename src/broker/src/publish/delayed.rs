@@ -6,7 +6,7 @@
 
 use crate::delays::DelayError;
 use crate::drop_reason::DropReason;
-use crate::limits::overload::{self, Lasting};
+use crate::limits::overload::{self, AllocationKind};
 use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
 use crate::outbound::flush;
@@ -91,7 +91,7 @@ pub(crate) fn accept(
     author: Option<Author<'_>>,
     ops: &mut Vec<(ShardId, Op)>,
 ) -> AckReason {
-    if !broker.cluster.knows_delays_and_keys() {
+    if !broker.cluster.supports_delays_and_hashing() {
         return DelayError::OlderNodes.into();
     }
     if source.expires().is_some_and(|expires| expires <= due) {
@@ -117,7 +117,7 @@ pub(crate) fn accept(
     }
     let publication = source.publication.map(|Publication { id, digest, .. }| (id, digest));
     let shard = broker.store.shard_of(&route.topic);
-    match author.and_then(|author| author.publisher).filter(|_| broker.cluster.knows_dead_letters()) {
+    match author.and_then(|author| author.publisher).filter(|_| broker.cluster.supports_dead_letters()) {
         Some(publisher) => {
             ops.extend((!broker.store.lock(shard).has_ledger()).then_some((shard, Op::EnableLedger)));
             ops.push((shard, Op::DelayFor { delayed, publisher: Box::new(publisher.clone()), publication }));
@@ -132,7 +132,7 @@ fn reserve(broker: &Broker, delayed: &Arc<DelayedMessage>) -> Result<(), LimitRe
         return Err(LimitReached::Disk);
     }
     let in_memory = if broker.store.durability() == Durability::Memory { delayed.message.size() } else { 0 };
-    if !overload::has_memory_for(broker, Lasting::RetainedTopic, INDEX_BYTES + in_memory) {
+    if !overload::has_memory_for(broker, AllocationKind::RetainedTopic, INDEX_BYTES + in_memory) {
         return Err(LimitReached::Memory);
     }
     let mut in_transit = broker.delayed.in_transit.lock();
@@ -175,7 +175,10 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     let cluster = &broker.cluster;
     let Some(incarnation) = cluster.leased_incarnation().await else { return false };
     // The barrier shows which messages an earlier leader has removed. Subscribers are disconnected during a shutdown.
-    if !cluster.leads(shard) || cluster.is_behind() || broker.drain.is_stopping() || !cluster.read_barrier(shard).await
+    if !cluster.leads(shard)
+        || cluster.is_forwarding_congested()
+        || broker.drain.is_stopping()
+        || !cluster.read_barrier(shard).await
     {
         return false;
     }
@@ -294,6 +297,6 @@ fn publish(
         is_accepted: true,
         skip_full_queues: false,
     };
-    broker.topics.published_inside(message, client_id.as_deref().unwrap_or(BY_API), now);
+    broker.topics.record_internal(message, client_id.as_deref().unwrap_or(BY_API), now);
     internal::publish(broker, message, options, ops, now);
 }

@@ -34,9 +34,9 @@ pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
     {
         return;
     }
-    let mut source = MessageView::of_message(message, now);
+    let mut source = MessageView::from_message(message, now);
     let route = publish::find_route(broker, message.topic(), 0);
-    source.is_kept = route.options.keeps(message.retain, message.payload());
+    source.is_retained_by_policy = route.options.forces_retain(message.retain, message.payload());
     let plan = route.plan();
     if *plain {
         for receiver in &plan.receivers {
@@ -67,7 +67,7 @@ fn deliver_to_group_here(
     let keyed_share = share_label::parse(label).map(|(share, _)| share);
     let share = keyed_share.unwrap_or(label);
     let own = route.plan().groups.iter().zip(&route.group_queues).find(|(group, _)| *group.share == *share);
-    let remote_members = RemoteMembers::of(route.remote_routes.as_deref(), share);
+    let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), share);
     let next_node = || {
         let members = own.iter().flat_map(|(group, _)| group.members.iter());
         let persistent = members.filter_map(|member| forwarded_to(member, source.qos));

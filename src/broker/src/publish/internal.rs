@@ -44,10 +44,10 @@ pub(crate) fn publish_stamped(
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) -> Outcome {
-    let mut source = MessageView::of_message(message, now);
+    let mut source = MessageView::from_message(message, now);
     (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
     let route = publish::route_for(broker, message.topic(), 0, options.publisher_key);
-    source.is_kept = route.options.keeps(message.retain, message.payload());
+    source.is_retained_by_policy = route.options.forces_retain(message.retain, message.payload());
     let admitted = match options.is_accepted {
         true => Ok(admission::find_members(broker, &source, &route)),
         false => admission::admit(broker, &source, &route),
@@ -61,7 +61,7 @@ pub(crate) fn publish_stamped(
     }
     match admission::admit_retained(broker, &source) {
         Ok(()) => publish::deliver_retained(broker, &source, &route, admitted, ops, now),
-        Err(_) if source.skip_full_queues || source.is_kept || options.is_accepted => {
+        Err(_) if source.skip_full_queues || source.is_retained_by_policy || options.is_accepted => {
             publish::deliver_on_newest_route(broker, &source, &route, admitted, ops, now)
         }
         Err(limit) => {
@@ -82,7 +82,7 @@ pub(crate) fn publish_or_delay(
 ) -> AckReason {
     let name = broker.limits.load().resolver(None).topic(message.topic());
     let target = name.topic();
-    let Some(delay) = Delay::of(&name) else {
+    let Some(delay) = Delay::from_name(&name) else {
         let options =
             InternalPublish { publisher_key: author.map(|author| fnv1a(author.client_id.as_bytes())), ..options };
         return publish(broker, message, options, ops, now).reason();
@@ -93,7 +93,7 @@ pub(crate) fn publish_or_delay(
     let mut delayed = Message::new(target, message.properties(), message.payload());
     (delayed.qos, delayed.retain, delayed.expires) = (message.qos, message.retain, message.expires);
     let delayed = Arc::new(delayed);
-    let mut source = MessageView::of_message(&delayed, now);
+    let mut source = MessageView::from_message(&delayed, now);
     (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
     match delay.and_then(|delay| delay.due(now)) {
         Ok(due) => delayed::accept(broker, &source, &publish::find_route(broker, target, 0), due, author, ops),
@@ -132,7 +132,7 @@ impl Handle {
         let mut ops = Vec::new();
         let code = publish_or_delay(&self.broker, &message, None, options, &mut ops, now).code;
         if !code.is_error() {
-            self.broker.topics.published_inside(&message, BY_API, now);
+            self.broker.topics.record_internal(&message, BY_API, now);
         }
         crate::outbound::flush::flush();
         let position =

@@ -76,7 +76,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
     {
         remove_unauthorized(broker, &mut plan, topic);
     }
-    broker.loops.reverse_bridges.keep_one_way(&mut plan, topic, publisher);
+    broker.loops.reverse_bridges.remove_redundant_bridge(&mut plan, topic, publisher);
     let limits = broker.limits.load();
     let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());
     let is_forwarded =
@@ -93,7 +93,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         sent_topic: Arc::clone(&name),
         topic: name,
         delay: None,
-        options: TopicOptions::of(&limits, topic),
+        options: TopicOptions::for_topic(&limits, topic),
         has_control_characters: false,
         foreign_prefix: None,
         member_labels: Vec::new(),
@@ -107,7 +107,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         group_queues,
         queue_qos0: limits.queue_qos0,
         may_reserve: has_queues,
-        has_digests: broker.cluster.knows_identifiers(),
+        has_digests: broker.cluster.supports_packet_ids(),
         may_refuse,
         has_bridge_receiver,
         is_forwarded,
@@ -174,7 +174,7 @@ pub(crate) fn deliver_admitted(
         if with_queues.next_if(|(_, target)| target.share == group.share).is_some() {
             continue;
         }
-        let remote_members = RemoteMembers::of(route.remote_routes.as_deref(), &group.share);
+        let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), &group.share);
         taken |= groups::deliver(broker, source, group, remote_members, by_reference, &mut queued);
     }
     for (shard, target) in admitted.groups {

@@ -2,7 +2,7 @@
 
 use crate::Broker;
 use crate::deliver::queued::QueuedDeliveries;
-use crate::limits::overload::{self, Lasting};
+use crate::limits::overload::{self, AllocationKind};
 use crate::message::MessageView;
 use crate::stream_catalog::StreamId;
 use nightjar_base::ShardId;
@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 /// Whether a QoS 0 message can be recorded. Its live subscribers must not wait for disk space because of a stream.
 pub(crate) fn has_space_for_qos0(broker: &Broker, bytes: usize) -> bool {
     match broker.store.durability() {
-        Durability::Memory => overload::has_memory_for(broker, Lasting::Subscription, bytes),
+        Durability::Memory => overload::has_memory_for(broker, AllocationKind::Subscription, bytes),
         _ => !broker.pressure.disk() && !broker.store.lacks_space(),
     }
 }
@@ -29,7 +29,7 @@ pub(super) fn add_streams(
     queued: &mut QueuedDeliveries,
     ops: &mut Vec<(ShardId, Op)>,
 ) {
-    let (is_qos0, retain) = (source.qos == QoS::AtMostOnce, source.retain || source.is_kept);
+    let (is_qos0, retain) = (source.qos == QoS::AtMostOnce, source.retain || source.is_retained_by_policy);
     if is_qos0 && !has_space_for_qos0(broker, source.parts().payload.len()) {
         broker.streams.unrecorded.fetch_add(1, Ordering::Relaxed);
     } else if is_qos0 && queued.is_empty() && source.publication.is_none() {

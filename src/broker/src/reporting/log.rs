@@ -27,7 +27,7 @@ pub(super) fn connected(client: &ClientHandle, keep_alive: u16) {
         client = %escape(&client.client_id), user = %escape(user_of(client)),
         address = %info.ingress.client_address, listener = %info.ingress.listener.name,
         transport = info.ingress.transport.name(), version = client.version as u8, clean = info.clean_start,
-        present = info.present, keep_alive, expiry = info.expiry, mqtt = %version_name(client.version), "connected"
+        present = info.session_present, keep_alive, expiry = info.expiry, mqtt = %version_name(client.version), "connected"
     );
 }
 

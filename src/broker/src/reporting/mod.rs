@@ -131,7 +131,7 @@ pub(crate) fn report(broker: &Broker, event: ClientEvent<'_>) {
             client.activity.inherit(incidents.connected(&client.client_id));
             log::connected(client, keep_alive);
             if trace::is_enabled() {
-                trace::connected(now(), client.traced(), client.info.present);
+                trace::connected(now(), client.trace_info(), client.info.session_present);
             }
         }
         ClientEvent::Connected { client } => events.connected(client),
@@ -158,13 +158,13 @@ pub(crate) fn report(broker: &Broker, event: ClientEvent<'_>) {
         }
         ClientEvent::Disconnected { client, cause } => {
             if trace::is_enabled() {
-                trace::disconnected(now(), client.traced(), cause.describe());
+                trace::disconnected(now(), client.trace_info(), cause.describe());
             }
             log::disconnected(client, cause);
         }
         ClientEvent::LostWithNode { client_id, node } => incidents.lost_with_node(client_id, node, now()),
         ClientEvent::Dropped { queue, client, run } => {
-            let Some(streak) = run.new else { return };
+            let Some(streak) = run.unreported else { return };
             let receiver = client.map_or(Receiver::Queue { name: queue, user: None }, Receiver::Connected);
             events.dropped(receiver, &run.topic, run.reason, streak.count, streak.last.0);
             incidents.dropped(queue, client, &run.topic, run.reason, streak);
@@ -200,7 +200,7 @@ pub(crate) fn report_connection_drops(broker: &Broker) {
 
 /// Reports the messages that one connection has dropped since the previous call.
 pub(crate) fn report_client_drops(broker: &Broker, client: &ClientHandle) {
-    let runs = client.lock().drops.take_new();
+    let runs = client.lock().drops.take_unreported();
     for run in &runs {
         report(broker, ClientEvent::Dropped { queue: &client.client_id, client: Some(client), run });
     }
@@ -211,7 +211,7 @@ pub(crate) fn report_client_drops(broker: &Broker, client: &ClientHandle) {
 pub(crate) fn report_group_drops(broker: &Broker, share: &str, mut drops: Drops) {
     if !drops.is_empty() {
         drops
-            .take_new()
+            .take_unreported()
             .iter()
             .for_each(|run| report(broker, ClientEvent::Dropped { queue: share, client: None, run }));
     }
@@ -220,6 +220,6 @@ pub(crate) fn report_group_drops(broker: &Broker, share: &str, mut drops: Drops)
 /// Counts and reports one dropped message of a shared subscription.
 pub(crate) fn report_group_drop(broker: &Broker, share: &str, reason: DropReason, topic: &[u8]) {
     let mut drops = Drops::default();
-    drops.note(reason, topic);
+    drops.record(reason, topic);
     report_group_drops(broker, share, drops);
 }

@@ -48,12 +48,12 @@ impl Routes {
     }
 
     /// Invalidates cached routes.
-    pub(crate) fn changed(&self) {
+    pub(crate) fn invalidate(&self) {
         self.version.fetch_add(1, Ordering::SeqCst);
     }
 
     /// The subscribers of the persistent sessions of `shard`.
-    pub(crate) fn of_shard(&self, shard: ShardId) -> MutexGuard<'_, Subscribers> {
+    pub(crate) fn in_shard(&self, shard: ShardId) -> MutexGuard<'_, Subscribers> {
         self.subscribers[usize::from(shard.0)].lock()
     }
 
@@ -70,13 +70,13 @@ impl Routes {
 
     /// The subscriber of a persistent session.
     pub(crate) fn subscriber(&self, shard: ShardId, session: SessionId) -> Option<Arc<Subscriber>> {
-        self.of_shard(shard).get(&session).cloned()
+        self.in_shard(shard).get(&session).cloned()
     }
 
     /// Whether this is the current subscriber of its persistent session.
-    pub(crate) fn is_kept(&self, subscriber: &Subscriber) -> bool {
-        let kept = subscriber.session.and_then(|(shard, session)| self.subscriber(shard, session));
-        kept.is_some_and(|kept| kept.id == subscriber.id)
+    pub(crate) fn is_current(&self, subscriber: &Subscriber) -> bool {
+        let current = subscriber.session.and_then(|(shard, session)| self.subscriber(shard, session));
+        current.is_some_and(|current| current.id == subscriber.id)
     }
 
     /// The subscribers of all persistent sessions, shard by shard. Subscribers added during the iteration may be
@@ -100,25 +100,26 @@ pub(crate) fn add_subscriber(
     client_id: &Arc<str>,
     user: Option<&Arc<str>>,
 ) -> Arc<Subscriber> {
-    let mut sessions = broker.routes.of_shard(shard);
-    let make = || {
+    let mut sessions = broker.routes.in_shard(shard);
+    let create = || {
         let access = broker.access.load();
-        let rights = access.rights_of_absent(client_id, user.map(|user| &**user));
+        let rights = access.offline_rights(client_id, user.map(|user| &**user));
         let possible = access.possible_rights(client_id, user.map(|user| &**user), true);
-        let place = Some((shard, session));
-        let new = Subscriber::new(broker.ids.new_id(), Arc::clone(client_id), place, user.cloned(), rights, possible);
+        let location = Some((shard, session));
+        let new =
+            Subscriber::new(broker.ids.new_id(), Arc::clone(client_id), location, user.cloned(), rights, possible);
         broker.expected_bridges.apply_queue_policy(&new);
         Arc::new(new)
     };
-    let subscriber = Arc::clone(sessions.entry(session).or_insert_with(make));
+    let subscriber = Arc::clone(sessions.entry(session).or_insert_with(create));
     drop(sessions);
-    broker.dynsec.note_owner(user, &subscriber);
+    broker.dynsec.index_owner(user, &subscriber);
     subscriber
 }
 
 /// Removes the subscriber of a session that has ended, and its routes.
 pub(crate) fn remove_subscriber(broker: &Broker, shard: ShardId, session: SessionId, filters: &[Arc<str>]) {
-    let removed = broker.routes.of_shard(shard).remove(&session);
+    let removed = broker.routes.in_shard(shard).remove(&session);
     if let Some(subscriber) = removed {
         // The newest subscriptions of its connection may not be in the store yet.
         let own = std::mem::take(&mut *subscriber.filters());
@@ -137,7 +138,7 @@ pub(crate) fn add(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str, o
     }
     let is_new =
         broker.routes.router.write().subscribe(parsed.filter, parsed.share, subscriber.id, subscriber, options);
-    broker.routes.changed();
+    broker.routes.invalidate();
     // Every node routes to persistent sessions by its own store.
     if is_new && subscriber.session.is_none() {
         broker.cluster.route_added(filter);
@@ -148,7 +149,7 @@ pub(crate) fn add(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str, o
 pub(crate) fn remove(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str) {
     let Ok(parsed) = topic::parse_filter(filter) else { return };
     if broker.routes.router.write().unsubscribe(parsed.filter, parsed.share, subscriber.id) {
-        broker.routes.changed();
+        broker.routes.invalidate();
         if subscriber.session.is_none() {
             broker.cluster.route_removed(filter);
         }

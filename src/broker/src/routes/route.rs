@@ -18,15 +18,15 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 /// The limits of one connection's cache: the number of routes, and of their recipients. At either limit, it is cleared.
-const CACHED_ROUTES: usize = 1024;
+const MAX_CACHED_ROUTES: usize = 1024;
 
-const CACHED_RECEIVERS: u32 = 16_384;
+const MAX_CACHED_RECEIVERS: u32 = 16_384;
 
 /// The limit for the topic bytes in one connection's cache.
-const CACHED_TOPICS: u32 = 256 * 1024;
+const MAX_CACHED_TOPIC_BYTES: u32 = 256 * 1024;
 
 /// The bytes of each cache that are not charged to the memory budget.
-const FREE_BYTES: usize = 2048;
+const UNCHARGED_BYTES: usize = 2048;
 
 /// A topic and its recipients.
 pub(crate) struct Route {
@@ -124,10 +124,10 @@ pub(crate) struct RouteCache {
     /// The total number of receivers in the cached routes.
     receivers: u32,
     /// The total length of the cached topics.
-    topics: u32,
+    topic_bytes: u32,
     charge: Option<Box<Charge>>,
     /// Allocated only for a publisher with several topics.
-    #[allow(clippy::box_collection, reason = "seldom there")]
+    #[allow(clippy::box_collection, reason = "rarely allocated")]
     routes: Option<Box<HashSet<ByTopic, foldhash::fast::RandomState>>>,
 }
 
@@ -157,16 +157,16 @@ impl Eq for ByTopic {}
 impl RouteCache {
     /// Clears the cache if all caches together are too large. Each publisher has its own copy of a topic's recipients.
     #[inline]
-    pub(crate) fn keep_within(&mut self, memory: &Arc<MemoryBudget>, memory_mark: u64) {
+    pub(crate) fn enforce_budget(&mut self, memory: &Arc<MemoryBudget>, memory_mark: u64) {
         let bytes = self.receivers as usize * size_of::<Recipient<Arc<Subscriber>>>()
-            + self.topics as usize
+            + self.topic_bytes as usize
             + self.routes.as_ref().map_or(0, |routes| routes.len() * size_of::<Route>());
-        if bytes <= FREE_BYTES {
+        if bytes <= UNCHARGED_BYTES {
             self.charge = None;
             return;
         }
         let charge = self.charge.get_or_insert_with(|| Box::new(memory.charge(Pool::RouteCaches)));
-        if charge.set((bytes - FREE_BYTES) as u64) && charge.is_pool_exceeded(memory_mark) {
+        if charge.set((bytes - UNCHARGED_BYTES) as u64) && charge.is_pool_exceeded(memory_mark) {
             self.clear();
             self.routes = None;
             self.charge = None;
@@ -187,7 +187,7 @@ impl RouteCache {
     fn clear(&mut self) {
         self.last = None;
         self.receivers = 0;
-        self.topics = 0;
+        self.topic_bytes = 0;
         self.routes.iter_mut().for_each(|routes| routes.clear());
     }
 
@@ -210,16 +210,16 @@ impl RouteCache {
     }
 
     pub(crate) fn insert(&mut self, route: &Arc<Route>) {
-        let small = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
-        let topic = small(route.topic.len().max(route.sent_topic.len()));
-        if self.routes.as_ref().is_some_and(|routes| routes.len() >= CACHED_ROUTES)
-            || self.receivers >= CACHED_RECEIVERS
-            || self.topics.saturating_add(topic) > CACHED_TOPICS
+        let saturating_u32 = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
+        let topic = saturating_u32(route.topic.len().max(route.sent_topic.len()));
+        if self.routes.as_ref().is_some_and(|routes| routes.len() >= MAX_CACHED_ROUTES)
+            || self.receivers >= MAX_CACHED_RECEIVERS
+            || self.topic_bytes.saturating_add(topic) > MAX_CACHED_TOPIC_BYTES
         {
             self.clear();
         }
-        self.topics = self.topics.saturating_add(topic);
-        self.receivers = self.receivers.saturating_add(small(route.plan.receivers.len()));
+        self.topic_bytes = self.topic_bytes.saturating_add(topic);
+        self.receivers = self.receivers.saturating_add(saturating_u32(route.plan.receivers.len()));
         if let Some(before) = self.last.replace(Arc::clone(route)) {
             let routes = self.routes.get_or_insert_default();
             if routes.is_empty() {
@@ -271,7 +271,9 @@ mod tests {
             cache.insert(&route(topic));
             assert_eq!(cache.routes.is_some(), at > 0, "one topic needs no table");
             assert!(
-                topics[..=at].iter().all(|known| cache.get(known.as_bytes()).is_some_and(|of| &*of.topic == *known))
+                topics[..=at]
+                    .iter()
+                    .all(|known| cache.get(known.as_bytes()).is_some_and(|route| &*route.topic == *known))
             );
         }
         cache.update_version(1);
@@ -283,18 +285,18 @@ mod tests {
         for (topic, memory_mark, is_kept) in [(10_000, u64::MAX, true), (10_000, 1 << 10, false), (10, 0, true)] {
             let (mut cache, topic) = (RouteCache::default(), "t".repeat(topic));
             cache.insert(&route(&topic));
-            cache.keep_within(&Arc::default(), memory_mark);
+            cache.enforce_budget(&Arc::default(), memory_mark);
             assert_eq!(cache.get(topic.as_bytes()).is_some(), is_kept);
         }
     }
 
     #[test]
-    fn remembered_routes_hold_few_bytes_however_long_their_topics() {
+    fn long_topics_do_not_exceed_the_cache_limit() {
         let mut cache = RouteCache::default();
-        for number in 0..CACHED_ROUTES {
+        for number in 0..MAX_CACHED_ROUTES {
             cache.insert(&route(&format!("{number}/{}", "t".repeat(60_000))));
             let held: usize = cache.routes.iter().flat_map(|all| all.iter()).map(|route| route.0.topic.len()).sum();
-            assert!(held <= CACHED_TOPICS as usize, "{held}");
+            assert!(held <= MAX_CACHED_TOPIC_BYTES as usize, "{held}");
         }
     }
 }

@@ -128,7 +128,7 @@ impl Handle {
         ops.extend(resubscribe(broker, shard, id, &subscriber, &wanted.filters));
         let now = broker.clock.now();
         ops.push((shard, Op::Detach { session: id, epoch, expiry: None, discard_will: true, first_unsent: 0, now }));
-        broker.routes.changed();
+        broker.routes.invalidate();
         let position = broker.store.submit_ops(&mut ops, None);
         flush::flush();
         broker.store.wait(position).await;
@@ -145,12 +145,12 @@ impl Handle {
     pub fn expect_session(&self, wanted: &BridgeSession, is_sink: bool) {
         let client_id: ClientId = wanted.client_id.as_str().into();
         let bridge = BridgeOptions { max_age: wanted.max_age, queue_qos0: wanted.queue_qos0, is_sink };
-        self.broker.expected_bridges.expect(Arc::clone(&client_id), bridge);
+        self.broker.expected_bridges.register(Arc::clone(&client_id), bridge);
         let shard = self.broker.store.shard_of(&client_id);
         let session = self.broker.store.lock(shard).session_id_by_client(&client_id);
         if let Some(subscriber) = session.and_then(|session| self.broker.routes.subscriber(shard, session)) {
             self.broker.expected_bridges.apply_queue_policy(&subscriber);
-            self.broker.routes.changed();
+            self.broker.routes.invalidate();
         }
     }
 
@@ -369,8 +369,8 @@ fn subscriber_of(broker: &Broker, client_id: &str) -> Option<Arc<Subscriber>> {
 pub(crate) fn follow_stored_options(broker: &Broker, subscriber: &Subscriber) {
     let Some((shard, id)) = subscriber.session.filter(|_| is_bridge(&subscriber.client_id)) else { return };
     let stored = broker.store.lock(shard).session(id).and_then(Session::bridge_options);
-    if broker.expected_bridges.follow(subscriber, stored) {
-        broker.routes.changed();
+    if broker.expected_bridges.apply_stored_options(subscriber, stored) {
+        broker.routes.invalidate();
     }
 }
 

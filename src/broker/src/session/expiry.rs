@@ -84,7 +84,7 @@ fn weight(broker: &Broker, shard: ShardId, due: &Due) -> u32 {
 /// Whether anything may have become due.
 fn is_due(broker: &Broker, shard: ShardId, steps: &ClockSteps) -> bool {
     let next = broker.store.lock(shard).next_deadline();
-    next.is_some_and(|deadline| deadline <= steps.expired_before() || steps.since_set().is_some())
+    next.is_some_and(|deadline| deadline <= steps.expired_before() || steps.untrusted_range().is_some())
 }
 
 /// Whether this node leads the shard, and has applied everything that was committed there. Otherwise clients may
@@ -101,7 +101,7 @@ fn take_due(broker: &Broker, shard: ShardId, steps: &ClockSteps, due: &mut Vec<D
     if store.next_deadline().is_some_and(|deadline| deadline <= steps.expired_before()) {
         store.due(steps.expired_before(), due);
     }
-    if let Some((set, now)) = steps.since_set() {
+    if let Some((set, now)) = steps.untrusted_range() {
         store.due_wills(set, now, due);
     }
 }
@@ -204,10 +204,10 @@ async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: 
 
 /// Checks memory, disk and store, and logs when memory or disk passes its mark. Called once a second.
 fn check_watermarks(broker: &Broker) {
-    overload::holds_publishers_back(broker);
+    overload::applies_backpressure(broker);
     overload::check_memory(broker);
     if broker.pressure.memory() {
-        broker.backlog_reader.count_waiting();
+        broker.backlog_reader.request_measurement();
     }
     overload::check_disk(broker);
 }

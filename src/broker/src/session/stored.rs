@@ -14,9 +14,9 @@ pub(crate) fn load(broker: &Broker, shard: ShardId) {
     let store = broker.store.lock(shard);
     for session in store.sessions_where(|session| broker.cluster.is_standalone() || is_persistent(session)) {
         let subscriber = routes::add_subscriber(broker, shard, session.id(), session.client_id(), session.user());
-        broker.expected_bridges.follow(&subscriber, session.bridge_options());
+        broker.expected_bridges.apply_stored_options(&subscriber, session.bridge_options());
         subscriber.record_first_unsent(first_certainly_unsent(broker, session));
-        subscriber.set_remote_incarnation(broker.cluster.elsewhere(session));
+        subscriber.set_remote_incarnation(broker.cluster.remote_incarnation(session));
         for (filter, subscribed) in session.subscriptions() {
             routes::add(broker, &subscriber, filter, subscribed.options);
         }

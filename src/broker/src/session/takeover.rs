@@ -87,7 +87,7 @@ pub(crate) fn attach_op(broker: &Broker, attaching: AttachRequest) -> Op {
     }
     let (incarnation, will) = (broker.cluster.incarnation(), will.map(Box::new));
     // Older nodes cannot compare the owner where the log decides.
-    if takes_foreign || !broker.cluster.knows_users() {
+    if takes_foreign || !broker.cluster.supports_users() {
         Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
     } else {
         Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
@@ -145,7 +145,7 @@ pub(crate) async fn take_over(
     // With several shards, `fence_on_all_shards` needs the newest state. Older nodes do not check the owner.
     if is_optimistic
         && broker.store.shard_count() == 1
-        && cluster.knows_users()
+        && cluster.supports_users()
         && cluster.may_acknowledge()
         && is_unknown()
     {
@@ -155,13 +155,13 @@ pub(crate) async fn take_over(
         return Err(NO_QUORUM);
     }
     for _ in 0..MAX_TAKEOVER_TRIES {
-        if !cluster.has_lease_soon().await || !cluster.read_barrier(shard).await {
+        if !cluster.wait_for_lease().await || !cluster.read_barrier(shard).await {
             return Err(NO_QUORUM);
         }
         let (owner, holder) = {
             let store = broker.store.lock(shard);
             let session = store.session_by_client(client_id);
-            let holder = session.and_then(|session| Some((cluster.elsewhere(session)?, session.epoch())));
+            let holder = session.and_then(|session| Some((cluster.remote_incarnation(session)?, session.epoch())));
             (session.and_then(|session| session.user().cloned()), holder)
         };
         may_take(owner.as_deref(), holder.map(|(incarnation, _)| incarnation))?;
@@ -200,10 +200,10 @@ async fn apply_deferred_detach(broker: &Broker, shard: ShardId, client_id: &Clie
 /// replaced by a snapshot, or this process may have been fenced, which is known here before its sessions are
 /// detached.
 pub(crate) fn still_owns(broker: &Broker, of: &SessionBinding, subscriber: &Subscriber) -> bool {
-    let is_at = |session: &Session| broker.cluster.is_at(session, of.epoch);
+    let is_at = |session: &Session| broker.cluster.is_attached_here(session, of.epoch);
     broker.cluster.is_standalone()
         || (broker.store.lock(of.shard).session(of.session).is_some_and(is_at)
-            && (subscriber.session.is_none() || broker.routes.is_kept(subscriber)))
+            && (subscriber.session.is_none() || broker.routes.is_current(subscriber)))
 }
 
 /// A connection, of any node, was attached to its session.
@@ -211,7 +211,7 @@ pub(crate) fn attached(broker: &Broker, attached: &AttachedSession<'_>) {
     let AttachedSession { shard, session, client_id, incarnation, epoch, present } = *attached;
     let is_here = incarnation == broker.cluster.incarnation();
     if is_here && !broker.cluster.is_standalone() {
-        broker.cluster.pending_attaches.note(epoch, AttachOutcome::Attached { present });
+        broker.cluster.pending_attaches.set_outcome(epoch, AttachOutcome::Attached { present });
     }
     let subscriber = broker.routes.subscriber(shard, session).or_else(|| {
         let store = (!is_here).then(|| broker.store.lock(shard))?;
@@ -220,14 +220,14 @@ pub(crate) fn attached(broker: &Broker, attached: &AttachedSession<'_>) {
     });
     if let Some(subscriber) = subscriber {
         subscriber.set_remote_incarnation((!is_here).then_some(IncarnationId(incarnation)));
-        rights::follow_login(broker, &subscriber, is_here);
+        rights::on_login(broker, &subscriber, is_here);
     }
 }
 
 /// An attachment, of any node, was ignored.
 pub(crate) fn not_attached(broker: &Broker, incarnation: u64, epoch: u64) {
     if incarnation == broker.cluster.incarnation() {
-        broker.cluster.pending_attaches.note(epoch, AttachOutcome::Refused);
+        broker.cluster.pending_attaches.set_outcome(epoch, AttachOutcome::Refused);
     }
 }
 
@@ -271,8 +271,8 @@ pub(crate) fn close_unacknowledged(broker: &Broker, all: bool) {
     for client in broker.registry.clients() {
         if all {
             client.fence();
-        } else if client.lock().has_pending() {
-            client.close(CloseReason::CutOff);
+        } else if client.lock().has_pending_acks() {
+            client.close(CloseReason::NoQuorum);
         }
     }
 }

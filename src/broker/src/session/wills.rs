@@ -89,7 +89,7 @@ pub(crate) fn publish(
     if broker.events.reserves(will.topic()) {
         return;
     }
-    broker.topics.published_inside(will, BY_WILL, now);
+    broker.topics.record_internal(will, BY_WILL, now);
     let options = InternalPublish { publication, skip_full_queues: true, ..InternalPublish::default() };
     let reason = internal::publish_or_delay(broker, &as_published(will, now), Some(author), options, ops, now);
     if reason.code.is_error() {

@@ -73,7 +73,7 @@ pub(crate) fn id_of(broker: &Broker, name: &str) -> StreamId {
 pub(crate) fn recording(broker: &Broker, topic: &str) -> Box<[StreamId]> {
     let known = broker.streams.known.load();
     // An older release would ignore the messages, so its replicas would differ.
-    if known.is_empty() || !broker.cluster.knows_dead_letters() {
+    if known.is_empty() || !broker.cluster.supports_dead_letters() {
         return Box::default();
     }
     let id = |(name, stream): (&String, &KnownStream)| {
@@ -99,7 +99,7 @@ fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettin
 
 /// Reads the definitions and the configuration again.
 pub(crate) fn reload(broker: &Broker) {
-    let _alone = broker.streams.reloading.lock();
+    let _guard = broker.streams.reloading.lock();
     let mut known: BTreeMap<String, KnownStream> = BTreeMap::new();
     for shard in (0..broker.store.shard_count()).map(ShardId) {
         for (key, record) in broker.store.lock(shard).records(KEY_PREFIX) {
@@ -112,6 +112,6 @@ pub(crate) fn reload(broker: &Broker) {
     }
     if **broker.streams.known.load() != known {
         broker.streams.known.store(Arc::new(known));
-        broker.routes.changed();
+        broker.routes.invalidate();
     }
 }

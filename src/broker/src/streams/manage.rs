@@ -127,7 +127,7 @@ impl Handle {
             skipped: streams.skipped.load(Ordering::Relaxed),
             trimmed_for_space_at: *streams.trimmed_for_space_at.lock(),
             pending_trims: streams.pending_trims.lock().clone(),
-            waits_for_upgrade: !streams.is_empty() && cluster.may_acknowledge() && !cluster.knows_dead_letters(),
+            waits_for_upgrade: !streams.is_empty() && cluster.may_acknowledge() && !cluster.supports_dead_letters(),
         }
     }
 

@@ -79,7 +79,7 @@ fn labeled(entry: &StoredEntry, skipped: u64) -> Message {
 async fn prepare_change(broker: &Broker, shard: ShardId) -> Result<(), StreamError> {
     let why = if !broker.cluster.may_acknowledge() || !broker.cluster.read_barrier(shard).await {
         "this node has no quorum"
-    } else if !broker.cluster.knows_dead_letters() {
+    } else if !broker.cluster.supports_dead_letters() {
         "a node runs an older release: finish the upgrade first"
     } else if !broker.store.is_writable() {
         "the disk is full"

@@ -300,11 +300,15 @@ impl Reader {
         let identifiers = options.identifier.as_slice();
         let delivery = DeliveryOptions { qos: options.qos, retain: false, identifiers, share: None };
         let mut state = context.client.lock();
-        while !state.is_over()
-            && if options.qos == QoS::AtMostOnce { !state.is_slow() } else { state.has_room() && !state.has_waiting() }
+        while !state.is_closed()
+            && if options.qos == QoS::AtMostOnce {
+                !state.is_slow()
+            } else {
+                state.has_room() && !state.has_transient_backlog()
+            }
             && let Some(message) = self.peek(rights)
         {
-            state.deliver(&MessageView::of_message(&message, now), &delivery, true);
+            state.deliver(&MessageView::from_message(&message, now), &delivery, true);
             self.take();
         }
         if !state.outbox.is_empty() {

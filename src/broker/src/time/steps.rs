@@ -10,7 +10,7 @@ use std::time::Duration;
 /// may be suspended between reading the two clocks.
 const TOLERANCE_MS: u64 = 10_000;
 /// A forward jump is trusted after this time, which gives an operator time to correct the clock.
-const BELIEVED_AFTER: Duration = Duration::from_secs(60 * 60);
+const TRUSTED_AFTER: Duration = Duration::from_secs(60 * 60);
 
 /// Detects jumps of the wall clock by comparing it with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
@@ -19,15 +19,15 @@ pub(crate) struct ClockSteps {
     wall: Wall,
     tick: Tick,
     /// The total of the forward jumps that are not trusted yet, in milliseconds.
-    ahead: u64,
+    ahead_ms: u64,
     /// Both clocks when the last jump was detected.
-    set: (Wall, Tick),
+    last_jump: (Wall, Tick),
 }
 
 impl ClockSteps {
     /// Starts from the given readings, and assumes that the wall clock is correct.
     pub(crate) fn new(wall: Wall, tick: Tick) -> Self {
-        Self { wall, tick, ahead: 0, set: (wall, tick) }
+        Self { wall, tick, ahead_ms: 0, last_jump: (wall, tick) }
     }
 
     /// Records both clocks. Returns by how many milliseconds the wall clock was set forward since the last reading.
@@ -36,28 +36,28 @@ impl ClockSteps {
         let (forward, back) = (wall.0.saturating_sub(expected), expected.saturating_sub(wall.0));
         (self.wall, self.tick) = (wall, tick);
         if forward.max(back) > TOLERANCE_MS {
-            self.ahead = self.ahead.saturating_add(forward).saturating_sub(back);
-            self.set = (wall, tick);
-        } else if tick.since(self.set.1) >= millis(BELIEVED_AFTER) {
-            self.ahead = 0;
+            self.ahead_ms = self.ahead_ms.saturating_add(forward).saturating_sub(back);
+            self.last_jump = (wall, tick);
+        } else if tick.since(self.last_jump.1) >= millis(TRUSTED_AFTER) {
+            self.ahead_ms = 0;
         }
         Some(forward).filter(|forward| *forward > TOLERANCE_MS)
     }
 
     /// Deadlines up to this time have certainly passed.
     pub(crate) fn expired_before(&self) -> Wall {
-        Wall(self.wall.0.saturating_sub(self.ahead))
+        Wall(self.wall.0.saturating_sub(self.ahead_ms))
     }
 
     /// The time that the clock jumped to and the current time, while the jump is not trusted yet. A deadline in this
     /// range was most likely computed from the new time, so callers that must not be late treat it as passed.
-    pub(crate) fn since_set(&self) -> Option<(Wall, Wall)> {
-        Some((self.set.0, self.wall)).filter(|_| self.ahead > 0)
+    pub(crate) fn untrusted_range(&self) -> Option<(Wall, Wall)> {
+        Some((self.last_jump.0, self.wall)).filter(|_| self.ahead_ms > 0)
     }
 
     /// The time to compare with `deadline`, so that it expires neither early nor late.
     fn expiry_clock(&self, deadline: Wall) -> Wall {
-        if deadline <= self.set.0 { self.expired_before() } else { self.wall }
+        if deadline <= self.last_jump.0 { self.expired_before() } else { self.wall }
     }
 }
 
@@ -76,19 +76,19 @@ impl TrustedTime {
     /// the total of the recent forward jumps on other nodes.
     pub(crate) fn adopt(&self, untrusted_ms: u64) {
         let steps = ClockSteps::new(self.clock.now(), self.clock.tick());
-        *self.steps.lock() = ClockSteps { ahead: untrusted_ms, ..steps };
+        *self.steps.lock() = ClockSteps { ahead_ms: untrusted_ms, ..steps };
     }
 
     /// The total of the forward jumps that are not trusted yet, in milliseconds.
-    pub(crate) fn untrusted(&self) -> u64 {
-        self.steps().ahead
+    pub(crate) fn untrusted_ms(&self) -> u64 {
+        self.steps().ahead_ms
     }
 
     /// Reads the clocks, logs a forward jump, and returns the updated state.
     pub(crate) fn steps(&self) -> ClockSteps {
         let mut steps = self.steps.lock();
         if let Some(forward) = steps.observe(self.clock.now(), self.clock.tick()) {
-            let (seconds, minutes) = (forward / 1000, BELIEVED_AFTER.as_secs() / 60);
+            let (seconds, minutes) = (forward / 1000, TRUSTED_AFTER.as_secs() / 60);
             tracing::warn!(
                 seconds,
                 "the system clock jumped forward: sessions and messages that became due in the skipped time will \
@@ -124,9 +124,9 @@ mod tests {
     const START: Wall = Wall(1_000 * HOUR);
 
     /// A manual clock that is observed after every simulated second.
-    struct Watched(Clock, ClockSteps);
+    struct ObservedClock(Clock, ClockSteps);
 
-    impl Watched {
+    impl ObservedClock {
         fn new() -> Self {
             let clock = Clock::manual(START);
             let steps = ClockSteps::new(clock.now(), clock.tick());
@@ -138,66 +138,66 @@ mod tests {
             self.1.observe(self.0.now(), self.0.tick())
         }
 
-        fn pass(&mut self, time: u64) {
+        fn advance(&mut self, time: u64) {
             for _ in 0..time / SECOND {
                 self.0.advance(Duration::from_secs(1));
-                assert_eq!(self.1.observe(self.0.now(), self.0.tick()), None, "a step is told once");
+                assert_eq!(self.1.observe(self.0.now(), self.0.tick()), None, "a jump is reported once");
             }
         }
 
-        fn past(&self) -> u64 {
+        fn trusted_elapsed(&self) -> u64 {
             self.1.expired_before().0 - START.0
         }
     }
 
     #[test]
-    fn a_clock_that_is_set_forward_is_believed_after_an_hour() {
-        let mut clock = Watched::new();
-        clock.pass(10 * SECOND);
-        assert_eq!(clock.past(), 10 * SECOND);
+    fn a_forward_jump_is_trusted_after_an_hour() {
+        let mut clock = ObservedClock::new();
+        clock.advance(10 * SECOND);
+        assert_eq!(clock.trusted_elapsed(), 10 * SECOND);
         assert_eq!(clock.set(START.0 + 10 * SECOND + 500 * HOUR), Some(500 * HOUR));
-        assert_eq!(clock.past(), 10 * SECOND);
-        clock.pass(HOUR - SECOND);
-        assert_eq!(clock.past(), HOUR + 9 * SECOND, "time goes on at its own pace");
-        clock.pass(SECOND);
-        assert_eq!(clock.past(), 501 * HOUR + 10 * SECOND);
+        assert_eq!(clock.trusted_elapsed(), 10 * SECOND);
+        clock.advance(HOUR - SECOND);
+        assert_eq!(clock.trusted_elapsed(), HOUR + 9 * SECOND, "trusted time advances at the monotonic rate");
+        clock.advance(SECOND);
+        assert_eq!(clock.trusted_elapsed(), 501 * HOUR + 10 * SECOND);
     }
 
     #[test]
-    fn each_step_forward_has_its_own_hour() {
-        let mut clock = Watched::new();
+    fn each_forward_jump_restarts_the_trust_delay() {
+        let mut clock = ObservedClock::new();
         clock.set(START.0 + HOUR);
-        clock.pass(HOUR - SECOND);
+        clock.advance(HOUR - SECOND);
         clock.set(START.0 + 500 * HOUR);
-        clock.pass(HOUR - SECOND);
-        assert_eq!(clock.past(), 2 * HOUR - 2 * SECOND);
+        clock.advance(HOUR - SECOND);
+        assert_eq!(clock.trusted_elapsed(), 2 * HOUR - 2 * SECOND);
     }
 
     #[test]
-    fn a_clock_that_is_put_right_has_done_nothing() {
-        let mut clock = Watched::new();
+    fn a_corrected_jump_expires_nothing() {
+        let mut clock = ObservedClock::new();
         clock.set(START.0 + 500 * HOUR);
-        clock.pass(60 * SECOND);
+        clock.advance(60 * SECOND);
         assert_eq!(clock.set(START.0 + 60 * SECOND), None);
-        assert_eq!((clock.past(), clock.1.since_set()), (60 * SECOND, None));
+        assert_eq!((clock.trusted_elapsed(), clock.1.untrusted_range()), (60 * SECOND, None));
         // Jump back and then forward, with a deadline computed between the jumps.
         clock.set(START.0 - 2 * HOUR);
         let deadline = Wall(START.0 - HOUR);
         assert!(clock.1.expired_before() < deadline);
         clock.set(START.0 + 60 * SECOND);
         assert!(clock.1.expired_before() < deadline);
-        clock.pass(HOUR);
-        assert_eq!(clock.past(), HOUR + 60 * SECOND);
+        clock.advance(HOUR);
+        assert_eq!(clock.trusted_elapsed(), HOUR + 60 * SECOND);
     }
 
     #[test]
-    fn what_gets_its_deadline_from_the_new_time_is_not_late() {
-        let mut clock = Watched::new();
+    fn a_deadline_set_after_a_jump_expires_on_time() {
+        let mut clock = ObservedClock::new();
         clock.set(START.0 + 500 * HOUR);
         let (old, new) = (Wall(START.0 + 30 * SECOND), Wall(START.0 + 500 * HOUR + 30 * SECOND));
         assert!(clock.1.expiry_clock(old) < old && clock.1.expiry_clock(new) < new);
-        clock.pass(30 * SECOND);
+        clock.advance(30 * SECOND);
         assert_eq!((clock.1.expiry_clock(old), clock.1.expiry_clock(new)), (old, new));
-        assert_eq!(clock.1.since_set(), Some((Wall(START.0 + 500 * HOUR), new)));
+        assert_eq!(clock.1.untrusted_range(), Some((Wall(START.0 + 500 * HOUR), new)));
     }
 }

@@ -57,9 +57,10 @@ impl Streak {
     /// device that retries every five minutes does not count as fixed between its attempts.
     #[must_use]
     pub fn goes_on(&self, now: Wall) -> bool {
-        let usual = self.last.0.0.saturating_sub(self.since.0.0) / self.count.saturating_sub(1).max(1);
-        let quiet = self.longest_pause_ms.max(usual).saturating_mul(3).clamp(SHORTEST_QUIET_MS, PAUSE_MS);
-        now.0 < self.last.0.0 + quiet
+        let mean_interval = self.last.0.0.saturating_sub(self.since.0.0) / self.count.saturating_sub(1).max(1);
+        let quiet_period =
+            self.longest_pause_ms.max(mean_interval).saturating_mul(3).clamp(SHORTEST_QUIET_MS, PAUSE_MS);
+        now.0 < self.last.0.0 + quiet_period
     }
 }
 
@@ -67,18 +68,18 @@ impl Streak {
 mod tests {
     use super::*;
 
-    fn at(seconds: &[u64]) -> Streak {
+    fn streak_at(seconds: &[u64]) -> Streak {
         let mut streak = Streak::new(1, Wall(seconds[0] * 1_000));
         seconds[1..].iter().for_each(|second| streak.add(Streak::new(1, Wall(second * 1_000))));
         streak
     }
 
     #[test]
-    fn it_is_over_by_its_own_rhythm() {
+    fn a_streak_ends_according_to_its_intervals() {
         for (seconds, over_at) in [(&[0, 1, 2][..], 122), (&[0, 60, 120], 300), (&[0, 300, 600], 1_200)] {
-            let streak = at(seconds);
+            let streak = streak_at(seconds);
             assert!(streak.goes_on(Wall(over_at * 1_000 - 1)) && !streak.goes_on(Wall(over_at * 1_000)), "{seconds:?}");
         }
-        assert_eq!(at(&[0, 1, 601, 602]), at(&[601, 602]));
+        assert_eq!(streak_at(&[0, 1, 601, 602]), streak_at(&[601, 602]));
     }
 }

@@ -35,8 +35,8 @@ impl<'de> Deserialize<'de> for Time {
     /// Also accepts input without milliseconds or without a time of day.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let wrong = || D::Error::custom(format!("expected a time such as 2026-12-23T07:00:00Z, found {text:?}"));
-        Wall::from_date_time(&text).map(Self).ok_or_else(wrong)
+        let invalid = || D::Error::custom(format!("expected a time such as 2026-12-23T07:00:00Z, found {text:?}"));
+        Wall::from_date_time(&text).map(Self).ok_or_else(invalid)
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_moment_is_not_read() {
+    fn parse_rejects_invalid_timestamps() {
         for text in
             ["", "now", "2026-13", "2026-01-01T00:00:00Z", "1969-12-31T23:59:59.999Z", "2026-01-00T00:00:00.000Z"]
         {
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_read_as_dates() {
+    fn timestamps_round_trip_as_rfc3339() {
         for (millis, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_399_999, "2000-02-28T23:59:59.999Z"),

@@ -6,37 +6,37 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 /// The changes that the task has yet to apply.
-pub(crate) struct Backlog {
+pub(crate) struct ChangeBacklog {
     /// The users that the pending changes affect, and the total number of changes ever added.
-    pub(crate) waiting: Mutex<(Concerned, u64)>,
+    pub(crate) pending: Mutex<(Concerned, u64)>,
     /// The number of changes that the task has applied.
-    pub(crate) followed: watch::Sender<u64>,
+    pub(crate) applied: watch::Sender<u64>,
     pub(crate) changed: Notify,
     /// No session's rights were computed before this time.
     pub(crate) since: Wall,
 }
 
-impl Backlog {
+impl ChangeBacklog {
     pub(crate) fn new(since: Wall) -> Self {
-        Self { waiting: Mutex::default(), followed: watch::Sender::new(0), changed: Notify::new(), since }
+        Self { pending: Mutex::default(), applied: watch::Sender::new(0), changed: Notify::new(), since }
     }
 
     pub(crate) fn add(&self, concerned: Concerned) {
-        let (all, count) = &mut *self.waiting.lock();
+        let (all, count) = &mut *self.pending.lock();
         all.merge(concerned);
         *count += 1;
     }
 
     /// Waits until all changes added so far are applied.
-    pub(crate) async fn followed(&self) {
-        let wanted = self.waiting.lock().1;
+    pub(crate) async fn wait_applied(&self) {
+        let wanted = self.pending.lock().1;
         // `self` owns the sender, so this cannot fail.
-        let _ = self.followed.subscribe().wait_for(|followed| *followed >= wanted).await;
+        let _ = self.applied.subscribe().wait_for(|applied| *applied >= wanted).await;
     }
 
     /// Whether any change is not applied yet.
-    pub(crate) fn has_some(&self) -> bool {
-        let count = self.waiting.lock().1;
-        *self.followed.borrow() < count
+    pub(crate) fn has_pending(&self) -> bool {
+        let count = self.pending.lock().1;
+        *self.applied.borrow() < count
     }
 }

@@ -6,7 +6,7 @@ pub(crate) mod owners;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::subscriber::Subscriber;
 use crate::registry::Registry;
-use crate::users::backlog::Backlog;
+use crate::users::backlog::ChangeBacklog;
 use crate::users::owners::Owners;
 use nightjar_base::{ShardId, Wall};
 use nightjar_dynsec::{Applied, Directory, UserRange, is_control_topic};
@@ -21,14 +21,14 @@ use tokio::sync::{Semaphore, oneshot};
 pub(crate) const SHARD: ShardId = ShardId(0);
 
 /// The maximum number of operator requests that are handled concurrently.
-const MAX_SERVED: usize = 64;
+const MAX_CONCURRENT_REQUESTS: usize = 64;
 
 /// Users, groups and roles, and the changes to them that are in progress.
 pub(crate) struct DynamicSecurity {
     pub(crate) directory: Directory,
     pub(crate) requests: Mutex<Requests>,
-    pub(crate) places: Arc<Semaphore>,
-    pub(crate) backlog: Backlog,
+    pub(crate) request_permits: Arc<Semaphore>,
+    pub(crate) backlog: ChangeBacklog,
     pub(crate) owners: Owners,
 }
 
@@ -47,8 +47,8 @@ impl DynamicSecurity {
         Self {
             directory: store.lock(SHARD).directory().clone(),
             requests: Mutex::default(),
-            places: Arc::new(Semaphore::new(MAX_SERVED)),
-            backlog: Backlog::new(now),
+            request_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
+            backlog: ChangeBacklog::new(now),
             owners: Owners::default(),
         }
     }
@@ -61,22 +61,22 @@ impl DynamicSecurity {
     }
 
     /// Indexes a session by its owner, so that a change to that user can find it.
-    pub(crate) fn note_owner(&self, user: Option<&Arc<str>>, subscriber: &Arc<Subscriber>) {
+    pub(crate) fn index_owner(&self, user: Option<&Arc<str>>, subscriber: &Arc<Subscriber>) {
         if let Some(user) = user.filter(|_| self.directory.has_been_on()) {
-            self.owners.note(user, subscriber);
+            self.owners.insert(user, subscriber);
         }
     }
 
     /// Closes a connection. If it has changed its own rights, the close is deferred until it has the response.
-    pub(crate) fn put_out(&self, client: &ClientHandle, reason: CloseReason) {
-        let waits = self.requests.lock().answering.get_mut(&client.id).map(|later| *later.get_or_insert(reason));
-        if waits.is_none() {
+    pub(crate) fn close_after_response(&self, client: &ClientHandle, reason: CloseReason) {
+        let deferred = self.requests.lock().answering.get_mut(&client.id).map(|later| *later.get_or_insert(reason));
+        if deferred.is_none() {
             client.close(reason);
         }
     }
 
     /// Records that a connection has its response, and performs any deferred close.
-    pub(crate) fn answered(&self, client: &ClientHandle) {
+    pub(crate) fn on_response_sent(&self, client: &ClientHandle) {
         let reason = self.requests.lock().answering.remove(&client.id).flatten();
         reason.into_iter().for_each(|reason| client.close(reason));
     }
@@ -96,10 +96,10 @@ impl DynamicSecurity {
 
     /// Looks the connections up in the owner index, which is empty until dynamic security is first enabled.
     pub(crate) fn connections_here(&self, users: UserRange) -> Vec<(String, String)> {
-        let sessions = self.owners.of(users.clone(), usize::MAX).into_iter();
-        let connections = sessions.filter_map(|of| {
-            let user = of.user().filter(|user| users.contains(user))?;
-            Some((user.to_string(), of.client().as_ref()?.info.ingress.client_address.to_string()))
+        let sessions = self.owners.in_range(users.clone(), usize::MAX).into_iter();
+        let connections = sessions.filter_map(|subscriber| {
+            let user = subscriber.user().filter(|user| users.contains(user))?;
+            Some((user.to_string(), subscriber.client().as_ref()?.info.ingress.client_address.to_string()))
         });
         connections.collect()
     }

@@ -19,28 +19,33 @@ struct Sessions {
 }
 
 impl Owners {
-    pub(crate) fn note(&self, user: &Arc<str>, subscriber: &Arc<Subscriber>) {
+    pub(crate) fn insert(&self, user: &Arc<str>, subscriber: &Arc<Subscriber>) {
         let Sessions { by_user, sweep_at } = &mut *self.0.lock();
         by_user.insert((Arc::clone(user), subscriber.id), Arc::downgrade(subscriber));
         if by_user.len() > *sweep_at {
-            by_user.retain(|_, of| of.strong_count() > 0);
+            by_user.retain(|_, subscriber| subscriber.strong_count() > 0);
             *sweep_at = 2 * by_user.len() + 64;
         }
     }
 
-    /// Up to `most` sessions of these users.
-    pub(crate) fn of_users(&self, users: &BTreeSet<Arc<str>>, most: usize) -> Vec<Arc<Subscriber>> {
-        users.iter().flat_map(|user| self.of(Arc::clone(user)..=Arc::clone(user), most)).take(most).collect()
+    /// Up to `limit` sessions of these users.
+    pub(crate) fn sessions_of(&self, users: &BTreeSet<Arc<str>>, limit: usize) -> Vec<Arc<Subscriber>> {
+        users.iter().flat_map(|user| self.in_range(Arc::clone(user)..=Arc::clone(user), limit)).take(limit).collect()
     }
 
-    /// Up to `most` sessions of the users in this range. A session's owner may have changed since it was indexed.
-    pub(crate) fn of(&self, users: UserRange, most: usize) -> Vec<Arc<Subscriber>> {
+    /// Up to `limit` sessions of the users in this range. A session's owner may have changed since it was indexed.
+    pub(crate) fn in_range(&self, users: UserRange, limit: usize) -> Vec<Arc<Subscriber>> {
         let (first, last) = users.into_inner();
         // `BTreeMap::range` panics on an inverted range.
         if first > last {
             return Vec::new();
         }
         let sessions = self.0.lock();
-        sessions.by_user.range((first, 0)..=(last, u64::MAX)).filter_map(|(_, of)| of.upgrade()).take(most).collect()
+        sessions
+            .by_user
+            .range((first, 0)..=(last, u64::MAX))
+            .filter_map(|(_, subscriber)| subscriber.upgrade())
+            .take(limit)
+            .collect()
     }
 }

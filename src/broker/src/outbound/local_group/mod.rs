@@ -44,19 +44,19 @@ pub(crate) struct LocalGroup {
     pub(crate) shard: ShardId,
     /// Waiting messages, if the group has no queue in the store.
     pub(crate) memory_queue: Mutex<TransientQueue>,
-    /// A set of [`Waiting`] bits for the locations that may have messages.
-    waiting: AtomicU8,
+    /// A set of [`BacklogLocation`] bits for the locations that may have messages.
+    backlog: AtomicU8,
     /// Whether the group is queued for the backlog reader.
     is_requested: AtomicBool,
     pub(crate) round: Mutex<Round>,
     /// The index of the member that was last found to be offline, or to accept a message too large for others.
-    pub(crate) large_taker: AtomicUsize,
+    pub(crate) large_message_member: AtomicUsize,
 }
 
 /// A location that may hold a group's backlog. Each flag is cleared under the lock that adding a message there
 /// requires.
 #[derive(Clone, Copy)]
-pub(crate) enum Waiting {
+pub(crate) enum BacklogLocation {
     Memory = 1,
     Store = 2,
     /// See [`transits`].
@@ -70,19 +70,19 @@ pub(crate) struct Round {
     /// Whether another dispatch was requested during this round.
     pub(crate) is_outdated: bool,
     /// The number of members whose `Take` result is pending.
-    pub(crate) unknown: usize,
+    pub(crate) pending_results: usize,
     /// Whether any member has claimed a QoS 0 message in this round.
-    pub(crate) takes_qos0: bool,
+    pub(crate) has_claimed_qos0: bool,
     /// Whether a QoS 0 message may be pending for the stored queue.
     pub(crate) expects_qos0: bool,
     /// The messages that each connection has claimed, mostly in delivery order.
-    pub(crate) wanted: HashMap<u64, VecDeque<HeldMessage>>,
+    pub(crate) claims: HashMap<u64, VecDeque<HeldMessage>>,
     pub(crate) roster: Roster,
     pub(crate) transits: Transits,
     pub(crate) progress: Progress,
     /// The size of the largest message that some members skipped as too large. After a change of members, it may fit
     /// none.
-    pub(crate) largest_passed: usize,
+    pub(crate) largest_skipped: usize,
     /// Whether the queue is in the store, in which case the roster's positions are stored sequence numbers.
     pub(crate) in_store: bool,
     /// The member list at the last check.
@@ -93,30 +93,30 @@ pub(crate) type Member = Recipient<Arc<Subscriber>>;
 
 impl Round {
     /// Removes the message that `connection` claimed with this sequence number and packet identifier.
-    pub(crate) fn take_wanted(&mut self, connection: u64, sequence: u64, packet_id: u16) -> Option<HeldMessage> {
-        let wanted = self.wanted.get_mut(&connection)?;
-        let is_this = |of: &HeldMessage| (of.entry.sequence, of.holder.packet_id) == (sequence, packet_id);
-        let message = wanted.iter().position(is_this).and_then(|at| wanted.remove(at));
-        if wanted.is_empty() {
-            self.wanted.remove(&connection);
+    pub(crate) fn remove_claim(&mut self, connection: u64, sequence: u64, packet_id: u16) -> Option<HeldMessage> {
+        let claims = self.claims.get_mut(&connection)?;
+        let matches = |claim: &HeldMessage| (claim.entry.sequence, claim.holder.packet_id) == (sequence, packet_id);
+        let message = claims.iter().position(matches).and_then(|at| claims.remove(at));
+        if claims.is_empty() {
+            self.claims.remove(&connection);
         }
         message
     }
 
     /// Whether `members` has changed since the last call.
-    pub(crate) fn are_others(&mut self, members: &GroupMembers) -> bool {
-        let are_others = self.members.as_ref().is_none_or(|last| !std::ptr::eq(last.as_ptr(), &*members.members));
-        if are_others {
+    pub(crate) fn members_changed(&mut self, members: &GroupMembers) -> bool {
+        let members_changed = self.members.as_ref().is_none_or(|last| !std::ptr::eq(last.as_ptr(), &*members.members));
+        if members_changed {
             self.members = Some(Arc::downgrade(&members.members));
         }
-        are_others
+        members_changed
     }
 
     /// Sets where the group's queue is. Returns whether that has changed.
     pub(crate) fn set_in_store(&mut self, in_store: bool) -> bool {
         let has_changed = std::mem::replace(&mut self.in_store, in_store) != in_store;
         if has_changed {
-            self.roster.look_again();
+            self.roster.reset_scans();
         }
         has_changed
     }
@@ -144,8 +144,8 @@ impl LocalGroups {
     }
 
     /// The groups that may have a backlog.
-    pub(crate) fn waiting(&self) -> Vec<Arc<LocalGroup>> {
-        self.by_share.lock().values().filter(|group| group.has_waiting()).cloned().collect()
+    pub(crate) fn with_backlog(&self) -> Vec<Arc<LocalGroup>> {
+        self.by_share.lock().values().filter(|group| group.has_backlog()).cloned().collect()
     }
 
     /// Returns the group called `share`, creating it if necessary.
@@ -155,11 +155,11 @@ impl LocalGroups {
             number: self.last_number.fetch_add(1, Ordering::Relaxed),
             shard,
             memory_queue: Mutex::default(),
-            waiting: AtomicU8::new(Waiting::Store as u8),
+            backlog: AtomicU8::new(BacklogLocation::Store as u8),
             is_requested: AtomicBool::new(false),
             // QoS 0 messages submitted before the group existed were not tracked.
             round: Mutex::new(Round { expects_qos0: true, ..Round::default() }),
-            large_taker: AtomicUsize::new(0),
+            large_message_member: AtomicUsize::new(0),
         };
         Arc::clone(self.by_share.lock().entry(Arc::clone(share)).or_insert_with(|| Arc::new(new())))
     }
@@ -180,8 +180,8 @@ impl LocalGroups {
     }
 
     /// Makes all members rescan their backlogs from the start, after a change of rights.
-    pub(crate) fn look_again(&self) {
-        self.by_share.lock().values().for_each(|group| group.round.lock().roster.look_again());
+    pub(crate) fn reset_scans(&self) {
+        self.by_share.lock().values().for_each(|group| group.round.lock().roster.reset_scans());
     }
 
     /// Drops the open rounds and transits: their requests will never be applied.
@@ -189,14 +189,14 @@ impl LocalGroups {
         for group in self.by_share.lock().values() {
             let mut round = group.round.lock();
             *round = Round { roster: std::mem::take(&mut round.roster), ..Round::default() };
-            round.roster.look_again();
-            group.note(Waiting::Store);
-            group.note_none(Waiting::Transit);
+            round.roster.reset_scans();
+            group.mark_backlog(BacklogLocation::Store);
+            group.clear_backlog(BacklogLocation::Transit);
         }
     }
 
     /// The groups whose queues are in `shard`.
-    pub(crate) fn of_shard(&self, shard: ShardId) -> Vec<Arc<LocalGroup>> {
+    pub(crate) fn in_shard(&self, shard: ShardId) -> Vec<Arc<LocalGroup>> {
         self.by_share.lock().values().filter(|group| group.shard == shard).cloned().collect()
     }
 
@@ -212,29 +212,31 @@ impl LocalGroups {
 
 impl LocalGroup {
     /// Whether there may be a backlog, which a new message must not overtake.
-    pub(crate) fn has_waiting(&self) -> bool {
-        self.waiting.load(Ordering::Acquire) != 0
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.backlog.load(Ordering::Acquire) != 0
     }
 
-    pub(crate) fn has(&self, waiting: Waiting) -> bool {
-        self.waiting.load(Ordering::Acquire) & waiting as u8 != 0
+    pub(crate) fn has_backlog_in(&self, location: BacklogLocation) -> bool {
+        self.backlog.load(Ordering::Acquire) & location as u8 != 0
     }
 
-    pub(crate) fn note(&self, waiting: Waiting) {
-        if !self.has(waiting) {
-            self.waiting.fetch_or(waiting as u8, Ordering::AcqRel);
+    pub(crate) fn mark_backlog(&self, location: BacklogLocation) {
+        if !self.has_backlog_in(location) {
+            self.backlog.fetch_or(location as u8, Ordering::AcqRel);
         }
     }
 
-    pub(crate) fn note_none(&self, waiting: Waiting) {
-        if self.has(waiting) {
-            self.waiting.fetch_and(!(waiting as u8), Ordering::AcqRel);
+    pub(crate) fn clear_backlog(&self, location: BacklogLocation) {
+        if self.has_backlog_in(location) {
+            self.backlog.fetch_and(!(location as u8), Ordering::AcqRel);
         }
     }
 
     /// Whether there are messages that this node must still send, or pass on.
     fn has_messages(&self) -> bool {
-        self.has(Waiting::Memory) || self.has(Waiting::Transit) || !self.round.lock().wanted.is_empty()
+        self.has_backlog_in(BacklogLocation::Memory)
+            || self.has_backlog_in(BacklogLocation::Transit)
+            || !self.round.lock().claims.is_empty()
     }
 
     /// Sets whether the group is queued for the backlog reader. Returns whether that has changed.
@@ -244,25 +246,25 @@ impl LocalGroup {
 
     /// Puts a member's unacknowledged messages at the front of the queue. They were already accepted, so no limit
     /// applies.
-    pub(crate) fn keep_returned(&self, returned: &[SharedInFlight]) {
+    pub(crate) fn requeue_returned(&self, returned: &[SharedInFlight]) {
         // One lock covers all messages, so that no member gets the newest before the oldest is back.
-        let mut kept = self.memory_queue.lock();
+        let mut queue = self.memory_queue.lock();
         let mut round = self.round.lock();
-        self.note(Waiting::Memory);
+        self.mark_backlog(BacklogLocation::Memory);
         for SharedInFlight { message, qos, .. } in returned.iter().rev() {
             let options = DeliveryOptions { qos: *qos, retain: message.retain, identifiers: &[], share: None };
-            round.roster.note_returned(kept.push_front(message, &options));
+            round.roster.record_returned(queue.push_front(message, &options));
         }
     }
 
     /// Records that a member's message has returned to the stored queue.
-    pub(crate) fn note_returned(&self, sequence: u64) {
-        self.round.lock().roster.note_returned(sequence);
-        self.note(Waiting::Store);
+    pub(crate) fn record_returned(&self, sequence: u64) {
+        self.round.lock().roster.record_returned(sequence);
+        self.mark_backlog(BacklogLocation::Store);
     }
 
     /// Builds the operation that claims `messages`. They must all be for the same connection as `first`.
-    pub(crate) fn take<'a>(&self, first: &HeldMessage, messages: impl Iterator<Item = &'a HeldMessage>) -> Op {
+    pub(crate) fn claim_op<'a>(&self, first: &HeldMessage, messages: impl Iterator<Item = &'a HeldMessage>) -> Op {
         let entry = |message: &HeldMessage| (message.entry.sequence, message.holder.packet_id, message.holder.qos);
         let (queue, holder, entries) = (first.queue, Box::new(first.holder), messages.map(entry).collect());
         Op::Take { queue, share: Arc::clone(&self.share), holder, entries }
@@ -283,7 +285,7 @@ impl LocalGroup {
     }
 
     /// The number of messages in the in-memory queue, and their total size.
-    pub(crate) fn waiting_in_memory(&self) -> (usize, u64) {
+    pub(crate) fn memory_queue_size(&self) -> (usize, u64) {
         self.memory_queue.lock().size()
     }
 
@@ -294,10 +296,10 @@ impl LocalGroup {
 
     /// Queues a message in memory until a member has room. Returns false if it was dropped. With the `Refuse` policy,
     /// admission has already called [`Self::check_room`].
-    pub(crate) fn keep(&self, source: &MessageView<'_>, limits: &QueueLimits, now: Wall, drops: &mut Drops) -> bool {
+    pub(crate) fn enqueue(&self, source: &MessageView<'_>, limits: &QueueLimits, now: Wall, drops: &mut Drops) -> bool {
         let options = DeliveryOptions { qos: source.qos, retain: source.retain, identifiers: &[], share: None };
-        let mut kept = self.memory_queue.lock();
-        let (messages, bytes) = kept.size();
+        let mut queue = self.memory_queue.lock();
+        let (messages, bytes) = queue.size();
         let limits = match limits.policy {
             Overflow::Refuse if !source.skip_full_queues => QueueLimits::UNLIMITED,
             // Returned messages or lowered limits have overfilled the queue. Keep accepted messages, as the store does.
@@ -306,8 +308,8 @@ impl LocalGroup {
             }
             _ => *limits,
         };
-        self.note(Waiting::Memory);
-        kept.push(source.message(), &options, &limits, now, drops)
+        self.mark_backlog(BacklogLocation::Memory);
+        queue.push(source.message(), &options, &limits, now, drops)
     }
 }
 

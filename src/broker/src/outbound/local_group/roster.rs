@@ -21,7 +21,7 @@ struct Rank {
     turn: u64,
 }
 
-struct Listed {
+struct RosterEntry {
     subscriber: u64,
     rank: Rank,
     /// The highest `next` that the member has reached, and the epoch at that time.
@@ -41,7 +41,7 @@ pub(crate) struct Candidate {
 #[derive(Default)]
 pub(crate) struct Roster {
     /// The members by connection ID.
-    members: BTreeMap<u64, Listed>,
+    members: BTreeMap<u64, RosterEntry>,
     /// The connection and subscriber IDs of the members that may have room.
     candidates: BTreeMap<Rank, (u64, u64)>,
     epoch: u64,
@@ -51,7 +51,7 @@ pub(crate) struct Roster {
     returned: BTreeMap<u64, u64>,
     turns: u64,
     /// The connection that [`Self::next_in_turn`] returned last.
-    named: u64,
+    last_selected: u64,
 }
 
 impl Roster {
@@ -65,9 +65,9 @@ impl Roster {
 
     /// Returns the members round robin. This includes those with a full window, because QoS 0 does not use it.
     pub(crate) fn next_in_turn(&mut self) -> Option<Candidate> {
-        let mut later = self.members.range((Bound::Excluded(self.named), Bound::Unbounded));
+        let mut later = self.members.range((Bound::Excluded(self.last_selected), Bound::Unbounded));
         let (&connection, member) = later.next().or_else(|| self.members.first_key_value())?;
-        self.named = connection;
+        self.last_selected = connection;
         Some(self.candidate((&member.rank, &(connection, member.subscriber))))
     }
 
@@ -76,39 +76,39 @@ impl Roster {
         self.leave(connection);
         self.turns += 1;
         let rank = Rank { epoch: self.epoch, next: 0, turn: self.turns };
-        self.members.insert(connection, Listed { subscriber, rank, furthest: (0, self.epoch) });
-        self.note_room(connection);
+        self.members.insert(connection, RosterEntry { subscriber, rank, furthest: (0, self.epoch) });
+        self.mark_available(connection);
     }
 
     pub(crate) fn leave(&mut self, connection: u64) {
-        self.note_full(connection);
+        self.mark_full(connection);
         self.members.remove(&connection);
     }
 
-    /// Excludes the member from the candidates until [`Self::note_room`].
-    pub(crate) fn note_full(&mut self, connection: u64) {
+    /// Excludes the member from the candidates until [`Self::mark_available`].
+    pub(crate) fn mark_full(&mut self, connection: u64) {
         if let Some(member) = self.members.get(&connection) {
             self.candidates.remove(&member.rank);
         }
     }
 
-    pub(crate) fn note_room(&mut self, connection: u64) {
-        if let Some(&Listed { subscriber, rank, .. }) = self.members.get(&connection) {
+    pub(crate) fn mark_available(&mut self, connection: u64) {
+        if let Some(&RosterEntry { subscriber, rank, .. }) = self.members.get(&connection) {
             self.candidates.insert(rank, (connection, subscriber));
         }
     }
 
     /// Makes all members rescan the queue, after a change of rights or of the sequence numbering.
-    pub(crate) fn look_again(&mut self) {
+    pub(crate) fn reset_scans(&mut self) {
         self.epoch += 1;
         self.first_epoch = self.epoch;
         self.returned.clear();
     }
 
     /// Records that the message with `sequence` has returned to the queue.
-    pub(crate) fn note_returned(&mut self, sequence: u64) {
+    pub(crate) fn record_returned(&mut self, sequence: u64) {
         if self.returned.len() >= MAX_RETURNED {
-            return self.look_again();
+            return self.reset_scans();
         }
         self.epoch += 1;
         self.returned.insert(sequence, self.epoch);
@@ -129,7 +129,7 @@ impl Roster {
     }
 
     /// The candidate after `last`, or the first one.
-    pub(crate) fn behind(&self, last: Option<Candidate>) -> Option<Candidate> {
+    pub(crate) fn candidate_after(&self, last: Option<Candidate>) -> Option<Candidate> {
         let from = last.map_or(Bound::Unbounded, |last| Bound::Excluded(last.rank));
         self.candidates.range((from, Bound::Unbounded)).next().map(|listed| self.candidate(listed))
     }
@@ -140,21 +140,21 @@ impl Roster {
     }
 
     /// No member can take any queued message before this sequence number.
-    pub(crate) fn passed_by_all(&self) -> u64 {
-        self.members.values().map(|member| self.next_of(member.rank)).min().unwrap_or(0)
+    pub(crate) fn min_scan_position(&self) -> u64 {
+        self.members.values().map(|member| self.scan_position(member.rank)).min().unwrap_or(0)
     }
 
-    fn next_of(&self, rank: Rank) -> u64 {
+    fn scan_position(&self, rank: Rank) -> u64 {
         if rank.epoch == self.epoch { rank.next } else { 0 }
     }
 
     fn candidate(&self, (&rank, &(connection, subscriber)): (&Rank, &(u64, u64))) -> Candidate {
-        Candidate { connection, subscriber, next: self.next_of(rank), rank }
+        Candidate { connection, subscriber, next: self.scan_position(rank), rank }
     }
 
     /// Records that a member has scanned up to `next`. If it `was_served`, it moves after the others at that position.
     pub(crate) fn advance(&mut self, connection: u64, next: u64, was_served: bool) {
-        let Some(Listed { rank, furthest, .. }) = self.members.get_mut(&connection) else { return };
+        let Some(RosterEntry { rank, furthest, .. }) = self.members.get_mut(&connection) else { return };
         if next >= furthest.0 || furthest.1 < self.first_epoch {
             *furthest = (next, self.epoch);
         }
@@ -171,47 +171,48 @@ mod tests {
     use super::*;
 
     fn order(roster: &Roster) -> Vec<(u64, u64)> {
-        let candidates = std::iter::successors(roster.behind(None), |last| roster.behind(Some(*last)));
+        let candidates =
+            std::iter::successors(roster.candidate_after(None), |last| roster.candidate_after(Some(*last)));
         candidates.map(|candidate| (candidate.connection, candidate.next)).collect()
     }
 
     #[test]
-    fn who_has_seen_least_comes_first_and_then_each_in_turn() {
+    fn members_are_ordered_by_scan_position_then_turn() {
         let mut roster = Roster::default();
         (1..=3).for_each(|connection| roster.join(connection, 0));
         roster.advance(1, 5, true);
         roster.advance(2, 5, false);
         assert_eq!(order(&roster), [(3, 0), (2, 5), (1, 5)]);
-        roster.look_again();
+        roster.reset_scans();
         roster.advance(3, 2, false);
         assert_eq!(order(&roster), [(2, 0), (1, 0), (3, 2)]);
     }
 
     #[test]
-    fn of_what_a_member_has_passed_it_sees_again_only_what_came_back() {
+    fn a_member_rescans_only_returned_messages() {
         let mut roster = Roster::default();
         roster.join(1, 0);
-        roster.note_returned(2);
+        roster.record_returned(2);
         roster.advance(1, 100, false);
-        [7, 50, 120].into_iter().for_each(|sequence| roster.note_returned(sequence));
+        [7, 50, 120].into_iter().for_each(|sequence| roster.record_returned(sequence));
         // The member takes the first returned message, and has no room for more.
         roster.advance(1, 8, true);
         assert_eq!([0, 8, 51, 110].map(|from| roster.first_unseen(1, from)), [7, 50, 100, 110]);
         roster.advance(1, 100, true);
         assert_eq!(roster.first_unseen(1, 0), 100);
-        roster.look_again();
+        roster.reset_scans();
         assert_eq!(roster.first_unseen(1, 0), 0);
     }
 
     #[test]
-    fn a_full_member_is_not_asked_and_keeps_what_it_has_seen() {
+    fn a_full_member_is_skipped_and_keeps_its_position() {
         let mut roster = Roster::default();
         (1..=2).for_each(|connection| roster.join(connection, 0));
-        roster.note_full(1);
+        roster.mark_full(1);
         roster.advance(1, 7, true);
         assert_eq!(order(&roster), [(2, 0)]);
         roster.leave(2);
-        (1..=2).for_each(|connection| roster.note_room(connection));
+        (1..=2).for_each(|connection| roster.mark_available(connection));
         assert_eq!(order(&roster), [(1, 7)]);
     }
 }

@@ -4,7 +4,7 @@
 //! Until such an operation is applied, the store shows the messages in their old location. Meanwhile, the group counts
 //! as having a backlog: new messages go to its queue, and the affected session gets no others.
 
-use crate::outbound::send_state::LeftMessage;
+use crate::outbound::send_state::PendingResend;
 use nightjar_base::{Position, SessionId, ShardId};
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -16,12 +16,12 @@ pub(crate) struct Transit {
     /// The session that held the messages.
     pub(crate) session: Option<SessionKey>,
     /// The messages that the session's new connection has claimed.
-    pub(crate) resumed: Vec<LeftMessage>,
+    pub(crate) resumed: Vec<PendingResend>,
 }
 
 /// A session with messages in transit.
 #[derive(Default)]
-pub(crate) struct Unsettled {
+pub(crate) struct SessionTransits {
     pub(crate) transits: usize,
     /// The sequence numbers of the messages in transit that were never sent to the session.
     pub(crate) unsent: BTreeSet<u64>,
@@ -31,26 +31,26 @@ pub(crate) struct Unsettled {
 #[derive(Default)]
 pub(crate) struct Transits {
     pub(crate) open: VecDeque<(Position, Transit)>,
-    pub(crate) sessions: HashMap<SessionKey, Unsettled>,
+    pub(crate) sessions: HashMap<SessionKey, SessionTransits>,
     /// The total number of unsent messages that sessions have returned.
-    pub(crate) given_back: u64,
+    pub(crate) returned_count: u64,
 }
 
 impl Transits {
     /// Whether the session has to wait for messages in transit.
-    pub(crate) fn holds_up(&self, session: SessionKey) -> bool {
+    pub(crate) fn is_blocking(&self, session: SessionKey) -> bool {
         self.sessions.contains_key(&session)
     }
 
     /// Whether a message that the store shows as held by the session was never sent to it.
     pub(crate) fn is_unsent(&self, session: SessionKey, sequence: u64) -> bool {
-        self.sessions.get(&session).is_some_and(|unsettled| unsettled.unsent.contains(&sequence))
+        self.sessions.get(&session).is_some_and(|state| state.unsent.contains(&sequence))
     }
 
     pub(crate) fn close(&mut self, session: SessionKey) {
-        let Some(unsettled) = self.sessions.get_mut(&session) else { return };
-        unsettled.transits -= 1;
-        if unsettled.transits == 0 {
+        let Some(state) = self.sessions.get_mut(&session) else { return };
+        state.transits -= 1;
+        if state.transits == 0 {
             self.sessions.remove(&session);
         }
     }

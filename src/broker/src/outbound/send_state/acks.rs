@@ -38,37 +38,38 @@ impl SendState {
     /// Queues an acknowledgement until `position` is durable. Acknowledgements keep the order of their messages
     /// [MQTT-4.6.0-2], [MQTT-4.6.0-3]. Without a position, it waits only for the earlier ones.
     pub(crate) fn queue_ack(&mut self, position: Option<Position>, pending: PendingAck) {
-        match position.or_else(|| self.pending.as_ref()?.queue.back().map(|(last, _)| *last)) {
-            Some(position) => self.pending.get_or_insert_default().push(position, pending),
+        match position.or_else(|| self.pending_acks.as_ref()?.queue.back().map(|(last, _)| *last)) {
+            Some(position) => self.pending_acks.get_or_insert_default().push(position, pending),
             None => self.send_pending(&pending),
         }
     }
 
     /// Drops the pending acknowledgements, because their operations will never be durable.
     pub(crate) fn drop_acks(&mut self) {
-        self.pending = None;
+        self.pending_acks = None;
     }
 
     /// Whether any acknowledgement is pending.
-    pub(crate) fn has_pending(&self) -> bool {
-        self.pending.as_ref().is_some_and(|pending| !pending.queue.is_empty())
+    pub(crate) fn has_pending_acks(&self) -> bool {
+        self.pending_acks.as_ref().is_some_and(|pending| !pending.queue.is_empty())
     }
 
     /// Lifts the barrier at `position`. The affected acknowledgements then wait only for that position.
     pub(crate) fn pass_barrier(&mut self, position: Position) {
-        let (held, all) = (before_barrier(position), self.pending.iter_mut().flat_map(|pending| &mut pending.queue));
+        let (held, all) =
+            (before_barrier(position), self.pending_acks.iter_mut().flat_map(|pending| &mut pending.queue));
         all.filter(|(at, _)| *at == held).for_each(|(at, _)| *at = position);
     }
 
     /// QoS 1 messages of the client that are not acknowledged yet.
     pub(crate) fn pending_pubacks(&self) -> usize {
-        self.pending.as_ref().map_or(0, |pending| pending.pubacks)
+        self.pending_acks.as_ref().map_or(0, |pending| pending.pubacks)
     }
 
     /// Appends the acknowledgements that waited for `applied` or less; returns whether there were any.
     pub(crate) fn release_acks(&mut self, applied: Position) -> bool {
         let mut any = false;
-        while let Some(pending) = self.pending.as_mut().and_then(|pending| pending.pop(applied)) {
+        while let Some(pending) = self.pending_acks.as_mut().and_then(|pending| pending.pop(applied)) {
             self.send_pending(&pending);
             any = true;
         }
@@ -98,7 +99,7 @@ impl SendState {
             let packet = if kind == PacketType::PubRec { Packet::PubRec(ack) } else { Packet::PubAck(ack) };
             let mut bytes = Vec::new();
             encode(&packet, self.version, &mut bytes);
-            if self.takes(bytes.len()) {
+            if self.accepts_size(bytes.len()) {
                 return self.packet(&bytes);
             }
         }

@@ -11,7 +11,7 @@ use nightjar_mqtt::disallowed::{self, Replacement};
 
 impl SendState {
     /// Stops escaping if a filter of the client contains a control character, which shows that it expects them.
-    pub(crate) fn note_filter(&mut self, filter: &str) {
+    pub(crate) fn observe_filter(&mut self, filter: &str) {
         self.escapes &= !disallowed::in_text(filter.as_bytes());
     }
 
@@ -33,11 +33,11 @@ impl SendState {
         };
         let (mut topic, mut properties) = replace(Replacement::Percent);
         // The size was checked before the message was given a packet identifier, so it must still fit.
-        if !self.takes_message(&PublishParts { topic: topic.as_bytes(), properties: &properties, ..parts }, options) {
+        if !self.accepts_message(&PublishParts { topic: topic.as_bytes(), properties: &properties, ..parts }, options) {
             (topic, properties) = replace(Replacement::Underscore);
         }
         let expiry = parts.expiry.map(|seconds| (seconds, Wall::default()));
-        let escaped = MessageView::arrived(&topic, &properties, parts.payload, source.qos, source.retain, expiry);
+        let escaped = MessageView::from_parts(&topic, &properties, parts.payload, source.qos, source.retain, expiry);
         self.send(&escaped, options, packet_id, dup, false)
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// After this many milliseconds, assigned messages that were not sent stop counting, because the store may have refused
 /// them.
-const EXPECTED_MS: u64 = 5_000;
+const ASSIGNMENT_TIMEOUT_MS: u64 = 5_000;
 
 /// A message of a shared subscription, and its holder.
 pub(crate) struct HeldMessage {
@@ -23,14 +23,14 @@ pub(crate) struct HeldMessage {
     pub(crate) holder: Holder,
     pub(crate) entry: Entry,
     /// Whether the message may have been sent to an earlier connection of the session.
-    pub(crate) begun: bool,
+    pub(crate) is_resend: bool,
     /// Whether the message may have been sent to any member before this broker was restored.
     pub(crate) maybe_sent: bool,
 }
 
 /// A shared message that was sent to an earlier connection. It is resent as soon as the send window has room.
 #[derive(Clone)]
-pub(crate) struct LeftMessage {
+pub(crate) struct PendingResend {
     pub(crate) group: Arc<LocalGroup>,
     pub(crate) message: SharedMessage,
     pub(crate) holder: Holder,
@@ -54,15 +54,15 @@ pub(crate) enum HeldOutcome {
 #[derive(Default)]
 pub(super) struct Membership {
     groups: Vec<Arc<LocalGroup>>,
-    left: VecDeque<LeftMessage>,
+    resends: VecDeque<PendingResend>,
     /// Whether a group has found the send window full, and skips this member until it is notified.
     is_marked_full: bool,
     /// Whether a group has found the outbox too full, and must be notified when it has drained.
     is_marked_slow: bool,
     /// The bytes of the messages that are assigned to this member, and will be sent once the assignment is durable.
-    expected: usize,
+    assigned_bytes: usize,
     /// When the assigned bytes reached `outbox_high`.
-    expected_since: Option<Tick>,
+    over_limit_since: Option<Tick>,
     /// Messages of groups without a queue in the store, by their sequence on this connection. They go to another member
     /// if this one leaves.
     pub(super) in_flight: InFlightMessages,
@@ -75,42 +75,42 @@ impl SendState {
     }
 
     /// Rotates the groups, so that each in turn is the first to fill the send window.
-    pub(crate) fn turn_groups(&mut self) {
-        if let Some(membership) = self.membership.as_mut().filter(|of| of.groups.len() > 1) {
+    pub(crate) fn rotate_groups(&mut self) {
+        if let Some(membership) = self.membership.as_mut().filter(|membership| membership.groups.len() > 1) {
             membership.groups.rotate_left(1);
         }
     }
 
     /// Records that a message of `bytes` was assigned to this member.
-    pub(crate) fn expect(&mut self, bytes: usize) {
+    pub(crate) fn add_assigned_bytes(&mut self, bytes: usize) {
         let membership = self.membership.get_or_insert_default();
-        if membership.expected_since.take().is_some() {
-            membership.expected = 0;
+        if membership.over_limit_since.take().is_some() {
+            membership.assigned_bytes = 0;
         }
-        membership.expected += bytes;
-        if membership.expected >= self.limits.outbox_high {
-            membership.expected_since = Some(clock::uptime());
+        membership.assigned_bytes += bytes;
+        if membership.assigned_bytes >= self.limits.outbox_high {
+            membership.over_limit_since = Some(clock::uptime());
         }
     }
 
     /// Records that assigned messages of `bytes` were sent or cancelled.
-    pub(crate) fn expect_less(&mut self, bytes: usize) {
+    pub(crate) fn release_assigned_bytes(&mut self, bytes: usize) {
         let Some(membership) = &mut self.membership else { return };
-        membership.expected = membership.expected.saturating_sub(bytes);
-        if membership.expected < self.limits.outbox_high {
-            membership.expected_since = None;
+        membership.assigned_bytes = membership.assigned_bytes.saturating_sub(bytes);
+        if membership.assigned_bytes < self.limits.outbox_high {
+            membership.over_limit_since = None;
         }
     }
 
     /// Whether the outbox is too full for further assignments, or will be once the assigned messages are sent.
     pub(super) fn is_slow_member(&self) -> bool {
-        let since = self.membership.as_ref().and_then(|membership| membership.expected_since);
-        self.is_slow() || since.is_some_and(|since| clock::uptime().since(since) < EXPECTED_MS)
+        let since = self.membership.as_ref().and_then(|membership| membership.over_limit_since);
+        self.is_slow() || since.is_some_and(|since| clock::uptime().since(since) < ASSIGNMENT_TIMEOUT_MS)
     }
 
     /// Whether the member has to acknowledge a large message before it gets more, since memory is short.
-    pub(super) fn holds_too_much(&self) -> bool {
-        self.membership.as_ref().is_some_and(|of| of.in_flight.exceeds_budget(self.limits.memory_mark))
+    pub(super) fn exceeds_shared_budget(&self) -> bool {
+        self.membership.as_ref().is_some_and(|membership| membership.in_flight.exceeds_budget(self.limits.memory_mark))
     }
 
     /// Marks the member if it is slow, so that [`Self::take_slow_mark`] reports when it has caught up.
@@ -146,8 +146,8 @@ impl SendState {
 
     /// Whether messages of shared subscriptions wait to be sent again.
     #[inline]
-    pub(crate) fn has_left(&self) -> bool {
-        self.membership.as_ref().is_some_and(|membership| !membership.left.is_empty())
+    pub(crate) fn has_resends(&self) -> bool {
+        self.membership.as_ref().is_some_and(|membership| !membership.resends.is_empty())
     }
 
     /// Resumes the exchange of a message that was sent to an earlier connection. If the client has already `received`
@@ -162,35 +162,35 @@ impl SendState {
     }
 
     /// Queues a message for resending.
-    pub(crate) fn keep_left(&mut self, left: LeftMessage) {
-        self.membership.get_or_insert_default().left.push_back(left);
+    pub(crate) fn queue_resend(&mut self, resend: PendingResend) {
+        self.membership.get_or_insert_default().resends.push_back(resend);
     }
 
-    /// The next message to resend, if there is room. It stays at the front until [`Self::pass_left`], because it is
+    /// The next message to resend, if there is room. It stays at the front until [`Self::pop_resend`], because it is
     /// read from the store without this lock, and no newer message may overtake it or take its window slot meanwhile.
-    pub(crate) fn next_left(&self) -> Option<LeftMessage> {
-        if self.is_over() || !self.has_room() { None } else { self.membership.as_ref()?.left.front().cloned() }
+    pub(crate) fn next_resend(&self) -> Option<PendingResend> {
+        if self.is_closed() || !self.has_room() { None } else { self.membership.as_ref()?.resends.front().cloned() }
     }
 
     /// Removes the front message after it was resent or abandoned.
-    pub(crate) fn pass_left(&mut self) {
-        self.membership.get_or_insert_default().left.pop_front();
+    pub(crate) fn pop_resend(&mut self) {
+        self.membership.get_or_insert_default().resends.pop_front();
     }
 
     /// All messages of shared subscriptions that the client holds and has not completed.
     pub(crate) fn shared_messages(&self) -> Vec<SharedMessage> {
-        let left = self.membership.iter().flat_map(|membership| &membership.left);
+        let resends = self.membership.iter().flat_map(|membership| &membership.resends);
         // Resends above QoS 0 have a packet identifier, so `out` already lists them.
         self.out
             .shared()
-            .chain(left.filter(|left| left.holder.qos == QoS::AtMostOnce).map(|left| left.message))
+            .chain(resends.filter(|resend| resend.holder.qos == QoS::AtMostOnce).map(|resend| resend.message))
             .collect()
     }
 
     /// The number of the client's group `share`, unless that group has a backlog.
-    pub(crate) fn number_unless_behind(&self, share: &str) -> Option<u64> {
+    pub(crate) fn group_number_if_no_backlog(&self, share: &str) -> Option<u64> {
         let group = self.groups().iter().find(|group| *group.share == *share)?;
-        (!group.has_waiting()).then_some(group.number)
+        (!group.has_backlog()).then_some(group.number)
     }
 
     /// Returns whether the send window is full. If so, marks the member for [`Self::take_full_mark`].
@@ -214,29 +214,29 @@ impl SendState {
         subscribed: SubscriptionOptions,
         now: Wall,
     ) -> HeldOutcome {
-        let HeldMessage { holder, entry, begun, .. } = held;
+        let HeldMessage { holder, entry, is_resend, .. } = held;
         let (qos, packet_id) = (holder.qos, holder.packet_id);
-        if !begun {
-            self.expect_less(entry.message.payload().len());
+        if !is_resend {
+            self.release_assigned_bytes(entry.message.payload().len());
         }
-        if self.is_over() {
+        if self.is_closed() {
             return HeldOutcome::Returned;
         }
-        if *begun && qos > QoS::AtMostOnce && !self.out.is_left(packet_id, message) {
+        if *is_resend && qos > QoS::AtMostOnce && !self.out.is_left(packet_id, message) {
             // The client has acknowledged it meanwhile.
             return HeldOutcome::Sent;
         }
-        let source = MessageView::of_message(&entry.message, now);
+        let source = MessageView::from_message(&entry.message, now);
         let retain = entry.retain && subscribed.retain_as_published;
         let options = DeliveryOptions { qos, retain, identifiers: subscribed.identifier.as_slice(), share: None };
-        if !entry.pubrec_received && !self.takes_message(&source.parts(), &options) {
+        if !entry.pubrec_received && !self.accepts_message(&source.parts(), &options) {
             self.out.cancel_shared(packet_id);
-            return if *begun { HeldOutcome::TooLarge } else { HeldOutcome::Returned };
+            return if *is_resend { HeldOutcome::TooLarge } else { HeldOutcome::Returned };
         }
-        if !begun && !entry.pubrec_received {
+        if !is_resend && !entry.pubrec_received {
             let expired = entry.message.is_expired(now);
             if expired {
-                self.dropped(DropReason::Expired, entry.message.topic_bytes());
+                self.record_drop(DropReason::Expired, entry.message.topic_bytes());
                 self.out.cancel_shared(packet_id);
                 return HeldOutcome::Expired;
             }
@@ -256,7 +256,7 @@ impl SendState {
         if entry.pubrec_received {
             self.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
         } else {
-            self.send(&source, &options, packet_id, *begun || held.maybe_sent, true);
+            self.send(&source, &options, packet_id, *is_resend || held.maybe_sent, true);
         }
         HeldOutcome::Sent
     }

@@ -28,11 +28,11 @@ pub(crate) struct LiveRetained {
 impl LiveRetained {
     /// Records a message that is already submitted to `store`. `reading` means that a replay has read a page and not
     /// sent it yet. Returns false if too many messages are still waiting for the store.
-    pub(crate) fn note(&mut self, message: &Arc<Message>, store: &Store, reading: bool) -> bool {
-        self.note_at(message, reading, || store.applied(), || store.submitted())
+    pub(crate) fn record(&mut self, message: &Arc<Message>, store: &Store, reading: bool) -> bool {
+        self.record_at(message, reading, || store.applied(), || store.submitted())
     }
 
-    fn note_at(
+    fn record_at(
         &mut self,
         message: &Arc<Message>,
         reading: bool,
@@ -57,7 +57,7 @@ impl LiveRetained {
 impl SendState {
     /// Whether a message on `topic` was delivered live during a replay.
     pub(crate) fn was_sent_live(&self, topic: &str) -> bool {
-        self.live_retained.as_ref().is_some_and(|fresh| fresh.get(topic).is_some())
+        self.live_retained.as_ref().is_some_and(|live| live.get(topic).is_some())
     }
 }
 
@@ -70,26 +70,26 @@ mod tests {
     }
 
     #[test]
-    fn what_the_store_has_is_forgotten() {
-        let mut fresh = LiveRetained::default();
+    fn applied_messages_are_forgotten() {
+        let mut live = LiveRetained::default();
         for number in 0..20 * BATCH as u64 {
             let kept =
-                fresh.note_at(&message(&format!("t/{number}")), false, || Position(number), || Position(number + 9));
-            assert!(kept && fresh.newer.len() + fresh.older.len() <= 2 * BATCH);
-            assert!(fresh.get(&format!("t/{}", number.saturating_sub(9))).is_some(), "the store may not have it yet");
+                live.record_at(&message(&format!("t/{number}")), false, || Position(number), || Position(number + 9));
+            assert!(kept && live.newer.len() + live.older.len() <= 2 * BATCH);
+            assert!(live.get(&format!("t/{}", number.saturating_sub(9))).is_some(), "the store may not have it yet");
         }
     }
 
     #[test]
-    fn what_a_replay_has_in_hand_and_what_is_not_stored_stays() {
-        let mut fresh = LiveRetained::default();
+    fn messages_are_kept_while_a_page_is_open_or_the_store_lags() {
+        let mut live = LiveRetained::default();
         let mut number = 0;
-        while fresh.note_at(&message(&format!("t/{number}")), true, || Position(u64::MAX), || Position(0)) {
+        while live.record_at(&message(&format!("t/{number}")), true, || Position(u64::MAX), || Position(0)) {
             number += 1;
         }
-        assert!(fresh.get("t/0").is_some() && number < MAX_BATCHES * BATCH);
-        let mut fresh = LiveRetained::default();
-        while fresh.note_at(&message("t/same"), false, || Position(0), || Position(1)) {}
-        assert!(fresh.get("t/same").is_some());
+        assert!(live.get("t/0").is_some() && number < MAX_BATCHES * BATCH);
+        let mut live = LiveRetained::default();
+        while live.record_at(&message("t/same"), false, || Position(0), || Position(1)) {}
+        assert!(live.get("t/same").is_some());
     }
 }

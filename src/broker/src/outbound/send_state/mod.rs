@@ -12,7 +12,7 @@ mod slow_reader;
 mod types;
 
 pub(crate) use crate::outbound::send_state::acks::before_barrier;
-pub(crate) use crate::outbound::send_state::held::{HeldMessage, HeldOutcome, LeftMessage};
+pub(crate) use crate::outbound::send_state::held::{HeldMessage, HeldOutcome, PendingResend};
 pub(crate) use crate::outbound::send_state::send_stats::SendStats;
 pub(crate) use crate::outbound::send_state::types::{
     AckReason, DeliveryOptions, OfferResult, PendingAck, Readiness, Reading, SharedInFlight,
@@ -30,7 +30,7 @@ use crate::outbound::replays::Replays;
 use crate::outbound::send_state::acks::PendingAcks;
 use crate::outbound::send_state::held::Membership;
 use crate::outbound::send_state::live_retained::LiveRetained;
-use crate::outbound::send_state::queue_entries::Blocked;
+use crate::outbound::send_state::queue_entries::BlockReason;
 use crate::outbound::send_state::receivable::Receivable;
 use crate::outbound::send_state::slow_reader::Lag;
 use crate::outbound::socket_state::SocketState;
@@ -65,10 +65,10 @@ pub(crate) struct SendState {
     pub(crate) closed: bool,
     pub(crate) close: Option<CloseReason>,
     /// Whether the connection's task has finished its cleanup.
-    pub(super) is_gone: bool,
+    pub(super) is_cleaned_up: bool,
     /// A semaphore without permits that is closed after the cleanup. It is created only when a task waits, which is
     /// rare.
-    pub(super) gone_signal: Option<Arc<Semaphore>>,
+    pub(super) cleanup_signal: Option<Arc<Semaphore>>,
     /// Whether acknowledgements may include a Reason String [MQTT-3.1.2-29].
     pub(crate) explains_refusals: bool,
     /// Whether control characters are replaced for this client.
@@ -91,15 +91,15 @@ pub(crate) struct SendState {
     /// According to the store, entries before this sequence number were in flight when the last connection ended.
     pub(crate) in_flight_before: u64,
     /// Acknowledgements that wait for the store. Most clients never have any.
-    pending: Option<Box<PendingAcks>>,
-    /// The persistent session whose queue this connection reads; a transient one has `waiting` instead.
+    pending_acks: Option<Box<PendingAcks>>,
+    /// The persistent session whose queue this connection reads; a transient one has `transient_queue` instead.
     pub(crate) session: Option<(ShardId, SessionId)>,
     /// The queue of a transient session. It is allocated only while it has messages.
-    waiting: Option<Box<TransientQueue>>,
+    transient_queue: Option<Box<TransientQueue>>,
     /// Whether the session's queue has entries that were not offered to the client yet.
     pub(crate) lagging: bool,
     /// Why the next queue entry could not be sent when it was last offered.
-    blocked_by: Option<Blocked>,
+    blocked_by: Option<BlockReason>,
     pub(crate) reading: Reading,
     pub(crate) replays: Replays,
     /// The filter of the replay that the backlog reader is working on; `None` once another request has replaced it.
@@ -138,8 +138,8 @@ impl SendState {
             socket: SocketState::Ready,
             closed: false,
             close: None,
-            is_gone: false,
-            gone_signal: None,
+            is_cleaned_up: false,
+            cleanup_signal: None,
             explains_refusals: false,
             escapes_properties: false,
             escapes: limits.control_characters != ControlCharacters::Allow,
@@ -151,9 +151,9 @@ impl SendState {
             rights: None,
             certainly_sent: 0,
             in_flight_before: 0,
-            pending: None,
+            pending_acks: None,
             session,
-            waiting: None,
+            transient_queue: None,
             lagging: false,
             blocked_by: None,
             reading: Reading::Idle,
@@ -176,28 +176,31 @@ impl SendState {
     }
 
     /// Counts, records and traces a dropped message.
-    fn dropped(&mut self, reason: DropReason, topic: &[u8]) {
-        self.drops.note(reason, topic);
+    fn record_drop(&mut self, reason: DropReason, topic: &[u8]) {
+        self.drops.record(reason, topic);
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
-            trace::dropped(clock::wall(), client.traced(), topic, reason.name());
+            trace::dropped(clock::wall(), client.trace_info(), topic, reason.name());
         }
     }
 
     /// Whether the client may receive messages on `topic`. A denial is recorded as a drop.
     #[inline]
     pub(crate) fn may_receive(&mut self, topic: &[u8]) -> bool {
-        let may = self.rights.as_ref().is_none_or(|of| str::from_utf8(topic).is_ok_and(|name| of.rights.receive(name)));
-        if !may {
-            self.dropped(DropReason::Denied, topic);
+        let is_allowed = self
+            .rights
+            .as_ref()
+            .is_none_or(|receivable| str::from_utf8(topic).is_ok_and(|name| receivable.rights.receive(name)));
+        if !is_allowed {
+            self.record_drop(DropReason::Denied, topic);
         }
-        may
+        is_allowed
     }
 
     /// Like [`Self::may_receive`], but does not record a denial.
-    pub(crate) fn may_have(&self, message: &Message) -> bool {
-        self.rights.as_ref().is_none_or(|of| of.rights.receive(message.topic()))
+    pub(crate) fn has_receive_permission(&self, message: &Message) -> bool {
+        self.rights.as_ref().is_none_or(|receivable| receivable.rights.receive(message.topic()))
     }
 
     /// Whether another QoS 1 or 2 message may be sent now.
@@ -209,10 +212,10 @@ impl SendState {
     /// Whether the client can take a shared subscription's message now. QoS 0 needs no room in the send window.
     #[inline]
     pub(crate) fn readiness_for(&self, qos: QoS) -> Readiness {
-        let has_place = || self.has_room() && !self.has_older() && !self.holds_too_much();
+        let has_place = || self.has_room() && !self.has_acknowledged_backlog() && !self.exceeds_shared_budget();
         let is_free = !self.is_slow_member() && (qos == QoS::AtMostOnce || has_place());
-        match (self.is_over(), is_free) {
-            (true, _) => Readiness::Absent,
+        match (self.is_closed(), is_free) {
+            (true, _) => Readiness::Offline,
             (false, true) => Readiness::Ready,
             (false, false) => Readiness::Busy,
         }
@@ -220,14 +223,14 @@ impl SendState {
 
     /// Whether the client has a backlog of QoS 1 or 2 messages.
     #[inline]
-    fn has_older(&self) -> bool {
-        self.lagging || self.reading == Reading::Page || self.has_waiting() || self.has_left()
+    fn has_acknowledged_backlog(&self) -> bool {
+        self.lagging || self.reading == Reading::Page || self.has_transient_backlog() || self.has_resends()
     }
 
     /// Whether so many responses are unsent that the broker stops reading from the client.
-    pub(crate) fn has_many_answers(&self) -> bool {
+    pub(crate) fn has_too_many_responses(&self) -> bool {
         const MAX_BYTES: usize = 64 * 1024;
-        self.outbox.answers() >= MAX_BYTES
+        self.outbox.response_bytes() >= MAX_BYTES
     }
 
     /// Whether the outbox exceeds `outbox_max`.
@@ -239,15 +242,15 @@ impl SendState {
     /// same topic.
     pub(crate) fn record_live_retained(&mut self, message: &Arc<Message>, store: &Store) {
         let reading = self.active_replay.is_some();
-        if self.has_replays() && !self.live_retained.get_or_insert_default().note(message, store, reading) {
+        if self.has_replays() && !self.live_retained.get_or_insert_default().record(message, store, reading) {
             self.close.get_or_insert(CloseReason::TooSlow);
         }
     }
 
     /// The newest message of a topic, after a replay has read `found`.
     pub(crate) fn newest_retained(&self, found: &Arc<Message>) -> Arc<Message> {
-        let fresh = self.live_retained.as_ref().and_then(|fresh| fresh.get(found.topic()));
-        Arc::clone(fresh.unwrap_or(found))
+        let live = self.live_retained.as_ref().and_then(|live| live.get(found.topic()));
+        Arc::clone(live.unwrap_or(found))
     }
 
     /// Whether a replay is running or pending.
@@ -271,7 +274,7 @@ impl SendState {
 
     /// Whether nothing can be sent any more.
     #[inline]
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.closed || self.socket == SocketState::Broken
     }
 
@@ -283,9 +286,9 @@ impl SendState {
 
     /// Like [`Self::needs_backlog`]. If `applied` is given, replays that wait for a later position do not count.
     pub(crate) fn has_backlog(&self, applied: Option<Position>) -> bool {
-        let sends = self.has_room() && (self.has_waiting() || self.has_left());
+        let sends = self.has_room() && (self.has_transient_backlog() || self.has_resends());
         let has_work = sends || (self.lagging && self.may_read_queue()) || self.next_replay(applied).is_some();
-        has_work && !self.is_over() && self.reading == Reading::Idle
+        has_work && !self.is_closed() && self.reading == Reading::Idle
     }
 
     /// The first replay that can make progress. Messages of a persistent session's queue go first.
@@ -299,7 +302,7 @@ impl SendState {
     }
 
     /// Delivers the response to a client's request, even if that request has revoked the client's rights.
-    pub(crate) fn deliver_answer(&mut self, source: &MessageView<'_>, options: &DeliveryOptions<'_>) -> bool {
+    pub(crate) fn deliver_response(&mut self, source: &MessageView<'_>, options: &DeliveryOptions<'_>) -> bool {
         let rights = self.rights.take();
         let has_grown = self.deliver(source, options, false);
         self.rights = rights;
@@ -313,7 +316,7 @@ impl SendState {
         options: &DeliveryOptions<'_>,
         by_reference: bool,
     ) -> bool {
-        if self.is_over() {
+        if self.is_closed() {
             return false;
         }
         // The route may have been computed while the persistent session was offline and its rights were unknown.
@@ -321,13 +324,13 @@ impl SendState {
             return false;
         }
         if options.qos == QoS::AtMostOnce {
-            if self.has_fallen_behind(source.parts().payload.len()) {
-                self.dropped(DropReason::Slow, source.parts().topic);
+            if self.should_drop_qos0(source.parts().payload.len()) {
+                self.record_drop(DropReason::Slow, source.parts().topic);
                 return false;
             }
             return self.send(source, options, 0, false, by_reference);
         }
-        if self.has_waiting() || !self.has_room() {
+        if self.has_transient_backlog() || !self.has_room() {
             self.queue_transient(source.message(), options);
             return false;
         }
@@ -352,14 +355,14 @@ impl SendState {
 
     /// Puts a message of a transient session into its queue, which is bounded.
     fn queue_transient(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) {
-        let queue = self.waiting.get_or_insert_default();
-        if !queue.push(message, options, &self.limits.waiting, clock::wall(), &mut self.drops) {
+        let queue = self.transient_queue.get_or_insert_default();
+        if !queue.push(message, options, &self.limits.transient_queue, clock::wall(), &mut self.drops) {
             self.close.get_or_insert(CloseReason::QueueFull);
         }
         if let Some(bytes) = queue.take_new_memory()
             && let Some(client) = self.client.upgrade()
         {
-            client.backlog_reader.note_waiting(bytes);
+            client.backlog_reader.record_backlog_growth(bytes);
         }
     }
 
@@ -368,45 +371,45 @@ impl SendState {
     pub(crate) fn send_queued(&mut self, time: &TrustedTime) -> bool {
         let (wall, mut grown) = (time.now(), false);
         while self.has_room() {
-            let Some(waiting) = self.next_waiting() else { break };
-            let now = time.now_for(waiting.message.expires, wall);
-            if waiting.message.is_expired(now) {
-                self.dropped(DropReason::Expired, waiting.message.topic_bytes());
+            let Some(queued) = self.pop_transient() else { break };
+            let now = time.now_for(queued.message.expires, wall);
+            if queued.message.is_expired(now) {
+                self.record_drop(DropReason::Expired, queued.message.topic_bytes());
                 continue;
             }
-            if !self.may_receive(waiting.message.topic_bytes()) {
+            if !self.may_receive(queued.message.topic_bytes()) {
                 continue;
             }
-            let source = MessageView::of_message(&waiting.message, now);
+            let source = MessageView::from_message(&queued.message, now);
             let options = DeliveryOptions {
-                qos: waiting.qos,
-                retain: waiting.retain,
-                identifiers: &waiting.identifiers,
-                share: waiting.share.as_ref(),
+                qos: queued.qos,
+                retain: queued.retain,
+                identifiers: &queued.identifiers,
+                share: queued.share.as_ref(),
             };
             grown |= self.send_acknowledged(&source, &options, true);
         }
         grown
     }
 
-    fn next_waiting(&mut self) -> Option<TransientMessage> {
-        let waiting = self.waiting.as_mut()?.pop();
-        if waiting.is_none() {
-            self.waiting = None;
+    fn pop_transient(&mut self) -> Option<TransientMessage> {
+        let queued = self.transient_queue.as_mut()?.pop();
+        if queued.is_none() {
+            self.transient_queue = None;
         }
-        waiting
+        queued
     }
 
     /// Whether a transient session's queue holds messages.
     #[inline]
-    pub(crate) fn has_waiting(&self) -> bool {
-        self.waiting.as_ref().is_some_and(|queue| !queue.is_empty())
+    pub(crate) fn has_transient_backlog(&self) -> bool {
+        self.transient_queue.as_ref().is_some_and(|queue| !queue.is_empty())
     }
 
     /// Whether the packet is within the client's Maximum Packet Size [MQTT-3.1.2-24]; a larger one is never sent
     /// [MQTT-3.1.2-25].
     #[inline(always)]
-    pub(crate) fn takes_message(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
+    pub(crate) fn accepts_message(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
         self.max_packet == usize::MAX || self.is_within_max_packet(parts, options)
     }
 
@@ -426,15 +429,17 @@ impl SendState {
     /// The topic without the client's mount point, or `None` if it is outside the mount point.
     #[inline(never)]
     fn topic_as_sent<'m>(&self, topic: &'m [u8]) -> Option<&'m [u8]> {
-        let Some(prefix) = self.rights.as_ref().and_then(|of| of.rights.mount_point()) else { return Some(topic) };
+        let Some(prefix) = self.rights.as_ref().and_then(|receivable| receivable.rights.mount_point()) else {
+            return Some(topic);
+        };
         topic.strip_prefix(prefix.as_bytes()).filter(|rest| !rest.is_empty())
     }
 
-    /// Like [`Self::takes_message`], but records an oversized message as dropped.
+    /// Like [`Self::accepts_message`], but records an oversized message as dropped.
     fn fits(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
-        let fits = self.takes_message(parts, options);
+        let fits = self.accepts_message(parts, options);
         if !fits {
-            self.dropped(DropReason::TooLarge, parts.topic);
+            self.record_drop(DropReason::TooLarge, parts.topic);
         }
         fits
     }
@@ -443,9 +448,9 @@ impl SendState {
     fn alias(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
         let limit = self.max_packet;
         let aliases = self.aliases.as_mut()?;
-        let most =
+        let max_size =
             parts.topic.len() + parts.properties.len() + parts.payload.len() + 5 * options.identifiers.len() + 32;
-        if limit != usize::MAX && most > limit && !aliases.knows(parts.topic) {
+        if limit != usize::MAX && max_size > limit && !aliases.knows(parts.topic) {
             return None;
         }
         aliases.get(parts.topic)
@@ -490,13 +495,13 @@ impl SendState {
         } else {
             encode_publish(self.version, &parts, &delivery, self.outbox.buffer());
         }
-        self.outbox.note_message(parts.topic.len() + shared + 16);
+        self.outbox.record_message(parts.topic.len() + shared + 16);
         self.sent += 1;
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
             let topic = source.parts().topic;
-            trace::sent(clock::wall(), client.traced(), topic, options.qos as u8, packet_id, parts.payload.len());
+            trace::sent(clock::wall(), client.trace_info(), topic, options.qos as u8, packet_id, parts.payload.len());
         }
         stats::add(|s| &s.publish_sent, 1);
         stats::add(|s| &s.packets_sent, 1);
@@ -509,13 +514,13 @@ impl SendState {
     pub(crate) fn acknowledge(&mut self, kind: PacketType, packet_id: u16, reason: ReasonCode) {
         if !self.closed {
             encode_ack(kind, self.version, packet_id, reason, self.outbox.buffer());
-            self.outbox.note_answer(4);
+            self.outbox.record_response(4);
             stats::add(|s| &s.packets_sent, 1);
         }
     }
 
     /// Whether the client accepts a packet of `size` bytes [MQTT-3.1.2-24].
-    pub(crate) fn takes(&self, size: usize) -> bool {
+    pub(crate) fn accepts_size(&self, size: usize) -> bool {
         size <= self.max_packet
     }
 
@@ -523,7 +528,7 @@ impl SendState {
     pub(crate) fn packet(&mut self, bytes: &[u8]) {
         if !self.closed {
             self.outbox.buffer().extend_from_slice(bytes);
-            self.outbox.note_answer(bytes.len());
+            self.outbox.record_response(bytes.len());
             stats::add(|s| &s.packets_sent, 1);
         }
     }
@@ -561,12 +566,14 @@ impl SendState {
         self.lagging = false;
         self.replays.clear();
         // A QoS 2 message that was sent stays with this client [MQTT-4.8.2-5].
-        let in_flight = self.membership.as_mut().map(|of| std::mem::take(&mut of.in_flight)).unwrap_or_default();
-        let in_flight = in_flight.into_messages().into_iter().filter(|of| of.qos == QoS::AtLeastOnce);
-        let waiting = self.waiting.take().into_iter().flat_map(|queue| queue.into_messages()).filter_map(|waiting| {
-            let share = waiting.share?;
-            Some(SharedInFlight { message: waiting.message, qos: waiting.qos, share })
-        });
-        in_flight.chain(waiting).collect()
+        let in_flight =
+            self.membership.as_mut().map(|membership| std::mem::take(&mut membership.in_flight)).unwrap_or_default();
+        let in_flight = in_flight.into_messages().into_iter().filter(|message| message.qos == QoS::AtLeastOnce);
+        let queued =
+            self.transient_queue.take().into_iter().flat_map(|queue| queue.into_messages()).filter_map(|queued| {
+                let share = queued.share?;
+                Some(SharedInFlight { message: queued.message, qos: queued.qos, share })
+            });
+        in_flight.chain(queued).collect()
     }
 }

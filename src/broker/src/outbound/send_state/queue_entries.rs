@@ -14,43 +14,43 @@ use std::sync::Arc;
 
 /// The reason why the next entry cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Blocked {
+pub(super) enum BlockReason {
     /// The send window is full.
     Window,
     /// The entry has a new packet identifier, which becomes durable at this position.
-    Renamed(Position),
+    NewPacketId(Position),
     /// Another message still uses the entry's packet identifier. A cluster with older nodes cannot assign a different
     /// one.
-    Identifier,
+    PacketIdInUse,
 }
 
 impl SendState {
     /// Whether the next entry may be sendable. A full window alone does not rule that out, because the entry may have
     /// QoS 0.
     pub(crate) fn may_read_queue(&self) -> bool {
-        let may = match self.blocked_by {
+        let is_unblocked = match self.blocked_by {
             None => true,
-            Some(Blocked::Window) => self.out.has_room(),
-            Some(Blocked::Renamed(_) | Blocked::Identifier) => false,
+            Some(BlockReason::Window) => self.out.has_room(),
+            Some(BlockReason::NewPacketId(_) | BlockReason::PacketIdInUse) => false,
         };
-        may && !self.is_slow() && !self.limits.has_consumer
+        is_unblocked && !self.is_slow() && !self.limits.has_consumer
     }
 
     /// How many entries to read: one more than fits in the window, because that entry may have QoS 0.
-    pub(crate) fn entries_wanted(&self, most: usize) -> usize {
-        (self.out.room() + 1).min(most)
+    pub(crate) fn entries_wanted(&self, limit: usize) -> usize {
+        (self.out.room() + 1).min(limit)
     }
 
     /// Unblocks the next entry if its new packet identifier is durable at `position`.
-    pub(crate) fn note_durable(&mut self, position: Position) {
-        if matches!(self.blocked_by, Some(Blocked::Renamed(at)) if at <= position) {
+    pub(crate) fn on_durable(&mut self, position: Position) {
+        if matches!(self.blocked_by, Some(BlockReason::NewPacketId(at)) if at <= position) {
             self.blocked_by = None;
         }
     }
 
     /// Unblocks the next entry after a completed exchange, which may have freed its packet identifier.
-    pub(crate) fn note_completed(&mut self) {
-        if self.blocked_by == Some(Blocked::Identifier) {
+    pub(crate) fn on_exchange_completed(&mut self) {
+        if self.blocked_by == Some(BlockReason::PacketIdInUse) {
             self.blocked_by = None;
         }
     }
@@ -61,26 +61,26 @@ impl SendState {
 
     /// Checks expiry and permissions, and counts a failure. A message whose delivery has begun does not expire.
     #[inline]
-    pub(crate) fn obstacle(&mut self, entry: &Entry, has_begun: bool, now: Wall) -> Option<Reason> {
-        let (counter, reason) = if !has_begun && entry.message.is_expired(now) {
+    pub(crate) fn undeliverable_reason(&mut self, entry: &Entry, has_started: bool, now: Wall) -> Option<Reason> {
+        let (counter, reason) = if !has_started && entry.message.is_expired(now) {
             (DropReason::Expired, Reason::Expired)
         } else if self.is_denied(entry) {
             (DropReason::Denied, Reason::Denied)
         } else {
             return None;
         };
-        self.dropped(counter, entry.message.topic_bytes());
+        self.record_drop(counter, entry.message.topic_bytes());
         Some(reason)
     }
 
     /// Whether queued messages are waiting for this connection.
-    pub(crate) fn is_behind(&self) -> bool {
+    pub(crate) fn has_stored_backlog(&self) -> bool {
         self.session.is_some() && self.lagging && !self.limits.has_consumer
     }
 
     /// Offers the next entry of the persistent session's queue.
     pub(crate) fn offer_entry(&mut self, entry: &Entry, now: Wall) -> OfferResult {
-        if self.is_over() {
+        if self.is_closed() {
             return OfferResult::Later;
         }
         if entry.pubrec_received {
@@ -95,12 +95,12 @@ impl SendState {
         // messages stored as in flight are known to be sent. A QoS 2 exchange that may have begun must be completed in
         // any case.
         let sent = entry.sequence < self.certainly_sent;
-        let begun = sent
+        let has_started = sent
             || entry.sequence < self.in_flight_before
             || (entry.qos == QoS::ExactlyOnce && entry.sequence < self.out.sent());
         let identifiers = entry.identifiers.as_deref().unwrap_or_default();
         let options = DeliveryOptions { qos: entry.qos, retain: entry.retain, identifiers, share: None };
-        let source = MessageView::of_message(&entry.message, now);
+        let source = MessageView::from_message(&entry.message, now);
         if !self.may_read_queue() {
             return OfferResult::Later;
         }
@@ -108,8 +108,10 @@ impl SendState {
         if self.close.is_some() && self.is_denied(entry) {
             return OfferResult::Later;
         }
-        let obstacle = self.obstacle(entry, begun, now);
-        if let Some(reason) = obstacle.or_else(|| (!self.fits(&source.parts(), &options)).then_some(Reason::TooLarge)) {
+        let undeliverable_reason = self.undeliverable_reason(entry, has_started, now);
+        if let Some(reason) =
+            undeliverable_reason.or_else(|| (!self.fits(&source.parts(), &options)).then_some(Reason::TooLarge))
+        {
             self.out.skip_to(entry.sequence + 1);
             return OfferResult::Undeliverable(reason);
         }
@@ -126,12 +128,12 @@ impl SendState {
             }
             Offer::Known => OfferResult::Sent,
             Offer::Later => {
-                self.blocked_by = Some(Blocked::Window);
+                self.blocked_by = Some(BlockReason::Window);
                 OfferResult::Later
             }
             Offer::Taken => {
-                self.blocked_by = Some(Blocked::Identifier);
-                OfferResult::Taken
+                self.blocked_by = Some(BlockReason::PacketIdInUse);
+                OfferResult::PacketIdInUse
             }
         }
     }
@@ -139,12 +141,12 @@ impl SendState {
 
 /// Assigns a new packet identifier to the next entry if a long-unacknowledged message still uses its own. The
 /// identifier is made durable before use, because a message must keep it after a crash [MQTT-4.4.0-1].
-pub(crate) fn rename_next(broker: &Broker, client: &Arc<ClientHandle>, state: &mut SendState) {
+pub(crate) fn reassign_packet_id(broker: &Broker, client: &Arc<ClientHandle>, state: &mut SendState) {
     let Some((shard, session)) = state.session else { return };
-    if state.blocked_by != Some(Blocked::Identifier) {
+    if state.blocked_by != Some(BlockReason::PacketIdInUse) {
         return;
     }
-    if !broker.cluster.knows_identifiers() {
+    if !broker.cluster.supports_packet_ids() {
         if state.out.forget_freed() {
             state.blocked_by = None;
             client.schedule(state);
@@ -157,5 +159,5 @@ pub(crate) fn rename_next(broker: &Broker, client: &Arc<ClientHandle>, state: &m
     }
     let op = Op::SetPacketIds { session, packet_ids };
     let position = broker.store.submit_ops(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
-    state.blocked_by = Some(Blocked::Renamed(position));
+    state.blocked_by = Some(BlockReason::NewPacketId(position));
 }

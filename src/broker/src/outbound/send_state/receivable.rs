@@ -23,9 +23,12 @@ impl Receivable {
     /// Whether the client may receive an entry. An entry that matches only muted subscriptions is denied.
     pub(super) fn allows(&self, entry: &Entry) -> bool {
         let name = entry.message.topic();
-        let matches = |sent: &Arc<str>| topic::parse_filter(sent).is_ok_and(|of| topic::matches(of.filter, name));
-        let is_muted = |of: &MutedFilters| {
-            entry.sequence < of.before && of.muted.iter().any(matches) && !of.others.iter().any(matches)
+        let matches =
+            |sent: &Arc<str>| topic::parse_filter(sent).is_ok_and(|parsed| topic::matches(parsed.filter, name));
+        let is_muted = |snapshot: &MutedFilters| {
+            entry.sequence < snapshot.before
+                && snapshot.muted.iter().any(matches)
+                && !snapshot.others.iter().any(matches)
         };
         self.rights.receive(name) && !self.muted.as_ref().is_some_and(is_muted)
     }

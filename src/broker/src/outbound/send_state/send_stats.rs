@@ -21,7 +21,7 @@ pub(crate) struct SendStats {
 impl SendState {
     /// Takes a snapshot of the statistics.
     pub(crate) fn send_stats(&self) -> SendStats {
-        let (waiting, waiting_bytes) = self.waiting.as_ref().map_or((0, 0), |queue| queue.size());
+        let (waiting, waiting_bytes) = self.transient_queue.as_ref().map_or((0, 0), |queue| queue.size());
         let in_flight = self.out.under_way();
         SendStats {
             waiting,

@@ -28,7 +28,7 @@ pub(super) struct InFlightMessages {
     /// The concatenated topics, properties and payloads of the copied messages.
     bytes: VecDeque<u8>,
     /// The number of unacknowledged records.
-    open: usize,
+    unacknowledged: usize,
     /// The shared subscriptions that records refer to by index.
     shares: Vec<Arc<str>>,
 }
@@ -80,9 +80,9 @@ impl InFlightMessages {
             let charge = self.large.get_or_insert_with(|| memory.charge(Pool::SharedInFlight));
             charge.set(charge.bytes() + bytes);
         }
-        let share = self.place_of(share);
+        let share = self.intern_share(share);
         self.records.push_back(Record { sequence, share, qos, is_done: false, content });
-        self.open += 1;
+        self.unacknowledged += 1;
     }
 
     /// Whether the client holds a large message while the pool for such messages is full.
@@ -90,9 +90,9 @@ impl InFlightMessages {
         self.large.as_ref().is_some_and(|charge| charge.bytes() > 0 && charge.is_pool_exceeded(watermark))
     }
 
-    fn place_of(&mut self, share: &Arc<str>) -> Share {
-        if let Some(place) = self.shares.iter().position(|known| Arc::ptr_eq(known, share)) {
-            return Share::Listed(place);
+    fn intern_share(&mut self, share: &Arc<str>) -> Share {
+        if let Some(index) = self.shares.iter().position(|known| Arc::ptr_eq(known, share)) {
+            return Share::Listed(index);
         }
         if share_label::parse(share).is_some() {
             return Share::Keyed(Arc::clone(share));
@@ -116,7 +116,7 @@ impl InFlightMessages {
         };
         let record = &mut self.records[index];
         if !std::mem::replace(&mut record.is_done, true) {
-            self.open -= 1;
+            self.unacknowledged -= 1;
             if let Some(charge) = &self.large {
                 charge.set(charge.bytes() - record.content.large_bytes());
             }
@@ -131,7 +131,7 @@ impl InFlightMessages {
                 self.bytes.drain(..lengths.iter().sum::<usize>());
             }
         }
-        if self.records.len() > MAX_DONE_RECORDS && self.records.len() > 4 * self.open {
+        if self.records.len() > MAX_DONE_RECORDS && self.records.len() > 4 * self.unacknowledged {
             self.compact();
         }
         if self.bytes.is_empty() && self.bytes.capacity() > MAX_KEPT_BYTES {
@@ -156,13 +156,13 @@ impl InFlightMessages {
     /// Returns all unacknowledged messages, in order.
     pub(super) fn into_messages(mut self) -> Vec<SharedInFlight> {
         let mut bytes = &*self.bytes.make_contiguous();
-        let mut messages = Vec::with_capacity(self.open);
+        let mut messages = Vec::with_capacity(self.unacknowledged);
         for Record { share, qos, is_done, content, .. } in self.records {
             let fields = content.fields(&mut bytes);
             if !is_done {
                 let message = content.message(fields);
                 let share = match share {
-                    Share::Listed(place) => Arc::clone(&self.shares[place]),
+                    Share::Listed(index) => Arc::clone(&self.shares[index]),
                     Share::Keyed(label) => label,
                 };
                 messages.push(SharedInFlight { message, qos, share });
@@ -209,34 +209,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_acknowledged_is_left_in_order() {
+    fn unacknowledged_messages_remain_in_order() {
         let shares: [Arc<str>; 2] = ["$share/a/t".into(), "$share/b/t".into()];
         let large = "x".repeat(MAX_COPIED_BYTES);
         let payloads = ["one", "two", &large, "four", "", "six"];
         let mut in_flight = InFlightMessages::default();
         for (number, payload) in payloads.iter().enumerate() {
             let expiry = Some((number as u32, Wall(1_000_000)));
-            let view = MessageView::arrived("topic", &[], payload.as_bytes(), QoS::ExactlyOnce, true, expiry);
+            let view = MessageView::from_parts("topic", &[], payload.as_bytes(), QoS::ExactlyOnce, true, expiry);
             in_flight.push(10 + number as u64, &view, QoS::AtLeastOnce, &shares[number % 2], &Arc::default());
         }
         // Acknowledge out of order, and include an unknown sequence number.
         [11, 10, 13, 99].into_iter().for_each(|sequence| in_flight.done(sequence));
-        let left = in_flight.into_messages();
-        let seen: Vec<_> = left.iter().map(|of| (of.message.payload(), &*of.share, of.message.expires)).collect();
+        let remaining = in_flight.into_messages();
+        let seen: Vec<_> =
+            remaining.iter().map(|shared| (shared.message.payload(), &*shared.share, shared.message.expires)).collect();
         let expected = [2, 4, 5].map(|number: usize| {
             (payloads[number].as_bytes(), &*shares[number % 2], Some(Wall(1_000_000 + number as u64 * 1_000)))
         });
         assert_eq!(seen, expected);
-        assert!(left.iter().all(|of| of.message.topic() == "topic" && of.message.retain && of.qos == QoS::AtLeastOnce));
+        assert!(remaining.iter().all(|shared| shared.message.topic() == "topic"
+            && shared.message.retain
+            && shared.qos == QoS::AtLeastOnce));
     }
 
     #[test]
     fn a_large_message_is_freed_when_it_is_done_and_counts_until_then() {
         let (mut in_flight, share) = (InFlightMessages::default(), "$share/a/t".into());
         let [small, large] = [1, 100_000].map(|bytes| Arc::new(Message::new("t", &[], &vec![7; bytes])));
-        in_flight.push(0, &MessageView::of_message(&small, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
+        in_flight.push(0, &MessageView::from_message(&small, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
         assert!(!in_flight.exceeds_budget(0));
-        in_flight.push(1, &MessageView::of_message(&large, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
+        in_flight.push(1, &MessageView::from_message(&large, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
         assert!(in_flight.exceeds_budget(8 * 99_999) && !in_flight.exceeds_budget(u64::MAX));
         in_flight.done(1);
         assert!(Arc::strong_count(&large) == 1 && !in_flight.exceeds_budget(0));
@@ -245,7 +248,7 @@ mod tests {
     #[test]
     fn an_empty_buffer_is_small() {
         let mut in_flight = InFlightMessages::default();
-        let view = MessageView::arrived("topic", &[], &[0; 4_000], QoS::AtLeastOnce, false, None);
+        let view = MessageView::from_parts("topic", &[], &[0; 4_000], QoS::AtLeastOnce, false, None);
         for sequence in 0..100 {
             in_flight.push(sequence, &view, QoS::AtLeastOnce, &"$share/a/t".into(), &Arc::default());
         }
@@ -254,9 +257,9 @@ mod tests {
         assert!(in_flight.bytes.capacity() == 0 && in_flight.records.is_empty());
     }
     #[test]
-    fn a_message_that_takes_long_keeps_no_others() {
+    fn a_slow_acknowledgement_does_not_pin_later_messages() {
         let mut in_flight = InFlightMessages::default();
-        let view = MessageView::arrived("topic", &[], &[7; 1_000], QoS::AtLeastOnce, false, None);
+        let view = MessageView::from_parts("topic", &[], &[7; 1_000], QoS::AtLeastOnce, false, None);
         let share: Arc<str> = "$share/a/t".into();
         for sequence in 0..100_000 {
             in_flight.push(sequence, &view, QoS::AtLeastOnce, &share, &Arc::default());

@@ -16,11 +16,11 @@ const MAX_LAG_MS: u64 = 5_000;
 
 /// The state of a lagging client.
 pub(super) struct Lag {
-    began: Tick,
-    /// When `until` was set.
-    since: Tick,
-    /// The value of the written-bytes counter at which the outbox contents from `since` are fully written.
-    until: u32,
+    started_at: Tick,
+    /// When `drain_target` was set.
+    target_set_at: Tick,
+    /// The value of the written-bytes counter at which the outbox contents from `target_set_at` are fully written.
+    drain_target: u32,
     burst: Charge,
 }
 
@@ -34,35 +34,37 @@ impl SendState {
 
     /// Whether to drop a QoS 0 message of `bytes`, because the client has lagged for too long or memory is short.
     #[inline]
-    pub(super) fn has_fallen_behind(&mut self, bytes: usize) -> bool {
-        self.starves_others() || (self.is_slow() && self.lags(bytes))
+    pub(super) fn should_drop_qos0(&mut self, bytes: usize) -> bool {
+        self.starves_others() || (self.is_slow() && self.exceeds_lag_limits(bytes))
     }
 
     /// Whether messages that cannot be dropped have waited too long for the outbox to drain.
     #[inline]
     fn starves_others(&self) -> bool {
-        let is_overdue = |lag: &Lag| clock::uptime().since(lag.began) > MAX_LAG_MS;
-        let others_wait =
-            || self.out.has_room() && (self.has_older() || !self.replays.is_empty() || self.is_marked_slow());
+        let is_overdue = |lag: &Lag| clock::uptime().since(lag.started_at) > MAX_LAG_MS;
+        let others_wait = || {
+            self.out.has_room()
+                && (self.has_acknowledged_backlog() || !self.replays.is_empty() || self.is_marked_slow())
+        };
         self.lag.as_ref().is_some_and(|lag| others_wait() && is_overdue(lag))
     }
 
-    fn lags(&mut self, bytes: usize) -> bool {
+    fn exceeds_lag_limits(&mut self, bytes: usize) -> bool {
         // Stay well below `outbox_max`, so that QoS 0 messages never cause a disconnect.
         if self.outbox.backlog() + bytes > self.limits.outbox_max / 4 * 3 {
             return true;
         }
         let Some(client) = self.client.upgrade() else { return true };
         let (now, written) = (clock::uptime(), client.written());
-        let until = written.wrapping_add(u32::try_from(self.outbox.len()).unwrap_or(u32::MAX));
+        let drain_target = written.wrapping_add(u32::try_from(self.outbox.len()).unwrap_or(u32::MAX));
         let lag = self.lag.get_or_insert_with(|| {
-            Box::new(Lag { began: now, since: now, until, burst: self.memory.charge(Pool::Bursts) })
+            Box::new(Lag { started_at: now, target_set_at: now, drain_target, burst: self.memory.charge(Pool::Bursts) })
         });
-        // The wrapping counter has passed `until`, so the earlier backlog is written.
-        if written.wrapping_sub(lag.until) < u32::MAX / 2 {
-            (lag.since, lag.until) = (now, until);
+        // The wrapping counter has passed `drain_target`, so the earlier backlog is written.
+        if written.wrapping_sub(lag.drain_target) < u32::MAX / 2 {
+            (lag.target_set_at, lag.drain_target) = (now, drain_target);
         }
-        if now.since(lag.since) > MAX_LAG_MS {
+        if now.since(lag.target_set_at) > MAX_LAG_MS {
             return true;
         }
         // Recompute the charge, so that written bytes no longer count.
@@ -72,24 +74,27 @@ impl SendState {
 
     /// The memory of the client's backlog. It is zero for a closing connection and for this broker's own bridges.
     pub(crate) fn held_memory(&self) -> HeldMemory {
-        if self.is_over() || self.close.is_some() || self.limits.memory_mark == u64::MAX {
+        if self.is_closed() || self.close.is_some() || self.limits.memory_mark == u64::MAX {
             return HeldMemory::default();
         }
-        HeldMemory { outbox: self.outbox.memory(), queue: self.waiting.as_ref().map_or(0, |queue| queue.memory()) }
+        HeldMemory {
+            outbox: self.outbox.memory(),
+            queue: self.transient_queue.as_ref().map_or(0, |queue| queue.memory()),
+        }
     }
 
     /// Reduces the backlog's memory from `held` to `level`. As with a full queue, it drops messages or else closes the
     /// connection, which frees everything. Returns whether the connection must close.
-    pub(crate) fn give_up_memory(&mut self, held: HeldMemory, level: usize) -> bool {
-        let policy = self.limits.waiting.policy;
+    pub(crate) fn shed_memory(&mut self, held: HeldMemory, level: usize) -> bool {
+        let policy = self.limits.transient_queue.policy;
         let kept = level.checked_sub(held.outbox).filter(|_| policy != Overflow::Refuse);
-        if let Some(queue) = &mut self.waiting {
+        if let Some(queue) = &mut self.transient_queue {
             queue.shrink((kept.unwrap_or(0), held.queue), policy, &mut self.drops);
         }
         if kept.is_some() {
             return false;
         }
-        self.close.get_or_insert(CloseReason::MemoryShort);
+        self.close.get_or_insert(CloseReason::OutOfMemory);
         if self.socket == SocketState::Blocked {
             // The client is not reading, so sending DISCONNECT would only delay freeing the outbox.
             (self.outbox, self.socket) = (Outbox::default(), SocketState::Broken);
@@ -98,7 +103,7 @@ impl SendState {
     }
 
     /// Ends the lag once the outbox has drained far enough.
-    pub(crate) fn note_read(&mut self) {
+    pub(crate) fn on_bytes_written(&mut self) {
         if self.lag.is_some() && !self.is_slow() {
             self.lag = None;
         }

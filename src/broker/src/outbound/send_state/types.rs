@@ -74,9 +74,9 @@ pub(crate) enum Readiness {
     /// Connected, but without room or with a backlog.
     Busy,
     /// Not connected; its session may keep messages.
-    Absent,
+    Offline,
     /// The message exceeds the member's Maximum Packet Size.
-    Unfit,
+    TooLarge,
 }
 
 /// The result of offering a queue entry.
@@ -87,8 +87,8 @@ pub(crate) enum OfferResult {
     /// The entry must be offered again when there is room.
     Later,
     /// The entry's packet identifier is in use. Call
-    /// [`rename_next`](crate::outbound::send_state::queue_entries::rename_next), and offer it again.
-    Taken,
+    /// [`reassign_packet_id`](crate::outbound::send_state::queue_entries::reassign_packet_id), and offer it again.
+    PacketIdInUse,
     /// Sent with QoS 0, so no acknowledgement follows.
     Done,
     /// Skipped. The caller must report the entry, so that it leaves the queue.
