@@ -113,7 +113,8 @@ impl<'a> Incident<'a> {
     }
 
     fn to_run(&self) -> Run {
-        let (topic, user) = (Box::from(&*self.topic), self.user.as_deref().map(Box::from));
+        let topic = Box::from(&*self.topic);
+        let user = self.user.as_deref().map(Box::from);
         Run { kind: self.kind, reason: self.reason.clone(), topic, user, address: self.address, streak: self.streak }
     }
 }
@@ -153,8 +154,9 @@ fn is_client_fault(end: &DisconnectCause) -> bool {
 impl Incidents {
     pub(crate) fn new() -> Self {
         let table = |capacity| Mutex::new(Table::new(capacity));
-        let (refusals, disconnections, refused_connections) =
-            (table(MAX_REFUSALS), table(MAX_DISCONNECTIONS), table(MAX_REFUSED_CONNECTIONS));
+        let refusals = table(MAX_REFUSALS);
+        let disconnections = table(MAX_DISCONNECTIONS);
+        let refused_connections = table(MAX_REFUSED_CONNECTIONS);
         Self {
             refusals,
             disconnections,
@@ -384,7 +386,8 @@ impl Entries {
         let is_same = |tally: &Tally| (tally.trouble, tally.last.reason.cause()) == key;
         self.tallies.retain(|tally| !is_same(tally) || tally.streak.reaches(incident.streak.since.0));
         let Some(tally) = self.tallies.iter_mut().find(|tally| is_same(tally)) else {
-            let (streak, last) = (incident.streak, incident.to_run());
+            let streak = incident.streak;
+            let last = incident.to_run();
             self.tallies.reserve_exact(1);
             return self.tallies.push(Tally { trouble, streak, last, is_one_topic: true, is_one_user: true });
         };
@@ -514,7 +517,8 @@ mod tests {
 
     #[test]
     fn long_names_are_shortened() {
-        let (mut table, long) = (Table::new(8), "x".repeat(60_000));
+        let mut table = Table::new(8);
+        let long = "x".repeat(60_000);
         record(&mut table, &long, &long, 1);
         record(&mut table, &long, &long, 2);
         let [(key, topic, count)] = &examples(&table)[..] else { panic!("one entry") };

@@ -349,7 +349,8 @@ mod tests {
 
     #[test]
     fn tracking_stops_without_requests() {
-        let (topics, client) = (Topics::default(), Arc::from("c"));
+        let topics = Topics::default();
+        let client = Arc::from("c");
         let sample = MessageSample { qos: QoS::AtMostOnce, retain: false, payload: b"x" };
         topics.start_tracking(Tick(1_000));
         for number in 0..3 {
@@ -389,7 +390,8 @@ mod tests {
 
     #[test]
     fn active_topics_evict_the_least_recently_active() {
-        let (topics, long) = (Topics::default(), Arc::from("x".repeat(60_000)));
+        let topics = Topics::default();
+        let long = Arc::from("x".repeat(60_000));
         let sample = MessageSample { qos: QoS::AtMostOnce, retain: false, payload: b"x" };
         let record_traffic = |topic: &str, now| topics.record_traffic((&topic.into(), &"c".into()), &sample, Wall(now));
         for number in 0..3 * MAX_LIVE_TOPICS {

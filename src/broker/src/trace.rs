@@ -175,7 +175,8 @@ fn publish_for_client(at: Wall, client: Client<'_>, event: Event) {
 /// Traces an accepted connection.
 pub(crate) fn connected(at: Wall, client: Client<'_>, session_present: bool) {
     let user = client.identity.user.as_deref().map_or("-", shown_user);
-    let (listener, kind) = (&client.ingress.listener.name, client.ingress.transport.name());
+    let listener = &client.ingress.listener.name;
+    let kind = client.ingress.transport.name();
     let detail = format!("user {user}, listener {listener}, {kind}, session present {session_present}");
     publish_for_client(at, client, Event { event: "connected", detail: Some(detail), ..Event::default() });
 }

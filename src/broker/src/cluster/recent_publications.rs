@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn only_two_generations_are_kept() {
-        let (recent, last) = (RecentPublications::default(), 2 * GENERATION_SIZE as u64);
+        let recent = RecentPublications::default();
+        let last = 2 * GENERATION_SIZE as u64;
         (0..=last).for_each(|number| recent.record_release(id(number)));
         assert_eq!([0, last / 2, last].map(|number| recent.is_released(id(number))), [false, true, true]);
         recent.record_process_loss();

@@ -114,9 +114,11 @@ fn queue_for(
     options: DeliveryOptions<'_>,
     queued: &mut QueuedDeliveries,
 ) {
-    let (subscriber, is_reserved) = (&receiver.handle, queued.was_admitted && receiver.qos > QoS::AtMostOnce);
+    let subscriber = &receiver.handle;
+    let is_reserved = queued.was_admitted && receiver.qos > QoS::AtMostOnce;
     if queued.reservation_token == 0 || is_reserved || {
-        let (queue_key, identifiers) = (QueueKey::Session(session.1), options.identifiers.len());
+        let queue_key = QueueKey::Session(session.1);
+        let identifiers = options.identifiers.len();
         reserve_one(broker, source, session.0, &queue_key, subscriber.as_queue_owner(), identifiers)
     } {
         if options.qos == QoS::AtMostOnce {

@@ -116,8 +116,11 @@ impl Events {
             let mut state = self.state.lock();
             state.repeats.take_counts(&source).into_iter().for_each(|event| state.push(event));
         }
-        let (description, connected_at) = (end.describe().into(), client.info.connected_at);
-        let (version, port, reason) = (client.version, listener_port(client), end.name());
+        let description = end.describe().into();
+        let connected_at = client.info.connected_at;
+        let version = client.version;
+        let port = listener_port(client);
+        let reason = end.name();
         self.record(client, "", Detail::Disconnected { version, port, reason, description, connected_at }, now);
     }
 
@@ -141,7 +144,8 @@ impl Events {
             _ => return,
         };
         if self.records(detail.kind()) && is_client(client) && !(action == Action::Publish && is_report(topic)) {
-            let (client, topic) = (EventClient::from_client(client), name(topic));
+            let client = EventClient::from_client(client);
+            let topic = name(topic);
             self.record_limited(client.id.clone(), QueuedEvent { at: now, client, topic, detail, count: 1 });
         }
     }
@@ -178,7 +182,8 @@ impl Events {
         if self.state.lock().drop_subscribers.contains(id) {
             return;
         }
-        let (topic, detail) = (name(topic), Detail::Dropped(reason));
+        let topic = name(topic);
+        let detail = Detail::Dropped(reason);
         self.record_limited(client.id.clone(), QueuedEvent { at, client, topic, detail, count });
     }
 

@@ -84,7 +84,8 @@ mod tests {
     use nightjar_base::Wall;
 
     fn denial(client: &str, topic: &str) -> QueuedEvent {
-        let (client, detail) = (EventClient::new(Some(client), None, None), Detail::Denied(Action::Publish));
+        let client = EventClient::new(Some(client), None, None);
+        let detail = Detail::Denied(Action::Publish);
         QueuedEvent { at: Wall(1), client, topic: Some(topic.into()), detail, count: 1 }
     }
 
@@ -101,7 +102,8 @@ mod tests {
     #[test]
     fn a_flood_is_bounded_and_its_counts_add_up() {
         for (clients, limit) in [(1, MAX_PER_SOURCE + 1), (5_000, MAX_TOTAL + 1)] {
-            let (mut repeats, mut published) = (Repeats::default(), Vec::new());
+            let mut repeats = Repeats::default();
+            let mut published = Vec::new();
             for number in 0..20_000 {
                 let client = (number % clients).to_string();
                 published.extend(repeats.admit(&client, denial(&client, &number.to_string())));

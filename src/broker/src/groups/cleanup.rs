@@ -70,7 +70,8 @@ pub(crate) async fn sweep(broker: &Broker) {
 /// Whether a queue without members has expired. It is kept as long as an MQTT 3 session, so that a new member can get
 /// its backlog.
 fn is_abandoned(broker: &Broker, found: &QueueSnapshot) -> bool {
-    let (now, expiry) = (broker.clock.tick(), broker.limits.load().expiry_v3);
+    let now = broker.clock.tick();
+    let expiry = broker.limits.load().expiry_v3;
     let mut abandoned = broker.groups.abandoned.lock();
     let (since, messages) = abandoned.entry((found.shard, found.queue)).or_insert((now, found.messages));
     if *messages != found.messages {
@@ -101,8 +102,10 @@ async fn knows_all_sessions(broker: &Broker) -> bool {
 fn find_groups(broker: &Broker, shard: ShardId) -> Vec<QueueSnapshot> {
     let store = broker.store.lock(shard);
     let find = |(share, queue): (&Arc<str>, &Session)| {
-        let (share, next) = (Arc::clone(share), queue.next_sequence());
-        let (messages, is_held) = (queue.queued(), queue.held().next().is_some());
+        let share = Arc::clone(share);
+        let next = queue.next_sequence();
+        let messages = queue.queued();
+        let is_held = queue.held().next().is_some();
         QueueSnapshot { shard, share, queue: queue.id(), next, messages, is_held, holders: queue.holders().collect() }
     };
     store.groups().map(find).collect()
@@ -115,7 +118,8 @@ pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(Sha
     let held: Vec<(Arc<str>, SessionId, u64, Holder)> = {
         let store = broker.store.lock(shard);
         let held = |(share, queue): (&Arc<str>, &Session)| {
-            let (share, id) = (Arc::clone(share), queue.id());
+            let share = Arc::clone(share);
+            let id = queue.id();
             let own = queue.held().filter(|(_, holder)| holder.incarnation == own);
             own.map(|(at, holder)| (Arc::clone(&share), id, at, *holder)).collect::<Vec<_>>()
         };

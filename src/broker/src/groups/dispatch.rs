@@ -60,7 +60,8 @@ pub(super) fn skip_turns(group: &GroupMembers, skipped: usize) {
 /// The options of a member's copy of a message.
 #[inline]
 pub(super) fn options_for(member: &Member, qos: QoS, retain: bool) -> DeliveryOptions<'_> {
-    let (qos, retain) = (qos.min(member.qos), retain && member.retain_as_published);
+    let qos = qos.min(member.qos);
+    let retain = retain && member.retain_as_published;
     DeliveryOptions { qos, retain, identifiers: member.identifiers.as_slice(), share: None }
 }
 

@@ -140,13 +140,15 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         return;
     }
     // The size of the largest message that did not fit a member, and the earliest scan start of such a member.
-    let (largest, large_from) = (Cell::new(0), Cell::new(u64::MAX));
+    let largest = Cell::new(0);
+    let large_from = Cell::new(u64::MAX);
     let mut candidates = Candidates::all(members);
     while !queue.is_empty()
         && let Some((candidate, member, client)) = candidates.next(&round.roster)
     {
         let mut state = client.lock();
-        let (mut next, mut is_served) = (candidate.next, false);
+        let mut next = candidate.next;
+        let mut is_served = false;
         if !has_room(&mut round.roster, member, &client, &mut state) {
             continue;
         }
@@ -204,8 +206,9 @@ fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers,
         round.is_open = false;
         return;
     }
-    let (epoch, returned_count, has_more) =
-        (round.roster.epoch(), round.transits.returned_count, ready.len() == MAX_MEMBERS_TRIED);
+    let epoch = round.roster.epoch();
+    let returned_count = round.transits.returned_count;
+    let has_more = ready.len() == MAX_MEMBERS_TRIED;
     drop(round);
     let mut ops = Vec::new();
     let search = find_messages(broker, group, members, &mut ready, may_read_disk);
@@ -292,8 +295,13 @@ fn find_messages(
     may_read_disk: bool,
 ) -> Search {
     let wanted = ready.iter().map(|member| member.room).sum::<usize>().min(PAGE_ENTRIES);
-    let (mut assigned, mut unassignable, mut turn, mut queue) = (0, 0, 0, SessionId(0));
-    let (mut bytes, mut from, mut has_skipped) = (0, 0, false);
+    let mut assigned = 0;
+    let mut unassignable = 0;
+    let mut turn = 0;
+    let mut queue = SessionId(0);
+    let mut bytes = 0;
+    let mut from = 0;
+    let mut has_skipped = false;
     loop {
         has_skipped |= skip_examined(&group.round.lock().roster, ready, &mut from);
         let mut page = Vec::new();
@@ -382,7 +390,8 @@ fn find_messages(
 /// Advances the members with room past the messages that they have examined, and sets `from` to their lowest position.
 /// Returns whether any member skipped a message.
 fn skip_examined(roster: &Roster, ready: &mut [ReadyMember<'_>], from: &mut u64) -> bool {
-    let (mut has_skipped, mut first) = (false, u64::MAX);
+    let mut has_skipped = false;
+    let mut first = u64::MAX;
     for member in ready.iter_mut().filter(|member| member.has_room()) {
         let next = member.next.max(*from);
         member.next = roster.first_unseen(member.client.id, next);
@@ -412,7 +421,8 @@ fn is_any_offline_or(
     members: &GroupMembers,
     accepts: impl Fn(&SendState, &Member) -> bool,
 ) -> bool {
-    let (members, first) = (&members.members, group.large_message_member.load(Ordering::Relaxed));
+    let members = &members.members;
+    let first = group.large_message_member.load(Ordering::Relaxed);
     let may_take =
         |member: &Member| member.handle.client().as_ref().is_none_or(|client| accepts(&client.lock(), member));
     let found = (first..first + members.len()).map(|at| at % members.len()).find(|&at| may_take(&members[at]));

@@ -34,7 +34,8 @@ fn view_of(entry: &TransientMessage, now: Wall) -> MessageView<'_> {
 /// Returns the messages of an ended connection to their groups. Many connections may end together, so dispatch is
 /// deferred and batched. Messages of a hash strategy go to their next member at once.
 pub(crate) fn return_to_groups(broker: &Broker, mut messages: Vec<SharedInFlight>) {
-    let (now, mut ops) = (broker.clock.now(), Vec::new());
+    let now = broker.clock.now();
+    let mut ops = Vec::new();
     for keyed in messages.extract_if(.., |message| share_label::parse(&message.share).is_some()) {
         redistribute(broker, &keyed, None, None, &mut ops, now);
     }
@@ -68,10 +69,12 @@ pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
         return;
     }
     let mut queue = group.memory_queue.lock();
-    let (now, mut ops) = (broker.clock.now(), Vec::new());
+    let now = broker.clock.now();
+    let mut ops = Vec::new();
     for entry in take_all(broker, group, &mut queue, now) {
         // Each new message carries the queue's limits, so these do not persist.
-        let (share, limits) = (Arc::clone(&group.share), QueueLimits::UNLIMITED);
+        let share = Arc::clone(&group.share);
+        let limits = QueueLimits::UNLIMITED;
         let mut queued = QueuedDeliveries::at(now);
         queued.add_group(group.shard, GroupTarget { share, qos: entry.qos, limits, holder: None, incarnation: 0 });
         queued.into_ops(&view_of(&entry, now), now, &mut ops);
@@ -100,7 +103,8 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
         // A transient member is about to join.
         return;
     }
-    let (mut queue, now) = (group.memory_queue.lock(), broker.clock.now());
+    let mut queue = group.memory_queue.lock();
+    let now = broker.clock.now();
     if members.is_none() && broker.routes.members_of(&group.share).is_some() {
         // A member has joined meanwhile, and messages may have been accepted for it.
         return;

@@ -50,7 +50,8 @@ pub(super) fn redistribute(
         Some(_) if affinity::reassign(broker, &source, share, leaving_member, &mut queued) => true,
         // The last member's session may be replaced by a new one, which then finds the messages in the group's queue.
         Some(share) if leaving_member.is_some() => {
-            let (limits, shard) = (QueueLimits::UNLIMITED, broker.store.shard_of(share));
+            let limits = QueueLimits::UNLIMITED;
+            let shard = broker.store.shard_of(share);
             queued
                 .add_group(shard, GroupTarget { share: share.into(), qos: *qos, limits, holder: None, incarnation: 0 });
             true
@@ -178,7 +179,8 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
                 let number = REDISTRIBUTION_NUMBER | entry.sequence;
                 Publication::new((shard, session), number, &entry.message, true)
             });
-            let (message, share) = (Arc::clone(&entry.message), Arc::clone(share));
+            let message = Arc::clone(&entry.message);
+            let share = Arc::clone(share);
             let shared = SharedInFlight { message, qos: entry.qos, share };
             if redistribute(broker, &shared, ends.then_some(leaving_member), publication, &mut ops, now) {
                 moved.push(entry.sequence);

@@ -41,7 +41,8 @@ fn resume_in(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle, se
         (queue.id(), held.map(own).collect::<Vec<_>>())
     };
     let Some((_, holder, _)) = held.first() else { return };
-    let (share, holder) = (Arc::clone(&group.share), Box::new(*holder));
+    let share = Arc::clone(&group.share);
+    let holder = Box::new(*holder);
     let entries = held.iter().map(|(sequence, holder, _)| (*sequence, holder.packet_id, holder.qos)).collect();
     let ops = vec![(group.shard, Op::Take { queue, share, holder, entries })];
     let mut resumed = Vec::new();

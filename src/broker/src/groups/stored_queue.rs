@@ -108,7 +108,8 @@ pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&G
 
 /// The limits that a stored queue has, or would have, for a group with these members.
 pub(crate) fn room_in_store(broker: &Broker, members: Option<&GroupMembers>) -> QueueLimits {
-    let (persistent, limits) = (members.map_or(0, persistent_members), broker.limits.load());
+    let persistent = members.map_or(0, persistent_members);
+    let limits = broker.limits.load();
     let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.transient_queue };
     // Replace one message at a time, so that losing members does not drop the accepted backlog.
     let policy = if policy == Overflow::DropOldest && broker.cluster.supports_packet_ids() {

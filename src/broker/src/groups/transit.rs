@@ -24,7 +24,8 @@ pub(super) fn end_transits(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has_backlog_in(BacklogLocation::Transit) {
         return;
     }
-    let (applied, mut resumed) = (broker.store.applied(), Vec::new());
+    let applied = broker.store.applied();
+    let mut resumed = Vec::new();
     let mut round = group.round.lock();
     while let Some((_, transit)) = round.transits.open.pop_front_if(|(position, _)| *position <= applied) {
         resumed.extend(confirm_resumed(broker, group, &mut round, transit.resumed));

@@ -101,7 +101,8 @@ impl Pressure {
 
     /// The freed bytes that the allocator keeps, from a recent measurement.
     fn freed_bytes(&self, clock: &Clock) -> u64 {
-        let (started, due) = (clock.micros(), &self.next_freed_check);
+        let started = clock.micros();
+        let due = &self.next_freed_check;
         let is_due = |at| (at <= started).then_some(u64::MAX);
         if due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
             self.freed.store(memory::freed_bytes(), Ordering::Relaxed);
@@ -141,7 +142,8 @@ pub(crate) fn has_memory_for(broker: &Broker, kind: AllocationKind, bytes: usize
 /// An allocator keeps part of what closed connections have freed. If it does not report how much, the node could stay
 /// above the mark and refuse the same clients indefinitely, although they would fit into the memory that they left.
 fn has_lost_clients(broker: &Broker, is_above_mark: bool) -> bool {
-    let (clients, before) = (broker.registry.connected(), &broker.pressure.clients_below_mark);
+    let clients = broker.registry.connected();
+    let before = &broker.pressure.clients_below_mark;
     if !is_above_mark {
         before.store(clients, Ordering::Relaxed);
     }
@@ -150,7 +152,8 @@ fn has_lost_clients(broker: &Broker, is_above_mark: bool) -> bool {
 
 pub(crate) fn check_memory(broker: &Broker) {
     broker.pressure.requested_bytes.store(0, Ordering::Relaxed);
-    let (mark, (resident, _)) = (broker.limits.load().memory_mark, memory::resident_bytes());
+    let mark = broker.limits.load().memory_mark;
+    let (resident, _) = memory::resident_bytes();
     // Freed memory affects the result only near the watermark.
     let is_near = resident > AllocationKind::RetainedTopic.mark(mark);
     let is_reused = is_near && memory::has_one_pool();

@@ -19,7 +19,8 @@ fn disk_bytes(config: &Config) -> Option<u64> {
 }
 
 pub(super) fn bridge_queue(config: &Config, bridge: &Bridge) -> QueueLimits {
-    let (session, defaults) = (&config.session, Session::default());
+    let session = &config.session;
+    let defaults = Session::default();
     let (mut messages, mut bytes) = (session.queue_messages, session.queue_bytes);
     if let Some(disk) = disk_bytes(config) {
         if messages == defaults.queue_messages {

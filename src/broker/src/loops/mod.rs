@@ -240,7 +240,8 @@ impl Handle {
 
     /// Advances the logical clock to the value of a remote's [`CLOCK_PROPERTY`].
     pub fn observe_clock(&self, value: &str) {
-        let (node, now) = (ids::broker_id(&self.broker), self.broker.clock.now());
+        let node = ids::broker_id(&self.broker);
+        let now = self.broker.clock.now();
         let number = u64::from_str_radix(value, 16).unwrap_or_default();
         let stamp = Stamp { node, number, hops: 0, payload_hash: 0, is_timed: true };
         if stamp.published(now).is_some() {
@@ -349,8 +350,10 @@ pub(crate) struct Sender<'a> {
 /// Checks a message that arrived from a bridge, that a bridge will forward, or that has a stamp. It may clear the
 /// retain flag of a repeated value.
 pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef<'_>, route: &Route) -> LoopVerdict {
-    let (loops, now) = (&broker.loops, broker.clock.tick());
-    let (topic, content) = (&*route.topic, (&*route.topic, publish.payload));
+    let loops = &broker.loops;
+    let now = broker.clock.tick();
+    let topic = &*route.topic;
+    let content = (&*route.topic, publish.payload);
     let publisher =
         if from.is_bridge_connection { PublisherKind::Bridge(from.subscriber.id) } else { PublisherKind::Client };
     // A stamp is trusted only if it comes from a bridge and matches the payload.

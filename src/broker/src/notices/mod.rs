@@ -64,7 +64,8 @@ pub(crate) struct Notices {
 
 impl Notice {
     fn new(client: &ClientHandle, topic: &str, now: Wall) -> Self {
-        let (client_id, address) = (shorten(&client.client_id).into(), host(&client.info.ingress.client_address));
+        let client_id = shorten(&client.client_id).into();
+        let address = host(&client.info.ingress.client_address);
         Self { client_id, address, topic: shorten(topic).into(), streak: Streak::new(1, now) }
     }
 
@@ -87,7 +88,8 @@ pub(crate) fn prefix_used(
     topic: &str,
     routed: Option<&str>,
 ) {
-    let (mut uses, now) = (broker.notices.prefixes.lock(), broker.clock.now());
+    let mut uses = broker.notices.prefixes.lock();
+    let now = broker.clock.now();
     let known = uses.iter().position(|known| known.prefix == prefix);
     if routed.is_none() && known.is_some_and(|at| uses[at].notice.repeat(client, now)) {
         return;
@@ -108,7 +110,8 @@ pub(crate) fn prefix_used(
 /// Records that a client has published a control character.
 #[cold]
 pub(crate) fn control_character_used(broker: &Broker, client: &ClientHandle, topic: &str) {
-    let (mut notices, now) = (broker.notices.control_characters.lock(), broker.clock.now());
+    let mut notices = broker.notices.control_characters.lock();
+    let now = broker.clock.now();
     if notices.iter_mut().any(|notice| notice.repeat(client, now)) {
         return;
     }
@@ -128,7 +131,8 @@ pub(crate) fn control_character_used(broker: &Broker, client: &ClientHandle, top
 
 /// The prefixes that were used recently or are still subscribed to, with the advice for the current settings.
 pub(crate) fn prefixes_in_use(broker: &Broker) -> Vec<PrefixNotice> {
-    let (limits, now) = (broker.limits.load(), broker.clock.now());
+    let limits = broker.limits.load();
+    let now = broker.clock.now();
     let current = |PrefixUse { notice, subscription, .. }: &PrefixUse| {
         let (usage, is_in_use) = match subscription {
             Some((subscriber, filter)) => {

@@ -55,7 +55,8 @@ impl Activity {
 
     #[inline(never)]
     fn advance(&self, now: Wall) {
-        let ([older, newer], current) = (&self.checkpoints, Checkpoint::new(now, self.count()));
+        let [older, newer] = &self.checkpoints;
+        let current = Checkpoint::new(now, self.count());
         let previous = if self.count() == 1 { current } else { Checkpoint::load(newer) };
         if self.count() == 1 || current.at.wrapping_sub(previous.at) >= WINDOW_MS {
             previous.store(older);
@@ -93,9 +94,11 @@ impl Activity {
 
     /// Messages per second. It is 0 before the second message, and after a minute of silence that exceeds three intervals.
     pub(crate) fn rate(&self, now: Wall) -> f64 {
-        let (first, last) = (Checkpoint::load(&self.checkpoints[0]), self.last_message().unwrap_or(now));
+        let first = Checkpoint::load(&self.checkpoints[0]);
+        let last = self.last_message().unwrap_or(now);
         let current = Checkpoint::new(last, self.count());
-        let (messages, span) = (current.count.wrapping_sub(first.count), current.at.wrapping_sub(first.at));
+        let messages = current.count.wrapping_sub(first.count);
+        let span = current.at.wrapping_sub(first.at);
         let Some(interval) = span.checked_div(messages) else { return 0.0 };
         let silence = u32::try_from(now.0.saturating_sub(last.0)).unwrap_or(u32::MAX);
         if silence > interval.saturating_mul(3).max(WINDOW_MS) {

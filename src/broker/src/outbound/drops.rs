@@ -48,7 +48,8 @@ impl Drops {
     /// takes no shared lock.
     pub(crate) fn record(&mut self, reason: DropReason, topic: &[u8]) {
         stats::dropped(reason);
-        let (runs, now) = (self.0.get_or_insert_default(), clock::wall());
+        let runs = self.0.get_or_insert_default();
+        let now = clock::wall();
         if !runs.last.back().is_some_and(|last| last.reason == reason && last.topic.as_bytes() == topic) {
             let mut text = runs.make_room();
             text.push_str(std::str::from_utf8(topic).unwrap_or_default());

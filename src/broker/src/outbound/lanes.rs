@@ -101,7 +101,9 @@ impl BacklogReader {
     /// The next client or group; `None` when the broker stops.
     pub(crate) fn next(&self, lane: Lane, store: &Store) -> Option<BacklogTask> {
         let LaneQueue { queue, wake } = &self.lanes[lane as usize];
-        let (mut queue, mut pauses, mut paced_pauses) = (queue.lock(), 0, 0);
+        let mut queue = queue.lock();
+        let mut pauses = 0;
+        let mut paced_pauses = 0;
         while !queue.1 {
             if lane == Lane::Store && store.applied().0 < self.paced_page.load(Ordering::Relaxed) {
                 paced_pauses = 2 * (pauses + 1);

@@ -153,11 +153,13 @@ impl Outbox {
 
     /// Removes the written bytes, so that a client that never catches up holds only unsent ones.
     pub(crate) fn compact(&mut self) {
-        let (mut left, waiting) = (self.sent, self.len());
+        let mut left = self.sent;
+        let waiting = self.len();
         let mut start = 0;
         let mut passed = 0;
         for reference in &self.referenced {
-            let (offset, payload) = (reference.offset, reference.bytes().len());
+            let offset = reference.offset;
+            let payload = reference.bytes().len();
             // A payload that was written in part stays, with the bytes before it.
             if left < offset - start + payload {
                 break;

@@ -54,9 +54,14 @@ pub(crate) struct RetainedReplay {
 impl RetainedReplay {
     /// Creates a replay of a non-shared `filter`. Set `durable` for a persistent session.
     pub(crate) fn new(filter: Arc<str>, options: SubscriptionOptions, durable: bool) -> Self {
-        let (after, position, ceilings) = (None, Position(0), Vec::new());
-        let (request_indexes, not_before) = (Vec::new(), Wall::default());
-        let (shard, has_started, subscribed_at) = (0, false, None);
+        let after = None;
+        let position = Position(0);
+        let ceilings = Vec::new();
+        let request_indexes = Vec::new();
+        let not_before = Wall::default();
+        let shard = 0;
+        let has_started = false;
+        let subscribed_at = None;
         Self {
             filter,
             options,

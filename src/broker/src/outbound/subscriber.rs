@@ -84,9 +84,11 @@ impl Subscriber {
         let owner =
             Mutex::new(OwnerRights { user, rights, may_have_grants: true, source: RightsSource::Stored { possible } });
         let filters = Mutex::default();
-        let (client, bridge_queue) = (Mutex::new(None), OnceLock::new());
-        let (incarnation, first_unsent, is_bridge_connection) =
-            (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
+        let client = Mutex::new(None);
+        let bridge_queue = OnceLock::new();
+        let incarnation = AtomicU64::new(0);
+        let first_unsent = AtomicU64::new(0);
+        let is_bridge_connection = AtomicBool::new(false);
         Self {
             id,
             client_id,

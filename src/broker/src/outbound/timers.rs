@@ -44,7 +44,8 @@ impl Timers {
 
     /// Schedules a check of `client` at `deadline`, up to [`RESOLUTION_MS`] later. Returns the slot, for [`Self::cancel`].
     pub(crate) fn schedule(&self, client: &Arc<ClientHandle>, deadline: Tick) -> u64 {
-        let (slot, mut state) = (deadline.0.div_ceil(RESOLUTION_MS), self.state.lock());
+        let slot = deadline.0.div_ceil(RESOLUTION_MS);
+        let mut state = self.state.lock();
         state.checks.insert((slot, client.id), Arc::downgrade(client));
         if state.next.is_none_or(|next| slot < next) {
             self.earlier.notify_one();

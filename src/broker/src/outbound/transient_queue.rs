@@ -196,7 +196,8 @@ impl TransientQueue {
     pub(crate) fn shrink(&mut self, (part, whole): (usize, usize), policy: Overflow, drops: &mut Drops) {
         let weight = |queue: &Self| u128::from(queue.bytes) + (queue.messages.len() * ENTRY_BYTES) as u128;
         let goal = weight(self) * part as u128 / whole.max(1) as u128;
-        let (is_newest_first, mut kept) = (policy == Overflow::DropNewest, Vec::new());
+        let is_newest_first = policy == Overflow::DropNewest;
+        let mut kept = Vec::new();
         while weight(self) > goal {
             let next = if is_newest_first { self.messages.pop_back() } else { self.messages.pop_front() };
             let Some((number, entry)) = next else { break };
@@ -256,7 +257,8 @@ mod tests {
     #[test]
     fn shrinking_follows_the_overflow_policy() {
         let remaining = |policy| {
-            let (mut queue, limits) = (TransientQueue::default(), QueueLimits::UNLIMITED);
+            let mut queue = TransientQueue::default();
+            let limits = QueueLimits::UNLIMITED;
             let share: Arc<str> = "$share/g/t".into();
             for (topic, share) in [("job", Some(&share)), ("a", None), ("b", None), ("c", None)] {
                 let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share };
@@ -276,7 +278,8 @@ mod tests {
         let limits = QueueLimits { messages: 9, bytes: 1_000, policy: Overflow::Refuse };
         let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
         let message = |topic: &str| Arc::new(Message::new(topic, &[], b""));
-        let (mut queue, mut next) = (TransientQueue::default(), 0);
+        let mut queue = TransientQueue::default();
+        let mut next = 0;
         ["second", "first"].iter().for_each(|topic| _ = queue.push_front(&message(topic), &options));
         let mut take = |queue: &mut TransientQueue| {
             let taken = queue.take_from(&mut next, |from| from, |message| message.topic() != "first");

@@ -265,7 +265,8 @@ mod tests {
 
     #[test]
     fn each_route_is_remembered_until_routes_change() {
-        let (mut cache, topics) = (RouteCache::default(), ["a", "b", "c"]);
+        let mut cache = RouteCache::default();
+        let topics = ["a", "b", "c"];
         for (at, topic) in topics.iter().enumerate() {
             assert!(cache.get(topic.as_bytes()).is_none());
             cache.insert(&route(topic));
@@ -283,7 +284,8 @@ mod tests {
     #[test]
     fn a_large_cache_is_kept_only_where_memory_allows() {
         for (topic, memory_mark, is_kept) in [(10_000, u64::MAX, true), (10_000, 1 << 10, false), (10, 0, true)] {
-            let (mut cache, topic) = (RouteCache::default(), "t".repeat(topic));
+            let mut cache = RouteCache::default();
+            let topic = "t".repeat(topic);
             cache.insert(&route(&topic));
             cache.enforce_budget(&Arc::default(), memory_mark);
             assert_eq!(cache.get(topic.as_bytes()).is_some(), is_kept);

@@ -89,7 +89,8 @@ pub(crate) fn recording(broker: &Broker, topic: &str) -> Box<[StreamId]> {
 /// leaves the configuration at once.
 #[cold]
 fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettings>) {
-    let (mut definition, now) = (Definition::default(), broker.clock.now());
+    let mut definition = Definition::default();
+    let now = broker.clock.now();
     definition.configure(&broker.cluster.own_name().unwrap_or_default(), settings, |_| true, now);
     let record = Some(Record { value: serde_json::json!(definition).to_string().into(), expires: None });
     let changes = vec![RecordChange { key: format!("{KEY_PREFIX}{name}").into(), expected: Expected::Absent, record }];

@@ -266,7 +266,9 @@ impl LocalGroup {
     /// Builds the operation that claims `messages`. They must all be for the same connection as `first`.
     pub(crate) fn claim_op<'a>(&self, first: &HeldMessage, messages: impl Iterator<Item = &'a HeldMessage>) -> Op {
         let entry = |message: &HeldMessage| (message.entry.sequence, message.holder.packet_id, message.holder.qos);
-        let (queue, holder, entries) = (first.queue, Box::new(first.holder), messages.map(entry).collect());
+        let queue = first.queue;
+        let holder = Box::new(first.holder);
+        let entries = messages.map(entry).collect();
         Op::Take { queue, share: Arc::clone(&self.share), holder, entries }
     }
 

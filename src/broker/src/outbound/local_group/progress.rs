@@ -16,7 +16,8 @@ pub(crate) struct Progress {
 impl Progress {
     /// For how many milliseconds the members have taken no message, or have left the oldest one in the queue.
     pub(crate) fn stalled_for(&mut self, oldest: &Arc<Message>, now: Tick) -> u64 {
-        let (oldest, is_served) = (Arc::downgrade(oldest), std::mem::take(&mut self.is_served));
+        let oldest = Arc::downgrade(oldest);
+        let is_served = std::mem::take(&mut self.is_served);
         let stalled = self.stalled.take().filter(|(last, _)| !is_served || last.ptr_eq(&oldest));
         let since = stalled.map_or(now, |(_, since)| since);
         self.stalled = Some((oldest, since));

@@ -56,8 +56,8 @@ impl SendState {
 
     /// Lifts the barrier at `position`. The affected acknowledgements then wait only for that position.
     pub(crate) fn pass_barrier(&mut self, position: Position) {
-        let (held, all) =
-            (before_barrier(position), self.pending_acks.iter_mut().flat_map(|pending| &mut pending.queue));
+        let held = before_barrier(position);
+        let all = self.pending_acks.iter_mut().flat_map(|pending| &mut pending.queue);
         all.filter(|(at, _)| *at == held).for_each(|(at, _)| *at = position);
     }
 

@@ -369,7 +369,8 @@ impl SendState {
     /// Sends messages from a transient session's queue, as far as the window allows. Returns whether the outbox has
     /// grown.
     pub(crate) fn send_queued(&mut self, time: &TrustedTime) -> bool {
-        let (wall, mut grown) = (time.now(), false);
+        let wall = time.now();
+        let mut grown = false;
         while self.has_room() {
             let Some(queued) = self.pop_transient() else { break };
             let now = time.now_for(queued.message.expires, wall);

@@ -235,7 +235,8 @@ mod tests {
 
     #[test]
     fn a_large_message_is_freed_when_it_is_done_and_counts_until_then() {
-        let (mut in_flight, share) = (InFlightMessages::default(), "$share/a/t".into());
+        let mut in_flight = InFlightMessages::default();
+        let share = "$share/a/t".into();
         let [small, large] = [1, 100_000].map(|bytes| Arc::new(Message::new("t", &[], &vec![7; bytes])));
         in_flight.push(0, &MessageView::from_message(&small, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
         assert!(!in_flight.exceeds_budget(0));

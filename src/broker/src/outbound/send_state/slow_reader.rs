@@ -55,7 +55,8 @@ impl SendState {
             return true;
         }
         let Some(client) = self.client.upgrade() else { return true };
-        let (now, written) = (clock::uptime(), client.written());
+        let now = clock::uptime();
+        let written = client.written();
         let drain_target = written.wrapping_add(u32::try_from(self.outbox.len()).unwrap_or(u32::MAX));
         let lag = self.lag.get_or_insert_with(|| {
             Box::new(Lag { started_at: now, target_set_at: now, drain_target, burst: self.memory.charge(Pool::Bursts) })
