@@ -11,7 +11,7 @@ pub(crate) const TOPICS: [&str; 3] = ["a/x", "a/dyn", "b/x"];
 pub(crate) const SECRET: &str = TOPICS[0];
 /// The stream that every source lets its clients read.
 pub(crate) const OPEN_STREAM: &str = "$stream/open";
-/// Streams for which no source grants more than one of the two necessary rights.
+/// Streams for which no source grants both of the necessary permissions.
 pub(crate) const CLOSED_STREAMS: [&str; 2] = ["$stream/subscribe-only", "$stream/receive-only"];
 /// The first five match [`SECRET`].
 const FILTERS: [&str; 7] = ["#", "a/#", "a/+", "+/x", "a/x", "a/dyn", "b/#"];
@@ -235,7 +235,7 @@ impl World {
     }
 
     /// Whether the client's role may allow [`SECRET`] only with a prefix, and no added deny applies to the client.
-    pub(crate) fn is_spared(&self, actor: &Actor) -> bool {
+    pub(crate) fn is_exempt_from_added_denies(&self, actor: &Actor) -> bool {
         actor.login == Login::Dynsec && actor.listener == "exempt" && !self.role_denies_secret
     }
 

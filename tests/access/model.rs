@@ -17,13 +17,13 @@ const PUBLISH_PREFIXES: [&str; 2] = ["", "$delayed/0/"];
 const RETAIN_AS_PUBLISHED: u8 = 0x08;
 /// The payload of the last messages in [`OPEN_STREAM`].
 const STREAM_MARKER: &str = "end of the stream";
-/// The first identifier of the subscriptions to streams. It is above those of all others.
+/// The first subscription identifier for streams. All other subscriptions use lower ones.
 const FIRST_READER_ID: u32 = 100;
 
-/// Topics and filters are as the client sees them.
+/// A client's request. Topics and filters are relative to the client's mount point.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Action {
-    /// Be granted at least this QoS.
+    /// Subscribe, and be granted at least this QoS.
     Subscribe {
         filter: &'static str,
         qos: u8,
@@ -87,7 +87,7 @@ fn expect_exactly<T: Ord + Clone + std::fmt::Debug>(
     }
 }
 
-struct Bench {
+struct Harness {
     site: Site,
     service: HttpServer,
     /// An unrestricted publisher.
@@ -95,11 +95,11 @@ struct Bench {
     /// An unrestricted subscriber of all topics.
     witness: Client,
     /// The topic, payload and retain flag of each message that the witness has yet to receive.
-    owed: BTreeSet<(String, String, bool)>,
+    pending_for_witness: BTreeSet<(String, String, bool)>,
     payloads: u64,
 }
 
-impl Bench {
+impl Harness {
     fn start(nodes: usize) -> Self {
         let site = Site::start(&vec![Setup { has_exemption: true, ..Setup::default() }; nodes]);
         let mut source = site.connect(site.last(), "exempt", &login("backend", "source"));
@@ -118,7 +118,14 @@ impl Bench {
         }
         let mut witness = site.connect(0, "exempt", &login("backend", "witness").keep_alive(0));
         assert_eq!(witness.subscribe("#", RETAIN_AS_PUBLISHED), 0);
-        Self { site, service: HttpServer::start(None), source, witness, owed: BTreeSet::new(), payloads: 0 }
+        Self {
+            site,
+            service: HttpServer::start(None),
+            source,
+            witness,
+            pending_for_witness: BTreeSet::new(),
+            payloads: 0,
+        }
     }
 
     fn apply(&self, world: &World) {
@@ -204,10 +211,14 @@ impl Bench {
     }
 
     /// The payload for a client's message, which the witness must receive if it is allowed.
-    fn announce(&mut self, actor: &Actor, prefix: &str, message: Message, is_allowed: bool) -> String {
+    fn expect_payload_if_allowed(&mut self, actor: &Actor, prefix: &str, message: Message, is_allowed: bool) -> String {
         let payload = format!("{} from {}: {prefix} {message:?}", self.unique_payload(), actor.name);
         if is_allowed {
-            self.owed.insert(([actor.mount_point(), message.topic].concat(), payload.clone(), message.retain));
+            self.pending_for_witness.insert((
+                [actor.mount_point(), message.topic].concat(),
+                payload.clone(),
+                message.retain,
+            ));
         }
         payload
     }
@@ -240,7 +251,7 @@ impl Bench {
     fn check_publishing(&mut self, actor: &Actor, client: &mut Client, predicted: &Outcomes) {
         for ((prefix, action), &is_allowed) in predicted {
             let &Action::Publish(message @ Message { topic, qos, retain }) = action else { continue };
-            let payload = self.announce(actor, prefix, message, is_allowed);
+            let payload = self.expect_payload_if_allowed(actor, prefix, message, is_allowed);
             let code =
                 client.publish_as(Publish { qos, retain, ..Publish::new(&format!("{prefix}{topic}"), &payload) });
             assert!(if is_allowed || qos == 0 { code < 0x80 } else { code == NOT_AUTHORIZED }, "{payload}: {code:#x}");
@@ -250,7 +261,7 @@ impl Bench {
     fn check_wills(&mut self, actor: &Actor, predicted: &Outcomes) {
         for prefix in PUBLISH_PREFIXES {
             let is_allowed = predicted[&(prefix, Action::Will(actor.will))];
-            let payload = self.announce(actor, prefix, actor.will, is_allowed);
+            let payload = self.expect_payload_if_allowed(actor, prefix, actor.will, is_allowed);
             let will = Will::new(&[prefix, actor.will.topic].concat(), &payload).qos(actor.will.qos);
             // Roles and mosquitto ACLs accept a client with a denied will, but do not publish it.
             match self.connect(actor, Some(if actor.will.retain { will.retain() } else { will })) {
@@ -286,7 +297,7 @@ impl Bench {
         self.site.wait_count("delayed", 0);
         let marker = self.unique_payload();
         publish(&mut self.source, "end", &marker);
-        expect_exactly(&mut self.witness, &marker, &std::mem::take(&mut self.owed), |message| {
+        expect_exactly(&mut self.witness, &marker, &std::mem::take(&mut self.pending_for_witness), |message| {
             Vec::from_iter(
                 (message.text() != "source").then(|| (message.topic.clone(), message.text(), message.retain)),
             )
@@ -335,19 +346,19 @@ fn run(nodes: usize) {
     let rounds = std::env::var("NIGHTJAR_WORLD_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
     println!("NIGHTJAR_SEED={}", seed());
     let mut random = Random(seed() ^ ((nodes as u64) << 32));
-    let mut bench = Bench::start(nodes);
+    let mut harness = Harness::start(nodes);
     let mut seen: BTreeMap<String, BTreeSet<bool>> = BTreeMap::new();
     let formats = [Some(Format::Rules), Some(Format::Mosquitto), None];
     for (has_roles, formats) in [(false, &formats[..2]), (true, &formats)] {
         if has_roles {
-            bench.site.enable_roles("?keep=password,jwt,http,anonymous");
-            bench.site.add_member("dyn");
+            harness.site.enable_roles("?keep=password,jwt,http,anonymous");
+            harness.site.add_member("dyn");
         }
         for format in formats.repeat(rounds) {
             let world = World::new(&mut random, format, has_roles, nodes);
-            let original = bench.check(&world);
-            let unrelated = bench.check(&world.clone().with_unrelated_rules(&mut random));
-            let denied = bench.check(&world.clone().with_denies(&mut random));
+            let original = harness.check(&world);
+            let unrelated = harness.check(&world.clone().with_unrelated_rules(&mut random));
+            let denied = harness.check(&world.clone().with_denies(&mut random));
             for (index, actor) in world.actors.iter().enumerate() {
                 for (request @ (prefix, action), &before) in &original[index] {
                     let (after, (kind, topic)) = (denied[index][request], action.kind_and_topic());
@@ -357,7 +368,7 @@ fn run(nodes: usize) {
                     );
                     assert!(before || !after, "a deny grants {request:?} to {actor:?}");
                     // The prediction for a stream already consists of those for requests without a prefix.
-                    if after && topic == SECRET && *prefix != OPEN_STREAM && !world.is_spared(actor) {
+                    if after && topic == SECRET && *prefix != OPEN_STREAM && !world.is_exempt_from_added_denies(actor) {
                         assert!(denied[index][&("", action.clone())], "{request:?} bypasses a deny for {actor:?}");
                     }
                     for class in [format!("{kind} {prefix}"), format!("credentials: {}", !actor.credentials.is_null())]

@@ -66,7 +66,7 @@ impl Site {
         site.write_passwords(Some(PASSWORD));
         setups.iter().enumerate().for_each(|(node, setup)| site.write(node, *setup));
         if setups.len() > 1 {
-            site.cluster = site.cluster.all();
+            site.cluster = site.cluster.start_all();
         } else {
             site.cluster.start_again(0);
         }
@@ -98,7 +98,7 @@ impl Site {
             );
         }
         if self.last() == 0 {
-            self.cluster.configure_alone(node);
+            self.cluster.configure_standalone(node);
         } else {
             self.cluster.configure(node);
         }
@@ -207,7 +207,7 @@ impl Site {
     }
 
     #[track_caller]
-    pub(crate) fn wait_dead(&self, reason: &str, count: usize) {
+    pub(crate) fn wait_for_dead_letters(&self, reason: &str, count: usize) {
         self.wait_count(&format!("dead-letters/messages?reason={reason}"), count);
     }
 

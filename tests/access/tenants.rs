@@ -99,7 +99,7 @@ fn namespaces_survive_a_kill_a_restore_and_an_import() {
         output.stdout
     };
     site.crash();
-    assert!(site.cluster.ask(0, &["backup", &backup]).status.success());
+    assert!(site.cluster.ctl_output(0, &["backup", &backup]).status.success());
     resume_tenants(&site, 0);
     std::fs::write(&export, store(&["export", "--backup", &backup])).unwrap();
     let data = site.cluster[0].data().display().to_string();
@@ -135,7 +135,7 @@ fn an_added_shortened_or_removed_mount_point_replaces_the_session() {
                 site.crash();
             }
             expect_new_session(&site, 0, mount_point);
-            site.wait_dead("session_replaced", count);
+            site.wait_for_dead_letters("session_replaced", count);
         }
     }
 }
@@ -150,7 +150,7 @@ fn only_a_node_with_another_mount_point_replaces_the_session() {
     assert!(client.session_present);
     assert_eq!(client.expect_payload("old").topic, "x");
     expect_new_session(&site, 2, "t/");
-    site.wait_dead("session_replaced", 1);
+    site.wait_for_dead_letters("session_replaced", 1);
     expect_new_session(&site, 0, "t/a/");
 }
 

@@ -22,7 +22,7 @@ fn check_delayed_messages(mut site: Site, user: &str, remove: impl Fn(&Site), re
     publish(&mut site.connect(site.last(), "plain", &login(user, "author")), "$delayed/4/x", "soon");
     remove(&site);
     site.publish("$delayed/4/x", "marker");
-    site.wait_dead("user_removed", 2);
+    site.wait_for_dead_letters("user_removed", 2);
     site.crash();
     let mut reader = site.connect(0, "plain", &reader);
     reader.expect_payload("marker");
@@ -33,7 +33,7 @@ fn check_delayed_messages(mut site: Site, user: &str, remove: impl Fn(&Site), re
     assert_eq!(replay(), json!({"replayed": 2, "kept": {}}));
     reader.expect_payload("soon");
     site.wait_count("delayed", 1);
-    site.wait_dead("user_removed", 0);
+    site.wait_for_dead_letters("user_removed", 0);
 }
 
 fn with_kim(setups: &[Setup<'_>]) -> Site {
@@ -84,7 +84,7 @@ fn fill_queues(site: &Site, user: &str) {
 }
 
 fn expect_no_inheritance(site: &Site, user: &str, password: &str) {
-    site.wait_dead("user_removed", 2);
+    site.wait_for_dead_letters("user_removed", 2);
     for (id, filter, topic) in queues(user) {
         // The broker refuses the name until it has finished the removal.
         let mut client =
@@ -188,7 +188,7 @@ fn the_rules_of_a_tenants_node_decide_although_other_nodes_differ() {
     let newer = format!("{older}deny user ann to receive on m/private\nallow address {ADDRESS} to all on m/#\n");
     let site = Site::start(&[&newer, older, older].map(|text| Setup { tenant: "mount_point = 'm/'", ..rules(text) }));
     // A reload waits until the nodes have exchanged their rules.
-    assert!(site.cluster.ask(0, &["reload", "--all"]).status.success());
+    assert!(site.cluster.ctl_output(0, &["reload", "--all"]).status.success());
     let ann = login("ann", "ann").persistent();
     for (node, address) in [(1, ADDRESS), (0, "127.0.2.1")] {
         assert_eq!(ann.open_over(site.stream(node, "tenant", address)).subscribe("#", 1), NOT_AUTHORIZED);
@@ -224,7 +224,7 @@ fn a_replay_follows_the_token_of_its_destination() {
     site.subscribe(0, "plain", &reader("t/#"), "t/#").disconnect();
     ["t/a", "t/b"].into_iter().for_each(|topic| site.publish(topic, topic));
     let client = site.connect(0, "plain", &reader("t/other"));
-    site.wait_dead("denied", 2);
+    site.wait_for_dead_letters("denied", 2);
     assert_eq!(site.replay(), json!({"replayed": 0, "kept": {"denied": 2}}));
     client.disconnect();
     let mut client = site.connect(0, "plain", &reader("t/b"));

@@ -1,4 +1,4 @@
-//! Who may ask what.
+//! Authentication, authorization and request limits of the admin API.
 
 use crate::http::{AdminClient, READ_TOKEN, TOKEN, bearer};
 use crate::support::broker::free_port;
@@ -11,28 +11,28 @@ use std::os::unix::fs::PermissionsExt as _;
 fn health_needs_no_token() {
     let admin = AdminClient::open(&[]);
     for path in ["/livez", "/readyz", "/startupz"] {
-        let answer = admin.ask("GET", path, &[], None);
-        assert_eq!((answer.status, &answer.json()["ok"]), (200, &json!(true)), "{path}");
+        let response = admin.request("GET", path, &[], None);
+        assert_eq!((response.status, &response.json()["ok"]), (200, &json!(true)), "{path}");
     }
-    let ready = admin.ask("GET", "/readyz", &[], None).json();
+    let ready = admin.request("GET", "/readyz", &[], None).json();
     let names: Vec<&str> = ready["checks"].as_array().unwrap().iter().map(|c| c["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["store", "listeners", "certificates", "running", "loops"]);
-    assert_eq!(admin.ask("GET", "/metrics", &[], None).status, 200);
+    assert_eq!(admin.request("GET", "/metrics", &[], None).status, 200);
 }
 
 #[test]
 fn all_other_paths_need_a_token() {
     let admin = AdminClient::open(&["admin.open_metrics=false"]);
     for path in ["/api/v1/status", "/api/v1/clients", "/api/v1/config", "/metrics", "/api/v1/nothing"] {
-        let answer = admin.ask("GET", path, &[], None);
-        assert_eq!(answer.status, 401, "{path}");
-        assert!(answer.json()["error"].is_string());
-        assert_eq!(answer.header("www-authenticate"), Some("Bearer"));
+        let response = admin.request("GET", path, &[], None);
+        assert_eq!(response.status, 401, "{path}");
+        assert!(response.json()["error"].is_string());
+        assert_eq!(response.header("www-authenticate"), Some("Bearer"));
         for wrong in ["wrong", "", &TOKEN[1..], &format!("{TOKEN}x")] {
-            assert_eq!(admin.ask("GET", path, &[bearer(wrong)], None).status, 401, "{path}");
+            assert_eq!(admin.request("GET", path, &[bearer(wrong)], None).status, 401, "{path}");
         }
     }
-    assert_eq!(admin.ask("GET", "/api/v1/status", &[format!("Authorization: Basic {TOKEN}")], None).status, 401);
+    assert_eq!(admin.request("GET", "/api/v1/status", &[format!("Authorization: Basic {TOKEN}")], None).status, 401);
     assert_eq!(admin.get("/api/v1/status").status, 200);
 }
 
@@ -41,16 +41,16 @@ fn a_read_token_cannot_change_anything() {
     let admin = AdminClient::open(&[]);
     let _client = admin.broker.v5("a");
     let reader = [bearer(READ_TOKEN)];
-    assert_eq!(admin.ask("GET", "/api/v1/clients/a", &reader, None).status, 200);
+    assert_eq!(admin.request("GET", "/api/v1/clients/a", &reader, None).status, 200);
     for (method, path) in [
         ("DELETE", "/api/v1/clients/a"),
         ("POST", "/api/v1/reload"),
         ("PUT", "/api/v1/log"),
         ("POST", "/api/v1/publish"),
     ] {
-        let answer = admin.ask(method, path, &reader, Some(&json!({"topic": "t", "level": "debug"})));
-        assert_eq!(answer.status, 403, "{method} {path}");
-        assert!(answer.json()["error"].is_string());
+        let response = admin.request(method, path, &reader, Some(&json!({"topic": "t", "level": "debug"})));
+        assert_eq!(response.status, 403, "{method} {path}");
+        assert!(response.json()["error"].is_string());
     }
     assert_eq!(admin.get("/api/v1/clients/a").status, 200);
 }
@@ -58,58 +58,58 @@ fn a_read_token_cannot_change_anything() {
 #[test]
 fn the_brokers_user_needs_no_token_on_the_unix_socket() {
     let mut admin = AdminClient::open(&[]);
-    assert_eq!(admin.get_local("GET", "/api/v1/status").status, 200);
-    assert_eq!(admin.get_local("POST", "/api/v1/reload").status, 200);
+    assert_eq!(admin.request_over_socket("GET", "/api/v1/status").status, 200);
+    assert_eq!(admin.request_over_socket("POST", "/api/v1/reload").status, 200);
     let path = admin.broker.data().join("admin.sock");
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     // A socket file that a crash left behind is replaced; a clean stop removes it.
     admin.broker.crash();
-    assert_eq!(admin.get_local("GET", "/api/v1/status").status, 200);
+    assert_eq!(admin.request_over_socket("GET", "/api/v1/status").status, 200);
     admin.broker.terminate();
     assert!(!path.exists());
 }
 
 #[test]
-fn a_token_is_made_at_the_first_start() {
+fn a_token_is_generated_at_the_first_start() {
     let mut admin = AdminClient::open(&["admin.token=auto"]);
-    assert_eq!(admin.ask("GET", "/livez", &[], None).status, 200);
+    assert_eq!(admin.request("GET", "/livez", &[], None).status, 200);
     let path = admin.broker.data().join("admin.token");
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let token = std::fs::read_to_string(&path).unwrap();
     assert!(!admin.broker.log().contains(token.trim()));
     admin.broker.restart();
     assert_eq!(std::fs::read_to_string(&path).unwrap(), token);
-    assert_eq!(admin.ask("GET", "/api/v1/status", &[bearer(token.trim())], None).status, 200);
+    assert_eq!(admin.request("GET", "/api/v1/status", &[bearer(token.trim())], None).status, 200);
 }
 
 #[test]
 fn a_login_returns_a_cookie_that_replaces_the_token() {
     let admin = AdminClient::open(&[]);
-    assert_eq!(admin.ask("POST", "/api/v1/login", &[], Some(&json!({"token": "wrong"}))).status, 401);
-    let answer = admin.ask("POST", "/api/v1/login", &[], Some(&json!({"token": TOKEN})));
-    assert_eq!((answer.status, &answer.json()["scope"]), (200, &json!("full")));
-    let cookie = answer.header("set-cookie").unwrap();
+    assert_eq!(admin.request("POST", "/api/v1/login", &[], Some(&json!({"token": "wrong"}))).status, 401);
+    let response = admin.request("POST", "/api/v1/login", &[], Some(&json!({"token": TOKEN})));
+    assert_eq!((response.status, &response.json()["scope"]), (200, &json!("full")));
+    let cookie = response.header("set-cookie").unwrap();
     assert!(cookie.contains("HttpOnly") && cookie.contains("SameSite=Strict") && !cookie.contains(TOKEN), "{cookie}");
     let cookie = format!("Cookie: {}", cookie.split(';').next().unwrap());
-    assert_eq!(admin.ask("GET", "/api/v1/status", std::slice::from_ref(&cookie), None).status, 200);
+    assert_eq!(admin.request("GET", "/api/v1/status", std::slice::from_ref(&cookie), None).status, 200);
     // A page of another origin may not use the cookie.
     let foreign = [cookie.clone(), "Origin: http://evil.example".to_owned()];
-    assert_eq!(admin.ask("POST", "/api/v1/reload", &foreign, None).status, 401);
+    assert_eq!(admin.request("POST", "/api/v1/reload", &foreign, None).status, 401);
     let own = [cookie, "Origin: http://localhost".to_owned()];
-    assert_eq!(admin.ask("POST", "/api/v1/reload", &own, None).status, 200);
+    assert_eq!(admin.request("POST", "/api/v1/reload", &own, None).status, 200);
     let forged = ["Cookie: nightjar=AAAA".to_owned()];
-    assert_eq!(admin.ask("GET", "/api/v1/status", &forged, None).status, 401);
+    assert_eq!(admin.request("GET", "/api/v1/status", &forged, None).status, 401);
 }
 
 #[test]
 fn requests_with_a_foreign_host_name_are_rejected() {
     let admin = AdminClient::open(&[]);
     for host in ["evil.example", "evil.example:9883", "localhost.evil.example"] {
-        let answer = admin.ask("GET", "/livez", &[format!("Host: {host}")], None);
-        assert_eq!(answer.status, 421, "{host}");
+        let response = admin.request("GET", "/livez", &[format!("Host: {host}")], None);
+        assert_eq!(response.status, 421, "{host}");
     }
-    assert_eq!(admin.ask("GET", "/livez", &[format!("Host: 127.0.0.1:{}", admin.port)], None).status, 200);
-    // As load balancers ask.
+    assert_eq!(admin.request("GET", "/livez", &[format!("Host: 127.0.0.1:{}", admin.port)], None).status, 200);
+    // Load balancers send probes without a Host header.
     assert_eq!(admin.raw(b"GET /readyz HTTP/1.0\r\n\r\n").status, 200);
 }
 
@@ -126,13 +126,13 @@ fn changes_are_logged() {
 #[test]
 fn the_page_may_only_load_from_its_own_origin() {
     let admin = AdminClient::open(&[]);
-    let page = admin.ask("GET", "/", &[], None);
+    let page = admin.request("GET", "/", &[], None);
     assert_eq!((page.status, page.header("content-type")), (200, Some("text/html; charset=utf-8")));
     assert!(page.header("content-security-policy").unwrap().starts_with("default-src 'self'"));
-    assert_eq!(admin.ask("GET", "/page/app.js", &[], None).status, 200);
-    assert_eq!(admin.ask("GET", "/page/none.js", &[], None).status, 404);
+    assert_eq!(admin.request("GET", "/page/app.js", &[], None).status, 200);
+    assert_eq!(admin.request("GET", "/page/none.js", &[], None).status, 404);
     let without = AdminClient::open(&["admin.page=false"]);
-    assert_eq!(without.ask("GET", "/", &[], None).status, 404);
+    assert_eq!(without.request("GET", "/", &[], None).status, 404);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn oversized_requests_are_rejected() {
     assert_eq!(admin.send("POST", "/api/v1/publish", &large).status, 413);
     let head = format!("GET /livez HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n\r\n", "x".repeat(200_000));
     assert!([400, 431, 0].contains(&admin.raw(head.as_bytes()).status));
-    assert_eq!(admin.ask("GET", "/livez", &[], None).status, 200);
+    assert_eq!(admin.request("GET", "/livez", &[], None).status, 200);
 }
 
 #[test]
@@ -166,9 +166,9 @@ fn errors_are_returned_as_json() {
         ("POST", "/api/v1/publish", Some(json!({"topic": "t", "payload_base64": "!"})), 422),
         ("PUT", "/api/v1/log", Some(json!({"level": "loud"})), 422),
     ] {
-        let answer = admin.ask(method, path, &[bearer(TOKEN)], body.as_ref());
-        assert_eq!(answer.status, status, "{method} {path}: {}", answer.text());
-        assert!(answer.json()["error"].is_string(), "{method} {path}");
+        let response = admin.request(method, path, &[bearer(TOKEN)], body.as_ref());
+        assert_eq!(response.status, status, "{method} {path}: {}", response.text());
+        assert!(response.json()["error"].is_string(), "{method} {path}");
     }
 }
 
@@ -215,7 +215,7 @@ fn replacing_a_token_ends_its_sessions() {
 }
 
 #[test]
-fn a_probe_is_answered_beside_many_pages_that_keep_their_connections() {
+fn probes_are_answered_despite_many_idle_keep_alive_connections() {
     let admin = AdminClient::open(&[]);
     assert_eq!(admin.get("/livez").status, 200);
     let page = |_| {
@@ -233,7 +233,7 @@ fn a_probe_is_answered_beside_many_pages_that_keep_their_connections() {
 }
 
 #[test]
-fn a_probe_is_answered_beside_many_traces_also_if_it_asks_with_options() {
+fn an_options_probe_is_answered_despite_many_open_traces() {
     let admin = AdminClient::open(&[]);
     assert_eq!(admin.get("/livez").status, 200);
     let trace = |_| {
@@ -256,12 +256,12 @@ fn dashboards_on_one_host_keep_their_logins() {
     let host = |admin: &AdminClient| format!("Host: localhost:{}", admin.port);
     let mut jar = std::collections::BTreeMap::new();
     for admin in &nodes {
-        let answer = admin.ask("POST", "/api/v1/login", &[host(admin)], Some(&json!({"token": TOKEN})));
-        let cookie = answer.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
+        let response = admin.request("POST", "/api/v1/login", &[host(admin)], Some(&json!({"token": TOKEN})));
+        let cookie = response.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
         jar.insert(cookie.split('=').next().unwrap().to_owned(), cookie);
     }
     let cookies = format!("Cookie: {}", jar.into_values().collect::<Vec<_>>().join("; "));
     for admin in &nodes {
-        assert_eq!(admin.ask("GET", "/api/v1/status", &[host(admin), cookies.clone()], None).status, 200);
+        assert_eq!(admin.request("GET", "/api/v1/status", &[host(admin), cookies.clone()], None).status, 200);
     }
 }

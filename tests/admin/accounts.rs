@@ -24,9 +24,9 @@ fn every_route_accepts_exactly_its_role_and_higher_ones() {
         let needed = ROLES.iter().position(|role| operation["x-role"] == *role).unwrap();
         let (method, target) = (method.to_uppercase(), example_of(path));
         assert!(method == "GET" || needed > 0 || path == "/api/v1/login/password", "a viewer may {method} {path}");
-        assert_eq!(admin.ask(&method, &target, &[], None).status, 401, "{method} {path}");
+        assert_eq!(admin.request(&method, &target, &[], None).status, 401, "{method} {path}");
         for (rank, credential) in &callers {
-            let status = admin.ask(&method, &target, credential, None).status;
+            let status = admin.request(&method, &target, credential, None).status;
             assert!(status != 401 && (status == 403) == (*rank < needed), "{method} {path}, {credential:?}: {status}");
         }
     }
@@ -37,7 +37,7 @@ fn every_route_accepts_exactly_its_role_and_higher_ones() {
     }
 }
 
-/// The table of operations is the subject of the previous test. This one states what the table must contain.
+/// The previous test checks that the roles in the operation table are enforced. This one checks the roles themselves.
 #[test]
 fn an_operator_cannot_change_accounts_or_destinations_or_take_a_backup() {
     let admin = AdminClient::open(&[]);
@@ -56,7 +56,7 @@ fn an_operator_cannot_change_accounts_or_destinations_or_take_a_backup() {
         ("PUT", "alert-webhooks/chat", json!({"url": "http://127.0.0.1:2/"})),
         ("POST", "backup", json!({})),
     ] {
-        assert_eq!(admin.ask(method, &format!("/api/v1/{path}"), &operator, Some(&body)).status, 403, "{path}");
+        assert_eq!(admin.request(method, &format!("/api/v1/{path}"), &operator, Some(&body)).status, 403, "{path}");
     }
     for (method, path) in [
         ("POST", "bridges/hook/test"),
@@ -72,7 +72,7 @@ fn an_operator_cannot_change_accounts_or_destinations_or_take_a_backup() {
         ("GET", "audit"),
     ] {
         let body = json!({"topic": "t/a", "payload": "1"});
-        let shown = ok(admin.ask(method, &format!("/api/v1/{path}"), &operator, Some(&body))).text();
+        let shown = ok(admin.request(method, &format!("/api/v1/{path}"), &operator, Some(&body))).text();
         assert!(!shown.contains("path-secret"), "{path}: {shown}");
     }
 }
@@ -126,17 +126,18 @@ fn each_kind_of_revocation_ends_requests_and_open_streams() {
     let [ended, kept] = [(); 2].map(|()| admin.log_in("user0"));
     let key = admin.add_key("ci", "operator");
     let through_proxy = |[header]: &[String; 1]| [format!("{header}\r\nX-Forwarded-For: 192.0.2.7")];
-    let [of_ended, mut of_kept, of_key] = [&ended, &kept, &key].map(|one| admin.open_streams(&through_proxy(one)));
-    ok(admin.ask("DELETE", "/api/v1/login", &ended, None));
+    let [ended_streams, mut kept_streams, key_streams] =
+        [&ended, &kept, &key].map(|one| admin.open_streams(&through_proxy(one)));
+    ok(admin.request("DELETE", "/api/v1/login", &ended, None));
     ok(admin.delete("/api/v1/api-keys/ci"));
     assert_eq!([&ended, &kept, &key].map(|credential| admin.status_for(credential)), [401, 200, 401]);
-    of_ended.expect_closed();
-    of_key.expect_closed();
-    of_kept.expect_open();
+    ended_streams.expect_closed();
+    key_streams.expect_closed();
+    kept_streams.expect_open();
 
     ok(admin.send("PATCH", "/api/v1/accounts/user0", &json!({"role": "viewer"})));
-    assert_eq!(admin.ask("POST", "/api/v1/reload", &kept, None).status, 403);
-    of_kept.expect_closed();
+    assert_eq!(admin.request("POST", "/api/v1/reload", &kept, None).status, 403);
+    kept_streams.expect_closed();
 }
 
 #[test]
@@ -146,7 +147,7 @@ fn a_password_change_needs_the_current_password_and_ends_other_logins() {
     let [own, other] = [(); 2].map(|()| admin.log_in("alice"));
     let change = |current: &str| {
         let body = json!({"current_password": current, "password": "another long password"});
-        admin.ask("POST", "/api/v1/login/password", &own, Some(&body))
+        admin.request("POST", "/api/v1/login/password", &own, Some(&body))
     };
     assert_eq!(change("a wrong password").status, 403);
     let renewed = cookie_of(&ok(change(PASSWORD)));
@@ -156,7 +157,7 @@ fn a_password_change_needs_the_current_password_and_ends_other_logins() {
 }
 
 #[test]
-fn nobody_can_pass_for_another_owner() {
+fn an_account_cannot_impersonate_another_account_or_a_token() {
     let admin = AdminClient::open(&[]);
     admin.add_account("alice", "viewer");
     admin.add_account("root", "administrator");
@@ -188,7 +189,7 @@ fn an_api_key_expires() {
     let body = json!({"name": "ci", "role": "viewer", "expires_in_seconds": 1});
     let key = [bearer(ok(admin.send("POST", "/api/v1/api-keys", &body)).json()["key"].as_str().unwrap())];
     wait_until("the key expires", WAIT_TIMEOUT, || admin.status_for(&key) == 401);
-    assert!(admin.ask("GET", "/api/v1/status", &key, None).text().contains("expired"));
+    assert!(admin.request("GET", "/api/v1/status", &key, None).text().contains("expired"));
 }
 
 #[test]
@@ -198,7 +199,7 @@ fn accounts_logins_and_revocations_survive_a_crash() {
     let [kept, ended] = [(); 2].map(|()| admin.log_in("alice"));
     let [key, removed] = ["ci", "old"].map(|name| admin.add_key(name, "viewer"));
     ok(admin.delete("/api/v1/api-keys/old"));
-    ok(admin.ask("DELETE", "/api/v1/login", &ended, None));
+    ok(admin.request("DELETE", "/api/v1/login", &ended, None));
     for restart in [crate::support::Broker::crash, crate::support::Broker::restart] {
         restart(&mut admin.broker);
         assert_eq!([&kept, &ended, &key, &removed].map(|one| admin.status_for(one)), [200, 401, 200, 401]);

@@ -14,19 +14,19 @@ fn logins_and_revocations_apply_to_every_node_at_once() {
     assert_eq!([statuses(&cookie), statuses(&key)], [[200; 3]; 2]);
     let streams = [&cookie, &key].map(|credential| nodes[2].open_streams(credential));
 
-    ok(nodes[0].ask("DELETE", "/api/v1/login", &cookie, None));
+    ok(nodes[0].request("DELETE", "/api/v1/login", &cookie, None));
     assert_eq!(statuses(&cookie), [401; 3]);
     ok(nodes[0].delete("/api/v1/api-keys/ci"));
     assert_eq!(statuses(&key), [401; 3]);
     streams.into_iter().for_each(crate::team::Streams::expect_closed);
 
-    // A token must not open a node that has a different one.
-    let of_token = cookie_of(&ok(nodes[0].ask("POST", "/api/v1/login", &[], Some(&json!({"token": TOKEN})))));
+    // A login with a token must not be valid on a node that has a different token.
+    let of_token = cookie_of(&ok(nodes[0].request("POST", "/api/v1/login", &[], Some(&json!({"token": TOKEN})))));
     assert_eq!(statuses(&of_token), [200, 200, 401]);
 
     let entries = nodes[0].audit();
     assert_eq!(entries.iter().find(|entry| entry["action"] == "log in").unwrap()["node"], "n2");
-    let on_last = nodes[2].ask("GET", "/api/v1/audit?account=alice", &[bearer("another-token-0123456789")], None);
+    let on_last = nodes[2].request("GET", "/api/v1/audit?account=alice", &[bearer("another-token-0123456789")], None);
     assert_eq!(on_last.json()["items"].as_array().unwrap().len(), 3, "{}", on_last.text());
 }
 
@@ -35,16 +35,16 @@ fn a_request_for_another_node_keeps_the_callers_role_and_name() {
     let nodes = three_nodes(&[]);
     let (viewer, operator) = (nodes[0].add_key("viewer", "viewer"), nodes[0].add_key("ci", "operator"));
     let level = json!({"level": "debug"});
-    assert_eq!(nodes[0].ask("PUT", "/api/v1/log?node=n1", &viewer, Some(&level)).status, 403);
-    ok(nodes[0].ask("PUT", "/api/v1/log?node=n1", &operator, Some(&level)));
+    assert_eq!(nodes[0].request("PUT", "/api/v1/log?node=n1", &viewer, Some(&level)).status, 403);
+    ok(nodes[0].request("PUT", "/api/v1/log?node=n1", &operator, Some(&level)));
     let hook = json!({"address": "http://127.0.0.1:1/path-secret", "topics": ["t/# out 1"]});
     ok(nodes[0].send("PUT", "/api/v1/bridges/hook", &hook));
     let elsewhere = json!({"settings": {"address": "http://127.0.0.1:2/"}});
     for node in &nodes {
         for (query, status) in [("", 403), ("?node=n1", 422)] {
             let path = format!("/api/v1/bridges/hook/test{query}");
-            assert_eq!(node.ask("POST", &path, &operator, Some(&elsewhere)).status, status, "{path}");
-            let shown = ok(node.ask("GET", &format!("/api/v1/config{query}"), &viewer, None)).text();
+            assert_eq!(node.request("POST", &path, &operator, Some(&elsewhere)).status, status, "{path}");
+            let shown = ok(node.request("GET", &format!("/api/v1/config{query}"), &viewer, None)).text();
             assert!(!shown.contains("path-secret"), "{shown}");
         }
     }
@@ -62,7 +62,7 @@ fn a_node_that_was_offline_rejects_what_was_revoked_meanwhile() {
     assert_eq!([&cookie, &key].map(|credential| third.status_for(credential)), [200; 2]);
     third.broker.kill();
     wait_until("the key is removed", SLOW_TIMEOUT, || matches!(first.delete("/api/v1/api-keys/ci").status, 204 | 404));
-    ok(first.ask("DELETE", "/api/v1/login", &cookie, None));
+    ok(first.request("DELETE", "/api/v1/login", &cookie, None));
     third.broker.launch();
     assert_eq!([&cookie, &key].map(|credential| third.status_for(credential)), [401; 2]);
 }
@@ -84,11 +84,11 @@ fn operators_log_in_without_a_quorum_and_their_actions_are_recorded() {
     first.wait_for_readiness(false);
 
     let cookie = first.log_in("alice");
-    ok(first.ask("PUT", "/api/v1/log", &cookie, Some(&json!({"level": "debug"}))));
-    ok(first.ask("GET", "/api/v1/config?node=n0", &cookie, None));
-    ok(first.ask("DELETE", "/api/v1/login", &earlier, None));
+    ok(first.request("PUT", "/api/v1/log", &cookie, Some(&json!({"level": "debug"}))));
+    ok(first.request("GET", "/api/v1/config?node=n0", &cookie, None));
+    ok(first.request("DELETE", "/api/v1/login", &earlier, None));
     let account = json!({"name": "bob", "role": "viewer", "password": PASSWORD});
-    let refused = first.ask("POST", "/api/v1/accounts", &cookie, Some(&account));
+    let refused = first.request("POST", "/api/v1/accounts", &cookie, Some(&account));
     assert!(refused.status == 503 && refused.json()["error"].to_string().contains("quorum"), "{}", refused.text());
     first.broker.kill();
     first.broker.launch();

@@ -12,9 +12,9 @@ fn an_entry_names_the_account_address_target_and_result_and_survives_a_crash() {
     let [cookie] = admin.log_in("alice");
     let through_proxy = [cookie, "X-Forwarded-For: 203.0.113.9, 192.0.2.7".to_owned()];
     Connect::v5("historian").persistent().open(&admin.broker).disconnect();
-    assert_eq!(admin.ask("DELETE", "/api/v1/sessions/nobody", &through_proxy, None).status, 404);
-    assert_eq!(admin.ask("POST", "/api/v1/backup", &through_proxy, None).status, 403);
-    ok(admin.ask("DELETE", "/api/v1/sessions/historian", &through_proxy, None));
+    assert_eq!(admin.request("DELETE", "/api/v1/sessions/nobody", &through_proxy, None).status, 404);
+    assert_eq!(admin.request("POST", "/api/v1/backup", &through_proxy, None).status, 403);
+    ok(admin.request("DELETE", "/api/v1/sessions/historian", &through_proxy, None));
     admin.broker.crash();
 
     let expected = [
@@ -29,7 +29,7 @@ fn an_entry_names_the_account_address_target_and_result_and_survives_a_crash() {
     assert_eq!([&last["address"], &last["role"], &last["method"]], ["192.0.2.7", "operator", "password"]);
     let explained = admin.ctl(&["explain", "historian"]);
     assert!(explained.contains("The account alice deleted the session"), "{explained}");
-    ok(admin.ask("POST", "/api/v1/reload", &through_proxy, None));
+    ok(admin.request("POST", "/api/v1/reload", &through_proxy, None));
     admin.log_in("alice");
     admin.broker.wait_log(&["admin change", "alice", "reload", "192.0.2.7"]);
     admin.broker.wait_log(&["admin login", "alice"]);
@@ -38,7 +38,7 @@ fn an_entry_names_the_account_address_target_and_result_and_survives_a_crash() {
 #[test]
 fn only_a_trusted_proxy_can_name_the_address() {
     let admin = AdminClient::open(&[]);
-    ok(admin.ask("POST", "/api/v1/reload", &[bearer(TOKEN), "X-Forwarded-For: 192.0.2.7".to_owned()], None));
+    ok(admin.request("POST", "/api/v1/reload", &[bearer(TOKEN), "X-Forwarded-For: 192.0.2.7".to_owned()], None));
     assert!(admin.audit()[0]["address"].as_str().unwrap().starts_with("127.0.0.1:"));
 }
 
@@ -104,12 +104,12 @@ fn changes_by_signal_and_over_mqtt_are_recorded() {
 }
 
 #[test]
-fn pages_contain_each_entry_once_and_a_target_stays_text() {
+fn pages_contain_each_entry_once_and_targets_are_escaped() {
     let admin = AdminClient::open(&[]);
     let key = admin.add_key("ci", "viewer");
     for number in 0..30 {
         admin.delete(&format!("/api/v1/sessions/s{number}"));
-        admin.ask("DELETE", &format!("/api/v1/sessions/s{number}"), &key, None);
+        admin.request("DELETE", &format!("/api/v1/sessions/s{number}"), &key, None);
     }
     admin.delete(&format!("/api/v1/sessions/a%0Aadmin%20login%1B%5B2J{}", "x".repeat(5_000)));
     let all = admin.list_all("/api/v1/audit?limit=1000");

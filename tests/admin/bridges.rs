@@ -1,4 +1,4 @@
-//! Bridges, seen and changed through the admin API; the remote is another broker.
+//! Shows and changes bridges through the admin API, with another broker as the remote.
 
 use crate::http::{AdminClient, READ_TOKEN, TOKEN, bearer};
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
@@ -123,7 +123,7 @@ fn a_bridge_of_the_config_file_is_changed_and_reset() {
 }
 
 #[test]
-fn a_change_with_mistakes_changes_nothing() {
+fn an_invalid_change_has_no_effect() {
     let hub = Broker::start();
     let admin = AdminClient::configured(&config_with_bridge(&hub));
     assert_eq!(admin.send("PATCH", "/api/v1/bridges/hub", &json!({"keep_alive": "20s"})).status, 200);
@@ -139,9 +139,9 @@ fn a_change_with_mistakes_changes_nothing() {
         ("PUT", "NEW", bridge_to(&hub), "lower-case letters"),
         ("DELETE", "hub/settings/keepalive", json!({}), "did you mean bridges.hub.keep_alive?"),
     ] {
-        let answer = admin.send(method, &format!("/api/v1/bridges/{path}"), &body);
-        assert_eq!(answer.status, 422, "{method} {path} {body}: {}", answer.text());
-        let mistakes = answer.json()["mistakes"].to_string().replace("\\\"", "\"");
+        let response = admin.send(method, &format!("/api/v1/bridges/{path}"), &body);
+        assert_eq!(response.status, 422, "{method} {path} {body}: {}", response.text());
+        let mistakes = response.json()["mistakes"].to_string().replace("\\\"", "\"");
         assert!(mistakes.contains(ctl_output) && !mistakes.contains(SECRET), "{method} {path} {body}: {mistakes}");
         assert_eq!(overrides_text(&admin), before);
     }
@@ -152,8 +152,8 @@ fn a_change_with_mistakes_changes_nothing() {
     assert_eq!(admin.get("/api/v1/bridges/hub").json()["changed"], json!(["keep_alive"]));
     // A mistake in the config file that was not reloaded yet is reported too, since the whole configuration is checked.
     admin.broker.configure(&format!("{}\n[store]\nshard = 1\n", config_with_bridge(&hub)));
-    let answer = admin.send("POST", "/api/v1/bridges/hub/pause", &json!({}));
-    assert!(answer.status == 422 && answer.text().contains("store.shard"), "{}", answer.text());
+    let response = admin.send("POST", "/api/v1/bridges/hub/pause", &json!({}));
+    assert!(response.status == 422 && response.text().contains("store.shard"), "{}", response.text());
 }
 
 #[test]
@@ -163,8 +163,8 @@ fn settings_of_the_command_line_cannot_be_overridden() {
         "bridges.hub.topics=a",
         "bridges.hub.mode=paused",
     ]);
-    let answer = admin.send("POST", "/api/v1/bridges/hub/resume", &json!({}));
-    assert!(answer.status == 422 && answer.text().contains("--set: bridges.hub.mode"), "{}", answer.text());
+    let response = admin.send("POST", "/api/v1/bridges/hub/resume", &json!({}));
+    assert!(response.status == 422 && response.text().contains("--set: bridges.hub.mode"), "{}", response.text());
     assert_eq!(admin.send("PATCH", "/api/v1/bridges/hub", &json!({"keep_alive": "9s"})).status, 200);
     assert_eq!(admin.delete("/api/v1/bridges/hub").status, 204);
     assert_eq!(admin.get("/api/v1/bridges").json(), json!([]));
@@ -175,7 +175,7 @@ fn a_read_token_can_only_read_and_map() {
     let hub = Broker::start();
     let admin = AdminClient::open(&[]);
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge_to(&hub)).status, 200);
-    let read = |method: &str, path: &str| admin.ask(method, path, &[bearer(READ_TOKEN)], Some(&json!({})));
+    let read = |method: &str, path: &str| admin.request(method, path, &[bearer(READ_TOKEN)], Some(&json!({})));
     for path in ["/api/v1/bridges", "/api/v1/bridges/hub", "/api/v1/bridges/hub/map?topic=up/x"] {
         assert_eq!(read("GET", path).status, 200, "{path}");
     }
@@ -205,13 +205,13 @@ fn a_read_token_can_only_read_and_map() {
 #[test]
 fn concurrent_changes_are_all_applied() {
     let admin = AdminClient::open(&[]);
-    let bridge_removed = json!({"address": "mqtt://127.0.0.1:1", "topics": ["a out 1"]});
+    let unreachable_bridge = json!({"address": "mqtt://127.0.0.1:1", "topics": ["a out 1"]});
     std::thread::scope(|scope| {
         for number in 0..8 {
-            let (admin, bridge_removed) = (&admin, &bridge_removed);
+            let (admin, unreachable_bridge) = (&admin, &unreachable_bridge);
             scope.spawn(move || {
                 let path = format!("/api/v1/bridges/b{number}");
-                assert_eq!(admin.send("PUT", &path, bridge_removed).status, 200);
+                assert_eq!(admin.send("PUT", &path, unreachable_bridge).status, 200);
                 for inflight in 1..5 {
                     assert_eq!(admin.send("PATCH", &path, &json!({"max_inflight": inflight})).status, 200);
                 }
@@ -225,13 +225,13 @@ fn concurrent_changes_are_all_applied() {
 #[test]
 fn a_kill_during_changes_leaves_a_valid_file() {
     let mut admin = AdminClient::open(&[]);
-    let bridge_removed = json!({"address": "mqtt://127.0.0.1:1", "topics": ["a out 1"], "mode": "paused"});
-    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge_removed).status, 200);
+    let unreachable_bridge = json!({"address": "mqtt://127.0.0.1:1", "topics": ["a out 1"], "mode": "paused"});
+    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &unreachable_bridge).status, 200);
     for round in 0..5_u64 {
         let port = admin.port;
         let changing = std::thread::spawn(move || {
             let mut done = 0;
-            // Until the admin API is closed.
+            // Keep changing the bridge until the broker is killed.
             for number in 1..100_000_u64 {
                 let body =
                     json!({"max_inflight": number % 60_000 + 1, "client_id": "x".repeat(number as usize % 2_000 + 1)});
@@ -264,16 +264,16 @@ fn patch(port: u16, body: &Value) -> Option<()> {
     let head = format!("PATCH /api/v1/bridges/hub HTTP/1.1\r\nHost: localhost\r\n{}\r\n", bearer(TOKEN));
     let rest = format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
     stream.write_all(format!("{head}{rest}{body}").as_bytes()).ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    answer.starts_with("HTTP/1.1 200").then_some(())
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    response.starts_with("HTTP/1.1 200").then_some(())
 }
 
 #[test]
-fn with_a_store_in_memory_changes_are_lost_too() {
+fn bridge_changes_are_not_persisted_with_an_in_memory_store() {
     let mut admin = AdminClient::open(&["store.durability=memory"]);
-    let bridge_removed = json!({"address": "mqtt://127.0.0.1:1", "topics": ["a out 1"]});
-    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge_removed).status, 200);
+    let unreachable_bridge = json!({"address": "mqtt://127.0.0.1:1", "topics": ["a out 1"]});
+    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &unreachable_bridge).status, 200);
     admin.broker.reload();
     assert_eq!(admin.get("/api/v1/bridges/hub").status, 200);
     assert!(!overrides_file(&admin).exists());
@@ -294,11 +294,11 @@ fn the_metrics_count_the_messages_of_a_bridge() {
     let admin = AdminClient::open(&[]);
     admin.send("PUT", "/api/v1/bridges/hub", &bridge_to(&hub));
     wait_state(&admin, "hub", "connected");
-    let mut near = admin.broker.v5("near");
-    near.subscribe("down/#", 1);
-    near.publish("up/1", "12345", 1);
+    let mut local_client = admin.broker.v5("near");
+    local_client.subscribe("down/#", 1);
+    local_client.publish("up/1", "12345", 1);
     hub.v5("far").publish("down/1", "123", 1);
-    near.expect_payload("123");
+    local_client.expect_payload("123");
     let has = |lines: &[&str]| {
         let page = admin.get("/metrics").text();
         let plain: Vec<&str> = page.lines().map(|line| line.strip_suffix(".0").unwrap_or(line)).collect();
@@ -324,7 +324,7 @@ fn the_metrics_count_the_messages_of_a_bridge() {
             "nightjar_bridge_state{bridge=\"hub\",state=\"paused\"} 1",
         ])
     });
-    near.publish("up/2", "waits", 1);
+    local_client.publish("up/2", "waits", 1);
     assert!(has(&["nightjar_bridge_queue_messages{bridge=\"hub\"} 1"]));
 }
 

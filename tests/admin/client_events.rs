@@ -9,8 +9,8 @@ use crate::support::{Broker, Client, Connect, Publish, Stream, WAIT_TIMEOUT, Wil
 use serde_json::{Value, json};
 use std::time::Instant;
 
-const ALL: &str = "mqtt.client_events=all";
-const MAIN: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const ALL_EVENTS: &str = "mqtt.client_events=all";
+const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 const PASSWORDS: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
 const RULES: &str = "[access]\nrules = \"{folder}/rules\"\n";
 
@@ -18,7 +18,11 @@ const RULES: &str = "[access]\nrules = \"{folder}/rules\"\n";
 fn with_rules(rules: &str) -> Broker {
     let users = password_line("ops", "pw") + &password_line("ann", "pw");
     let rules = format!("allow user ops to subscribe, receive on $events/#\n{rules}");
-    Broker::configured_with(&format!("{MAIN}{PASSWORDS}{RULES}"), &[("passwords", &users), ("rules", &rules)], &[ALL])
+    Broker::configured_with(
+        &format!("{MAIN_LISTENER}{PASSWORDS}{RULES}"),
+        &[("passwords", &users), ("rules", &rules)],
+        &[ALL_EVENTS],
+    )
 }
 
 fn login(user: &str) -> Connect {
@@ -60,7 +64,7 @@ fn expect_event(client: &mut Client, name: &str, fields: &Value) -> Value {
 
 /// Reads events until their counts add up to `total`.
 #[track_caller]
-fn events_counting(client: &mut Client, total: u64) -> Vec<Value> {
+fn events_until_total(client: &mut Client, total: u64) -> Vec<Value> {
     let (mut events, mut sum) = (Vec::new(), 0);
     while sum < total {
         let event = next_event(client);
@@ -78,7 +82,11 @@ fn a_connection_is_reported_in_order_with_its_user_and_real_address() {
         "[listeners.proxied]\naddress = \"127.0.0.1:{port}\"\nproxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n"
     );
     let users = password_line("ann", "secret-password");
-    let broker = Broker::configured_with(&format!("{MAIN}{proxied}{PASSWORDS}"), &[("passwords", &users)], &[ALL]);
+    let broker = Broker::configured_with(
+        &format!("{MAIN_LISTENER}{proxied}{PASSWORDS}"),
+        &[("passwords", &users)],
+        &[ALL_EVENTS],
+    );
     let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let mut everything = subscriber(&broker, &Connect::v5("everything"), "#");
     expect_event(&mut ops, "client.connected", &json!({"clientid": "everything", "username": null}));
@@ -112,7 +120,7 @@ fn a_connection_is_reported_in_order_with_its_user_and_real_address() {
 }
 
 #[test]
-fn a_disconnect_has_its_reason() {
+fn a_disconnect_event_includes_the_reason() {
     let broker = Broker::with(&["mqtt.client_events=disconnected"]);
     let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let mut expect = |id: &str, reason: &str| {
@@ -144,7 +152,7 @@ fn a_takeover_reports_the_disconnect_before_the_next_connect() {
 
 #[test]
 fn a_backlog_of_events_is_published_in_order() {
-    let broker = Broker::with(&[ALL]);
+    let broker = Broker::with(&[ALL_EVENTS]);
     let mut ops = subscriber(&broker, &Connect::v5("ops").persistent(), "$events/#");
     let filters: Vec<String> = (0..10_000).map(|number| format!("t/{number}")).collect();
     let mut device = broker.v5("device");
@@ -194,7 +202,7 @@ fn a_flood_of_denials_is_summarized_before_the_disconnect() {
     }
     ann.disconnect();
     expect_event(&mut ops, "client.connected", &json!({"clientid": "ann"}));
-    let events = events_counting(&mut ops, 5_000);
+    let events = events_until_total(&mut ops, 5_000);
     assert!(events.len() as u64 <= 17 * (begin.elapsed().as_secs() + 2), "{}", events.len());
     assert!(events.iter().all(|event| event["username"] == "ann"));
     expect_event(&mut ops, "client.disconnected", &json!({"clientid": "ann"}));
@@ -218,7 +226,7 @@ fn dropped_and_rejected_messages_are_reported() {
     subscriber(&broker, &Connect::v5("offline").persistent(), "t").disconnect();
     broker.wait_log(&["disconnected", "offline"]);
     publish_all(&mut publisher, (0..105).map(|_| Publish::new("t", "x").qos(1)));
-    for event in events_counting(&mut ops, 100) {
+    for event in events_until_total(&mut ops, 100) {
         assert_eq!(json!([event["clientid"], event["reason"]]), json!(["offline", "queue_full"]));
     }
 }
@@ -249,8 +257,8 @@ fn access_rules_must_name_the_events() {
 
     let users = password_line("ops", "pw") + &password_line("ann", "pw");
     let acl = "user ops\ntopic read $events/#\nuser ann\ntopic readwrite #\n";
-    let config = format!("{MAIN}{PASSWORDS}[access]\nmosquitto_acl = \"{{folder}}/acl\"\n");
-    let broker = Broker::configured_with(&config, &[("passwords", &users), ("acl", acl)], &[ALL]);
+    let config = format!("{MAIN_LISTENER}{PASSWORDS}[access]\nmosquitto_acl = \"{{folder}}/acl\"\n");
+    let broker = Broker::configured_with(&config, &[("passwords", &users), ("acl", acl)], &[ALL_EVENTS]);
     // As in mosquitto, the ACL file applies to each delivery instead of the subscription.
     let mut ann = login("ann").open(&broker);
     ann.subscribe("$events/#", 1);
@@ -263,7 +271,7 @@ fn access_rules_must_name_the_events() {
 #[test]
 fn a_reload_turns_an_ordinary_topic_into_a_reserved_one_and_back() {
     const TOPIC: &str = "$events/client_disconnected";
-    let broker = Broker::configured(MAIN, &[]);
+    let broker = Broker::configured(MAIN_LISTENER, &[]);
     let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let mut forger = broker.v5("forger");
     let with_will = Connect::v5("will").will(Will::new(TOPIC, "forged will"));
@@ -273,7 +281,7 @@ fn a_reload_turns_an_ordinary_topic_into_a_reserved_one_and_back() {
     ops.expect_payload("ordinary");
     let earlier_will = with_will.open(&broker);
 
-    broker.configure(&format!("{MAIN}[mqtt]\nclient_events = [\"disconnected\"]\n"));
+    broker.configure(&format!("{MAIN_LISTENER}[mqtt]\nclient_events = [\"disconnected\"]\n"));
     assert!(broker.reload().contains("changed=\"mqtt.client_events\""));
     for topic in [TOPIC, "$events", "$events/other"] {
         assert_eq!(forger.publish(topic, "forged", 1), 0x87);
@@ -289,14 +297,14 @@ fn a_reload_turns_an_ordinary_topic_into_a_reserved_one_and_back() {
     ops.expect_nothing();
     ops.unsubscribe(TOPIC);
 
-    broker.configure(MAIN);
+    broker.configure(MAIN_LISTENER);
     broker.reload();
     broker.v5("unreported").disconnect();
     assert_eq!(forger.publish(TOPIC, "ordinary again", 1), 0);
     ops.expect_payload("ordinary again");
     ops.expect_nothing();
 
-    broker.configure(&format!("{MAIN}[mqtt]\nclient_events = [\"conected\"]\n"));
+    broker.configure(&format!("{MAIN_LISTENER}[mqtt]\nclient_events = [\"conected\"]\n"));
     assert!(broker.reload().contains("not reloaded"));
 }
 
@@ -318,19 +326,19 @@ fn a_persistent_session_keeps_events_across_a_shutdown_and_a_crash() {
 
 fn bridge_to(port: u16, topics: &str) -> String {
     format!(
-        "{MAIN}[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {topics}\nretry_base = \"100ms\"\n\
+        "{MAIN_LISTENER}[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {topics}\nretry_base = \"100ms\"\n\
          retry_cap = \"500ms\"\n"
     )
 }
 
 #[test]
 fn a_bridge_queues_events_for_an_offline_hub() {
-    let hub = Broker::with(&[ALL]);
+    let hub = Broker::with(&[ALL_EVENTS]);
     let mut ops = subscriber(&hub, &Connect::v5("ops"), "sites/#");
     let link = Proxy::to(hub.port());
     link.down();
     let config = bridge_to(link.port(), r#"['$events/# out 1 "" sites/a/']"#);
-    let mut site = Broker::configured_with(&config, &[], &[ALL]);
+    let mut site = Broker::configured_with(&config, &[], &[ALL_EVENTS]);
     let _device = site.v5("device");
     site.restart();
     link.up();
@@ -344,7 +352,7 @@ fn a_bridge_queues_events_for_an_offline_hub() {
 }
 
 #[test]
-fn a_bridge_cannot_bring_in_events() {
+fn a_bridge_cannot_inject_events() {
     let remote = Broker::start();
     let config = bridge_to(remote.port(), "['$events/# in 1', 't in 1']");
     let site = Broker::configured_with(&config, &[], &["mqtt.client_events=denied"]);

@@ -100,7 +100,7 @@ fn ctl_shows_and_changes_clients_and_sessions() {
 fn explain_prints_the_verdict_first() {
     let admin = AdminClient::open(&["session.queue_messages=1", "session.queue_overflow=drop_newest"]);
     let first_line = |name| ctl_output(&admin, &["ctl", "explain", name]).lines().next().unwrap().to_owned();
-    crate::headline::leave_subscribed(&admin, "archive", "readings", 1);
+    crate::headline::create_offline_session(&admin, "archive", "readings", 1);
     let mut sensor = admin.broker.v5("sensor");
     sensor.publish("readings", "1", 1);
     assert_eq!(first_line("sensor"), "client sensor, connected: No problem found.");
@@ -130,8 +130,8 @@ fn long_names_neither_hide_clients_nor_fill_the_terminal() {
     });
     assert!(status.len() < 1_000 && !status.contains('\u{202e}'), "{status}");
     let alerts = admin.get("/api/v1/alerts").json();
-    let told = ctl_output(&admin, &["ctl", "explain", alerts["alerts"][0]["subject"].as_str().unwrap()]);
-    assert!(told.contains("to publish on t: retained messages are disabled"), "{told}");
+    let reported = ctl_output(&admin, &["ctl", "explain", alerts["alerts"][0]["subject"].as_str().unwrap()]);
+    assert!(reported.contains("to publish on t: retained messages are disabled"), "{reported}");
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn explain_names_the_reason() {
 }
 
 #[test]
-fn trace_shows_what_happens_as_it_happens() {
+fn trace_streams_live_events_without_payloads() {
     let admin = AdminClient::open(&[]);
     let mut subscriber = admin.broker.v5("watched");
     subscriber.subscribe("t/#", 1);
@@ -187,7 +187,7 @@ fn trace_shows_what_happens_as_it_happens() {
 }
 
 #[test]
-fn a_broker_is_found_whatever_has_become_of_its_file_and_shows_what_is_in_force() {
+fn ctl_works_after_config_file_edits_and_shows_the_effective_settings() {
     let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
     let admin = AdminClient::configured(config);
     let file = admin.broker.config_path().display().to_string();

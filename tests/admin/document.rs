@@ -1,9 +1,9 @@
-//! The description of the API: up to date, valid, complete, and true.
+//! The OpenAPI document is up to date, valid and complete, and matches the actual responses.
 
 #[path = "../../src/admin/examples/openapi/checksum.rs"]
 mod checksum;
 
-use crate::http::{AdminClient, Answer, READ_TOKEN, TOKEN, bearer, cluster_of_one};
+use crate::http::{AdminClient, READ_TOKEN, Response, TOKEN, bearer, cluster_of_one};
 use crate::support::{Connect, WAIT_TIMEOUT, Will, prop, wait_until};
 use crate::team::PASSWORD;
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ pub(crate) fn operations(document: &Value) -> impl Iterator<Item = (&str, &str, 
     entries(&document["paths"]).flat_map(|(path, of)| entries(of).map(move |(method, one)| (method, path, one)))
 }
 
-/// The objects in `value` at any depth, each with the way to it.
+/// The objects in `value` at any depth, each with its path.
 fn objects<'d>(value: &'d Value, place: &str) -> Vec<(String, &'d Value)> {
     let own = value.is_object().then(|| (place.to_owned(), value));
     let below = entries(value).chain(items(value).map(|item| ("", item)));
@@ -40,16 +40,16 @@ fn objects<'d>(value: &'d Value, place: &str) -> Vec<(String, &'d Value)> {
 
 #[test]
 fn the_document_is_up_to_date() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let written = std::fs::read_to_string(top.join(checksum::FILE)).unwrap();
+    let repository_root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let written = std::fs::read_to_string(repository_root.join(checksum::FILE)).unwrap();
     assert!(
-        written == checksum::of(top).unwrap(),
+        written == checksum::of(repository_root).unwrap(),
         "the API's types, paths or document have changed: run `make openapi`"
     );
 }
 
 #[test]
-fn only_what_the_document_is_made_of_counts_for_its_checksum() {
+fn the_checksum_covers_only_source_that_affects_the_document() {
     let source = "/// A.\n#[derive(JsonSchema)]\nstruct A {\n    /// One.\n    one: u8,\n\n    two: u8,\n}\n\n\
                   impl A {\n    /// The OpenAPI document lists them.\n    const ALL: [u8; 1] =\n        [7];\n\n    \
                   fn helper() {}\n}\n\npub(crate) async fn handler(_: Query<A>) -> Json<A> {\n    body\n}\n";
@@ -101,8 +101,8 @@ fn the_document_is_valid() {
 }
 
 #[test]
-fn the_document_says_what_everything_means() {
-    const STOCK: [&str; 6] =
+fn every_response_parameter_and_field_has_a_description() {
+    const STOCK_PHRASES: [&str; 6] =
         ["it is done", "no such thing", "has a mistake", "present state", "says why", "says which"];
     let document = nightjar::admin::document();
     let mut successes = BTreeSet::new();
@@ -110,7 +110,8 @@ fn the_document_says_what_everything_means() {
         let summary = operation["summary"].as_str().unwrap();
         for (status, response) in entries(&operation["responses"]) {
             let meaning = resolve(&document, response)["description"].as_str().unwrap();
-            let is_stock = meaning.split(' ').count() < 4 || STOCK.iter().any(|of| meaning.to_lowercase().contains(of));
+            let is_stock =
+                meaning.split(' ').count() < 4 || STOCK_PHRASES.iter().any(|of| meaning.to_lowercase().contains(of));
             assert!(!is_stock && meaning != summary, "{method} {path}: {meaning:?} does not say what {status} means");
             assert!(
                 !status.starts_with('2') || successes.insert(meaning),
@@ -131,7 +132,7 @@ fn the_document_says_what_everything_means() {
     }
 }
 
-fn kind_of(value: &Value) -> &'static str {
+fn json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
@@ -153,7 +154,7 @@ fn field_schema<'d>(schema: &'d Value, name: &str) -> Option<&'d Value> {
     own.or_else(|| variants(schema).find_map(|variant| field_schema(variant, name)))
 }
 
-/// Where `value` differs from `schema`. Fields that it does not describe count too.
+/// The mismatches between `value` and `schema`, including undocumented fields.
 fn differences(document: &Value, schema: &Value, value: &Value, place: &str) -> Vec<String> {
     let schema = resolve(document, schema);
     // A schema with only a description allows any value.
@@ -164,7 +165,7 @@ fn differences(document: &Value, schema: &Value, value: &Value, place: &str) -> 
         let of_each = variants(schema).map(|variant| differences(document, variant, value, place));
         return of_each.min_by_key(Vec::len).unwrap();
     }
-    if schema["type"] != kind_of(value) && !items(&schema["type"]).any(|kind| kind == kind_of(value)) {
+    if schema["type"] != json_type(value) && !items(&schema["type"]).any(|kind| kind == json_type(value)) {
         return vec![format!("{place}: {value} is no {}", schema["type"])];
     }
     let allowed: Vec<&Value> = items(&schema["enum"]).chain(schema.get("const")).collect();
@@ -187,7 +188,7 @@ fn differences(document: &Value, schema: &Value, value: &Value, place: &str) -> 
 }
 
 #[test]
-fn answers_that_differ_from_their_schema_are_noticed() {
+fn the_schema_check_detects_mismatches() {
     let document = nightjar::admin::document();
     let of = |name: &str, value: Value| differences(&document, &document["components"]["schemas"][name], &value, "it");
     assert_eq!(
@@ -199,32 +200,32 @@ fn answers_that_differ_from_their_schema_are_noticed() {
 }
 
 /// A broker whose requests and answers are all compared with the document that it serves.
-struct Described {
+struct ValidatingClient {
     admin: AdminClient,
     document: Value,
     /// The statuses that were seen, by operationId.
     seen: BTreeMap<String, BTreeSet<u16>>,
 }
 
-impl Described {
+impl ValidatingClient {
     fn open(settings: &[&str]) -> Self {
         let admin = AdminClient::open(settings);
         wait_until("the broker is ready", WAIT_TIMEOUT, || admin.get("/readyz").status == 200);
-        let document = admin.ask("GET", "/api/openapi.json", &[], None).json();
+        let document = admin.request("GET", "/api/openapi.json", &[], None).json();
         Self { admin, document, seen: BTreeMap::new() }
     }
 
-    /// Sends `request`, such as `GET /livez`, with the full token. `Null` is no body.
+    /// Sends `request`, such as `GET /livez`, with the full token. `Null` means no body.
     #[track_caller]
-    fn expect(&mut self, status: u16, request: &str, body: &Value) -> Answer {
+    fn expect(&mut self, status: u16, request: &str, body: &Value) -> Response {
         self.expect_with(&[bearer(TOKEN)], status, request, body)
     }
 
     #[track_caller]
-    fn expect_with(&mut self, head: &[String], status: u16, request: &str, body: &Value) -> Answer {
+    fn expect_with(&mut self, head: &[String], status: u16, request: &str, body: &Value) -> Response {
         let (method, target) = request.split_once(' ').unwrap();
-        let answer = self.admin.ask(method, target, head, Some(body).filter(|body| !body.is_null()));
-        assert_eq!(answer.status, status, "{request}: {}", answer.text());
+        let response = self.admin.request(method, target, head, Some(body).filter(|body| !body.is_null()));
+        assert_eq!(response.status, status, "{request}: {}", response.text());
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let fits = |template: &str| {
             let is_same = |(part, real): (&str, &str)| part == real || part.starts_with('{');
@@ -245,24 +246,24 @@ impl Described {
             let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
             found.extend(differences(&self.document, schema, body, "request"));
         }
-        let response = resolve(&self.document, &operation["responses"][status.to_string()]);
-        assert!(response.is_object(), "{request}: {status} is not documented");
+        let documented = resolve(&self.document, &operation["responses"][status.to_string()]);
+        assert!(documented.is_object(), "{request}: {status} is not documented");
         if status != 204 {
-            let kind = answer.header("content-type").unwrap().split(';').next().unwrap();
-            let schema = &response["content"][kind]["schema"];
+            let kind = response.header("content-type").unwrap().split(';').next().unwrap();
+            let schema = &documented["content"][kind]["schema"];
             assert!(schema.is_object(), "{request}: {kind} is not documented");
             if kind.ends_with("json") {
-                for value in serde_json::Deserializer::from_slice(&answer.body).into_iter() {
+                for value in serde_json::Deserializer::from_slice(&response.body).into_iter() {
                     found.extend(differences(&self.document, schema, &value.unwrap(), "answer"));
                 }
             }
         }
-        assert!(found.is_empty(), "{request}: {found:#?}\n{}", answer.text());
+        assert!(found.is_empty(), "{request}: {found:#?}\n{}", response.text());
         self.seen.entry(operation["operationId"].as_str().unwrap().to_owned()).or_default().insert(status);
-        answer
+        response
     }
 
-    /// Each line is a status, a request and perhaps its body.
+    /// Runs a script in which each line has an expected status, a request and an optional body.
     #[track_caller]
     fn expect_all(&mut self, script: &str) {
         for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
@@ -273,7 +274,7 @@ impl Described {
     }
 }
 
-/// A path of the document, with the names of what the tests have made.
+/// Fills in the parameters of a path template with the names of objects that the tests create.
 pub(crate) fn example_of(path: &str) -> String {
     let names = [
         ("{client_id}", "a"),
@@ -295,8 +296,8 @@ pub(crate) fn example_of(path: &str) -> String {
     names.iter().fold(path.to_owned(), |path, (parameter, name)| path.replace(parameter, name))
 }
 
-/// Makes something for each list.
-const MAKE: &str = r##"
+/// Requests that create an item for each list.
+const SETUP_REQUESTS: &str = r##"
     200 PUT /api/v1/bridges/hub {"address": "mqtt://127.0.0.1:1", "topics": ["out/# out 1", "in/# in 1"]}
     200 PUT /api/v1/roles/r {"acls": [{"acltype": "subscribePattern", "topic": "#", "allow": true}]}
     200 PUT /api/v1/groups/g {"roles": [{"rolename": "r"}]}
@@ -310,8 +311,8 @@ const MAKE: &str = r##"
     200 PUT /api/v1/alert-webhooks/chat {"url": "http://127.0.0.1:1/secret", "format": "slack", "severity": "critical"}
 "##;
 
-/// Other forms of answers, all changes, and their errors.
-const CHANGE: &str = r##"
+/// Requests that cover the remaining response types, all changes, and their errors.
+const CHANGE_REQUESTS: &str = r##"
     200 GET /api/v1/explain?about=a
     200 GET /api/v1/topics?under=t
     200 GET /api/v1/dynsec/file?mosquitto=2.0
@@ -411,15 +412,17 @@ const CHANGE: &str = r##"
     204 DELETE /api/v1/login
 "##;
 
-/// Operations that succeed only with more nodes, or with a bridge in the config file. Each has the answer of another that succeeds.
+/// Operations that succeed only with more nodes, or with a bridge in the config file. Each shares its response type
+/// with an operation that succeeds here.
 const ONLY_REFUSED: [&str; 6] = ["drain_node", "form", "join", "leave", "replace", "reset"];
 
 #[test]
-fn answers_match_the_openapi_document() {
+fn responses_match_the_openapi_document() {
     let settings = cluster_of_one();
-    let mut api =
-        Described::open(&[&settings.each_ref().map(String::as_str)[..], &["mqtt.delayed_publish=true"]].concat());
-    api.expect_all(MAKE);
+    let mut api = ValidatingClient::open(
+        &[&settings.each_ref().map(String::as_str)[..], &["mqtt.delayed_publish=true"]].concat(),
+    );
+    api.expect_all(SETUP_REQUESTS);
     wait_until("the bridge fails", WAIT_TIMEOUT, || {
         api.admin.get("/api/v1/bridges/hub").json()["last_error"].is_string()
     });
@@ -452,7 +455,7 @@ fn answers_match_the_openapi_document() {
     }
     let replay = api.expect(200, "POST /api/v1/replays", &json!({"bridge": "hub", "filter": "t/#"})).json();
     api.expect_all(&format!("200 GET /api/v1/replays\n200 DELETE /api/v1/replays/{}", replay["id"].as_str().unwrap()));
-    api.expect_all(CHANGE);
+    api.expect_all(CHANGE_REQUESTS);
     let delayed = api.admin.get("/api/v1/delayed").json()["items"][0]["id"].as_str().unwrap().to_owned();
     api.expect_all(&format!("204 DELETE /api/v1/delayed/{delayed}"));
     let node = api.admin.get("/api/v1/cluster").json()["node"].as_str().unwrap().to_owned();
@@ -472,21 +475,21 @@ fn answers_match_the_openapi_document() {
 
     for (method, path, operation) in operations(&document) {
         let id = operation["operationId"].as_str().unwrap();
-        let statuses = api.seen.get(id).unwrap_or_else(|| panic!("{method} {path} needs a line in CHANGE"));
+        let statuses = api.seen.get(id).unwrap_or_else(|| panic!("{method} {path} needs a line in CHANGE_REQUESTS"));
         assert!(statuses.first() < Some(&300) || ONLY_REFUSED.contains(&id), "{method} {path} has never succeeded");
     }
 }
 
 #[test]
-fn the_document_has_all_methods_of_its_paths_and_knows_which_need_a_token() {
-    let api = Described::open(&[]);
+fn documented_methods_and_token_requirements_match_the_router() {
+    let api = ValidatingClient::open(&[]);
     for (path, methods) in entries(&api.document["paths"]) {
-        let refused = api.admin.ask("TRACE", &example_of(path), &[bearer(TOKEN)], None);
+        let refused = api.admin.request("TRACE", &example_of(path), &[bearer(TOKEN)], None);
         assert_eq!(refused.status, 405, "{path}");
         let allowed = refused.header("allow").unwrap().to_lowercase();
         let served: BTreeSet<&str> = allowed.split(',').filter(|method| *method != "head").collect();
         assert_eq!(served, entries(methods).map(|(method, _)| method).collect(), "{path}");
-        let is_open = api.admin.ask("TRACE", &example_of(path), &[], None).status != 401;
+        let is_open = api.admin.request("TRACE", &example_of(path), &[], None).status != 401;
         assert!(
             entries(methods).all(|(_, one)| items(&one["security"]).any(|of| *of == json!({})) == is_open),
             "{path}"

@@ -1,28 +1,32 @@
-//! What `explain` says of a client or a topic is so, and is all that stands in the way.
+//! `explain` reports every obstacle for a client or a topic, and nothing untrue.
 
-use crate::headline::leave_subscribed;
+use crate::headline::create_offline_session;
 use crate::http::AdminClient;
 use crate::support::{Connect, Publish, Will, prop, secs, wait_until};
 use crate::troubleshooting::{explain, sentences};
 
 fn with_rules(text: &str) -> (AdminClient, tempfile::TempDir) {
-    let folder = tempfile::tempdir().unwrap();
-    let rules = folder.path().join("rules");
+    let directory = tempfile::tempdir().unwrap();
+    let rules = directory.path().join("rules");
     std::fs::write(&rules, format!("{text}\nallow everyone to all on #\n")).unwrap();
-    (AdminClient::open(&[&format!("access.rules={}", rules.display())]), folder)
+    (AdminClient::open(&[&format!("access.rules={}", rules.display())]), directory)
 }
 
 #[test]
-fn a_rule_that_keeps_messages_back_is_named_for_the_client_and_for_the_topic() {
-    let (admin, _folder) = with_rules("deny client zeta to receive on hall/oven/#\ndeny everyone to retain on hall/#");
+fn explain_names_the_denying_rule_for_the_client_and_the_topic() {
+    let (admin, _directory) =
+        with_rules("deny client zeta to receive on hall/oven/#\ndeny everyone to retain on hall/#");
     let subscribed = |id: &str| {
         let mut client = admin.broker.v5(id);
         client.subscribe("hall/#", 1);
         client
     };
     let (mut zeta, _others) = (subscribed("zeta"), (0..20).map(|id| subscribed(&format!("c{id}"))).collect::<Vec<_>>());
-    let told = sentences(&explain(&admin, "zeta"), "subscriptions").join("");
-    assert!(told.contains("some topics are denied, such as hall/oven/x") && told.contains("rules:1: deny"), "{told}");
+    let reported = sentences(&explain(&admin, "zeta"), "subscriptions").join("");
+    assert!(
+        reported.contains("some topics are denied, such as hall/oven/x") && reported.contains("rules:1: deny"),
+        "{reported}"
+    );
     assert!(sentences(&explain(&admin, "c1"), "subscriptions")[0].contains("which is allowed"));
     let receivers = sentences(&explain(&admin, "hall/oven/temp"), "receivers");
     assert!(receivers[0].starts_with("zeta is subscribed, but is not authorized"), "{receivers:?}");
@@ -33,9 +37,9 @@ fn a_rule_that_keeps_messages_back_is_named_for_the_client_and_for_the_topic() {
 }
 
 #[test]
-fn what_has_matched_is_told_and_who_will_not_get_it() {
+fn explain_reports_matched_messages_and_subscribers_that_miss_them() {
     let admin = AdminClient::open(&["session.queue_qos0=false"]);
-    leave_subscribed(&admin, "q0", "cmd/lamp", 0);
+    create_offline_session(&admin, "q0", "cmd/lamp", 0);
     let mut lamp = admin.broker.v5("lamp");
     lamp.subscribe("cmd/lamp", 1);
     let nothing =
@@ -57,7 +61,7 @@ fn what_has_matched_is_told_and_who_will_not_get_it() {
 }
 
 #[test]
-fn each_twin_is_told_with_where_it_comes_from() {
+fn explain_names_the_origin_of_each_client_with_a_duplicate_id() {
     let admin = AdminClient::open(&[]);
     let _all: Vec<_> =
         (0..5).map(|turn| Connect::v5("twin").user(["one", "other"][turn % 2], None).open(&admin.broker)).collect();
@@ -68,10 +72,10 @@ fn each_twin_is_told_with_where_it_comes_from() {
 }
 
 #[test]
-fn what_a_queue_on_disk_has_dropped_is_told() {
+fn explain_reports_drops_from_persistent_queues() {
     let admin = AdminClient::open(&["session.queue_messages=2"]);
-    leave_subscribed(&admin, "away", "offers", 1);
-    leave_subscribed(&admin, "worker", "$share/g/jobs", 1);
+    create_offline_session(&admin, "away", "offers", 1);
+    create_offline_session(&admin, "worker", "$share/g/jobs", 1);
     let mut publisher = admin.broker.v5("publisher");
     publisher.publish_as(Publish::new("offers", "x").qos(1).prop(prop::message_expiry(1)));
     for _ in 0..3 {

@@ -1,4 +1,4 @@
-//! Green means that there is nothing: whatever is lost or refused again and again is in the headline.
+//! Repeated losses and refusals raise an alert, so a healthy status means that there are none.
 
 use crate::http::AdminClient;
 use crate::support::secrets::{Authority, password_line};
@@ -9,12 +9,12 @@ use std::io::{Read as _, Write as _};
 
 /// Waits for an alert of this kind with `part` in its text.
 #[track_caller]
-fn told(admin: &AdminClient, kind: &str, part: &str) -> Value {
+fn wait_for_alert(admin: &AdminClient, kind: &str, part: &str) -> Value {
     let (mut found, mut last) = (None, Value::Null);
     wait_until(&format!("{kind} says {part:?}"), secs(20), || {
         let alerts = admin.get("/api/v1/alerts").json()["alerts"].take();
-        let is_meant = |alert: &&Value| alert["kind"] == kind && alert["text"].as_str().unwrap().contains(part);
-        found = alerts.as_array().unwrap().iter().find(is_meant).cloned();
+        let is_wanted = |alert: &&Value| alert["kind"] == kind && alert["text"].as_str().unwrap().contains(part);
+        found = alerts.as_array().unwrap().iter().find(is_wanted).cloned();
         if std::mem::replace(&mut last, alerts.clone()) != alerts {
             println!("{alerts}");
         }
@@ -23,16 +23,16 @@ fn told(admin: &AdminClient, kind: &str, part: &str) -> Value {
     found.unwrap()
 }
 
-/// Subscribes with a persistent session, and leaves.
-pub(crate) fn leave_subscribed(admin: &AdminClient, id: &str, filter: &str, qos: u8) {
+/// Creates an offline persistent session with one subscription.
+pub(crate) fn create_offline_session(admin: &AdminClient, id: &str, filter: &str, qos: u8) {
     let mut client = Connect::v5(id).clean(false).expiry(300).open(&admin.broker);
     client.subscribe(filter, qos);
     client.disconnect();
     wait_until("it is away", secs(10), || admin.get(&format!("/api/v1/sessions/{id}")).json()["connected"] == false);
 }
 
-/// A client that takes one message and acknowledges none.
-fn stuck(admin: &AdminClient, id: &str, filter: &str) -> Client {
+/// A client that receives one message and never acknowledges it.
+fn stalled_subscriber(admin: &AdminClient, id: &str, filter: &str) -> Client {
     let mut client = Connect::v5(id).receive_maximum(1).manual().open(&admin.broker);
     client.subscribe(filter, 1);
     client
@@ -44,13 +44,13 @@ fn publish(admin: &AdminClient, topic: impl Fn(usize) -> String, count: usize) -
 }
 
 #[test]
-fn a_full_queue_in_the_store_is_told_until_it_is_gone_also_after_a_restart() {
+fn a_full_persistent_queue_raises_an_alert_across_restarts_until_drained() {
     let mut admin = AdminClient::open(&["session.queue_messages=5"]);
-    leave_subscribed(&admin, "archiver", "a/#", 1);
-    leave_subscribed(&admin, "worker", "$share/g/b/#", 1);
+    create_offline_session(&admin, "archiver", "a/#", 1);
+    create_offline_session(&admin, "worker", "$share/g/b/#", 1);
     publish(&admin, |number| format!("{}/1", ["a", "b"][number % 2]), 20);
     admin.broker.restart();
-    let alert = told(&admin, "queue_full", "the shared subscription $share/g/b/# is full with 5 messages");
+    let alert = wait_for_alert(&admin, "queue_full", "the shared subscription $share/g/b/# is full with 5 messages");
     assert_eq!(alert["others"], json!([{"name": "archiver", "link": "#/clients/archiver"}]));
     for about in ["worker", "$share/g/b/#"] {
         assert!(sentences(&explain(&admin, about), "queue").join("").contains("has 5 messages and is full"), "{about}");
@@ -58,41 +58,41 @@ fn a_full_queue_in_the_store_is_told_until_it_is_gone_also_after_a_restart() {
     assert!(sentences(&explain(&admin, "b/1"), "receivers")[0].contains("shared subscription's queue is full"));
     let mut worker = Connect::v5("worker").clean(false).expiry(300).open(&admin.broker);
     (0..5).for_each(|_| drop(worker.expect_publish()));
-    assert_eq!(told(&admin, "queue_full", "The queue of archiver is full")["others"], json!([]));
+    assert_eq!(wait_for_alert(&admin, "queue_full", "The queue of archiver is full")["others"], json!([]));
 }
 
 #[test]
-fn a_full_queue_in_memory_is_told_and_then_what_it_has_lost() {
+fn a_full_in_memory_queue_raises_an_alert_that_later_counts_its_losses() {
     for (filter, whose) in [("a/#", "slow"), ("$share/g/a/#", "the shared subscription $share/g/a/#")] {
         let admin = AdminClient::open(&["session.transient_queue_messages=5"]);
-        let slow = stuck(&admin, "slow", filter);
+        let slow = stalled_subscriber(&admin, "slow", filter);
         publish(&admin, |number| format!("a/{number}"), 46);
-        let alert = told(&admin, "queue_full", &format!("The queue of {whose} is full with 5 messages"));
+        let alert = wait_for_alert(&admin, "queue_full", &format!("The queue of {whose} is full with 5 messages"));
         assert!(alert["next"].as_str().unwrap().contains("session.transient_queue_messages"), "{alert}");
         assert!(!sentences(&explain(&admin, "slow"), "dropped").is_empty(), "{filter}");
         slow.disconnect();
-        told(&admin, "queue_full", "missed 40 messages");
+        wait_for_alert(&admin, "queue_full", "missed 40 messages");
     }
 }
 
 #[test]
-fn a_limit_of_the_broker_is_told_while_it_refuses() {
+fn a_broker_limit_raises_an_alert_while_messages_are_refused() {
     for (setting, value) in [("limits.queued_messages_total", "5"), ("limits.disk_low_watermark", "1000000GiB")] {
         let admin = AdminClient::open(&[&format!("{setting}={value}")]);
-        leave_subscribed(&admin, "away", "a/#", 1);
+        create_offline_session(&admin, "away", "a/#", 1);
         publish(&admin, |number| format!("a/{number}"), 5);
-        told(&admin, "limit_reached", setting);
+        wait_for_alert(&admin, "limit_reached", setting);
         assert_eq!(publish(&admin, |_| "a/more".into(), 1), [0x97]);
     }
 }
 
 #[test]
-fn messages_that_a_connected_client_does_not_get_are_told() {
+fn messages_dropped_for_a_connected_client_raise_an_alert() {
     let admin = AdminClient::open(&[]);
     let mut small = Connect::v5("small").prop(prop::maximum_packet_size(100)).open(&admin.broker);
     small.subscribe("big/#", 1);
     publish(&admin, |_| "big/1".into(), 10);
-    told(&admin, "messages_dropped", "small missed 10 messages, most recently on big/1");
+    wait_for_alert(&admin, "messages_dropped", "small missed 10 messages, most recently on big/1");
     for about in ["small", "big/1"] {
         let dropped = sentences(&explain(&admin, about), "dropped").join("");
         assert!(dropped.starts_with("10 messages on big/1 for small were dropped: larger"), "{about}: {dropped}");
@@ -101,9 +101,9 @@ fn messages_that_a_connected_client_does_not_get_are_told() {
 }
 
 #[test]
-fn refusals_are_counted_whatever_the_identifier_and_the_topic() {
-    let folder = tempfile::tempdir().unwrap();
-    let (rules, passwords) = (folder.path().join("rules"), folder.path().join("passwords"));
+fn refusals_are_aggregated_across_client_ids_and_topics() {
+    let directory = tempfile::tempdir().unwrap();
+    let (rules, passwords) = (directory.path().join("rules"), directory.path().join("passwords"));
     std::fs::write(&rules, "allow everyone to all on open/#\n").unwrap();
     std::fs::write(&passwords, password_line("gate", "right")).unwrap();
     let files = [format!("access.rules={}", rules.display()), format!("auth.password_file={}", passwords.display())];
@@ -111,14 +111,14 @@ fn refusals_are_counted_whatever_the_identifier_and_the_topic() {
     for id in ["", "", "", "new-1", "new-2", "new-3"] {
         assert_ne!(Connect::v5(id).user("gate", Some(b"wrong")).open_any(&admin.broker).1, 0);
     }
-    let alert = told(&admin, "client_refused", "A client at 127.0.0.1 (user gate) failed to connect 6 times");
+    let alert = wait_for_alert(&admin, "client_refused", "A client at 127.0.0.1 (user gate) failed to connect 6 times");
     assert_eq!(alert["command"], "nightjar ctl explain 127.0.0.1");
     assert_advice(&alert, "credentials");
     let mut gateway = Connect::v5("gateway").user("gate", Some(b"right")).open(&admin.broker);
     for number in 0..60 {
         assert_eq!(gateway.publish(&format!("job/{number}"), "x", 1), 0x87);
     }
-    let alert = told(&admin, "client_refused", "gateway failed to publish 60 times, most recently on job/59");
+    let alert = wait_for_alert(&admin, "client_refused", "gateway failed to publish 60 times, most recently on job/59");
     assert_advice(&alert, "access rules");
 }
 
@@ -140,14 +140,14 @@ fn the_advice_for_a_connection_limit_names_that_limit() {
         for _ in 0..5 {
             assert_ne!(Connect::v5("meter").open_any(&admin.broker).1, 0);
         }
-        assert_advice(&told(&admin, "client_refused", "meter failed to connect"), limit);
+        assert_advice(&wait_for_alert(&admin, "client_refused", "meter failed to connect"), limit);
     }
 }
 
 #[test]
 fn refusals_with_different_causes_raise_separate_alerts() {
-    let folder = tempfile::tempdir().unwrap();
-    let passwords = folder.path().join("passwords");
+    let directory = tempfile::tempdir().unwrap();
+    let passwords = directory.path().join("passwords");
     std::fs::write(&passwords, password_line("gate", "right")).unwrap();
     let admin = AdminClient::open(&[&format!("auth.password_file={}", passwords.display()), "mqtt.allow_v31=false"]);
     for _ in 0..6 {
@@ -156,18 +156,18 @@ fn refusals_with_different_causes_raise_separate_alerts() {
     for _ in 0..7 {
         assert_ne!(Connect::of(3, "meter").open_any(&admin.broker).1, 0);
     }
-    assert_advice(&told(&admin, "client_refused", "meter failed to connect 6 times"), "credentials");
-    assert_advice(&told(&admin, "client_refused", "meter failed to connect 7 times"), "change the setting");
+    assert_advice(&wait_for_alert(&admin, "client_refused", "meter failed to connect 6 times"), "credentials");
+    assert_advice(&wait_for_alert(&admin, "client_refused", "meter failed to connect 7 times"), "change the setting");
 }
 
 #[test]
-fn a_device_with_an_expired_certificate_is_told() {
+fn an_expired_client_certificate_raises_an_alert() {
     let (authority, port) = (Authority::new(), crate::support::broker::free_port());
     let (server, device) = (authority.sign("localhost", 1), authority.sign_for("scale", 2, -60));
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let file = |key: &str, text: &str| {
-        std::fs::write(folder.path().join(key), text).unwrap();
-        format!("listeners.tls.{key}={}", folder.path().join(key).display())
+        std::fs::write(directory.path().join(key), text).unwrap();
+        format!("listeners.tls.{key}={}", directory.path().join(key).display())
     };
     let settings = [
         format!("listeners.tls.address=127.0.0.1:{port}"),
@@ -178,17 +178,18 @@ fn a_device_with_an_expired_certificate_is_told() {
     let admin = AdminClient::open(&settings.each_ref().map(String::as_str));
     for _ in 0..5 {
         let mut stream = Stream::tcp(port).tls(&authority.certificate(), Some((&device.certificate, &device.key)));
-        let answer = stream.write_all(&Connect::v5("scale").encode()).and_then(|()| stream.read(&mut [0]));
-        assert!(!matches!(answer, Ok(1)));
+        let response = stream.write_all(&Connect::v5("scale").encode()).and_then(|()| stream.read(&mut [0]));
+        assert!(!matches!(response, Ok(1)));
     }
-    let alert = told(&admin, "client_refused", "A client at 127.0.0.1 (user scale) failed to connect 5 times");
+    let alert =
+        wait_for_alert(&admin, "client_refused", "A client at 127.0.0.1 (user scale) failed to connect 5 times");
     assert!(alert["text"].as_str().unwrap().ends_with("certificate expired."), "{alert}");
     assert_advice(&alert, "Renew");
     assert_eq!(sentences(&explain(&admin, "127.0.0.1"), "refused_connect").len(), 1);
 }
 
 #[test]
-fn what_a_reload_leaves_undone_is_told_until_it_is_done() {
+fn bad_revocation_lists_and_pending_restarts_raise_alerts_until_resolved() {
     let (authority, port) = (Authority::new(), crate::support::broker::free_port());
     let (server, main) = (authority.sign("localhost", 1), "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n");
     let admin = AdminClient::configured(main);
@@ -205,8 +206,8 @@ fn what_a_reload_leaves_undone_is_told_until_it_is_done() {
     ] {
         admin.broker.write("crl", &list);
         admin.broker.reload();
-        told(&admin, "revocation_list", part);
-        told(&admin, "restart_pending", "sys.presence");
+        wait_for_alert(&admin, "revocation_list", part);
+        wait_for_alert(&admin, "restart_pending", "sys.presence");
     }
     admin.broker.configure(main);
     admin.broker.reload();
@@ -214,7 +215,7 @@ fn what_a_reload_leaves_undone_is_told_until_it_is_done() {
 }
 
 #[test]
-fn a_node_that_is_refused_for_its_shards_is_told() {
+fn a_node_with_a_different_shard_count_raises_an_alert() {
     let [listen, nodes, insecure] = crate::http::cluster_of_one();
     let admin = AdminClient::open(&[&listen, &nodes, &insecure]);
     let address = format!("127.0.0.1:{}", crate::support::broker::free_port());
@@ -222,7 +223,7 @@ fn a_node_that_is_refused_for_its_shards_is_told() {
         [format!("cluster.listen={address}"), format!("{nodes},{address}"), insecure, "store.shards=2".into()];
     let mut other = Broker::prepare(&settings.each_ref().map(String::as_str));
     other.launch();
-    told(&admin, "node_refused", &format!("{address} cannot join: it has 2 shards, and the cluster has 3"));
+    wait_for_alert(&admin, "node_refused", &format!("{address} cannot join: it has 2 shards, and the cluster has 3"));
 }
 
 #[test]
@@ -234,7 +235,7 @@ fn the_metric_of_an_expiring_certificate_names_its_listener() {
     });
     let address = format!("listeners.secure.address=127.0.0.1:{}", crate::support::broker::free_port());
     let admin = AdminClient::open(&[&address, &certificate, &key]);
-    told(&admin, "certificate_expiring", "the listener secure");
+    wait_for_alert(&admin, "certificate_expiring", "the listener secure");
     let metrics = admin.get("/metrics").text();
     assert!(
         metrics.contains(r#"nightjar_alert_subjects{alert="certificate_expiring",listener="secure"} 1"#),
@@ -243,23 +244,23 @@ fn the_metric_of_an_expiring_certificate_names_its_listener() {
 }
 
 #[test]
-fn the_certificate_of_a_node_is_told_before_it_ends() {
-    let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());
+fn an_expiring_node_certificate_raises_an_alert() {
+    let (authority, directory) = (Authority::new(), tempfile::tempdir().unwrap());
     let signed = authority.sign_for("localhost", 1, 3 * 86_400 + 600);
     let file = |key: &str, text: &str| {
-        std::fs::write(folder.path().join(key), text).unwrap();
-        format!("cluster.{key}={}", folder.path().join(key).display())
+        std::fs::write(directory.path().join(key), text).unwrap();
+        format!("cluster.{key}={}", directory.path().join(key).display())
     };
     let [listen, nodes, _] = crate::http::cluster_of_one();
     let (certificate, key) = (file("certificate", &signed.certificate), file("key", &signed.key));
     let admin = AdminClient::open(&[&listen, &nodes, &certificate, &key, &file("ca", &authority.certificate())]);
-    told(&admin, "certificate_expiring", "(cluster.certificate) expires in 3 days");
+    wait_for_alert(&admin, "certificate_expiring", "(cluster.certificate) expires in 3 days");
 }
 
 #[test]
-fn a_bridge_that_carries_nothing_is_told() {
-    let folder = tempfile::tempdir().unwrap();
-    let rules = folder.path().join("rules");
+fn a_bridge_that_forwards_nothing_raises_an_alert() {
+    let directory = tempfile::tempdir().unwrap();
+    let rules = directory.path().join("rules");
     std::fs::write(
         &rules,
         "deny everyone to all on up/#\ndeny everyone to all on down/#\nallow everyone to all on #\n",
@@ -270,29 +271,32 @@ fn a_bridge_that_carries_nothing_is_told() {
     let address = format!("mqtt://127.0.0.1:{}", remote.port());
     let bridge = json!({"address": address, "topics": ["up/# out 1", "down/# in 1"], "start": "once"});
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge).status, 200);
-    told(&admin, "bridge_refused", "the remote broker rejected the subscription to down/#");
+    wait_for_alert(&admin, "bridge_refused", "the remote broker rejected the subscription to down/#");
     publish(&admin, |_| "up/1".into(), 3);
-    told(&admin, "bridge_refused", "the remote rejects every message");
+    wait_for_alert(&admin, "bridge_refused", "the remote rejects every message");
     assert!(sentences(&explain(&admin, "up/1"), "receivers")[0].contains("is not forwarding all messages"));
     remote.kill();
-    assert!(told(&admin, "bridge_down", "hub is not connected")["next"].as_str().unwrap().contains("only once"));
+    assert!(
+        wait_for_alert(&admin, "bridge_down", "hub is not connected")["next"].as_str().unwrap().contains("only once")
+    );
 }
 
 #[test]
-fn a_bridge_is_down_since_its_first_attempt() {
+fn retries_do_not_reset_the_start_time_of_a_bridge_outage() {
     let admin = AdminClient::open(&["bridges.hub.address=mqtt://127.0.0.1:1", "bridges.hub.topics=a out 1"]);
-    let since = told(&admin, "bridge_down", "hub")["since"].take();
+    let since = wait_for_alert(&admin, "bridge_down", "hub")["since"].take();
     let failures = || admin.get("/api/v1/bridges/hub").json()["failures"].as_u64().unwrap();
     let (before, state_since) = (failures(), admin.get("/api/v1/bridges/hub").json()["since"].take());
     wait_until("it has tried again", secs(30), || failures() > before + 1);
-    assert_eq!(told(&admin, "bridge_down", "hub")["since"], since);
+    assert_eq!(wait_for_alert(&admin, "bridge_down", "hub")["since"], since);
     assert_eq!(admin.get("/api/v1/bridges/hub").json()["since"], state_since);
 }
 
 #[test]
-fn an_alert_is_added_to_the_history_while_nobody_asks() {
+fn an_alert_enters_the_history_without_being_requested() {
     let admin = AdminClient::open(&["bridges.hub.address=mqtt://127.0.0.1:1", "bridges.hub.topics=a out 1"]);
-    // The broker checks its alerts every ten seconds, from ten seconds after its start. Asking would record the alert too.
+    // The broker checks its alerts every ten seconds, starting ten seconds after startup. Requesting the alerts would
+    // record this one too.
     wait_until("the alerts were checked", secs(60), || {
         admin.get("/api/v1/status").json()["uptime_seconds"].as_u64() > Some(21)
     });

@@ -18,13 +18,13 @@ pub(crate) struct AdminClient {
 
 /// An HTTP response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     pub(crate) head: String,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     #[track_caller]
     pub(crate) fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.text()))
@@ -34,7 +34,7 @@ impl Answer {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// A header field.
+    /// The value of a header field.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.head.lines().find_map(|line| {
             let (field, value) = line.split_once(':')?;
@@ -52,25 +52,26 @@ pub(crate) fn cluster_of_one() -> [String; 3] {
 impl AdminClient {
     #[track_caller]
     pub(crate) fn open(settings: &[&str]) -> Self {
-        Self::of(settings, Broker::with)
+        Self::with_broker(settings, Broker::with)
     }
 
     /// Starts a broker with this config file.
     #[track_caller]
     pub(crate) fn configured(config: &str) -> Self {
-        let admin = Self::of(&[], |settings| Broker::configured_with(config, &[], settings));
-        // The admin API opens first, and changes nothing before the listeners are open. A file may name none to wait for.
+        let admin = Self::with_broker(&[], |settings| Broker::configured_with(config, &[], settings));
+        // The admin API opens first, but rejects changes until the listeners are open. The config file may name no
+        // listener to wait for.
         wait_until("the listeners are open", WAIT_TIMEOUT, || admin.get("/startupz").status == 200);
         admin
     }
 
     /// Prepares a broker without starting it.
     pub(crate) fn prepare(settings: &[&str]) -> Self {
-        Self::of(settings, Broker::prepare)
+        Self::with_broker(settings, Broker::prepare)
     }
 
     #[track_caller]
-    fn of(settings: &[&str], broker: impl FnOnce(&[&str]) -> Broker) -> Self {
+    fn with_broker(settings: &[&str], broker: impl FnOnce(&[&str]) -> Broker) -> Self {
         let port = free_port();
         let own = [
             format!("admin.address=127.0.0.1:{port}"),
@@ -83,8 +84,8 @@ impl AdminClient {
 
     /// Sends these bytes over TCP. Returns everything until the end of the connection.
     #[track_caller]
-    pub(crate) fn raw(&self, request: &[u8]) -> Answer {
-        let mut stream = wait_for(|| TcpStream::connect(("127.0.0.1", self.port)));
+    pub(crate) fn raw(&self, request: &[u8]) -> Response {
+        let mut stream = connect_with_retry(|| TcpStream::connect(("127.0.0.1", self.port)));
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
         stream.write_all(request).expect("send");
         read(stream)
@@ -92,30 +93,30 @@ impl AdminClient {
 
     /// Sends a request over TCP with these header lines.
     #[track_caller]
-    pub(crate) fn ask(&self, method: &str, path: &str, head: &[String], body: Option<&Value>) -> Answer {
+    pub(crate) fn request(&self, method: &str, path: &str, head: &[String], body: Option<&Value>) -> Response {
         let host = if head.iter().any(|line| line.starts_with("Host:")) { "" } else { "Host: localhost\r\n" };
         self.raw(request(method, path, host, head, body).as_bytes())
     }
 
     #[track_caller]
-    pub(crate) fn get(&self, path: &str) -> Answer {
-        self.ask("GET", path, &[bearer(TOKEN)], None)
+    pub(crate) fn get(&self, path: &str) -> Response {
+        self.request("GET", path, &[bearer(TOKEN)], None)
     }
 
     #[track_caller]
-    pub(crate) fn delete(&self, path: &str) -> Answer {
-        self.ask("DELETE", path, &[bearer(TOKEN)], None)
+    pub(crate) fn delete(&self, path: &str) -> Response {
+        self.request("DELETE", path, &[bearer(TOKEN)], None)
     }
 
     #[track_caller]
-    pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Answer {
-        self.ask(method, path, &[bearer(TOKEN)], Some(body))
+    pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Response {
+        self.request(method, path, &[bearer(TOKEN)], Some(body))
     }
 
-    /// Sends a GET request over the Unix socket, without a token.
+    /// Sends a request over the Unix socket, without a token.
     #[track_caller]
-    pub(crate) fn get_local(&self, method: &str, path: &str) -> Answer {
-        let mut stream = wait_for(|| UnixStream::connect(self.broker.data().join("admin.sock")));
+    pub(crate) fn request_over_socket(&self, method: &str, path: &str) -> Response {
+        let mut stream = connect_with_retry(|| UnixStream::connect(self.broker.data().join("admin.sock")));
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
         stream.write_all(request(method, path, "Host: localhost\r\n", &[], None).as_bytes()).expect("send");
         read(stream)
@@ -124,22 +125,22 @@ impl AdminClient {
     /// The items of all pages of a list.
     #[track_caller]
     pub(crate) fn list_all(&self, path: &str) -> Vec<Value> {
-        let joint = if path.contains('?') { '&' } else { '?' };
+        let separator = if path.contains('?') { '&' } else { '?' };
         let (mut items, mut page) = (Vec::new(), path.to_owned());
         loop {
-            let answer = self.get(&page).json();
-            items.extend(answer["items"].as_array().expect("a list has items").iter().cloned());
-            match answer["next"].as_str() {
-                Some(next) => page = format!("{path}{joint}cursor={next}"),
+            let response = self.get(&page).json();
+            items.extend(response["items"].as_array().expect("a list has items").iter().cloned());
+            match response["next"].as_str() {
+                Some(next) => page = format!("{path}{separator}cursor={next}"),
                 None => return items,
             }
         }
     }
 }
 
-/// The admin API opens a moment after the listeners.
+/// Retries `connect`, because the admin API opens a moment after the listeners.
 #[track_caller]
-fn wait_for<S>(connect: impl Fn() -> std::io::Result<S>) -> S {
+fn connect_with_retry<S>(connect: impl Fn() -> std::io::Result<S>) -> S {
     let mut found = None;
     wait_until("the admin API opens", WAIT_TIMEOUT, || {
         found = connect().ok();
@@ -161,7 +162,7 @@ fn request(method: &str, path: &str, host: &str, head: &[String], body: Option<&
 }
 
 #[track_caller]
-pub(crate) fn read(mut stream: impl Read) -> Answer {
+pub(crate) fn read(mut stream: impl Read) -> Response {
     let mut bytes = Vec::new();
     // The connection may be reset after the response. Only the response counts.
     let _ = stream.read_to_end(&mut bytes);
@@ -170,7 +171,7 @@ pub(crate) fn read(mut stream: impl Read) -> Answer {
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or(0);
     let body = bytes.get(end + 4..).unwrap_or_default().to_vec();
     let body = if head.to_ascii_lowercase().contains("transfer-encoding: chunked") { dechunk(&body) } else { body };
-    Answer { status, head, body }
+    Response { status, head, body }
 }
 
 fn dechunk(mut rest: &[u8]) -> Vec<u8> {

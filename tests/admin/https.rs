@@ -1,13 +1,13 @@
 //! HTTPS for the dashboard and the API.
 
-use crate::http::{AdminClient, Answer, TOKEN, read};
-use crate::support::secrets::{Authority, Signed};
+use crate::http::{AdminClient, Response, TOKEN, read};
+use crate::support::secrets::{Authority, SignedCertificate};
 use crate::support::{Stream, WAIT_TIMEOUT, wait_until};
 use serde_json::json;
 use std::io::Write as _;
 use std::process::{Command, Output};
 
-fn write_certificate(admin: &AdminClient, signed: &Signed) {
+fn write_certificate(admin: &AdminClient, signed: &SignedCertificate) {
     admin.broker.write("admin.key", &signed.key);
     admin.broker.write("admin.crt", &signed.certificate);
 }
@@ -20,11 +20,11 @@ fn start(authority: &Authority) -> AdminClient {
          [admin]\ncertificate = \"{folder}/admin.crt\"\nkey = \"{folder}/admin.key\"\n",
     );
     admin.broker.start_with_existing_config();
-    wait_until("the broker is ready", WAIT_TIMEOUT, || admin.ask("GET", "/readyz", &[], None).status == 200);
+    wait_until("the broker is ready", WAIT_TIMEOUT, || admin.request("GET", "/readyz", &[], None).status == 200);
     admin
 }
 
-fn log_in(admin: &AdminClient, authority: &Authority) -> Answer {
+fn log_in(admin: &AdminClient, authority: &Authority) -> Response {
     let mut stream = Stream::tcp(admin.port).tls(&authority.certificate(), None);
     let body = json!({"token": TOKEN}).to_string();
     let head = "Host: mqtt.example\r\nConnection: close\r\nContent-Type: application/json";
@@ -43,11 +43,11 @@ fn ctl_status(admin: &AdminClient, trusted: &Authority) -> Output {
 fn with_a_certificate_only_probes_and_metrics_use_plain_http() {
     let authority = Authority::new();
     let admin = start(&authority);
-    let answer = log_in(&admin, &authority);
-    assert!(answer.header("set-cookie").is_some_and(|cookie| cookie.contains("; Secure")), "{answer:?}");
+    let response = log_in(&admin, &authority);
+    assert!(response.header("set-cookie").is_some_and(|cookie| cookie.contains("; Secure")), "{response:?}");
     let statuses = ["/livez", "/metrics", "/", "/api/v1/status", "/api/v1/login"].map(|path| admin.get(path).status);
     assert_eq!(statuses, [200, 200, 400, 400, 400]);
-    assert_eq!(admin.get_local("GET", "/api/v1/status").status, 200);
+    assert_eq!(admin.request_over_socket("GET", "/api/v1/status").status, 200);
 }
 
 #[test]
@@ -55,8 +55,8 @@ fn a_cookie_is_secure_behind_an_https_proxy_but_not_over_plain_http() {
     let admin = AdminClient::open(&[r#"admin.host_names=["mqtt.example"]"#]);
     for (scheme, is_secure) in [("http", false), ("https", true)] {
         let head = ["Host: mqtt.example".to_owned(), format!("X-Forwarded-Proto: {scheme}")];
-        let answer = admin.ask("POST", "/api/v1/login", &head, Some(&json!({"token": TOKEN})));
-        assert_eq!(answer.header("set-cookie").unwrap().contains("; Secure"), is_secure, "{scheme}");
+        let response = admin.request("POST", "/api/v1/login", &head, Some(&json!({"token": TOKEN})));
+        assert_eq!(response.header("set-cookie").unwrap().contains("; Secure"), is_secure, "{scheme}");
     }
 }
 

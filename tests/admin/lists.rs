@@ -1,4 +1,4 @@
-//! What the admin API shows of clients, sessions, subscriptions and retained messages, and what it does to them.
+//! Listing and changing clients, sessions, subscriptions and retained messages through the admin API.
 
 use crate::http::{AdminClient, READ_TOKEN, bearer};
 use crate::support::{Broker, Connect, Publish, Stream, V5, Will, prop, secs, wait_until};
@@ -156,7 +156,7 @@ fn deleting_a_session_deletes_its_data() {
     here.expect_publish();
     here.expect_disconnect(&[0x98]);
     assert!(admin.list_all("/api/v1/subscriptions").is_empty());
-    // The session stays offline.
+    // The deletion survives a crash.
     admin.broker.crash();
     assert!(admin.list_all("/api/v1/sessions").is_empty());
     assert!(!Connect::v5("away").clean(false).expiry(300).open(&admin.broker).resumed());
@@ -246,12 +246,12 @@ fn a_message_is_published_by_the_api() {
 }
 
 #[test]
-fn rules_are_tested_and_the_log_is_set() {
+fn the_api_tests_rules_sets_the_log_level_and_reloads() {
     let open = AdminClient::open(&[]);
     let test = open.get("/api/v1/rules/test?client=a&action=publish&topic=t&qos=1&retain=true").json();
     assert_eq!((&test["allowed"], &test["rule"]), (&json!(true), &Value::Null), "{test}");
-    let folder = tempfile::tempdir().unwrap();
-    let rules = folder.path().join("rules");
+    let directory = tempfile::tempdir().unwrap();
+    let rules = directory.path().join("rules");
     std::fs::write(&rules, "allow user alice to publish on a/#\n").unwrap();
     let admin = AdminClient::open(&[&format!("access.rules={}", rules.display())]);
     let allowed = |query: &str| admin.get(&format!("/api/v1/rules/test?client=c&{query}")).json()["allowed"] == true;
@@ -263,9 +263,9 @@ fn rules_are_tested_and_the_log_is_set() {
     assert!(config.contains("[admin]") && !config.contains(crate::http::TOKEN), "{config}");
     let reloaded = admin.send("POST", "/api/v1/reload", &json!({})).json();
     assert_eq!(reloaded, json!({"applied": [], "needs_restart": [], "fixed": [], "others": []}));
-    // The reload has set the level of the configuration again.
+    // The reload has restored the configured log level.
     assert_eq!(admin.get("/api/v1/log").json()["level"], "info");
-    assert_eq!(admin.ask("GET", "/api/v1/login", &[bearer(READ_TOKEN)], None).json()["scope"], "read");
+    assert_eq!(admin.request("GET", "/api/v1/login", &[bearer(READ_TOKEN)], None).json()["scope"], "read");
 }
 
 #[test]
@@ -278,9 +278,9 @@ fn f59_a_clients_address_comes_from_the_proxy_header() {
     let _plain = Connect::v5("plain").open_over(through());
     let _web = Connect::v5("web").open_over(through().websocket());
     for id in ["plain", "web"] {
-        let client = admin.get_local("GET", &format!("/api/v1/clients/{id}")).json();
+        let client = admin.request_over_socket("GET", &format!("/api/v1/clients/{id}")).json();
         assert_eq!(client["address"], "192.0.2.7:12345", "{client}");
     }
-    let found = admin.get_local("GET", "/api/v1/clients?address=192.0.2.7").json();
+    let found = admin.request_over_socket("GET", "/api/v1/clients?address=192.0.2.7").json();
     assert_eq!(strings(found["items"].as_array().unwrap(), "client_id"), ["plain", "web"]);
 }

@@ -1,4 +1,4 @@
-//! The admin API of a real broker, asked over real sockets.
+//! Tests the admin API of a real broker over real sockets.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 

@@ -1,4 +1,4 @@
-//! The metrics, their page, and what is built on them.
+//! The `/metrics` endpoint and its documentation.
 
 use crate::http::{AdminClient, cluster_of_one};
 use crate::support::wire::PUBACK;
@@ -25,9 +25,9 @@ fn exactly_the_documented_metrics_are_served() {
     let mut client = Connect::v5("secret-client").clean(false).expiry(300).open(&admin.broker);
     client.subscribe("secret/topic", 1);
     client.publish("secret/topic", "x", 1);
-    let answer = admin.ask("GET", "/metrics", &[], None);
-    assert!(answer.header("content-type").unwrap().starts_with("application/openmetrics-text"));
-    let text = answer.text();
+    let response = admin.request("GET", "/metrics", &[], None);
+    assert!(response.header("content-type").unwrap().starts_with("application/openmetrics-text"));
+    let text = response.text();
     assert!(text.ends_with("# EOF\n"));
     assert!(!text.contains("secret"), "{text}");
     let series: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
@@ -74,7 +74,7 @@ fn the_manuals_page_of_metrics_is_up_to_date() {
     assert_eq!(fs::read_to_string(path).unwrap(), manual(), "run `make config-docs`");
 }
 
-/// A value of the metrics page.
+/// The current value of a metric.
 fn value(admin: &AdminClient, name: &str) -> f64 {
     let page = admin.get("/metrics").text();
     let line = page.lines().find(|line| line.split(' ').next() == Some(name));
@@ -103,17 +103,17 @@ fn f66_the_metrics_count_clients_only() {
     wait_until("the same after a restart", secs(20), || numbers(&admin) == [0.0, 3.0, 3.0]);
 }
 
-/// Netdata and others read Prometheus' older format alone, which has no `info`.
+/// Netdata and others read only the older Prometheus text format, which has no `info` type.
 #[test]
-fn the_older_text_format_is_served_to_those_who_prefer_it() {
+fn the_accept_header_can_select_the_prometheus_text_format() {
     let admin = AdminClient::open(&[]);
-    let ask = |accept: &str| admin.ask("GET", "/metrics", &[format!("Accept: {accept}")], None);
+    let request = |accept: &str| admin.request("GET", "/metrics", &[format!("Accept: {accept}")], None);
     for accept in
         ["text/plain;version=0.0.4;q=1,*/*;q=0.1", "text/plain", "application/openmetrics-text;q=0.5,text/plain"]
     {
-        let answer = ask(accept);
-        assert!(answer.header("content-type").unwrap().starts_with("text/plain"), "{accept}");
-        let text = answer.text();
+        let response = request(accept);
+        assert!(response.header("content-type").unwrap().starts_with("text/plain"), "{accept}");
+        let text = response.text();
         assert!(text.contains("# TYPE nightjar_build_info gauge\n") && !text.contains("# EOF"), "{text}");
         for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
             let (name, kind) = line.split_once(' ').unwrap();
@@ -124,12 +124,15 @@ fn the_older_text_format_is_served_to_those_who_prefer_it() {
         }
     }
     for accept in ["application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5", "*/*"] {
-        assert!(ask(accept).header("content-type").unwrap().starts_with("application/openmetrics-text"), "{accept}");
+        assert!(
+            request(accept).header("content-type").unwrap().starts_with("application/openmetrics-text"),
+            "{accept}"
+        );
     }
 }
 
 #[test]
-fn acknowledgements_of_a_subscriber_are_stored_though_nothing_follows_them() {
+fn subscriber_acknowledgements_are_persisted_without_further_traffic() {
     let cluster = cluster_of_one();
     for settings in [&[][..], &cluster.each_ref().map(String::as_str)] {
         let mut admin = AdminClient::open(settings);
@@ -141,7 +144,7 @@ fn acknowledgements_of_a_subscriber_are_stored_though_nothing_follows_them() {
         let sent: Vec<_> = (0..20).map(|_| reader.expect_publish()).collect();
         for message in &sent[..19] {
             reader.ack(PUBACK, message.id);
-            // Each in a read of its own.
+            // Makes the broker read each PUBACK separately.
             reader.ping();
         }
         let has_one = || admin.get("/metrics").text().contains("\nnightjar_queue_messages 1.0\n");

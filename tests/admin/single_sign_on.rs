@@ -58,17 +58,18 @@ fn groups_decide_the_role_and_the_audit_log_names_the_person() {
     let provider = Provider::start(1);
     let admin = AdminClient::configured(&provider.config(Some(ROLES)));
     for (groups, role) in [(json!(["staff"]), "viewer"), (json!(["root", "staff"]), "administrator")] {
-        let who = ok(admin.ask("GET", "/api/v1/login", &provider.credential(&json!({"groups": groups})), None)).json();
+        let who =
+            ok(admin.request("GET", "/api/v1/login", &provider.credential(&json!({"groups": groups})), None)).json();
         assert_eq!([&who["role"], &who["account"], &who["method"]], [role, "alice@example.org", "sso"]);
     }
     assert_eq!(admin.status_for(&provider.credential(&json!({"groups": ["sales"]}))), 403);
 
     let operator = provider.credential(&json!({}));
-    assert_eq!(admin.ask("POST", "/api/v1/backup", &operator, None).status, 403);
+    assert_eq!(admin.request("POST", "/api/v1/backup", &operator, None).status, 403);
     // The proxy adds the token to every request of a browser, including those that a foreign page causes.
     let foreign = [operator[0].clone(), "Origin: http://other.example".to_owned()];
-    assert_eq!(admin.ask("POST", "/api/v1/reload", &foreign, None).status, 401);
-    ok(admin.ask("POST", "/api/v1/reload", &operator, None));
+    assert_eq!(admin.request("POST", "/api/v1/reload", &foreign, None).status, 401);
+    ok(admin.request("POST", "/api/v1/reload", &operator, None));
     assert_eq!(admin.audit_lines().last().unwrap(), "alice@example.org: reload: ok");
 
     let streams = admin.open_streams(&operator);

@@ -1,7 +1,7 @@
 //! MQTT clients that read streams.
 
 use crate::http::AdminClient;
-use crate::streams::{PLANT, publish_numbers};
+use crate::streams::{PLANT_STREAM, publish_numbers};
 use crate::support::secrets::password_line;
 use crate::support::wire::{Prop, Value};
 use crate::support::{Client, Connect, Publish, WAIT_TIMEOUT, prop, wait_until};
@@ -23,7 +23,7 @@ fn expect_numbers(reader: &mut Client, numbers: Range<u64>) {
 
 #[test]
 fn every_kind_of_client_gets_old_and_then_new_messages_without_a_gap() {
-    let admin = AdminClient::open(&[PLANT]);
+    let admin = AdminClient::open(&[PLANT_STREAM]);
     let mut publisher = admin.broker.v5("publisher");
     publish_numbers(&mut publisher, "plant/a", 1..1_500);
     admin.broker.checkpoint();
@@ -44,7 +44,7 @@ fn every_kind_of_client_gets_old_and_then_new_messages_without_a_gap() {
 
 #[test]
 fn a_reader_starts_at_an_offset_or_a_time_and_learns_both() {
-    let admin = AdminClient::open(&[PLANT]);
+    let admin = AdminClient::open(&[PLANT_STREAM]);
     let mut publisher = admin.broker.v5("publisher");
     publish_numbers(&mut publisher, "plant/a", 1..10);
     let time = admin.next_millisecond(&mut publisher);
@@ -80,7 +80,7 @@ fn a_reader_starts_at_an_offset_or_a_time_and_learns_both() {
 
 #[test]
 fn a_persistent_reader_keeps_its_position_through_a_kill_and_a_repeated_subscribe() {
-    let mut admin = AdminClient::open(&[PLANT]);
+    let mut admin = AdminClient::open(&[PLANT_STREAM]);
     let connect = Connect::v5("reader").persistent();
     let mut reader = connect.open(&admin.broker);
     reader.subscribe("$stream/plant@latest", 2);
@@ -107,7 +107,7 @@ fn a_persistent_reader_keeps_its_position_through_a_kill_and_a_repeated_subscrib
 
 #[test]
 fn a_reader_whose_position_was_trimmed_learns_how_many_it_skipped() {
-    let admin = AdminClient::open(&[PLANT, "streams.plant.max_bytes=4KiB"]);
+    let admin = AdminClient::open(&[PLANT_STREAM, "streams.plant.max_bytes=4KiB"]);
     let connect = Connect::v5("reader").persistent();
     let mut reader = connect.open(&admin.broker);
     reader.subscribe("$stream/plant", 1);
@@ -125,7 +125,7 @@ fn a_reader_whose_position_was_trimmed_learns_how_many_it_skipped() {
 }
 
 #[test]
-fn mistakes_get_a_reason_code_and_a_log_line() {
+fn invalid_stream_subscriptions_get_a_reason_code_and_a_log_line() {
     let admin = AdminClient::open(&[]);
     let (mut reader, mut publisher) = (admin.broker.v5("reader"), admin.broker.v5("publisher"));
     reader.subscribe("$stream/plant", 1);
@@ -152,11 +152,11 @@ fn mistakes_get_a_reason_code_and_a_log_line() {
 }
 
 #[test]
-fn a_reader_needs_the_stream_and_gets_only_its_own_topics() {
+fn a_reader_needs_access_to_the_stream_and_gets_only_its_own_topics() {
     let rules = |more: &str| {
         format!("user tenant\ntopic readwrite #\ntopic deny plant/north/secret\n{more}\nuser device\ntopic write #\n")
     };
-    let mut admin = AdminClient::prepare(&[PLANT]);
+    let mut admin = AdminClient::prepare(&[PLANT_STREAM]);
     admin.broker.write("passwords", &["tenant", "device"].map(|user| password_line(user, "p")).concat());
     admin.broker.write("acl", &rules(""));
     let socket = admin.broker.scratch().join("devices.sock");

@@ -2,7 +2,7 @@
 
 use crate::http::AdminClient;
 use crate::stream_readers::user_property;
-use crate::streams::{PLANT, publish_numbers};
+use crate::streams::{PLANT_STREAM, publish_numbers};
 use crate::support::http_server::HttpServer;
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
 use crate::team::{SLOW_TIMEOUT, ok, three_nodes};
@@ -14,17 +14,17 @@ fn add_bridge(admin: &AdminClient, remote: &Broker, mode: &str) {
     ok(admin.send("PUT", "/api/v1/bridges/hub", &bridge));
 }
 
-fn start(admin: &AdminClient, bridge: &str) -> Value {
+fn start_replay(admin: &AdminClient, bridge: &str) -> Value {
     ok(admin.send("POST", "/api/v1/replays", &json!({"bridge": bridge, "filter": "plant/#"}))).json()
 }
 
-fn latest(admin: &AdminClient) -> Value {
+fn latest_replay(admin: &AdminClient) -> Value {
     admin.get("/api/v1/replays").json()["items"][0].take()
 }
 
 #[test]
 fn a_replay_waits_for_room_resumes_after_a_kill_and_keeps_the_retained_value() {
-    let (mut admin, remote) = (AdminClient::open(&[PLANT]), Broker::start());
+    let (mut admin, remote) = (AdminClient::open(&[PLANT_STREAM]), Broker::start());
     let mut publisher = admin.broker.v5("publisher");
     publisher.retain("plant/a", "0", 1);
     publisher.publish("plant/b", "no rule forwards this", 1);
@@ -38,10 +38,10 @@ fn a_replay_waits_for_room_resumes_after_a_kill_and_keeps_the_retained_value() {
     // The bridge itself queues the retained message when it is added.
     let backlog = |admin: &AdminClient| admin.get("/api/v1/queues/$bridge%2Fhub").json()["queued"].as_u64().unwrap();
 
-    start(&admin, "hub");
+    start_replay(&admin, "hub");
     wait_until("a quarter of the queue is full", WAIT_TIMEOUT, || backlog(&admin) == 100);
     admin.broker.crash();
-    assert!(latest(&admin)["state"] == "running" && backlog(&admin) <= 101);
+    assert!(latest_replay(&admin)["state"] == "running" && backlog(&admin) <= 101);
     ok(admin.send("POST", "/api/v1/bridges/hub/resume", &Value::Null));
     let mut replayed = std::iter::repeat_with(|| receiver.expect_publish())
         .filter(|message| user_property(message, "stream-time").is_some());
@@ -52,7 +52,7 @@ fn a_replay_waits_for_room_resumes_after_a_kill_and_keeps_the_retained_value() {
             [&recorded["payload"], &recorded["arrived_at"]]
         );
     }
-    let replay = latest(&admin);
+    let replay = latest_replay(&admin);
     assert_eq!(json!([replay["state"], replay["queued"], replay["excluded"]]), json!(["finished", 2_000, 1]));
 
     receiver.retain("plant/a", "newest", 1);
@@ -65,33 +65,33 @@ fn a_replay_waits_for_room_resumes_after_a_kill_and_keeps_the_retained_value() {
 
 #[test]
 fn a_cancelled_replay_queues_nothing_more() {
-    let (admin, remote) = (AdminClient::open(&[PLANT]), Broker::start());
+    let (admin, remote) = (AdminClient::open(&[PLANT_STREAM]), Broker::start());
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 0..1_000);
     add_bridge(&admin, &remote, "paused");
     let mut receiver = remote.v5("receiver");
     receiver.subscribe("plant/#", 1);
-    let id = start(&admin, "hub")["id"].as_str().unwrap().to_owned();
-    wait_until("it is under way", WAIT_TIMEOUT, || latest(&admin)["queued"] == 100);
+    let id = start_replay(&admin, "hub")["id"].as_str().unwrap().to_owned();
+    wait_until("it is under way", WAIT_TIMEOUT, || latest_replay(&admin)["queued"] == 100);
     assert!(admin.ctl(&["replay", "cancel", &id]).contains("cancelled"));
     ok(admin.send("POST", "/api/v1/bridges/hub/resume", &Value::Null));
     (0..100).for_each(|number| drop(receiver.expect_payload(number.to_string())));
     receiver.expect_nothing();
 
     ok(admin.send("POST", "/api/v1/bridges/hub/pause", &Value::Null));
-    start(&admin, "hub");
+    start_replay(&admin, "hub");
     ok(admin.delete("/api/v1/bridges/hub"));
-    wait_until("it fails", WAIT_TIMEOUT, || latest(&admin)["error"] == "the bridge was removed");
+    wait_until("it fails", WAIT_TIMEOUT, || latest_replay(&admin)["error"] == "the bridge was removed");
 }
 
 #[test]
 fn a_sink_that_is_added_late_gets_the_original_times() {
-    let (admin, server) = (AdminClient::open(&[PLANT]), HttpServer::start(None));
+    let (admin, server) = (AdminClient::open(&[PLANT_STREAM]), HttpServer::start(None));
     server.respond("/", 200, "");
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 0..3);
     admin.next_millisecond(&mut admin.broker.v5("publisher"));
     let sink = json!({"address": format!("{}/", server.origin), "topics": ["plant/a out 1"], "format": "raw"});
     ok(admin.send("PUT", "/api/v1/bridges/hook", &sink));
-    start(&admin, "hook");
+    start_replay(&admin, "hook");
     wait_until("all arrive", WAIT_TIMEOUT, || server.requests().len() == 3);
     for (request, recorded) in server.requests().iter().zip(admin.history("filter=plant/a")) {
         let time = format!("mqtt-time: {}", recorded["arrived_at"].as_str().unwrap());
@@ -107,7 +107,7 @@ fn a_replay_queues_each_message_once_although_every_node_is_killed() {
     let mut receiver = Connect::v5("receiver").persistent().open(&remote);
     receiver.subscribe("plant/#", 1);
     add_bridge(&nodes[1], &remote, "running");
-    start(&nodes[2], "hub");
+    start_replay(&nodes[2], "hub");
     // The bridge delivers at least once, so an offset may recur, but none may be missing.
     let mut next = 0;
     for (node, until) in [(0, 500), (1, 1_000), (2, 1_500), (0, 3_000)] {
@@ -126,5 +126,5 @@ fn a_replay_queues_each_message_once_although_every_node_is_killed() {
         nodes[node].broker.crash();
     }
     let account = || nodes[1].get("/api/v1/queues/$bridge%2Fhub").json();
-    assert_eq!([&account()["accepted"], &latest(&nodes[1])["queued"]], [3_000; 2]);
+    assert_eq!([&account()["accepted"], &latest_replay(&nodes[1])["queued"]], [3_000; 2]);
 }

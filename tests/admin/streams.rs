@@ -6,7 +6,7 @@ use crate::team::{SLOW_TIMEOUT, ok, three_nodes};
 use serde_json::{Value, json};
 use std::ops::Range;
 
-pub(crate) const PLANT: &str = r##"streams.plant.topics=["plant/#"]"##;
+pub(crate) const PLANT_STREAM: &str = r##"streams.plant.topics=["plant/#"]"##;
 const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 
 /// Publishes numbers at QoS 1, a hundred at a time.
@@ -52,7 +52,7 @@ impl AdminClient {
 
 #[test]
 fn acknowledged_messages_survive_a_kill_and_a_repeated_qos2_message_is_stored_once() {
-    let mut admin = AdminClient::open(&[PLANT]);
+    let mut admin = AdminClient::open(&[PLANT_STREAM]);
     let connect = Connect::v5("publisher").persistent();
     let mut publisher = connect.open(&admin.broker);
     assert_eq!(publisher.publish("other", "no", 1), 0x10);
@@ -71,7 +71,8 @@ fn acknowledged_messages_survive_a_kill_and_a_repeated_qos2_message_is_stored_on
 #[test]
 fn messages_from_every_source_are_recorded_once() {
     let remote = crate::support::Broker::start();
-    let admin = AdminClient::open(&[PLANT, "mqtt.delayed_publish=true", r#"streams.all.topics=["plant/+", "+/a"]"#]);
+    let admin =
+        AdminClient::open(&[PLANT_STREAM, "mqtt.delayed_publish=true", r#"streams.all.topics=["plant/+", "+/a"]"#]);
     let bridge = json!({"address": format!("mqtt://127.0.0.1:{}", remote.port()), "topics": ["plant/# in 1"]});
     ok(admin.send("PUT", "/api/v1/bridges/hub", &bridge));
     let mut members = ["one", "two"].map(|id| Connect::v5(id).persistent().open(&admin.broker));
@@ -82,8 +83,8 @@ fn messages_from_every_source_are_recorded_once() {
     device.publish_as(Publish::new("plant/a", "expiring").qos(1).prop(prop::message_expiry(1)));
     ok(admin.send("POST", "/api/v1/publish", &json!({"topic": "plant/a", "payload": "api"})));
     device.rst();
-    let mut far = remote.v5("far");
-    wait_until("the bridge subscribes", WAIT_TIMEOUT, || far.publish("plant/a", "bridged", 1) == 0);
+    let mut remote_publisher = remote.v5("far");
+    wait_until("the bridge subscribes", WAIT_TIMEOUT, || remote_publisher.publish("plant/a", "bridged", 1) == 0);
     for stream in ["stream=plant", "stream=all"] {
         wait_until("all are recorded", WAIT_TIMEOUT, || admin.history(stream).len() >= 6);
         let mut payloads = admin.payloads(stream);
@@ -112,14 +113,14 @@ fn qos0_messages_share_their_syncs() {
         wait_until("all are recorded", WAIT_TIMEOUT, || admin.stream("plant")["messages"] == 200);
         syncs(admin) - before
     };
-    assert!(count_syncs(&AdminClient::open(&[PLANT])) < 20.0);
-    let nodes = three_nodes(&[PLANT]);
+    assert!(count_syncs(&AdminClient::open(&[PLANT_STREAM])) < 20.0);
+    let nodes = three_nodes(&[PLANT_STREAM]);
     assert!(count_syncs(&nodes[2]) < 100.0);
 }
 
 #[test]
 fn a_query_selects_by_time_and_filter_in_each_format() {
-    let admin = AdminClient::open(&[PLANT]);
+    let admin = AdminClient::open(&[PLANT_STREAM]);
     let mut publisher = admin.broker.v5("publisher");
     publish_numbers(&mut publisher, "plant/a", 0..1_500);
     let from = admin.next_millisecond(&mut publisher);
@@ -145,7 +146,7 @@ fn a_query_selects_by_time_and_filter_in_each_format() {
 
 #[test]
 fn a_plot_preserves_peaks() {
-    let admin = AdminClient::open(&[PLANT]);
+    let admin = AdminClient::open(&[PLANT_STREAM]);
     let mut publisher = admin.broker.v5("publisher");
     for numbers in [100..1_000, 99_999..100_000, 0..1, 100..1_000] {
         publish_numbers(&mut publisher, "plant/a", numbers);
@@ -226,7 +227,7 @@ fn a_stream_that_is_removed_from_the_configuration_at_once_keeps_its_messages() 
 
 #[test]
 fn all_nodes_record_a_stream_that_only_one_has_configured() {
-    let nodes = three_nodes(&[PLANT]);
+    let nodes = three_nodes(&[PLANT_STREAM]);
     for node in &nodes {
         wait_until("the node knows the stream", WAIT_TIMEOUT, || node.get("/api/v1/streams/plant").status == 200);
         assert_eq!(node.send("PUT", "/api/v1/streams/plant", &json!({"max_age": "1s"})).status, 409);
@@ -245,8 +246,8 @@ fn all_nodes_record_a_stream_that_only_one_has_configured() {
 }
 
 #[test]
-fn a_nearly_full_disk_costs_history_and_raises_an_alert() {
-    let mut admin = AdminClient::prepare(&[PLANT]);
+fn a_nearly_full_disk_trims_streams_and_raises_an_alert() {
+    let mut admin = AdminClient::prepare(&[PLANT_STREAM]);
     let _disk = Disk::tmpfs(&admin.broker.data(), 600).unwrap_or_else(|why| missing(&why));
     admin.broker.start_again();
     let mut publisher = admin.broker.v5("publisher");

@@ -1,6 +1,6 @@
 //! Shared steps for the tests of accounts, the audit log and notifications.
 
-use crate::http::{AdminClient, Answer, bearer};
+use crate::http::{AdminClient, Response, bearer};
 use crate::support::broker::free_port;
 use crate::support::{Client, Connect, Stream, WAIT_TIMEOUT, secs, wait_until};
 use serde_json::{Value, json};
@@ -35,14 +35,14 @@ impl Streams {
 }
 
 #[track_caller]
-pub(crate) fn ok(answer: Answer) -> Answer {
-    assert!(answer.status < 300, "{}: {}", answer.status, answer.text());
-    answer
+pub(crate) fn ok(response: Response) -> Response {
+    assert!(response.status < 300, "{}: {}", response.status, response.text());
+    response
 }
 
 #[track_caller]
-pub(crate) fn cookie_of(answer: &Answer) -> Credential {
-    [format!("Cookie: {}", answer.header("set-cookie").unwrap().split(';').next().unwrap())]
+pub(crate) fn cookie_of(response: &Response) -> Credential {
+    [format!("Cookie: {}", response.header("set-cookie").unwrap().split(';').next().unwrap())]
 }
 
 impl AdminClient {
@@ -57,8 +57,8 @@ impl AdminClient {
         [bearer(created.json()["key"].as_str().unwrap())]
     }
 
-    pub(crate) fn try_log_in(&self, name: &str, password: &str) -> Answer {
-        self.ask("POST", "/api/v1/login", &[], Some(&json!({"username": name, "password": password})))
+    pub(crate) fn try_log_in(&self, name: &str, password: &str) -> Response {
+        self.request("POST", "/api/v1/login", &[], Some(&json!({"username": name, "password": password})))
     }
 
     #[track_caller]
@@ -68,7 +68,7 @@ impl AdminClient {
 
     /// The status of a request that every role may send.
     pub(crate) fn status_for(&self, credential: &Credential) -> u16 {
-        self.ask("GET", "/api/v1/listeners", credential, None).status
+        self.request("GET", "/api/v1/listeners", credential, None).status
     }
 
     #[track_caller]
@@ -136,7 +136,7 @@ pub(crate) fn three_nodes(different: &[&str]) -> [AdminClient; 3] {
     nodes.iter_mut().for_each(|node| node.broker.launch());
     nodes.iter_mut().for_each(|node| node.broker.wait_ready());
     for node in &nodes {
-        let cluster = || node.get_local("GET", "/api/v1/cluster").json();
+        let cluster = || node.request_over_socket("GET", "/api/v1/cluster").json();
         wait_until("the cluster uses protocol 5", SLOW_TIMEOUT, || cluster()["protocol"] == 5);
     }
     nodes

@@ -1,50 +1,50 @@
-//! What an operator asks at night: is all well, which device is silent, and why.
+//! Troubleshooting through the admin API: whether all is well, which device is silent, and why.
 
 use crate::http::AdminClient;
 use crate::support::secrets::Authority;
 use crate::support::{Connect, secs, wait_until};
 use serde_json::{Value, json};
 
-/// What the API answers to `explain?about=`.
+/// The response to `explain?about=`.
 pub(crate) fn explain(admin: &AdminClient, about: &str) -> Value {
-    let answer = admin.get(&format!("/api/v1/explain?about={}", about.replace('/', "%2F").replace('#', "%23")));
-    assert_eq!(answer.status, 200, "{about}: {}", answer.text());
-    answer.json()
+    let response = admin.get(&format!("/api/v1/explain?about={}", about.replace('/', "%2F").replace('#', "%23")));
+    assert_eq!(response.status, 200, "{about}: {}", response.text());
+    response.json()
 }
 
-/// The texts of all sentences about something.
-pub(crate) fn sentences(answer: &Value, about: &str) -> Vec<String> {
-    let answers = answer["answers"].as_array().unwrap().iter();
-    let all = answers.flat_map(|answer| answer["sentences"].as_array().unwrap());
+/// The texts of all sentences whose `about` field has this value.
+pub(crate) fn sentences(response: &Value, about: &str) -> Vec<String> {
+    let answers = response["answers"].as_array().unwrap().iter();
+    let all = answers.flat_map(|response| response["sentences"].as_array().unwrap());
     all.filter(|sentence| sentence["about"] == about).map(|of| of["text"].as_str().unwrap().to_owned()).collect()
 }
 
-pub(crate) fn kinds(admin: &AdminClient) -> Vec<String> {
+pub(crate) fn alert_kinds(admin: &AdminClient) -> Vec<String> {
     let attention = admin.get("/api/v1/alerts").json();
     attention["alerts"].as_array().unwrap().iter().map(|alert| alert["kind"].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
-fn a_refused_publisher_is_found_from_all_sides() {
-    let folder = tempfile::tempdir().unwrap();
-    let rules = folder.path().join("rules");
+fn a_refused_publisher_is_found_by_client_id_user_topic_and_address() {
+    let directory = tempfile::tempdir().unwrap();
+    let rules = directory.path().join("rules");
     std::fs::write(&rules, "deny everyone to publish on hall/press/#\nallow everyone to all on #\n").unwrap();
     let admin = AdminClient::open(&[&format!("access.rules={}", rules.display())]);
-    assert_eq!(kinds(&admin), Vec::<String>::new());
+    assert_eq!(alert_kinds(&admin), Vec::<String>::new());
     let mut panel = admin.broker.v311("panel");
     panel.subscribe("hall/#", 1);
-    // Before MQTT 5 an acknowledgement cannot refuse: the machine knows nothing.
+    // Before MQTT 5, PUBACK has no reason code, so the device does not notice the refusal.
     let mut press = Connect::v311("press-1").user("shop floor", None).open(&admin.broker);
     for _ in 0..4 {
         press.publish("hall/press/temp", "71", 1);
     }
     for about in ["press-1", "shop floor", "hall/press/temp", "127.0.0.1"] {
-        let told = sentences(&explain(&admin, &about.replace(' ', "%20")), "refused_publish").join("\n");
+        let reported = sentences(&explain(&admin, &about.replace(' ', "%20")), "refused_publish").join("\n");
         assert!(
-            told.contains("press-1") && told.contains("hall/press/temp") && told.contains("4 times"),
-            "{about}: {told}"
+            reported.contains("press-1") && reported.contains("hall/press/temp") && reported.contains("4 times"),
+            "{about}: {reported}"
         );
-        assert!(told.contains("rules:1: deny everyone"), "{about}: {told}");
+        assert!(reported.contains("rules:1: deny everyone"), "{about}: {reported}");
     }
     let first = ["The last message on this topic was not delivered: press-1 was refused."];
     assert_eq!(sentences(&explain(&admin, "hall/press/temp"), "published"), first);
@@ -54,15 +54,15 @@ fn a_refused_publisher_is_found_from_all_sides() {
     );
     let pair = admin.get("/api/v1/explain?client=panel&topic=hall%2Fpress%2Ftemp").json();
     assert!(pair["summary"].as_str().unwrap().contains("press-1 was refused"), "{pair}");
-    wait_until("it is an alert", secs(10), || kinds(&admin) == ["client_refused"]);
+    wait_until("it is an alert", secs(10), || alert_kinds(&admin) == ["client_refused"]);
     let alert = &admin.get("/api/v1/alerts").json()["alerts"][0];
     assert_eq!((&alert["subject"], &alert["link"]), (&json!("press-1"), &json!("#/clients/press-1")), "{alert}");
-    // Whoever has no token learns no name.
-    let health = admin.ask("GET", "/readyz", &[], None).text();
+    // A request without a token reveals no client names.
+    let health = admin.request("GET", "/readyz", &[], None).text();
     assert!(health.contains("a client was rejected repeatedly") && !health.contains("press-1"), "{health}");
     let metrics = admin.get("/metrics").text();
     assert!(metrics.contains("nightjar_alerts{alert=\"client_refused\"} 1"), "{metrics}");
-    // A message that comes through is the last word about the topic.
+    // For an accepted message, `explain` names its publisher and receivers.
     press.publish("hall/lamp", "on", 1);
     let lamp = explain(&admin, "hall/lamp");
     assert_eq!(sentences(&lamp, "published"), ["press-1 published last."]);
@@ -80,7 +80,7 @@ fn a_bridge_that_is_down_is_found_by_its_name_and_from_a_client() {
     let (mut meter, mut lamp) = (admin.broker.v5("meter"), admin.broker.v5("lamp"));
     meter.publish("up/power", "1", 1);
     lamp.publish("hall/lamp", "on", 1);
-    wait_until("it is an alert", secs(30), || kinds(&admin) == ["bridge_down"]);
+    wait_until("it is an alert", secs(30), || alert_kinds(&admin) == ["bridge_down"]);
     let alert = admin.get("/api/v1/alerts").json()["alerts"][0]["text"].as_str().unwrap().to_owned();
     assert_eq!(sentences(&explain(&admin, "hub"), "connection"), [&*alert]);
     let note = format!("A bridge problem may affect this client: {alert}");
@@ -89,7 +89,7 @@ fn a_bridge_that_is_down_is_found_by_its_name_and_from_a_client() {
 }
 
 #[test]
-fn a_full_queue_and_a_client_that_is_thrown_out_are_told() {
+fn a_full_queue_and_repeated_takeovers_raise_alerts() {
     let admin = AdminClient::open(&["session.queue_messages=2", "session.queue_overflow=drop_newest"]);
     let mut away = Connect::v5("away").clean(false).expiry(300).open(&admin.broker);
     away.subscribe("t", 1);
@@ -99,7 +99,7 @@ fn a_full_queue_and_a_client_that_is_thrown_out_are_told() {
     for _ in 0..5 {
         publisher.publish("t", "x", 1);
     }
-    wait_until("the full queue is told", secs(10), || kinds(&admin) == ["queue_full"]);
+    wait_until("the full queue is told", secs(10), || alert_kinds(&admin) == ["queue_full"]);
     let queue = sentences(&explain(&admin, "away"), "queue").join("");
     assert!(queue.contains("full") && queue.contains("new messages are dropped"), "{queue}");
     for _ in 0..7 {
@@ -108,13 +108,13 @@ fn a_full_queue_and_a_client_that_is_thrown_out_are_told() {
         let _other = admin.broker.v5("twin");
         drop(one);
     }
-    wait_until("the twins are told", secs(10), || kinds(&admin).contains(&"client_taken_over".to_owned()));
+    wait_until("the twins are told", secs(10), || alert_kinds(&admin).contains(&"client_taken_over".to_owned()));
     let ends = sentences(&explain(&admin, "twin"), "disconnected").join("\n");
     assert!(ends.contains("another connection took over the client ID"), "{ends}");
 }
 
 #[test]
-fn the_end_of_a_bridges_certificate_is_told() {
+fn an_expiring_bridge_certificate_raises_an_alert() {
     let admin = AdminClient::open(&[]);
     let signed = Authority::new().sign_for("hub", 1, 5 * 24 * 3600);
     let path = |name: &str, text: &str| {
@@ -124,15 +124,15 @@ fn the_end_of_a_bridges_certificate_is_told() {
     let (certificate, key) = (path("bridge.pem", &signed.certificate), path("bridge.key", &signed.key));
     let bridge = json!({"address": "mqtts://127.0.0.1:1", "topics": ["a"], "mode": "paused", "certificate": certificate, "key": key});
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge).status, 200);
-    wait_until("it is told", secs(10), || kinds(&admin) == ["certificate_expiring"]);
+    wait_until("it is told", secs(10), || alert_kinds(&admin) == ["certificate_expiring"]);
     let metrics = admin.get("/metrics").text();
     assert!(metrics.contains("nightjar_alert_subjects{alert=\"certificate_expiring\",bridge=\"hub\"}"), "{metrics}");
-    let told = admin.get("/api/v1/alerts").json()["headline"].to_string();
-    assert!(told.contains("The certificate of the bridge hub expires in 4 days."), "{told}");
+    let reported = admin.get("/api/v1/alerts").json()["headline"].to_string();
+    assert!(reported.contains("The certificate of the bridge hub expires in 4 days."), "{reported}");
 }
 
 #[test]
-fn a_user_group_or_role_is_put_as_it_was_sent_or_refused() {
+fn put_stores_a_user_group_or_role_as_sent_or_rejects_it() {
     let admin = AdminClient::open(&[]);
     assert_eq!(admin.send("PUT", "/api/v1/users/u", &json!({"password": "p"})).status, 200);
     let members = json!({"clients": [{"username": "u"}]});
@@ -200,14 +200,14 @@ fn retained_messages_are_edited_and_deleted_for_subscribers_too() {
 }
 
 #[test]
-fn what_is_said_of_a_retained_message_is_what_has_happened() {
+fn responses_to_retained_changes_are_accurate_when_a_queue_is_full() {
     let admin = AdminClient::open(&["session.queue_messages=2", "session.queue_overflow=refuse"]);
     let mut client = admin.broker.v5("client");
     for topic in ["a/0", "a/1", "a/2", ".."] {
         client.retain(topic, "old", 1);
     }
     let mut away = Connect::v5("away").clean(false).expiry(300).open(&admin.broker);
-    // Without the retained messages.
+    // Retain Handling 2 suppresses the retained messages.
     away.subscribe("a/#", 0x21);
     away.disconnect();
     wait_until("its queue refuses", secs(10), || client.publish("a/x", "fills it", 1) == 0x97);
@@ -220,14 +220,14 @@ fn what_is_said_of_a_retained_message_is_what_has_happened() {
 }
 
 #[test]
-fn the_topics_of_presence_are_outside_the_limits_and_the_commands() {
+fn presence_topics_are_exempt_from_retained_limits_and_cannot_be_deleted() {
     let admin = AdminClient::open(&["sys.presence=true", "sys.interval=off", "limits.retained_messages=4"]);
     let mut clients: Vec<_> = (0..8).map(|number| admin.broker.v5(&format!("own-{number}"))).collect();
     let is_own = |message: &&Value| message["topic"].as_str().unwrap().contains("/client/own-");
     let count = || admin.list_all("/api/v1/retained?filter=%24SYS%2F%23").iter().filter(is_own).count();
     wait_until("each has its two", secs(10), || count() == 16);
     assert_eq!(["a", "b", "c", "d"].map(|topic| clients[0].retain(topic, "x", 1)), [0; 4]);
-    wait_until("the limit is told", secs(20), || kinds(&admin) == ["limit_reached"]);
+    wait_until("the limit is told", secs(20), || alert_kinds(&admin) == ["limit_reached"]);
     assert_eq!(clients[0].retain("e", "x", 1), 0x97);
     let state = "/api/v1/retained/%24SYS%2Fbroker%2Fconnection%2Fclient%2Fown-0%2Fstate";
     assert_eq!([admin.delete(state).status, admin.delete(&format!("{state}?notify=true")).status], [422, 422]);
@@ -247,7 +247,7 @@ fn one_time_clients_evict_the_oldest_presence_records() {
 }
 
 #[test]
-fn topics_that_move_are_shown_level_by_level() {
+fn live_topics_are_listed_level_by_level() {
     let admin = AdminClient::open(&[]);
     let levels = |under: &str| admin.get(&format!("/api/v1/topics{under}")).json()["items"].clone();
     assert_eq!(levels(""), json!([]));
@@ -274,7 +274,7 @@ fn topics_that_move_are_shown_level_by_level() {
 }
 
 #[test]
-fn the_charts_reach_back_before_anybody_looked() {
+fn chart_history_is_recorded_from_startup() {
     let admin = AdminClient::open(&["log.level=info"]);
     let mut client = admin.broker.v5("client");
     client.publish("t", "x", 1);
@@ -290,9 +290,9 @@ fn the_charts_reach_back_before_anybody_looked() {
     assert!(charts["series"].as_object().unwrap().len() >= 6, "{charts}");
 }
 
-/// A broker that dies tells nobody that its clients are gone: the next one does.
+/// A broker that crashes cannot mark its clients as offline, so it does that after the restart.
 #[test]
-fn the_presence_of_clients_is_right_after_a_crash() {
+fn client_presence_is_correct_after_a_crash() {
     let mut admin = AdminClient::open(&["sys.presence=true"]);
     let read = |admin: &AdminClient, part: &str| {
         let path = format!("/api/v1/retained/%24SYS%2Fbroker%2Fconnection%2Fclient%2Fhall%2Flamp%2F{part}");

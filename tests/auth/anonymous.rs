@@ -1,7 +1,7 @@
 //! The login service and clients without credentials.
 
 use crate::support::{Broker, Connect};
-use crate::{connect, with_service, writable};
+use crate::{connect, with_service, writable_topics};
 use serde_json::{Value, json};
 
 const ALLOW: &str = r#"{"result": "allow"}"#;
@@ -44,7 +44,7 @@ fn the_service_decides_only_if_the_listener_allows_anonymous_clients() {
 }
 
 #[test]
-fn other_formats_and_listeners_do_not_ask() {
+fn other_formats_and_listeners_skip_the_service_for_anonymous_clients() {
     for (format, listener) in [("nightjar", ""), ("go-auth-status", ""), ("emqx", "authentication = []")] {
         let (service, broker) = with_service(format, &format!("anonymous = true\n{listener}"), "");
         assert!(is_admitted(&broker) && service.requests().is_empty(), "{format}");
@@ -58,7 +58,7 @@ fn each_anonymous_client_gets_its_own_permissions() {
         service.respond("/", 200, json!({"result": "allow", "acl": {"pub": [name]}}));
         broker.v5(name)
     });
-    assert_eq!(clients.map(|mut client| writable(&mut client, &["a", "b"])), [["a"], ["b"]]);
+    assert_eq!(clients.map(|mut client| writable_topics(&mut client, &["a", "b"])), [["a"], ["b"]]);
 }
 
 #[test]

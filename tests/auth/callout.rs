@@ -2,10 +2,10 @@
 
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::Authority;
-use crate::support::service::start_through;
+use crate::support::service::run_before_start;
 use crate::support::wire::text;
 use crate::support::{Broker, Connect, Packet, Stream};
-use crate::{LISTENER, connect, full_topic, login, nightjar, with_service, writable};
+use crate::{LISTENER, connect, full_topic, login, nightjar, with_service, writable_topics};
 use serde_json::{Value, json};
 
 pub(crate) const TLS: &str =
@@ -82,7 +82,7 @@ fn an_emqx_response_may_have_permissions() {
     let (service, broker) = start("http_format = \"emqx\"");
     for (is_superuser, expected) in [(false, &["a"][..]), (true, &["a", "b"])] {
         service.respond("/", 200, json!({"result": "allow", "is_superuser": is_superuser, "acl": {"pub": ["a"]}}));
-        assert_eq!(writable(&mut connect(&broker, &is_superuser.to_string(), "pw"), &["a", "b"]), expected);
+        assert_eq!(writable_topics(&mut connect(&broker, &is_superuser.to_string(), "pw"), &["a", "b"]), expected);
     }
 }
 
@@ -166,7 +166,7 @@ fn https_uses_the_system_trust_store() {
         let mut broker = Broker::prepare(&[&format!("auth.http_url={}/", service.origin)]);
         broker.write("ca", &trusted.certificate());
         let export = format!("export SSL_CERT_FILE='{}/ca'", broker.scratch().display());
-        start_through(&mut broker, &export);
+        run_before_start(&mut broker, &export);
         broker.start_again();
         assert_eq!(login(&broker, "c", "ann", "pw"), code);
     }

@@ -3,7 +3,7 @@
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::in_seconds;
 use crate::support::{Connect, Publish};
-use crate::{RULES, connect, full_topic, login, with_service, writable};
+use crate::{RULES, connect, full_topic, login, with_service, writable_topics};
 use serde_json::{Value, json};
 
 const CLOSED: u8 = Connect::CLOSED;
@@ -121,7 +121,7 @@ fn a_response_may_be_form_encoded() {
     let (service, broker) = with_service("emqx", "", RULES);
     for (is_superuser, expected) in [(false, &["open/a"][..]), (true, &["open/a", "b"])] {
         service.respond("/", 200, format!("result=allow&is_superuser={is_superuser}"));
-        assert_eq!(writable(&mut connect(&broker, "c", "pw"), &["open/a", "b"]), expected);
+        assert_eq!(writable_topics(&mut connect(&broker, "c", "pw"), &["open/a", "b"]), expected);
     }
     for (body, code) in
         [("result=deny", 0x86), ("result=ignore", 0x86), ("is_superuser=true", CLOSED), ("result=allow&acl=a", CLOSED)]
@@ -145,7 +145,7 @@ fn rules_are_relative_to_the_mount_point() {
         allow(&service, json!({"acl": acl}));
         let (mut client, topics) = (connect(&broker, "c", "pw"), ["a/c", "a/secret", "b"]);
         assert_eq!(topics.map(|filter| client.subscribe(filter, 1)), [1, 0x87, 0x87], "{acl}");
-        assert_eq!(writable(&mut client, &topics), ["a/c"], "{acl}");
+        assert_eq!(writable_topics(&mut client, &topics), ["a/c"], "{acl}");
         assert_eq!(client.expect_publish().topic, "a/c");
     }
 }
@@ -155,7 +155,7 @@ fn clientid_override_applies_to_sessions_and_rules() {
     let (service, broker) = with_service("emqx", "", "");
     allow(&service, json!({"clientid_override": "pump", "acl": {"pub": ["${clientid}"]}}));
     let mut first = connect(&broker, "sent", "pw");
-    assert_eq!(writable(&mut first, &["sent", "pump"]), ["pump"]);
+    assert_eq!(writable_topics(&mut first, &["sent", "pump"]), ["pump"]);
     allow(&service, json!({"clientid_override": ""}));
     connect(&broker, "sent", "pw");
     first.ping();

@@ -54,7 +54,7 @@ fn connect(broker: &Broker, client_id: &str, password: &str) -> Client {
 }
 
 /// The topics among `topics` that the client may publish to.
-fn writable<'t>(client: &mut Client, topics: &[&'t str]) -> Vec<&'t str> {
+fn writable_topics<'t>(client: &mut Client, topics: &[&'t str]) -> Vec<&'t str> {
     topics.iter().copied().filter(|topic| client.publish(topic, "x", 1) < 0x80).collect()
 }
 
@@ -67,7 +67,7 @@ fn claims(changes: &Value) -> Value {
     claims
 }
 
-fn signed(changes: &Value) -> String {
+fn signed_token(changes: &Value) -> String {
     token(SECRET, &claims(changes).to_string())
 }
 

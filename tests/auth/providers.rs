@@ -3,7 +3,7 @@
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::Authority;
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
-use crate::{LISTENER, claims, connect, login, nightjar, start, writable};
+use crate::{LISTENER, claims, connect, login, nightjar, start, writable_topics};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::rand::SystemRandom;
@@ -74,7 +74,7 @@ fn check_recipe(heading: &str, jwks_path: &str, token_type: &str, mut claims: Va
     let config = format!("{LISTENER}{recipe}jwt_ca = \"{{folder}}/ca\"\n{}", crate::RULES);
     let broker = Broker::configured(&config, &[("ca", &ca.certificate()), ("rules", &rules)]);
     let mut client = connect(&broker, "pump-1", &key.sign(token_type, &claims));
-    assert_eq!(writable(&mut client, &["allowed", "other"]), ["allowed"]);
+    assert_eq!(writable_topics(&mut client, &["allowed", "other"]), ["allowed"]);
     (claims["aud"], claims["client_id"]) = ("other".into(), "other".into());
     assert_eq!(login(&broker, "pump-2", "jwt", &key.sign(token_type, &claims)), 0x86);
 }

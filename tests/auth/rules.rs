@@ -1,14 +1,14 @@
 //! Comments in the rules file, and warnings about its rules.
 
 use crate::support::Broker;
-use crate::{LISTENER, RULES, nightjar, writable};
+use crate::{LISTENER, RULES, nightjar, writable_topics};
 
 #[test]
 fn comments_grant_nothing_and_ineffective_rules_are_reported() {
     let rules = "allow anonymous to publish on public/#   # lobby display\n".to_owned()
         + &"deny anonymous to publish on public/secret\n".repeat(25);
     let broker = Broker::configured(&format!("{LISTENER}{RULES}"), &[("rules", &rules)]);
-    assert_eq!(writable(&mut broker.v5("guest"), &["public/a", "door", "lobby"]), ["public/a"]);
+    assert_eq!(writable_topics(&mut broker.v5("guest"), &["public/a", "door", "lobby"]), ["public/a"]);
     broker.wait_log(&["WARN", "rules:2: this deny rule is shadowed"]);
     for command in [&["check-config", "--config", broker.config_path().to_str().unwrap()][..], &["ctl", "reload"]] {
         let output = nightjar(&broker, command);

@@ -3,7 +3,7 @@
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::{Authority, in_seconds, password_line};
 use crate::support::{Broker, Connect, Stream};
-use crate::{LISTENER, SECRET, login, signed, start};
+use crate::{LISTENER, SECRET, login, signed_token, start};
 use serde_json::json;
 
 #[test]
@@ -46,7 +46,7 @@ fn tokens_and_certificates_are_verified_while_their_address_is_throttled() {
         Connect::v5("").user("ann", Some(password.as_bytes())).open_any_over(stream).1
     };
     assert_eq!((0..100).position(|guess| login(&guess.to_string(), None) == 0x8a), Some(25));
-    assert_eq!(login(&signed(&json!({})), None), 0);
+    assert_eq!(login(&signed_token(&json!({})), None), 0);
     assert_eq!(login("", Some((&device.certificate, &device.key))), 0);
 }
 
@@ -54,7 +54,7 @@ fn tokens_and_certificates_are_verified_while_their_address_is_throttled() {
 fn expired_tokens_are_not_counted_as_guesses() {
     let broker = start(&format!("backoff_after = 1\njwt_secret = \"{SECRET}\""), &[]);
     for age in 100..300 {
-        assert_eq!(login(&broker, "pump", "jwt", &signed(&json!({"exp": in_seconds(-age)}))), 0x86);
+        assert_eq!(login(&broker, "pump", "jwt", &signed_token(&json!({"exp": in_seconds(-age)}))), 0x86);
     }
-    assert_eq!(login(&broker, "pump", "jwt", &signed(&json!({}))), 0);
+    assert_eq!(login(&broker, "pump", "jwt", &signed_token(&json!({}))), 0);
 }

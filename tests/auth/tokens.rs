@@ -2,7 +2,7 @@
 
 use crate::support::Broker;
 use crate::support::secrets::{in_seconds, token};
-use crate::{RULES, SECRET, claims, connect, full_topic, login, nightjar, signed, writable};
+use crate::{RULES, SECRET, claims, connect, full_topic, login, nightjar, signed_token, writable_topics};
 use serde_json::{Value, json};
 
 fn start(auth: &str, rules: &str) -> Broker {
@@ -15,11 +15,11 @@ fn a_configured_claim_that_is_missing_grants_nothing() {
         ["jwt_publish_claim = \"acl.pbu\"", "jwt_subscribe_claim = \"subscribe\"", "jwt_acl_claim = \"acls\""]
     {
         let broker = start(setting, "");
-        let mut client = connect(&broker, "c", &signed(&json!({"acl": {"pub": ["a"]}})));
+        let mut client = connect(&broker, "c", &signed_token(&json!({"acl": {"pub": ["a"]}})));
         assert_eq!((client.publish("a", "x", 1), client.subscribe("a", 1)), (0x87, 0x87), "{setting}");
         broker.wait_log(&["WARN", "lacks the configured permission claim"]);
     }
-    assert_eq!(connect(&start("", ""), "c", &signed(&json!({}))).subscribe("#", 1), 1);
+    assert_eq!(connect(&start("", ""), "c", &signed_token(&json!({}))).subscribe("#", 1), 1);
 }
 
 #[test]
@@ -27,13 +27,14 @@ fn claims_may_be_nested_and_have_dots_in_their_names() {
     let auth =
         format!("jwt_publish_claim = \"acl.pub\"\njwt_groups_claim = \"https://example.org/mqtt.roles\"\n{RULES}");
     let broker = start(&auth, "allow group ops to publish on ops");
-    let token = signed(&json!({"acl": {"pub": ["up/${clientid}"]}, "https://example.org/mqtt": {"roles": ["ops"]}}));
-    assert_eq!(writable(&mut connect(&broker, "c", &token), &["up/c", "up/d", "ops"]), ["up/c", "ops"]);
+    let token =
+        signed_token(&json!({"acl": {"pub": ["up/${clientid}"]}, "https://example.org/mqtt": {"roles": ["ops"]}}));
+    assert_eq!(writable_topics(&mut connect(&broker, "c", &token), &["up/c", "up/d", "ops"]), ["up/c", "ops"]);
 }
 
 #[test]
 fn both_acl_formats_of_emqx_are_enforced() {
-    let list = signed(&json!({"acl": [
+    let list = signed_token(&json!({"acl": [
         {"permission": "deny", "action": "all", "topic": "open/${clientid}"},
         {"permission": "deny", "action": "publish", "topic": "t/#", "retain": true},
         {"permission": "allow", "action": "publish", "topic": "t/#", "qos": [1]},
@@ -42,16 +43,16 @@ fn both_acl_formats_of_emqx_are_enforced() {
     for (setting, rules) in [("rules", "allow everyone to all on open/#"), ("mosquitto_acl", "pattern open/#")] {
         let broker = start(&format!("jwt_acl_claim = \"acl\"\n[access]\n{setting} = \"{{folder}}/rules\""), rules);
         let topics = ["t/ann", "t/bob", "open/c", "open/c/d", "other"];
-        let object = signed(&json!({"acl": {"all": ["t/${username}"]}}));
-        assert_eq!(writable(&mut connect(&broker, "c", &object), &topics), ["t/ann"]);
+        let object = signed_token(&json!({"acl": {"all": ["t/${username}"]}}));
+        assert_eq!(writable_topics(&mut connect(&broker, "c", &object), &topics), ["t/ann"]);
         assert_eq!(connect(&broker, "c/d", &list).publish("open/c/d", "x", 1), 0x87);
         let mut client = connect(&broker, "c", &list);
-        assert_eq!(writable(&mut client, &topics), ["t/ann", "t/bob", "open/c/d"]);
+        assert_eq!(writable_topics(&mut client, &topics), ["t/ann", "t/bob", "open/c/d"]);
         assert_eq!((client.retain("t/1", "x", 1), client.publish("t/1", "x", 2)), (0x87, 0x87));
         assert_eq!((client.subscribe("t/#", 1), client.publish("t/1", "delivered", 1)), (1, 0));
         client.expect_payload("delivered");
         for rule in [json!({"permission": "Deny", "action": "all", "topic": "#"}), json!("#")] {
-            assert_eq!(login(&broker, "c", "", &signed(&json!({"acl": [rule]}))), 0x86);
+            assert_eq!(login(&broker, "c", "", &signed_token(&json!({"acl": [rule]}))), 0x86);
         }
     }
 }
@@ -61,14 +62,18 @@ fn the_binding_to_the_client_identifier_is_a_setting() {
     let tokens = [json!({}), json!({"client_id": "c"}), json!({"client_id": "app", "scope": "mqtt", "device": "c"})];
     for (setting, accepted) in [("auto", [true, true, false]), ("none", [true; 3]), ("device", [false, false, true])] {
         let broker = start(&format!("jwt_client_id_claim = \"{setting}\""), "");
-        assert_eq!(tokens.each_ref().map(|token| login(&broker, "c", "", &signed(token)) == 0), accepted, "{setting}");
+        assert_eq!(
+            tokens.each_ref().map(|token| login(&broker, "c", "", &signed_token(token)) == 0),
+            accepted,
+            "{setting}"
+        );
     }
 }
 
 #[test]
 fn a_token_needs_one_of_the_audiences() {
     let audiences = [json!("web"), json!(["account", "app"]), json!("web,app"), json!([]), json!(null)];
-    let tokens = audiences.map(|audience| signed(&json!({"aud": audience})));
+    let tokens = audiences.map(|audience| signed_token(&json!({"aud": audience})));
     for (setting, accepted) in [
         ("['web', 'app']", [true, true, false, false, false]),
         ("'web,app'", [false, false, true, false, false]),
@@ -82,7 +87,7 @@ fn a_token_needs_one_of_the_audiences() {
 #[test]
 fn a_configured_mount_point_claim_is_required() {
     let broker = start("jwt_mount_point_claim = 'org.id'", "");
-    let of = |tenant: &Value| signed(&json!({"org": {"id": tenant}}));
+    let of = |tenant: &Value| signed_token(&json!({"org": {"id": tenant}}));
     let mut observer = connect(&broker, "observer", &of(&json!(7)));
     for (tenant, topic) in [("7", "x"), ("7/a", "a/x"), ("7/b/", "b/x")] {
         assert_eq!(full_topic(&mut connect(&broker, "c", &of(&tenant.into())), &mut observer), topic);
@@ -96,7 +101,7 @@ fn a_configured_mount_point_claim_is_required() {
 #[test]
 fn only_the_configured_claim_makes_a_superuser() {
     let values = [json!(true), json!("1"), json!(false), json!("false"), json!(null)];
-    let tokens = values.map(|value| signed(&json!({"is_superuser": value})));
+    let tokens = values.map(|value| signed_token(&json!({"is_superuser": value})));
     for (setting, allowed) in
         [("jwt_superuser_claim = 'is_superuser'", [true, true, false, false, false]), ("", [false; 5])]
     {
@@ -110,17 +115,17 @@ fn only_the_configured_claim_makes_a_superuser() {
 fn the_log_and_explain_give_the_reason_for_a_refusal() {
     let broker = start("jwt_issuer = \"tests\"\njwt_audience = \"mqtt\"", "");
     for (number, (token, reason)) in (0..).zip([
-        (signed(&json!({"exp": in_seconds(-600)})), "has expired"),
-        (signed(&json!({"nbf": in_seconds(600)})), "not valid yet"),
-        (signed(&json!({"exp": null})), "no valid exp"),
-        (signed(&json!({"aud": ["account"]})), "audience does not match"),
-        (signed(&json!({"aud": null})), "has no audience"),
-        (signed(&json!({"iss": "other"})), "issuer does not match"),
-        (signed(&json!({"sub": null})), "auth.jwt_user_claim"),
-        (signed(&json!({"client_id": "app"})), "auth.jwt_client_id_claim"),
+        (signed_token(&json!({"exp": in_seconds(-600)})), "has expired"),
+        (signed_token(&json!({"nbf": in_seconds(600)})), "not valid yet"),
+        (signed_token(&json!({"exp": null})), "no valid exp"),
+        (signed_token(&json!({"aud": ["account"]})), "audience does not match"),
+        (signed_token(&json!({"aud": null})), "has no audience"),
+        (signed_token(&json!({"iss": "other"})), "issuer does not match"),
+        (signed_token(&json!({"sub": null})), "auth.jwt_user_claim"),
+        (signed_token(&json!({"client_id": "app"})), "auth.jwt_client_id_claim"),
         (token("another secret", &claims(&json!({})).to_string()), "signature is invalid"),
         (crate::providers::SigningKey::ed25519("k").sign("JWT", &json!({})), "unknown key"),
-        (format!("Bearer {}", signed(&json!({}))), "without the prefix"),
+        (format!("Bearer {}", signed_token(&json!({}))), "without the prefix"),
         ("opaque".to_owned(), "contain no JWT"),
     ]) {
         let client_id = format!("device{number:02}");

@@ -1,7 +1,7 @@
 //! Warnings about mount points, and about each source of rules.
 
 use crate::support::Broker;
-use crate::{LISTENER, RULES, SECRET, connect, nightjar, signed, with_service};
+use crate::{LISTENER, RULES, SECRET, connect, nightjar, signed_token, with_service};
 use serde_json::json;
 
 const MOUNTED: &str = "mount_point = 't/%u/'\n[mqtt]\nqueue_prefix = true\ndelayed_publish = true\n";
@@ -129,8 +129,8 @@ fn mistakes_in_a_token_are_reported() {
     let mistakes = FILTERS.into_iter().filter_map(|(filter, warning)| Some((filter, warning?)));
     for (filter, warning) in mistakes.chain([("t/ann/#", "rules:1: this deny is overridden")]) {
         let broker = Broker::configured(&config, &[("rules", DENY)]);
-        connect(&broker, "correct", &signed(&json!({"publish": correct})));
-        connect(&broker, "mistaken", &signed(&json!({"publish": [filter]})));
+        connect(&broker, "correct", &signed_token(&json!({"publish": correct})));
+        connect(&broker, "mistaken", &signed_token(&json!({"publish": [filter]})));
         expect_credentials_warning(&broker, "mistaken", warning);
     }
 }

@@ -1,7 +1,7 @@
 //! The file of a backup: private, whole or refused; and what a restore makes of it.
 
 use crate::support::broker::program;
-use crate::support::{Broker, Connect, files_of, secs, wait_until};
+use crate::support::{Broker, Connect, list_files, secs, wait_until};
 use crate::{back_up, done, run, start_restored};
 use nightjar_backup::{BackupError, Source, inspect_from};
 use rustix::process::{Pid, Signal, kill_process};
@@ -23,7 +23,7 @@ fn a_backup_is_private_and_whole_or_not_there() {
     broker.kill();
     let refused = run(&[&"ctl", &"--data", &broker.data(), &"backup", &folder.join("none")]);
     assert_eq!(refused.status.code(), Some(7), "{refused:?}");
-    assert_eq!(files_of(&folder).len(), 1, "nothing is left of one that failed");
+    assert_eq!(list_files(&folder).len(), 1, "nothing is left of one that failed");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Backups that the broker makes by itself.
 
-use crate::support::{Broker, Disk, files_of, missing, secs, wait_until};
+use crate::support::{Broker, Disk, list_files, missing, secs, wait_until};
 use crate::{done, start_restored};
 use serde_json::Value;
 use std::fs;
@@ -18,7 +18,7 @@ fn the_newest_files_are_kept() {
     broker.v311("p").retain("a", "kept", 1);
     let folder = broker.data().join("backups");
     let names = || {
-        let all = if folder.exists() { files_of(&folder) } else { Default::default() };
+        let all = if folder.exists() { list_files(&folder) } else { Default::default() };
         let whole = all.into_iter().filter(|name| name.extension().is_some_and(|of| of == "backup"));
         whole.collect::<Vec<_>>()
     };
@@ -55,7 +55,7 @@ fn the_files_of_another_broker_stay() {
     for count in 1..=2 {
         let broker = Broker::with(&settings);
         broker.wait_log(&["scheduled backup completed"]);
-        assert_eq!(files_of(folder.path()).len(), count);
+        assert_eq!(list_files(folder.path()).len(), count);
     }
 }
 
@@ -65,7 +65,7 @@ fn backups_leave_the_store_its_free_space() {
     let _disk = Disk::tmpfs(&broker.data(), 100).unwrap_or_else(|why| missing(&why));
     broker.start_again();
     wait_until("it has failed", secs(30), || status(&broker)["error"].is_string());
-    assert!(status(&broker)["last_at"].is_null() && files_of(&broker.data().join("backups")).is_empty());
+    assert!(status(&broker)["last_at"].is_null() && list_files(&broker.data().join("backups")).is_empty());
     let said = String::from_utf8(crate::run(&[&"ctl", &"--data", &broker.data(), &"status"]).stdout).unwrap();
     assert!(said.contains("backups: the backup would leave less than store.free_space_floor"), "{said}");
     broker.kill();

@@ -1,7 +1,7 @@
 //! Corner cases of bridges: request/response, message expiry, dead letters and the bridge's session.
 
 use super::support::wire::prop;
-use super::support::{ABSENCE_TIME, Broker, Connect, Proxy, Publish, ms, wait_until};
+use super::support::{Broker, Connect, Proxy, Publish, SILENCE_TIMEOUT, ms, wait_until};
 use super::{WAIT_TIMEOUT, hub, publish, queued, start_bridged, subscriber, wait_state};
 use std::process::Command;
 
@@ -58,7 +58,7 @@ fn a_refused_dead_letter_causes_no_further_dead_letters() {
     let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
     publish(broker.port(), "large", &"x".repeat(2_000), 1);
     assert_eq!(dead.expect_publish().topic, "dead/large");
-    dead.expect_nothing_for(ABSENCE_TIME * 3);
+    dead.expect_nothing_for(SILENCE_TIMEOUT * 3);
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
 }
 

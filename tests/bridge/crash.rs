@@ -4,7 +4,7 @@
 //!
 //! `NIGHTJAR_BRIDGE_ROUNDS` sets the number of rounds (default 10), and `NIGHTJAR_BRIDGE_SEED` repeats a run.
 
-use super::streams::{Guarantee, Streams, check, check_passed, number};
+use super::streams::{Guarantee, Streams, check, check_acknowledged_arrived, number_from_env};
 use super::support::{Broker, Mosquitto, Proxy, Random, V5, V311, ms, wait_until};
 use super::{WAIT_TIMEOUT, config, queued};
 use std::collections::HashSet;
@@ -46,7 +46,7 @@ impl Remote for Broker {
     }
 
     fn guarantee(&self) -> Guarantee {
-        Guarantee::Order
+        Guarantee::InOrder
     }
 
     fn crash(&mut self) {
@@ -64,7 +64,7 @@ impl Remote for Mosquitto {
     /// it repeats QoS 2 messages in flight. It also repeats a released QoS 2 message if two connections in a row end
     /// before it has repeated its PUBREL; the proxy detects that.
     fn guarantee(&self) -> Guarantee {
-        if self.restarts() == 0 { Guarantee::Once } else { Guarantee::All }
+        if self.restarts() == 0 { Guarantee::Unordered } else { Guarantee::AtLeastOnce }
     }
 
     /// Stops mosquitto cleanly, which saves its database. A kill would cause losses that are not the bridge's fault.
@@ -83,7 +83,7 @@ impl Remote for MosquittoWithoutPersistence {
     }
 
     fn guarantee(&self) -> Guarantee {
-        Guarantee::Nothing
+        Guarantee::MayLose
     }
 
     fn crash(&mut self) {
@@ -106,7 +106,7 @@ fn is_connected_as(broker: &Broker, name: u64) -> bool {
 }
 
 fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
-    let seed = number("NIGHTJAR_BRIDGE_SEED", crate::support::seed());
+    let seed = number_from_env("NIGHTJAR_BRIDGE_SEED", crate::support::seed());
     println!("seed {seed}");
     let mut random = Random(seed);
     let proxy = Proxy::recording(remote.port(), if version == "5" { V5 } else { V311 });
@@ -127,7 +127,7 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
         third
     });
     let streams = Streams::run(&[here], &[there], || {
-        for round in 0..number("NIGHTJAR_BRIDGE_ROUNDS", 10) {
+        for round in 0..number_from_env("NIGHTJAR_BRIDGE_ROUNDS", 10) {
             std::thread::sleep(ms(random.below(400)));
             let event = events[random.below(events.len() as u64) as usize];
             println!("round {round}: {event:?}");
@@ -176,31 +176,31 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
         // Gives the last messages time to arrive.
         std::thread::sleep(ms(1_000));
     });
-    let Streams { out, inwards, .. } = &streams;
-    if remote.guarantee() == Guarantee::Nothing {
+    let Streams { out, inbound, .. } = &streams;
+    if remote.guarantee() == Guarantee::MayLose {
         let [there, here] = proxy.acknowledged();
-        out.iter().for_each(|stream| check_passed(stream, |message| !there.contains(message)));
-        inwards.iter().for_each(|stream| check_passed(stream, |message| here.contains(message)));
+        out.iter().for_each(|stream| check_acknowledged_arrived(stream, |message| !there.contains(message)));
+        inbound.iter().for_each(|stream| check_acknowledged_arrived(stream, |message| here.contains(message)));
         return wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     }
     let [ours, theirs] = proxy.republished();
     assert!(ours.is_empty(), "the bridge published these twice: {ours:?}");
     // Duplicates from two sessions or filters are detected by stamps, which do not survive a kill, and which mosquitto
     // does not add.
-    let has_changed = events.contains(&Event::NewClientId) && remote.guarantee() != Guarantee::Order;
-    let guarantee = if third.is_some() || has_changed { Guarantee::All } else { remote.guarantee() };
-    let again = if guarantee == Guarantee::Once { theirs } else { HashSet::new() };
+    let has_changed = events.contains(&Event::NewClientId) && remote.guarantee() != Guarantee::InOrder;
+    let guarantee = if third.is_some() || has_changed { Guarantee::AtLeastOnce } else { remote.guarantee() };
+    let again = if guarantee == Guarantee::Unordered { theirs } else { HashSet::new() };
     // A mosquitto that was restarted also repeats messages to the clients that receive them there.
-    let repeats_out = third.is_some() || remote.guarantee() == Guarantee::All;
-    let out_guarantee = if repeats_out { Guarantee::All } else { Guarantee::Order };
+    let repeats_out = third.is_some() || remote.guarantee() == Guarantee::AtLeastOnce;
+    let out_guarantee = if repeats_out { Guarantee::AtLeastOnce } else { Guarantee::InOrder };
     out.iter().for_each(|stream| check(stream, out_guarantee, &HashSet::new()));
-    inwards.iter().for_each(|stream| check(stream, guarantee, &again));
+    inbound.iter().for_each(|stream| check(stream, guarantee, &again));
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
-    let Some(third) = third else { return streams.check_values(&[here, there]) };
+    let Some(third) = third else { return streams.check_retained_values(&[here, there]) };
     // Mosquitto retains whichever copy arrives last, until a bridge reconnects. Its own values have no timestamp, so
     // only ours are checked.
     proxy.cut();
-    streams.check_our_values(&[here, there, third.port()]);
+    streams.check_outbound_retained_values(&[here, there, third.port()]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::support::wire::prop;
 use super::support::{
-    ABSENCE_TIME, Broker, Connect, Mosquitto, Packet, Proxy, Publish, Read, V5, ms, secs, wait_until,
+    Broker, Connect, Mosquitto, Packet, Proxy, Publish, Read, SILENCE_TIMEOUT, V5, ms, secs, wait_until,
 };
 use super::{
     WAIT_TIMEOUT, config, expect_payloads, hub, metric, publish, queued, start_bridged, subscriber, wait_state,
@@ -108,7 +108,7 @@ fn detect_the_loop(brokers: [&Broker; 2]) {
         brokers.iter().for_each(|broker| publish(broker.port(), "circle/x", &format!("{count} {}", broker.port()), 1));
         count += 1;
         for (client, arrivals) in seen.iter_mut().zip(&mut arrivals) {
-            while let Read::Packet(packet) = client.read_packet(ABSENCE_TIME) {
+            while let Read::Packet(packet) = client.read_packet(SILENCE_TIMEOUT) {
                 if let Packet::Publish(message) = packet {
                     *arrivals.entry(message.payload).or_insert(0) += 1;
                 }
@@ -118,7 +118,7 @@ fn detect_the_loop(brokers: [&Broker; 2]) {
     });
     // Read the messages that were in flight when the second broker detected the loop.
     for (client, arrivals) in seen.iter_mut().zip(&mut arrivals) {
-        while let Read::Packet(packet) = client.read_packet(ABSENCE_TIME) {
+        while let Read::Packet(packet) = client.read_packet(SILENCE_TIMEOUT) {
             if let Packet::Publish(message) = packet {
                 *arrivals.entry(message.payload).or_insert(0) += 1;
             }
@@ -165,7 +165,7 @@ fn f47_retained_messages_arrive_under_the_local_prefix() {
         let retained = |payload: &str| {
             wait_until("the message is retained under the local prefix", WAIT_TIMEOUT, || {
                 let mut late_subscriber = subscriber(broker.port(), "late", &["#"]);
-                let Read::Packet(Packet::Publish(message)) = late_subscriber.read_packet(ABSENCE_TIME) else {
+                let Read::Packet(Packet::Publish(message)) = late_subscriber.read_packet(SILENCE_TIMEOUT) else {
                     return false;
                 };
                 assert_eq!(message.topic, "site/s/1");
@@ -274,7 +274,7 @@ fn f50_the_state_topics_show_the_connection() {
     let there = |mosquitto: &Mosquitto, state: &str| {
         wait_until(&format!("the remote says {state}"), WAIT_TIMEOUT, || {
             let mut late_subscriber = subscriber(mosquitto.port(), "late", &["$SYS/broker/connection/ours/state"]);
-            matches!(late_subscriber.read_packet(ABSENCE_TIME), Read::Packet(Packet::Publish(m)) if m.retain && m.payload == state.as_bytes())
+            matches!(late_subscriber.read_packet(SILENCE_TIMEOUT), Read::Packet(Packet::Publish(m)) if m.retain && m.payload == state.as_bytes())
         });
     };
     let up = |broker: &Broker, mosquitto: &Mosquitto| {

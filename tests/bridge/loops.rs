@@ -4,7 +4,7 @@
 //! `NIGHTJAR_LOOP_SECONDS` sets how long each test publishes.
 
 use super::memory::expect_value;
-use super::support::{ABSENCE_TIME, Broker, Client, Connect, Mosquitto, Packet, Proxy, Read, ms, wait_until};
+use super::support::{Broker, Client, Connect, Mosquitto, Packet, Proxy, Read, SILENCE_TIMEOUT, ms, wait_until};
 use super::{WAIT_TIMEOUT, config, hub, mosquitto_bridge, publish, subscriber, wait_state, wait_until_bridged};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -83,7 +83,7 @@ fn expect_each_message_once(ports: &[u16], may_repeat: bool) {
     expected.iter().for_each(|message| *wanted.entry(message.clone()).or_insert(0) += 1);
     for (broker_index, seen) in seen.iter_mut().enumerate() {
         // Wait for all messages, then check that no more arrive.
-        seen.read(|count| if count < expected.len() { WAIT_TIMEOUT } else { ABSENCE_TIME * 5 });
+        seen.read(|count| if count < expected.len() { WAIT_TIMEOUT } else { SILENCE_TIMEOUT * 5 });
         let Collector { messages, count, .. } = seen;
         let is_repeated = |(message, times): &(&String, &usize)| {
             may_repeat && message.starts_with("loop/kept") && messages.get(*message) == Some(&(**times + 1))
@@ -281,7 +281,7 @@ fn count_deliveries_after_link_outage(hub: u16, version: &str) -> Vec<usize> {
     let count = |seen: &mut Collector| {
         seen.read(|count| match count {
             0 | 1 => WAIT_TIMEOUT,
-            2..100 => ABSENCE_TIME * 5,
+            2..100 => SILENCE_TIMEOUT * 5,
             _ => panic!("messages are looping"),
         });
         seen.count

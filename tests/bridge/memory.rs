@@ -4,7 +4,7 @@
 use super::misbehaving::{read_packet, start_fake_remote};
 use super::streams::{Guarantee, Streams, check};
 use super::support::wire::prop;
-use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Proxy, Publish, Read, ms, wait_until};
+use super::support::{Broker, Connect, Mosquitto, Proxy, Publish, Read, SILENCE_TIMEOUT, ms, wait_until};
 use super::{WAIT_TIMEOUT, config, expect_payloads, hub, publish, queued, start_bridged, subscriber, wait_state};
 use std::collections::HashSet;
 use std::io::Write as _;
@@ -26,7 +26,7 @@ fn retained(port: u16, topic: &str) -> Option<String> {
 pub(crate) fn expect_value<const N: usize>(ports: [u16; N], topic: &str, value: Option<&str>) {
     let is_there = || ports.iter().all(|port| retained(*port, topic).as_deref() == value);
     wait_until(&format!("{value:?} on both sides"), WAIT_TIMEOUT, is_there);
-    std::thread::sleep(ABSENCE_TIME);
+    std::thread::sleep(SILENCE_TIMEOUT);
     assert!(is_there(), "{value:?} does not stay");
 }
 
@@ -180,13 +180,13 @@ fn a_parallel_qos_0_bridge_does_not_suppress_qos_1_messages() {
     for number in 0..50 {
         publisher.publish("alarm/x", number.to_string(), 1);
     }
-    std::thread::sleep(ABSENCE_TIME);
+    std::thread::sleep(SILENCE_TIMEOUT);
     let found = expect_payloads(&mut offline.open(&broker), 50);
     assert_eq!(found, (0..50).map(|number| number.to_string()).collect::<Vec<_>>());
 }
 
 /// Reconfigures the bridge three times under steady load. `lines` returns the configuration for each step.
-fn change_under_load(remote: u16, inwards: Guarantee, lines: impl Fn(usize) -> String) {
+fn change_under_load(remote: u16, inbound: Guarantee, lines: impl Fn(usize) -> String) {
     let broker = Broker::configured(&config(&lines(0)), &[]);
     wait_state(&broker, "1");
     let mut state = subscriber(broker.port(), "state", &["$SYS/broker/connection/hub/state"]);
@@ -198,9 +198,9 @@ fn change_under_load(remote: u16, inwards: Guarantee, lines: impl Fn(usize) -> S
             while state.expect_publish().payload != b"1" {}
         }
     });
-    streams.out.iter().for_each(|stream| check(stream, Guarantee::Order, &HashSet::new()));
-    streams.inwards.iter().for_each(|stream| check(stream, inwards, &HashSet::new()));
-    streams.check_values(&[broker.port(), remote]);
+    streams.out.iter().for_each(|stream| check(stream, Guarantee::InOrder, &HashSet::new()));
+    streams.inbound.iter().for_each(|stream| check(stream, inbound, &HashSet::new()));
+    streams.check_retained_values(&[broker.port(), remote]);
 }
 
 fn unlimited_mosquitto() -> Mosquitto {
@@ -210,8 +210,8 @@ fn unlimited_mosquitto() -> Mosquitto {
 #[test]
 fn changing_the_client_id_loses_nothing_under_load() {
     let (nightjar, mosquitto) = (Broker::start(), unlimited_mosquitto());
-    for (port, inwards) in [(nightjar.port(), Guarantee::Order), (mosquitto.port(), Guarantee::All)] {
-        change_under_load(port, inwards, |name| hub(port, r##"["# both 2"]"##, &format!("client_id = \"n{name}\"")));
+    for (port, inbound) in [(nightjar.port(), Guarantee::InOrder), (mosquitto.port(), Guarantee::AtLeastOnce)] {
+        change_under_load(port, inbound, |name| hub(port, r##"["# both 2"]"##, &format!("client_id = \"n{name}\"")));
     }
 }
 
@@ -219,7 +219,7 @@ fn changing_the_client_id_loses_nothing_under_load() {
 fn a_rule_that_replaces_another_loses_nothing_under_load() {
     let remote = Broker::start();
     let rules = [r##"["# both 2"]"##, r##"["out/# out 2", "in/# in 2", "in/+ in 1"]"##];
-    change_under_load(remote.port(), Guarantee::Order, |number| hub(remote.port(), rules[number % 2], ""));
+    change_under_load(remote.port(), Guarantee::InOrder, |number| hub(remote.port(), rules[number % 2], ""));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Misbehaving remotes. Each must affect only its own bridge.
 
 use super::support::broker::free_port;
-use super::support::{ABSENCE_TIME, Broker, Proxy, ms, secs, wait_until};
+use super::support::{Broker, Proxy, SILENCE_TIMEOUT, ms, secs, wait_until};
 use super::{WAIT_TIMEOUT, hub, publish, queued, start_bridged, subscriber};
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -276,7 +276,7 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
     assert_eq!(got, ["one", "two", "three", "four"]);
     assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
-    dead.expect_nothing_for(ABSENCE_TIME);
+    dead.expect_nothing_for(SILENCE_TIMEOUT);
 }
 
 #[test]

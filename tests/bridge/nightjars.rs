@@ -1,6 +1,6 @@
 //! Bridges between two Nightjars, and changes that an operator makes to a running bridge.
 
-use super::support::{ABSENCE_TIME, Broker, wait_until};
+use super::support::{Broker, SILENCE_TIMEOUT, wait_until};
 use super::{WAIT_TIMEOUT, config, expect_payloads, hub, publish, start_bridged, subscriber, wait_state};
 
 #[test]
@@ -96,8 +96,8 @@ fn a_paused_bridge_queues_and_a_draining_one_only_sends() {
     let mut here = subscriber(broker.port(), "here", &["a/#"]);
     publish(remote.port(), "a/x", "new there", 1);
     there.expect_payload("new there");
-    here.expect_nothing_for(ABSENCE_TIME);
-    there.expect_nothing_for(ABSENCE_TIME);
+    here.expect_nothing_for(SILENCE_TIMEOUT);
+    there.expect_nothing_for(SILENCE_TIMEOUT);
 }
 
 /// Neither broker may stop reading because its own writes are blocked.
@@ -133,7 +133,7 @@ fn removing_a_bridge_deletes_its_state_and_remote_session() {
     assert!(broker.ctl_command(&["bridge", "remove", "hub"]).status().unwrap().success());
     wait_until("its state is gone", WAIT_TIMEOUT, || {
         let mut late_subscriber = subscriber(broker.port(), "late", &["$SYS/broker/connection/hub/state"]);
-        matches!(late_subscriber.read_packet(ABSENCE_TIME), super::support::Read::Timeout)
+        matches!(late_subscriber.read_packet(SILENCE_TIMEOUT), super::support::Read::Timeout)
     });
     // The remote has no session either.
     let old = super::support::Connect::v5("theirs").persistent().open(&remote);
@@ -173,7 +173,7 @@ fn a_lazy_bridge_connects_for_a_backlog_and_disconnects_when_idle() {
     for number in 0..4 {
         publish(broker.port(), "a/x", &number.to_string(), 1);
     }
-    there.expect_nothing_for(ABSENCE_TIME * 5);
+    there.expect_nothing_for(SILENCE_TIMEOUT * 5);
     publish(broker.port(), "a/x", "4", 1);
     assert_eq!(expect_payloads(&mut there, 5), ["0", "1", "2", "3", "4"]);
     wait_state(&broker, "0");
@@ -188,7 +188,7 @@ fn a_bridge_that_connects_once_does_not_reconnect() {
     wait_state(&broker, "0");
     publish(broker.port(), "a/x", "kept", 1);
     let mut there = subscriber(remote.port(), "there", &["a/#"]);
-    there.expect_nothing_for(ABSENCE_TIME * 8);
+    there.expect_nothing_for(SILENCE_TIMEOUT * 8);
 }
 
 #[test]

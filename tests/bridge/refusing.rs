@@ -3,7 +3,7 @@
 
 use super::misbehaving::{read_packet, start_fake_remote};
 use super::support::broker::free_port;
-use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Proxy, secs, wait_until};
+use super::support::{Broker, Connect, Mosquitto, Proxy, SILENCE_TIMEOUT, secs, wait_until};
 use super::{WAIT_TIMEOUT, config, hub, publish, queued, start_bridged, subscriber, wait_state};
 use std::io::Write as _;
 use std::process::Command;
@@ -528,7 +528,7 @@ fn a_dead_letter_that_cannot_be_stored_stays_in_the_queue() {
     client.expect_payload("fills the queue");
     assert_eq!(client.expect_publish().topic, "dead/a/x");
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
-    client.expect_nothing_for(ABSENCE_TIME);
+    client.expect_nothing_for(SILENCE_TIMEOUT);
 }
 
 /// Runs openssl in `directory`. An underscore in `arguments` represents a space within an argument.

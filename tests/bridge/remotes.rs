@@ -138,7 +138,7 @@ fn a_changed_password_file_is_used_for_the_next_connect() {
         &config(&hub(mosquitto.port(), RULES, "username = \"bridge\"\npassword_file = \"{folder}/token\"\n")),
         &[("token", "first\n")],
     );
-    mosquitto.launch_refusing();
+    mosquitto.launch_with_tcp_probe();
     broker.wait_log(&["cannot reach the remote broker", "refused: "]);
     broker.write("token", "second\n");
     expect_forwarding_both_ways(&broker, plain);

@@ -2,7 +2,7 @@
 
 use super::memory::expect_value;
 use super::refusing::{Reaction, contains_text, start_remote};
-use super::support::{ABSENCE_TIME, Broker, Client, Mosquitto, Proxy, Publish, secs, wait_until};
+use super::support::{Broker, Client, Mosquitto, Proxy, Publish, SILENCE_TIMEOUT, secs, wait_until};
 use super::{WAIT_TIMEOUT, hub, metric, publish, queued, start_bridged, subscriber, wait_state};
 use std::collections::BTreeSet;
 
@@ -51,7 +51,7 @@ fn an_out_rule_resends_only_the_values_that_a_crash_has_reverted() {
         wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
         reconnect(&broker, &link);
         // The verification starts at the first periodic check.
-        there.expect_nothing_for(secs(1) + ABSENCE_TIME);
+        there.expect_nothing_for(secs(1) + SILENCE_TIMEOUT);
         publish(broker.port(), "site/0", "not retained", 1);
         there.expect_payload("not retained");
         assert_eq!(
@@ -96,7 +96,7 @@ fn values_are_not_resent_to_a_remote_without_wildcard_replay() {
         arrived.recv_timeout(WAIT_TIMEOUT).expect("the value");
         wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
         reconnect(&broker, &link);
-        let timeout = if is_resent { WAIT_TIMEOUT } else { secs(2) + ABSENCE_TIME };
+        let timeout = if is_resent { WAIT_TIMEOUT } else { secs(2) + SILENCE_TIMEOUT };
         assert_eq!(arrived.recv_timeout(timeout).is_ok(), is_resent);
     }
 }
@@ -149,14 +149,14 @@ fn more_values_than_the_remotes_queue_holds_all_arrive() {
         let topics: BTreeSet<String> = (0..COUNT).map(|_| here.expect_payload("value").topic).collect();
         assert_eq!(topics.len(), COUNT, "MQTT {version}");
         // Before MQTT 5, restoring the QoS causes another replay, which must not repeat the values.
-        here.expect_nothing_for(secs(1) + ABSENCE_TIME);
+        here.expect_nothing_for(secs(1) + SILENCE_TIMEOUT);
         // The subscription has kept its QoS, so the remote queues messages while the bridge is offline.
         link.down();
         wait_state(&broker, "0");
         publish(remote.port(), "site/event", "queued", 1);
         link.up();
         assert_eq!(here.expect_payload("queued").qos, 1);
-        here.expect_nothing_for(secs(1) + ABSENCE_TIME);
+        here.expect_nothing_for(secs(1) + SILENCE_TIMEOUT);
     }
 }
 

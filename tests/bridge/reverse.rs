@@ -1,6 +1,6 @@
 //! Incoming bridges: mosquitto runs the bridge, and Nightjar is its remote.
 
-use super::support::{ABSENCE_TIME, Broker, Mosquitto, Publish, V5, V311};
+use super::support::{Broker, Mosquitto, Publish, SILENCE_TIMEOUT, V5, V311};
 use super::{mosquitto_bridge, publish, subscriber, wait_until_bridged};
 
 /// Starts a mosquitto that bridges `#` to `broker` in both directions, and waits until the bridge works.
@@ -26,8 +26,8 @@ fn each_message_arrives_once_on_each_side() {
                 there.expect_payload(format!("{name} {qos}"));
             }
         }
-        here.expect_nothing_for(ABSENCE_TIME * 3);
-        there.expect_nothing_for(ABSENCE_TIME * 3);
+        here.expect_nothing_for(SILENCE_TIMEOUT * 3);
+        there.expect_nothing_for(SILENCE_TIMEOUT * 3);
     }
 }
 

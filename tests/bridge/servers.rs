@@ -231,7 +231,7 @@ fn test_server(server: &Server) -> String {
         out.push(qos.to_string());
     }
     cells.push(out.join(", "));
-    let mut inwards = Vec::new();
+    let mut inbound = Vec::new();
     for qos in 0..=2 {
         let payload = format!("in {qos}");
         let mut client = server.open(port, "publisher");
@@ -241,10 +241,10 @@ fn test_server(server: &Server) -> String {
             client.try_send(&ack_bytes(PUBREL, id));
         }
         if receives_payload(&mut here, &payload) {
-            inwards.push(qos.to_string());
+            inbound.push(qos.to_string());
         }
     }
-    cells.push(inwards.join(", "));
+    cells.push(inbound.join(", "));
     // Retained messages in both directions.
     broker.v5("retains").retain("out/kept", "kept", 1);
     assert!(receives_payload(&mut there, "kept"), "{}: a retained message does not arrive", server.name);

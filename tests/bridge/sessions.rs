@@ -4,7 +4,7 @@
 use super::misbehaving::{read_packet, start_fake_remote};
 use super::refusing::{Reaction, contains_text, start_remote};
 use super::streams::{Guarantee, Streams, check};
-use super::support::folder::copy_folder;
+use super::support::directory::copy_directory;
 use super::support::{Broker, Connect, Mosquitto, Proxy, ms, wait_until};
 use super::{WAIT_TIMEOUT, config, expect_payloads, hub, publish, queued, start_bridged, subscriber, wait_state};
 use std::collections::HashSet;
@@ -64,7 +64,7 @@ fn failback_to_the_primary_waits_for_in_flight_messages() {
         first.up();
         broker.wait_log(&["connected bridge=", &format!(":{}", first.port())]);
     });
-    streams.out.iter().for_each(|stream| check(stream, Guarantee::Once, &HashSet::new()));
+    streams.out.iter().for_each(|stream| check(stream, Guarantee::Unordered, &HashSet::new()));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_copied_data_directory_with_a_new_client_id_does_not_end_the_original_sessio
     original.terminate();
     publish(remote.port(), "t", "waits for the original", 1);
     let mut copy = Broker::prepare_with_config(&with_client_id("second"), &[]);
-    copy_folder(&original.data(), &copy.data());
+    copy_directory(&original.data(), &copy.data());
     copy.start_again();
     copy.wait_log(&["is a copy", "first"]);
     wait_state(&copy, "1");

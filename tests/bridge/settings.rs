@@ -4,7 +4,7 @@
 use super::misbehaving::{read_packet, start_fake_remote};
 use super::support::mosquitto::open;
 use super::support::secrets::Authority;
-use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Packet, Proxy, Read, prop, wait_until};
+use super::support::{Broker, Connect, Mosquitto, Packet, Proxy, Read, SILENCE_TIMEOUT, prop, wait_until};
 use super::{WAIT_TIMEOUT, config, expect_payloads, hub, metric, publish, start_bridged, subscriber, wait_state};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -120,7 +120,7 @@ fn messages_beyond_the_limits_of_the_remote_become_dead_letters() {
 fn retained_bridge_states(port: u16) -> Vec<String> {
     let mut late_subscriber = subscriber(port, "late", &["$SYS/broker/connection/+/state", "plant/state"]);
     let mut retained_bridge_states = Vec::new();
-    while let Read::Packet(Packet::Publish(message)) = late_subscriber.read_packet(ABSENCE_TIME) {
+    while let Read::Packet(Packet::Publish(message)) = late_subscriber.read_packet(SILENCE_TIMEOUT) {
         retained_bridge_states.push(format!("{} {}", message.topic, message.text()));
     }
     retained_bridge_states

@@ -13,7 +13,7 @@ use std::time::Instant;
 /// A publisher slows down when this many of its messages have not arrived.
 const MAX_UNDELIVERED: u64 = 2_000;
 
-pub(crate) fn number(name: &str, default: u64) -> u64 {
+pub(crate) fn number_from_env(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
@@ -152,17 +152,17 @@ fn receive(ports: &[u16], name: &str, streams: &[Stream], stopped: &AtomicBool) 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Guarantee {
     /// Every message arrives in order, and exactly once at QoS 2.
-    Order,
+    InOrder,
     /// Every message arrives in any order, and exactly once at QoS 2.
-    Once,
+    Unordered,
     /// Every message arrives at least once.
-    All,
+    AtLeastOnce,
     /// The remote may lose messages that it holds only in memory, even acknowledged ones.
-    Nothing,
+    MayLose,
 }
 
 /// Checks that every acknowledged message that `is_due` selects has arrived.
-pub(crate) fn check_passed(stream: &Stream, is_due: impl Fn(&MessageKey) -> bool) {
+pub(crate) fn check_acknowledged_arrived(stream: &Stream, is_due: impl Fn(&MessageKey) -> bool) {
     let arrived: HashSet<u64> = stream.arrived.lock().unwrap().iter().copied().collect();
     let acknowledged = *stream.acknowledged.lock().unwrap();
     let passed = |number: &u64| (stream.topic.clone(), number.to_string().into_bytes());
@@ -185,13 +185,13 @@ pub(crate) fn check(stream: &Stream, guarantee: Guarantee, republished: &HashSet
     );
     assert!(acknowledged > 0, "{}: nothing was acknowledged", stream.topic);
     let mut sorted = arrived.clone();
-    if guarantee != Guarantee::Order {
+    if guarantee != Guarantee::InOrder {
         sorted.sort_unstable();
     }
     let mut next = 0;
     for number in &sorted {
         // Repetitions are allowed at QoS 1, gaps are not.
-        if *number < next && (stream.qos == 1 || guarantee == Guarantee::All || excused(*number)) {
+        if *number < next && (stream.qos == 1 || guarantee == Guarantee::AtLeastOnce || excused(*number)) {
             continue;
         }
         if *number != next {
@@ -211,7 +211,7 @@ pub(crate) fn check(stream: &Stream, guarantee: Guarantee, republished: &HashSet
 /// The streams in both directions: one at QoS 1, one at QoS 2, and one of retained values.
 pub(crate) struct Streams {
     pub(crate) out: [Stream; 2],
-    pub(crate) inwards: [Stream; 2],
+    pub(crate) inbound: [Stream; 2],
     retained: [Stream; 2],
 }
 
@@ -227,7 +227,7 @@ impl Streams {
         };
         let all = Self {
             out: [stream("out/1", 1), stream("out/2", 2)],
-            inwards: [stream("in/1", 1), stream("in/2", 2)],
+            inbound: [stream("in/1", 1), stream("in/2", 2)],
             retained: [stream("out/kept", 1), stream("in/kept", 1)],
         };
         let (running, stopped) = (&AtomicBool::new(true), &AtomicBool::new(false));
@@ -236,7 +236,7 @@ impl Streams {
             let mut publishers = Vec::new();
             for (from, to, streams, retained) in [
                 (local_ports, remote_ports, &all.out, &all.retained[0]),
-                (remote_ports, local_ports, &all.inwards, &all.retained[1]),
+                (remote_ports, local_ports, &all.inbound, &all.retained[1]),
             ] {
                 let mut client = Connect::v5("receives")
                     .persistent()
@@ -258,10 +258,10 @@ impl Streams {
             };
             let is_over = || {
                 publishers.iter().all(|thread| thread.is_finished())
-                    && all.out.iter().chain(&all.inwards).all(has_arrived)
+                    && all.out.iter().chain(&all.inbound).all(has_arrived)
             };
             let count =
-                || all.out.iter().chain(&all.inwards).map(|stream| stream.arrived.lock().unwrap().len()).sum::<usize>();
+                || all.out.iter().chain(&all.inbound).map(|stream| stream.arrived.lock().unwrap().len()).sum::<usize>();
             // Wait until nothing arrives any more, because duplicates count too, and a loop would never stop.
             let (begin, mut last, mut last_at) = (Instant::now(), 0, Instant::now());
             while last_at.elapsed() < if is_over() { secs(1) } else { secs(30) } {
@@ -277,13 +277,13 @@ impl Streams {
 
     /// Checks that the last values become the retained ones at the brokers on these ports.
     #[track_caller]
-    pub(crate) fn check_values(&self, ports: &[u16]) {
+    pub(crate) fn check_retained_values(&self, ports: &[u16]) {
         Self::check_retained(&self.retained, ports);
     }
 
-    /// Like `check_values`, but only for the values that are sent to the remote.
+    /// Like `check_retained_values`, but only for the values that are sent to the remote.
     #[track_caller]
-    pub(crate) fn check_our_values(&self, ports: &[u16]) {
+    pub(crate) fn check_outbound_retained_values(&self, ports: &[u16]) {
         Self::check_retained(&self.retained[..1], ports);
     }
 

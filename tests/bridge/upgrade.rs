@@ -5,7 +5,7 @@
 //! -- --ignored` regenerates the archive.
 
 use super::memory::expect_value;
-use super::support::{ABSENCE_TIME, Broker, Connect, Proxy, ms, wait_until};
+use super::support::{Broker, Connect, Proxy, SILENCE_TIMEOUT, ms, wait_until};
 use super::{WAIT_TIMEOUT, config, expect_payloads, hub, publish, queued, wait_state};
 use std::process::Command;
 
@@ -86,7 +86,7 @@ fn an_upgraded_bridge_delivers_the_backlog_of_the_previous_release() {
             expect_payloads(&mut client, COUNT + 1),
             (0..=COUNT).map(|number| number.to_string()).collect::<Vec<_>>()
         );
-        client.expect_nothing_for(ABSENCE_TIME);
+        client.expect_nothing_for(SILENCE_TIMEOUT);
     }
     for (topic, value) in [("same", Some("old")), ("ours", Some("new")), ("theirs", Some("new")), ("gone", None)] {
         expect_value([site.port(), remote.port()], &format!("kept/{topic}"), value);

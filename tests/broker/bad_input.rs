@@ -10,7 +10,7 @@ use crate::support::{Broker, Connect, Packet, Publish, Random, Read, VERSIONS, m
 fn assert_closes(broker: &Broker, version: u8, bytes: &[u8], codes: &[u8]) {
     let mut c = broker.client(version, "bad");
     c.try_send(bytes);
-    c.expect_cut(codes);
+    c.expect_closed_by_broker(codes);
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn an_acknowledgement_for_the_wrong_qos_closes_the_connection() {
                 publisher.publish("t", "x", qos);
                 let packet_id = c.expect_payload("x").id;
                 c.send(&ack_bytes(kind, packet_id));
-                c.expect_cut(&[0x82]);
+                c.expect_closed_by_broker(&[0x82]);
             }
         }
     }

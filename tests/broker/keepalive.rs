@@ -12,7 +12,7 @@ fn silence_beyond_one_and_a_half_keep_alives_ends_the_connection() {
             scope.spawn(move || {
                 let mut c = Connect::of(version, &format!("c{version}")).keep_alive(1).open(broker);
                 let start = Instant::now();
-                c.expect_cut(&[0x8d]);
+                c.expect_closed_by_broker(&[0x8d]);
                 let after = start.elapsed();
                 assert!(after >= ms(1400) && after < secs(4), "cut after {after:?}");
             });

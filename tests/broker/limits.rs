@@ -28,7 +28,7 @@ fn an_incomplete_packet_times_out() {
         slow.send_hex("30640001");
         let start = Instant::now();
         // "Maximum connect time" (0xA0) is the closest standard reason code.
-        slow.expect_cut(&[0xa0, 0x8d]);
+        slow.expect_closed_by_broker(&[0xa0, 0x8d]);
         assert!(start.elapsed() > ms(700) && start.elapsed() < secs(4), "{:?}", start.elapsed());
     }
 }

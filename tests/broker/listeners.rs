@@ -374,7 +374,7 @@ fn an_oversized_message_closes_a_websocket_too() {
     client.send(&small.repeat(8));
     client.ping();
     client.send(&Publish::new("t", "x".repeat(11_000)).encode(V5));
-    client.expect_cut(&[0x95]);
+    client.expect_closed_by_broker(&[0x95]);
 }
 
 /// Browsers coalesce pending packets, so a frame may be larger than the maximum packet size [MQTT-6.0.0-2].

@@ -191,11 +191,11 @@ fn scram_rejects_wrong_proofs() {
     client.expect_closed();
     let (mut client, challenge) = start_scram(&broker, "ann");
     client.send(&auth_packet(0x18, "SCRAM-SHA-1", &scram_last("ann", "pencil", &challenge).0));
-    client.expect_cut(&[0x82, 0x8c]);
+    client.expect_closed_by_broker(&[0x82, 0x8c]);
     // [MQTT-3.1.2-30]: only AUTH and DISCONNECT are allowed before CONNACK.
     let (mut client, _) = start_scram(&broker, "ann");
     client.send_publish(Publish::new("t", "x"));
-    client.expect_cut(&[0x82]);
+    client.expect_closed_by_broker(&[0x82]);
     // The broker also rejects AUTH when CONNECT named no method, and re-authentication as another user.
     let mut plain = Connect::v5("plain").user("ann", Some(b"pencil")).open(&broker);
     plain.send(&auth_packet(0x19, SCRAM, &scram_first("ann")));

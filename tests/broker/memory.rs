@@ -33,7 +33,7 @@ fn incomplete_packets_share_a_memory_limit() {
         client.try_send(&publish[..publish.len() - 10]);
     }
     // The client that has held its memory longest is disconnected first, even to make room for a larger packet.
-    partial[0].expect_cut(&[0x97]);
+    partial[0].expect_closed_by_broker(&[0x97]);
     assert!(growth_mib(&broker, before) < 60, "{} MiB", growth_mib(&broker, before));
     assert_eq!(honest.publish("t", vec![1; 3 << 20], 1), 0x10);
     drop(partial);

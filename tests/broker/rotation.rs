@@ -1,7 +1,7 @@
 //! Rotation of certificates, CRLs and key sets, and stale single-file mounts.
 
 use crate::support::broker::{free_port, program};
-use crate::support::secrets::{Authority, Signed, in_seconds, password_line, token};
+use crate::support::secrets::{Authority, SignedCertificate, in_seconds, password_line, token};
 use crate::support::{Broker, Connect, Stream, WAIT_TIMEOUT, need, secs, wait_until};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -14,7 +14,7 @@ const LOADED_LOG_LINE: &str = "loaded changed credential files";
 const KEPT_LOG_LINE: &str = "keeping the previous ones";
 
 /// Publishes a new version of the directory `secret` by swapping a symlink, as the kubelet does.
-fn swap_secret(broker: &Broker, ca: &Authority, signed: &Signed) {
+fn swap_secret(broker: &Broker, ca: &Authority, signed: &SignedCertificate) {
     let directory = tempfile::tempdir_in(broker.scratch()).unwrap().keep();
     symlink(directory, broker.scratch().join("next")).unwrap();
     broker.write("next/ca", &ca.certificate());

@@ -290,7 +290,7 @@ fn a_second_connect_on_one_connection_is_an_error() {
     for version in VERSIONS {
         let mut c = broker.client(version, "c");
         c.send(&Connect::of(version, "c").encode());
-        c.expect_cut(&[0x82]);
+        c.expect_closed_by_broker(&[0x82]);
     }
     let mut c = broker.v5("c");
     c.send(&Connect::of(V5, "other").encode());

@@ -1,7 +1,7 @@
 //! Shared subscriptions, with clients of every MQTT version.
 
 use crate::queues::{publish_numbers, read_payloads};
-use crate::support::burst::absent_subscriber;
+use crate::support::burst::offline_subscriber;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, VERSIONS, ms, prop, secs, wait_until};
 use std::collections::BTreeMap;
@@ -383,7 +383,7 @@ fn qos_0_is_spread_evenly_over_few_online_members_among_many_offline_ones() {
     // The first member's window is full from here on.
     publisher.publish("t", "job", 1);
     members[0].expect_payload("job");
-    (0..200).for_each(|number| drop(absent_subscriber(&broker, &format!("away-{number}"), "$share/g/t")));
+    (0..200).for_each(|number| drop(offline_subscriber(&broker, &format!("away-{number}"), "$share/g/t")));
     members.extend([member("second"), member("third")]);
     (0..300).for_each(|number| _ = publisher.publish("t", number.to_string(), 0));
     publisher.ping();
@@ -395,7 +395,7 @@ fn qos_0_is_spread_evenly_over_few_online_members_among_many_offline_ones() {
 #[test]
 fn an_offline_bridge_among_many_offline_members_queues_retained_qos_0() {
     let broker = Broker::start();
-    (0..200).for_each(|number| drop(absent_subscriber(&broker, &format!("away-{number}"), "$share/g/t")));
+    (0..200).for_each(|number| drop(offline_subscriber(&broker, &format!("away-{number}"), "$share/g/t")));
     let connect = Connect::v5("bridge").persistent().prop(prop::user("nightjar-bridge", "east"));
     let (mut bridge, retain_as_published) = (connect.open(&broker), 0x08);
     bridge.subscribe_many(&[("$share/g/t", retain_as_published)], &[]);

@@ -191,7 +191,7 @@ fn an_empty_subscribe_or_unsubscribe_is_an_error() {
             }
             let mut s = broker.client(version, "s");
             s.send(&packet(first, &body));
-            s.expect_cut(&[0x81, 0x82]);
+            s.expect_closed_by_broker(&[0x81, 0x82]);
         }
     }
 }

@@ -146,7 +146,7 @@ fn an_unknown_authentication_method_is_refused() {
     }
     let mut c = broker.v5("c");
     c.send_hex("f000");
-    c.expect_cut(&[0x82, 0x81]);
+    c.expect_closed_by_broker(&[0x82, 0x81]);
 }
 
 #[test]

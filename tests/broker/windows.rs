@@ -165,7 +165,7 @@ fn a_publishers_quota_resets_with_each_connection() {
     for n in 11..=13 {
         publisher.send_publish(Publish::new("t", "x").qos(2).id(n));
     }
-    publisher.expect_cut(&[0x93]);
+    publisher.expect_closed_by_broker(&[0x93]);
 }
 
 #[test]

@@ -1,9 +1,9 @@
-//! Who may do what, whichever node is asked.
+//! Authentication and authorization give the same result on every node.
 
 use crate::Cluster;
 use crate::support::broker::free_port;
 use crate::support::http_server::HttpServer;
-use crate::support::secrets::{Authority, Signed, in_seconds, password_line, token};
+use crate::support::secrets::{Authority, SignedCertificate, in_seconds, password_line, token};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Random, Read, Stream, Will, ms, secs, wait_until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,7 +17,7 @@ fn write(folder: &Path, name: &str, text: &str) -> String {
 }
 
 #[test]
-fn a_session_stays_its_users_at_every_node() {
+fn a_session_is_bound_to_its_user_on_every_node() {
     let folder = tempfile::tempdir().unwrap();
     let users = write(folder.path(), "passwords", &(password_line("ann", "a") + &password_line("bob", "b")));
     let cluster = Cluster::with(3, &[&format!("auth.password_file={users}")]);
@@ -25,7 +25,7 @@ fn a_session_stays_its_users_at_every_node() {
         let connect =
             |user: &str| Connect::v5(&format!("meter-{round}")).persistent().user(user, Some(&user.as_bytes()[..1]));
         let mut ann = connect("ann").open(&cluster[round % 3]);
-        // The next node may not know of her session yet.
+        // The next node may not know of Ann's session yet.
         let code = connect("bob").open_any(&cluster[(round + 1) % 3]).1;
         assert_eq!(code, 0x87, "round {round}");
         ann.ping();
@@ -66,7 +66,7 @@ fn a_kick_invalidates_the_cached_login_on_every_node() {
 }
 
 #[test]
-fn takeovers_are_limited_over_all_nodes() {
+fn the_takeover_limit_applies_across_nodes() {
     let cluster = Cluster::with(2, &["limits.takeovers_per_minute=3"]);
     let connect = Connect::v5("two devices");
     let mut clients = vec![connect.open(&cluster[0])];
@@ -78,7 +78,7 @@ fn takeovers_are_limited_over_all_nodes() {
 }
 
 #[test]
-fn a_reload_of_all_nodes_shuts_a_removed_user_out() {
+fn a_reload_of_all_nodes_locks_out_a_removed_user() {
     let folder = tempfile::tempdir().unwrap();
     let (ann, bob) = (password_line("ann", "a"), password_line("bob", "b"));
     let users = write(folder.path(), "passwords", &(ann.clone() + &bob));
@@ -96,7 +96,7 @@ fn a_reload_of_all_nodes_shuts_a_removed_user_out() {
     for node in 0..3 {
         assert_eq!(connect("again").open_any(&cluster[node]).1, 0x86, "node {node}");
     }
-    // A node that cannot reload goes on as it was, and the answer names it.
+    // A node that cannot reload keeps its configuration, and the command fails.
     write(folder.path(), "passwords", "ann:nonsense\n");
     assert_eq!(cluster.ctl(0, &["reload", "--all"]), serde_json::Value::Null, "this one cannot either");
     Connect::v5("ann").user("ann", Some(b"a")).open(&cluster[2]).ping();
@@ -113,26 +113,26 @@ fn warnings_are_logged_at_startup_and_returned_by_a_reload_of_all_nodes() {
     assert_eq!(answer["warnings"], serde_json::json!([own, format!("node n2: {own}")]));
 }
 
-/// What clients publish and subscribe to. Jobs, wills and retained messages are below these.
+/// The topics that clients use. Jobs, wills and retained messages use subtopics of these.
 const TOPICS: [&str; 7] = ["open/t", "own/ann/t", "own/bob/t", "own/tom/t", "own/dev/t", "granted/t", "role/t"];
-/// Those that the bridge would carry.
+/// The topics that the bridge forwards if it is authorized.
 const BRIDGED: [&str; 3] = ["open/t", "own/ann/t", "role/t"];
-/// The user that changes while the cluster runs. The bridge has its rights.
-const DYNAMIC: &str = "dyn";
+/// The dynamic security user, which changes while the cluster runs. The bridge has this user's permissions.
+const DYNSEC_USER: &str = "dyn";
 
 /// A client's credentials.
 #[derive(Clone, Debug, Default)]
-struct Person {
-    /// Whom they prove it to be, if they are good.
+struct Credentials {
+    /// The authenticated user, if the credentials are valid.
     user: Option<&'static str>,
-    is_bad: bool,
+    is_invalid: bool,
     password: Option<String>,
     has_certificate: bool,
-    /// Whether they grant `granted/#`.
+    /// Whether the token grants `granted/#`.
     has_grants: bool,
 }
 
-impl Person {
+impl Credentials {
     fn password(user: &'static str, password: &str) -> Self {
         Self { user: Some(user), password: Some(password.to_owned()), ..Self::default() }
     }
@@ -140,7 +140,7 @@ impl Person {
     fn token(expires: i64, has_grants: bool) -> Self {
         let grants = if has_grants { r#","publish":["granted/#"],"subscribe":["granted/#"]"# } else { "" };
         let claims = format!(r#"{{"sub":"tom","exp":{}{grants}}}"#, in_seconds(expires));
-        Self { is_bad: expires < 0, has_grants, ..Self::password("tom", &token(SECRET, &claims)) }
+        Self { is_invalid: expires < 0, has_grants, ..Self::password("tom", &token(SECRET, &claims)) }
     }
 
     fn login(&self, id: &str) -> Connect {
@@ -151,15 +151,15 @@ impl Person {
     }
 }
 
-/// What is known of a session that is right.
+/// The expected state of a session.
 #[derive(Debug, Default)]
 struct Session {
     owner: Option<&'static str>,
-    /// Its share name, which no other has.
+    /// The session's unique share name.
     group: usize,
-    /// What it has subscribed to, without the share name. Shared subscriptions are those for jobs.
+    /// The subscribed topics, without the share name. Job topics use shared subscriptions.
     topics: BTreeSet<String>,
-    /// The topic and text of what waits for it.
+    /// The topic and payload of each queued message.
     queue: Vec<(String, String)>,
     received: BTreeSet<String>,
 }
@@ -167,50 +167,52 @@ struct Session {
 /// The rules, roles and sessions.
 #[derive(Default)]
 struct Model {
-    are_users_on: bool,
+    is_dynsec_enabled: bool,
     has_role: bool,
     is_disabled: bool,
     sessions: BTreeMap<String, Session>,
-    /// What the bridge is to carry.
-    carried: BTreeSet<String>,
-    /// The kinds of things that have happened, to see that the steps reach enough.
-    seen: BTreeSet<&'static str>,
+    /// The payloads that the bridge must forward.
+    bridged: BTreeSet<String>,
+    /// The kinds of events that have occurred, to check the coverage of the steps.
+    covered_events: BTreeSet<&'static str>,
 }
 
 impl Model {
-    /// Everybody has `open/`, a user what is below its own name, and the rest needs a grant or a role.
-    fn may(&self, user: Option<&str>, has_grants: bool, topic: &str) -> bool {
+    /// Everyone may use `open/`, and each user may use `own/USER/`. Other topics need a token grant or a role.
+    fn is_authorized(&self, user: Option<&str>, has_grants: bool, topic: &str) -> bool {
         let is_own = user.is_some_and(|user| topic.starts_with(&format!("own/{user}/")));
-        let by_role = user == Some(DYNAMIC) && self.has_role && topic.starts_with("role/");
+        let by_role = user == Some(DYNSEC_USER) && self.has_role && topic.starts_with("role/");
         let is_allowed = topic.starts_with("open/") || is_own || by_role || has_grants && topic.starts_with("granted/");
-        is_allowed && !(user == Some(DYNAMIC) && self.is_disabled)
+        is_allowed && !(user == Some(DYNSEC_USER) && self.is_disabled)
     }
 
-    /// A message was acknowledged by a node, which knows the login of `here`.
-    fn published(&mut self, topic: &str, text: &str, here: Option<(&str, &Person)>) {
+    /// Records an acknowledged message. `here` is the client that is connected to the publisher's node, if any.
+    fn record_publish(&mut self, topic: &str, text: &str, here: Option<(&str, &Credentials)>) {
         let is_queued = |(id, session): &(&String, &Session)| match here.filter(|(of, _)| of == id) {
-            Some((_, person)) => self.may(person.user, person.has_grants, topic),
-            // Nobody knows what the next token grants.
-            None => session.owner != Some(DYNAMIC) || self.may(session.owner, false, topic),
+            Some((_, credentials)) => self.is_authorized(credentials.user, credentials.has_grants, topic),
+            // The session is offline, and its next token may grant the topic.
+            None => session.owner != Some(DYNSEC_USER) || self.is_authorized(session.owner, false, topic),
         };
         let subscribed = self.sessions.iter().filter(|(_, session)| session.topics.contains(topic));
         let ids: Vec<String> = subscribed.filter(is_queued).map(|(id, _)| id.clone()).collect();
         for id in ids {
             self.sessions.get_mut(&id).unwrap().queue.push((topic.to_owned(), text.to_owned()));
         }
-        if BRIDGED.contains(&topic) && self.may(Some(DYNAMIC), false, topic) {
-            self.carried.insert(text.to_owned());
+        if BRIDGED.contains(&topic) && self.is_authorized(Some(DYNSEC_USER), false, topic) {
+            self.bridged.insert(text.to_owned());
         }
     }
 
-    /// What a connected client gets of all that waits. The rest is dropped, but jobs wait on.
-    fn delivered(&mut self, id: &str, person: &Person) -> Vec<String> {
+    /// Removes and returns the queued messages that the client may receive. Denied jobs stay queued, and other denied
+    /// messages are dropped.
+    fn take_deliverable(&mut self, id: &str, credentials: &Credentials) -> Vec<String> {
         let queue = std::mem::take(&mut self.sessions.get_mut(id).unwrap().queue);
-        let (sent, mut rest): (Vec<_>, Vec<_>) =
-            queue.into_iter().partition(|(topic, _)| self.may(person.user, person.has_grants, topic));
-        self.seen.extend(rest.first().map(|_| "held back"));
+        let (sent, mut rest): (Vec<_>, Vec<_>) = queue
+            .into_iter()
+            .partition(|(topic, _)| self.is_authorized(credentials.user, credentials.has_grants, topic));
+        self.covered_events.extend(rest.first().map(|_| "held back"));
         for (topic, _) in &sent {
-            self.seen.extend(["granted", "role", "jobs"].into_iter().filter(|kind| topic.contains(kind)));
+            self.covered_events.extend(["granted", "role", "jobs"].into_iter().filter(|kind| topic.contains(kind)));
         }
         rest.retain(|(topic, _)| topic.ends_with("/jobs"));
         self.sessions.get_mut(id).unwrap().queue = rest;
@@ -222,9 +224,9 @@ struct World {
     cluster: Cluster,
     tls_ports: Vec<u16>,
     authority: Authority,
-    device: Signed,
-    /// A subscriber behind the bridge, and what it has received.
-    far: (Client, BTreeSet<String>),
+    device: SignedCertificate,
+    /// A subscriber at the remote broker, and the payloads that it has received.
+    remote_subscriber: (Client, BTreeSet<String>),
     paused: Option<usize>,
     random: Random,
     step: usize,
@@ -232,11 +234,11 @@ struct World {
 }
 
 impl World {
-    /// Connects, and tries again while the cluster is busy with itself.
-    fn connect(&self, node: usize, person: &Person, connect: &Connect) -> (Client, u8) {
+    /// Connects, retrying while the node closes the connection without a CONNACK.
+    fn connect(&self, node: usize, credentials: &Credentials, connect: &Connect) -> (Client, u8) {
         let mut outcome = None;
         wait_until("the node decides", secs(30), || {
-            let stream = if person.has_certificate {
+            let stream = if credentials.has_certificate {
                 let own = (self.device.certificate.as_str(), self.device.key.as_str());
                 Stream::tcp(self.tls_ports[node]).tls(&self.authority.certificate(), Some(own))
             } else {
@@ -249,83 +251,91 @@ impl World {
     }
 
     /// A client that may do everything.
-    fn helper(&self, node: usize) -> Client {
-        self.cluster.connect_client(node, &Person::password("helper", "helper's").login(""))
+    fn admin_client(&self, node: usize) -> Client {
+        self.cluster.connect_client(node, &Credentials::password("helper", "helper's").login(""))
     }
 
     fn pick<T: Clone>(&mut self, all: &[T]) -> T {
         all[self.random.below(all.len() as u64) as usize].clone()
     }
 
-    /// One client comes, does something, and leaves its session behind. All of it must go as the model says.
-    fn visit(&mut self, node: usize, person: &Person) {
-        let mut ids = vec![person.user.map_or_else(|| format!("nobody-{}", self.step / 15), str::to_owned)];
+    /// Connects one client, performs a random action, and disconnects. Every result must match the model.
+    fn run_client(&mut self, node: usize, credentials: &Credentials) {
+        let mut ids = vec![credentials.user.map_or_else(|| format!("nobody-{}", self.step / 15), str::to_owned)];
         if self.random.below(4) == 0 {
             ids.extend(self.model.sessions.keys().cloned());
         }
         let id = self.pick(&ids);
-        let special = match person.user {
+        let special = match credentials.user {
             Some("tom") => "granted/t",
-            Some(DYNAMIC) => "role/t",
+            Some(DYNSEC_USER) => "role/t",
             _ => "open/t",
         };
         let any = self.pick(&TOPICS);
         let topic = self.pick(&[special, any]);
-        let about = format!("step {}: {person:?} as {id} at node {node} on {topic}", self.step);
-        let (is_allowed, has_will) = (self.model.may(person.user, person.has_grants, topic), self.random.below(6) == 0);
-        let mut connect = person.login(&id).persistent();
+        let context = format!("step {}: {credentials:?} as {id} at node {node} on {topic}", self.step);
+        let (is_allowed, has_will) =
+            (self.model.is_authorized(credentials.user, credentials.has_grants, topic), self.random.below(6) == 0);
+        let mut connect = credentials.login(&id).persistent();
         if has_will {
-            connect = connect.will(Will::new(&format!("{topic}/will"), &about).qos(1));
+            connect = connect.will(Will::new(&format!("{topic}/will"), &context).qos(1));
         }
         let before = self.model.sessions.get(&id).map(|session| session.owner);
-        let is_kept_out = person.user == Some(DYNAMIC) && (self.model.is_disabled || !self.model.are_users_on);
+        let is_locked_out =
+            credentials.user == Some(DYNSEC_USER) && (self.model.is_disabled || !self.model.is_dynsec_enabled);
         let expected = match before.flatten() {
-            _ if person.is_bad || is_kept_out => 0x86,
-            Some(owner) if Some(owner) != person.user => 0x87,
-            _ if has_will && !is_allowed && !self.model.are_users_on => 0x87,
+            _ if credentials.is_invalid || is_locked_out => 0x86,
+            Some(owner) if Some(owner) != credentials.user => 0x87,
+            _ if has_will && !is_allowed && !self.model.is_dynsec_enabled => 0x87,
             _ => 0,
         };
-        let (mut client, code) = self.connect(node, person, &connect);
-        assert_eq!(code, expected, "{about}, will {has_will}");
+        let (mut client, code) = self.connect(node, credentials, &connect);
+        assert_eq!(code, expected, "{context}, will {has_will}");
         if code != 0 {
             return;
         }
-        assert_eq!(client.session_present, before.is_some(), "{about}");
-        self.model.seen.extend(before.filter(|owner| *owner != person.user).map(|_| "another owner"));
+        assert_eq!(client.session_present, before.is_some(), "{context}");
+        self.model.covered_events.extend(before.filter(|owner| *owner != credentials.user).map(|_| "another owner"));
         let group = 3 * self.step + node;
         self.model.sessions.entry(id.clone()).or_insert_with(|| Session { group, ..Session::default() }).owner =
-            person.user;
-        self.act(&mut client, (&id, person), topic, &about);
-        self.publish_everywhere(node, &id, person);
-        self.expect_messages(&mut client, (node, &id, person), &about);
+            credentials.user;
+        self.perform_random_action(&mut client, (&id, credentials), topic, &context);
+        self.publish_everywhere(node, &id, credentials);
+        self.expect_messages(&mut client, (node, &id, credentials), &context);
         if has_will {
-            self.expect_will(client, node, is_allowed.then_some(&about));
+            self.expect_will(client, node, is_allowed.then_some(&context));
         } else {
             client.disconnect();
         }
-        // So that its node no longer goes by its login.
+        // Wait until the node has stopped using the credentials of this connection.
         wait_until("it has left", secs(30), || {
             self.cluster.ctl(node, &["sessions", "show", &id])["connected"] == false
         });
     }
 
-    fn act(&mut self, client: &mut Client, (id, person): (&str, &Person), topic: &str, about: &str) {
-        let is_allowed = self.model.may(person.user, person.has_grants, topic);
+    fn perform_random_action(
+        &mut self,
+        client: &mut Client,
+        (id, credentials): (&str, &Credentials),
+        topic: &str,
+        context: &str,
+    ) {
+        let is_allowed = self.model.is_authorized(credentials.user, credentials.has_grants, topic);
         let session = self.model.sessions.get_mut(id).unwrap();
         let group = session.group;
         let mut subscribe = |filter: &str, topic: String| {
-            assert_eq!(client.subscribe(filter, 1), if is_allowed { 1 } else { 0x87 }, "{about}: {filter}");
+            assert_eq!(client.subscribe(filter, 1), if is_allowed { 1 } else { 0x87 }, "{context}: {filter}");
             session.topics.extend(is_allowed.then_some(topic));
         };
         match self.random.below(6) {
             0 | 1 => subscribe(topic, topic.to_owned()),
             2 | 3 => subscribe(&format!("$share/{group}/{topic}/jobs"), format!("{topic}/jobs")),
             4 => {
-                // Nobody else subscribes to this one.
+                // No other client subscribes to this topic.
                 let kept = format!("{topic}/kept");
                 let code = client.retain(&kept, "kept", 1);
-                assert_eq!(code < 0x80, is_allowed, "{about} retains: {code:#x}");
-                assert_eq!(client.subscribe(&kept, 0) < 0x80, is_allowed, "{about}");
+                assert_eq!(code < 0x80, is_allowed, "{context} retains: {code:#x}");
+                assert_eq!(client.subscribe(&kept, 0) < 0x80, is_allowed, "{context}");
                 if is_allowed {
                     let is_kept =
                         |packet: &Packet| matches!(packet, Packet::Publish(of) if of.topic == kept).then_some(());
@@ -334,83 +344,92 @@ impl World {
                 }
             }
             _ => {
-                let code = client.publish_as(Publish::new(topic, about).qos(1));
-                assert_eq!(code < 0x80, is_allowed, "{about} publishes: {code:#x}");
+                let code = client.publish_as(Publish::new(topic, context).qos(1));
+                assert_eq!(code < 0x80, is_allowed, "{context} publishes: {code:#x}");
                 if is_allowed {
-                    self.model.published(topic, about, Some((id, person)));
+                    self.model.record_publish(topic, context, Some((id, credentials)));
                 }
             }
         }
     }
 
-    /// Every node has to route to the session as its owner is now, and to all others.
-    fn publish_everywhere(&mut self, node: usize, id: &str, person: &Person) {
+    /// Publishes at every node, which must route according to the current owner of each session.
+    fn publish_everywhere(&mut self, node: usize, id: &str, credentials: &Credentials) {
         let all: Vec<String> = self.model.sessions.values().flat_map(|session| session.topics.clone()).collect();
         let mut topics = self.model.sessions[id].topics.clone();
         topics.insert(self.pick(&[&all[..], &BRIDGED.map(str::to_owned)].concat()));
         let paused = self.paused;
         for at in (0..3).filter(|at| Some(*at) != paused) {
-            let mut helper = self.helper(at);
+            let mut admin_client = self.admin_client(at);
             for topic in &topics {
                 let text = format!("step {} for {id} at {node}, by {at} on {topic}", self.step);
-                assert!(helper.publish(topic, &text, 1) < 0x80, "{text}");
-                self.model.published(topic, &text, (at == node).then_some((id, person)));
+                assert!(admin_client.publish(topic, &text, 1) < 0x80, "{text}");
+                self.model.record_publish(topic, &text, (at == node).then_some((id, credentials)));
             }
         }
     }
 
-    fn expect_messages(&mut self, client: &mut Client, (node, id, person): (usize, &str, &Person), about: &str) {
-        // The end of its queue: what is before it has been sent or dropped.
+    fn expect_messages(
+        &mut self,
+        client: &mut Client,
+        (node, id, credentials): (usize, &str, &Credentials),
+        context: &str,
+    ) {
+        // A marker for the end of the queue: all earlier messages have been sent or dropped when it arrives.
         let end = format!("open/end/{id}");
         assert_eq!(client.subscribe(&end, 1), 1);
-        assert_eq!(self.helper(node).publish(&end, "end", 1), 0);
-        let mut expected = self.model.delivered(id, person);
+        assert_eq!(self.admin_client(node).publish(&end, "end", 1), 0);
+        let mut expected = self.model.take_deliverable(id, credentials);
         expected.push("end".to_owned());
         let received = &mut self.model.sessions.get_mut(id).unwrap().received;
         while let Read::Packet(packet) = client.read_packet(if expected.is_empty() { ms(10) } else { secs(30) }) {
-            let Packet::Publish(message) = packet else { panic!("{about}: {packet:?}") };
+            let Packet::Publish(message) = packet else { panic!("{context}: {packet:?}") };
             let text = String::from_utf8_lossy(&message.payload).into_owned();
             match expected.iter().position(|one| *one == text) {
                 Some(at) => drop(received.insert(expected.remove(at))),
                 // The acknowledgement of a job may reach its shard after the next CONNECT.
-                None => assert!(message.dup && received.contains(&text), "{about}: got {text}"),
+                None => assert!(message.dup && received.contains(&text), "{context}: got {text}"),
             }
         }
-        assert!(expected.is_empty(), "{about}: lost {expected:?}");
-        // Its acknowledgements are read before it leaves.
+        assert!(expected.is_empty(), "{context}: lost {expected:?}");
+        // Ensures that the broker reads the acknowledgements before the client disconnects.
         client.ping();
     }
 
-    /// The connection breaks. A will that should not come would be found in the place of a later one.
+    /// Closes the connection without DISCONNECT. A wrongly published will would arrive instead of a later, expected
+    /// one.
     fn expect_will(&mut self, client: Client, node: usize, will: Option<&String>) {
-        let mut watcher =
-            self.cluster.connect_client(node, &Person::password("helper", "helper's").login("watcher").persistent());
+        let mut watcher = self
+            .cluster
+            .connect_client(node, &Credentials::password("helper", "helper's").login("watcher").persistent());
         assert_eq!(watcher.subscribe_many(&[("+/t/will", 1), ("own/+/t/will", 1)], &[]), [1, 1]);
         client.fin();
         if let Some(will) = will {
             watcher.expect_payload(will);
-            self.model.seen.insert("will");
+            self.model.covered_events.insert("will");
         }
         watcher.disconnect();
     }
 
-    /// The bridge has carried all that it should, and nothing else.
-    fn expect_carried(&mut self) {
+    /// Checks that the bridge has forwarded exactly the expected messages.
+    fn expect_bridged(&mut self) {
         let text = format!("the end of its queue at step {}", self.step);
-        assert!(self.helper(0).publish("open/t", &text, 1) < 0x80);
-        self.model.published("open/t", &text, None);
-        let (far, received) = &mut self.far;
-        while !self.model.carried.is_subset(received) {
-            let lost: Vec<_> = self.model.carried.difference(received).collect();
-            let Read::Packet(Packet::Publish(message)) = far.read_packet(secs(30)) else { panic!("lost {lost:?}") };
+        assert!(self.admin_client(0).publish("open/t", &text, 1) < 0x80);
+        self.model.record_publish("open/t", &text, None);
+        let (remote_subscriber, received) = &mut self.remote_subscriber;
+        while !self.model.bridged.is_subset(received) {
+            let lost: Vec<_> = self.model.bridged.difference(received).collect();
+            let Read::Packet(Packet::Publish(message)) = remote_subscriber.read_packet(secs(30)) else {
+                panic!("lost {lost:?}")
+            };
             received.insert(String::from_utf8_lossy(&message.payload).into_owned());
         }
-        assert_eq!(*received, self.model.carried);
+        assert_eq!(*received, self.model.bridged);
     }
 
     /// Changes users at a node.
-    fn change(&mut self, node: usize, commands: &[&[&str]]) {
-        self.expect_carried();
+    fn run_user_commands(&mut self, node: usize, commands: &[&[&str]]) {
+        self.expect_bridged();
         self.cluster[node].write("password", "dyn's\n");
         let file = self.cluster[node].scratch().join("password");
         for command in commands {
@@ -420,37 +439,46 @@ impl World {
         }
     }
 
-    /// What happens to the users that change while the cluster runs.
-    fn change_users(&mut self, node: usize) {
-        const ADD: &[&str] = &["user", "add", DYNAMIC, "--role", "r"];
+    /// Applies the change of dynamic security users that is scheduled for this step, if any.
+    fn apply_scheduled_user_change(&mut self, node: usize) {
+        const ADD: &[&str] = &["user", "add", DYNSEC_USER, "--role", "r"];
         match self.step {
             15 => {
                 let allow = |action, filter| ["role", "allow", "r", action, filter];
                 let (plain, shared) = (allow("publish,subscribe", "role/#"), allow("subscribe", "$share/+/role/#"));
-                self.change(node, &[&["user", "init", "admin"], &["role", "add", "r"], &plain, &shared, ADD]);
-                (self.model.are_users_on, self.model.has_role) = (true, true);
+                self.run_user_commands(
+                    node,
+                    &[&["user", "init", "admin"], &["role", "add", "r"], &plain, &shared, ADD],
+                );
+                (self.model.is_dynsec_enabled, self.model.has_role) = (true, true);
             }
             55 | 65 => {
-                self.change(node, &[&["user", if self.model.has_role { "revoke" } else { "grant" }, DYNAMIC, "r"]]);
+                self.run_user_commands(
+                    node,
+                    &[&["user", if self.model.has_role { "revoke" } else { "grant" }, DYNSEC_USER, "r"]],
+                );
                 self.model.has_role ^= true;
             }
             85 | 95 => {
-                self.change(node, &[&["user", if self.model.is_disabled { "enable" } else { "disable" }, DYNAMIC]]);
+                self.run_user_commands(
+                    node,
+                    &[&["user", if self.model.is_disabled { "enable" } else { "disable" }, DYNSEC_USER]],
+                );
                 self.model.is_disabled ^= true;
             }
             105 => {
-                self.change(node, &[&["user", "remove", DYNAMIC], ADD]);
-                self.model.sessions.retain(|_, session| session.owner != Some(DYNAMIC));
+                self.run_user_commands(node, &[&["user", "remove", DYNSEC_USER], ADD]);
+                self.model.sessions.retain(|_, session| session.owner != Some(DYNSEC_USER));
             }
             _ => {}
         }
     }
 }
 
-/// Clients with all kinds of credentials come to random nodes, some with the client identifiers of others. In between users are
-/// switched on, changed and removed, a node is restarted, and nodes fall behind.
+/// Clients with all kinds of credentials connect to random nodes, some with the client identifiers of others.
+/// Meanwhile, the test enables dynamic security, changes and removes users, restarts a node, and makes nodes lag.
 #[test]
-fn the_rules_hold_at_every_node_and_over_time() {
+fn authorization_matches_the_model_across_nodes_and_user_changes() {
     const STEPS: usize = 120;
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
@@ -469,8 +497,8 @@ fn the_rules_hold_at_every_node_and_over_time() {
         format!("access.rules={}", path("rules", rules)),
     ];
     let remote = Broker::start();
-    let mut far = Connect::v5("far").keep_alive(0).open(&remote);
-    assert_eq!(far.subscribe("#", 1), 1);
+    let mut remote_subscriber = Connect::v5("far").keep_alive(0).open(&remote);
+    assert_eq!(remote_subscriber.subscribe("#", 1), 1);
     let mut cluster = Cluster::prepare_with(3, &settings.each_ref().map(String::as_str));
     let tls_ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     for (node, port) in tls_ports.iter().enumerate() {
@@ -480,60 +508,69 @@ fn the_rules_hold_at_every_node_and_over_time() {
              client_ca = \"{ca}\"\nidentity = \"cn\"\n"
         ));
         let topics = format!("{:?}", BRIDGED.map(|topic| format!("{topic} out 1")));
-        cluster.add_bridge(node, remote.port(), &topics, &format!("local_user = \"{DYNAMIC}\"\n"));
+        cluster.add_bridge(node, remote.port(), &topics, &format!("local_user = \"{DYNSEC_USER}\"\n"));
     }
     cluster.launch_all();
     cluster.wait_all();
     cluster.wait_for_voters();
     cluster.wait_bridge(&[0, 1, 2]);
-    let dynamic = Person::password(DYNAMIC, "dyn's");
-    let mut people = [
-        Person::default(),
-        Person::password("ann", "ann's"),
-        Person::password("bob", "bob's"),
-        Person::password("eve", "eve's"),
-        Person { is_bad: true, ..Person::password("ann", "bob's") },
-        Person::token(3_600, false),
-        Person::token(3_600, true),
-        Person::token(-3_600, true),
-        Person { user: Some("dev"), has_certificate: true, ..Person::default() },
+    let dynamic = Credentials::password(DYNSEC_USER, "dyn's");
+    let mut all_credentials = [
+        Credentials::default(),
+        Credentials::password("ann", "ann's"),
+        Credentials::password("bob", "bob's"),
+        Credentials::password("eve", "eve's"),
+        Credentials { is_invalid: true, ..Credentials::password("ann", "bob's") },
+        Credentials::token(3_600, false),
+        Credentials::token(3_600, true),
+        Credentials::token(-3_600, true),
+        Credentials { user: Some("dev"), has_certificate: true, ..Credentials::default() },
         dynamic.clone(),
         dynamic,
     ];
-    let (far, model) = ((far, BTreeSet::new()), Model::default());
-    let mut world =
-        World { cluster, tls_ports, authority, device, far, paused: None, random: Random(38), step: 0, model };
+    let (remote_subscriber, model) = ((remote_subscriber, BTreeSet::new()), Model::default());
+    let mut world = World {
+        cluster,
+        tls_ports,
+        authority,
+        device,
+        remote_subscriber,
+        paused: None,
+        random: Random(38),
+        step: 0,
+        model,
+    };
     for step in 0..STEPS {
         world.step = step;
         let mut node = world.pick(&[0, 1, 2]);
-        world.change_users(node);
+        world.apply_scheduled_user_change(node);
         match step {
             45 => {
                 path("passwords", &lines(&["helper", "ann", "bob"]));
                 let answer = world.cluster.ctl(node, &["reload", "--all"]);
                 assert!(answer["others"].as_array().unwrap().iter().all(|of| of["reloaded"] == true), "{answer}");
-                people[3].is_bad = true;
+                all_credentials[3].is_invalid = true;
             }
             75 => {
                 world.cluster.kill(node);
                 world.cluster.start_again(node);
             }
             _ if step % 20 == 9 => {
-                // What the first does is news to the node that the second comes to.
+                // The next client connects to a node that has missed the actions of this one.
                 let behind = (node + 1) % 3;
                 world.cluster.pause(behind);
                 world.paused = Some(behind);
-                let person = world.pick(&people[1..3]);
-                world.visit(node, &person);
+                let credentials = world.pick(&all_credentials[1..3]);
+                world.run_client(node, &credentials);
                 world.cluster.resume(behind);
                 (world.paused, node) = (None, behind);
             }
             _ => {}
         }
-        let person = world.pick(&people);
-        world.visit(node, &person);
+        let credentials = world.pick(&all_credentials);
+        world.run_client(node, &credentials);
     }
-    world.expect_carried();
+    world.expect_bridged();
     let all = ["another owner", "granted", "held back", "jobs", "role", "will"];
-    assert_eq!(world.model.seen, all.into(), "the steps reach too little");
+    assert_eq!(world.model.covered_events, all.into(), "the steps reach too little");
 }

@@ -1,4 +1,4 @@
-//! A bridge of a cluster, which one node runs at a time: what the remote and the clients see when another takes it over.
+//! Bridges in a cluster. One node runs each bridge, and another one takes over when it fails.
 
 #[path = "../bridge/streams.rs"]
 #[allow(dead_code, reason = "the tests of bridges use the rest")]
@@ -13,13 +13,13 @@ use crate::support::{
 use crate::{Cluster, leave_session};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
-use streams::{Guarantee, Streams, check, number};
+use streams::{Guarantee, Streams, check, number_from_env};
 
-const STATE: &str = "$SYS/broker/connection/hub/state";
+const STATE_TOPIC: &str = "$SYS/broker/connection/hub/state";
 
 /// A client of the broker on this port, subscribed with QoS 2.
 #[track_caller]
-fn watch(port: u16, name: &str, filter: &str) -> Client {
+fn subscribe_at_port(port: u16, name: &str, filter: &str) -> Client {
     let mut client = mosquitto::open(port, &Connect::v5(name));
     assert_eq!(client.subscribe(filter, 2), 2, "{filter}");
     client
@@ -27,7 +27,7 @@ fn watch(port: u16, name: &str, filter: &str) -> Client {
 
 /// The states that a client receives until the link is up and no more arrive.
 #[track_caller]
-fn states(client: &mut Client) -> Vec<String> {
+fn states_until_connected(client: &mut Client) -> Vec<String> {
     let mut seen = vec![client.expect_publish().text()];
     while seen.last().is_none_or(|last| last != "1") {
         seen.push(client.expect_publish().text());
@@ -41,10 +41,10 @@ fn states(client: &mut Client) -> Vec<String> {
     seen
 }
 
-/// The retained messages.
+/// The retained value of the bridge's state topic.
 #[track_caller]
-fn retained(port: u16) -> String {
-    let mut late_subscriber = watch(port, "late", STATE);
+fn retained_state(port: u16) -> String {
+    let mut late_subscriber = subscribe_at_port(port, "late", STATE_TOPIC);
     let message = late_subscriber.expect_publish();
     late_subscriber.disconnect();
     assert!(message.retain);
@@ -56,13 +56,13 @@ fn f50_the_state_topics_stay_correct_when_another_node_runs_the_bridge() {
     let mosquitto = Mosquitto::start();
     let cluster = Cluster::prepare_with(3, &[SHORT_GRACE_PERIOD, "cluster.drain_delay=0s"]);
     (0..3).for_each(|node| cluster.add_bridge(node, mosquitto.port(), r##"["t/# both 1"]"##, "client_id = \"hub\"\n"));
-    let mut cluster = cluster.all();
+    let mut cluster = cluster.start_all();
     for how in ["killed", "stopped", "drained", "paused"] {
         let owner = cluster.wait_bridge(&[0, 1, 2]);
         let others = cluster.others(owner);
-        let mut there = watch(mosquitto.port(), "there", STATE);
-        let mut here = watch(cluster.port(others[0]), "here", STATE);
-        for client in [&mut there, &mut here] {
+        let mut remote_subscriber = subscribe_at_port(mosquitto.port(), "there", STATE_TOPIC);
+        let mut local_subscriber = subscribe_at_port(cluster.port(others[0]), "here", STATE_TOPIC);
+        for client in [&mut remote_subscriber, &mut local_subscriber] {
             assert_eq!(client.expect_publish().text(), "1", "before it is {how}");
         }
         let name = format!("n{}", owner + 1);
@@ -79,15 +79,15 @@ fn f50_the_state_topics_stay_correct_when_another_node_runs_the_bridge() {
             _ => drop(cluster.ctl(others[0], &["cluster", "resume", &name])),
         }
         cluster.connect_client(owner, &Connect::v5("probe")).disconnect();
-        for (client, place) in [(&mut there, "at the remote"), (&mut here, "here")] {
-            let seen = states(client);
+        for (client, place) in [(&mut remote_subscriber, "at the remote"), (&mut local_subscriber, "here")] {
+            let seen = states_until_connected(client);
             println!("{how}: {seen:?} {place}");
             // For mosquitto, a client that takes over its own session was never disconnected.
             assert!(how == "paused" || seen.iter().any(|state| state == "0"), "{how}: {seen:?} {place}");
             assert_eq!(seen.last().map(String::as_str), Some("1"), "{how}: {seen:?} {place}");
         }
         for port in cluster.ports().into_iter().chain([mosquitto.port()]) {
-            assert_eq!(retained(port), "1", "when it is {how}");
+            assert_eq!(retained_state(port), "1", "when it is {how}");
         }
     }
 }
@@ -98,7 +98,7 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
     let mut cluster = Cluster::bridged(proxy.port(), r##"["t/# out 2"]"##, "max_inflight = 10\n");
-    let mut there = watch(remote.port(), "there", "t/#");
+    let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
     let first = cluster.wait_bridge(&[0, 1, 2]);
     proxy.down();
     let mut client = cluster[cluster.others(first)[0]].v5("publishes");
@@ -114,7 +114,7 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
     let second = cluster.wait_bridge(&cluster.others(first));
     let mut seen: HashMap<String, Vec<usize>> = HashMap::new();
     let mut take = |seen: &mut HashMap<String, Vec<usize>>| {
-        let message = there.expect_publish();
+        let message = remote_subscriber.expect_publish();
         seen.entry(message.topic.clone()).or_default().push(message.text().parse().unwrap());
     };
     (0..COUNT / 2).for_each(|_| take(&mut seen));
@@ -123,7 +123,7 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
     while seen.values().any(|of| !of.contains(&(COUNT - 1))) {
         take(&mut seen);
     }
-    there.expect_nothing();
+    remote_subscriber.expect_nothing();
     let all: Vec<usize> = (0..COUNT).collect();
     assert_eq!(seen["t/2"], all, "at QoS 2");
     let mut first_times: Vec<usize> = Vec::new();
@@ -138,14 +138,14 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
 /// `NIGHTJAR_BRIDGE_ROUNDS` (2) rounds; `NIGHTJAR_BRIDGE_SEED` repeats a run.
 #[test]
 fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
-    let seed = number("NIGHTJAR_BRIDGE_SEED", crate::support::seed());
+    let seed = number_from_env("NIGHTJAR_BRIDGE_SEED", crate::support::seed());
     println!("seed {seed}");
     let (mut random, remote) = (Random(seed), Broker::start());
     let mut cluster = Cluster::bridged(remote.port(), r##"["out/# out 2", "in/# in 2"]"##, "");
     cluster.wait_bridge(&[0, 1, 2]);
     let ports = cluster.ports();
     let streams = Streams::run(&ports, &[remote.port()], || {
-        for round in 0..number("NIGHTJAR_BRIDGE_ROUNDS", 2) {
+        for round in 0..number_from_env("NIGHTJAR_BRIDGE_ROUNDS", 2) {
             let owner = cluster.wait_bridge(&[0, 1, 2]);
             std::thread::sleep(ms(200 + random.below(600)));
             println!("round {round}: node {owner}");
@@ -155,20 +155,20 @@ fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
             cluster.wait_for_voters();
         }
     });
-    streams.out.iter().chain(&streams.inwards).for_each(|stream| check(stream, Guarantee::Order, &HashSet::new()));
-    streams.check_values(&[&ports[..], &[remote.port()]].concat());
+    streams.out.iter().chain(&streams.inbound).for_each(|stream| check(stream, Guarantee::InOrder, &HashSet::new()));
+    streams.check_retained_values(&[&ports[..], &[remote.port()]].concat());
 }
 
-/// A message for a bridge gets a stamp, and another one when it is repeated.
+/// A message for a bridge gets a stamp, and its retransmission gets a different one.
 #[test]
 fn a_qos2_message_that_is_repeated_at_another_node_crosses_the_bridge_once() {
     let remote = Broker::start();
     let mut cluster = Cluster::bridged(remote.port(), r##"["t/# out 2"]"##, "");
     let lost = cluster.others(cluster.wait_bridge(&[0, 1, 2]))[0];
     let other = cluster.others(lost)[0];
-    let mut there = watch(remote.port(), "there", "t/#");
-    let reads = Connect::v5("reads").persistent();
-    leave_session(&cluster, other, &reads, "t/#");
+    let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
+    let reader = Connect::v5("reads").persistent();
+    leave_session(&cluster, other, &reader, "t/#");
     let publisher = Connect::v5("publisher").persistent().manual();
     let publish = |client: &mut Client, dup| {
         for (id, retain) in [(7, false), (8, true)] {
@@ -179,49 +179,49 @@ fn a_qos2_message_that_is_repeated_at_another_node_crosses_the_bridge_once() {
     let mut client = cluster.connect_client(lost, &publisher);
     publish(&mut client, false);
     cluster.kill(lost);
-    // The client has heard no PUBREC.
+    // The client retransmits as if it had not received PUBREC.
     let mut client = cluster.connect_client(other, &publisher);
     publish(&mut client, true);
     client.send_publish(Publish::new("t/x", "end").qos(2).id(9));
-    for client in [&mut there, &mut cluster.connect_client(other, &reads)] {
+    for client in [&mut remote_subscriber, &mut cluster.connect_client(other, &reader)] {
         assert_eq!(crate::payloads(client, 3), ["7", "8", "end"]);
     }
 }
 
-/// The remote sees the same client.
+/// The bridge keeps its client identifier at the remote broker.
 #[test]
 fn messages_queued_at_the_remote_arrive_after_a_cluster_is_formed() {
     let remote = Broker::start();
     let mut cluster = Cluster::prepare(3);
     let topics = r##"["t/# in 1"]"##;
-    cluster.configure_alone(1);
+    cluster.configure_standalone(1);
     cluster.add_bridge(1, remote.port(), topics, "");
     cluster.start_again(1);
     cluster.wait_bridge(&[1]);
-    let reads = Connect::v5("reads").persistent();
-    leave_session(&cluster, 1, &reads, "t/#");
+    let reader = Connect::v5("reads").persistent();
+    leave_session(&cluster, 1, &reader, "t/#");
     cluster.terminate(1);
     remote.v5("publishes").publish("t/1", "waited", 1);
     cluster.configure(1);
     (0..3).for_each(|node| cluster.add_bridge(node, remote.port(), topics, ""));
     cluster.launch_all();
     cluster.wait_all();
-    reads.open(&cluster[0]).expect_payload("waited");
+    reader.open(&cluster[0]).expect_payload("waited");
 }
 
 #[test]
 fn a_bridge_removed_from_one_config_file_runs_on_another_node() {
     let remote = Broker::start();
     let cluster = Cluster::bridged(remote.port(), r##"["t/# out 1"]"##, "");
-    let mut there = watch(remote.port(), "there", "t/#");
-    let mut left = vec![0, 1, 2];
-    while !left.is_empty() {
-        let owner = cluster.wait_bridge(&left);
+    let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
+    let mut remaining = vec![0, 1, 2];
+    while !remaining.is_empty() {
+        let owner = cluster.wait_bridge(&remaining);
         cluster.connect_client(owner, &Connect::v5("publishes")).publish("t/1", format!("by {owner}"), 1);
-        there.expect_payload(format!("by {owner}"));
+        remote_subscriber.expect_payload(format!("by {owner}"));
         cluster.configure(owner);
         cluster.ctl(owner, &["reload"]);
-        left.retain(|node| *node != owner);
+        remaining.retain(|node| *node != owner);
     }
     wait_until("its queue is reported", WAIT_TIMEOUT, || {
         cluster.ctl(0, &["alerts"]).to_string().contains("bridge_missing")
@@ -251,9 +251,9 @@ fn a_change_of_a_bridge_applies_to_all_nodes() {
     let address = format!("mqtt://127.0.0.1:{}", remote.port());
     cluster.ctl(0, &["bridge", "add", "hub", "--address", &address, "--topic", "t/# out 1", "retry_base=100ms"]);
     let owner = cluster.wait_bridge(&[0, 1, 2]);
-    let mut there = watch(remote.port(), "there", "t/#");
+    let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
     cluster.connect_client((owner + 1) % 3, &Connect::v5("publishes")).publish("t/1", "added", 1);
-    there.expect_payload("added");
+    remote_subscriber.expect_payload("added");
 
     // A node that was down must not restore the old settings.
     let (stopped_node, asked) = ((owner + 1) % 3, (owner + 2) % 3);
@@ -281,7 +281,7 @@ fn a_change_of_a_bridge_applies_to_all_nodes() {
 fn a_new_cluster_keeps_the_overrides_of_its_first_node() {
     let remote = Broker::start();
     let mut cluster = Cluster::prepare(3);
-    cluster.configure_alone(1);
+    cluster.configure_standalone(1);
     cluster.start_again(1);
     wait_until("its admin API is open", WAIT_TIMEOUT, || !cluster.ctl(1, &["bridge", "list"]).is_null());
     let address = format!("mqtt://127.0.0.1:{}", remote.port());

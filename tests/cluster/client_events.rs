@@ -72,8 +72,8 @@ fn a_node_that_drains_or_stops_reports_its_clients_to_subscribers_and_bridges() 
     hub.subscribe("$events/#", 1);
     let cluster = Cluster::prepare_with(3, &["mqtt.client_events=disconnected"]);
     (0..3).for_each(|node| cluster.add_bridge(node, remote.port(), "['$events/# out 1']", ""));
-    let mut cluster = cluster.all();
-    // The bridge stays where it is, because a failover may repeat QoS 1 messages.
+    let mut cluster = cluster.start_all();
+    // Leave the bridge's node running, because a failover may repeat QoS 1 messages.
     let owner = cluster.wait_bridge(&[0, 1, 2]);
     let [stopped, drained] = cluster.others(owner)[..] else { panic!("the cluster has three nodes") };
     let mut ops = subscriber(&cluster, owner, &Connect::v5("ops"), "$events/#");
@@ -86,7 +86,7 @@ fn a_node_that_drains_or_stops_reports_its_clients_to_subscribers_and_bridges() 
     cluster.terminate(stopped);
     expect(json!(["device-2", node_name(stopped), "server_shutting_down"]));
     cluster.start_again(stopped);
-    assert!(cluster.ask(owner, &["cluster", "drain", &node_name(drained)]).status.success());
+    assert!(cluster.ctl_output(owner, &["cluster", "drain", &node_name(drained)]).status.success());
     expect(json!(["device-1", node_name(drained), "use_another_server"]));
 }
 

@@ -1,4 +1,4 @@
-//! Machines whose clocks are wrong when their nodes start.
+//! Nodes that start with a wrong wall clock.
 
 use crate::cluster::Cluster;
 pub(crate) use crate::fake_clocks::set_clock;
@@ -11,12 +11,12 @@ pub(crate) const SIX_HOURS: u32 = 6 * 3_600;
 /// Starts these nodes with clocks that the test can set.
 pub(crate) fn start_with_clocks(mut cluster: Cluster) -> Cluster {
     use_fake_clocks(&mut cluster);
-    cluster.all()
+    cluster.start_all()
 }
 
-/// A drain has left one voter. All nodes are killed, and the voter starts first, with tomorrow's clock.
+/// A drain leaves one voter. All nodes are killed, and the voter restarts first with its clock a day ahead.
 #[test]
-fn nothing_expires_by_the_clock_of_the_only_voter() {
+fn a_wrong_clock_on_the_only_voter_expires_nothing() {
     let mut cluster = start_with_clocks(Cluster::prepare_with(3, &["store.shards=1"]));
     let keep = Connect::v5("keep").clean(false).expiry(SIX_HOURS);
     leave_session(&cluster, 0, &keep, "queued");
@@ -28,7 +28,7 @@ fn nothing_expires_by_the_clock_of_the_only_voter() {
     set_clock(&cluster, voter, 24);
     cluster.start_again(voter);
     others.iter().for_each(|node| cluster.launch(*node));
-    cluster.wait_serves(others[1]);
+    cluster.wait_until_serving(others[1]);
     assert!(cluster.connect_client(voter, &keep).resumed());
 }
 
@@ -36,9 +36,10 @@ fn nothing_expires_by_the_clock_of_the_only_voter() {
 /// 2. Another one is restarted, and its clock is a day ahead or behind.
 /// 3. The third one, whose clock is right, is restarted as well.
 ///
-/// Whatever may last for six hours is there: a session, its queue, a retained message. No will is published that has as much time.
+/// A session, its queue and a retained message that expire after six hours must survive. A will with a delay of six
+/// hours must not be published.
 #[test]
-fn no_clock_of_a_single_node_makes_anything_expire() {
+fn a_wrong_clock_on_one_node_expires_nothing() {
     for hours in [24, -24] {
         let mut cluster = start_with_clocks(Cluster::prepare(3));
         let [right, wrong, down] = [0, 1, 2];
@@ -49,9 +50,9 @@ fn no_clock_of_a_single_node_makes_anything_expire() {
         let will = Will::new("will", "too early").delay(SIX_HOURS);
         Connect::v5("leaves a will").clean(false).expiry(SIX_HOURS).will(will).open(&cluster[right]).fin();
         let mut publisher = Connect::v5("publisher").open(&cluster[right]);
-        let lasting = |topic| Publish::new(topic, "kept").qos(1).prop(prop::message_expiry(SIX_HOURS));
-        publisher.publish_as(lasting("queued"));
-        publisher.publish_as(lasting("retained").retain());
+        let expiring_message = |topic| Publish::new(topic, "kept").qos(1).prop(prop::message_expiry(SIX_HOURS));
+        publisher.publish_as(expiring_message("queued"));
+        publisher.publish_as(expiring_message("retained").retain());
         publisher.disconnect();
 
         cluster.kill(down);

@@ -1,4 +1,4 @@
-//! Several nodes, each a process of its own, that are one broker.
+//! Starts and controls a cluster with one process per node.
 
 use crate::links::{LinkMode, Links};
 use crate::namespaces::{self, NetworkNamespaces};
@@ -22,7 +22,7 @@ pub(crate) const SHORT_GRACE_PERIOD: &str = "cluster.grace_period=5s";
 #[derive(Debug)]
 pub(crate) struct Cluster {
     nodes: Vec<Broker>,
-    /// The ports for other nodes.
+    /// The ports on which the nodes listen for peers.
     listen_ports: Vec<u16>,
     /// The advertised ports.
     advertised: Vec<u16>,
@@ -42,39 +42,39 @@ impl Cluster {
     /// Starts a cluster of `count` nodes.
     #[track_caller]
     pub(crate) fn start(count: usize) -> Self {
-        Self::prepare(count).all()
+        Self::prepare(count).start_all()
     }
 
     /// Starts a cluster with settings of the form `section.key=value` in addition to the config files.
     #[track_caller]
     pub(crate) fn with(count: usize, settings: &[&str]) -> Self {
-        Self::of(count, |_| Net::Plain, settings).all()
+        Self::build(count, |_| Net::Plain, settings).start_all()
     }
 
     /// Starts a cluster with links that can be cut.
     #[track_caller]
     pub(crate) fn with_links(count: usize) -> Self {
-        Self::prepare_linked(count).all()
+        Self::prepare_linked(count).start_all()
     }
 
-    /// The same with settings of the form `section.key=value` in addition to the config files.
+    /// Like [`Self::with_links`], with additional settings of the form `section.key=value`.
     #[track_caller]
-    pub(crate) fn with_links_and(count: usize, settings: &[&str]) -> Self {
-        Self::prepare_linked_with(count, settings).all()
+    pub(crate) fn with_links_and_settings(count: usize, settings: &[&str]) -> Self {
+        Self::prepare_linked_with(count, settings).start_all()
     }
 
     /// Starts a cluster with a network namespace for each node.
     #[track_caller]
     pub(crate) fn in_namespaces(count: usize) -> Self {
-        Self::prepare_in_namespaces(count, &[]).all()
+        Self::prepare_in_namespaces(count, &[]).start_all()
     }
 
     /// Prepares a cluster with a network namespace for each node.
     pub(crate) fn prepare_in_namespaces(count: usize, settings: &[&str]) -> Self {
-        Self::of(count, |_| Net::NetworkNamespaces(NetworkNamespaces::new(count)), settings)
+        Self::build(count, |_| Net::NetworkNamespaces(NetworkNamespaces::new(count)), settings)
     }
 
-    /// The namespaces of such a cluster.
+    /// The network namespaces of the nodes. Panics if they have none.
     pub(crate) fn namespaces(&self) -> &NetworkNamespaces {
         match &self.net {
             Net::NetworkNamespaces(namespaces) => namespaces,
@@ -82,23 +82,23 @@ impl Cluster {
         }
     }
 
-    /// Starts a cluster of another program, until [`Self::set_program`] changes it.
+    /// Starts a cluster with another binary, which is used until [`Self::set_program`].
     #[track_caller]
-    pub(crate) fn of_program(count: usize, program: Option<&str>) -> Self {
+    pub(crate) fn start_with_program(count: usize, program: Option<&str>) -> Self {
         let mut cluster = Self::prepare(count);
         cluster.set_program(program);
-        cluster.all()
+        cluster.start_all()
     }
 
-    /// Starts three nodes with a bridge `hub` to this port of this machine, with additional lines.
+    /// Starts three nodes with a bridge `hub` to this local port. `lines` are added to the bridge's table.
     #[track_caller]
     pub(crate) fn bridged(port: u16, topics: &str, lines: &str) -> Self {
         let cluster = Self::prepare(3);
         (0..3).for_each(|node| cluster.add_bridge(node, port, topics, lines));
-        cluster.all()
+        cluster.start_all()
     }
 
-    /// Adds that bridge to the config file of a node.
+    /// Adds the bridge `hub` to the config file of a node.
     pub(crate) fn add_bridge(&self, node: usize, port: u16, topics: &str, lines: &str) {
         let hub = format!(
             "[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {topics}\nretry_base = \"100ms\"\n\
@@ -116,7 +116,7 @@ impl Cluster {
 
     /// Starts all nodes, and waits until they serve and vote.
     #[track_caller]
-    pub(crate) fn all(mut self) -> Self {
+    pub(crate) fn start_all(mut self) -> Self {
         self.launch_all();
         self.wait_all();
         self.wait_for_voters();
@@ -134,14 +134,14 @@ impl Cluster {
         }
     }
 
-    /// Waits until three nodes vote for each shard, or five if there are so many. Before that the cluster may depend on a single
-    /// node.
+    /// Waits until each shard has three voters, or five in a cluster of at least five. Until then, the cluster may
+    /// depend on a single node.
     #[track_caller]
     pub(crate) fn wait_for_voters(&self) {
         self.wait_for_voters_on(self.count());
     }
 
-    /// The same if the cluster has `count` members.
+    /// Like [`Self::wait_for_voters`], for a cluster that has `count` members.
     #[track_caller]
     pub(crate) fn wait_for_voters_on(&self, count: usize) {
         if count < 3 {
@@ -171,11 +171,11 @@ impl Cluster {
 
     /// The JSON answer of a node to `nightjar ctl`.
     pub(crate) fn ctl(&self, node: usize, arguments: &[&str]) -> Value {
-        serde_json::from_slice(&self.ask(node, arguments).stdout).unwrap_or(Value::Null)
+        serde_json::from_slice(&self.ctl_output(node, arguments).stdout).unwrap_or(Value::Null)
     }
 
     /// Runs `nightjar ctl --json` at a node.
-    pub(crate) fn ask(&self, node: usize, arguments: &[&str]) -> Output {
+    pub(crate) fn ctl_output(&self, node: usize, arguments: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
         command.args(["ctl", "--json", "--data"]).arg(self.nodes[node].data()).args(arguments);
         command.output().expect("run a command")
@@ -191,11 +191,11 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn replace(&mut self, node: usize, asked: usize) {
         std::fs::remove_dir_all(self.nodes[node].data()).expect("its data");
-        // Others may have moved since it was configured.
+        // Other nodes may have changed their ports since this config file was written.
         self.configure(node);
         let name = format!("n{}", node + 1);
         wait_until("it may be replaced", START_TIMEOUT, || {
-            self.ask(asked, &["cluster", "replace", &name]).status.success()
+            self.ctl_output(asked, &["cluster", "replace", &name]).status.success()
         });
         self.start_again(node);
         self.wait_for_voters();
@@ -214,7 +214,7 @@ impl Cluster {
 
     /// Prepares a cluster without starting it.
     pub(crate) fn prepare(count: usize) -> Self {
-        Self::of(count, |_| Net::Plain, &[])
+        Self::build(count, |_| Net::Plain, &[])
     }
 
     /// Prepares a cluster with links that can be cut.
@@ -222,17 +222,17 @@ impl Cluster {
         Self::prepare_linked_with(count, &[])
     }
 
-    /// The same with settings of the form `section.key=value` in addition to the config files.
+    /// Like [`Self::prepare_linked`], with additional settings of the form `section.key=value`.
     pub(crate) fn prepare_linked_with(count: usize, settings: &[&str]) -> Self {
-        Self::of(count, |listen_ports| Net::Links(Links::to(listen_ports)), settings)
+        Self::build(count, |listen_ports| Net::Links(Links::to(listen_ports)), settings)
     }
 
     /// Prepares a cluster with settings of the form `section.key=value` in addition to the config files.
     pub(crate) fn prepare_with(count: usize, settings: &[&str]) -> Self {
-        Self::of(count, |_| Net::Plain, settings)
+        Self::build(count, |_| Net::Plain, settings)
     }
 
-    fn of(count: usize, net: impl FnOnce(&[u16]) -> Net, settings: &[&str]) -> Self {
+    fn build(count: usize, net: impl FnOnce(&[u16]) -> Net, settings: &[&str]) -> Self {
         let listen_ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
         let net = net(&listen_ports);
         // Tests that cut links wait for the end of the grace period.
@@ -255,7 +255,7 @@ impl Cluster {
         cluster
     }
 
-    /// These nodes listen to others on other ports from their next start on. [`configure`](Self::configure) tells them.
+    /// Assigns new cluster ports to these nodes. They take effect after [`configure`](Self::configure) and a restart.
     pub(crate) fn move_to_other_ports(&mut self, nodes: &[usize]) {
         for &node in nodes {
             self.listen_ports[node] = free_port();
@@ -271,7 +271,7 @@ impl Cluster {
         self.configure_at(node, self.listen_ports[node], self.advertised[node], &self.advertised);
     }
 
-    /// The same with another port and other initial members.
+    /// Like [`Self::configure`], with explicit ports. `first` has the ports of the initial members.
     pub(crate) fn configure_at(&self, node: usize, listen_port: u16, advertised: u16, first: &[u16]) {
         let first = first.iter().enumerate().map(|(of, port)| format!("\"{}:{port}\"", self.address(of)));
         let (first, own) = (first.collect::<Vec<_>>().join(", "), self.address(node));
@@ -291,12 +291,12 @@ impl Cluster {
         }
     }
 
-    /// Writes the config file of a single node.
-    pub(crate) fn configure_alone(&self, node: usize) {
+    /// Writes a standalone config file for a node.
+    pub(crate) fn configure_standalone(&self, node: usize) {
         self.nodes[node].configure("[listeners.mqtt]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n");
     }
 
-    /// All nodes use this program from their next start on; with `None` the tested one.
+    /// Sets the binary for the next start of each node. `None` selects the binary under test.
     pub(crate) fn set_program(&mut self, program: Option<&str>) {
         self.nodes.iter_mut().for_each(|node| node.set_program(program));
     }
@@ -311,12 +311,12 @@ impl Cluster {
         (0..self.count()).filter(|other| *other != node).collect()
     }
 
-    /// The port for clients of a node.
+    /// The MQTT port of a node.
     pub(crate) fn port(&self, node: usize) -> u16 {
         self.nodes[node].port()
     }
 
-    /// The ports for clients of all nodes.
+    /// The MQTT ports of all nodes.
     pub(crate) fn ports(&self) -> Vec<u16> {
         self.nodes.iter().map(Broker::port).collect()
     }
@@ -348,16 +348,16 @@ impl Cluster {
         (0..self.count()).for_each(|node| self.set_links_of(node, LinkMode::Open));
     }
 
-    /// Loses this percentage of packets between nodes, which must be in namespaces.
-    pub(crate) fn lose(&self, percent: u8) {
-        self.namespaces().lose(percent);
+    /// Drops this percentage of packets between nodes, which must be in namespaces.
+    pub(crate) fn set_packet_loss(&self, percent: u8) {
+        self.namespaces().set_packet_loss(percent);
     }
 
     /// Starts a node and does not wait.
     pub(crate) fn launch(&mut self, node: usize) {
         self.nodes[node].launch();
         if let Net::Links(links) = &self.net {
-            links.is(node, self.nodes[node].pid());
+            links.set_pid(node, self.nodes[node].pid());
         }
     }
 
@@ -367,7 +367,7 @@ impl Cluster {
 
     /// Waits until a node accepts a client.
     #[track_caller]
-    pub(crate) fn wait_serves(&mut self, node: usize) {
+    pub(crate) fn wait_until_serving(&mut self, node: usize) {
         let broker = &mut self.nodes[node];
         let connect = Connect::v5(&format!("probe-{}", free_port()));
         wait_until("the node serves", START_TIMEOUT, || {
@@ -379,28 +379,28 @@ impl Cluster {
 
     #[track_caller]
     pub(crate) fn wait_all(&mut self) {
-        (0..self.count()).for_each(|node| self.wait_serves(node));
+        (0..self.count()).for_each(|node| self.wait_until_serving(node));
     }
 
     /// Starts a node and waits until it is ready.
     #[track_caller]
     pub(crate) fn start_again(&mut self, node: usize) {
         self.launch(node);
-        self.wait_serves(node);
+        self.wait_until_serving(node);
     }
 
-    /// SIGKILL.
+    /// Kills a node with SIGKILL.
     pub(crate) fn kill(&mut self, node: usize) {
         self.nodes[node].kill();
     }
 
-    /// SIGTERM; it must end by itself.
+    /// Sends SIGTERM to a node, and asserts that it exits with code 0.
     #[track_caller]
     pub(crate) fn terminate(&mut self, node: usize) {
         self.nodes[node].terminate();
     }
 
-    /// SIGTERM to several at the same moment.
+    /// Terminates several nodes at the same time.
     #[track_caller]
     pub(crate) fn terminate_together(&mut self, nodes: &[usize]) {
         nodes.iter().for_each(|node| self.nodes[*node].signal_term());
@@ -410,12 +410,12 @@ impl Cluster {
         }
     }
 
-    /// Whether its process runs.
+    /// Whether the node's process is running.
     pub(crate) fn is_running(&mut self, node: usize) -> bool {
         self.nodes[node].is_running()
     }
 
-    /// SIGSTOP: the process exists but does not run.
+    /// Suspends a node with SIGSTOP.
     pub(crate) fn pause(&self, node: usize) {
         self.signal(node, Signal::STOP);
         // The other threads keep running until the main thread is scheduled and handles the signal.
@@ -426,7 +426,7 @@ impl Cluster {
         });
     }
 
-    /// SIGCONT.
+    /// Resumes a paused node with SIGCONT.
     pub(crate) fn resume(&self, node: usize) {
         self.signal(node, Signal::CONT);
     }
@@ -436,11 +436,11 @@ impl Cluster {
         kill_process(pid.expect("a process id"), signal).expect("send a signal");
     }
 
-    /// Connects as soon as the node accepts this client. After the loss of a node that takes as long as an election.
+    /// Connects as soon as the node accepts this client. After a node failure, that may require an election.
     #[track_caller]
     pub(crate) fn connect_client(&self, node: usize, connect: &Connect) -> Client {
         let mut client = None;
-        wait_until("the client is let in", START_TIMEOUT, || {
+        wait_until("the node accepts the client", START_TIMEOUT, || {
             client = connect.try_open(self.port(node), secs(10));
             client.is_some()
         });
@@ -456,8 +456,8 @@ impl Index<usize> for Cluster {
     }
 }
 
-/// Writes a program to `folder` that starts the tested one with this shell command.
-pub(crate) fn started_by(folder: &Path, command: &str) -> String {
+/// Writes a wrapper script that runs the binary under test through this shell command. Returns the script's path.
+pub(crate) fn write_wrapper_script(folder: &Path, command: &str) -> String {
     let path = folder.join("program");
     std::fs::write(&path, format!("#!/bin/sh\nexec {command} {} \"$@\"\n", program())).expect("write the program");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("set the mode");

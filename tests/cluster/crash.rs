@@ -1,10 +1,10 @@
-//! Nodes are killed, stopped, paused and cut off one after the other, at random moments and under load; then everything
-//! that was acknowledged is counted.
+//! Kills, stops, pauses and isolates one node after another, at random moments and under load. Afterwards, every
+//! acknowledged message must have been delivered.
 //!
-//! `cargo test --test cluster` runs a short one. `NIGHTJAR_NODES_ROUNDS=300 cargo test --release --test cluster long_run
-//! -- --ignored --nocapture` is the long one; `NIGHTJAR_NODES_SEED=n` repeats a run's random choices. `in_namespaces`
-//! is the same with a network namespace for each node, where the kernel loses packets. `of_five` has five nodes,
-//! and the faults that need so many.
+//! `cargo test --test cluster` includes a short run. For a long one, use `NIGHTJAR_NODES_ROUNDS=300 cargo test
+//! --release --test cluster long_run -- --ignored --nocapture`. `NIGHTJAR_NODES_SEED=n` repeats a run's random choices.
+//! The filter `in_namespaces` selects a run with a network namespace for each node, in which the kernel drops packets.
+//! `of_five` selects a run with five nodes and the faults that need that many.
 
 use crate::clocks::{SIX_HOURS, set_clock, start_with_clocks};
 use crate::links::LinkMode;
@@ -15,11 +15,11 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-const ROUNDS: &str = "NIGHTJAR_NODES_ROUNDS";
-const SEED: &str = "NIGHTJAR_NODES_SEED";
+const ROUNDS_VARIABLE: &str = "NIGHTJAR_NODES_ROUNDS";
+const SEED_VARIABLE: &str = "NIGHTJAR_NODES_SEED";
 
 /// A short run ends after this time, even if rounds are left.
-const SHORT_LIMIT: Duration = secs(60);
+const SHORT_RUN_LIMIT: Duration = secs(60);
 
 /// With a small journal, a node that lags for seconds needs a snapshot.
 const SMALL_JOURNAL: &[&str] = &["store.segment_size=1MiB", "store.journal_budget=8MiB"];
@@ -27,43 +27,43 @@ const SMALL_JOURNAL: &[&str] = &["store.segment_size=1MiB", "store.journal_budge
 const LARGE_MESSAGES: usize = 80;
 
 /// Sessions that receive a probe. With this many, most likely all shards are covered.
-const MAX_PROBES: usize = 64;
+const PROBE_SESSIONS: usize = 64;
 
 pub(crate) fn from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|v| v.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_sigkill_of_one_node_after_the_other() {
+fn nothing_acknowledged_is_lost_when_nodes_are_killed_in_turn() {
     run(5, Network::Short);
 }
 
 #[test]
 #[ignore = "a long run: minutes, and a machine of its own"]
 fn nothing_acknowledged_is_lost_in_a_long_run() {
-    run(from_env(ROUNDS).unwrap_or(100), Network::Links);
+    run(from_env(ROUNDS_VARIABLE).unwrap_or(100), Network::Links);
 }
 
 #[test]
 #[ignore = "a long run, as root and with nftables"]
 fn nothing_acknowledged_is_lost_in_namespaces() {
-    run(from_env(ROUNDS).unwrap_or(100), Network::Namespaces);
+    run(from_env(ROUNDS_VARIABLE).unwrap_or(100), Network::Namespaces);
 }
 
 #[test]
 #[ignore = "a long run, with libfaketime"]
 fn nothing_acknowledged_is_lost_in_a_cluster_of_five() {
-    run(from_env(ROUNDS).unwrap_or(100), Network::FiveNodes);
+    run(from_env(ROUNDS_VARIABLE).unwrap_or(100), Network::FiveNodes);
 }
 
-/// The network of the nodes.
+/// The cluster setup of a run, which determines the possible faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Network {
-    /// One machine; nodes are only killed.
+    /// Direct connections; nodes are only killed.
     Short,
     /// Links that the test cuts.
     Links,
-    /// The same between five nodes, whose clocks the test sets.
+    /// Links that the test cuts, between five nodes with fake clocks.
     FiveNodes,
     /// Network namespaces.
     Namespaces,
@@ -76,27 +76,27 @@ enum Fault {
     Kill,
     /// SIGKILL, and a node with an empty disk replaces it.
     Replace,
-    /// SIGTERM, and it starts again.
+    /// SIGTERM, followed by a restart.
     Restart,
-    /// SIGTERM, and it starts again at another address.
+    /// SIGTERM, followed by a restart at another address.
     Move,
     /// SIGSTOP for a while.
     Pause,
-    /// Its links are cut or silent.
+    /// All links of the node are closed or silent.
     Isolate(LinkMode),
     /// One direction of one link is cut or silent.
     OneWay(LinkMode),
-    /// It connects to the others, and they do not reach it.
-    Unreached,
-    /// The links to it are slow while others publish much, so that it gets a snapshot.
+    /// The node can connect to the others, but they cannot connect to it.
+    InboundRefused,
+    /// The links to the node are slow during heavy publishing, so that it needs a snapshot.
     Lag,
     /// This percentage of packets is lost between all nodes.
     Loss(u8),
-    /// SIGKILL, and of another node too.
+    /// SIGKILL for two nodes.
     KillTwo,
-    /// SIGKILL while the votes of another node move, which is drained.
+    /// SIGKILL while another node is drained and hands over its votes.
     KillWhileVotesMove,
-    /// SIGTERM, and it starts with a clock that is so many hours off, while another node is down.
+    /// A restart with a clock that is wrong by this many hours, while another node is down.
     WrongClock(i32),
 }
 
@@ -109,7 +109,7 @@ impl Fault {
             Self::Move => "moved",
             Self::Pause => "paused",
             Self::Isolate(_) | Self::OneWay(_) => "cut off",
-            Self::Unreached => "unreached",
+            Self::InboundRefused => "unreached",
             Self::Lag => "lagging",
             Self::Loss(_) => "lossy",
             Self::KillTwo => "killed with another",
@@ -119,7 +119,7 @@ impl Fault {
     }
 
     /// Chooses a fault. Most are kills, as in reality.
-    fn any(network: Network, random: &mut Random) -> Self {
+    fn random_choice(network: Network, random: &mut Random) -> Self {
         if network == Network::Namespaces && random.below(5) == 0 {
             return Self::Loss(1 + random.below(20) as u8);
         }
@@ -128,7 +128,7 @@ impl Fault {
             return [Self::KillTwo, Self::KillWhileVotesMove, Self::WrongClock(hours)][random.below(3) as usize];
         }
         if matches!(network, Network::Links | Network::FiveNodes) && random.below(6) == 0 {
-            return if random.below(2) == 0 { Self::Unreached } else { Self::Lag };
+            return if random.below(2) == 0 { Self::InboundRefused } else { Self::Lag };
         }
         let mode = if random.below(2) == 0 { LinkMode::Closed } else { LinkMode::Silent };
         match random.below(20) {
@@ -146,17 +146,17 @@ impl Fault {
 /// How long clients were not served.
 #[derive(Clone, Copy, Debug)]
 struct Outage {
-    /// Until another node acknowledged a message of its own client for sessions of all shards.
+    /// The time until another node acknowledged a message from its own client to sessions in all shards.
     others: Duration,
-    /// Until another node had let a client of the lost node in, and acknowledged a message of it.
+    /// The time until another node accepted a client of the failed node and acknowledged its message.
     moved: Duration,
 }
 
 /// The outages of each fault.
 #[derive(Debug, Default)]
-struct Times(Vec<(Fault, Outage)>);
+struct Outages(Vec<(Fault, Outage)>);
 
-impl Times {
+impl Outages {
     fn print(&self) {
         for name in self.0.iter().map(|(fault, _)| fault.name()).collect::<BTreeSet<_>>() {
             let of: Vec<Outage> = self.0.iter().filter(|(fault, _)| fault.name() == name).map(|(_, of)| *of).collect();
@@ -177,45 +177,45 @@ impl Times {
 
 fn run(rounds: u64, network: Network) {
     let short = network == Network::Short;
-    let seed = from_env(SEED).unwrap_or_else(crate::support::seed);
+    let seed = from_env(SEED_VARIABLE).unwrap_or_else(crate::support::seed);
     println!("seed {seed}, {rounds} rounds");
     let mut random = Random(seed);
     let mut cluster = match network {
         Network::Short => Cluster::start(3),
-        Network::Links => Cluster::with_links_and(3, SMALL_JOURNAL),
+        Network::Links => Cluster::with_links_and_settings(3, SMALL_JOURNAL),
         Network::FiveNodes => start_with_clocks(Cluster::prepare_linked_with(5, SMALL_JOURNAL)),
         Network::Namespaces => Cluster::in_namespaces(3),
     };
     let nodes = cluster.count();
-    for number in 0..MAX_PROBES {
+    for number in 0..PROBE_SESSIONS {
         leave_session(&cluster, number % 3, &Connect::v5(&format!("probed {number}")).persistent(), "probe");
     }
     // A clock that is a day ahead would end this session.
-    let heir = Connect::v5("heir").persistent().expiry(SIX_HOURS);
-    leave_session(&cluster, 0, &heir, "wills/#");
+    let will_subscriber = Connect::v5("heir").persistent().expiry(SIX_HOURS);
+    leave_session(&cluster, 0, &will_subscriber, "wills/#");
     let load = Load::start(&cluster.ports(), random.next());
-    let (mut times, start) = (Times::default(), Instant::now());
+    let (mut times, start) = (Outages::default(), Instant::now());
     for round in 0..rounds {
-        if short && start.elapsed() > SHORT_LIMIT {
+        if short && start.elapsed() > SHORT_RUN_LIMIT {
             println!("time is up after {round} rounds");
             break;
         }
         std::thread::sleep(ms(100 + random.below(1_000)));
-        let fault = if short { Fault::Kill } else { Fault::any(network, &mut random) };
+        let fault = if short { Fault::Kill } else { Fault::random_choice(network, &mut random) };
         let node = if short { random.below(3) as usize } else { leader(&cluster, &mut random) };
         let other = (node + 1 + random.below(nodes as u64 - 1) as usize) % nodes;
         // The probe's own session must not be at a lost node, which would first have to be declared down.
         let mut ports = vec![cluster.port(other)];
         if matches!(fault, Fault::OneWay(_)) {
-            // Of two nodes that miss each other one does not serve.
+            // When two nodes cannot reach each other, one of them stops serving.
             ports.push(cluster.port(third(&cluster, node, other)));
         }
         let mut retrying_publisher = RetryingPublisher::among(ports.clone(), &format!("probes {round}"));
         let will = Will::new(&format!("wills/{round}"), format!("{round}")).qos(2);
-        let dies = cluster.connect_client(node, &Connect::v5(&format!("dies {round}")).will(will));
+        let client_with_will = cluster.connect_client(node, &Connect::v5(&format!("dies {round}")).will(will));
         let mut mover = RetryingPublisher::at(cluster.port(node), "mover");
         mover.publish("moves", "before", 1);
-        mover.move_among(ports);
+        mover.switch_ports(ports);
         println!("round {round}: {fault:?} of node {node}, {:?}", start.elapsed());
         let time = inject_fault(&mut cluster, fault, node, other, &mut random, || {
             std::thread::scope(|scope| {
@@ -226,7 +226,7 @@ fn run(rounds: u64, network: Network) {
         });
         times.0.push((fault, time));
         // If the node still runs, its client is disconnected now.
-        drop(dies);
+        drop(client_with_will);
         if !short {
             load.wait_more();
             println!("round {round}: node {other} served again after {time:?}");
@@ -235,24 +235,24 @@ fn run(rounds: u64, network: Network) {
     times.print();
     println!("{} faults; seed {seed}", times.0.len());
     finish(load, &cluster.ports());
-    let mut wills = payloads(&mut cluster.connect_client(0, &heir), times.0.len());
+    let mut wills = payloads(&mut cluster.connect_client(0, &will_subscriber), times.0.len());
     wills.sort_by_key(|round| round.parse::<u64>().unwrap());
     assert!(wills.iter().enumerate().all(|(round, will)| *will == round.to_string()), "each once: {wills:?}");
 }
 
 /// Chooses a node, preferably the leader of the control group or of the shard.
 fn leader(cluster: &Cluster, random: &mut Random) -> usize {
-    let any = random.below(cluster.count() as u64) as usize;
+    let random_node = random.below(cluster.count() as u64) as usize;
     let leads = match random.below(3) {
-        0 => cluster.leader(any),
-        1 => (0..cluster.count()).find(|node| described(cluster, any, *node)["leads"] == 1),
+        0 => cluster.leader(random_node),
+        1 => (0..cluster.count()).find(|node| node_status(cluster, random_node, *node)["leads"] == 1),
         _ => None,
     };
-    leads.unwrap_or(any)
+    leads.unwrap_or(random_node)
 }
 
-/// What node `asked` says of `node`.
-fn described(cluster: &Cluster, asked: usize, node: usize) -> Value {
+/// The entry of `node` in the cluster status of node `asked`.
+fn node_status(cluster: &Cluster, asked: usize, node: usize) -> Value {
     let (status, name) = (cluster.status(asked), format!("n{}", node + 1));
     status["nodes"].as_array().into_iter().flatten().find(|of| of["name"] == *name).cloned().unwrap_or_default()
 }
@@ -277,7 +277,7 @@ fn inject_fault(
         Fault::Kill => {
             cluster.kill(node);
             time = probe();
-            // Sometimes it is back before it counts as down, sometimes long after.
+            // The node restarts sometimes before it is marked as down, and sometimes long after.
             std::thread::sleep(ms(random.below(4_000)));
             while random.below(3) == 0 {
                 cluster.launch(node);
@@ -321,7 +321,7 @@ fn inject_fault(
             std::thread::sleep(ms(random.below(4_000)));
             cluster.heal();
         }
-        Fault::Unreached => {
+        Fault::InboundRefused => {
             cluster.others(node).into_iter().for_each(|of| cluster.set_link(of, node, LinkMode::Refused));
             time = probe();
             std::thread::sleep(ms(random.below(6_000)));
@@ -332,15 +332,17 @@ fn inject_fault(
             time = probe();
             let mut publisher = RetryingPublisher::at(cluster.port(other), "large");
             for number in 0..LARGE_MESSAGES {
-                publisher.write(&Publish::new(&format!("large/{}", number % 10), "x".repeat(100_000)).qos(1).retain());
+                publisher.publish_message(
+                    &Publish::new(&format!("large/{}", number % 10), "x".repeat(100_000)).qos(1).retain(),
+                );
             }
             cluster.heal();
         }
         Fault::Loss(percent) => {
-            cluster.lose(percent);
+            cluster.set_packet_loss(percent);
             time = probe();
             std::thread::sleep(ms(random.below(4_000)));
-            cluster.lose(0);
+            cluster.set_packet_loss(0);
         }
         Fault::KillTwo => {
             [node, third].into_iter().for_each(|of| cluster.kill(of));
@@ -356,10 +358,10 @@ fn inject_fault(
             time = probe();
             cluster.start_again(node);
             wait_until("the drained node has no roles", secs(60), || {
-                described(cluster, other, third)["drained"] == true
+                node_status(cluster, other, third)["drained"] == true
             });
             cluster.ctl(other, &["cluster", "resume", &name]);
-            cluster.wait_serves(third);
+            cluster.wait_until_serving(third);
             cluster.wait_for_voters();
         }
         Fault::WrongClock(hours) => {
@@ -372,6 +374,6 @@ fn inject_fault(
             cluster.start_again(third);
         }
     }
-    cluster.wait_serves(node);
+    cluster.wait_until_serving(node);
     time
 }

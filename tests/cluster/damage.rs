@@ -1,4 +1,4 @@
-//! Data of a node is damaged: the node sets it aside, and has it all again from the others.
+//! A node with corrupt data quarantines it, and recovers everything from the other nodes.
 
 use crate::cluster::SHORT_GRACE_PERIOD;
 use crate::support::burst::publish_all;
@@ -8,17 +8,17 @@ use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Returns the file of a data folder to damage.
-type Which = fn(&Path) -> PathBuf;
+/// Selects the file to corrupt in a data directory.
+type FileSelector = fn(&Path) -> PathBuf;
 
 /// The newest segment of the journal.
-fn journal(data: &Path) -> PathBuf {
+fn newest_segment(data: &Path) -> PathBuf {
     let files = fs::read_dir(data).unwrap().map(|entry| entry.unwrap().path());
     files.filter(|path| path.to_string_lossy().contains("/journal-")).max().unwrap()
 }
 
 /// A file that all tables need.
-fn tables(data: &Path) -> PathBuf {
+fn database_config(data: &Path) -> PathBuf {
     data.join("sled/conf")
 }
 
@@ -29,7 +29,7 @@ fn damage(path: &Path) -> Vec<u8> {
     before
 }
 
-/// Restores the data that was set aside, as `docs/cluster.md` describes.
+/// Restores the quarantined data, as `docs/cluster.md` describes.
 fn restore(data: &Path) {
     for entry in fs::read_dir(data).unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
@@ -39,15 +39,15 @@ fn restore(data: &Path) {
             fs::remove_file(entry.path()).unwrap();
         }
     }
-    let aside = data.join("damaged");
-    for entry in fs::read_dir(&aside).unwrap().map(Result::unwrap) {
+    let quarantine = data.join("damaged");
+    for entry in fs::read_dir(&quarantine).unwrap().map(Result::unwrap) {
         fs::rename(entry.path(), data.join(entry.file_name())).unwrap();
     }
-    fs::remove_dir(aside).unwrap();
+    fs::remove_dir(quarantine).unwrap();
 }
 
-/// Waits until three nodes are active and vote for everything, according to each of them. An entry that only the leader
-/// knows is not committed.
+/// Waits until every node reports three active nodes that vote in all groups. An entry that only the leader has is not
+/// committed yet.
 #[track_caller]
 fn wait_voters(cluster: &Cluster) {
     wait_until("three nodes vote for everything", secs(60), || {
@@ -62,35 +62,36 @@ fn wait_voters(cluster: &Cluster) {
 }
 
 #[test]
-fn a_node_with_damaged_data_gets_it_again_from_the_others() {
+fn a_node_with_damaged_data_recovers_it_from_the_others() {
     let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     let readers: Vec<Connect> = (0..2).map(|round| Connect::v5(&format!("reader {round}")).persistent()).collect();
     readers.iter().enumerate().for_each(|(node, reader)| leave_session(&cluster, node, reader, "t"));
     let mut wanted = Vec::new();
-    let damages: [(Which, &str, usize, usize); 2] = [(journal, "/journal-", 1, 2), (tables, "/sled", 2, 0)];
-    for (round, (file, place, hurt, lost)) in damages.into_iter().enumerate() {
-        let mut client = cluster[hurt].v5("publishes");
+    let damages: [(FileSelector, &str, usize, usize); 2] =
+        [(newest_segment, "/journal-", 1, 2), (database_config, "/sled", 2, 0)];
+    for (round, (file, place, damaged_node, lost)) in damages.into_iter().enumerate() {
+        let mut client = cluster[damaged_node].v5("publishes");
         for number in 0..20 {
             wanted.push(format!("{round}: {number} before"));
             assert_eq!(client.publish("t", wanted.last().unwrap(), 1 + number % 2), 0);
         }
         client.retain(&format!("kept/{round}"), "kept", 1);
-        cluster.kill(hurt);
-        damage(&file(&cluster[hurt].data()));
-        cluster.launch(hurt);
+        cluster.kill(damaged_node);
+        damage(&file(&cluster[damaged_node].data()));
+        cluster.launch(damaged_node);
         let mut retrying_publisher = RetryingPublisher::at(cluster.port(lost), &format!("pen {round}"));
         for number in 0..20 {
             wanted.push(format!("{round}: {number} meanwhile"));
             retrying_publisher.publish("t", wanted.last().unwrap(), 1 + number % 2);
         }
-        cluster.wait_serves(hurt);
+        cluster.wait_until_serving(damaged_node);
         wait_voters(&cluster);
-        let aside = cluster[hurt].data().join("damaged");
-        cluster[hurt].wait_log(&["damaged data was quarantined", place, aside.to_str().unwrap()]);
-        assert!(file(&aside).exists() && aside.join("cluster").exists());
+        let quarantine = cluster[damaged_node].data().join("damaged");
+        cluster[damaged_node].wait_log(&["damaged data was quarantined", place, quarantine.to_str().unwrap()]);
+        assert!(file(&quarantine).exists() && quarantine.join("cluster").exists());
 
         cluster.kill(lost);
-        let mut client = cluster.connect_client(hurt, &readers[round]);
+        let mut client = cluster.connect_client(damaged_node, &readers[round]);
         assert!(client.session_present);
         expect_in_order(&mut client, &wanted);
         client.expect_nothing();
@@ -102,11 +103,11 @@ fn a_node_with_damaged_data_gets_it_again_from_the_others() {
 }
 
 #[test]
-fn a_folder_that_was_set_aside_cannot_rejoin_after_it_was_replaced() {
+fn restored_quarantined_data_cannot_rejoin_after_the_node_was_replaced() {
     let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     cluster.kill(2);
     let data = cluster[2].data();
-    let file = tables(&data);
+    let file = database_config(&data);
     let before = damage(&file);
     cluster.start_again(2);
     wait_voters(&cluster);
@@ -125,9 +126,9 @@ fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
     leave_session(&cluster, 0, &reader, "t");
     assert_eq!(cluster[1].v5("publishes").publish("t", "kept", 1), 0);
     (0..3).for_each(|node| cluster.kill(node));
-    let spoilt: Vec<(PathBuf, Vec<u8>)> = (0..3)
+    let originals: Vec<(PathBuf, Vec<u8>)> = (0..3)
         .map(|node| {
-            let file = tables(&cluster[node].data());
+            let file = database_config(&cluster[node].data());
             let before = damage(&file);
             (file, before)
         })
@@ -137,7 +138,7 @@ fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
         cluster[node].wait_log(&["waiting for another node of the cluster"]);
     }
     // When a majority of the data is restored, the third node gets it from the others.
-    for (node, (file, before)) in spoilt.iter().enumerate().take(2) {
+    for (node, (file, before)) in originals.iter().enumerate().take(2) {
         cluster.kill(node);
         restore(&cluster[node].data());
         fs::write(file, before).unwrap();
@@ -156,7 +157,7 @@ fn a_node_that_finds_a_damaged_payload_repairs_it_at_the_next_start() {
     let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     let reader = Connect::v5("reader").persistent();
     leave_session(&cluster, 0, &reader, "t");
-    // Several segments of the database, of which a start reads only the last.
+    // Fill several database segments, because startup reads only the last one.
     let texts: Vec<_> = (0..200).map(|number| format!("<message {number}>{}", "x".repeat(100_000))).collect();
     assert_eq!(publish_all(&mut cluster[0].v5("writer"), texts.iter().map(|text| Publish::new("t", text))), 0);
     cluster[0].checkpoint();

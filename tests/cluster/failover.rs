@@ -1,16 +1,16 @@
-//! How soon clients are served again when a node dies, stops, starts, moves or loses its newest data.
+//! Service resumes quickly when a node dies, stops, starts, changes its address or loses its newest data.
 
 use crate::crash::from_env;
 use crate::load::{self, Load};
 use crate::support::wire::PUBACK;
-use crate::support::{Connect, Packet, Publish, copy_folder, secs, wait_until};
+use crate::support::{Connect, Packet, Publish, copy_directory, secs, wait_until};
 use crate::{Cluster, WAIT_TIMEOUT, leave_session, subscriber};
 use std::time::{Duration, Instant};
 
-/// What a client may wait beside other tests. It is served within half a second on a machine of its own.
-const SOON: Duration = Duration::from_millis(1_500);
+/// The time limit while other tests are running. On an idle machine, a client is served within half a second.
+const FAILOVER_LIMIT: Duration = Duration::from_millis(1_500);
 
-/// The time until `node` has let this client in and acknowledged a message of it.
+/// The time until `node` has accepted this client and acknowledged a message from it.
 fn time_until_served(cluster: &Cluster, node: usize, connect: &Connect) -> Duration {
     let begin = Instant::now();
     let mut client = cluster.connect_client(node, connect);
@@ -38,7 +38,7 @@ fn the_clients_of_a_killed_node_are_soon_served_elsewhere() {
         .collect();
     times.sort_unstable();
     println!("served elsewhere after {times:?}");
-    assert!(times[2] < SOON, "{times:?}");
+    assert!(times[2] < FAILOVER_LIMIT, "{times:?}");
 }
 
 #[test]
@@ -53,38 +53,39 @@ fn suback_waits_neither_for_dead_nodes_nor_for_starting_ones() {
         });
         let worst = times.max().unwrap_or_default();
         println!("{what}: SUBACK after {worst:?} at most");
-        assert!(worst < SOON, "{what}: {worst:?}");
+        assert!(worst < FAILOVER_LIMIT, "{what}: {worst:?}");
     };
     cluster.kill(2);
     subscribe("killed");
     cluster.launch(2);
     subscribe("starting");
-    cluster.wait_serves(2);
+    cluster.wait_until_serving(2);
     cluster.terminate(2);
     subscribe("stopped");
 }
 
-/// A publisher's message waits at a node that does not run, while a subscriber there connects elsewhere.
+/// A message is pending at a paused node, while a subscriber of that node reconnects elsewhere.
 #[test]
-fn a_node_that_wakes_sends_nothing_to_clients_that_have_moved() {
+fn a_resumed_node_sends_nothing_to_clients_that_have_moved() {
     let cluster = Cluster::start(3);
     let connect = Connect::v5("mover").persistent();
-    for (sleeper, other) in [(0, 1), (1, 2), (2, 0)] {
-        let mut old = subscriber(&cluster, sleeper, &connect, "t");
-        let mut publisher = cluster[sleeper].v5("publishes");
-        cluster.pause(sleeper);
+    for (paused, other) in [(0, 1), (1, 2), (2, 0)] {
+        let mut old = subscriber(&cluster, paused, &connect, "t");
+        let mut publisher = cluster[paused].v5("publishes");
+        cluster.pause(paused);
         let new = cluster.connect_client(other, &connect);
         publisher.send_publish(Publish::new("t", "stale"));
-        cluster.resume(sleeper);
+        cluster.resume(paused);
         let received = old.expect_closed_within(WAIT_TIMEOUT);
         assert!(!received.iter().any(|packet| matches!(packet, Packet::Publish(_))), "{received:?}");
         new.disconnect();
     }
 }
 
-/// Acknowledgements that came while the node did not run count: with a Receive Maximum of 1, the next message waits for them.
+/// With a Receive Maximum of 1, the next message is sent only if the node processes the PUBACK that arrived during its
+/// pause.
 #[test]
-fn acknowledgements_from_a_pause_are_taken() {
+fn acknowledgements_received_during_a_pause_are_processed() {
     let cluster = Cluster::start(3);
     let connect = Connect::v5("careful").persistent().receive_maximum(1).manual();
     let mut client = subscriber(&cluster, 0, &connect, "t");
@@ -105,12 +106,12 @@ fn acknowledgements_from_a_pause_are_taken() {
 }
 
 #[test]
-fn nodes_find_each_other_after_they_have_moved() {
+fn nodes_find_each_other_after_their_addresses_change() {
     let mut cluster = Cluster::start(3);
     let connect = Connect::v5("theirs").persistent();
     leave_session(&cluster, 0, &connect, "t");
     assert_eq!(cluster[1].v5("publishes").publish("t", "precious", 1), 0);
-    // One alone: the others have its new address from itself.
+    // First, a single node moves and announces its new address to the others.
     cluster.terminate(2);
     cluster.move_to_other_ports(&[2]);
     cluster.configure(2);
@@ -126,7 +127,7 @@ fn nodes_find_each_other_after_they_have_moved() {
 }
 
 #[test]
-fn a_node_that_votes_alone_serves_without_the_others() {
+fn the_only_voter_serves_without_the_other_nodes() {
     let mut cluster = Cluster::start(2);
     let status = cluster.status(0);
     let nodes = status["nodes"].as_array().unwrap();
@@ -138,9 +139,9 @@ fn a_node_that_votes_alone_serves_without_the_others() {
     assert!(begin.elapsed() < secs(10), "there is nobody to wait for");
 }
 
-/// With `durability = "interval"` a power cut takes what was not synced yet. Here an older copy of the data plays its part.
+/// With `durability = "interval"`, a power cut loses unsynced data. Restoring an older copy simulates that.
 #[test]
-fn a_node_that_has_lost_its_newest_entries_gets_them_again() {
+fn a_node_recovers_lost_unsynced_entries_from_the_leader() {
     let settings = ["store.durability=interval", "store.sync_interval=1h"];
     let mut cluster = Cluster::with(3, &settings);
     let connect = Connect::v5("theirs").persistent();
@@ -153,23 +154,23 @@ fn a_node_that_has_lost_its_newest_entries_gets_them_again() {
     publish(0..50);
     cluster.pause(victim);
     let (data, copied) = (cluster[victim].data().to_owned(), cluster[victim].scratch().join("copy"));
-    copy_folder(&data, &copied);
+    copy_directory(&data, &copied);
     cluster.resume(victim);
     publish(50..100);
     wait_until("all is applied", WAIT_TIMEOUT, || cluster.status(leader)["behind_entries"] == 0);
     cluster.kill(victim);
     std::fs::remove_dir_all(&data).unwrap();
-    copy_folder(&copied, &data);
+    copy_directory(&copied, &data);
     cluster.start_again(victim);
     let mut client = connect.open(&cluster[victim]);
     let seen = crate::payloads(&mut client, 100);
     assert!(seen.iter().enumerate().all(|(number, text)| *text == number.to_string()), "{seen:?}");
 }
 
-/// A leader is lost only with a cause, also where the nodes have to wait for the processor.
+/// CPU contention alone must not cause a leader change.
 #[test]
 #[ignore = "a long run: NIGHTJAR_BUSY_SECONDS, or an hour"]
-fn leaders_stay_on_a_busy_machine() {
+fn leadership_is_stable_on_a_busy_machine() {
     let cluster = Cluster::start(3);
     let leader = cluster.leader(0);
     let load = Load::start(&cluster.ports(), 1);

@@ -1,11 +1,11 @@
-//! How a cluster comes to be, and who belongs to it.
+//! Cluster formation and membership.
 
-use crate::cluster::started_by;
+use crate::cluster::write_wrapper_script;
 use crate::support::{Connect, WAIT_TIMEOUT, missing, wait_until};
 use crate::{Cluster, RetryingPublisher, expect_in_order, leave_session, subscriber, wait_payload};
 use std::process::Command;
 
-fn founded(cluster: &Cluster) -> usize {
+fn count_foundings(cluster: &Cluster) -> usize {
     (0..cluster.count()).map(|node| cluster[node].log().matches("founding the cluster").count()).sum()
 }
 
@@ -20,7 +20,7 @@ fn nodes_form_one_cluster_in_any_order_and_rejoin_it() {
     assert!(early.is_none(), "nobody is served before all first members are there");
     cluster.launch(1);
     cluster.wait_all();
-    assert_eq!(founded(&cluster), 1);
+    assert_eq!(count_foundings(&cluster), 1);
     let connect = Connect::v311("theirs").persistent();
     leave_session(&cluster, 0, &connect, "t");
     RetryingPublisher::at(cluster.port(1), "pen").publish("t", "kept", 1);
@@ -30,7 +30,7 @@ fn nodes_form_one_cluster_in_any_order_and_rejoin_it() {
             cluster.launch(node);
         }
         cluster.wait_all();
-        assert_eq!(founded(&cluster), 1, "it was founded once and for all");
+        assert_eq!(count_foundings(&cluster), 1, "it was founded once and for all");
     }
     let mut client = connect.open(&cluster[2]);
     assert!(client.session_present);
@@ -44,11 +44,12 @@ fn a_dns_name_can_list_the_initial_members() {
     let hosts = cluster[0].scratch().join("hosts");
     let addresses = (1..=3).map(|node| format!("127.0.0.{node} nodes.test\n"));
     std::fs::write(&hosts, addresses.collect::<String>()).unwrap();
-    let knows = |what| format!("unshare -rm sh -c 'mount --bind {} /etc/hosts && exec {what}' -", hosts.display());
-    if !Command::new("sh").args(["-c", &knows("true")]).status().is_ok_and(|status| status.success()) {
+    let with_hosts_file =
+        |what| format!("unshare -rm sh -c 'mount --bind {} /etc/hosts && exec {what}' -", hosts.display());
+    if !Command::new("sh").args(["-c", &with_hosts_file("true")]).status().is_ok_and(|status| status.success()) {
         missing("namespaces, for names that only the nodes know");
     }
-    let program = started_by(cluster[0].scratch(), &knows("\"$@\""));
+    let program = write_wrapper_script(cluster[0].scratch(), &with_hosts_file("\"$@\""));
     cluster.set_program(Some(&program));
     for node in 0..3 {
         cluster[node].configure(&format!(
@@ -59,19 +60,19 @@ fn a_dns_name_can_list_the_initial_members() {
     }
     cluster.launch_all();
     cluster.wait_all();
-    assert_eq!(founded(&cluster), 1);
-    let mut reads = subscriber(&cluster, 2, &Connect::v5("reads"), "t");
+    assert_eq!(count_foundings(&cluster), 1);
+    let mut reader = subscriber(&cluster, 2, &Connect::v5("reads"), "t");
     cluster[0].v5("publishes").publish("t", "one cluster", 1);
-    reads.expect_payload("one cluster");
+    reader.expect_payload("one cluster");
 }
 
 #[test]
 fn the_sys_tree_shows_the_nodes() {
     let mut cluster = Cluster::with(3, &["sys.interval=1s"]);
-    let mut reads = ["nodes", "up"].map(|name| {
+    let mut reader = ["nodes", "up"].map(|name| {
         subscriber(&cluster, 0, &Connect::v5(&format!("reads {name}")), &format!("$SYS/broker/cluster/{name}"))
     });
-    reads.iter_mut().for_each(|client| drop(wait_payload(client, "3")));
+    reader.iter_mut().for_each(|client| drop(wait_payload(client, "3")));
     wait_until("each shard is led by one node", WAIT_TIMEOUT, || {
         let led = |node| {
             let mut client = subscriber(&cluster, node, &Connect::v5("reads what is led"), "$SYS/broker/cluster/leads");
@@ -80,7 +81,7 @@ fn the_sys_tree_shows_the_nodes() {
         (0..3).map(led).sum::<u64>() == 3
     });
     cluster.kill(2);
-    let [_, up] = &mut reads;
+    let [_, up] = &mut reader;
     wait_payload(up, "2");
 }
 
@@ -89,7 +90,7 @@ fn a_rolling_restart_loses_nothing() {
     let mut cluster = Cluster::start(3);
     let connect = Connect::v5("theirs").persistent();
     leave_session(&cluster, 0, &connect, "t");
-    let mut pens: Vec<RetryingPublisher> =
+    let mut publishers: Vec<RetryingPublisher> =
         (0..3).map(|node| RetryingPublisher::at(cluster.port(node), &format!("pen {node}"))).collect();
     let mut wanted = Vec::new();
     for node in 0..3 {
@@ -101,12 +102,12 @@ fn a_rolling_restart_loses_nothing() {
         for other in cluster.others(node) {
             for qos in 1..=2 {
                 wanted.push(format!("{other} without {node} at {qos}"));
-                pens[other].publish("t", wanted.last().unwrap(), qos);
+                publishers[other].publish("t", wanted.last().unwrap(), qos);
             }
         }
         cluster.start_again(node);
         wanted.push(format!("{node} again"));
-        pens[node].publish("t", wanted.last().unwrap(), 1);
+        publishers[node].publish("t", wanted.last().unwrap(), 1);
     }
     let mut client = connect.open(&cluster[1]);
     assert!(client.session_present);
@@ -116,15 +117,15 @@ fn a_rolling_restart_loses_nothing() {
 #[test]
 fn a_node_of_another_cluster_is_rejected() {
     let (mut cluster, mut other) = (Cluster::start(3), Cluster::start(1));
-    // It has the address of one of the three nodes.
+    // The foreign node takes the address of one of the three nodes.
     cluster.terminate(2);
     other.terminate(0);
     let listen_port = cluster.advertised(2);
     other.configure_at(0, listen_port, listen_port, &[listen_port]);
     other.start_again(0);
-    let turned_away = |log: &str| log.contains("the peer belongs to cluster");
+    let has_rejection = |log: &str| log.contains("the peer belongs to cluster");
     wait_until("one of them says so", WAIT_TIMEOUT, || {
-        turned_away(&cluster[0].log()) || turned_away(&cluster[1].log()) || turned_away(&other[0].log())
+        has_rejection(&cluster[0].log()) || has_rejection(&cluster[1].log()) || has_rejection(&other[0].log())
     });
     let mut here = subscriber(&cluster, 0, &Connect::v5("here"), "t");
     let mut there = subscriber(&other, 0, &Connect::v5("there"), "t");

@@ -1,4 +1,4 @@
-//! The journal of a node, which all groups share, stays within its bounds whatever each of them has to say.
+//! The journal, which all Raft groups of a node share, stays within its budget however unevenly they write.
 
 use crate::support::burst::publish_all;
 use crate::support::{Connect, Publish, ms, secs, wait_until};
@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{self, RecvTimeoutError};
 
 /// A journal of eight segments.
-const SMALL: [&str; 2] = ["store.segment_size=64KiB", "store.journal_budget=512KiB"];
+const SMALL_JOURNAL: [&str; 2] = ["store.segment_size=64KiB", "store.journal_budget=512KiB"];
 const BUDGET: u64 = 512 << 10;
 const MESSAGES: usize = 150;
 
@@ -20,23 +20,23 @@ fn journal_bytes(cluster: &Cluster, node: usize) -> u64 {
 
 #[test]
 fn an_idle_group_does_not_keep_journal_segments() {
-    let mut cluster = Cluster::with(3, &SMALL);
-    let asleep = Connect::v5("asleep").persistent();
-    leave_session(&cluster, 1, &asleep, "much/#");
+    let mut cluster = Cluster::with(3, &SMALL_JOURNAL);
+    let offline = Connect::v5("asleep").persistent();
+    leave_session(&cluster, 1, &offline, "much/#");
     let mut writer = cluster[0].v5("writes");
-    // Much more than the journal can hold, and most groups get little of it.
+    // Write much more than the journal can hold, while most groups stay nearly idle.
     for number in 0..MESSAGES {
         assert_eq!(writer.publish("much", format!("{number} {}", "x".repeat(10_000)), 1), 0);
     }
     wait_until("the journals are small again", secs(30), || (0..3).all(|node| journal_bytes(&cluster, node) <= BUDGET));
-    // A node gets what it missed even if the log no longer has it.
+    // A node catches up even if the entries that it missed were truncated from the log.
     cluster.kill(2);
     for number in 0..MESSAGES {
         assert_eq!(writer.publish("much", format!("again {number} {}", "x".repeat(10_000)), 1), 0);
     }
     cluster.start_again(2);
     cluster.kill(1);
-    let mut reader = cluster.connect_client(2, &asleep);
+    let mut reader = cluster.connect_client(2, &offline);
     let texts = payloads(&mut reader, 2 * MESSAGES);
     let numbers: Vec<_> = texts.iter().map(|text| text.rsplit_once(' ').map(|(number, _)| number.to_owned())).collect();
     let again = (0..MESSAGES).map(|number| Some(format!("again {number}")));
@@ -46,7 +46,7 @@ fn an_idle_group_does_not_keep_journal_segments() {
 
 #[test]
 fn a_snapshot_is_transferred_while_all_nodes_compact() {
-    let mut cluster = Cluster::with(3, &SMALL);
+    let mut cluster = Cluster::with(3, &SMALL_JOURNAL);
     let offline = Connect::v5("offline").persistent();
     leave_session(&cluster, 1, &offline, "much");
     let texts: Vec<String> = (0..1_000).map(|number| format!("{number:10000}")).collect();

@@ -53,7 +53,7 @@ impl Keepalived {
 
 impl Drop for Keepalived {
     fn drop(&mut self) {
-        // After SIGKILL its child process would keep running.
+        // SIGKILL would leave keepalived's child process running.
         let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         let _ = self.child.wait();
         if std::thread::panicking() {
@@ -63,7 +63,7 @@ impl Drop for Keepalived {
 }
 
 /// The servers that have the shared address.
-fn holders(cluster: &Cluster) -> Vec<usize> {
+fn address_holders(cluster: &Cluster) -> Vec<usize> {
     let holds = |node: &usize| {
         let shown = Command::new("ip").args(["-n", &cluster.namespaces().name(*node), "addr"]).output().unwrap();
         String::from_utf8_lossy(&shown.stdout).contains(SHARED_ADDRESS)
@@ -86,9 +86,9 @@ fn is_excluded(cluster: &Cluster, server: usize) -> bool {
 fn wait_until_healthy(cluster: &Cluster) -> usize {
     let mut found = Vec::new();
     wait_until("both servers are ready, and one has the address", START_TIMEOUT, || {
-        found = holders(cluster);
-        let is_well = |node: usize| cluster.is_ready(node) && cluster.status(node)["advice"][0].is_null();
-        found.len() == 1 && SERVERS.into_iter().all(is_well)
+        found = address_holders(cluster);
+        let is_healthy = |node: usize| cluster.is_ready(node) && cluster.status(node)["advice"][0].is_null();
+        found.len() == 1 && SERVERS.into_iter().all(is_healthy)
     });
     found[0]
 }
@@ -98,21 +98,21 @@ fn wait_until_healthy(cluster: &Cluster) -> usize {
 fn wait_for_service(cluster: &Cluster, port: u16, fault: &str, is_expected: impl Fn(usize) -> bool) -> usize {
     let (begin, mut found) = (Instant::now(), Vec::new());
     wait_until(&format!("a server acknowledges after: {fault}"), START_TIMEOUT, || {
-        found = holders(cluster);
+        found = address_holders(cluster);
         matches!(found[..], [holder] if is_expected(holder)) && is_accepted(port, "probe", ms(500))
     });
     println!("{fault}: served after {:?}", begin.elapsed());
     found[0]
 }
 
-/// Stalls some nodes for 5 s. The address must stay where it is, and its clients must stay connected.
+/// Stalls some nodes for 5 s. The shared address must not move, and its clients must stay connected.
 fn assert_stall_is_tolerated(cluster: &Cluster, port: u16, holder: usize, stalled: &[usize]) {
     let mut watcher = subscriber(cluster, 1 - holder, &Connect::v5("watcher"), "device");
     let mut device = Connect::v5("device").will(Will::new("device", "offline")).try_open(port, secs(10)).unwrap();
     let assert_address_stays_for = |time| {
         let begin = Instant::now();
         wait_until("the observation ends", START_TIMEOUT, || {
-            assert_eq!(holders(cluster), [holder], "a stall of {stalled:?} has moved the address");
+            assert_eq!(address_holders(cluster), [holder], "a stall of {stalled:?} has moved the address");
             begin.elapsed() >= time
         });
     };
@@ -128,14 +128,17 @@ fn assert_stall_is_tolerated(cluster: &Cluster, port: u16, holder: usize, stalle
     watcher.disconnect();
 }
 
-fn works(program: &str, arguments: &[&str]) -> bool {
+fn command_succeeds(program: &str, arguments: &[&str]) -> bool {
     Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
 }
 
 #[test]
 fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
-    need("keepalived", works("keepalived", &["--version"]));
-    need("nftables, and root for network namespaces", works("unshare", &["--net", "--mount", "nft", "list", "tables"]));
+    need("keepalived", command_succeeds("keepalived", &["--version"]));
+    need(
+        "nftables, and root for network namespaces",
+        command_succeeds("unshare", &["--net", "--mount", "nft", "list", "tables"]),
+    );
     let kills = std::env::var("NIGHTJAR_NODES_ROUNDS").map_or(2, |rounds| rounds.parse().unwrap());
     let (cluster, port) =
         (Cluster::prepare_in_namespaces(3, &["store.shards=1", "cluster.grace_period=15s"]), free_port());
@@ -196,7 +199,7 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     let begin = Instant::now();
     wait_until("the last server is not ready", secs(30), || !cluster.is_ready(holder));
     println!("two kills: not ready after {:?}", begin.elapsed());
-    wait_until("the last server releases the address", secs(30), || holders(&cluster).is_empty());
+    wait_until("the last server releases the address", secs(30), || address_holders(&cluster).is_empty());
     cluster.launch(WITNESS);
     wait_for_service(&cluster, port, "the return of the witness", |node| node == holder);
     load.wait_more();

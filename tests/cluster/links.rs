@@ -1,4 +1,4 @@
-//! The links between nodes, each of which can be cut or made silent by direction.
+//! Proxies between nodes. Each direction of each link can be cut, silenced or slowed.
 //!
 //! ```text
 //! node 0 ─► port of the link ─► finds the sender by its process ─► port of node 1
@@ -19,11 +19,11 @@ use std::sync::{Arc, Mutex};
 pub(crate) enum LinkMode {
     /// Forwards everything.
     Open,
-    /// Holds everything back without closing.
+    /// Forwards nothing, but keeps connections open.
     Silent,
     /// Closes connections.
     Closed,
-    /// Closes the connections that the one node makes to the other, and no others.
+    /// Closes only the connections that the sending node opens to the receiving node.
     Refused,
     /// Forwards [`SLOW_BYTES_PER_SECOND`] for each connection.
     Slow,
@@ -32,25 +32,25 @@ pub(crate) enum LinkMode {
 const SLOW_BYTES_PER_SECOND: u64 = 300_000;
 
 #[derive(Debug)]
-struct Shared {
+struct LinkState {
     pids: Vec<Mutex<Option<u32>>>,
-    /// The port of the link to each node. Earlier ports lead nowhere.
+    /// The current proxy port of each node. Its earlier ports are closed.
     ports: Vec<AtomicU16>,
-    /// By sender and receiver.
+    /// The mode of each link, indexed by sender and receiver.
     modes: Vec<Vec<AtomicU8>>,
-    /// Connections with their two nodes.
+    /// The open connections, with the connecting and the accepting node.
     open: Mutex<Vec<(usize, usize, TcpStream)>>,
     stopped: AtomicBool,
 }
 
-impl Shared {
-    fn is(&self, from: usize, to: usize, mode: LinkMode) -> bool {
+impl LinkState {
+    fn has_mode(&self, from: usize, to: usize, mode: LinkMode) -> bool {
         self.modes[from][to].load(Ordering::SeqCst) == mode as u8
     }
 
     /// Whether connections that `from` makes to `to` are closed.
     fn is_cut(&self, from: usize, to: usize) -> bool {
-        let is = |one, other, mode| self.is(one, other, mode);
+        let is = |one, other, mode| self.has_mode(one, other, mode);
         is(from, to, LinkMode::Closed) || is(to, from, LinkMode::Closed) || is(from, to, LinkMode::Refused)
     }
 
@@ -59,20 +59,20 @@ impl Shared {
     }
 
     /// The node whose process has this socket.
-    fn owner_of(&self, inode: &str) -> Option<usize> {
-        let socket = format!("socket:[{inode}]");
+    fn owner_of(&self, socket_inode: &str) -> Option<usize> {
+        let socket = format!("socket:[{socket_inode}]");
         let has = |pid: u32| {
             let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
             files.filter_map(|file| fs::read_link(file.path()).ok()).any(|link| link.as_os_str() == &*socket)
         };
-        let of = |at: &Mutex<Option<u32>>| at.lock().expect("no test thread panics with it").is_some_and(has);
+        let of = |at: &Mutex<Option<u32>>| at.lock().expect("the mutex is not poisoned").is_some_and(has);
         self.pids.iter().position(of)
     }
 }
 
-/// The inode of the socket with these two ports, by a request of sock_diag(7). `/proc/net/tcp` has it too, and takes ten
-/// milliseconds of CPU time and more.
-fn inode(local: u16, remote: u16) -> Option<String> {
+/// Looks up the inode of the socket with these ports through sock_diag(7). Reading `/proc/net/tcp` would take at least
+/// 10 ms of CPU time.
+fn socket_inode(local: u16, remote: u16) -> Option<String> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const HEADER_BYTES: usize = 16;
     let port = |port: u16| port.to_be_bytes();
@@ -99,17 +99,17 @@ fn inode(local: u16, remote: u16) -> Option<String> {
     Some(number(HEADER_BYTES + 68).to_string())
 }
 
-/// A port in front of each node's own. Closed when dropped.
+/// A proxy in front of each node's cluster port. The proxies stop when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Links {
-    shared: Arc<Shared>,
+    shared: Arc<LinkState>,
 }
 
 impl Links {
-    /// Links to these ports.
+    /// Starts a proxy for each of these ports.
     pub(crate) fn to(listen_ports: &[u16]) -> Self {
         let row = || listen_ports.iter().map(|_| AtomicU8::new(LinkMode::Open as u8)).collect();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LinkState {
             pids: listen_ports.iter().map(|_| Mutex::default()).collect(),
             ports: listen_ports.iter().map(|_| AtomicU16::new(0)).collect(),
             modes: listen_ports.iter().map(|_| row()).collect(),
@@ -123,11 +123,11 @@ impl Links {
         links
     }
 
-    /// Opens the link to a node at another port, and returns that. The earlier one closes.
+    /// Starts a proxy for a node on a new port, and stops its previous one. Returns the new port.
     pub(crate) fn open(&self, to: usize, listen_port: u16) -> u16 {
         let (port, shared) = (free_port(), Arc::clone(&self.shared));
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
-        wake(self.shared.ports[to].swap(port, Ordering::SeqCst));
+        wake_accept_thread(self.shared.ports[to].swap(port, Ordering::SeqCst));
         std::thread::spawn(move || accept(&shared, &listener, port, listen_port, to));
         port
     }
@@ -137,9 +137,9 @@ impl Links {
         self.shared.ports.iter().map(|port| port.load(Ordering::SeqCst)).collect()
     }
 
-    /// Sets the process of a node.
-    pub(crate) fn is(&self, node: usize, pid: u32) {
-        *self.shared.pids[node].lock().expect("no test thread panics with it") = Some(pid);
+    /// Records the process ID of a node, which identifies its connections.
+    pub(crate) fn set_pid(&self, node: usize, pid: u32) {
+        *self.shared.pids[node].lock().expect("the mutex is not poisoned") = Some(pid);
     }
 
     /// Sets the mode for everything that one node sends to another, requests and responses.
@@ -147,15 +147,17 @@ impl Links {
         self.shared.modes[from][to].store(mode as u8, Ordering::SeqCst);
         let both_ways = mode == LinkMode::Closed;
         if both_ways || mode == LinkMode::Refused {
-            self.end(|one, other| (one, other) == (from, to) || (both_ways && (other, one) == (from, to)));
+            self.close_connections(|one, other| {
+                (one, other) == (from, to) || (both_ways && (other, one) == (from, to))
+            });
         }
     }
 
-    fn end(&self, which: impl Fn(usize, usize) -> bool) {
-        self.shared.open.lock().expect("no test thread panics with it").retain(|(from, to, stream)| {
+    fn close_connections(&self, which: impl Fn(usize, usize) -> bool) {
+        self.shared.open.lock().expect("the mutex is not poisoned").retain(|(from, to, stream)| {
             let ends = which(*from, *to);
             if ends {
-                // It may be closed already.
+                // The socket may be closed already.
                 let _ = stream.shutdown(Shutdown::Both);
             }
             !ends
@@ -166,17 +168,17 @@ impl Links {
 impl Drop for Links {
     fn drop(&mut self) {
         self.shared.stopped.store(true, Ordering::SeqCst);
-        self.end(|_, _| true);
-        self.ports().into_iter().for_each(wake);
+        self.close_connections(|_, _| true);
+        self.ports().into_iter().for_each(wake_accept_thread);
     }
 }
 
-/// Has the thread that accepts at this port look whether it is to end.
-fn wake(port: u16) {
+/// Wakes the accept thread of this port, so that it checks whether to exit.
+fn wake_accept_thread(port: u16) {
     drop(TcpStream::connect(("127.0.0.1", port)));
 }
 
-fn accept(shared: &Arc<Shared>, listener: &TcpListener, port: u16, listen_port: u16, to: usize) {
+fn accept(shared: &Arc<LinkState>, listener: &TcpListener, port: u16, listen_port: u16, to: usize) {
     for stream in listener.incoming() {
         if shared.is_stopped() || shared.ports[to].load(Ordering::SeqCst) != port {
             return;
@@ -184,11 +186,11 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener, port: u16, listen_port: 
         let (Ok(stream), shared) = (stream, Arc::clone(shared)) else { continue };
         std::thread::spawn(move || {
             let source = stream.peer_addr().map_or(0, |address| address.port());
-            // Nothing is found if the node has hung up.
-            let Some(inode) = inode(source, port) else { return };
-            // A process may connect before its node is known.
+            // The socket no longer exists if the node has closed the connection.
+            let Some(socket_inode) = socket_inode(source, port) else { return };
+            // A process may connect before its ID is recorded.
             let from = (0..100).find_map(|_| {
-                let from = shared.owner_of(&inode);
+                let from = shared.owner_of(&socket_inode);
                 if from.is_none() {
                     std::thread::sleep(ms(5));
                 }
@@ -196,32 +198,32 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener, port: u16, listen_port: 
             });
             let Some(from) = from.filter(|from| !shared.is_cut(*from, to)) else { return };
             if let Ok(other) = TcpStream::connect(("127.0.0.1", listen_port)) {
-                join(&shared, (from, stream), (to, other));
+                connect_streams(&shared, (from, stream), (to, other));
             }
         });
     }
 }
 
-fn join(shared: &Arc<Shared>, (from, one): (usize, TcpStream), (to, other): (usize, TcpStream)) {
-    let both = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
+fn connect_streams(shared: &Arc<LinkState>, (from, one): (usize, TcpStream), (to, other): (usize, TcpStream)) {
+    let duplicate = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
     for stream in [&one, &other] {
         let _ = stream.set_nodelay(true);
-        shared.open.lock().expect("no test thread panics with it").push((from, to, both(stream)));
+        shared.open.lock().expect("the mutex is not poisoned").push((from, to, duplicate(stream)));
     }
     if shared.is_cut(from, to) {
         // The link was cut while this connection was opened, so it has to be closed here.
         [&one, &other].iter().for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
     }
-    for (source, sink, by, of) in [(both(&one), both(&other), from, to), (other, one, to, from)] {
+    for (source, sink, sender, receiver) in [(duplicate(&one), duplicate(&other), from, to), (other, one, to, from)] {
         let shared = Arc::clone(shared);
-        std::thread::spawn(move || pass(&shared, source, sink, by, of));
+        std::thread::spawn(move || forward(&shared, source, sink, sender, receiver));
     }
 }
 
-fn pass(shared: &Shared, mut source: TcpStream, mut sink: TcpStream, by: usize, of: usize) {
+fn forward(shared: &LinkState, mut source: TcpStream, mut sink: TcpStream, sender: usize, receiver: usize) {
     let mut buffer = [0; 64 * 1024];
     let wait = || {
-        while shared.is(by, of, LinkMode::Silent) && !shared.is_stopped() {
+        while shared.has_mode(sender, receiver, LinkMode::Silent) && !shared.is_stopped() {
             std::thread::sleep(ms(5));
         }
     };
@@ -234,7 +236,7 @@ fn pass(shared: &Shared, mut source: TcpStream, mut sink: TcpStream, by: usize, 
                 if sink.write_all(&buffer[..count]).is_err() {
                     break;
                 }
-                if shared.is(by, of, LinkMode::Slow) {
+                if shared.has_mode(sender, receiver, LinkMode::Slow) {
                     std::thread::sleep(ms(count as u64 * 1_000 / SLOW_BYTES_PER_SECOND));
                 }
             }

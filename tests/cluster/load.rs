@@ -1,4 +1,4 @@
-//! Publishers and subscribers that go from node to node, whatever happens to the nodes; then everything is counted.
+//! Publishers and subscribers that move between nodes during faults. At the end, all deliveries are checked.
 
 use crate::checker::{self, Delivery, History, Reader, Stream, Verdict};
 use crate::support::persist::{Delivered, Progress, Publisher, Subscriber};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// How long the publishers may get no acknowledgement.
 const STALL_TIMEOUT: Duration = secs(60);
 
-/// Clients, each with a thread until the end.
+/// The clients of the load, each running in its own thread.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     publishers: Vec<JoinHandle<Publisher>>,
@@ -51,7 +51,7 @@ fn subscribers() -> Vec<Subscriber> {
 }
 
 impl Load {
-    /// All subscribe before the first message, so they must receive everything.
+    /// Starts the load. All subscribers subscribe before the first message, so they must receive everything.
     #[track_caller]
     pub(crate) fn start(ports: &[u16], seed: u64) -> Self {
         let (mut random, stop) = (Random(seed), Arc::new(AtomicBool::new(false)));
@@ -61,10 +61,11 @@ impl Load {
             let (stop, mut random, ports) = (Arc::clone(&load.stop), Random(random.next()), ports.to_vec());
             load.subscribers.push(std::thread::spawn(move || {
                 while !stop.load(Ordering::SeqCst) {
-                    let (port, until) = (any(&ports, &mut random), Instant::now() + ms(50 + random.below(1_500)));
-                    let is_away = subscriber.name.starts_with("away");
+                    let (port, until) =
+                        (random_port(&ports, &mut random), Instant::now() + ms(50 + random.below(1_500)));
+                    let is_often_offline = subscriber.name.starts_with("away");
                     subscriber.run(port, &|_| Instant::now() > until || stop.load(Ordering::SeqCst));
-                    std::thread::sleep(ms(if is_away { random.below(3_000) } else { 5 + random.below(10) }));
+                    std::thread::sleep(ms(if is_often_offline { random.below(3_000) } else { 5 + random.below(10) }));
                 }
                 subscriber
             }));
@@ -74,7 +75,8 @@ impl Load {
             let (stop, mut random, ports) = (Arc::clone(&load.stop), Random(random.next()), ports.to_vec());
             load.publishers.push(std::thread::spawn(move || {
                 while !stop.load(Ordering::SeqCst) {
-                    let (port, until) = (any(&ports, &mut random), Instant::now() + ms(100 + random.below(2_000)));
+                    let (port, until) =
+                        (random_port(&ports, &mut random), Instant::now() + ms(100 + random.below(2_000)));
                     publisher.run(port, &|_| Instant::now() > until || stop.load(Ordering::SeqCst));
                     std::thread::sleep(ms(5 + random.below(10)));
                 }
@@ -124,7 +126,7 @@ impl Load {
     }
 }
 
-fn any(ports: &[u16], random: &mut Random) -> u16 {
+fn random_port(ports: &[u16], random: &mut Random) -> u16 {
     ports[random.below(ports.len() as u64) as usize]
 }
 

@@ -1,8 +1,8 @@
-//! What the machine beneath a node can do, under load: its power fails, its disk is full, hangs or is slow, its clock is set.
-//! Then everything that was acknowledged is counted.
+//! Machine faults under load: power cuts, full, hanging or slow disks, and clock jumps. Afterwards, every acknowledged
+//! message must have been delivered.
 //!
-//! `cargo test --test cluster` has each fault of one machine once. `NIGHTJAR_MACHINE_ROUNDS=100 cargo test --test cluster machines --
-//! --nocapture` is the long one. It needs root, loop devices and `libfaketime`.
+//! `cargo test --test cluster` injects each single-machine fault once. For a long run, use `NIGHTJAR_MACHINE_ROUNDS=100
+//! cargo test --test cluster machines -- --nocapture`. The test needs root, loop devices and `libfaketime`.
 
 use crate::clocks::{set_clock, start_with_clocks};
 use crate::load::{Load, finish};
@@ -11,7 +11,7 @@ use crate::{Cluster, RetryingPublisher, leave_session};
 use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
-const ROUNDS: &str = "NIGHTJAR_MACHINE_ROUNDS";
+const ROUNDS_VARIABLE: &str = "NIGHTJAR_MACHINE_ROUNDS";
 
 const SETTINGS: &[&str] = &[
     "store.checkpoint_interval=50ms",
@@ -25,26 +25,33 @@ const SETTINGS: &[&str] = &[
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     /// A power cut: everything that was not synced is lost.
-    Power,
+    PowerCut,
     /// The disk is full.
-    Full,
+    DiskFull,
     /// Writes hang for a while.
-    Hangs,
-    /// Writes pass only for a moment, twice a second.
-    Slow,
+    DiskHang,
+    /// Writes complete only twice a second.
+    SlowDisk,
     /// The clock is wrong by this many hours.
-    Clock(i32),
-    /// The same every second and a half, at all nodes.
-    AllSlow,
+    ClockJump(i32),
+    /// Writes complete only every 1.5 s, on all nodes.
+    AllDisksSlow,
 }
 
-/// Only the long run gets to the last one.
-const FAULTS: [Fault; 7] =
-    [Fault::Power, Fault::Full, Fault::Hangs, Fault::Slow, Fault::Clock(5), Fault::Clock(-5), Fault::AllSlow];
+/// Only a long run reaches the last fault.
+const FAULTS: [Fault; 7] = [
+    Fault::PowerCut,
+    Fault::DiskFull,
+    Fault::DiskHang,
+    Fault::SlowDisk,
+    Fault::ClockJump(5),
+    Fault::ClockJump(-5),
+    Fault::AllDisksSlow,
+];
 
 #[test]
 fn nothing_acknowledged_is_lost_by_machine_faults() {
-    let rounds = std::env::var(ROUNDS).map_or(FAULTS.len() - 1, |rounds| rounds.parse().expect("a number"));
+    let rounds = std::env::var(ROUNDS_VARIABLE).map_or(FAULTS.len() - 1, |rounds| rounds.parse().expect("a number"));
     let cluster = Cluster::prepare_with(3, SETTINGS);
     let disk =
         |node: usize| Disk::ext4(&cluster[node].data(), cluster[node].scratch().join("image"), 256, "data=ordered");
@@ -53,8 +60,8 @@ fn nothing_acknowledged_is_lost_by_machine_faults() {
         Err(reason) => missing(&format!("a disk for each node: {reason}")),
     };
     let mut cluster = start_with_clocks(cluster);
-    let reads = Connect::v5("reads").persistent();
-    leave_session(&cluster, 0, &reads, "probe");
+    let reader = Connect::v5("reads").persistent();
+    leave_session(&cluster, 0, &reader, "probe");
     let mut random = Random(rounds as u64);
     let load = Load::start(&cluster.ports(), random.next());
     for (round, fault) in FAULTS.into_iter().cycle().take(rounds).enumerate() {
@@ -64,14 +71,14 @@ fn nothing_acknowledged_is_lost_by_machine_faults() {
         let probe = || retrying_publisher.publish("probe", &format!("{round}"), 1);
         let time = inject_fault(&mut cluster, &disks, node, fault, probe);
         println!("round {round}: {fault:?} at node {node}, others serve again after {time:?}");
-        let limit = if matches!(fault, Fault::AllSlow) { secs(30) } else { secs(10) };
+        let limit = if matches!(fault, Fault::AllDisksSlow) { secs(30) } else { secs(10) };
         assert!(time < limit, "{fault:?} stops all");
-        cluster.wait_serves(node);
+        cluster.wait_until_serving(node);
     }
     load.wait_more();
     finish(load, &cluster.ports());
-    let mut reads = cluster.connect_client(0, &reads);
-    crate::payloads(&mut reads, 1);
+    let mut reader = cluster.connect_client(0, &reader);
+    crate::payloads(&mut reader, 1);
 }
 
 /// Injects the fault at `node`, lets `probe` measure when the others serve again, and repairs it.
@@ -84,7 +91,7 @@ fn inject_fault(
 ) -> Duration {
     let disk = &disks[node];
     match fault {
-        Fault::Power => {
+        Fault::PowerCut => {
             disk.cut();
             cluster.kill(node);
             let time = probe();
@@ -92,7 +99,7 @@ fn inject_fault(
             cluster.launch(node);
             time
         }
-        Fault::Full => {
+        Fault::DiskFull => {
             disk.fill();
             let time = probe();
             disk.fill();
@@ -100,16 +107,16 @@ fn inject_fault(
             disk.release();
             time
         }
-        Fault::Hangs => {
+        Fault::DiskHang => {
             disk.hang();
             let time = probe();
             std::thread::sleep(secs(3));
             disk.resume();
             time
         }
-        Fault::Slow => while_slow(&disks[node..=node], ms(500), probe),
-        Fault::AllSlow => while_slow(disks, ms(1_500), probe),
-        Fault::Clock(hours) => {
+        Fault::SlowDisk => with_slow_disks(&disks[node..=node], ms(500), probe),
+        Fault::AllDisksSlow => with_slow_disks(disks, ms(1_500), probe),
+        Fault::ClockJump(hours) => {
             set_clock(cluster, node, hours);
             // libfaketime reads its file every second.
             std::thread::sleep(secs(2));
@@ -121,8 +128,8 @@ fn inject_fault(
     }
 }
 
-/// Lets `probe` measure while writes to these disks pass only once in `latency`. They stay slow for eight seconds at least.
-fn while_slow(disks: &[Disk], latency: Duration, probe: impl FnOnce() -> Duration) -> Duration {
+/// Runs `probe` while writes to these disks complete only once per `latency`. The disks stay slow for at least 8 s.
+fn with_slow_disks(disks: &[Disk], latency: Duration, probe: impl FnOnce() -> Duration) -> Duration {
     let (begin, (probing, probed)) = (Instant::now(), mpsc::sync_channel::<()>(0));
     std::thread::scope(|scope| {
         scope.spawn(move || {
@@ -133,7 +140,7 @@ fn while_slow(disks: &[Disk], latency: Duration, probe: impl FnOnce() -> Duratio
                 std::thread::sleep(ms(2));
             }
         });
-        // Dropped by a panic too.
+        // A panic also drops the sender, which ends the thread.
         let _probing = probing;
         std::thread::sleep(secs(1));
         probe()

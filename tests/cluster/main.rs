@@ -1,4 +1,4 @@
-//! Several nodes as one broker: real processes, killed, stopped, paused and cut off from each other.
+//! Cluster tests with real processes, which are killed, stopped, paused and partitioned.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 #[path = "../crash/checker.rs"]
@@ -137,7 +137,7 @@ fn wait_payload(client: &mut Client, payload: &str) -> Publish {
     }
 }
 
-/// Whether a message at QoS 1 is acknowledged within this time. It is not repeated.
+/// Whether a QoS 1 message is acknowledged within this time, without retransmission.
 fn is_accepted(port: u16, topic: &str, limit: Duration) -> bool {
     let connect = Connect::v5(&format!("asks-{}", support::broker::free_port()));
     let begin = Instant::now();

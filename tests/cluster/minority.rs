@@ -1,4 +1,4 @@
-//! A node that cannot reach the others acknowledges nothing, and has everything when it can again.
+//! A node in a minority acknowledges nothing, and catches up when the partition heals.
 
 use crate::cluster::SHORT_GRACE_PERIOD;
 use crate::links::LinkMode;
@@ -20,38 +20,39 @@ fn wait_without_quorum(cluster: &Cluster, node: usize) {
 }
 
 /// The reason code with which the node refuses this client.
-fn refusal(cluster: &Cluster, node: usize, connect: &Connect) -> u8 {
+fn refusal_code(cluster: &Cluster, node: usize, connect: &Connect) -> u8 {
     let (mut client, code) = connect.open_any(&cluster[node]);
     client.expect_closed();
     code
 }
 
-fn cut_off(mode: LinkMode) {
-    let cluster = Cluster::with_links_and(3, &["mqtt.temporary_refusal=reason_code"]);
+fn check_isolation(mode: LinkMode) {
+    let cluster = Cluster::with_links_and_settings(3, &["mqtt.temporary_refusal=reason_code"]);
     let kept = Connect::v5("kept").persistent();
     let mut reader = subscriber(&cluster, 0, &kept, "m/#");
-    let mut five = [1, 2].map(|qos| (qos, cluster[2].v5(&format!("five {qos}"))));
-    let mut four = cluster[2].v311("four");
-    let (mut own, mut listens) = (cluster[2].v5("own"), cluster[2].v5("listens"));
-    assert_eq!(listens.subscribe("own", 0), 0);
-    assert_eq!(five[0].1.publish("m/x", "before", 1), 0);
+    let mut v5_clients = [1, 2].map(|qos| (qos, cluster[2].v5(&format!("five {qos}"))));
+    let mut v311_client = cluster[2].v311("four");
+    let (mut local_publisher, mut local_subscriber) = (cluster[2].v5("own"), cluster[2].v5("listens"));
+    assert_eq!(local_subscriber.subscribe("own", 0), 0);
+    assert_eq!(v5_clients[0].1.publish("m/x", "before", 1), 0);
     reader.expect_payload("before");
     cluster.set_links_of(2, mode);
     wait_without_quorum(&cluster, 2);
-    // Another node may store what this one cannot, so no answer makes a client throw its message away. The rest is served.
-    for (qos, client) in &mut five {
+    // Another node may be able to store the message, so the broker disconnects instead of sending a negative
+    // acknowledgement, which would make the client discard it. Local QoS 0 traffic continues.
+    for (qos, client) in &mut v5_clients {
         client.send_publish(Publish::new("m/x", "elsewhere").qos(*qos));
         let seen = client.expect_closed();
         assert!(matches!(&seen[..], [Packet::Disconnect { code: USE_ANOTHER_SERVER, .. }]), "{seen:?}");
     }
-    four.send_publish(Publish::new("m/x", "elsewhere").qos(1));
-    assert_eq!(four.expect_closed(), [], "3.1.1 has no word for it");
-    own.publish("own", "among our own", 0);
-    listens.expect_payload("among our own");
+    v311_client.send_publish(Publish::new("m/x", "elsewhere").qos(1));
+    assert_eq!(v311_client.expect_closed(), [], "3.1.1 has no word for it");
+    local_publisher.publish("own", "among our own", 0);
+    local_subscriber.expect_payload("among our own");
     for connect in [Connect::v5("newcomer"), Connect::v5("newcomer").persistent()] {
-        assert_eq!(refusal(&cluster, 2, &connect), USE_ANOTHER_SERVER);
+        assert_eq!(refusal_code(&cluster, 2, &connect), USE_ANOTHER_SERVER);
     }
-    assert_eq!(refusal(&cluster, 2, &Connect::v311("newcomer")), 3);
+    assert_eq!(refusal_code(&cluster, 2, &Connect::v311("newcomer")), 3);
     // The other nodes continue.
     let mut wanted = Vec::new();
     for node in [0, 1] {
@@ -79,12 +80,12 @@ fn cut_off(mode: LinkMode) {
 
 #[test]
 fn an_isolated_node_reports_it_and_recovers() {
-    cut_off(LinkMode::Closed);
+    check_isolation(LinkMode::Closed);
 }
 
 #[test]
 fn a_node_with_silent_links_reports_it_and_recovers() {
-    cut_off(LinkMode::Silent);
+    check_isolation(LinkMode::Silent);
 }
 
 #[test]
@@ -138,7 +139,7 @@ fn a_one_way_link_does_not_stop_the_cluster() {
     let _more_clients = ["one", "two"].map(|name| cluster[0].v5(name));
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
         cluster.set_link(from, to, LinkMode::Silent);
-        // Two of the three links work in both directions. Of the two nodes that miss each other one stops to serve.
+        // Two of the three links work in both directions. One of the two nodes of the broken link stops serving.
         for node in 0..3 {
             let mut ports = cluster.ports();
             ports.rotate_left(node);
@@ -188,9 +189,10 @@ fn nothing_is_lost_or_duplicated_when_a_node_is_paused_under_load() {
     finish(load, &cluster.ports());
 }
 
-/// A node that the cluster has marked as down counts as soon as it responds: the leader may die before it knows that.
+/// A node that is marked as down counts toward the quorum as soon as it responds, because the leader may die before it
+/// notices the return.
 #[test]
-fn a_node_that_was_down_replaces_a_leader_that_dies() {
+fn a_returning_node_restores_the_quorum_when_the_leader_dies() {
     const DOWN: &str = "node process ended";
     let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     for is_killed in [false, true] {

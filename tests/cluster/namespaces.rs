@@ -1,12 +1,12 @@
-//! A network namespace for each node, joined by a bridge: what goes between nodes is lost, cut or refused by the kernel, packet
-//! by packet, as between machines.
+//! A network namespace for each node, joined by a Linux bridge. The kernel drops or rejects individual packets between
+//! nodes, as on a real network.
 //!
 //! ```text
 //! clients ─► 127.0.0.1:port ─► forwarded ─► bridge ─┬─► node 0, 10.83.7.1, in a namespace with rules of its own
 //!                                                   ├─► node 1, 10.83.7.2
 //!                                                   └─► …
 //! ```
-//! It takes root, iproute2 and nftables.
+//! This requires root, iproute2 and nftables.
 
 use crate::links::LinkMode;
 use std::io::{Write as _, copy};
@@ -23,7 +23,7 @@ pub(crate) struct NetworkNamespaces {
 
 #[derive(Debug)]
 struct Rules {
-    /// By receiver and sender.
+    /// The mode of each link, indexed by receiver and sender.
     modes: Vec<Vec<LinkMode>>,
     /// The percentage of packets that is lost between any two nodes.
     loss: u8,
@@ -40,13 +40,13 @@ impl NetworkNamespaces {
         ip(&format!("addr add 10.83.7.254/24 dev {bridge}"));
         ip(&format!("link set {bridge} up"));
         for node in 0..count {
-            let (space, end, address) = (namespaces.name(node), namespaces.end(node), address(node));
-            ip(&format!("netns add {space}"));
-            ip(&format!("link add {end} type veth peer name eth0 netns {space}"));
-            ip(&format!("link set {end} master {bridge} up"));
-            ip(&format!("-n {space} addr add {address}/24 dev eth0"));
-            ip(&format!("-n {space} link set eth0 up"));
-            ip(&format!("-n {space} link set lo up"));
+            let (namespace, veth_name, address) = (namespaces.name(node), namespaces.veth_name(node), address(node));
+            ip(&format!("netns add {namespace}"));
+            ip(&format!("link add {veth_name} type veth peer name eth0 netns {namespace}"));
+            ip(&format!("link set {veth_name} master {bridge} up"));
+            ip(&format!("-n {namespace} addr add {address}/24 dev eth0"));
+            ip(&format!("-n {namespace} link set eth0 up"));
+            ip(&format!("-n {namespace} link set lo up"));
         }
         namespaces
     }
@@ -60,13 +60,13 @@ impl NetworkNamespaces {
         format!("nj{}b", std::process::id())
     }
 
-    fn end(&self, node: usize) -> String {
+    fn veth_name(&self, node: usize) -> String {
         format!("nj{}v{node}", std::process::id())
     }
 
     fn remove(&self) {
         let remove = |arguments: &[&str]| {
-            // It may not exist.
+            // The namespace or bridge may not exist.
             let _ = Command::new("ip").args(arguments).stderr(Stdio::null()).status();
         };
         (0..self.count).for_each(|node| remove(&["netns", "del", &self.name(node)]));
@@ -75,19 +75,19 @@ impl NetworkNamespaces {
 
     /// Sets the mode for everything that one node sends to another.
     pub(crate) fn set(&self, from: usize, to: usize, mode: LinkMode) {
-        let mut rules = self.rules.lock().expect("no test thread panics with it");
+        let mut rules = self.rules.lock().expect("the mutex is not poisoned");
         rules.modes[to][from] = mode;
         self.apply_rules(to, &rules);
     }
 
     /// Connects or disconnects the network cable of a node.
     pub(crate) fn set_cable(&self, node: usize, is_connected: bool) {
-        ip(&format!("link set {} {}", self.end(node), if is_connected { "up" } else { "down" }));
+        ip(&format!("link set {} {}", self.veth_name(node), if is_connected { "up" } else { "down" }));
     }
 
-    /// Loses this percentage of packets between nodes.
-    pub(crate) fn lose(&self, percent: u8) {
-        let mut rules = self.rules.lock().expect("no test thread panics with it");
+    /// Drops this percentage of packets between nodes.
+    pub(crate) fn set_packet_loss(&self, percent: u8) {
+        let mut rules = self.rules.lock().expect("the mutex is not poisoned");
         rules.loss = percent;
         (0..self.count).for_each(|node| self.apply_rules(node, &rules));
     }
@@ -137,14 +137,14 @@ pub(crate) fn forward(address: String, port: u16) {
             let address = address.clone();
             std::thread::spawn(move || {
                 if let Ok(broker) = TcpStream::connect((address, port)) {
-                    join(&client, &broker);
+                    relay(&client, &broker);
                 }
             });
         }
     });
 }
 
-fn join(client: &TcpStream, broker: &TcpStream) {
+fn relay(client: &TcpStream, broker: &TcpStream) {
     let pass = |mut from: &TcpStream, mut to: &TcpStream| {
         // Closes the other side too, also after an error.
         let _ = copy(&mut from, &mut to);

@@ -1,4 +1,4 @@
-//! A node is lost: what it had acknowledged is at the others, and the others go on.
+//! After the loss of a node, the others have all messages that it acknowledged, and continue to serve.
 
 use crate::support::{Connect, secs, wait_until};
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
 };
 
 #[test]
-fn messages_acknowledged_by_a_lost_node_are_at_all_others_f54() {
+fn messages_acknowledged_by_a_lost_node_survive_on_the_others_f54() {
     let mut cluster = Cluster::start(3);
     for lost in 0..3 {
         let others = cluster.others(lost);
@@ -25,12 +25,12 @@ fn messages_acknowledged_by_a_lost_node_are_at_all_others_f54() {
             assert_eq!(client.publish(&topic, wanted.last().unwrap(), 1 + number % 2), 0);
         }
         assert_eq!(payloads(&mut online_client, wanted.len()), wanted);
-        let mut pens: Vec<RetryingPublisher> =
+        let mut publishers: Vec<RetryingPublisher> =
             others.iter().map(|at| RetryingPublisher::at(cluster.port(*at), &format!("pen {at}"))).collect();
         cluster.kill(lost);
         for number in 0..20 {
             let (of, text) = (number % 2, format!("{number} of the others"));
-            let time = pens[of].publish(&topic, &text, 1 + number as u8 % 2);
+            let time = publishers[of].publish(&topic, &text, 1 + number as u8 % 2);
             if number < 2 {
                 println!("node {lost} lost: {:?} until {} takes a message", time, others[of]);
                 assert!(time < secs(10), "an election takes no longer");
@@ -41,7 +41,7 @@ fn messages_acknowledged_by_a_lost_node_are_at_all_others_f54() {
         assert!(client.session_present);
         expect_in_order(&mut client, &wanted);
         client.disconnect();
-        // A client that was connected there receives the messages since then.
+        // A client that was connected to the lost node receives the messages published since the loss.
         let mut client = cluster.connect_client(others[1], &online);
         assert!(client.session_present);
         let seen = crate::receive([&mut client], wanted[20..].len());
@@ -49,7 +49,7 @@ fn messages_acknowledged_by_a_lost_node_are_at_all_others_f54() {
         assert!(seen.iter().all(|(text, _)| wanted.contains(text)), "{seen:?}");
         client.disconnect();
         let text = "while it was away";
-        pens[0].publish(&topic, text, 1);
+        publishers[0].publish(&topic, text, 1);
         cluster.start_again(lost);
         let mut client = connect.open(&cluster[lost]);
         assert!(client.session_present);

@@ -1,10 +1,10 @@
-//! Nodes that reach a majority and not each other, or that are not reached: people are served by the others.
+//! Partial and one-way partitions. The nodes that remain well connected serve all clients.
 
 use crate::links::LinkMode;
 use crate::support::{Connect, Publish, ms, secs, wait_until};
 use crate::{Cluster, RetryingPublisher, WAIT_TIMEOUT, payloads, subscriber};
 
-/// Cuts node 2 off in some way, in which others still serve. Its clients are sent to them, and find their sessions there.
+/// Applies a partial cut to node 2. Its clients must be disconnected, and must find their sessions at the other nodes.
 fn clients_are_served_elsewhere(cut: impl Fn(&Cluster)) {
     let cluster = Cluster::with_links(3);
     let mut stays: Vec<_> = (0..3).map(|number| cluster[0].v5(&format!("stays {number}"))).collect();
@@ -28,7 +28,7 @@ fn clients_are_served_elsewhere(cut: impl Fn(&Cluster)) {
 }
 
 #[test]
-fn of_two_nodes_that_miss_each_other_the_one_with_more_clients_serves() {
+fn the_node_with_more_clients_serves_when_two_cannot_reach_each_other() {
     clients_are_served_elsewhere(|cluster| {
         cluster.set_link(0, 2, LinkMode::Silent);
         cluster.set_link(2, 0, LinkMode::Silent);
@@ -36,16 +36,16 @@ fn of_two_nodes_that_miss_each_other_the_one_with_more_clients_serves() {
 }
 
 #[test]
-fn a_node_that_reaches_others_and_is_not_reached_does_not_serve() {
+fn a_node_without_inbound_connections_stops_serving() {
     clients_are_served_elsewhere(|cluster| {
         [0, 1].into_iter().for_each(|from| cluster.set_link(from, 2, LinkMode::Refused))
     });
 }
 
-/// The link to the subscriber's node is bad when a message goes there, so it is known here only that it was sent. The process is
-/// fenced, and its client publishes newer values elsewhere.
+/// A node sends a message to the subscriber's node, but gets no confirmation. It is then fenced, and its client
+/// publishes newer values through another node.
 #[test]
-fn a_fenced_process_that_runs_again_delivers_nothing_late() {
+fn a_fenced_node_delivers_no_stale_messages_after_resuming() {
     let cluster = Cluster::with_links(3);
     let (fenced, reading, other) = (2, 1, 0);
     let mut reader = subscriber(&cluster, reading, &Connect::v5("reader"), "state");
@@ -60,7 +60,7 @@ fn a_fenced_process_that_runs_again_delivers_nothing_late() {
     }
     cluster.pause(fenced);
     cluster.set_links_of(fenced, LinkMode::Closed);
-    // It is let in when that process is fenced.
+    // The client is accepted only after its previous node is fenced.
     let _writer = cluster.connect_client(other, &Connect::v5("writer").persistent());
     let mut publisher = RetryingPublisher::at(cluster.port(other), "newer");
     publisher.publish("state", "4", 2);
@@ -74,7 +74,7 @@ fn a_fenced_process_that_runs_again_delivers_nothing_late() {
     reader.expect_nothing();
 }
 
-/// The old value waits on a link that is stuck for a moment, and its publisher goes to another node.
+/// The old value is held up on a briefly stalled link, while its publisher moves to another node.
 #[test]
 fn a_publisher_that_moves_does_not_overtake_its_own_messages() {
     let cluster = Cluster::with_links(3);
@@ -86,17 +86,17 @@ fn a_publisher_that_moves_does_not_overtake_its_own_messages() {
     drop(writer);
     std::thread::scope(|scope| {
         scope.spawn(|| cluster[1].v5("writer").publish("state", "new", 0));
-        // The time in which the new value would come.
+        // Give the new value time to overtake the old one.
         std::thread::sleep(ms(150));
         cluster.heal();
     });
     assert_eq!(payloads(&mut reader, 2), ["old", "new"]);
 }
 
-/// Only two of the five miss the leader, which is no majority. The third one still hears it.
+/// Only two of the five nodes lose the leader, which is no majority. A third follower still reaches it.
 #[test]
 fn a_leader_that_reaches_no_majority_is_replaced() {
-    let mut cluster = Cluster::with_links_and(5, &["store.shards=1"]);
+    let mut cluster = Cluster::with_links_and_settings(5, &["store.shards=1"]);
     let leader = cluster.leader(0).expect("a leader");
     let others = cluster.others(leader);
     cluster.kill(others[0]);

@@ -11,15 +11,15 @@ enum ExchangeStage {
     /// PUBLISH was sent.
     Sent,
     /// PUBREC was sent but not received.
-    Unseen,
+    PubrecLost,
     /// PUBREC was received.
     Received,
     /// PUBREL was sent.
     Released,
 }
 
-const ALL: [ExchangeStage; 4] =
-    [ExchangeStage::Sent, ExchangeStage::Unseen, ExchangeStage::Received, ExchangeStage::Released];
+const ALL_STAGES: [ExchangeStage; 4] =
+    [ExchangeStage::Sent, ExchangeStage::PubrecLost, ExchangeStage::Received, ExchangeStage::Released];
 
 struct Exchange {
     stage: ExchangeStage,
@@ -58,7 +58,7 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
         let mut kept = subscriber(&cluster, at, &Connect::v5(&format!("kept {lost}")).persistent(), "t");
         let mut live = subscriber(&cluster, other_node, &Connect::v5(&format!("live {lost}")), "t");
         let mut exchanges: Vec<Exchange> = Vec::new();
-        for stage in ALL {
+        for stage in ALL_STAGES {
             for version in [4, 5] {
                 let name = format!("{stage:?} {version} {lost}");
                 let connect = Connect::of(version, &name).persistent().manual();
@@ -82,7 +82,7 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
         for exchange in &mut exchanges {
             let client = cluster.connect_client(other_node, &exchange.connect);
             assert!(client.session_present, "{}", exchange.text);
-            let again = matches!(exchange.stage, ExchangeStage::Sent | ExchangeStage::Unseen);
+            let again = matches!(exchange.stage, ExchangeStage::Sent | ExchangeStage::PubrecLost);
             exchange.complete(client, again);
         }
         let wanted: BTreeMap<String, usize> = exchanges.iter().map(|of| (of.text.clone(), 1)).collect();
@@ -108,29 +108,30 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
 #[test]
 fn a_repeated_message_is_not_refused_by_the_queue_that_it_has_filled() {
     let mut cluster = Cluster::with(3, &["session.queue_overflow=refuse", "session.queue_messages=1"]);
-    let (away, publisher) = (Connect::v5("away").persistent(), Connect::v5("publisher").persistent().manual());
-    leave_session(&cluster, 1, &away, "t");
+    let (offline, publisher) = (Connect::v5("away").persistent(), Connect::v5("publisher").persistent().manual());
+    leave_session(&cluster, 1, &offline, "t");
     let message = Publish::new("t", "once").qos(2).id(7);
     let mut client = publisher.open(&cluster[0]);
     client.send_publish(message.clone());
     assert_eq!(client.wait_ack(PUBREC, 7), 0);
     cluster.kill(0);
-    // The client has heard no PUBREC, neither the first nor the second.
+    // The client retransmits twice, as if both PUBRECs were lost.
     let repeat = |node: usize| {
         let mut client = cluster.connect_client(node, &publisher);
         client.send_publish(message.clone().dup());
         assert_eq!(client.wait_ack(PUBREC, 7), 0);
     };
     repeat(1);
-    let mut away = cluster.connect_client(1, &away);
-    away.expect_payload("once");
+    let mut offline = cluster.connect_client(1, &offline);
+    offline.expect_payload("once");
     repeat(2);
-    away.expect_nothing();
+    offline.expect_nothing();
 }
 
-/// A client that always uses one identifier, and whose DUP says nothing: its first try may never have arrived.
+/// The client always uses the same packet identifier. Its DUP flag proves nothing, because the first attempt may never
+/// have arrived.
 #[test]
-fn a_message_is_known_by_its_exchange_for_live_subscribers_as_for_queues() {
+fn qos2_deduplication_is_the_same_for_transient_and_persistent_subscribers() {
     let cluster = Cluster::start(3);
     let mut live = subscriber(&cluster, 0, &Connect::v5("live"), "t");
     let mut kept = subscriber(&cluster, 1, &Connect::v5("kept").persistent(), "t");

@@ -16,7 +16,7 @@ fn unmount(cluster: &mut Cluster, node: usize) {
     cluster.launch(node);
 }
 
-/// Checks that a node keeps waiting for well over the delay, and then gives it its data again.
+/// Checks that these nodes keep waiting for well over the delay, and then restores their data.
 fn expect_no_replacement(cluster: &mut Cluster, nodes: &[usize]) {
     let is_waiting = |cluster: &Cluster, node: usize| {
         cluster.status(node)["waiting_for"].as_str().is_some_and(|why| why.contains("cluster.replace_after"))
@@ -42,7 +42,7 @@ fn a_node_with_a_lost_disk_is_replaced_after_the_delay() {
     RetryingPublisher::at(cluster.port(2), "sensor").publish("t", "kept", 1);
     let (before, begin) = (cluster.status(2)["node"].clone(), Instant::now());
     unmount(&mut cluster, 2);
-    cluster.wait_serves(2);
+    cluster.wait_until_serving(2);
     assert!(begin.elapsed() >= DELAY);
     assert_ne!(cluster.status(2)["node"], before);
     cluster.wait_for_voters();

@@ -82,7 +82,7 @@ fn nodes_agree_on_the_last_of_concurrent_retained_messages() {
     }
 }
 
-/// Even if the replay arrives late because the client reads slowly.
+/// This also holds if the retained messages are sent late because the client reads slowly.
 #[test]
 fn a_message_retained_at_another_node_after_suback_arrives_once() {
     let cluster = Cluster::start(3);
@@ -103,7 +103,8 @@ fn a_message_retained_at_another_node_after_suback_arrives_once() {
     }
 }
 
-/// The subscription is made known to all nodes before its retained messages are read. What it gets meanwhile is newer.
+/// A subscription reaches all nodes before its retained messages are read. Live messages that arrive in between may be
+/// newer.
 #[test]
 fn an_old_retained_value_does_not_follow_newer_ones() {
     let cluster = Cluster::start(3);

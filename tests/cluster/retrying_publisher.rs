@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 #[derive(Debug)]
 pub(crate) struct RetryingPublisher {
     connect: Connect,
-    /// The ports of the nodes that it tries in turn.
+    /// The ports of the nodes to try in turn.
     ports: Vec<u16>,
     client: Option<Client>,
     id: u16,
@@ -20,27 +20,27 @@ impl RetryingPublisher {
         Self::among(vec![port], name)
     }
 
-    /// A publisher that begins at the first of these ports, and goes on to the next one when it is not served.
+    /// A publisher that starts at the first of these ports, and tries the next one when it cannot connect.
     pub(crate) fn among(ports: Vec<u16>, name: &str) -> Self {
         Self { connect: Connect::v5(name).persistent().manual(), ports, client: None, id: 0 }
     }
 
-    /// Goes to the first of these nodes that serves it, with the next message.
-    pub(crate) fn move_among(&mut self, ports: Vec<u16>) {
+    /// Disconnects. The next message is sent to the first of these ports that accepts the connection.
+    pub(crate) fn switch_ports(&mut self, ports: Vec<u16>) {
         (self.ports, self.client) = (ports, None);
     }
 
     /// Publishes a message. Returns how long it took until it was acknowledged.
     #[track_caller]
     pub(crate) fn publish(&mut self, topic: &str, payload: &str, qos: u8) -> Duration {
-        self.write(&Publish::new(topic, payload).qos(qos))
+        self.publish_message(&Publish::new(topic, payload).qos(qos))
     }
 
-    /// Publishes any message.
+    /// Like [`Self::publish`], for a prepared message.
     #[track_caller]
-    pub(crate) fn write(&mut self, message: &Publish) -> Duration {
+    pub(crate) fn publish_message(&mut self, message: &Publish) -> Duration {
         let begin = Instant::now();
-        let mut message = self.fresh(message);
+        let mut message = self.with_new_id(message);
         let mut received = false;
         while begin.elapsed() < secs(60) {
             let Some(client) = self.client() else {
@@ -49,7 +49,7 @@ impl RetryingPublisher {
             };
             if !received {
                 let wanted = if message.qos == 1 { PUBACK } else { PUBREC };
-                let answer = ask(client, &message.encode(5), wanted, message.id);
+                let answer = send_and_wait_for_ack(client, &message.encode(5), wanted, message.id);
                 message.dup = true;
                 match answer {
                     None => {
@@ -57,7 +57,7 @@ impl RetryingPublisher {
                         continue;
                     }
                     Some(code) if code >= 0x80 => {
-                        message = self.fresh(&message);
+                        message = self.with_new_id(&message);
                         std::thread::sleep(ms(50));
                         continue;
                     }
@@ -66,7 +66,7 @@ impl RetryingPublisher {
             }
             if message.qos == 2 {
                 let Some(client) = self.client() else { continue };
-                if ask(client, &ack_bytes(PUBREL, message.id), PUBCOMP, message.id).is_none() {
+                if send_and_wait_for_ack(client, &ack_bytes(PUBREL, message.id), PUBCOMP, message.id).is_none() {
                     self.client = None;
                     continue;
                 }
@@ -76,7 +76,7 @@ impl RetryingPublisher {
         panic!("not taken: {message:?}");
     }
 
-    fn fresh(&mut self, message: &Publish) -> Publish {
+    fn with_new_id(&mut self, message: &Publish) -> Publish {
         self.id = self.id % 65_535 + 1;
         Publish { id: self.id, dup: false, ..message.clone() }
     }
@@ -93,7 +93,7 @@ impl RetryingPublisher {
 }
 
 /// Sends the bytes. Returns the reason code of the acknowledgement, if one arrives.
-fn ask(client: &mut Client, bytes: &[u8], kind: u8, id: u16) -> Option<u8> {
+fn send_and_wait_for_ack(client: &mut Client, bytes: &[u8], kind: u8, id: u16) -> Option<u8> {
     if !client.try_send(bytes) {
         return None;
     }

@@ -1,10 +1,10 @@
 //! Broadcasts, firmware downloads and backlogs that fill the disks.
 
-use crate::support::burst::absent_subscribers;
+use crate::support::burst::offline_subscribers;
 use crate::support::{Connect, Disk, Publish, missing, ms, secs, wait_until};
 use crate::{Cluster, leave_session, subscriber};
 
-fn crash(cluster: &mut Cluster) {
+fn crash_all_nodes(cluster: &mut Cluster) {
     (0..3).for_each(|node| cluster.kill(node));
     cluster.launch_all();
     cluster.wait_all();
@@ -13,15 +13,15 @@ fn crash(cluster: &mut Cluster) {
 #[test]
 fn broadcasts_that_are_applied_in_slices_survive_checkpoints_and_a_crash() {
     const SESSIONS: usize = 2_100;
-    // Every broadcast starts a checkpoint, which then meets the next one.
+    // Every broadcast triggers a checkpoint, which then overlaps with the next broadcast.
     let mut cluster = Cluster::with(3, &["store.checkpoint_size=64KiB"]);
-    absent_subscribers(&cluster[0], SESSIONS, |_| "all".into());
+    offline_subscribers(&cluster[0], SESSIONS, |_| "all".into());
     let texts: Vec<_> = (0..6).map(|number| format!("{number:3000}")).collect();
     let mut publisher = cluster[1].v5("publisher");
     for text in &texts {
         assert_eq!(publisher.publish("all", text, 1), 0);
     }
-    crash(&mut cluster);
+    crash_all_nodes(&mut cluster);
     assert_eq!(cluster.connect_client(0, &Connect::v5("publisher")).publish("all", "last", 1), 0);
     for number in (0..SESSIONS).step_by(50) {
         let mut client = cluster.connect_client(number % 3, &Connect::v5(&format!("absent-{number}")).persistent());
@@ -53,7 +53,7 @@ fn a_retained_image_is_written_once_and_survives_its_replacement_and_a_crash() {
     assert!(copies < DEVICES / 2, "{copies} copies were written");
 
     cluster[0].v5("publisher").retain("firmware", "newer", 1);
-    crash(&mut cluster);
+    crash_all_nodes(&mut cluster);
     for number in 0..DEVICES {
         let mut client = cluster.connect_client(number % 3, &device(number));
         let first = client.expect_publish();
@@ -73,7 +73,7 @@ fn an_image_that_is_replicated_in_pieces_survives_a_crash() {
         assert!(client.expect_publish().text() == image);
     }
     cluster[0].v5("publisher").retain("firmware", "newer", 1);
-    crash(&mut cluster);
+    crash_all_nodes(&mut cluster);
     for node in 0..3 {
         let mut client = cluster.connect_client(node, &device(node));
         assert!(client.expect_publish().text() == image);
@@ -85,11 +85,11 @@ fn an_image_that_is_replicated_in_pieces_survives_a_crash() {
 fn a_node_stays_ready_for_the_consumer_when_a_backlog_fills_all_disks() {
     let mut cluster = Cluster::prepare_with(3, &["session.queue_bytes=unlimited"]);
     let _disks = [0, 1, 2].map(|node| Disk::tmpfs(&cluster[node].data(), 160).unwrap_or_else(|why| missing(&why)));
-    cluster = cluster.all();
+    cluster = cluster.start_all();
     let consumer = Connect::v5("consumer").persistent();
     leave_session(&cluster, 0, &consumer, "camera");
     let is_blocked = |node| {
-        let alerts = cluster.ask(node, &["alerts"]).stdout;
+        let alerts = cluster.ctl_output(node, &["alerts"]).stdout;
         String::from_utf8_lossy(&alerts).contains("publishers_held_back")
     };
     let mut acknowledged = 0;

@@ -8,20 +8,20 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-const OLD: &str = "a9aef4d861b6d7c24efc9eca24d92945a4cee5d6813a958f1fb330fae7938bbe";
-const NEW: &str = "83a7a7bf836321c6335d11d2c63018d0dd6b5aa3bda9ff0c9de3886f4f5542ca";
+const OLD_SECRET: &str = "a9aef4d861b6d7c24efc9eca24d92945a4cee5d6813a958f1fb330fae7938bbe";
+const NEW_SECRET: &str = "83a7a7bf836321c6335d11d2c63018d0dd6b5aa3bda9ff0c9de3886f4f5542ca";
 
 const SECRET_FILE: &str = "secret_file = \"{folder}/secret\"";
 const CERTIFICATES: &str =
     "ca = \"{folder}/cluster-ca.pem\"\ncertificate = \"{folder}/localhost.pem\"\nkey = \"{folder}/localhost.key\"";
-const LOADED: &str = "loaded changed credential files";
+const LOADED_LOG_LINE: &str = "loaded changed credential files";
 const UNKNOWN_SECRET: &str = "the peer uses a cluster secret that this node does not have: give every node the same";
 
-/// Nodes that have the secret `OLD`, and are not started yet.
+/// Nodes that have the secret `OLD_SECRET`, and are not started yet.
 fn prepare(count: usize) -> Cluster {
     let cluster = Cluster::prepare_with(count, &["store.shards=1"]);
     for node in 0..count {
-        cluster[node].write("secret", OLD);
+        cluster[node].write("secret", OLD_SECRET);
         set_security(&cluster, node, SECRET_FILE);
     }
     cluster
@@ -61,7 +61,7 @@ fn set_secrets(cluster: &Cluster, node: usize, secrets: &[&str]) {
 /// Like [`set_secrets`], for several nodes at once.
 #[track_caller]
 fn set_secrets_together(cluster: &Cluster, nodes: &[usize], secrets: &[&str]) {
-    let loads = |node: &usize| cluster[*node].log().matches(LOADED).count();
+    let loads = |node: &usize| cluster[*node].log().matches(LOADED_LOG_LINE).count();
     let before: Vec<usize> = nodes.iter().map(loads).collect();
     nodes.iter().for_each(|node| cluster[*node].write("secret", &secrets.join("\n")));
     for (node, before) in nodes.iter().zip(before) {
@@ -86,16 +86,21 @@ fn wait_for_alert(cluster: &Cluster, node: usize, parts: &[&str]) {
 fn assert_no_secret_is_shown(cluster: &Cluster) {
     for node in 0..cluster.count() {
         let shown = [cluster[node].log(), alerts(cluster, node), cluster.ctl(node, &["config"]).to_string()].concat();
-        assert!(shown.contains("secret_file") && !shown.contains(&OLD[..12]) && !shown.contains(&NEW[..12]), "{shown}");
+        assert!(
+            shown.contains("secret_file") && !shown.contains(&OLD_SECRET[..12]) && !shown.contains(&NEW_SECRET[..12]),
+            "{shown}"
+        );
     }
 }
 
 #[test]
 fn the_secret_is_rotated_while_clients_stay_connected() {
-    let mut cluster = prepare(3).all();
+    let mut cluster = prepare(3).start_all();
     let mut receiver = subscriber(&cluster, 2, &Connect::v5("receiver").persistent(), "steps");
     let mut sender = Connect::v5("sender").open(&cluster[0]);
-    for (step, secrets) in [&[OLD, NEW][..], &[NEW, OLD], &[NEW]].into_iter().enumerate() {
+    for (step, secrets) in
+        [&[OLD_SECRET, NEW_SECRET][..], &[NEW_SECRET, OLD_SECRET], &[NEW_SECRET]].into_iter().enumerate()
+    {
         for node in 0..3 {
             set_secrets(&cluster, node, secrets);
             let payload = format!("{step}.{node}");
@@ -115,25 +120,25 @@ fn the_secret_is_rotated_while_clients_stay_connected() {
 
 #[test]
 fn a_node_that_keeps_a_removed_secret_is_disconnected_until_it_has_the_new_one() {
-    let cluster = prepare(3).all();
-    set_secrets_together(&cluster, &[0, 1, 2], &[OLD, NEW]);
-    set_secrets_together(&cluster, &[0, 1], &[NEW, OLD]);
-    set_secrets_together(&cluster, &[0, 1], &[NEW]);
+    let cluster = prepare(3).start_all();
+    set_secrets_together(&cluster, &[0, 1, 2], &[OLD_SECRET, NEW_SECRET]);
+    set_secrets_together(&cluster, &[0, 1], &[NEW_SECRET, OLD_SECRET]);
+    set_secrets_together(&cluster, &[0, 1], &[NEW_SECRET]);
     cluster[0].wait_log(&["cannot connect to another node", UNKNOWN_SECRET]);
     cluster[0].wait_log(&["rejected a connection on the cluster port", UNKNOWN_SECRET]);
     wait_for_alert(&cluster, 0, &["node_refused", UNKNOWN_SECRET, "n3 does not answer"]);
     wait_for_alert(&cluster, 2, &["node_refused", "the peer does not have the cluster secret that this node uses"]);
     assert_no_secret_is_shown(&cluster);
 
-    set_secrets(&cluster, 2, &[NEW]);
+    set_secrets(&cluster, 2, &[NEW_SECRET]);
     assert_eq!(cluster.connect_client(2, &Connect::v5("back")).retain("kept", "hello", 1), 0);
     wait_until("the alerts end", secs(60), || (0..3).all(|node| !alerts(&cluster, node).contains("node_refused")));
 }
 
 #[test]
 fn an_invalid_file_leaves_the_previous_secret_in_use() {
-    let mut cluster = prepare(2).all();
-    cluster[0].write("secret", &NEW[..20]);
+    let mut cluster = prepare(2).start_all();
+    cluster[0].write("secret", &NEW_SECRET[..20]);
     wait_for_alert(&cluster, 0, &["credentials_stale", "the secret in line 1 has 20 characters"]);
     assert!(cluster[0].reload().contains("not reloaded"));
     cluster.terminate(1);
@@ -144,13 +149,13 @@ fn an_invalid_file_leaves_the_previous_secret_in_use() {
 #[test]
 fn new_nodes_with_different_secrets_report_it_and_form_after_the_fix() {
     let mut cluster = prepare(2);
-    cluster[1].write("secret", NEW);
+    cluster[1].write("secret", NEW_SECRET);
     cluster.launch_all();
     for node in 0..2 {
         wait_for_alert(&cluster, node, &[UNKNOWN_SECRET, "cluster.secret_file or cluster.secret"]);
         cluster[node].wait_log(&[UNKNOWN_SECRET]);
     }
-    set_secrets(&cluster, 1, &[OLD]);
+    set_secrets(&cluster, 1, &[OLD_SECRET]);
     cluster.wait_all();
 }
 
@@ -176,7 +181,7 @@ fn a_node_with_a_secret_and_a_node_without_one_report_it() {
 fn a_cluster_moves_from_certificates_to_a_secret_with_a_reload() {
     let cluster = prepare(3);
     use_certificates(&cluster, &[0, 1, 2]);
-    let mut cluster = cluster.all();
+    let mut cluster = cluster.start_all();
     let mut receiver = subscriber(&cluster, 2, &Connect::v5("receiver").persistent(), "steps");
     let mut sender = Connect::v5("sender").open(&cluster[0]);
     for node in 0..3 {
@@ -215,7 +220,7 @@ fn three_nodes_need_only_environment_variables() {
             format!("LISTENERS__MQTT__ADDRESS=127.0.0.1:{}", cluster.port(node)),
             format!("CLUSTER__LISTEN={}", addresses[node]),
             format!("CLUSTER__NODES={}", addresses.join(",")),
-            format!("CLUSTER__SECRET={OLD} {NEW}"),
+            format!("CLUSTER__SECRET={OLD_SECRET} {NEW_SECRET}"),
             format!("ADMIN__ADDRESS={}", admin[node]),
             format!("ADMIN__TOKEN={TOKEN}"),
             "AUTH__ADMIN_PASSWORD=first password".to_owned(),
@@ -249,5 +254,5 @@ fn three_nodes_need_only_environment_variables() {
     wait_until("the permission reaches the first node", secs(30), || sender.publish("news", "hello", 1) == 0);
     receiver.expect_payload("hello");
     assert_eq!(Connect::v5("stranger").open_any(&cluster[0]).1, 0x87);
-    assert!((0..3).all(|node| !cluster[node].log().contains(&OLD[..12])));
+    assert!((0..3).all(|node| !cluster[node].log().contains(&OLD_SECRET[..12])));
 }

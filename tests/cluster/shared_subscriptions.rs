@@ -5,7 +5,7 @@ use crate::support::{Client, Connect, V5, V311, WAIT_TIMEOUT, prop, wait_until};
 use crate::{Cluster, RetryingPublisher, payloads, receive, receive_each, subscriber};
 use std::collections::BTreeMap;
 
-fn once(texts: impl IntoIterator<Item = String>) -> BTreeMap<String, usize> {
+fn each_once(texts: impl IntoIterator<Item = String>) -> BTreeMap<String, usize> {
     texts.into_iter().map(|text| (text, 1)).collect()
 }
 
@@ -31,7 +31,7 @@ fn each_message_goes_to_one_member_at_any_node() {
             }
             client.disconnect();
         }
-        assert_eq!(receive(&mut members, wanted.len()), once(wanted), "kept: {kept}");
+        assert_eq!(receive(&mut members, wanted.len()), each_once(wanted), "kept: {kept}");
         members.into_iter().for_each(Client::disconnect);
     }
 }
@@ -41,28 +41,28 @@ fn unacknowledged_messages_go_to_a_member_at_another_node() {
     let cluster = Cluster::start(3);
     for (round, leaves) in ["by DISCONNECT", "without a word"].into_iter().enumerate() {
         let filter = format!("$share/group/l/{round}");
-        let mut lazy = subscriber(&cluster, 0, &Connect::v5(&format!("lazy {round}")).manual(), &filter);
-        let mut keen = subscriber(&cluster, 1, &Connect::v5(&format!("keen {round}")), &filter);
+        let mut unresponsive = subscriber(&cluster, 0, &Connect::v5(&format!("lazy {round}")).manual(), &filter);
+        let mut acknowledging = subscriber(&cluster, 1, &Connect::v5(&format!("keen {round}")), &filter);
         let wanted: Vec<String> = (0..60).map(|number| format!("{number} {leaves}")).collect();
         let mut client = cluster[2].v5("publishes");
         // At QoS 2 a message that was sent to one member must not go to another [MQTT-4.8.2-5].
         wanted.iter().for_each(|text| assert_eq!(client.publish(&format!("l/{round}"), text, 1), 0));
         client.disconnect();
-        let [first, held] = receive_each([&mut keen, &mut lazy], wanted.len()).try_into().unwrap();
+        let [first, held] = receive_each([&mut acknowledging, &mut unresponsive], wanted.len()).try_into().unwrap();
         let held: usize = held.values().sum();
         println!("{leaves}: {} went to the one, {held} to the other", first.len());
         assert_eq!(first.len() + held, wanted.len(), "each to one of them");
         if round == 0 {
-            lazy.disconnect()
+            unresponsive.disconnect()
         } else {
-            lazy.fin()
+            unresponsive.fin()
         }
         let mut seen = first;
         for _ in 0..held {
-            *seen.entry(keen.expect_publish().text()).or_default() += 1;
+            *seen.entry(acknowledging.expect_publish().text()).or_default() += 1;
         }
-        assert_eq!(seen, once(wanted), "{leaves}");
-        keen.disconnect();
+        assert_eq!(seen, each_once(wanted), "{leaves}");
+        acknowledging.disconnect();
     }
 }
 
@@ -70,23 +70,23 @@ fn unacknowledged_messages_go_to_a_member_at_another_node() {
 fn a_member_of_a_lost_node_gets_its_unacknowledged_messages_at_another() {
     let mut cluster = Cluster::start(3);
     let connect = |node: usize| Connect::v5(&format!("member {node}")).persistent();
-    let mut lazy = subscriber(&cluster, 0, &connect(0).manual(), "$share/group/t");
-    let mut keen = subscriber(&cluster, 1, &connect(1), "$share/group/t");
+    let mut unresponsive = subscriber(&cluster, 0, &connect(0).manual(), "$share/group/t");
+    let mut acknowledging = subscriber(&cluster, 1, &connect(1), "$share/group/t");
     let mut retrying_publisher = RetryingPublisher::at(cluster.port(2), "pen");
     let wanted: Vec<String> = (0..60).map(|number| number.to_string()).collect();
     for (number, text) in wanted.iter().enumerate() {
         retrying_publisher.publish("t", text, 1 + number as u8 % 2);
     }
     // The member that does not acknowledge keeps its messages.
-    let [mut seen, held] = receive_each([&mut keen, &mut lazy], wanted.len()).try_into().unwrap();
+    let [mut seen, held] = receive_each([&mut acknowledging, &mut unresponsive], wanted.len()).try_into().unwrap();
     assert!(!held.is_empty(), "it has some");
     cluster.kill(0);
-    let mut lazy = cluster.connect_client(2, &connect(0));
-    assert!(lazy.session_present);
-    for (text, count) in receive([&mut lazy, &mut keen], held.len()) {
+    let mut unresponsive = cluster.connect_client(2, &connect(0));
+    assert!(unresponsive.session_present);
+    for (text, count) in receive([&mut unresponsive, &mut acknowledging], held.len()) {
         *seen.entry(text).or_default() += count;
     }
-    assert_eq!(seen, once(wanted));
+    assert_eq!(seen, each_once(wanted));
 }
 
 #[test]
@@ -112,9 +112,9 @@ fn offline_members_only_get_messages_while_none_is_connected() {
     let texts = publish("none is there");
     let mut members: Vec<Client> = [2, 0].iter().zip([0, 1]).map(|(at, of)| connect(of).open(&cluster[*at])).collect();
     assert!(members.iter().all(|member| member.session_present));
-    assert_eq!(receive(&mut members, texts.len()), once(texts));
+    assert_eq!(receive(&mut members, texts.len()), each_once(texts));
     let texts = publish("both are there");
-    assert_eq!(receive(&mut members, texts.len()), once(texts));
+    assert_eq!(receive(&mut members, texts.len()), each_once(texts));
 }
 
 #[test]
@@ -131,14 +131,14 @@ fn messages_are_spread_evenly_over_members_of_all_nodes() {
 }
 
 /// Publishes the numbers at QoS 1.
-fn pour(publisher: &mut Client, numbers: std::ops::Range<usize>) -> Vec<String> {
+fn publish_numbers(publisher: &mut Client, numbers: std::ops::Range<usize>) -> Vec<String> {
     let texts: Vec<String> = numbers.map(|number| number.to_string()).collect();
     texts.iter().for_each(|text| assert_eq!(publisher.publish("t", text, 1), 0));
     texts
 }
 
 #[test]
-fn a_job_that_the_members_of_one_node_cannot_take_goes_on_to_the_next() {
+fn a_message_that_no_member_on_one_node_can_receive_goes_to_another_node() {
     let mut cluster = Cluster::prepare(3);
     for node in 0..3 {
         cluster[node].write("rules", "deny client denied to receive on t\nallow everyone to all on #\n");
@@ -150,7 +150,7 @@ fn a_job_that_the_members_of_one_node_cannot_take_goes_on_to_the_next() {
     let mut publishers: Vec<Client> = (0..3).map(|node| cluster[node].v5(&format!("publishes {node}"))).collect();
     for expiry in [0, 300] {
         let small = |id| Connect::v5(id).expiry(expiry).prop(prop::maximum_packet_size(200));
-        let mut unfit = vec![
+        let mut unsuitable = vec![
             subscriber(&cluster, 0, &small("small"), "$share/g/#"),
             subscriber(&cluster, 1, &Connect::v5("denied"), "$share/g/#"),
             subscriber(&cluster, 2, &small("small too"), "$share/g/#"),
@@ -160,12 +160,12 @@ fn a_job_that_the_members_of_one_node_cannot_take_goes_on_to_the_next() {
         for (number, text) in wanted.iter().enumerate() {
             assert_eq!(publishers[number / 30].publish("t", text, (number % 3) as u8), 0);
         }
-        assert_eq!(once(payloads(&mut large, wanted.len())), once(wanted), "expiry {expiry}");
+        assert_eq!(each_once(payloads(&mut large, wanted.len())), each_once(wanted), "expiry {expiry}");
         large.disconnect();
-        // What nobody takes is not passed round for ever.
+        // A message that no member can receive must not circulate between the nodes forever.
         publishers.iter_mut().for_each(|publisher| assert_eq!(publisher.publish("t", "x".repeat(500), 0), 0));
-        assert_eq!(receive(&mut unfit, 0), once([]));
-        unfit.into_iter().for_each(|member| member.disconnect_with(0, &[prop::session_expiry(0)]));
+        assert_eq!(receive(&mut unsuitable, 0), each_once([]));
+        unsuitable.into_iter().for_each(|member| member.disconnect_with(0, &[prop::session_expiry(0)]));
     }
     assert!((0..3).all(|node| !cluster[node].log().contains("panicked")));
 }
@@ -179,7 +179,7 @@ fn a_suspected_node_gets_only_the_messages_that_no_other_member_can_take() {
         cluster[node].write("rules", "deny client denied to receive on +/job\nallow everyone to all on #\n");
         cluster.append_config(node, &format!("[access]\nrules = {:?}\n", cluster[node].scratch().join("rules")));
     }
-    let cluster = cluster.all();
+    let cluster = cluster.start_all();
     let small = |id| Connect::v5(id).prop(prop::maximum_packet_size(200));
     let join = |node, connect: Connect, groups: &[&str]| {
         let mut member = connect.open(&cluster[node]);
@@ -220,7 +220,7 @@ fn a_suspected_node_gets_only_the_messages_that_no_other_member_can_take() {
 
     let received = receive([&mut suspected], expected.len());
     let received: BTreeMap<_, _> = received.iter().map(|(text, count)| (text.trim_end().to_owned(), *count)).collect();
-    assert_eq!(received, once(expected));
+    assert_eq!(received, each_once(expected));
 }
 
 #[test]
@@ -229,16 +229,16 @@ fn jobs_do_not_wait_behind_a_long_one_while_a_member_at_another_node_is_idle() {
     let mut busy = subscriber(&cluster, 0, &Connect::v5("busy").receive_maximum(1).manual(), "$share/g/t");
     let mut idle = subscriber(&cluster, 1, &Connect::v5("idle").receive_maximum(1), "$share/g/t");
     let mut publisher = cluster[2].v5("publishes");
-    let mut jobs = pour(&mut publisher, 0..20);
+    let mut jobs = publish_numbers(&mut publisher, 0..20);
     let mut got = vec![busy.expect_publish().text()];
     got.extend(payloads(&mut idle, 19));
-    jobs.extend(pour(&mut publisher, 20..40));
+    jobs.extend(publish_numbers(&mut publisher, 20..40));
     got.extend(payloads(&mut idle, 20));
-    assert_eq!(once(got), once(jobs));
+    assert_eq!(each_once(got), each_once(jobs));
 }
 
 #[test]
-fn the_jobs_of_a_nodes_last_member_come_to_another_node_in_order_whatever_its_limit() {
+fn the_backlog_of_a_nodes_last_member_moves_in_order_despite_the_queue_limit() {
     let mut cluster = Cluster::with(3, &["session.transient_queue_messages=10"]);
     for stops in [false, true] {
         let open = |node, id, window| {
@@ -247,7 +247,7 @@ fn the_jobs_of_a_nodes_last_member_come_to_another_node_in_order_whatever_its_li
             member
         };
         let mut leaver = open(0, "leaver", 15);
-        let jobs = pour(&mut cluster[0].v5("publishes"), 0..25);
+        let jobs = publish_numbers(&mut cluster[0].v5("publishes"), 0..25);
         assert_eq!(payloads(&mut leaver, 15), jobs[..15]);
         let mut stays = open(1, "stays", 1);
         if stops {
@@ -261,7 +261,8 @@ fn the_jobs_of_a_nodes_last_member_come_to_another_node_in_order_whatever_its_li
             stays.ack(PUBACK, job.id);
             got.push(job.text());
         }
-        // After a second it takes those that wait, before the others come back.
+        // After a second, the remaining member takes the queued jobs, possibly before the unacknowledged ones are
+        // returned.
         let rotated = [&jobs[15..], &jobs[..15]].concat();
         assert!(got == jobs || got == rotated, "stops {stops}: {got:?}");
         stays.disconnect();
@@ -269,11 +270,11 @@ fn the_jobs_of_a_nodes_last_member_come_to_another_node_in_order_whatever_its_li
 }
 
 #[test]
-fn jobs_in_the_memory_of_one_node_stay_when_a_persistent_member_joins_at_another() {
+fn an_in_memory_backlog_reaches_a_persistent_member_that_joins_at_another_node() {
     let cluster = Cluster::with(3, &["session.queue_messages=20"]);
     let _busy = subscriber(&cluster, 0, &Connect::v5("busy").receive_maximum(1).manual(), "$share/g/t");
     let mut publisher = cluster[0].v5("publishes");
-    let jobs = pour(&mut publisher, 0..100).split_off(1);
+    let jobs = publish_numbers(&mut publisher, 0..100).split_off(1);
     let mut new = subscriber(&cluster, 1, &Connect::v5("new").persistent(), "$share/g/t");
     assert_eq!(payloads(&mut new, jobs.len()), jobs);
 }

@@ -38,12 +38,12 @@ fn shrinking_resumes_a_drain_and_removes_a_node_that_is_down() {
     let mut cluster = Cluster::with(5, &["cluster.drain_delay=0s"]);
     cluster.kill(1);
     wait_until("the node is down", START_TIMEOUT, || cluster.status(0)["advice"].to_string().contains("n2 is down"));
-    let refused = cluster.ask(0, &["cluster", "shrink", "3"]);
+    let refused = cluster.ctl_output(0, &["cluster", "shrink", "3"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("n2 would stay in the cluster"), "{refused:?}");
     cluster.start_again(1);
     cluster.wait_for_contact();
 
-    assert!(cluster.ask(0, &["cluster", "drain", "n4"]).status.success());
+    assert!(cluster.ctl_output(0, &["cluster", "drain", "n4"]).status.success());
     cluster.kill(4);
     assert_eq!(names(&cluster.ctl(0, &["cluster", "shrink", "3"])), ["n1", "n2", "n3"]);
     cluster.wait_for_voters_on(3);
@@ -52,8 +52,8 @@ fn shrinking_resumes_a_drain_and_removes_a_node_that_is_down() {
 #[test]
 fn the_queried_node_is_removed_last() {
     let cluster = Cluster::with(5, &["cluster.drain_delay=0s"]);
-    assert_eq!(cluster.ask(0, &["--node", "n9", "cluster", "shrink", "3"]).status.code(), Some(5));
-    let output = cluster.ask(4, &["cluster", "shrink", "3"]);
+    assert_eq!(cluster.ctl_output(0, &["--node", "n9", "cluster", "shrink", "3"]).status.code(), Some(5));
+    let output = cluster.ctl_output(4, &["cluster", "shrink", "3"]);
     assert!(output.status.success(), "{output:?}");
     wait_until("three nodes remain", START_TIMEOUT, || names(&cluster.status(0)) == ["n1", "n2", "n3"]);
 }
@@ -66,7 +66,7 @@ fn shrinking_succeeds_where_there_is_no_cluster() {
     let mut unformed = Cluster::prepare(3);
     unformed.launch(0);
     wait_until("the node waits", START_TIMEOUT, || unformed.status(0)["state"] == "waiting");
-    assert!(unformed.ask(0, &["cluster", "shrink", "1"]).status.success());
+    assert!(unformed.ctl_output(0, &["cluster", "shrink", "1"]).status.success());
 
     let url = format!("http://127.0.0.1:{}", free_port());
     let exit_code = |flags: &[&str]| {

@@ -1,4 +1,4 @@
-//! A single node that becomes the first one of a cluster.
+//! A standalone broker becomes the first node of a cluster.
 
 use crate::support::{Connect, Publish};
 use crate::{Cluster, RetryingPublisher, leave_session, payloads};
@@ -6,7 +6,7 @@ use crate::{Cluster, RetryingPublisher, leave_session, payloads};
 #[test]
 fn a_new_cluster_keeps_the_data_of_its_first_node() {
     let mut cluster = Cluster::prepare(3);
-    cluster.configure_alone(1);
+    cluster.configure_standalone(1);
     cluster.start_again(1);
     let sessions = [Connect::v5("five").persistent(), Connect::v311("four").persistent()];
     for connect in &sessions {
@@ -39,7 +39,7 @@ fn a_new_cluster_keeps_the_data_of_its_first_node() {
         kept.sort();
         assert_eq!(kept, ["one", "two"]);
     }
-    // It continues at a node that has just joined.
+    // The exchange continues at a node that has just joined.
     let mut client = half.open(&cluster[2]);
     assert!(client.session_present);
     client.send_publish(message.dup());

@@ -41,7 +41,7 @@ fn publish(publisher: usize, mut ports: Vec<u16>, progress: &Progress) -> u64 {
         // Otherwise, the publishers would gather at the node that has run longest.
         if count % 100 == 0 {
             ports.rotate_left(1 + publisher % 2);
-            client.move_among(ports.clone());
+            client.switch_ports(ports.clone());
         }
         client.publish(&topic_of(publisher), &count.to_string(), PUBLISHERS[publisher]);
         progress.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -139,7 +139,7 @@ fn assert_same<T: PartialEq + std::fmt::Debug>(what: &str, found: &[T], expected
 
 fn restore_backup(cluster: &Cluster, node: usize) -> Broker {
     let (mut restored, file) = (Broker::prepare(&[]), cluster[node].scratch().join("backup"));
-    let output = cluster.ask(node, &["backup", file.to_str().unwrap()]);
+    let output = cluster.ctl_output(node, &["backup", file.to_str().unwrap()]);
     assert!(output.status.success(), "{output:?}");
     let mut restore = Command::new(program());
     let output = restore.args(["store", "restore"]).arg(file).arg("--data").arg(restored.data()).output().unwrap();

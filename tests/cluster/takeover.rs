@@ -1,4 +1,4 @@
-//! A client that comes in at another node takes its session with it.
+//! A client that connects to another node keeps its session.
 
 use crate::checker::{self, Delivery, History, Reader, Stream, Verdict};
 use crate::support::persist::{Publisher, Subscriber};
@@ -25,7 +25,7 @@ fn a_takeover_at_another_node_resumes_the_session() {
         for node in [1, 2, 0, 2] {
             let mut new = connect.open(&cluster[node]);
             assert_eq!(new.session_present, resumes, "{name} at {node}");
-            // The new connection takes over, at whatever node.
+            // The new connection takes over, regardless of its node.
             old.expect_disconnect(&[0x8e]);
             if !resumes {
                 cluster[0].v5("publishes").publish(&format!("t/{name}"), "lost", 1);
@@ -72,7 +72,7 @@ fn an_expired_session_is_deleted_at_every_node() {
 }
 
 /// The next packets as text: `publish ID PAYLOAD`, with `again` for DUP, or `release ID`.
-fn next(client: &mut Client, count: usize) -> Vec<String> {
+fn next_packets(client: &mut Client, count: usize) -> Vec<String> {
     let short = |packet: Packet| match packet {
         Packet::Publish(of) => {
             format!("publish {} {}{}", of.id, of.text(), if of.dup { " again" } else { "" })
@@ -115,7 +115,7 @@ fn messages_in_flight_to_a_client_continue_at_another_node() {
         let mut wanted: Vec<String> =
             ones[2..].iter().chain(&twos[4..]).map(|of| format!("publish {} {} again", of.id, of.text())).collect();
         wanted.extend(twos[2..4].iter().map(|of| format!("release {}", of.id)));
-        let mut seen = next(&mut new, wanted.len());
+        let mut seen = next_packets(&mut new, wanted.len());
         let order = |seen: &[String], kind: &str| -> Vec<String> {
             seen.iter().filter(|of| of.contains(kind)).cloned().collect()
         };
@@ -170,7 +170,7 @@ fn moving_sessions_lose_and_duplicate_nothing() {
     const MOVES: usize = 15;
     let cluster = Cluster::start(3);
     let ports = cluster.ports();
-    let (over, mut history) = (AtomicBool::new(false), History::default());
+    let (is_finished, mut history) = (AtomicBool::new(false), History::default());
     let mut subscribers = [1, 2].map(|qos| {
         let name = format!("reads-{qos}");
         let mut of = Subscriber::new(Connect::of(3 + qos, &name).persistent(), &name, &["c/#"], qos);
@@ -185,13 +185,13 @@ fn moving_sessions_lose_and_duplicate_nothing() {
         of
     });
     std::thread::scope(|scope| {
-        let (over, ports) = (&over, &ports);
+        let (is_finished, ports) = (&is_finished, &ports);
         for publisher in &mut publishers {
             scope.spawn(move || {
                 for turn in 0.. {
                     let goal = publisher.acked.len() + 50;
-                    publisher.run(ports[turn % 3], &|of| of.acked.len() >= goal || over.load(Ordering::SeqCst));
-                    if over.load(Ordering::SeqCst) {
+                    publisher.run(ports[turn % 3], &|of| of.acked.len() >= goal || is_finished.load(Ordering::SeqCst));
+                    if is_finished.load(Ordering::SeqCst) {
                         return publisher.finish(ports[turn % 3]);
                     }
                 }
@@ -209,7 +209,7 @@ fn moving_sessions_lose_and_duplicate_nothing() {
             })
             .collect();
         let ended: Vec<_> = readers.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
-        over.store(true, Ordering::SeqCst);
+        is_finished.store(true, Ordering::SeqCst);
         assert!(ended.iter().all(Result::is_ok), "a reader failed");
     });
     for publisher in publishers {

@@ -1,4 +1,4 @@
-//! Users, groups and roles that change while the broker runs: the same on every node, whichever fails meanwhile.
+//! Dynamic security users, groups and roles stay consistent on all nodes while nodes fail.
 
 use crate::Cluster;
 use crate::support::secrets::{in_seconds, token};
@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-const REQUEST: &str = "$CONTROL/dynamic-security/v1";
-/// Requests of two changes each.
-const REQUESTS: usize = 500;
+const REQUEST_TOPIC: &str = "$CONTROL/dynamic-security/v1";
+/// The number of requests, each of which makes two changes.
+const REQUEST_COUNT: usize = 500;
 
-/// Makes the first administrator at a node.
+/// Creates the first administrator through this node.
 fn initialize(cluster: &Cluster, node: usize) {
     cluster[node].write("password", "first\n");
     let file = cluster[node].scratch().join("password");
@@ -22,21 +22,21 @@ fn initialize(cluster: &Cluster, node: usize) {
 fn administrator(cluster: &Cluster, node: usize) -> Client {
     let name = format!("admin-{node}");
     let mut admin = cluster.connect_client(node, &Connect::v5(&name).user("admin", Some(b"first")));
-    assert!(admin.subscribe(&format!("{REQUEST}/response"), 0) < 0x80);
+    assert!(admin.subscribe(&format!("{REQUEST_TOPIC}/response"), 0) < 0x80);
     admin
 }
 
-fn ask(admin: &mut Client, commands: &Value) -> Vec<Value> {
-    admin.publish(REQUEST, json!({"commands": commands}).to_string(), 1);
+fn send_commands(admin: &mut Client, commands: &Value) -> Vec<Value> {
+    admin.publish(REQUEST_TOPIC, json!({"commands": commands}).to_string(), 1);
     let answer: Value = serde_json::from_slice(&admin.expect_publish().payload).unwrap();
     answer["responses"].as_array().unwrap().clone()
 }
 
-/// The names that a node knows, of users and of roles, without what each of them begins with.
-fn known(admin: &mut Client) -> [BTreeSet<String>; 2] {
-    let told = ask(admin, &json!([{"command": "listClients"}, {"command": "listRoles"}]));
+/// The names of the test's users and roles at the administrator's node, without their prefixes.
+fn user_and_role_names(admin: &mut Client) -> [BTreeSet<String>; 2] {
+    let responses = send_commands(admin, &json!([{"command": "listClients"}, {"command": "listRoles"}]));
     [("clients", "user-"), ("roles", "role-")].map(|(list, prefix)| {
-        let lists = told.iter().filter_map(|one| one["data"][list].as_array());
+        let lists = responses.iter().filter_map(|one| one["data"][list].as_array());
         let names = lists.flatten().filter_map(|name| name.as_str()?.strip_prefix(prefix));
         names.map(str::to_owned).collect()
     })
@@ -58,13 +58,13 @@ fn token_clients_of_other_nodes_keep_their_access() {
 }
 
 #[test]
-fn every_answered_change_is_on_all_nodes_and_none_is_half_done() {
+fn acknowledged_changes_are_atomic_and_reach_all_nodes() {
     let mut cluster = Cluster::start(3);
     initialize(&cluster, 0);
     let mut admin = administrator(&cluster, 0);
-    let (mut answered, mut refused) = (BTreeSet::new(), 0);
-    for number in 0..REQUESTS {
-        // Each of the others once, so that the leader is among them or has seen it happen.
+    let (mut acknowledged, mut refused) = (BTreeSet::new(), 0);
+    for number in 0..REQUEST_COUNT {
+        // Kill each of the other nodes once, so that the leader either dies or loses a follower.
         match number {
             100 => cluster.kill(1),
             250 => cluster.start_again(1),
@@ -76,31 +76,31 @@ fn every_answered_change_is_on_all_nodes_and_none_is_half_done() {
             {"command": "createRole", "rolename": role},
             {"command": "createClient", "username": user, "roles": [{"rolename": role}]},
         ]);
-        let errors = ask(&mut admin, &commands).iter().filter(|one| !one["error"].is_null()).count();
+        let errors = send_commands(&mut admin, &commands).iter().filter(|one| !one["error"].is_null()).count();
         assert!(errors == 0 || errors == 2, "one half was done and answered: {number}");
         if errors == 0 {
-            answered.insert(number.to_string());
+            acknowledged.insert(number.to_string());
         } else {
             refused += 1;
         }
     }
-    assert!(refused < REQUESTS / 10, "{refused} of {REQUESTS} were not done in time");
+    assert!(refused < REQUEST_COUNT / 10, "{refused} of {REQUEST_COUNT} were not done in time");
     cluster.start_again(2);
     let mut admins: Vec<Client> = (0..3).map(|node| administrator(&cluster, node)).collect();
     let mut all = Vec::new();
     wait_until("all nodes know the same", WAIT_TIMEOUT, || {
-        all = admins.iter_mut().map(known).collect();
+        all = admins.iter_mut().map(user_and_role_names).collect();
         all.windows(2).all(|pair| pair[0] == pair[1])
     });
     let [users, roles] = &all[0];
     assert_eq!(users, roles, "a request is half done");
-    assert!(answered.is_subset(users), "lost: {:?}", answered.difference(users));
+    assert!(acknowledged.is_subset(users), "lost: {:?}", acknowledged.difference(users));
 }
 
 #[test]
-fn the_first_node_of_a_cluster_takes_its_users_along() {
+fn a_new_cluster_keeps_the_users_of_its_first_node() {
     let mut cluster = Cluster::prepare(3);
-    cluster.configure_alone(1);
+    cluster.configure_standalone(1);
     cluster.start_again(1);
     wait_until("its admin API is open", WAIT_TIMEOUT, || !cluster.ctl(1, &["user", "list"]).is_null());
     initialize(&cluster, 1);
@@ -125,28 +125,29 @@ fn a_change_ends_connections_at_every_node_within_a_second() {
     let users: Vec<Value> = (0..3)
         .map(|node| json!({"command": "createClient", "username": format!("u{node}"), "password": "p"}))
         .collect();
-    ask(&mut admin, &json!(users));
+    send_commands(&mut admin, &json!(users));
     let mut clients: Vec<Client> = (0..3)
         .map(|node| {
             let login = Connect::v5(&format!("c{node}")).user(&format!("u{node}"), Some(b"p"));
             cluster.connect_client(node, &login)
         })
         .collect();
-    let told = ask(&mut admin, &json!([{"command": "listClients", "verbose": true}]));
+    let responses = send_commands(&mut admin, &json!([{"command": "listClients", "verbose": true}]));
     let connections = |name: &str| {
-        let user = told[0]["data"]["clients"].as_array().unwrap().iter().find(|user| user["username"] == name);
+        let user = responses[0]["data"]["clients"].as_array().unwrap().iter().find(|user| user["username"] == name);
         user.unwrap()["connections"].as_array().unwrap().len()
     };
-    assert_eq!(["u0", "u1", "u2"].map(connections), [1; 3], "those at other nodes are told too: {told:?}");
+    assert_eq!(["u0", "u1", "u2"].map(connections), [1; 3], "those at other nodes are told too: {responses:?}");
     let disable: Vec<Value> =
         (0..3).map(|node| json!({"command": "disableClient", "username": format!("u{node}")})).collect();
     let begin = Instant::now();
-    ask(&mut admin, &json!(disable));
+    send_commands(&mut admin, &json!(disable));
     clients.iter_mut().for_each(|client| client.expect_disconnect(&[0x98]));
     assert!(begin.elapsed() < Duration::from_secs(1), "{:?}", begin.elapsed());
 }
 
-/// Three nodes with users, and the administrator at the first. `sender` may publish everything, `device` subscribe to it.
+/// Starts three nodes, and connects the administrator to the first. The user `sender` may publish to all topics, and
+/// `device` may subscribe to them.
 fn start_with_users() -> (Cluster, Client) {
     let cluster = Cluster::start(3);
     initialize(&cluster, 0);
@@ -161,7 +162,7 @@ fn start_with_users() -> (Cluster, Client) {
 
 #[track_caller]
 fn change(admin: &mut Client, commands: &Value) {
-    let answers = ask(admin, commands);
+    let answers = send_commands(admin, commands);
     assert!(answers.iter().all(|one| one["error"].is_null()), "{answers:?}");
 }
 
@@ -169,13 +170,13 @@ fn login(name: &str) -> Connect {
     Connect::v5(name).user(name, Some(b"p"))
 }
 
-/// A node that the others can do without for a moment: it is not the first, and leads nothing that they need to go on.
+/// A node that can be paused briefly: neither the first node nor the leader of the control group.
 fn follower(cluster: &Cluster) -> usize {
     if cluster.leader(0) == Some(1) { 2 } else { 1 }
 }
 
 #[test]
-fn a_right_holds_at_every_node_when_it_is_answered() {
+fn a_permission_change_applies_on_every_node_once_acknowledged() {
     let (mut cluster, mut admin) = start_with_users();
     let mut device = cluster.connect_client(0, &login("device").persistent());
     assert_eq!(device.subscribe("t", 1), 1);
@@ -194,49 +195,51 @@ fn a_right_holds_at_every_node_when_it_is_answered() {
 }
 
 #[test]
-fn a_node_that_stood_still_serves_nobody_by_what_it_knew() {
+fn a_resumed_node_does_not_use_stale_credentials_or_permissions() {
     let (cluster, mut admin) = start_with_users();
-    let still = follower(&cluster);
+    let paused = follower(&cluster);
     change(
         &mut admin,
         &json!([{"command": "createClient", "username": "eve", "password": "p", "roles": [{"rolename": "admin"}]}]),
     );
-    let mut eve = cluster.connect_client(still, &login("eve"));
-    // So its password is remembered there.
-    cluster.connect_client(still, &login("device")).disconnect();
-    cluster.pause(still);
+    let mut eve = cluster.connect_client(paused, &login("eve"));
+    // This login puts the password into the node's cache.
+    cluster.connect_client(paused, &login("device")).disconnect();
+    cluster.pause(paused);
     let withdrawal = json!([
         {"command": "disableClient", "username": "eve"},
         {"command": "setClientPassword", "username": "device", "password": "new"},
     ]);
-    wait_until("the others have done it", WAIT_TIMEOUT, || ask(&mut admin, &withdrawal)[0]["error"].is_null());
+    wait_until("the others have done it", WAIT_TIMEOUT, || {
+        send_commands(&mut admin, &withdrawal)[0]["error"].is_null()
+    });
     let mut device = cluster.connect_client(0, &Connect::v5("device").user("device", Some(b"new")).persistent());
     assert_eq!(device.subscribe("#", 1), 1);
     let enable = json!({"commands": [{"command": "enableClient", "username": "eve"}]});
-    eve.send_publish(Publish::new(REQUEST, enable.to_string()));
-    let mut intruder = login("device").will(Will::new("will", "gone")).send_to(&cluster[still]);
-    cluster.resume(still);
+    eve.send_publish(Publish::new(REQUEST_TOPIC, enable.to_string()));
+    let mut intruder = login("device").will(Will::new("will", "gone")).send_to(&cluster[paused]);
+    cluster.resume(paused);
     let answer = intruder.recv();
     assert!(matches!(answer, Packet::Connack { code: 0x80.., .. }), "{answer:?}");
     eve.expect_closed();
     device.ping();
-    // Behind whatever that node has submitted.
-    let mut there = administrator(&cluster, still);
+    // This change is ordered after everything that the paused node has proposed.
+    let mut there = administrator(&cluster, paused);
     change(&mut there, &json!([{"command": "createRole", "rolename": "behind"}]));
     assert_eq!(
-        ask(&mut there, &json!([{"command": "getClient", "username": "eve"}]))[0]["data"]["client"]["disabled"],
+        send_commands(&mut there, &json!([{"command": "getClient", "username": "eve"}]))[0]["data"]["client"]["disabled"],
         true
     );
 }
 
 #[test]
-fn every_node_logs_a_change_that_is_done_after_its_answer() {
+fn every_node_logs_a_change_that_commits_after_its_timeout() {
     let (cluster, _) = start_with_users();
     [1, 2].into_iter().for_each(|node| cluster.pause(node));
     assert_eq!(cluster.ctl(0, &["user", "disable", "device"]), Value::Null);
     cluster[0].wait_log(&["dynamic security request timed out"]);
     [1, 2].into_iter().for_each(|node| cluster.resume(node));
-    // Behind it, if it is done at all.
+    // This change is ordered after the one that timed out, if that is committed at all.
     wait_until("changes are taken", WAIT_TIMEOUT, || !cluster.ctl(0, &["user", "disable", "sender"]).is_null());
     let is_done = cluster.ctl(0, &["user", "show", "device"])["disabled"] == true;
     for node in 0..3 {
@@ -255,10 +258,10 @@ fn every_node_logs_a_change_that_is_done_after_its_answer() {
 }
 
 #[test]
-fn a_bridge_has_the_rights_of_its_new_user_at_every_node() {
+fn a_bridge_has_the_permissions_of_its_new_user_on_every_node() {
     let remote = crate::support::Broker::start();
-    let mut far = remote.v5("far");
-    far.subscribe("t", 1);
+    let mut remote_subscriber = remote.v5("far");
+    remote_subscriber.subscribe("t", 1);
     let (cluster, _) = start_with_users();
     for user in ["sender", "device"] {
         for node in 0..3 {
@@ -271,6 +274,6 @@ fn a_bridge_has_the_rights_of_its_new_user_at_every_node() {
     for node in 0..3 {
         let mut sender = cluster.connect_client(node, &login("sender"));
         wait_until("it routes to the bridge", WAIT_TIMEOUT, || sender.publish("t", node.to_string(), 1) == 0);
-        far.expect_payload(node.to_string());
+        remote_subscriber.expect_payload(node.to_string());
     }
 }

@@ -1,4 +1,4 @@
-//! Who votes: which nodes a cluster can lose, and what becomes of votes whose nodes die or stay away.
+//! Voter assignment: how many nodes a cluster can lose, and how votes move when nodes die or stay down.
 
 use crate::cluster::Cluster;
 use crate::support::{Connect, ms, secs, wait_until};
@@ -6,78 +6,78 @@ use crate::{is_accepted, leave_session, payloads};
 use serde_json::Value;
 use std::time::Duration;
 
-/// The time for votes to move. A node has to be away for ten seconds first.
+/// The time limit for votes to move. A node has to be down for ten seconds first.
 const MOVE_TIMEOUT: Duration = secs(40);
 
-fn number(node: &Value) -> usize {
+fn node_index(node: &Value) -> usize {
     let name = node["name"].as_str().expect("a name");
     name.trim_start_matches('n').parse::<usize>().expect("its number") - 1
 }
 
-/// The nodes that vote for all shards, and those that do not for all, according to `asked`.
+/// The nodes that vote in all shards, and the remaining nodes, according to node `asked`.
 fn voters(cluster: &Cluster, asked: usize) -> (Vec<usize>, Vec<usize>) {
     let status = cluster.status(asked);
     let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
     let (voters, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node["votes"] == status["shards"]);
-    (voters.into_iter().map(number).collect(), others.into_iter().map(number).collect())
+    (voters.into_iter().map(node_index).collect(), others.into_iter().map(node_index).collect())
 }
 
-/// The same once `count` nodes vote: a cluster begins with one.
+/// Like [`voters`], but waits until `count` nodes vote. A new cluster starts with one voter.
 fn formed_voters(cluster: &Cluster, count: usize) -> (Vec<usize>, Vec<usize>) {
     wait_until("the nodes vote", MOVE_TIMEOUT, || voters(cluster, 0).0.len() == count);
     voters(cluster, 0)
 }
 
-/// Kills these nodes at once. The others have to serve then: sessions, queues and new messages.
+/// Kills these nodes at once. The others must then serve sessions, queues and new messages.
 #[track_caller]
-fn lose(cluster: &mut Cluster, lost: &[usize]) {
-    let left: Vec<usize> =
+fn kill_and_expect_service(cluster: &mut Cluster, lost: &[usize]) {
+    let survivors: Vec<usize> =
         (0..cluster.count()).filter(|node| !lost.contains(node) && cluster.is_running(*node)).collect();
     let session = Connect::v5("kept").persistent();
-    leave_session(cluster, left[0], &session, "kept");
-    assert!(is_accepted(cluster.port(left[0]), "kept", secs(10)));
+    leave_session(cluster, survivors[0], &session, "kept");
+    assert!(is_accepted(cluster.port(survivors[0]), "kept", secs(10)));
     lost.iter().for_each(|node| cluster.kill(*node));
-    for node in &left {
+    for node in &survivors {
         wait_until("a message is acknowledged", secs(20), || is_accepted(cluster.port(*node), "new", secs(2)));
     }
-    let mut session = cluster.connect_client(left[1], &session);
+    let mut session = cluster.connect_client(survivors[1], &session);
     assert_eq!(payloads(&mut session, 1), ["?"]);
     session.disconnect();
 }
 
-/// The table in `docs/failover.md`.
+/// Verifies the table in `docs/failover.md`.
 #[test]
-fn a_cluster_bears_the_losses_that_the_manual_says() {
+fn a_cluster_tolerates_the_documented_number_of_node_failures() {
     for (nodes, losses) in [(3, 1), (4, 1), (5, 2)] {
         let mut cluster = Cluster::with(nodes, &["store.shards=1"]);
-        // Those that vote are missed most.
+        // Losing voters is the worst case.
         let (voters, _) = formed_voters(&cluster, losses * 2 + 1);
-        lose(&mut cluster, &voters[..losses]);
+        kill_and_expect_service(&mut cluster, &voters[..losses]);
     }
 }
 
 #[test]
-fn votes_of_nodes_that_stay_away_move_to_others() {
+fn votes_move_away_from_a_node_that_stays_down() {
     let mut cluster = Cluster::with(4, &["store.shards=1"]);
     let (before, spare) = formed_voters(&cluster, 3);
-    lose(&mut cluster, &before[..1]);
+    kill_and_expect_service(&mut cluster, &before[..1]);
     wait_until("the fourth node votes", MOVE_TIMEOUT, || {
         let (now, _) = voters(&cluster, spare[0]);
         now.len() == 3 && now.contains(&spare[0]) && !now.contains(&before[0])
     });
-    lose(&mut cluster, &before[1..2]);
+    kill_and_expect_service(&mut cluster, &before[1..2]);
 }
 
-/// 1. The votes of a node that is drained move: the voters of each shard change in two steps.
-/// 2. The leader dies between them, since the new voter does not answer.
-/// 3. Whoever leads next takes the second step.
+/// 1. A node is drained, so the voters of each shard change in two steps.
+/// 2. The leader dies between the steps, while the new voter is paused.
+/// 3. The next leader completes the second step.
 #[test]
-fn a_change_of_voters_ends_though_its_leader_dies() {
+fn a_voter_change_completes_although_its_leader_dies() {
     let mut cluster = Cluster::with(4, &["store.shards=4"]);
     let (leader, all) = (cluster.leader(0).expect("a leader"), 0..4);
     let status = cluster.status(0);
     let nodes = status["nodes"].as_array().expect("the nodes");
-    let drained = number(nodes.iter().find(|node| node["control"] == "voter").expect("another voter"));
+    let drained = node_index(nodes.iter().find(|node| node["control"] == "voter").expect("another voter"));
     let others: Vec<usize> = all.filter(|node| ![leader, drained].contains(node)).collect();
     let votes = |asked: usize| -> u64 {
         let status = cluster.status(asked);
@@ -86,9 +86,10 @@ fn a_change_of_voters_ends_though_its_leader_dies() {
     others.iter().for_each(|node| cluster.pause(*node));
     let name = format!("n{}", drained + 1);
     cluster.ctl(leader, &["cluster", "drain", &name]);
-    // A group whose voters change counts for nobody. If none has begun, the test shows less.
-    let begun = std::time::Instant::now();
-    while votes(leader) == 12 && begun.elapsed() < secs(1) {
+    // The status counts no votes for a group whose voters are changing. If no change starts in time, the test is weaker
+    // but still valid.
+    let started = std::time::Instant::now();
+    while votes(leader) == 12 && started.elapsed() < secs(1) {
         std::thread::sleep(ms(5));
     }
     cluster.kill(leader);
@@ -105,12 +106,13 @@ fn a_change_of_voters_ends_though_its_leader_dies() {
     });
 }
 
-/// Of two nodes one votes. The dead one is still among the two, since it has not stayed away for long.
+/// The drain leaves two nodes, of which one votes. The dead node is still a candidate, because it has not been down for
+/// long.
 #[test]
 fn a_drain_gives_no_group_to_a_node_that_has_just_died() {
     let mut cluster = Cluster::with(3, &["store.shards=3"]);
     formed_voters(&cluster, 3);
-    lose(&mut cluster, &[0]);
+    kill_and_expect_service(&mut cluster, &[0]);
     cluster.ctl(1, &["cluster", "drain", "n3"]);
     wait_until("the node that is left has the votes", MOVE_TIMEOUT, || voters(&cluster, 1).0 == [1]);
     wait_until("a message is acknowledged", secs(20), || is_accepted(cluster.port(1), "new", secs(2)));

@@ -6,7 +6,7 @@ use crate::{Cluster, WAIT_TIMEOUT, drain, subscriber};
 use std::collections::BTreeMap;
 
 /// Reads messages until all of these have arrived. Counts them.
-fn until(client: &mut Client, wanted: &[&str], seen: &mut BTreeMap<String, usize>) {
+fn receive_wills(client: &mut Client, wanted: &[&str], seen: &mut BTreeMap<String, usize>) {
     wait_until("the wills", secs(30), || {
         if let Read::Packet(Packet::Publish(message)) = client.read_packet(ms(100)) {
             *seen.entry(message.text()).or_default() += 1;
@@ -46,7 +46,7 @@ fn wills_of_a_lost_node_are_published_once_unless_the_client_returned_f53() {
     let wanted = ["at once", "twice never", "retained", "with the session", "later"];
     let mut seen = [BTreeMap::new(), BTreeMap::new()];
     for (reader, seen) in readers.iter_mut().zip(&mut seen) {
-        until(reader, &wanted, seen);
+        receive_wills(reader, &wanted, seen);
     }
     let mut late_subscriber = Connect::v5("late").open(&cluster[1]);
     late_subscriber.subscribe("wills/retained", 1);

@@ -23,7 +23,7 @@ pub(crate) fn start(mut cluster: Cluster) -> Cluster {
     cluster.launch(WITNESS);
     wait_until("the witness waits", START_TIMEOUT, || cluster.status(WITNESS)["state"] == "waiting");
     SERVERS.into_iter().for_each(|node| cluster.launch(node));
-    SERVERS.into_iter().for_each(|node| cluster.wait_serves(node));
+    SERVERS.into_iter().for_each(|node| cluster.wait_until_serving(node));
     cluster.wait_for_voters();
     cluster.wait_for_contact();
     wait_until_a_server_leads(&cluster, 0);
@@ -50,7 +50,7 @@ fn wait_until_a_server_leads(cluster: &Cluster, asked: usize) {
     });
 }
 
-fn text_of(node: &Broker, arguments: &[&str]) -> String {
+fn ctl_text(node: &Broker, arguments: &[&str]) -> String {
     let output = node.ctl_command(arguments).output().expect("run a command");
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
@@ -62,12 +62,12 @@ fn a_witness_redirects_clients_and_is_never_ready() {
         let status = cluster.status(node);
         assert_eq!(status["witnesses"].as_array(), Some(&vec![witness_in(&status)["id"].clone()]), "{status}");
         for command in [&["cluster", "status"][..], &["nodes"]] {
-            let table = text_of(&cluster[node], command);
+            let table = ctl_text(&cluster[node], command);
             assert_eq!(table.lines().filter(|line| line.ends_with(" witness")).count(), 1, "{table}");
         }
     }
     wait_until("there is no alert", START_TIMEOUT, || {
-        text_of(&cluster[WITNESS], &["status"]).starts_with("All is well")
+        ctl_text(&cluster[WITNESS], &["status"]).starts_with("All is well")
     });
     assert!(!cluster.is_ready(WITNESS) && cluster.is_ready(0));
 
@@ -84,12 +84,12 @@ fn a_witness_redirects_clients_and_is_never_ready() {
 #[test]
 fn a_drain_leaves_the_votes_and_the_clients_to_the_other_server() {
     let cluster = two_servers();
-    assert!(cluster.ask(1, &["cluster", "drain", "n1", "--wait"]).status.success());
+    assert!(cluster.ctl_output(1, &["cluster", "drain", "n1", "--wait"]).status.success());
     wait_until("the other server is the only voter", START_TIMEOUT, || {
         let status = cluster.status(1);
         status["shards_led"] == status["shards"] && witness_in(&status)["votes"] == 0 && cluster.leader(1) == Some(1)
     });
-    let refused = text_of(&cluster[1], &["cluster", "drain", "n2"]);
+    let refused = ctl_text(&cluster[1], &["cluster", "drain", "n2"]);
     assert!(refused.contains("n2 is the last active node"), "{refused}");
 }
 
@@ -165,7 +165,7 @@ fn latency_with_a_slow_witness() {
                     std::thread::sleep(ms(10));
                 }
             });
-            // Dropped by a panic too.
+            // A panic also drops the sender, which ends the thread.
             let _measuring = measuring;
             median_latencies(cluster)
         });

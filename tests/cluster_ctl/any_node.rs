@@ -131,7 +131,7 @@ fn answers_name_the_nodes_that_they_cover() {
     std::fs::write(&config, std::fs::read_to_string(&config).unwrap() + "grace_period = \"20s\"\n").unwrap();
     assert_line(&ctl(&one, "reload --all"), &["node n2: cluster.grace_period takes effect after a restart"]);
     assert_eq!(run(&one, "log get").stdout, b"info\n");
-    assert_line(&ctl(&one, "listeners"), &["n2", &two.mqtt.to_string()]);
+    assert_line(&ctl(&one, "listeners"), &["n2", &two.mqtt_port.to_string()]);
     assert_eq!(json(&one, "listeners").as_array().unwrap().len(), 1);
 
     three.kill();

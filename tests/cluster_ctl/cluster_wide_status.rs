@@ -1,6 +1,6 @@
-//! One look at any node says how the whole cluster is: what is spread over the nodes is added up, and what each has counts once.
+//! Any node reports the status of the whole cluster. Per-node figures are summed, and replicated data counts once.
 
-use crate::nodes::{CLUSTER_TIMEOUT, Node, node, text, three, three_present};
+use crate::nodes::{CLUSTER_TIMEOUT, Node, node, text, three, three_nodes_with_presence};
 use crate::support::{Connect, wait_until};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
@@ -20,14 +20,14 @@ pub(crate) fn ctl(node: &Node, arguments: &[&str]) -> String {
 }
 
 #[test]
-fn every_node_has_the_same_headline_and_its_commands_work_there() {
+fn every_node_reports_the_same_alerts_and_can_run_their_commands() {
     let nodes = three();
     let twins: Vec<_> = (0..7).map(|turn| nodes[turn % 3].client(&Connect::v5("twin"))).collect();
     ctl(&nodes[0], &["bridge", "add", "hub", "--address", "mqtt://127.0.0.1:1", "--topic", "a out 1"]);
     for node in &nodes {
         wait_until("the health answer has both", CLUSTER_TIMEOUT, || {
-            let told = get(node, "/readyz")["attention"].to_string();
-            told.contains("a bridge is not connected") && told.contains("two clients use the same client ID")
+            let reported = get(node, "/readyz")["attention"].to_string();
+            reported.contains("a bridge is not connected") && reported.contains("two clients use the same client ID")
         });
         let alerts = get(node, "/api/v1/alerts")["alerts"].take();
         let of = |kind: &str| alerts.as_array().unwrap().iter().filter(|of| of["kind"] == kind).collect::<Vec<_>>();
@@ -41,7 +41,7 @@ fn every_node_has_the_same_headline_and_its_commands_work_there() {
 }
 
 #[test]
-fn topics_and_their_receivers_are_those_of_all_nodes() {
+fn topics_and_their_receivers_are_aggregated_across_nodes() {
     let nodes = three();
     let subscribed = |number: usize| {
         let mut client = nodes[1].client(&Connect::v5(&format!("reader-{number}")));
@@ -61,7 +61,7 @@ fn topics_and_their_receivers_are_those_of_all_nodes() {
     let list =
         |more: &[&str]| ctl(&nodes[0], &[&["--json", "clients", "list"], more].concat()).matches("client_id").count();
     assert_eq!((list(&[]), list(&["--all"]), list(&["--node", "n2"])), (1, 7, 5), "scripts get the node that they ask");
-    // More than one node may answer another at a time.
+    // These client identifiers exceed the size limit of one response between nodes.
     let long = |number: usize| nodes[1].client(&Connect::v5(&format!("{number:02}{}", "x".repeat(60_000))));
     let _long: Vec<_> = (0..75).map(long).collect();
     let page = get(&nodes[0], "/api/v1/clients?nodes=all");
@@ -69,17 +69,17 @@ fn topics_and_their_receivers_are_those_of_all_nodes() {
 }
 
 #[test]
-fn a_dead_node_is_named_wherever_it_is_missed_and_its_past_stays() {
+fn incomplete_results_name_the_dead_node_and_charts_keep_its_history() {
     let [one, _two, mut three] = three();
     let clients: Vec<_> = (0..4).map(|number| three.client(&Connect::v5(&format!("c{number}")))).collect();
-    let has_past = |node: &Node| {
+    let has_history = |node: &Node| {
         get(node, "/api/v1/history")["series"]["connected"].as_array().is_some_and(|all| all.contains(&4.0.into()))
     };
-    wait_until("they are in the charts", CLUSTER_TIMEOUT, || has_past(&one));
+    wait_until("they are in the charts", CLUSTER_TIMEOUT, || has_history(&one));
     three.kill();
     drop(clients);
     one.wait_status("n3 down", |seen| node(seen, "n3")["up"] == false);
-    assert!(has_past(&one));
+    assert!(has_history(&one));
     for (arguments, code) in [
         (&["clients", "list"][..], 0),
         (&["--json", "clients", "list", "--all"], 7),
@@ -93,12 +93,12 @@ fn a_dead_node_is_named_wherever_it_is_missed_and_its_past_stays() {
         assert!(is_named && output.status.code() == Some(code), "{arguments:?}: {}", text(&output));
     }
     three.launch();
-    wait_until("it has its past back", CLUSTER_TIMEOUT, || has_past(&three));
+    wait_until("it has its past back", CLUSTER_TIMEOUT, || has_history(&three));
 }
 
 #[test]
-fn the_topics_of_presence_stay_until_no_node_keeps_them() {
-    let mut nodes = three_present();
+fn presence_topics_remain_until_all_nodes_disable_presence() {
+    let mut nodes = three_nodes_with_presence();
     let _lamp = nodes[0].client(&Connect::v5("lamp"));
     let topics = |node: &Node| ctl(node, &["--json", "retained", "list", "$SYS/broker/connection/client/#"]);
     wait_until("it is there", CLUSTER_TIMEOUT, || topics(&nodes[0]).contains("lamp/state"));

@@ -1,7 +1,7 @@
 //! Silent and disconnected devices, the topic explorer and the totals of lists, across three nodes.
 
 use crate::cluster_wide_status::{ctl, get};
-use crate::nodes::{CLUSTER_TIMEOUT, Node, three, three_present};
+use crate::nodes::{CLUSTER_TIMEOUT, Node, three, three_nodes_with_presence};
 use crate::support::{Connect, wait_until};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -98,7 +98,7 @@ fn a_disconnected_client_is_listed_once_until_it_returns() {
 #[test]
 fn counts_totals_lists_and_commands_agree() {
     // Presence adds retained messages under `$SYS`, which the list does not show by default.
-    let nodes = three_present();
+    let nodes = three_nodes_with_presence();
     let mut clients: Vec<_> = (0..9)
         .map(|number| {
             let connect = Connect::v5(&format!("device-{number}"));

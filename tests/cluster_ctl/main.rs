@@ -1,4 +1,4 @@
-//! A cluster of real processes in the hands of an operator: `nightjar ctl cluster`, and `store recover`.
+//! Operates a cluster of real processes with `nightjar ctl cluster` and `nightjar store recover`.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
@@ -8,15 +8,15 @@ mod devices;
 mod nodes;
 
 use nightjar_test_support as support;
-use nodes::{CLUSTER_TIMEOUT, Node, node, text, three, three_present, three_with};
+use nodes::{CLUSTER_TIMEOUT, Node, node, text, three, three_nodes_with_certificates, three_nodes_with_presence};
 use support::broker::free_port;
 use support::wire::{Packet, Prop};
 use support::{Connect, wait_until};
 
-/// The number of the property Server Reference.
+/// The identifier of the Server Reference property.
 const SERVER_REFERENCE: u8 = 0x1c;
 
-fn reference(props: &[Prop]) -> String {
+fn server_reference(props: &[Prop]) -> String {
     let found = props.iter().find(|prop| prop.0 == SERVER_REFERENCE);
     found.map(|prop| format!("{:?}", prop.1)).unwrap_or_default()
 }
@@ -27,9 +27,9 @@ fn a_node_can_be_drained_resumed_and_removed() {
     let [one, two, mut three] = three();
     let seen = one.status();
     assert_eq!((seen["replicas"].as_u64(), seen["state"].as_str()), (Some(3), Some("active")), "{seen}");
-    assert_eq!(node(&seen, "n2")["clients"], format!("127.0.0.1:{}", two.mqtt));
-    let people = one.ctl(&["status"]);
-    assert!(people.contains("STAGE") && people.contains("n3") && people.contains("control_leader"), "{people}");
+    assert_eq!(node(&seen, "n2")["clients"], format!("127.0.0.1:{}", two.mqtt_port));
+    let table = one.ctl(&["status"]);
+    assert!(table.contains("STAGE") && table.contains("n3") && table.contains("control_leader"), "{table}");
     wait_until("its listeners are open", CLUSTER_TIMEOUT, || one.run(&["health"]).status.success());
 
     let mut kept = three.client(&Connect::v5("kept").clean(false).expiry(300));
@@ -37,16 +37,19 @@ fn a_node_can_be_drained_resumed_and_removed() {
     let mut old = three.client(&Connect::v311("old"));
     old.subscribe("b", 0);
     assert!(one.ctl_fails(&["leave", "n3"], 1).contains("node n3 is not drained"));
-    let told = one.ctl(&["drain", "n3"]);
-    assert!(told.contains("each shard has one voter"), "{told}");
+    let reported = one.ctl(&["drain", "n3"]);
+    assert!(reported.contains("each shard has one voter"), "{reported}");
     let disconnect = kept.expect_closed_within(CLUSTER_TIMEOUT).pop();
     let Some(Packet::Disconnect { code: 0x9c, props }) = disconnect else { panic!("{disconnect:?}") };
-    let reference = reference(&props);
-    assert!([&one, &two].iter().any(|node| reference.contains(&node.mqtt.to_string())), "{reference}");
+    let server_reference = server_reference(&props);
+    assert!(
+        [&one, &two].iter().any(|node| server_reference.contains(&node.mqtt_port.to_string())),
+        "{server_reference}"
+    );
     assert!(old.expect_closed_within(CLUSTER_TIMEOUT).is_empty());
-    let mut refused = Connect::v5("late").send_to_port(three.mqtt);
+    let mut refused = Connect::v5("late").send_to_port(three.mqtt_port);
     assert!(matches!(refused.recv(), Packet::Connack { code: 0x9c, .. }));
-    let mut refused = Connect::v311("late").send_to_port(three.mqtt);
+    let mut refused = Connect::v311("late").send_to_port(three.mqtt_port);
     assert_eq!(refused.expect_closed(), []);
     let unready = text(&three.run(&["health"]));
     assert!(unready.contains("being drained"), "{unready}");
@@ -76,13 +79,13 @@ fn a_node_can_be_drained_resumed_and_removed() {
     });
     one.ctl(&["leave", "n3"]);
     one.wait_formed(2);
-    wait_until("the node that has left ends", CLUSTER_TIMEOUT, || three.has_ended());
+    wait_until("the node that has left ends", CLUSTER_TIMEOUT, || three.has_exited());
     let id = node(&drained, "n3")["id"].as_str().unwrap();
     assert!(one.ctl_fails(&["drain", id], 5).contains("has left"));
     assert_eq!(one.ctl_fails(&["drain", "n3"], 5).lines().count(), 1);
 }
 
-/// They are sent away at a hundred a second, which takes longer than its votes need to move.
+/// Clients are disconnected at 100 per second, which takes longer than moving the node's votes.
 #[test]
 fn a_node_does_not_leave_before_its_clients() {
     let [one, _two, three] = three();
@@ -92,11 +95,11 @@ fn a_node_does_not_leave_before_its_clients() {
     for mut client in clients {
         let last = client.recv();
         let Packet::Disconnect { code: 0x9c, props } = last else { panic!("{last:?}") };
-        assert!(!reference(&props).is_empty());
+        assert!(!server_reference(&props).is_empty());
     }
 }
 
-/// A node with an empty folder replaces one that is down, but only after the command.
+/// A node with an empty data directory replaces one that is down, but only after `cluster replace`.
 #[test]
 fn a_node_with_a_lost_disk_is_replaced() {
     let [mut one, two, mut three] = three();
@@ -105,7 +108,7 @@ fn a_node_with_a_lost_disk_is_replaced() {
     one.ctl_fails(&["replace", "n3"], 1);
     let before = node(&one.status(), "n3")["id"].clone();
     three.lose_disk();
-    // For a moment the other node may still report that it reaches it.
+    // For a moment, the other node may still report n3 as reachable.
     let is_down = |advice: &str| advice.starts_with("n3 is down: start it");
     let seen = one.wait_status("n3 down", |seen| seen["advice"][0].as_str().is_some_and(is_down));
     assert_eq!(node(&seen, "n3")["up"], false);
@@ -120,9 +123,9 @@ fn a_node_with_a_lost_disk_is_replaced() {
     two.ctl(&["replace", "n3"]);
     let formed = one.wait_formed(3);
     assert_ne!(node(&formed, "n3")["id"], before, "{formed}");
-    // According to all of them, since an entry that only the leader has is not committed.
-    for sees in [&one, &two, &three] {
-        sees.wait_status("that it votes", |seen| {
+    // Ask every node, because an entry that only the leader has is not committed yet.
+    for observer in [&one, &two, &three] {
+        observer.wait_status("that it votes", |seen| {
             node(seen, "n3")["votes"] == seen["shards"] && node(seen, "n3")["control"] != "follower"
         });
     }
@@ -138,7 +141,7 @@ fn a_node_with_a_lost_disk_is_replaced() {
 
 /// Nodes without initial members wait for a command: one forms a cluster and keeps its data, another joins it.
 #[test]
-fn a_cluster_grows_by_commands() {
+fn form_and_join_commands_build_a_cluster() {
     let mut first = Node::new("first", free_port(), &[]);
     let mut second = Node::new("second", free_port(), &[]);
     first.launch();
@@ -164,7 +167,7 @@ fn a_cluster_grows_by_commands() {
     second.ctl_fails(&["join", &first.address()], 1);
 }
 
-/// Any node shows the client of another one, and disconnects it.
+/// Any node can show and explain a client of another node.
 #[test]
 fn a_client_can_be_found_from_any_node() {
     let [one, two, _three] = three();
@@ -184,32 +187,32 @@ fn a_client_can_be_found_from_any_node() {
     let all = text(&two.run(&["ctl", "clients", "list"]));
     assert!(all.contains("kept") && all.contains("brief") && all.contains("n1"), "{all}");
     assert!(text(&one.run(&["ctl", "clients", "show", "nobody"])).contains("no such client"));
-    // The two clients that read are included.
+    // The total includes the two subscribers.
     let mut readers = [&one, &two].map(|node| {
-        let mut client = node.client(&Connect::v5(&format!("looks at {}", node.mqtt)));
+        let mut client = node.client(&Connect::v5(&format!("looks at {}", node.mqtt_port)));
         client.subscribe("$SYS/broker/clients/total", 0);
         client
     });
     readers.iter_mut().for_each(|client| while client.expect_publish().text() != "5" {});
 }
 
-/// One look at any node says what is wrong with the whole cluster, and one that is left is shown with the others.
+/// Any node reports the problems of the whole cluster, and lists a failed node with the others.
 #[test]
-fn what_needs_attention_is_told_by_any_node() {
+fn any_node_reports_the_problems_of_the_whole_cluster() {
     let [one, two, mut three] = three();
     let status = |node: &Node| text(&node.run(&["ctl", "status"]));
     wait_until("all is well", CLUSTER_TIMEOUT, || status(&one).starts_with("All is well: 3 nodes"));
-    let mut far = two.client(&Connect::v5("far"));
-    far.subscribe("b/#", 1);
+    let mut remote_client = two.client(&Connect::v5("far"));
+    remote_client.subscribe("b/#", 1);
     assert_eq!(one.client(&Connect::v5("publisher")).publish("b/1", "x", 1), 0);
     wait_until("it is known who published last", CLUSTER_TIMEOUT, || {
-        let told = text(&two.run(&["ctl", "explain", "b/1"]));
-        told.contains("publisher published last") && told.contains("far receives this topic")
+        let reported = text(&two.run(&["ctl", "explain", "b/1"]));
+        reported.contains("publisher published last") && reported.contains("far receives this topic")
     });
     let kicked = one.run(&["ctl", "clients", "kick", "far"]);
     assert!(kicked.status.success(), "{}", text(&kicked));
-    far.expect_publish();
-    far.expect_disconnect(&[0x98]);
+    remote_client.expect_publish();
+    remote_client.expect_disconnect(&[0x98]);
 
     let _robot = three.client(&Connect::v5("robot").persistent());
     three.kill();
@@ -218,9 +221,9 @@ fn what_needs_attention_is_told_by_any_node() {
     });
     for node in [&one, &two] {
         wait_until("the missing node is named, with what to do", CLUSTER_TIMEOUT, || {
-            let told = status(node);
-            assert!(told.lines().count() <= 10, "{told}");
-            told.contains("n3 does not answer") && told.contains("nightjar ctl cluster replace n3")
+            let reported = status(node);
+            assert!(reported.lines().count() <= 10, "{reported}");
+            reported.contains("n3 does not answer") && reported.contains("nightjar ctl cluster replace n3")
         });
         let nodes = text(&node.run(&["ctl", "nodes"]));
         assert!(
@@ -232,10 +235,10 @@ fn what_needs_attention_is_told_by_any_node() {
     assert!(list.status.success(), "the others are shown: {}", text(&list));
 }
 
-/// The topics that tell whether a device is online are right after a takeover, and after its node has died.
+/// The presence topics of a device are correct after a takeover, and after its node has died.
 #[test]
-fn the_presence_of_a_client_is_right_at_every_node() {
-    let [one, two, mut three] = three_present();
+fn client_presence_is_correct_on_every_node() {
+    let [one, two, mut three] = three_nodes_with_presence();
     let state = |id: &str| format!("$SYS/broker/connection/client/{id}/state");
     let mut watcher = one.client(&Connect::v5("watcher"));
     watcher.subscribe(&state("lamp"), 1);
@@ -284,7 +287,7 @@ fn a_single_remaining_node_can_recover_the_cluster() {
     let locked = one.run(&["store", "recover", "--i-may-lose-acknowledged-messages"]);
     assert_eq!(locked.status.code(), Some(4), "{}", text(&locked));
     [&mut one, &mut two].into_iter().for_each(Node::kill);
-    // Each is compared with the one that was lost earlier.
+    // Compare the survivor's logs with those of the node that was lost first.
     let (longer_log, shorter_log) = (log_positions(&one), log_positions(&three));
     assert!(
         longer_log.len() > 1 && longer_log.len() == shorter_log.len() && longer_log != shorter_log,
@@ -306,16 +309,16 @@ fn a_single_remaining_node_can_recover_the_cluster() {
     one.launch();
     let after = one.wait_formed(1);
     assert_ne!(after["cluster"], before["cluster"]);
-    // Its bridges keep their client identifiers.
-    let known_by = |seen: &serde_json::Value| seen["cluster"].as_str().unwrap()[16..24].to_owned();
-    assert_eq!(known_by(&after), known_by(&before));
+    // This part of the cluster ID is unchanged, so bridges keep their client identifiers.
+    let bridge_id_part = |seen: &serde_json::Value| seen["cluster"].as_str().unwrap()[16..24].to_owned();
+    assert_eq!(bridge_id_part(&after), bridge_id_part(&before));
     let mut kept = one.client(&Connect::v5("kept").clean(false).expiry(300));
     assert!(kept.resumed());
     kept.expect_payload("waits");
     kept.subscribe("r", 1);
     kept.expect_payload("stays");
 
-    // A removed node is rejected and changes nothing. With an empty folder it can join.
+    // A removed node is rejected and changes nothing. It can join again with an empty data directory.
     two.launch();
     std::thread::sleep(std::time::Duration::from_secs(3));
     assert_eq!(two.status()["in_touch"], false);
@@ -327,13 +330,13 @@ fn a_single_remaining_node_can_recover_the_cluster() {
     kept.expect_payload("together");
 }
 
-/// All nodes get certificates of another authority, one after the other by a reload. New nodes use them too.
+/// A reload of one node after another switches to certificates of a new CA. A restarted node uses them too.
 #[test]
 fn a_reload_loads_new_certificates() {
-    let folder = tempfile::tempdir().unwrap();
-    Node::make_certificates(folder.path(), &["--node", "localhost"]);
-    let [one, two, mut three] = three_with(Some(folder.path()));
-    Node::make_certificates(folder.path(), &["--node", "localhost", "--new-authority", "--force"]);
+    let directory = tempfile::tempdir().unwrap();
+    Node::generate_certificates(directory.path(), &["--node", "localhost"]);
+    let [one, two, mut three] = three_nodes_with_certificates(Some(directory.path()));
+    Node::generate_certificates(directory.path(), &["--node", "localhost", "--new-authority", "--force"]);
     three.kill();
     for node in [&one, &two] {
         wait_until("it is in touch with the other one", CLUSTER_TIMEOUT, || node.run(&["health"]).status.success());
@@ -350,25 +353,24 @@ fn a_reload_loads_new_certificates() {
     assert!(!early.status.success() && text(&early).contains("is not accepting clients yet"), "{}", text(&early));
 }
 
-/// Another node gets a certificate of the same authority.
 #[test]
-fn one_more_node_gets_a_certificate_of_the_same_authority() {
-    let folder = tempfile::tempdir().unwrap();
-    let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap();
-    Node::make_certificates(folder.path(), &["--node", "localhost"]);
-    let [one, two, three] = three_with(Some(folder.path()));
+fn a_new_node_joins_with_a_certificate_from_the_existing_ca() {
+    let directory = tempfile::tempdir().unwrap();
+    let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();
+    Node::generate_certificates(directory.path(), &["--node", "localhost"]);
+    let [one, two, three] = three_nodes_with_certificates(Some(directory.path()));
     let (authority, first) = (read("cluster-ca.pem"), read("localhost.pem"));
-    Node::make_certificates(folder.path(), &["--node", "node4"]);
+    Node::generate_certificates(directory.path(), &["--node", "node4"]);
     assert_eq!((read("cluster-ca.pem"), read("localhost.pem")), (authority, first));
 
-    let other_folder = tempfile::tempdir().unwrap();
+    let other_directory = tempfile::tempdir().unwrap();
     for (from, to) in
         [("cluster-ca.pem", "cluster-ca.pem"), ("node4.pem", "localhost.pem"), ("node4.key", "localhost.key")]
     {
-        std::fs::copy(folder.path().join(from), other_folder.path().join(to)).unwrap();
+        std::fs::copy(directory.path().join(from), other_directory.path().join(to)).unwrap();
     }
     let mut four = Node::new("n4", free_port(), &[]);
-    four.certificates = Some(other_folder.path().to_owned());
+    four.certificates = Some(other_directory.path().to_owned());
     four.launch();
     wait_until("it can be told", CLUSTER_TIMEOUT, || {
         four.run(&["ctl", "cluster", "join", &one.address()]).status.success()

@@ -1,4 +1,4 @@
-//! Nodes of a cluster as processes, each with ports and a folder of its own.
+//! Runs cluster nodes as processes, each with its own ports and directory.
 
 use crate::support::broker::{free_port, program};
 use crate::support::{Client, Connect, wait_until};
@@ -14,26 +14,26 @@ pub(crate) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node, running or not. Killed when dropped; its log is printed if the test failed.
 pub(crate) struct Node {
     pub(crate) name: String,
-    pub(crate) mqtt: u16,
+    pub(crate) mqtt_port: u16,
     pub(crate) listen_port: u16,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     child: Option<Child>,
     nodes: Vec<u16>,
-    /// The folder of the certificates, if TLS is used.
+    /// The directory with the certificates, if TLS is used.
     pub(crate) certificates: Option<PathBuf>,
     /// Whether the presence of clients is published.
     pub(crate) presence: bool,
 }
 
 impl Node {
-    /// A node with the ports of the initial members; without any it waits for a command.
+    /// Prepares a node. `nodes` has the ports of the initial members; if it is empty, the node waits for a command.
     pub(crate) fn new(name: &str, listen_port: u16, nodes: &[u16]) -> Self {
-        let folder = tempfile::Builder::new().prefix("nightjar-ctl-").tempdir().expect("temporary folder");
+        let directory = tempfile::Builder::new().prefix("nightjar-ctl-").tempdir().expect("temporary folder");
         Self {
             name: name.to_owned(),
-            mqtt: free_port(),
+            mqtt_port: free_port(),
             listen_port,
-            folder,
+            directory,
             child: None,
             nodes: nodes.to_vec(),
             certificates: None,
@@ -46,16 +46,16 @@ impl Node {
     }
 
     pub(crate) fn data(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.directory.path().join("data")
     }
 
     fn log_path(&self) -> PathBuf {
-        self.folder.path().join("log")
+        self.directory.path().join("log")
     }
 
-    fn security(&self) -> String {
-        let Some(folder) = &self.certificates else { return "insecure = true\n".to_owned() };
-        let file = |name: &str| folder.join(name).display().to_string();
+    fn security_config(&self) -> String {
+        let Some(directory) = &self.certificates else { return "insecure = true\n".to_owned() };
+        let file = |name: &str| directory.join(name).display().to_string();
         let [ca, certificate, key] = ["cluster-ca.pem", "localhost.pem", "localhost.key"].map(file);
         format!("ca = {ca:?}\ncertificate = {certificate:?}\nkey = {key:?}\n")
     }
@@ -68,15 +68,15 @@ impl Node {
              anonymous = true\n[admin]\naddress = \"off\"\n[sys]\ninterval = \"1s\"\npresence = {}\n[cluster]\nlisten = \"{}\"\n\
              drain_delay = \"1s\"\nnodes = [{}]\nname = \"{}\"\nclients = \"127.0.0.1:{}\"\n{}",
             self.data(),
-            self.mqtt,
+            self.mqtt_port,
             self.presence,
             self.address(),
             nodes.join(", "),
             self.name,
-            self.mqtt,
-            self.security()
+            self.mqtt_port,
+            self.security_config()
         );
-        let path = self.folder.path().join("nightjar.toml");
+        let path = self.directory.path().join("nightjar.toml");
         fs::write(&path, config).expect("write the config");
         let log = || File::options().create(true).append(true).open(self.log_path()).expect("log file");
         let mut command = Command::new(program());
@@ -98,25 +98,25 @@ impl Node {
     }
 
     /// Whether the process has ended by itself.
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         self.child.as_mut().is_none_or(|child| child.try_wait().expect("wait for the node").is_some())
     }
 
-    /// Empties its data folder, as if the disk was replaced.
+    /// Kills the node and deletes its data directory, as if the disk were replaced.
     pub(crate) fn lose_disk(&mut self) {
         self.kill();
         fs::remove_dir_all(self.data()).expect("remove the data");
     }
 
-    /// Makes certificates in `folder`, with the existing authority or a new one.
+    /// Generates certificates in `directory`, with the existing CA or a new one.
     #[track_caller]
-    pub(crate) fn make_certificates(folder: &Path, more: &[&str]) {
+    pub(crate) fn generate_certificates(directory: &Path, more: &[&str]) {
         let mut command = Command::new(program());
-        let output = command.args(["cert", "dev"]).arg(folder).args(more).output().expect("run a command");
+        let output = command.args(["cert", "dev"]).arg(directory).args(more).output().expect("run a command");
         assert!(output.status.success(), "{}", text(&output));
     }
 
-    /// Runs `nightjar …` with its data folder.
+    /// Runs `nightjar …` with the node's data directory.
     pub(crate) fn run(&self, arguments: &[&str]) -> Output {
         Command::new(program()).args(arguments).arg("--data").arg(self.data()).output().expect("run a command")
     }
@@ -163,7 +163,7 @@ impl Node {
         seen
     }
 
-    /// Waits until it has a quorum and this many nodes are up.
+    /// Waits until the node has a quorum and this many nodes are up.
     #[track_caller]
     pub(crate) fn wait_formed(&self, count: usize) -> Value {
         self.wait_status(&format!("{count} nodes"), |seen| {
@@ -179,7 +179,7 @@ impl Node {
     pub(crate) fn client(&self, connect: &Connect) -> Client {
         let mut client = None;
         wait_until(&format!("{} takes a client", self.name), CLUSTER_TIMEOUT, || {
-            client = connect.try_open(self.mqtt, Duration::from_secs(10));
+            client = connect.try_open(self.mqtt_port, Duration::from_secs(10));
             client.is_some()
         });
         client.expect("the condition held")
@@ -203,34 +203,34 @@ pub(crate) fn text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
-/// The entry of another node in this state.
+/// The entry of the named node in a cluster status.
 pub(crate) fn node<'a>(seen: &'a Value, name: &str) -> &'a Value {
     let nodes = seen["nodes"].as_array().map_or(&[][..], Vec::as_slice);
     nodes.iter().find(|node| node["name"] == name).unwrap_or(&Value::Null)
 }
 
-/// Three nodes that have formed a cluster.
+/// Starts a cluster of three nodes.
 #[track_caller]
 pub(crate) fn three() -> [Node; 3] {
-    three_with(None)
+    three_nodes_with_certificates(None)
 }
 
-/// Three nodes that publish the presence of their clients.
+/// Starts three nodes that publish the presence of their clients.
 #[track_caller]
-pub(crate) fn three_present() -> [Node; 3] {
-    started(|node| node.presence = true)
+pub(crate) fn three_nodes_with_presence() -> [Node; 3] {
+    start_three_nodes(|node| node.presence = true)
 }
 
-/// Three nodes with certificates from this folder.
+/// Starts three nodes with the certificates in this directory.
 #[track_caller]
-pub(crate) fn three_with(certificates: Option<&Path>) -> [Node; 3] {
-    started(|node| node.certificates = certificates.map(Path::to_owned))
+pub(crate) fn three_nodes_with_certificates(certificates: Option<&Path>) -> [Node; 3] {
+    start_three_nodes(|node| node.certificates = certificates.map(Path::to_owned))
 }
 
 #[track_caller]
-fn started(change: impl Fn(&mut Node)) -> [Node; 3] {
-    let doors = [free_port(), free_port(), free_port()];
-    let mut nodes = [1, 2, 3].map(|number| Node::new(&format!("n{number}"), doors[number - 1], &doors));
+fn start_three_nodes(change: impl Fn(&mut Node)) -> [Node; 3] {
+    let listen_ports = [free_port(), free_port(), free_port()];
+    let mut nodes = [1, 2, 3].map(|number| Node::new(&format!("n{number}"), listen_ports[number - 1], &listen_ports));
     nodes.iter_mut().for_each(change);
     nodes.iter_mut().for_each(Node::launch);
     for node in &nodes {

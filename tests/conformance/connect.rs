@@ -81,7 +81,7 @@ fn mqtt_3_1_3_1_payload_fields_are_parsed_in_order() {
         c.send(&connect(version, 0xc6, &fields));
         assert!(matches!(c.recv(), Packet::Connack { code: 0, .. }));
         let mut other = broker.client(version, "theclientid");
-        c.expect_cut(&[0x8e]);
+        c.expect_closed_by_broker(&[0x8e]);
         assert_eq!(w.expect_payload("the will").topic, "the/will/topic");
         other.ping();
     }

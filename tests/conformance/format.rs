@@ -36,7 +36,7 @@ fn mqtt_1_5_4_1_every_string_of_a_packet_is_checked() {
             body.extend(&bad);
             let mut c = broker.v5("c");
             c.send(&packet(first, &body));
-            c.expect_cut(&[0x81, 0x82]);
+            c.expect_closed_by_broker(&[0x81, 0x82]);
         }
         for version in VERSIONS {
             let will: &[u8] = if version == V5 { &[0] } else { &[] };

@@ -1,27 +1,27 @@
-//! Who may not, and what is kept.
+//! Access control for dynamic security commands, secrecy of passwords, and durability of changes.
 
-use crate::fixture::{Admin, Bench, REQUEST, RESPONSE, ctl, login, role, told, user};
+use crate::fixture::{Admin, Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, ctl, ctl_stdout, login, role, user};
 use crate::support::{Broker, Connect, VERSIONS};
 use serde_json::json;
 
-/// Without users there is no administrator, and nobody can make himself one.
+/// Without users there is no administrator, and no client can make itself one.
 #[test]
-fn control_answers_nobody_before_it_is_switched_on() {
+fn control_requests_are_ignored_until_dynamic_security_is_enabled() {
     let broker = Broker::start();
     let mut client = broker.v5("c");
-    client.subscribe(RESPONSE, 0);
-    client.publish(REQUEST, r#"{"commands":[{"command":"createClient","username":"me","password":"p"}]}"#, 1);
+    client.subscribe(RESPONSE_TOPIC, 0);
+    client.publish(REQUEST_TOPIC, r#"{"commands":[{"command":"createClient","username":"me","password":"p"}]}"#, 1);
     client.expect_nothing();
-    assert!(!told(&broker, &["user", "list"]).contains("me"));
+    assert!(!ctl_stdout(&broker, &["user", "list"]).contains("me"));
 }
 
 #[test]
-fn control_answers_nobody_without_an_acl_by_its_name() {
+fn control_topics_require_an_acl_that_names_them() {
     let rules = "allow everyone to all on # $CONTROL/#\n";
     let config =
         "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\nrules = \"{folder}/rules\"\n";
-    let mut bench = Bench::of(Broker::configured(config, &[("rules", rules)]));
-    bench.admin.change(&json!([
+    let mut fixture = Fixture::with_broker(Broker::configured(config, &[("rules", rules)]));
+    fixture.admin.change(&json!([
         {"command": "createRole", "rolename": "wide", "acls": [
             {"acltype": "publishClientSend", "topic": "#", "allow": true},
             {"acltype": "publishClientReceive", "topic": "#", "allow": true},
@@ -33,99 +33,99 @@ fn control_answers_nobody_without_an_acl_by_its_name() {
     let request = r#"{"commands":[{"command":"deleteClient","username":"u"}]}"#;
     for version in VERSIONS {
         for login in [Connect::of(version, "a"), Connect::of(version, "b").user("u", Some(b"p"))] {
-            let mut client = login.open(&bench.broker);
+            let mut client = login.open(&fixture.broker);
             assert!(client.subscribe("$CONTROL/#", 0) >= 0x80);
-            assert!(client.subscribe(RESPONSE, 0) >= 0x80);
-            let code = client.publish(REQUEST, request, 1);
+            assert!(client.subscribe(RESPONSE_TOPIC, 0) >= 0x80);
+            let code = client.publish(REQUEST_TOPIC, request, 1);
             assert_eq!(code, if version == 5 { 0x87 } else { 0 });
-            // Neither kept nor passed on.
+            // The message is neither retained nor forwarded.
             client.retain("$CONTROL/x", "x", 1);
             client.ping();
         }
     }
-    assert!(told(&bench.broker, &["user", "list"]).contains('u'));
-    assert!(!told(&bench.broker, &["retained", "list", "$CONTROL/#"]).contains("CONTROL/x"));
+    assert!(ctl_stdout(&fixture.broker, &["user", "list"]).contains('u'));
+    assert!(!ctl_stdout(&fixture.broker, &["retained", "list", "$CONTROL/#"]).contains("CONTROL/x"));
 }
 
 #[test]
-fn what_was_answered_is_there_after_a_crash() {
-    let mut bench = Bench::start();
+fn acknowledged_changes_survive_a_crash() {
+    let mut fixture = Fixture::start();
     for number in 0..20 {
-        bench.admin.change(&json!([{"command": "createRole", "rolename": format!("r{number}")}]));
+        fixture.admin.change(&json!([{"command": "createRole", "rolename": format!("r{number}")}]));
     }
-    bench.admin.change(&json!([{"command": "createClient", "username": "u", "password": "p"}]));
-    bench.broker.crash();
-    let roles = told(&bench.broker, &["role", "list"]);
+    fixture.admin.change(&json!([{"command": "createClient", "username": "u", "password": "p"}]));
+    fixture.broker.crash();
+    let roles = ctl_stdout(&fixture.broker, &["role", "list"]);
     (0..20).for_each(|number| assert!(roles.contains(&format!("r{number}")), "{roles}"));
-    Connect::v5("c").user("u", Some(b"p")).open(&bench.broker).ping();
-    // Checkpoints hold them too.
-    bench.broker.restart();
-    let mut admin = Admin::connect(&bench.broker);
+    Connect::v5("c").user("u", Some(b"p")).open(&fixture.broker).ping();
+    // The roles also survive a checkpoint and a clean restart.
+    fixture.broker.restart();
+    let mut admin = Admin::connect(&fixture.broker);
     assert_eq!(admin.change(&json!([{"command": "getDetails"}]))["responses"][0]["data"]["roleCount"], 21);
 }
 
-/// An administrator who changes itself gets its answer first.
+/// An administrator who changes their own account gets the response before being disconnected.
 #[test]
-fn the_answer_comes_before_the_end_of_the_connection() {
-    let mut bench = Bench::start();
+fn the_response_arrives_before_the_requester_is_disconnected() {
+    let mut fixture = Fixture::start();
     let change = json!([{"command": "setClientPassword", "username": "admin", "password": "other"}]);
-    bench.admin.change(&change);
-    bench.admin.0.expect_disconnect(&[0x98]);
-    assert_eq!(Connect::v5("").user("admin", Some(b"admin")).open_any(&bench.broker).1, 0x86);
-    Connect::v5("").user("admin", Some(b"other")).open(&bench.broker).ping();
+    fixture.admin.change(&change);
+    fixture.admin.0.expect_disconnect(&[0x98]);
+    assert_eq!(Connect::v5("").user("admin", Some(b"admin")).open_any(&fixture.broker).1, 0x86);
+    Connect::v5("").user("admin", Some(b"other")).open(&fixture.broker).ping();
 }
 
 #[test]
 fn no_password_is_shown_or_logged() {
-    let mut bench = Bench::start();
-    bench.admin.change(&json!([
+    let mut fixture = Fixture::start();
+    fixture.admin.change(&json!([
         {"command": "createClient", "username": "u", "password": "hidden-1"},
         {"command": "setClientPassword", "username": "u", "password": "hidden-2"},
     ]));
-    bench.admin.send(r#"{"commands":[{"command":"createClient","username":"u","password":"hidden-3"}]}"#);
+    fixture.admin.send(r#"{"commands":[{"command":"createClient","username":"u","password":"hidden-3"}]}"#);
     let shown = [
-        told(&bench.broker, &["user", "show", "u", "--json"]),
-        told(&bench.broker, &["user", "export"]),
-        bench.admin.change(&json!([{"command": "getClient", "username": "u"}])).to_string(),
-        bench.broker.wait_log(&["users not changed", "Client already exists"]),
+        ctl_stdout(&fixture.broker, &["user", "show", "u", "--json"]),
+        ctl_stdout(&fixture.broker, &["user", "export"]),
+        fixture.admin.change(&json!([{"command": "getClient", "username": "u"}])).to_string(),
+        fixture.broker.wait_log(&["users not changed", "Client already exists"]),
     ];
     assert!(shown.iter().all(|text| !text.contains("hidden-")), "{shown:?}");
     assert!(!shown[0].contains("argon2id") && !shown[2].contains("argon2id"));
 }
 
-/// Roles judge a shared subscription by all of its text, and so does whoever explains them.
+/// Roles match a shared subscription by its full filter, including the prefix. `explain` must do the same.
 #[test]
 fn the_acl_that_refuses_a_shared_subscription_is_named() {
-    let mut bench = Bench::start();
-    bench.admin.change(&json!([
+    let mut fixture = Fixture::start();
+    fixture.admin.change(&json!([
         {"command": "setDefaultACLAccess", "acls": [{"acltype": "subscribe", "allow": true}]},
         {"command": "createRole", "rolename": "r", "acls": [{"acltype": "subscribeLiteral", "topic": "$share/g/lamps", "allow": false}]},
         {"command": "createClient", "username": "u", "password": "p", "roles": [{"rolename": "r"}]},
     ]));
-    let mut client = Connect::v5("c").user("u", Some(b"p")).open(&bench.broker);
+    let mut client = Connect::v5("c").user("u", Some(b"p")).open(&fixture.broker);
     assert_eq!((client.subscribe("lamps", 0), client.subscribe("$share/g/lamps", 0)), (0, 0x87));
-    let story = told(&bench.broker, &["explain", "c"]);
+    let story = ctl_stdout(&fixture.broker, &["explain", "c"]);
     let refused = story.lines().find(|line| line.contains("$share/g/lamps")).unwrap_or_default();
     assert!(refused.contains("subscribeLiteral"), "{story}");
 }
 
-/// Whoever may read the topics that move may not read the passwords in requests.
+/// Permission to watch live topics must not reveal the passwords in requests.
 #[test]
-fn no_password_is_among_the_topics_that_move() {
-    let mut bench = Bench::start();
-    bench.admin.change(&json!([
+fn live_topics_reveal_no_passwords() {
+    let mut fixture = Fixture::start();
+    fixture.admin.change(&json!([
         {"command": "createRole", "rolename": "r", "acls": [{"acltype": "publishClientSend", "topic": "#", "allow": true}]},
         {"command": "createClient", "username": "u", "password": "hidden-0", "roles": [{"rolename": "r"}]},
     ]));
-    let mut client = Connect::v5("c").user("u", Some(b"hidden-0")).open(&bench.broker);
-    let broker = &bench.broker;
+    let mut client = Connect::v5("c").user("u", Some(b"hidden-0")).open(&fixture.broker);
+    let broker = &fixture.broker;
     let (all, control) = std::thread::scope(|scope| {
-        let all = scope.spawn(|| told(broker, &["topics", "--json"]));
-        let control = scope.spawn(|| told(broker, &["topics", "$CONTROL/dynamic-security", "--json"]));
+        let all = scope.spawn(|| ctl_stdout(broker, &["topics", "--json"]));
+        let control = scope.spawn(|| ctl_stdout(broker, &["topics", "$CONTROL/dynamic-security", "--json"]));
         while !all.is_finished() || !control.is_finished() {
             assert_eq!(client.publish("moves", "seen", 1), 16);
-            bench.admin.change(&json!([{"command": "createClient", "username": "v", "password": "hidden-1"}]));
-            bench.admin.change(&json!([{"command": "deleteClient", "username": "v"}]));
+            fixture.admin.change(&json!([{"command": "createClient", "username": "v", "password": "hidden-1"}]));
+            fixture.admin.change(&json!([{"command": "deleteClient", "username": "v"}]));
         }
         (all.join().unwrap(), control.join().unwrap())
     });
@@ -133,9 +133,9 @@ fn no_password_is_among_the_topics_that_move() {
     assert!(!control.contains("hidden"), "{control}");
 }
 
-/// A file and roles side by side, as mosquitto has a password file and an ACL file beside its plugin.
+/// Files and roles work side by side, like mosquitto's password file and ACL file beside its plugin.
 #[test]
-fn users_of_a_password_file_have_what_the_rules_allow() {
+fn password_file_users_are_authorized_by_the_rules_file() {
     let broker = Broker::prepare(&[]);
     broker.write("password", "file\n");
     let users = broker.scratch().join("users");
@@ -148,12 +148,12 @@ fn users_of_a_password_file_have_what_the_rules_allow() {
     let passwords = std::fs::read_to_string(&users).unwrap();
     let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/users\"\n[access]\nrules = \"{folder}/rules\"\n";
     let rules = "allow authenticated to all on by-rule/#\ndeny everyone to all on by-role/#\n";
-    let mut bench = Bench::of(Broker::configured(config, &[("users", &passwords), ("rules", rules)]));
-    bench.admin.change(&json!([
+    let mut fixture = Fixture::with_broker(Broker::configured(config, &[("users", &passwords), ("rules", rules)]));
+    fixture.admin.change(&json!([
         {"command": "createRole", "rolename": "r", "acls": [{"acltype": "publishClientSend", "topic": "by-role/#", "allow": true}]},
         {"command": "createClient", "username": "u", "password": "p", "roles": [{"rolename": "r"}]},
     ]));
-    assert_eq!(Connect::v5("c").user("u", Some(b"file")).open_any(&bench.broker).1, 0x86, "the file does not count");
+    assert_eq!(Connect::v5("c").user("u", Some(b"file")).open_any(&fixture.broker).1, 0x86, "the file does not count");
     for (user, password, topic, code) in [
         ("u", "p", "by-role/a", 16),
         ("u", "p", "by-rule/a", 16),
@@ -162,14 +162,14 @@ fn users_of_a_password_file_have_what_the_rules_allow() {
         ("ann", "file", "by-rule/a", 16),
         ("ann", "file", "other", 0x87),
     ] {
-        let mut client = Connect::v5(user).user(user, Some(password.as_bytes())).open(&bench.broker);
+        let mut client = Connect::v5(user).user(user, Some(password.as_bytes())).open(&fixture.broker);
         assert_eq!(client.publish(topic, "x", 1), code, "{user} {topic}");
     }
-    bench.broker.reload();
-    let mut client = Connect::v5("c").user("u", Some(b"p")).open(&bench.broker);
+    fixture.broker.reload();
+    let mut client = Connect::v5("c").user("u", Some(b"p")).open(&fixture.broker);
     assert_eq!(client.publish("by-role/a", "x", 1), 16, "a reload changes nothing");
     assert!(
-        !ctl(&bench.broker, &["user", "init", "eve", "--password-file", password.to_str().unwrap()]).status.success()
+        !ctl(&fixture.broker, &["user", "init", "eve", "--password-file", password.to_str().unwrap()]).status.success()
     );
 }
 
@@ -181,14 +181,14 @@ fn default_access_does_not_deliver_what_the_rules_withhold() {
     ] {
         let config =
             format!("[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\n[access]\n{setting} = \"{{folder}}/rules\"\n");
-        let mut bench = Bench::of(Broker::configured(&config, &[("rules", rules)]));
-        bench.admin.change(&json!([
+        let mut fixture = Fixture::with_broker(Broker::configured(&config, &[("rules", rules)]));
+        fixture.admin.change(&json!([
             role("sends", "publishClientSend", "a/#"),
             role("reads", "subscribePattern", "a/granted"),
             user("writer", "sends"),
             user("reader", "reads"),
         ]));
-        let (mut reader, mut writer) = (login("reader").open(&bench.broker), login("writer").open(&bench.broker));
+        let (mut reader, mut writer) = (login("reader").open(&fixture.broker), login("writer").open(&fixture.broker));
         assert_eq!(reader.subscribe("a/#", 1), 1);
         for topic in ["a/secret", "a/granted", "a/public"] {
             writer.publish(topic, topic, 1);

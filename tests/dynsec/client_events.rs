@@ -1,23 +1,23 @@
 //! Roles control access to client events.
 
-use crate::fixture::{Bench, login, role, user};
+use crate::fixture::{Fixture, login, role, user};
 use crate::support::Broker;
 use serde_json::{Value, json};
 
 #[test]
 fn only_a_role_that_names_the_events_can_subscribe_to_them() {
-    let mut bench = Bench::of(Broker::with(&["mqtt.client_events=denied"]));
+    let mut fixture = Fixture::with_broker(Broker::with(&["mqtt.client_events=denied"]));
     let acl = |kind: &str, allow: bool| json!({"acltype": kind, "topic": "$events/#", "allow": allow});
     let acls = [acl("subscribePattern", true), acl("publishClientReceive", true), acl("unsubscribePattern", false)];
-    bench.admin.change(&json!([
+    fixture.admin.change(&json!([
         {"command": "createRole", "rolename": "events", "acls": acls},
         role("wildcard", "subscribePattern", "#"),
         user("monitor", "events"),
         user("curious", "wildcard"),
     ]));
-    let mut monitor = login("monitor").open(&bench.broker);
+    let mut monitor = login("monitor").open(&fixture.broker);
     assert_eq!(monitor.subscribe("$events/#", 1), 1);
-    assert_eq!(login("curious").open(&bench.broker).subscribe("$events/#", 1), 0x87);
+    assert_eq!(login("curious").open(&fixture.broker).subscribe("$events/#", 1), 0x87);
     assert_eq!(monitor.unsubscribe("$events/#"), 0x87);
     for expected in [["curious", "subscribe"], ["monitor", "unsubscribe"]] {
         let event: Value = serde_json::from_slice(&monitor.expect_publish().payload).unwrap();

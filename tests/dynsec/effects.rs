@@ -1,13 +1,13 @@
 //! Commands report what they achieved, and wrongly typed input is rejected.
 
-use crate::fixture::{Bench, http, output_of, told};
+use crate::fixture::{Fixture, ctl_stdout, http, output_of};
 use crate::support::Broker;
 use crate::support::secrets::password_line;
 use serde_json::json;
 use std::process::Command;
 
 /// Command, exit code, and part of the output. A single word is the whole output.
-const SESSION: &str = "\
+const COMMAND_SCRIPT: &str = "\
 user on | 0 | no effect: dynamic security is already on
 role add staff | 0 | added
 role allow staff publish,subscribe plant/# | 0 | allowed
@@ -63,25 +63,25 @@ user disable ann | 0 | no effect until you run `nightjar ctl user on`";
 #[test]
 fn commands_without_effect_say_why() {
     let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n";
-    let broker = Bench::of(Broker::configured(config, &[("passwords", &password_line("bob", "p"))])).broker;
-    for line in SESSION.lines() {
+    let broker = Fixture::with_broker(Broker::configured(config, &[("passwords", &password_line("bob", "p"))])).broker;
+    for line in COMMAND_SCRIPT.lines() {
         let [command, code, expected] = line.split(" | ").collect::<Vec<_>>()[..] else { panic!("{line}") };
         let output = output_of(&broker, command, code.parse().unwrap());
-        let is_right = if expected.contains(' ') { output.contains(expected) } else { output.trim() == expected };
-        assert!(is_right, "{line}\n{output}");
+        let is_expected = if expected.contains(' ') { output.contains(expected) } else { output.trim() == expected };
+        assert!(is_expected, "{line}\n{output}");
     }
     let plain = r#"{"responses":[{"command":"disableClient"}]}"#;
-    assert_eq!(told(&broker, &["user", "disable", "ann", "--json"]).trim(), plain);
+    assert_eq!(ctl_stdout(&broker, &["user", "disable", "ann", "--json"]).trim(), plain);
     let request = json!({"commands": [{"command": "disableClient", "username": "ann"}]});
     assert_eq!(http(&broker, "POST", "dynsec", &request).1, plain);
 }
 
 #[test]
-fn wrongly_typed_fields_are_rejected_with_their_place() {
-    let mut bench = Bench::start();
+fn wrongly_typed_fields_are_rejected_with_their_location() {
+    let mut fixture = Fixture::start();
     let import = |text: &str| {
-        bench.broker.write("users.json", text);
-        output_of(&bench.broker, &format!("user import {}", bench.broker.scratch().join("users.json").display()), 1)
+        fixture.broker.write("users.json", text);
+        output_of(&fixture.broker, &format!("user import {}", fixture.broker.scratch().join("users.json").display()), 1)
     };
     let output = import(
         r#"{"clients": [{"username": "u", "Disabled": "true", "password": 987654321, "textname": null},
@@ -103,12 +103,12 @@ fn wrongly_typed_fields_are_rejected_with_their_place() {
     assert!(output.lines().count() == 21 && output.contains("480 more errors"), "{output}");
 
     let create = json!({"commands": [{"command": "createClient", "username": "u", "disabled": "true"}]});
-    assert!(bench.admin.send(&create.to_string()).to_string().contains("disabled: expected"));
+    assert!(fixture.admin.send(&create.to_string()).to_string().contains("disabled: expected"));
     let acls = json!([{"acltype": "publishClientReceive", "topic": "t", "allow": "false"}]);
     let defaults = json!({"commands": [{"command": "setDefaultACLAccess", "acls": acls}]});
-    assert!(http(&bench.broker, "POST", "dynsec", &defaults).1.contains("allow: expected"));
-    assert_eq!(http(&bench.broker, "PUT", "roles/r", &json!({"acls": acls})).0, 422);
-    assert_eq!(told(&bench.broker, &["user", "list"]).lines().count(), 2, "only the header and admin");
+    assert!(http(&fixture.broker, "POST", "dynsec", &defaults).1.contains("allow: expected"));
+    assert_eq!(http(&fixture.broker, "PUT", "roles/r", &json!({"acls": acls})).0, 422);
+    assert_eq!(ctl_stdout(&fixture.broker, &["user", "list"]).lines().count(), 2, "only the header and admin");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! What enabling dynamic security does to the clients that a broker already has.
 
-use crate::fixture::{REQUEST, ctl, http, login, output_of, told};
+use crate::fixture::{REQUEST_TOPIC, ctl, ctl_stdout, http, login, output_of};
 use crate::support::secrets::{in_seconds, password_line, token};
 use crate::support::{Broker, Connect};
 use serde_json::json;
@@ -31,7 +31,7 @@ fn may_publish(broker: &Broker, client: &Connect) -> bool {
 }
 
 #[test]
-fn password_file_users_keep_working_by_every_route() {
+fn password_file_users_keep_working_however_dynamic_security_is_enabled() {
     let routes: [fn(&mut Broker) -> String; 5] = [
         |broker| with_password(broker, "user init admin"),
         |broker| import(broker),
@@ -55,7 +55,7 @@ fn password_file_users_keep_working_by_every_route() {
         import(&broker);
         broker.restart();
         let mut bob = login("bob").open(&broker);
-        assert_eq!((bob.publish("plant/a", "second", 1), bob.publish(REQUEST, "{}", 1)), (0, DENIED));
+        assert_eq!((bob.publish("plant/a", "second", 1), bob.publish(REQUEST_TOPIC, "{}", 1)), (0, DENIED));
         let mut ann = offline.open(&broker);
         ann.expect_payload("first");
         ann.expect_payload("second");
@@ -70,12 +70,12 @@ fn revoked_access_stays_revoked() {
     let mut ann = login("ann").open(&broker);
     with_password(&broker, "user init admin");
     assert_ne!(ann.publish("t", "x", 1), DENIED);
-    told(&broker, &["group", "remove", "@unrestricted-password"]);
+    ctl_stdout(&broker, &["group", "remove", "@unrestricted-password"]);
     assert_eq!(ann.publish("t", "x", 1), DENIED);
-    let story = told(&broker, &["explain", "ann"]);
+    let story = ctl_stdout(&broker, &["explain", "ann"]);
     assert!(!story.contains("no such user"), "{story}");
     // A data directory of an earlier release is in this state too.
-    told(&broker, &["user", "off"]);
+    ctl_stdout(&broker, &["user", "off"]);
     assert!(output_of(&broker, "user on", 0).contains("(ann, bob) lose access"));
     import(&broker);
     assert_eq!(http(&broker, "POST", "dynsec/init?keep=password", &json!({"username": "x", "password": "p"})).0, 409);
@@ -128,10 +128,10 @@ fn access_rules_apply_as_before() {
 }
 
 #[test]
-fn a_terminal_is_asked_before_clients_lose_access() {
+fn ctl_asks_for_confirmation_before_clients_lose_access() {
     let broker = start("anonymous = true\n");
     let _sensor = broker.v5("sensor");
-    told(&broker, &["user", "add", "admin", "--no-password"]);
+    ctl_stdout(&broker, &["user", "add", "admin", "--no-password"]);
     let command = format!("'{}' ctl user on --data '{}'", env!("CARGO_BIN_EXE_nightjar"), broker.data().display());
     for (reply, is_enabled) in [("\n", false), ("y\n", true)] {
         let mut script = Command::new("script");

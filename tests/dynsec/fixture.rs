@@ -1,4 +1,4 @@
-//! A broker with users, and its administrator.
+//! A broker with dynamic security, and its administrator.
 
 use crate::support::{Broker, Client, Connect, V5};
 use serde_json::{Value, json};
@@ -6,8 +6,8 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Output};
 
-pub(crate) const REQUEST: &str = "$CONTROL/dynamic-security/v1";
-pub(crate) const RESPONSE: &str = "$CONTROL/dynamic-security/v1/response";
+pub(crate) const REQUEST_TOPIC: &str = "$CONTROL/dynamic-security/v1";
+pub(crate) const RESPONSE_TOPIC: &str = "$CONTROL/dynamic-security/v1/response";
 
 const CASES: &str = include_str!("../../src/dynsec/tests/cases.jsonl");
 
@@ -25,9 +25,9 @@ pub(crate) fn ctl(broker: &Broker, arguments: &[&str]) -> Output {
     command.arg("ctl").args(arguments).arg("--data").arg(broker.data()).output().unwrap()
 }
 
-/// What `nightjar ctl` prints when it succeeds.
+/// The standard output of a `nightjar ctl` command that must succeed.
 #[track_caller]
-pub(crate) fn told(broker: &Broker, arguments: &[&str]) -> String {
+pub(crate) fn ctl_stdout(broker: &Broker, arguments: &[&str]) -> String {
     let output = ctl(broker, arguments);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{arguments:?}: {text}{}", String::from_utf8_lossy(&output.stderr));
@@ -43,44 +43,44 @@ pub(crate) fn output_of(broker: &Broker, command: &str, code: i32) -> String {
     text
 }
 
-/// A broker with the users that mosquitto had in the cases, and its administrator.
-pub(crate) struct Bench {
+/// A broker with the initial users of the recorded cases, and its administrator.
+pub(crate) struct Fixture {
     pub(crate) broker: Broker,
     pub(crate) admin: Admin,
 }
 
-impl Bench {
+impl Fixture {
     #[track_caller]
     pub(crate) fn start() -> Self {
-        Self::of(Broker::start())
+        Self::with_broker(Broker::start())
     }
 
     #[track_caller]
-    pub(crate) fn of(broker: Broker) -> Self {
+    pub(crate) fn with_broker(broker: Broker) -> Self {
         broker.write("start.json", &cases("about")[0]["start_file"].to_string());
-        told(&broker, &["user", "import", broker.scratch().join("start.json").to_str().unwrap()]);
+        ctl_stdout(&broker, &["user", "import", broker.scratch().join("start.json").to_str().unwrap()]);
         let admin = Admin::connect(&broker);
         Self { broker, admin }
     }
 }
 
-/// An administrator that is connected.
+/// A connected administrator.
 pub(crate) struct Admin(pub(crate) Client);
 
 impl Admin {
     #[track_caller]
     pub(crate) fn connect(broker: &Broker) -> Self {
         let mut client = Connect::v5("").user("admin", Some(b"admin")).open(broker);
-        assert!(client.subscribe(RESPONSE, 1) < 0x80);
+        assert!(client.subscribe(RESPONSE_TOPIC, 1) < 0x80);
         Self(client)
     }
 
     /// Sends a request. Returns the answer.
     #[track_caller]
     pub(crate) fn send(&mut self, payload: &str) -> Value {
-        assert_eq!(self.0.publish(REQUEST, payload, 1), 0);
+        assert_eq!(self.0.publish(REQUEST_TOPIC, payload, 1), 0);
         let answer = self.0.expect_publish();
-        assert_eq!((answer.topic.as_str(), answer.qos, answer.retain), (RESPONSE, 0, false));
+        assert_eq!((answer.topic.as_str(), answer.qos, answer.retain), (RESPONSE_TOPIC, 0, false));
         serde_json::from_slice(&answer.payload).unwrap()
     }
 
@@ -93,11 +93,11 @@ impl Admin {
     }
 }
 
-/// A client as a case describes it.
-pub(crate) fn connect(of: &Value) -> Connect {
-    let connect = Connect::of(V5, of["clientid"].as_str().unwrap_or_default());
-    let password = of["password"].as_str().map(str::as_bytes);
-    match of.get("username").or(of.get("user")).and_then(Value::as_str) {
+/// The CONNECT of a client in a recorded case.
+pub(crate) fn connect(client: &Value) -> Connect {
+    let connect = Connect::of(V5, client["clientid"].as_str().unwrap_or_default());
+    let password = client["password"].as_str().map(str::as_bytes);
+    match client.get("username").or(client.get("user")).and_then(Value::as_str) {
         Some(name) => connect.user(name, password),
         None => connect,
     }
@@ -113,7 +113,7 @@ pub(crate) fn user(name: &str, role: &str) -> Value {
     json!({"command": "createClient", "username": name, "password": "p", "roles": [{"rolename": role}]})
 }
 
-/// The login of such a user, whose client identifier is its name.
+/// The CONNECT of a user that [`user`] created. The client identifier is the user name.
 pub(crate) fn login(name: &str) -> Connect {
     Connect::v5(name).user(name, Some(b"p"))
 }
@@ -127,10 +127,10 @@ pub(crate) fn send_http(broker: &Broker, method: &str, path: &str, body: &str) -
     stream
 }
 
-/// The status and the body of the answer to such a request.
+/// Sends a request to the admin API. Returns the status and the body of the response.
 pub(crate) fn http(broker: &Broker, method: &str, path: &str, body: &Value) -> (u16, String) {
     let mut answer = Vec::new();
-    // A body that is refused is not read to its end, which resets the connection behind the answer.
+    // The broker does not read a rejected body to its end, so the connection may be reset after the response.
     let _ = send_http(broker, method, path, &body.to_string()).read_to_end(&mut answer);
     let answer = String::from_utf8(answer).unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();

@@ -1,4 +1,4 @@
-//! Users, groups and roles that change while the broker runs, over real sockets and with mosquitto's own tool.
+//! Tests dynamic security over real sockets and with `mosquitto_ctrl`.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod access;

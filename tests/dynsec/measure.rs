@@ -1,7 +1,7 @@
-//! What 100,000 users and 1,000 roles cost:
+//! Measures the cost of 100,000 users and 1,000 roles:
 //! `cargo test --release --test dynsec measure -- --ignored --nocapture`.
 
-use crate::fixture::{Admin, Bench};
+use crate::fixture::{Admin, Fixture};
 use crate::support::{Broker, Connect, Read, processor_time, secs};
 use serde_json::{Value, json};
 use std::process::Command;
@@ -13,7 +13,7 @@ const CHANGES: u32 = 500;
 const LOGINS: u32 = 500;
 const NEW_USERS: usize = 1_000;
 
-/// A file of mosquitto's with all of them. Every user has one role; each role has ten ACLs.
+/// A mosquitto dynamic security file with all users and roles. Each user has one role, and each role has ten ACLs.
 fn file(start: &Value) -> Value {
     let mut file = start.clone();
     let acl = |number| json!({"acltype": "publishClientSend", "topic": format!("plant/{number}/#"), "allow": true});
@@ -30,22 +30,23 @@ fn file(start: &Value) -> Value {
     file
 }
 
-fn imported() -> Broker {
+fn start_with_imported_users() -> Broker {
     let shards = format!("store.shards={}", nightjar::config::internal::Config::default().store.shards);
     let mut broker = Broker::prepare(&[&shards]);
-    let folder = broker.scratch().to_owned();
+    let directory = broker.scratch().to_owned();
     broker.write("dynamic-security.json", &file(&crate::fixture::cases("about")[0]["start_file"]).to_string());
     let plugin = "plugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file";
-    let conf = format!("listener {} 127.0.0.1\n{plugin} {}/dynamic-security.json\n", broker.port(), folder.display());
+    let conf =
+        format!("listener {} 127.0.0.1\n{plugin} {}/dynamic-security.json\n", broker.port(), directory.display());
     broker.write("mosquitto.conf", &conf);
     let begin = Instant::now();
     let mut import = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    import.args(["import", "mosquitto", "--conf"]).arg(folder.join("mosquitto.conf"));
-    let output = import.arg("--out").arg(folder.join("new")).output().unwrap();
+    import.args(["import", "mosquitto", "--conf"]).arg(directory.join("mosquitto.conf"));
+    let output = import.arg("--out").arg(directory.join("new")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     println!("import of {USERS} users: {:?}", begin.elapsed());
-    std::fs::rename(folder.join("new/nightjar.toml"), broker.config_path()).unwrap();
-    std::fs::rename(folder.join("new/data"), broker.data()).unwrap();
+    std::fs::rename(directory.join("new/nightjar.toml"), broker.config_path()).unwrap();
+    std::fs::rename(directory.join("new/data"), broker.data()).unwrap();
     let begin = Instant::now();
     broker.start_with_existing_config();
     println!("start: {:?}, {} MiB resident", begin.elapsed(), broker.resident_kib() / 1024);
@@ -53,7 +54,7 @@ fn imported() -> Broker {
 }
 
 /// Processor time of the broker for each login.
-fn logins(broker: &Broker, user: &str, password: &[u8]) -> Duration {
+fn cpu_time_per_login(broker: &Broker, user: &str, password: &[u8]) -> Duration {
     let login = |_| Connect::v5("c").user(user, Some(password)).open(broker).disconnect();
     login(0);
     let before = processor_time(broker.pid());
@@ -63,19 +64,19 @@ fn logins(broker: &Broker, user: &str, password: &[u8]) -> Duration {
 
 #[test]
 #[ignore = "a measurement"]
-fn many_users() {
-    let broker = imported();
+fn measure_cost_of_many_users() {
+    let broker = start_with_imported_users();
     let admin = Admin::connect(&broker);
-    let mut bench = Bench { broker, admin };
-    let before = processor_time(bench.broker.pid());
+    let mut fixture = Fixture { broker, admin };
+    let before = processor_time(fixture.broker.pid());
     let begin = Instant::now();
     for number in 0..CHANGES {
         let name = format!("user-{number}");
-        bench.admin.change(&json!([{"command": "addClientRole", "username": name, "rolename": "role-999"}]));
+        fixture.admin.change(&json!([{"command": "addClientRole", "username": name, "rolename": "role-999"}]));
     }
-    let spent = (processor_time(bench.broker.pid()) - before) / CHANGES;
+    let spent = (processor_time(fixture.broker.pid()) - before) / CHANGES;
     println!("a change: {spent:?} of processor time, answered after {:?}", begin.elapsed() / CHANGES);
-    println!("a login by dynsec: {:?} of processor time", logins(&bench.broker, "admin", b"admin"));
+    println!("a login by dynsec: {:?} of processor time", cpu_time_per_login(&fixture.broker, "admin", b"admin"));
     let file = Broker::prepare(&[]);
     file.write("password", "admin\n");
     let mut passwd = Command::new(env!("CARGO_BIN_EXE_nightjar"));
@@ -84,30 +85,30 @@ fn many_users() {
     let passwords = std::fs::read_to_string(file.scratch().join("passwords")).unwrap();
     let config = "[listeners.mqtt]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n";
     let file = Broker::configured(config, &[("passwords", &passwords)]);
-    println!("a login by password file: {:?} of processor time", logins(&file, "admin", b"admin"));
-    many_new_users(&mut bench);
+    println!("a login by password file: {:?} of processor time", cpu_time_per_login(&file, "admin", b"admin"));
+    measure_uncached_logins(&mut fixture);
 }
 
-/// First logins, whose passwords are in no cache, while one request makes many users.
-fn many_new_users(bench: &mut Bench) {
-    let made = |name: &str, number| json!({"command": "createClient", "username": format!("{name}-{number}"), "password": "p"});
-    bench.admin.change(&(0..100).map(|number| made("probe", number)).collect());
-    let commands: Value = (0..NEW_USERS).map(|number| made("new", number)).collect();
+/// Measures logins with uncached passwords while one request creates many users.
+fn measure_uncached_logins(fixture: &mut Fixture) {
+    let create_user = |name: &str, number| json!({"command": "createClient", "username": format!("{name}-{number}"), "password": "p"});
+    fixture.admin.change(&(0..100).map(|number| create_user("probe", number)).collect());
+    let commands: Value = (0..NEW_USERS).map(|number| create_user("new", number)).collect();
     let first_logins = |broker: &Broker, users: std::ops::Range<usize>| {
-        let mut waits: Vec<Duration> = users
+        let mut latencies: Vec<Duration> = users
             .map(|number| {
                 let begin = Instant::now();
                 Connect::v5("c").user(&format!("probe-{number}"), Some(b"p")).open(broker).disconnect();
                 begin.elapsed()
             })
             .collect();
-        waits.sort_unstable();
-        (waits[waits.len() / 2], waits[waits.len() - 1])
+        latencies.sort_unstable();
+        (latencies[latencies.len() / 2], latencies[latencies.len() - 1])
     };
-    println!("first logins: middle and longest {:?}", first_logins(&bench.broker, 0..50));
+    println!("first logins: middle and longest {:?}", first_logins(&fixture.broker, 0..50));
     let begin = Instant::now();
-    bench.admin.0.publish(crate::fixture::REQUEST, json!({"commands": commands}).to_string(), 1);
-    println!("the same while {NEW_USERS} users are made: {:?}", first_logins(&bench.broker, 50..100));
-    assert!(matches!(bench.admin.0.read_packet(secs(300)), Read::Packet(_)));
+    fixture.admin.0.publish(crate::fixture::REQUEST_TOPIC, json!({"commands": commands}).to_string(), 1);
+    println!("the same while {NEW_USERS} users are made: {:?}", first_logins(&fixture.broker, 50..100));
+    assert!(matches!(fixture.admin.0.read_packet(secs(300)), Read::Packet(_)));
     println!("{NEW_USERS} users with passwords in one request: {:?}", begin.elapsed());
 }

@@ -1,6 +1,6 @@
-//! Mosquitto's own tool, as Debian has it.
+//! Compatibility with Debian's `mosquitto_ctrl` and similar tools.
 
-use crate::fixture::{Bench, REQUEST, RESPONSE, told};
+use crate::fixture::{Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, ctl_stdout};
 use crate::support::{Broker, Connect, need, secs, wait_until};
 use serde_json::{Value, json};
 use std::process::{Command, Output};
@@ -12,11 +12,11 @@ fn dynsec(broker: &Broker, arguments: &[&str]) -> Output {
     Command::new("mosquitto_ctrl").args(login).args(arguments).output().unwrap()
 }
 
-/// What the tool said, but for the warning that it has no encryption.
+/// The tool's output without its warning about missing encryption.
 fn text(output: &Output) -> String {
-    let said = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let printed = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let is_warning = |line: &&str| line.contains("without encryption") || line.contains("This means all of the");
-    said.lines().filter(|line| !is_warning(line)).collect::<Vec<_>>().join("\n")
+    printed.lines().filter(|line| !is_warning(line)).collect::<Vec<_>>().join("\n")
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn mosquitto_ctrl_works_as_with_mosquitto() {
     let broker = Broker::start();
     broker.write("password", "first\n");
     let password = broker.scratch().join("password");
-    told(&broker, &["user", "init", "admin", "--password-file", password.to_str().unwrap()]);
+    ctl_stdout(&broker, &["user", "init", "admin", "--password-file", password.to_str().unwrap()]);
     for (arguments, expected) in [
         (&["createRole", "device"][..], ""),
         (&["createRole", "device"], "Role already exists"),
@@ -57,50 +57,51 @@ fn mosquitto_ctrl_works_as_with_mosquitto() {
         (&["deleteClient", "pump"], ""),
         (&["getClient", "pump"], "Client not found"),
     ] {
-        let said = text(&dynsec(&broker, arguments));
-        let is_right = if expected.is_empty() { said.trim().is_empty() } else { said.contains(expected) };
-        assert!(is_right, "{arguments:?}: {said}");
+        let printed = text(&dynsec(&broker, arguments));
+        let is_expected = if expected.is_empty() { printed.trim().is_empty() } else { printed.contains(expected) };
+        assert!(is_expected, "{arguments:?}: {printed}");
     }
 }
 
-/// One window asks, and another one listens.
+/// A user may publish the request in one terminal and subscribe to the response in another.
 #[test]
-fn answers_reach_another_connection_if_the_asker_does_not_listen() {
+fn responses_reach_other_subscribers_if_the_requester_is_not_subscribed() {
     let broker = Broker::start();
     broker.write("password", "first\n");
     let password = broker.scratch().join("password");
-    told(&broker, &["user", "init", "admin", "--password-file", password.to_str().unwrap()]);
+    ctl_stdout(&broker, &["user", "init", "admin", "--password-file", password.to_str().unwrap()]);
     let open = |id: &str| Connect::v311(id).user("admin", Some(b"first")).open(&broker);
-    let (mut listener, mut other, mut asker) = (open("listener"), open("other"), open("asker"));
-    listener.subscribe(RESPONSE, 0);
-    asker.publish(REQUEST, r#"{"commands":[{"command":"listRoles"}]}"#, 1);
+    let (mut listener, mut other, mut requester) = (open("listener"), open("other"), open("asker"));
+    listener.subscribe(RESPONSE_TOPIC, 0);
+    requester.publish(REQUEST_TOPIC, r#"{"commands":[{"command":"listRoles"}]}"#, 1);
     assert!(String::from_utf8(listener.expect_publish().payload).unwrap().contains("admin"));
     other.subscribe("$CONTROL/dynamic-security/#", 0);
-    other.publish(REQUEST, r#"{"commands":[{"command":"listGroups","correlationData":"7"}]}"#, 0);
+    other.publish(REQUEST_TOPIC, r#"{"commands":[{"command":"listGroups","correlationData":"7"}]}"#, 0);
     assert!(String::from_utf8(other.expect_publish().payload).unwrap().contains("\"7\""));
     listener.expect_nothing();
     wait_until("the change is logged", secs(10), || broker.log().contains("users changed"));
 }
 
-/// Tools ask there whether a broker has users that they can change.
+/// Tools use `$CONTROL/broker/v1` to discover whether a broker supports dynamic security.
 #[test]
-fn the_broker_tells_what_it_has() {
-    let bench = Bench::start();
-    bench.broker.write("password", "p\n");
-    let file = bench.broker.scratch().join("password");
-    told(&bench.broker, &["user", "add", "tool", "--password-file", file.to_str().unwrap()]);
-    told(&bench.broker, &["role", "add", "asks"]);
-    told(&bench.broker, &["role", "allow", "asks", "publish,subscribe,receive", "$CONTROL/broker/#"]);
-    told(&bench.broker, &["user", "grant", "tool", "asks"]);
-    let mut tool = Connect::v5("").user("tool", Some(b"p")).open(&bench.broker);
+fn the_broker_control_topic_lists_plugins_and_listeners() {
+    let fixture = Fixture::start();
+    fixture.broker.write("password", "p\n");
+    let file = fixture.broker.scratch().join("password");
+    ctl_stdout(&fixture.broker, &["user", "add", "tool", "--password-file", file.to_str().unwrap()]);
+    ctl_stdout(&fixture.broker, &["role", "add", "asks"]);
+    ctl_stdout(&fixture.broker, &["role", "allow", "asks", "publish,subscribe,receive", "$CONTROL/broker/#"]);
+    ctl_stdout(&fixture.broker, &["user", "grant", "tool", "asks"]);
+    let mut tool = Connect::v5("").user("tool", Some(b"p")).open(&fixture.broker);
     assert!(tool.subscribe("$CONTROL/broker/v1/response", 1) < 0x80);
     let request = json!({"commands": [{"command": "listPlugins"}, {"command": "listListeners"}]});
     assert_eq!(tool.publish("$CONTROL/broker/v1", request.to_string(), 1), 0);
     let answer: Value = serde_json::from_slice(&tool.expect_publish().payload).unwrap();
-    assert_eq!(answer["responses"][0]["data"]["plugins"][0]["control-endpoints"], json!([REQUEST]));
-    let listener = json!({"port": bench.broker.port(), "protocol": "mqtt", "bind-address": "127.0.0.1", "tls": false});
-    let told = answer["responses"][1]["data"]["listeners"].as_array().unwrap();
-    assert!(told.contains(&listener), "{told:?}");
-    // It may ask about the broker, not about its users.
-    assert_eq!(tool.publish(REQUEST, request.to_string(), 1), 0x87);
+    assert_eq!(answer["responses"][0]["data"]["plugins"][0]["control-endpoints"], json!([REQUEST_TOPIC]));
+    let listener =
+        json!({"port": fixture.broker.port(), "protocol": "mqtt", "bind-address": "127.0.0.1", "tls": false});
+    let listeners = answer["responses"][1]["data"]["listeners"].as_array().unwrap();
+    assert!(listeners.contains(&listener), "{listeners:?}");
+    // This user may query the broker, but not its users.
+    assert_eq!(tool.publish(REQUEST_TOPIC, request.to_string(), 1), 0x87);
 }

@@ -1,76 +1,81 @@
-//! One request is one entry of the log, has its lines in the audit, and takes little memory however many users there are.
+//! Each request is one atomic log entry, is audited, and needs little memory regardless of the number of users.
 
-use crate::fixture::{Admin, Bench, REQUEST, cases, ctl, http, login, role, send_http, told, user};
+use crate::fixture::{Admin, Fixture, REQUEST_TOPIC, cases, ctl, ctl_stdout, http, login, role, send_http, user};
 use crate::support::service::wait_until_idle;
 use crate::support::{Broker, Publish, secs, wait_until};
 use serde_json::{Value, json};
 
 #[test]
-fn a_question_sees_the_changes_before_it_and_does_not_split_the_request() {
-    let mut bench = Bench::start();
+fn a_query_sees_earlier_changes_and_keeps_the_request_atomic() {
+    let mut fixture = Fixture::start();
     let get = json!({"command": "getRole", "rolename": "r"});
     let commands =
         json!([get, role("r", "subscribePattern", "a"), get, {"command": "deleteRole", "rolename": "r"}, get]);
-    let answer = bench.admin.send(&json!({"commands": commands}).to_string());
+    let answer = fixture.admin.send(&json!({"commands": commands}).to_string());
     let is_done: Vec<bool> = answer["responses"].as_array().unwrap().iter().map(|one| one["error"].is_null()).collect();
     assert_eq!(is_done, [false, true, true, true, false], "{answer}");
     let request =
-        |command| bench.broker.wait_log(&["users changed", command]).rsplit_once("request=").unwrap().1.to_owned();
+        |command| fixture.broker.wait_log(&["users changed", command]).rsplit_once("request=").unwrap().1.to_owned();
     assert_eq!(request("createRole"), request("deleteRole"));
-    // Killed while it hashes.
+    // Kill the broker while it hashes the passwords.
     let mut commands = vec![role("first", "subscribePattern", "a"), json!({"command": "listRoles"})];
     commands.extend((0..500).map(|number| user(&format!("u{number}"), "first")));
-    bench.admin.0.publish_as(Publish::new(REQUEST, json!({"commands": commands}).to_string()).qos(1));
-    assert!(!told(&bench.broker, &["role", "list"]).contains("first"));
-    bench.broker.crash();
-    assert!(!told(&bench.broker, &["role", "list"]).contains("first"));
+    fixture.admin.0.publish_as(Publish::new(REQUEST_TOPIC, json!({"commands": commands}).to_string()).qos(1));
+    assert!(!ctl_stdout(&fixture.broker, &["role", "list"]).contains("first"));
+    fixture.broker.crash();
+    assert!(!ctl_stdout(&fixture.broker, &["role", "list"]).contains("first"));
 }
 
 #[test]
-fn a_put_does_all_that_it_says_or_nothing() {
-    let bench = Bench::start();
-    let put = |path: &str, body: Value| http(&bench.broker, "PUT", path, &body);
-    let (status, made) = put("users/x", json!({"password": "p", "Disabled": true}));
-    assert!(status == 200 && made.contains(r#""disabled":true"#), "{made}");
+fn a_put_request_is_atomic() {
+    let fixture = Fixture::start();
+    let put = |path: &str, body: Value| http(&fixture.broker, "PUT", path, &body);
+    let (status, created) = put("users/x", json!({"password": "p", "Disabled": true}));
+    assert!(status == 200 && created.contains(r#""disabled":true"#), "{created}");
     assert_eq!(put("users/x", json!({"textname": "X"})).0, 200);
-    assert_eq!(login("x").open_any(&bench.broker).1, 0x86);
+    assert_eq!(login("x").open_any(&fixture.broker).1, 0x86);
     for wrong in [json!({"password": ""}), json!({"disable": true}), json!({"textname": 5}), json!({"groups": "g"})] {
         assert_eq!(put("users/x", wrong.clone()).0, 422, "{wrong}");
     }
     assert_eq!(put("groups/g", json!({"clients": [{"username": "x"}, {"username": "nobody"}]})).0, 422);
-    assert_eq!(http(&bench.broker, "GET", "groups/g", &Value::Null).0, 404);
+    assert_eq!(http(&fixture.broker, "GET", "groups/g", &Value::Null).0, 404);
     assert!(put("groups/g", json!({"clients": [{"username": "x"}]})).1.contains(r#"[{"username":"x"}]"#));
-    assert_eq!(bench.broker.log().lines().filter(|line| line.contains("user x")).count(), 2, "a line for each");
+    assert_eq!(fixture.broker.log().lines().filter(|line| line.contains("user x")).count(), 2, "a line for each");
 }
 
 #[test]
-fn each_change_has_a_line_that_says_all_of_it_at_every_level() {
-    let mut bench = Bench::start();
-    told(&bench.broker, &["log", "set", "error"]);
+fn each_change_is_logged_in_full_at_every_log_level() {
+    let mut fixture = Fixture::start();
+    ctl_stdout(&fixture.broker, &["log", "set", "error"]);
     // The client disconnects before the passwords of these users are hashed.
     let commands: Vec<Value> = (0..40).map(|number| user(&format!("u{number}"), "admin")).collect();
-    let gone = send_http(&bench.broker, "POST", "dynsec", &json!({"commands": commands}).to_string());
-    bench.admin.change(&json!([user("meanwhile", "admin"), user("and", "admin")]));
+    let gone = send_http(&fixture.broker, "POST", "dynsec", &json!({"commands": commands}).to_string());
+    fixture.admin.change(&json!([user("meanwhile", "admin"), user("and", "admin")]));
     drop(gone);
     // The time for 40 hashes depends on the load of the machine, so no fixed timeout fits.
-    wait_until_idle(&bench.broker);
-    bench.broker.wait_log(&["users changed", "operator", "createClient", "user u39, a password, roles [admin]"]);
-    bench.broker.v5("stranger").publish(REQUEST, "{}", 1);
-    bench.broker.wait_log(&["dynamic security request denied", "stranger"]);
-    bench.admin.change(&json!([
+    wait_until_idle(&fixture.broker);
+    fixture.broker.wait_log(&["users changed", "operator", "createClient", "user u39, a password, roles [admin]"]);
+    fixture.broker.v5("stranger").publish(REQUEST_TOPIC, "{}", 1);
+    fixture.broker.wait_log(&["dynamic security request denied", "stranger"]);
+    fixture.admin.change(&json!([
         {"command": "modifyClient", "username": "u1", "expires": "2099-01-01", "roles": []},
         {"command": "modifyClient", "username": "u2", "textname": "x".repeat(2_000), "textdescription": "the end"},
         {"command": "setDefaultACLAccess", "acls": [{"acltype": "subscribe", "allow": true}]},
     ]));
-    bench.broker.kill();
-    let log = bench.broker.log();
-    for said in ["user u1, expires 2099-01-01T00:00:00.000Z, roles []", "textdescription the end", "subscribe allow"] {
-        assert!(log.lines().any(|line| line.contains(said) && line.contains("user admin")), "{said}: {log}");
+    fixture.broker.kill();
+    let log = fixture.broker.log();
+    for expected_text in
+        ["user u1, expires 2099-01-01T00:00:00.000Z, roles []", "textdescription the end", "subscribe allow"]
+    {
+        assert!(
+            log.lines().any(|line| line.contains(expected_text) && line.contains("user admin")),
+            "{expected_text}: {log}"
+        );
     }
 }
 
 #[test]
-fn many_users_come_in_and_go_out_with_little_memory() {
+fn exporting_and_listing_many_users_needs_little_memory() {
     const USERS: usize = 20_000;
     let broker = Broker::start();
     let mut file = cases("about")[0]["start_file"].take();
@@ -81,12 +86,12 @@ fn many_users_come_in_and_go_out_with_little_memory() {
         user
     }));
     broker.write("users.json", &file.to_string());
-    told(&broker, &["user", "import", broker.scratch().join("users.json").to_str().unwrap()]);
+    ctl_stdout(&broker, &["user", "import", broker.scratch().join("users.json").to_str().unwrap()]);
     // Changed users are checkpointed within 10 s, which would count as memory that the requests use.
     broker.checkpoint();
     let mut admin = Admin::connect(&broker);
     let before = broker.resident_kib();
-    assert!(told(&broker, &["user", "export"]).contains("user-19999"));
+    assert!(ctl_stdout(&broker, &["user", "export"]).contains("user-19999"));
     let list = json!({"command": "listClients", "verbose": true});
     assert_eq!(admin.change(&json!([list]))["responses"][0]["data"]["clients"].as_array().unwrap().len(), USERS + 1);
     let grown = broker.resident_kib().saturating_sub(before);
@@ -96,7 +101,7 @@ fn many_users_come_in_and_go_out_with_little_memory() {
 }
 
 #[test]
-fn a_body_has_a_limit_and_is_never_quoted() {
+fn request_bodies_are_limited_and_never_quoted_in_errors() {
     let broker = Broker::with(&["admin.max_body=16KiB"]);
     let (status, text) = http(&broker, "POST", "dynsec", &"x".repeat(17_000).into());
     assert!(status == 413 && text.contains("admin.max_body"), "{text}");
@@ -108,14 +113,14 @@ fn a_body_has_a_limit_and_is_never_quoted() {
 }
 
 #[test]
-fn a_first_administrator_can_administer_or_is_not_made() {
+fn init_creates_a_working_administrator_or_fails() {
     let broker = Broker::start();
     let init = || http(&broker, "POST", "dynsec/init", &json!({"username": "admin", "password": "admin"}));
     let added = ctl(&broker, &["role", "add", "admin"]);
     assert!(String::from_utf8_lossy(&added.stderr).contains("dynamic security is off"), "{added:?}");
     assert!(init().1.contains("$CONTROL"));
-    told(&broker, &["role", "remove", "admin"]);
-    // The second time the last user is gone while users are on.
+    ctl_stdout(&broker, &["role", "remove", "admin"]);
+    // In the second round, dynamic security is still on, but its last user was deleted.
     for _ in 0..2 {
         assert_eq!((init().0, init().0), (200, 409));
         Admin::connect(&broker).change(&json!([{"command": "deleteClient", "username": "admin"}]));
@@ -123,15 +128,15 @@ fn a_first_administrator_can_administer_or_is_not_made() {
 }
 
 #[test]
-fn the_password_of_the_configuration_counts_until_users_were_on() {
+fn the_configured_admin_password_enables_dynamic_security_only_once() {
     let open = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
     let mut broker = Broker::configured(open, &[]);
-    told(&broker, &["user", "add", "ann", "--no-password"]);
+    ctl_stdout(&broker, &["user", "add", "ann", "--no-password"]);
     broker.configure(&format!("{open}[auth]\nadmin_password = \"admin\"\n"));
     broker.restart();
     wait_until("users are on", secs(10), || broker.v5("c").subscribe("#", 0) == 0x87);
     Admin::connect(&broker).change(&json!([{"command": "listClients"}]));
-    told(&broker, &["user", "off"]);
+    ctl_stdout(&broker, &["user", "off"]);
     broker.restart();
     broker.wait_log(&["WARN", "dynamic security was disabled"]);
 }

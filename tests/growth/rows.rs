@@ -1,6 +1,6 @@
 //! The workloads of the table.
 
-use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
+use crate::support::burst::{offline_subscriber, offline_subscribers, publish_all};
 use crate::support::{Broker, Client, Connect, Packet, Publish, wire};
 use crate::{Measurement, Row};
 
@@ -52,7 +52,7 @@ fn subscribers(broker: &Broker, count: usize, filter: &str, connect: impl Fn(Con
 }
 
 fn fill_queue(run: &Measurement, size: usize) -> Connect {
-    let reader = absent_subscriber(&run.broker, "reader", "jobs");
+    let reader = offline_subscriber(&run.broker, "reader", "jobs");
     publish(&run.broker, (0..size).map(|_| Publish::new("jobs", [7; 100])));
     run.settle();
     reader
@@ -68,7 +68,7 @@ fn start_with_queue(run: &mut Measurement, size: usize) {
 }
 
 fn sessions(run: &mut Measurement, size: usize) {
-    absent_subscribers(&run.broker, size, |number| format!("to/{number}"));
+    offline_subscribers(&run.broker, size, |number| format!("to/{number}"));
     publish(&run.broker, (0..size).map(|number| Publish::new(&format!("to/{number}"), "x")));
 }
 
@@ -131,7 +131,7 @@ fn fan_out(run: &mut Measurement, size: usize) {
 }
 
 fn broadcast(run: &mut Measurement, size: usize) {
-    absent_subscribers(&run.broker, size, |_| "all".to_owned());
+    offline_subscribers(&run.broker, size, |_| "all".to_owned());
     publish(&run.broker, (0..100).map(|_| Publish::new("all", [7; 200])));
 }
 
@@ -139,7 +139,7 @@ fn broadcast(run: &mut Measurement, size: usize) {
 fn large_message(run: &mut Measurement, size: usize) {
     let broker = &run.broker;
     let readers: Vec<Connect> =
-        (0..25).map(|number| absent_subscriber(broker, &format!("reader-{number}"), "large")).collect();
+        (0..25).map(|number| offline_subscriber(broker, &format!("reader-{number}"), "large")).collect();
     broker.v5("publisher").retain("large", vec![7; size], 1);
     run.settle();
     let mut readers: Vec<Client> = readers.iter().map(|reader| reader.open(broker)).collect();
@@ -178,7 +178,7 @@ fn busy_members(run: &mut Measurement, size: usize) {
 
 /// Publishes half of the messages while no member is online, and the rest while one is.
 fn absent_members(run: &mut Measurement, size: usize) {
-    absent_subscribers(&run.broker, size, |_| "$share/all/jobs/+".to_owned());
+    offline_subscribers(&run.broker, size, |_| "$share/all/jobs/+".to_owned());
     run.start_measuring();
     let mut publisher = run.broker.v5("publisher");
     let mut publish = |numbers: std::ops::Range<usize>| {

@@ -246,7 +246,7 @@ fn a_bridge_continues_with_its_imported_queue() {
     }
     broker.v311("another").publish("t/2", "three", 1);
     assert_eq!(subscriber.expect_payload("three").topic, "from/t/2");
-    assert_eq!(subscriber.read_packet(crate::support::ABSENCE_TIME), Read::Timeout);
+    assert_eq!(subscriber.read_packet(crate::support::SILENCE_TIMEOUT), Read::Timeout);
     let mut watcher = broker.v311("watcher");
     watcher.subscribe(&state, 1);
     watcher.expect_payload("1");

@@ -2,7 +2,7 @@
 
 use crate::objects::{CHART, Objects, containers, helm, list, name, text};
 use crate::pages;
-use crate::support::copy_folder;
+use crate::support::copy_directory;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -257,7 +257,7 @@ fn a_disabled_chart_renders_nothing() {
 #[test]
 fn a_parent_chart_can_disable_the_chart_and_omit_the_ids() {
     let parent = tempfile::tempdir().unwrap();
-    copy_folder(Path::new(CHART), &parent.path().join("charts/nightjar"));
+    copy_directory(Path::new(CHART), &parent.path().join("charts/nightjar"));
     let dependency = json!({"name": "nightjar", "version": "*", "condition": "nightjar.enabled"});
     let chart = json!({"apiVersion": "v2", "name": "home", "version": "1.0.0", "dependencies": [dependency]});
     fs::write(parent.path().join("Chart.yaml"), chart.to_string()).unwrap();

@@ -1,7 +1,7 @@
 //! The plain manifests in `deploy/kubernetes`.
 
 use crate::objects::{Objects, RELEASED, list, name, text};
-use crate::support::{copy_folder, files_of};
+use crate::support::{copy_directory, list_files};
 use crate::tools::{find, run, search_path};
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,11 +13,11 @@ fn the_generated_files_are_up_to_date() {
     find("helm");
     let copy = tempfile::tempdir().unwrap();
     for directory in ["deploy/helm", "deploy/kubernetes", "deploy/prometheus"] {
-        copy_folder(Path::new(directory), &copy.path().join(directory));
+        copy_directory(Path::new(directory), &copy.path().join(directory));
     }
     fs::copy("Cargo.toml", copy.path().join("Cargo.toml")).unwrap();
     run(Command::new("bash").arg(copy.path().join("deploy/helm/render.sh")).env("PATH", search_path())).unwrap();
-    for file in files_of(copy.path()) {
+    for file in list_files(copy.path()) {
         let is_current = fs::read(&file).ok() == fs::read(copy.path().join(&file)).ok();
         assert!(is_current, "{} is out of date: run deploy/helm/render.sh", file.display());
     }

@@ -1,7 +1,7 @@
 //! The release workflow and its script. Stand-ins record the commands that would publish something.
 
 use crate::objects::{Objects, helm};
-use crate::support::copy_folder;
+use crate::support::copy_directory;
 use crate::tools::{find, run};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -60,7 +60,7 @@ fn the_first_job_names_each_missing_or_invalid_setting() {
 fn checkout(digest: &str) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     for directory in [".github", "deploy/helm"] {
-        copy_folder(Path::new(directory), &root.path().join(directory));
+        copy_directory(Path::new(directory), &root.path().join(directory));
     }
     for file in ["Cargo.toml", "CHANGELOG.md", "LICENSE-APACHE", "LICENSE-MIT"] {
         fs::copy(file, root.path().join(file)).unwrap();

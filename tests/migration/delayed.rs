@@ -89,7 +89,7 @@ fn pending_messages_are_listed_and_cancelled(nodes: usize) {
     assert_eq!(all.iter().map(|message| message["id"].as_str()).collect::<BTreeSet<_>>().len(), 1_501);
     assert!(all.is_sorted_by_key(|message| message["publish_at"].as_str()));
     assert_eq!(["topic", "client_id", "payload_preview"].map(|field| &all[0][field]), ["door", "timer", "close"]);
-    let cancel = |id: &str| site.cluster.ask(nodes - 1, &["delayed", "cancel", id]).status.success();
+    let cancel = |id: &str| site.cluster.ctl_output(nodes - 1, &["delayed", "cancel", id]).status.success();
     assert_eq!([all[0]["id"].as_str().unwrap(); 2].map(cancel), [true, false]);
     assert_eq!(site.ctl(2, &["delayed", "cancel", "--all", "lamp/0/#"])["cancelled"], 750);
     site.crash();

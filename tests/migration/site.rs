@@ -25,7 +25,7 @@ impl Site {
         let second_ports: Vec<u16> = (0..nodes).map(|_| free_port()).collect();
         for (node, port) in second_ports.iter().enumerate() {
             if nodes == 1 {
-                cluster.configure_alone(node);
+                cluster.configure_standalone(node);
             }
             files.iter().for_each(|(name, text)| cluster[node].write(name, text));
             let lines = lines.replace("{folder}", &cluster[node].scratch().to_string_lossy());
@@ -35,7 +35,7 @@ impl Site {
             cluster.start_again(0);
             return Self { cluster, second_ports };
         }
-        Self { cluster: cluster.all(), second_ports }
+        Self { cluster: cluster.start_all(), second_ports }
     }
 
     pub(crate) fn node(&self, node: usize) -> &Broker {

@@ -97,7 +97,7 @@ fn the_messages_of_a_member_that_leaves_go_to_their_next_member(nodes: usize) {
     publish_each_topic(&site, 0, "1", 1);
     silent.rst();
     site.node(0).wait_log(&["disconnected", "silent"]);
-    assert!(site.cluster.ask(0, &["sessions", "delete", "deleted"]).status.success());
+    assert!(site.cluster.ctl_output(0, &["sessions", "delete", "deleted"]).status.success());
     let mut received = receive_together(&mut staying, KEYS);
     publish_each_topic(&site, 0, "2", 1);
     received.extend(receive_together(&mut staying, KEYS));
@@ -115,7 +115,7 @@ fn no_message_is_lost_with_a_session_that_ends_under_load(nodes: usize) {
             numbers.map(|number| assert_eq!(publisher.publish(&format!("up/{number}"), "x", 1), 0)).count()
         });
         (0..30).for_each(|round| site.subscriber(round, &restarting.clone().clean(true), FILTER).disconnect());
-        assert!(site.cluster.ask(0, &["sessions", "delete", "restarting"]).status.success());
+        assert!(site.cluster.ctl_output(0, &["sessions", "delete", "restarting"]).status.success());
         is_done.store(true, Ordering::Relaxed);
         publishing.join().unwrap()
     });

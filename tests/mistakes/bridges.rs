@@ -34,7 +34,7 @@ fn a_missing_bridge_keeps_its_queue_until_it_is_renamed() {
     assert_eq!(site.ctl("bridge rename out new"), json!({"replayed": 10, "kept": {"already_received": 1}}));
     site.wait("queue $bridge/new", |account| account["delivered"] == 11);
     assert_eq!(endpoint.accepted()[1].messages(), first, "the ID and the time are unchanged");
-    site.wait_dead("duplicate", 1);
+    site.wait_for_dead_letters("duplicate", 1);
     assert_eq!(site.ctl("dead-letters replay --all --to-bridge new")["replayed"], 0);
     site.wait_alert("bridge_missing", false);
 }
@@ -46,10 +46,10 @@ fn unmatched_messages_return_when_the_rule_is_corrected() {
     let mut site = Site::start(&[&format!("{correct}mode = 'paused'")]);
     site.publish("t/n", 0..50);
     site.reload(&correct.replace("t/#", "typo/#"), ALLOW);
-    site.wait_dead("unmatched", 50);
+    site.wait_for_dead_letters("unmatched", 50);
     site.reload(&correct, ALLOW);
     expect_numbers(&mut remote.connect(&reader()), 0..50);
-    site.wait_dead("unmatched", 0);
+    site.wait_for_dead_letters("unmatched", 0);
 }
 
 #[test]
@@ -71,12 +71,12 @@ fn messages_queued_at_the_remote_survive_a_wrong_incoming_rule_and_a_crash() {
         remote.publish("us/secret", 0..1);
         let rules = format!("deny user site to publish on t/secret\n{ALLOW}");
         site.reload(&correct.replace("us/", "uss/"), &rules);
-        site.wait_dead("unmatched", 51);
+        site.wait_for_dead_letters("unmatched", 51);
         remote.wait("queue site", |account| account["delivered"] == 51);
         site.crash();
         site.reload(&correct, &rules);
         expect_numbers(&mut site.connect(&reader()), 0..50);
-        site.wait_dead("unmatched", 1);
+        site.wait_for_dead_letters("unmatched", 1);
         assert_eq!(site.ctl(QUEUE)["accepted"], 0, "nothing returns to the remote");
     }
 }
@@ -115,7 +115,7 @@ fn a_bridge_waits_while_the_remote_rejects_everything() {
 
     site.publish("t/bad", 0..50);
     site.publish("t/n", 50..51);
-    site.wait_dead("rejected", 50);
+    site.wait_for_dead_letters("rejected", 50);
     remote.wait("queue reader", |account| account["queued"] == 51);
 }
 
@@ -125,7 +125,7 @@ fn a_replay_does_not_replace_a_newer_retained_value() {
     let mut site = Site::start(&[&format!("{}mode = 'paused'\nqueue_age = '1s'", bridge_to(&remote))]);
     let mut publisher = site.connect(&Connect::v5("publisher"));
     publisher.retain("t/n", "old", 1);
-    site.wait_dead("queue_age", 1);
+    site.wait_for_dead_letters("queue_age", 1);
     site.reload(&bridge_to(&remote), ALLOW);
     site.wait("bridge show out", |status| status["state"] == "connected");
     publisher.retain("t/n", "new", 1);
@@ -137,14 +137,14 @@ fn a_replay_does_not_replace_a_newer_retained_value() {
 }
 
 #[test]
-fn messages_that_keep_failing_block_nobody() {
+fn messages_that_keep_failing_do_not_block_others() {
     let endpoint = Endpoint::start(200);
     let is_bad = |request: &Request| request.numbers().iter().any(|number| *number < 20 || *number == 25);
     endpoint.script(move |request| (if is_bad(request) { 500 } else { 200 }, String::new()));
     let site = Site::start(&[&format!("{}batch_messages = 8", bridge(&endpoint.url))]);
     site.publish("t/bad", 0..20);
     site.publish("t/n", 20..40);
-    site.wait_dead("rejected", 21);
+    site.wait_for_dead_letters("rejected", 21);
     site.wait(QUEUE, |account| account["delivered"] == 19);
     assert!(endpoint.numbers().is_sorted());
     assert!(site.ctl("dead-letters show")[0]["detail"].as_str().unwrap().contains("500"));
@@ -161,7 +161,7 @@ fn a_node_without_the_sink_records_times_and_obeys_its_refuse_policy() {
     let mut publisher = site.cluster[2].v5("publisher");
     assert_eq!([0, 1, 2, 3].map(|number| publisher.publish("t/n", number.to_string(), 1)), [0, 0, 0, 0x97]);
     site.ctl("bridge remove out --yes");
-    site.wait_dead("bridge_removed", 3);
+    site.wait_for_dead_letters("bridge_removed", 3);
     assert!(site.ctl("dead-letters show")[0]["arrived_at"].is_string());
 }
 

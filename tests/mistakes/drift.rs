@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::process::Stdio;
 
 /// Runs a command on the first node without `--json`. Returns whether it succeeded, and all its output.
-fn text(site: &Site, command: &str, input: &str) -> (bool, String) {
+fn ctl_text(site: &Site, command: &str, input: &str) -> (bool, String) {
     let mut command = site.cluster[0].ctl_command(&command.split(' ').collect::<Vec<_>>());
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
@@ -24,7 +24,7 @@ fn a_difference_is_reported_without_its_secret_until_it_is_fixed_or_declared() {
     site.wait("alerts", |alerts| {
         alerts.to_string().contains("access.rules (n1, n3 versus n2); admin.read_token (n1, n2 versus n3)")
     });
-    let shown = site.ctl("config diff").to_string() + &text(&site, "config diff", "").1;
+    let shown = site.ctl("config diff").to_string() + &ctl_text(&site, "config diff", "").1;
     assert!(shown.contains("different contents") && !shown.contains("hidden") && !shown.contains("digest"), "{shown}");
 
     site.write(1, &token(1), &format!("# A comment.\r\n{ALLOW}"));
@@ -32,7 +32,7 @@ fn a_difference_is_reported_without_its_secret_until_it_is_fixed_or_declared() {
     let declared =
         std::fs::read_to_string(&path).unwrap().replace("insecure", "may_differ = ['admin.read_token']\ninsecure");
     std::fs::write(path, declared).unwrap();
-    assert!(text(&site, "reload", "").1.contains("node n2: reloaded"));
+    assert!(ctl_text(&site, "reload", "").1.contains("node n2: reloaded"));
     site.wait_alert("config_drift", false);
     let differences = &site.ctl("config diff")["differences"];
     assert_eq!((&differences[0]["deliberate"], &differences[1]), (&json!(true), &json!(null)));
@@ -42,12 +42,12 @@ fn a_difference_is_reported_without_its_secret_until_it_is_fixed_or_declared() {
 fn an_unapplied_edit_and_a_failed_reload_are_reported_until_they_are_undone() {
     let mut site = Site::start(&[""; 3]);
     site.write(2, "", DENY);
-    assert!(text(&site, "reload --local", "").0);
+    assert!(ctl_text(&site, "reload --local", "").0);
     site.wait_alert("config_not_applied", true);
     site.write(2, "typo = 1", DENY);
-    let (has_succeeded, output) = text(&site, "reload", "");
+    let (has_succeeded, output) = ctl_text(&site, "reload", "");
     assert!(has_succeeded && output.contains("node n3: not reloaded"), "{output}");
-    assert!(!text(&site, "reload --all", "").0 && !text(&site, "reload --dry-run", "").0);
+    assert!(!ctl_text(&site, "reload --all", "").0 && !ctl_text(&site, "reload --dry-run", "").0);
     site.wait_alert("reload_failed", true);
     site.write(2, "", ALLOW);
     site.wait_alert("reload_failed", false);
@@ -90,12 +90,12 @@ fn a_bridge_change_is_checked_on_every_node_and_its_secret_is_replicated() {
     let endpoint = Endpoint::start(200);
     let table = bridge(&endpoint.url);
     let mut site = Site::start(&[&table, &table, &format!("{table}username = 'ann'")]);
-    let (has_succeeded, output) = text(&site, "bridge set out --stdin token", "hidden\r\n");
+    let (has_succeeded, output) = ctl_text(&site, "bridge set out --stdin token", "hidden\r\n");
     assert!(!has_succeeded && output.contains("node n3: "), "{output}");
     site.reload(&table, ALLOW);
-    assert!(text(&site, "bridge set out --stdin token", "hidden\r\n").0);
+    assert!(ctl_text(&site, "bridge set out --stdin token", "hidden\r\n").0);
     for command in ["config", "bridge show out", "reload --dry-run", "config diff"] {
-        assert!(!text(&site, command, "").1.contains("hidden"), "{command}");
+        assert!(!ctl_text(&site, command, "").1.contains("hidden"), "{command}");
     }
     site.crash();
     site.cluster.terminate(0);
@@ -111,7 +111,7 @@ fn a_broken_bridge_blocks_no_change_and_no_start() {
     let token = site.cluster[0].scratch().join("token");
     std::fs::write(&token, "abc").unwrap();
     assert!(
-        text(
+        ctl_text(
             &site,
             &format!("bridge add second --address {} --topic b/# token_file={}", endpoint.url, token.display()),
             ""
@@ -126,7 +126,7 @@ fn a_broken_bridge_blocks_no_change_and_no_start() {
     site.cluster.ctl(0, &["reload", "--all"]);
     site.crash();
     site.wait_alert("reload_failed", true);
-    assert!(text(&site, "bridge set second --stdin token", "abc").0);
+    assert!(ctl_text(&site, "bridge set second --stdin token", "abc").0);
     site.wait_alert("reload_failed", false);
 }
 
@@ -149,7 +149,7 @@ fn a_preview_names_clients_backlogs_and_protections_and_changes_nothing() {
         json!({"sensor": "could no longer publish to a/#", "viewer": "could no longer receive a/+"})
     );
     assert_eq!(preview["backlogs"]["count"], 2);
-    assert!(text(&site, "bridge resume out", "").1.contains("turns off the token for metrics"));
+    assert!(ctl_text(&site, "bridge resume out", "").1.contains("turns off the token for metrics"));
     sensor.publish("a/1", "still allowed", 1);
     viewer.expect_payload("still allowed");
 }
@@ -161,7 +161,7 @@ fn an_emptied_node_says_where_to_replace_it() {
     std::fs::remove_dir_all(site.cluster[0].data()).unwrap();
     site.cluster.launch(0);
     site.wait("cluster status", |status| status["waiting_for"].is_string());
-    assert!(text(&site, "cluster replace n1", "").1.contains("on another node"));
+    assert!(ctl_text(&site, "cluster replace n1", "").1.contains("on another node"));
 }
 
 #[test]
@@ -172,6 +172,6 @@ fn a_bridge_change_neither_applies_other_edits_nor_is_blocked_by_them() {
     site.write(2, &format!("typo = 1\n{table}"), ALLOW);
     site.cluster.ctl(0, &["bridge", "pause", "out"]);
     (0..3).for_each(|node| site.wait_at(node, "bridge show out", |status| status["mode"] == "paused"));
-    let (_, output) = text(&site, "config diff", "");
+    let (_, output) = ctl_text(&site, "config diff", "");
     assert!(output.contains("node n2: edited, but not in effect: access.rules"), "{output}");
 }

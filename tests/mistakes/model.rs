@@ -7,7 +7,7 @@
 use crate::TIMEOUT;
 use crate::endpoint::Endpoint;
 use crate::fake_clocks::{set_clock, use_fake_clocks};
-use crate::site::{ALLOW, DENY, Site, bridge, reader, total};
+use crate::site::{ALLOW, DENY, Site, bridge, dead_letter_count, reader};
 use crate::support::{Random, seed, wait_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -79,7 +79,7 @@ impl World {
         let endpoint = Endpoint::start(503);
         let remote = Site::start(&[""]);
         remote.subscribe(&reader());
-        remote_denies(&remote, true);
+        set_remote_denial(&remote, true);
         let hub = bridge(&format!("mqtt://127.0.0.1:{}", remote.cluster.port(0))).replace(".out", ".hub");
         let correct = format!("{stream}{}batch_messages = 50\n{hub}mode = 'paused'\n", bridge(&endpoint.url));
         let site = Site::start_with(&vec![correct.as_str(); nodes], use_fake_clocks);
@@ -92,7 +92,7 @@ impl World {
         self.published += MESSAGES_PER_STEP;
     }
 
-    /// Waits for a condition on a session, as the publisher's node has it.
+    /// Waits for a condition on a session, as seen by the publisher's node.
     #[track_caller]
     fn wait_session(&self, name: &str, condition: impl Fn(&Value) -> bool) {
         self.site.wait_at(self.site.cluster.count() - 1, &format!("sessions show {name}"), condition);
@@ -104,7 +104,7 @@ impl World {
     }
 
     /// Makes a mistake, and waits until it has taken effect.
-    fn make(&mut self, mistake: Mistake, random: &mut Random) {
+    fn make_mistake(&mut self, mistake: Mistake, random: &mut Random) {
         let running = self.correct.replace("paused", "running");
         let site = &mut self.site;
         match mistake {
@@ -172,11 +172,11 @@ impl World {
                     !status["suspect"].is_null() || status["queue"]["messages"] == 0
                 });
             }
-            Mistake::Stream(mistake) => self.make_with_stream(mistake, random),
+            Mistake::Stream(mistake) => self.make_stream_mistake(mistake, random),
         }
     }
 
-    fn make_with_stream(&mut self, mistake: StreamMistake, random: &mut Random) {
+    fn make_stream_mistake(&mut self, mistake: StreamMistake, random: &mut Random) {
         let table = match mistake {
             StreamMistake::Removed => String::new(),
             StreamMistake::Misspelled => STREAM.replace("history", "histroy"),
@@ -235,7 +235,7 @@ impl World {
 
     fn recover(&mut self) {
         self.endpoint.respond(200);
-        remote_denies(&self.remote, false);
+        set_remote_denial(&self.remote, false);
         self.site.reload(&self.correct.replace("paused", "running"), ALLOW);
         wait_until("everything is replayed and forwarded", TIMEOUT, || {
             self.site.ctl("dead-letters replay --all");
@@ -243,12 +243,12 @@ impl World {
             self.site.publish("t/n", 1_000_000..1_000_001);
             self.wait_empty(SINK);
             self.wait_empty(BRIDGE);
-            total(&self.site.ctl("dead-letters list")).unwrap_or(0) == 0
+            dead_letter_count(&self.site.ctl("dead-letters list")).unwrap_or(0) == 0
         });
     }
 }
 
-fn remote_denies(remote: &Site, denies: bool) {
+fn set_remote_denial(remote: &Site, denies: bool) {
     remote.cluster[0]
         .write("rules", &format!("{}{ALLOW}", if denies { "deny everyone to publish on t/#\n" } else { "" }));
     remote.cluster.ctl(0, &["reload"]);
@@ -284,7 +284,7 @@ fn run(nodes: usize) {
     for mistake in mistakes {
         println!("{mistake:?}");
         publish_and_check(&mut world);
-        world.make(mistake, &mut random);
+        world.make_mistake(mistake, &mut random);
         if random.below(3) == 0 {
             world.site.crash();
         }

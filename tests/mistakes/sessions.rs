@@ -1,6 +1,6 @@
 //! Dead letters of clients and shared subscriptions.
 
-use crate::site::{ALLOW, DENY, Site, expect_numbers, reader, total};
+use crate::site::{ALLOW, DENY, Site, dead_letter_count, expect_numbers, reader};
 use crate::support::broker::{free_port, program};
 use crate::support::{Connect, Random, ms, prop, seed};
 use serde_json::json;
@@ -18,7 +18,7 @@ fn a_denied_backlog_survives_a_kill_and_is_authorized_again_on_replay() {
     let mut site = with_backlog("", 50);
     site.reload("", DENY);
     site.connect(&reader()).expect_nothing();
-    site.wait_dead("denied", 50);
+    site.wait_for_dead_letters("denied", 50);
     site.crash();
     site.wait_alert("dead_letters", true);
     assert_eq!(site.ctl("dead-letters replay --all"), json!({"replayed": 0, "kept": {"denied": 50}}));
@@ -34,7 +34,7 @@ fn a_denied_backlog_survives_a_kill_and_is_authorized_again_on_replay() {
 }
 
 #[test]
-fn only_the_brokers_own_expiry_keeps_the_queue() {
+fn only_a_broker_imposed_session_expiry_creates_dead_letters() {
     let site = Site::start(&["[session]\nexpiry_v3 = '1s'\n"]);
     let clients = [reader(), Connect::v5("own").persistent().expiry(1)].map(|connect| {
         let mut client = site.connect(&connect.manual());
@@ -44,7 +44,7 @@ fn only_the_brokers_own_expiry_keeps_the_queue() {
     site.publish("t/n", 0..5);
     drop(clients);
     site.wait("sessions list", |sessions| *sessions == json!([]));
-    site.wait_dead("session_expired", 5);
+    site.wait_for_dead_letters("session_expired", 5);
     assert_eq!(site.ctl("dead-letters list")[0]["destination"], "reader");
     site.wait_alert("dead_letters", false);
 }
@@ -54,7 +54,7 @@ fn a_changed_mount_point_keeps_the_backlog_away_from_the_new_tenant() {
     let port = free_port();
     let site = with_backlog(&format!("[listeners.tenant]\naddress = '127.0.0.1:{port}'\nmount_point = 'a/'\n"), 5);
     reader().try_open(port, crate::TIMEOUT).unwrap().subscribe("#", 1);
-    site.wait_dead("session_replaced", 5);
+    site.wait_for_dead_letters("session_replaced", 5);
     assert_eq!(site.ctl("dead-letters replay --all")["kept"], json!({"not_subscribed": 5}));
     site.subscribe(&reader());
     assert_eq!(site.ctl("dead-letters replay --all")["replayed"], 5);
@@ -116,12 +116,12 @@ fn dead_letters_are_evicted_by_budget_and_by_age_but_not_by_a_wrong_watermark() 
         let mut site = with_backlog("", 200);
         site.reload(&format!("[limits]\n{limit}\n"), ALLOW);
         site.cluster.ctl(0, &["sessions", "delete", "reader"]);
-        site.wait("dead-letters list", |queues| total(queues).is_some_and(|count| range.contains(&count)));
+        site.wait("dead-letters list", |queues| dead_letter_count(queues).is_some_and(|count| range.contains(&count)));
     }
 }
 
 #[test]
-fn a_hash_strategy_passes_on_what_a_member_cannot_receive() {
+fn a_hash_strategy_skips_a_member_that_cannot_receive_the_message() {
     let site = Site::start(&["[mqtt]\nshared_strategy = 'hash_topic'\n"; 3]);
     let mut small = site.connect(&Connect::v5("small").persistent().prop(prop::maximum_packet_size(200)));
     let mut other = site.cluster.connect_client(1, &Connect::v5("other").persistent());
@@ -154,7 +154,7 @@ fn kills_during_dead_lettering_and_replay_neither_lose_nor_duplicate() {
             replay.wait().unwrap();
         }
         site.cluster.start_again(0);
-        let dead = total(&site.ctl("dead-letters list")).unwrap();
+        let dead = dead_letter_count(&site.ctl("dead-letters list")).unwrap();
         println!("round {round}: {dead} dead letters");
         assert_eq!(site.ctl("queue reader")["queued"], COUNT - dead);
     }

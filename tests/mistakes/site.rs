@@ -44,7 +44,7 @@ impl Site {
             site.write(node, tables, ALLOW);
         }
         if tables.len() > 1 {
-            return Self { cluster: site.cluster.all() };
+            return Self { cluster: site.cluster.start_all() };
         }
         site.cluster.start_again(0);
         site
@@ -52,7 +52,7 @@ impl Site {
 
     pub(crate) fn write(&mut self, node: usize, tables: &str, rules: &str) {
         if self.cluster.count() == 1 {
-            self.cluster.configure_alone(node);
+            self.cluster.configure_standalone(node);
         } else {
             self.cluster.configure(node);
         }
@@ -85,7 +85,7 @@ impl Site {
         self.cluster.connect_client(0, connect)
     }
 
-    /// Leaves a session that is subscribed to `t/#`.
+    /// Creates an offline session that is subscribed to `t/#`.
     pub(crate) fn subscribe(&self, connect: &Connect) {
         let mut client = self.connect(connect);
         assert_eq!(client.subscribe("t/#", 1), 1);
@@ -125,8 +125,8 @@ impl Site {
     }
 
     #[track_caller]
-    pub(crate) fn wait_dead(&self, reason: &str, count: u64) {
-        self.wait(&format!("dead-letters list --reason {reason}"), |queues| total(queues) == Some(count));
+    pub(crate) fn wait_for_dead_letters(&self, reason: &str, count: u64) {
+        self.wait(&format!("dead-letters list --reason {reason}"), |queues| dead_letter_count(queues) == Some(count));
     }
 
     #[track_caller]
@@ -138,6 +138,6 @@ impl Site {
 }
 
 /// The number of messages in a list of dead-letter queues.
-pub(crate) fn total(queues: &Value) -> Option<u64> {
+pub(crate) fn dead_letter_count(queues: &Value) -> Option<u64> {
     queues.as_array()?.iter().map(|queue| queue["messages"].as_u64()).sum()
 }

@@ -8,7 +8,7 @@ use std::process::Command;
 #[test]
 fn a_backup_is_exported_and_restored_from_a_file_or_standard_input() {
     let broker = start(Broker::prepare(&[]));
-    crate::absent_subscriber(&broker, "reader", "a");
+    crate::offline_subscriber(&broker, "reader", "a");
     assert_eq!(broker.v5("publisher").retain("a", "kept", 1), 0);
     wait_for_admin_socket(&broker);
     let temporary = broker.scratch().join("temporary");

@@ -7,7 +7,7 @@ mod sockets;
 
 use nightjar_test_support as support;
 use std::process::{Command, Output};
-use support::burst::absent_subscriber;
+use support::burst::offline_subscriber;
 use support::{Broker, secs, wait_until};
 
 const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/portable/program.sh");
@@ -32,7 +32,7 @@ fn wait_for_admin_socket(broker: &Broker) {
 #[test]
 fn acknowledged_messages_survive_a_kill() {
     let mut broker = start(Broker::prepare(&[]));
-    let subscriber = absent_subscriber(&broker, "reader", "queued");
+    let subscriber = offline_subscriber(&broker, "reader", "queued");
     let mut publisher = broker.v5("publisher");
     let payload = |number: usize| format!("{number:05000}");
     for number in 0..40 {

@@ -1,7 +1,7 @@
 //! Compaction returns disk space, and loses nothing when it is interrupted.
 
 use crate::load::Load;
-use crate::support::burst::{absent_subscriber, publish_all};
+use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::{Broker, Disk, Publish, Random, missing, ms, secs, wait_until};
 use crate::{from_env, random};
 use rustix::process::{Pid, Signal, kill_process};
@@ -23,7 +23,7 @@ fn store_backlog(broker: &Broker, count: usize) {
 #[test]
 fn a_delivered_backlog_returns_its_space_while_other_clients_publish() {
     let mut broker = Broker::with(&["store.segment_size=64MiB"]);
-    let reader = absent_subscriber(&broker, "reader", "backlog");
+    let reader = offline_subscriber(&broker, "reader", "backlog");
     store_backlog(&broker, 10_000);
     assert!(broker.disk_mib() > 150);
     let mut reader = reader.open(&broker);
@@ -46,7 +46,7 @@ fn a_compaction_without_enough_space_is_refused_and_succeeds_later() {
     let mut broker = Broker::prepare(&[]);
     let disk = Disk::tmpfs(&broker.data(), 256).unwrap_or_else(|reason| missing(&reason));
     broker.start_again();
-    let reader = absent_subscriber(&broker, "reader", "backlog");
+    let reader = offline_subscriber(&broker, "reader", "backlog");
     store_backlog(&broker, 2_000);
     let compact = || broker.ctl_command(&["store", "compact"]).output().unwrap();
     let mut refusal = String::new();
@@ -67,7 +67,7 @@ fn a_compaction_without_enough_space_is_refused_and_succeeds_later() {
 #[test]
 fn a_backup_that_spans_a_compaction_is_complete() {
     let broker = Broker::start();
-    let reader = absent_subscriber(&broker, "reader", "backlog");
+    let reader = offline_subscriber(&broker, "reader", "backlog");
     // Random payloads, so that the backup cannot be compressed into the buffers of the pipe.
     let mut random = random("backup and compaction");
     let payloads: Vec<Vec<u8>> =
@@ -153,7 +153,7 @@ fn interrupt_at(targets: &[(Phase, u64)], test: &str, cuts_power: bool, random: 
     });
     broker.start_again();
     // These messages soon leave the journal, so they survive only if every compaction copies them.
-    let reader = absent_subscriber(&broker, "reader", "backlog");
+    let reader = offline_subscriber(&broker, "reader", "backlog");
     store_backlog(&broker, BACKLOG);
     let (mut load, mut hits) = (Load::start(broker.port(), random), BTreeMap::new());
     for &(target, max_delay_ms) in targets {

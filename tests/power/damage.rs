@@ -1,7 +1,7 @@
 //! Damaged files in a used store, with a trimmed journal and thousands of rows. Each kind of damage is applied to each
 //! file in turn. The broker must either keep all data or report the damage.
 
-use crate::support::{Broker, Connect, Read, copy_folder, files_of, secs, wait_until};
+use crate::support::{Broker, Connect, Read, copy_directory, list_files, secs, wait_until};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -39,13 +39,13 @@ fn damage_each_file(test: &str, end: fn(&mut Broker)) {
     fill(&broker);
     end(&mut broker);
     let intact = broker.scratch().join("whole");
-    copy_folder(&broker.data(), &intact);
+    copy_directory(&broker.data(), &intact);
     let (mut refused, mut complete) = (0, 0);
     let mut silent = Vec::new();
-    for file in files_of(&intact) {
+    for file in list_files(&intact) {
         for damage in [Damage::Zeros, Damage::TruncatedToHalf, Damage::Empty, Damage::Hole] {
             fs::remove_dir_all(broker.data()).unwrap();
-            copy_folder(&intact, &broker.data());
+            copy_directory(&intact, &broker.data());
             if !damage_file(&broker.data().join(&file), damage) {
                 continue;
             }

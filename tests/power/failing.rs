@@ -5,9 +5,9 @@
 //! that relied on that data would lose everything that it wrote afterwards.
 
 use crate::load::Load;
-use crate::support::burst::{absent_subscriber, publish_all};
+use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::service::BadReads;
-use crate::support::{Broker, Connect, Disk, Publish, copy_folder, missing, ms, secs, wait_until};
+use crate::support::{Broker, Connect, Disk, Publish, copy_directory, missing, ms, secs, wait_until};
 use crate::{from_env, random};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -39,7 +39,8 @@ fn failing_disk_followed_by_a_power_cut_loses_nothing() {
         std::thread::sleep(ms(200 + random.below(800)));
         let file = if round % 2 == 0 { newest_segment(&broker.data()) } else { broker.data().join("sled/db") };
         let end = end_of_content(&file);
-        let fails = disk.fail_behind(&file, end + random.below(32 << 10)) || disk.fail_behind(&file, end / 2);
+        let fails =
+            disk.fail_after_offset(&file, end + random.below(32 << 10)) || disk.fail_after_offset(&file, end / 2);
         let (start, timeout) = (Instant::now(), ms(100 + random.below(2000)));
         while broker.is_running() && start.elapsed() < timeout {
             std::thread::sleep(ms(5));
@@ -57,7 +58,7 @@ fn failing_disk_followed_by_a_power_cut_loses_nothing() {
             failed_starts += u64::from(!try_start(&mut broker));
             broker.kill();
         }
-        disk.mend();
+        disk.repair();
         broker.start_again();
         while random.below(2) == 0 {
             std::thread::sleep(ms(random.below(400)));
@@ -97,14 +98,14 @@ fn a_first_start_syncs_the_database_configuration() {
 fn a_failed_read_during_startup_loses_nothing() {
     const MESSAGES: usize = 1_500;
     let mut broker = Broker::with(&["store.checkpoint_interval=20ms", "store.journal_budget=4MiB"]);
-    let reader = absent_subscriber(&broker, "reader", "t");
+    let reader = offline_subscriber(&broker, "reader", "t");
     let message = |number: usize| Publish::new("t", format!("{number:10000}"));
     assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGES).map(message)), 0);
     broker.checkpoint();
     broker.terminate();
     let (intact, tables) = (broker.scratch().join("whole"), broker.data().join("sled/db"));
     assert!(tables.metadata().unwrap().len() > 16 << 20, "three segments, so that one in the middle can be missed");
-    copy_folder(&broker.data(), &intact);
+    copy_directory(&broker.data(), &intact);
     let reads = BadReads::new(&mut broker);
     let mut stopped_unchanged = 0;
     // The first reads belong to sled's recovery, and later ones load pages.
@@ -112,8 +113,8 @@ fn a_failed_read_during_startup_loses_nothing() {
         reads.fail(number);
         let started = try_start(&mut broker);
         broker.kill();
-        assert!(reads.were_met() && !started, "read {number} has failed, and so has the start");
-        reads.mend();
+        assert!(reads.were_triggered() && !started, "read {number} has failed, and so has the start");
+        reads.repair();
         if std::fs::read(&tables).unwrap() == std::fs::read(intact.join("sled/db")).unwrap() {
             stopped_unchanged += 1;
             continue;
@@ -123,7 +124,7 @@ fn a_failed_read_during_startup_loses_nothing() {
         (0..MESSAGES).for_each(|at| assert!(client.expect_publish().payload == message(at).payload, "read {number}"));
         broker.kill();
         std::fs::remove_dir_all(broker.data()).unwrap();
-        copy_folder(&intact, &broker.data());
+        copy_directory(&intact, &broker.data());
     }
     assert!((9..20).contains(&stopped_unchanged), "{stopped_unchanged} reads were those of the recovery");
 }

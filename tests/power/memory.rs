@@ -1,7 +1,7 @@
 //! A broker with a memory limit that the kernel enforces. It must be able to restart, under the same limit, with all
 //! the data that it has accepted.
 
-use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
+use crate::support::burst::{offline_subscriber, offline_subscribers, publish_all};
 use crate::support::service::{MemoryLimit, peak_mib, wait_until_idle};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Will, prop, secs, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,7 +14,7 @@ fn a_queue_larger_than_memory_is_recovered() {
     const MESSAGES: usize = 20_000;
     let limit = MemoryLimit::new("queue", LIMIT_MIB);
     let mut broker = limit.start(SETTINGS);
-    let reader = absent_subscriber(&broker, "reader", "t");
+    let reader = offline_subscriber(&broker, "reader", "t");
     let message = |number: usize| Publish::new("t", format!("{number:9000}"));
     assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGES).map(message)), 0);
     let running = peak_mib(&broker);
@@ -87,7 +87,7 @@ fn assert_survives_restart(mut broker: Broker) {
 fn a_burst_to_many_sessions_stays_within_the_memory_limit() {
     let limit = MemoryLimit::new("broadcast", LIMIT_MIB);
     let broker = limit.start(SETTINGS);
-    absent_subscribers(&broker, 3_000, |_| "all".to_owned());
+    offline_subscribers(&broker, 3_000, |_| "all".to_owned());
     for (count, bytes) in [(60, 950), (500, 10)] {
         assert_eq!(publish_all(&mut broker.v5("p"), (0..count).map(|_| Publish::new("all", vec![7; bytes]))), 0);
     }
@@ -98,8 +98,8 @@ fn a_burst_to_many_sessions_stays_within_the_memory_limit() {
 fn a_queue_larger_than_memory_can_be_deleted() {
     let limit = MemoryLimit::new("ended", LIMIT_MIB);
     let mut broker = limit.start(SETTINGS);
-    let long = absent_subscriber(&broker, "long", "t/#");
-    absent_subscriber(&broker, "other", "t/both");
+    let long = offline_subscriber(&broker, "long", "t/#");
+    offline_subscriber(&broker, "other", "t/both");
     let pair = |_| [Publish::new("t/own", [7; 9_000]), Publish::new("t/both", [7; 1_100])];
     assert_eq!(publish_all(&mut broker.v5("p"), (0..18_000).flat_map(pair)), 0);
     broker.restart();
@@ -157,7 +157,7 @@ fn filters_wills_and_aliases_are_refused_before_memory_runs_out() {
 fn large_messages_leave_room_for_their_reader() {
     let limit = MemoryLimit::new("large", LIMIT_MIB);
     let broker = limit.start(SETTINGS);
-    let reader = absent_subscriber(&broker, "reader", "t");
+    let reader = offline_subscriber(&broker, "reader", "t");
     assert_eq!(publish_all(&mut broker.v5("p"), (0..250).map(|_| Publish::new("t", vec![7; 1_000_000]))), 0);
     wait_until("the reader is accepted", secs(20), || reader.open_any(&broker).1 == 0);
     assert_survives_restart(broker);
@@ -167,7 +167,7 @@ fn large_messages_leave_room_for_their_reader() {
 fn a_full_memory_store_refuses_messages_and_new_sessions_but_resumes_existing_ones() {
     let limit = MemoryLimit::new("in-memory", LIMIT_MIB);
     let broker = limit.start(&["store.durability=memory"]);
-    let reader = absent_subscriber(&broker, "reader", "t");
+    let reader = offline_subscriber(&broker, "reader", "t");
     let mut publisher = broker.v5("p");
     assert!((0..5_000).any(|_| publisher.publish("t", [7; 50_000], 1) == 0x97));
     assert_eq!(Connect::v5("new").persistent().open_any(&broker).1, Connect::CLOSED);
@@ -178,7 +178,7 @@ fn a_full_memory_store_refuses_messages_and_new_sessions_but_resumes_existing_on
 fn a_memory_store_limits_retained_values_and_queued_qos_0_at_the_watermark() {
     let limit = MemoryLimit::new("no-disk", LIMIT_MIB);
     let broker = limit.start(&["store.durability=memory", "session.queue_qos0=true"]);
-    absent_subscriber(&broker, "reader", "t");
+    offline_subscriber(&broker, "reader", "t");
     let mut publisher = broker.v5("p");
     (0..400).for_each(|number| assert_eq!(publisher.retain(&format!("value/{number}"), "1", 1), 0));
     for _ in 0..5_000 {
@@ -210,7 +210,7 @@ fn a_small_message_for_sessions_with_long_queues_needs_little_memory() {
 fn mass_expiry_needs_no_extra_memory() {
     let limit = MemoryLimit::new("expiring", 1024);
     let broker = limit.start(&["store.shards=1", "store.checkpoint_interval=1h"]);
-    absent_subscribers(&broker, 250, |_| "all".to_owned());
+    offline_subscribers(&broker, 250, |_| "all".to_owned());
     let message = |_| Publish::new("all", "on").prop(prop::message_expiry(20));
     assert_eq!(publish_all(&mut broker.v5("p"), (0..5_000).map(message)), 0);
     // Let the checkpoint finish, so that its memory is not attributed to expiry.

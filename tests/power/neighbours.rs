@@ -2,7 +2,7 @@
 //!
 //! The ignored tests measure wall-clock latency, and need an idle machine.
 
-use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
+use crate::support::burst::{offline_subscriber, offline_subscribers, publish_all};
 use crate::support::service::{BadReads, thread_time};
 use crate::support::wire::{PUBACK, Packet};
 use crate::support::{Broker, Client, Connect, Publish, Read, ms, prop, secs, wait_until};
@@ -19,9 +19,9 @@ const ROUNDS: usize = 5;
 /// Starts a broker with a queue for each reader that is on disk and not cached.
 fn start_with_uncached_queues(readers: usize, messages: usize) -> (Broker, BadReads, Vec<Connect>) {
     let mut broker = Broker::with(&["store.shards=1", "store.sled_cache=1MiB", "store.checkpoint_interval=1s"]);
-    let subscribe = |number| absent_subscriber(&broker, &format!("reader-{number}"), &format!("old/{number}"));
+    let subscribe = |number| offline_subscriber(&broker, &format!("reader-{number}"), &format!("old/{number}"));
     let connects = (0..readers).map(subscribe).collect();
-    absent_subscriber(&broker, "steady", "steady");
+    offline_subscriber(&broker, "steady", "steady");
     let message = |number: usize| Publish::new(&format!("old/{}", number % readers), [7; 10_000]);
     assert_eq!(publish_all(&mut broker.v5("p"), (0..readers * messages).map(message)), 0);
     let reads = BadReads::new(&mut broker);
@@ -39,7 +39,7 @@ fn cached_data_is_served_while_a_disk_read_hangs() {
     reads.hang();
     let mut reader = readers[0].open(&broker);
     let reading = std::thread::spawn(move || (0..4_000).for_each(|_| drop(reader.expect_publish())));
-    reads.wait_until_met();
+    reads.wait_until_triggered();
     assert_eq!(publisher.publish("steady", "x", 1), 0);
     for connect in [Connect::v5("lamp"), Connect::v5("lamp").persistent()] {
         let mut lamp = connect.open(&broker);
@@ -47,7 +47,7 @@ fn cached_data_is_served_while_a_disk_read_hangs() {
         lamp.expect_payload("on");
     }
     assert!(!reading.is_finished());
-    reads.mend();
+    reads.repair();
     reading.join().unwrap();
 }
 
@@ -55,7 +55,7 @@ fn cached_data_is_served_while_a_disk_read_hangs() {
 /// and the first message that it receives.
 fn first_message_when_racing_a_new_job(broker: &mut Broker, reads: &BadReads, member: &Connect) -> (Client, Publish) {
     // Reading these messages almost always evicts everything else from sled's cache.
-    let reader = absent_subscriber(broker, "reader", "old");
+    let reader = offline_subscriber(broker, "reader", "old");
     assert_eq!(publish_all(&mut broker.v5("p"), (0..4_000).map(|_| Publish::new("old", [7; 10_000]))), 0);
     broker.checkpoint();
     broker.restart();
@@ -67,11 +67,11 @@ fn first_message_when_racing_a_new_job(broker: &mut Broker, reads: &BadReads, me
         if let Read::Packet(Packet::Publish(message)) = worker.read_packet(ms(1)) {
             cached = Some(message);
         }
-        cached.is_some() || reads.were_met()
+        cached.is_some() || reads.were_triggered()
     });
     // If the member wrongly appeared idle, the broker would send it this job before the PUBACK.
     assert_eq!(broker.v5("p").publish("jobs", "new", 1), 0);
-    reads.mend();
+    reads.repair();
     let first = cached.unwrap_or_else(|| worker.expect_publish());
     (worker, first)
 }
@@ -79,7 +79,7 @@ fn first_message_when_racing_a_new_job(broker: &mut Broker, reads: &BadReads, me
 #[test]
 fn a_new_job_does_not_overtake_a_members_own_messages_during_a_disk_read() {
     let (mut broker, reads, _) = start_with_uncached_queues(0, 0);
-    let connect = absent_subscriber(&broker, "worker", "own");
+    let connect = offline_subscriber(&broker, "worker", "own");
     let mut worker = connect.open(&broker);
     worker.subscribe("$share/g/jobs", 1);
     worker.disconnect();
@@ -127,7 +127,7 @@ fn a_stale_bridged_value_is_detected_without_a_disk_read() {
     for number in (0..topics).step_by(100) {
         assert!(other.publish_as(value(number, now + 1_800_000, "older")) < 0x80);
     }
-    reads.mend();
+    reads.repair();
     let mut reader = broker.v5("reader");
     reader.subscribe("value/100", 1);
     let kept = format!("{:?}", reader.expect_publish().props);
@@ -140,7 +140,7 @@ fn shutdown_fits_dockers_ten_second_timeout_although_the_disk_hangs() {
     reads.hang();
     let mut reader = readers[0].open(&broker);
     let reading = std::thread::spawn(move || while let Read::Packet(_) = reader.read_packet(secs(20)) {});
-    reads.wait_until_met();
+    reads.wait_until_triggered();
     broker.signal_term();
     assert!(broker.wait_exit(secs(10)).success());
     broker.wait_log(&["shutdown timed out"]);
@@ -172,8 +172,8 @@ fn assert_latency_unaffected(disturbance: &str, rounds: Vec<(Duration, Duration)
 #[ignore = "measures latency: tests/long.sh spare_neighbours"]
 fn puback_latency_is_stable_during_a_checkpoint_of_100_000_sessions() {
     let broker = Broker::with(&["store.shards=1", "store.segment_size=64MiB", "store.checkpoint_size=1GiB"]);
-    absent_subscriber(&broker, "steady", "steady");
-    absent_subscribers(&broker, 100_000, |_| "all".to_owned());
+    offline_subscriber(&broker, "steady", "steady");
+    offline_subscribers(&broker, 100_000, |_| "all".to_owned());
     let mut publisher = broker.v5("p");
     let mut round = || {
         // Modify every session before the next checkpoint, which starts ten seconds after the previous one.
@@ -211,7 +211,7 @@ fn puback_latency_is_stable_while_others_read_from_a_slow_disk() {
         std::iter::from_fn(|| (start.elapsed() < secs(3)).then(|| measure_puback(&mut publisher))).max().unwrap()
     };
     let round = |readers: &[Connect]| {
-        reads.mend();
+        reads.repair();
         let (baseline, is_over) = (worst(), &AtomicBool::new(false));
         reads.slow_down();
         let disturbed = std::thread::scope(|scope| {
@@ -226,7 +226,7 @@ fn puback_latency_is_stable_while_others_read_from_a_slow_disk() {
             is_over.store(true, Ordering::Relaxed);
             disturbed
         });
-        assert!(reads.were_met(), "nothing was read from the disk");
+        assert!(reads.were_triggered(), "nothing was read from the disk");
         (baseline, disturbed)
     };
     assert_latency_unaffected("readers on a slow disk", readers.chunks(2).map(round).collect());
@@ -235,7 +235,7 @@ fn puback_latency_is_stable_while_others_read_from_a_slow_disk() {
 #[test]
 fn appending_to_an_uncached_journal_does_not_read_from_disk() {
     let broker = Broker::with(&["store.shards=1", "store.checkpoint_interval=1h"]);
-    absent_subscriber(&broker, "steady", "steady");
+    offline_subscriber(&broker, "steady", "steady");
     let mut publisher = broker.v5("p");
     let mut threads =
         std::fs::read_dir(format!("/proc/{}/task", broker.pid())).unwrap().map(|task| task.unwrap().path());

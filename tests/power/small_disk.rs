@@ -92,7 +92,7 @@ fn a_disk_that_a_queue_has_filled_is_freed_by_its_reader() {
 fn reconnecting_publishers_do_not_bypass_the_free_space_reserve() {
     let free = [false, true].map(|reconnects| {
         let (broker, _disk) = start_on_tmpfs(128, &["session.queue_bytes=unlimited"]);
-        crate::support::burst::absent_subscriber(&broker, "reader", "t");
+        crate::support::burst::offline_subscriber(&broker, "reader", "t");
         let mut publisher = broker.v5("p");
         let send = |publisher: &mut Client| {
             if reconnects {

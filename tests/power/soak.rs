@@ -4,7 +4,7 @@
 //! The first half of the run has no restarts, so that a leak adds up. The second half restarts after every cycle.
 
 use crate::from_env;
-use crate::support::burst::{absent_subscriber, publish_all};
+use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::{Broker, Client, Connect, Publish, processor_time, secs};
 use std::ops::Range;
 use std::time::Instant;
@@ -96,8 +96,8 @@ fn nothing_trends_upward() {
     let mut at_hub = Connect::v5("hub-reader").keep_alive(0).open(&hub);
     at_hub.subscribe("up/#", 1);
     let mut broker = Broker::configured(&CONFIG.replace("{hub}", &hub.port().to_string()), &[]);
-    absent_subscriber(&broker, "abandoned", "state/#");
-    absent_subscriber(&broker, "reader", "backlog");
+    offline_subscriber(&broker, "abandoned", "state/#");
+    offline_subscriber(&broker, "reader", "backlog");
     connect_one_time_clients(&broker, 0..INITIAL_ONE_TIME_CLIENTS);
 
     let (mut cycle, mut rising) = (0, Vec::new());

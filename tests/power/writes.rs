@@ -1,6 +1,6 @@
 //! Changes that no client waits for share a later sync. Acknowledged changes do not.
 
-use crate::support::burst::absent_subscriber;
+use crate::support::burst::offline_subscriber;
 use crate::support::{Broker, Disk, missing, secs, wait_until};
 
 fn expect_retained(broker: &Broker, topic: &str, payload: &str) {
@@ -27,7 +27,7 @@ fn acknowledged_changes_among_unsynced_ones_survive_power_loss() {
     let disk = Disk::ext4(&broker.data(), broker.scratch().join("image"), 256, "data=writeback");
     let disk = disk.unwrap_or_else(|reason| missing(&reason));
     broker.start_again();
-    let reader = absent_subscriber(&broker, "reader", "queued");
+    let reader = offline_subscriber(&broker, "reader", "queued");
     for round in 0..6 {
         let (mut publisher, value) = (broker.v5("p"), round.to_string());
         publisher.publish("queued", &value, 1);

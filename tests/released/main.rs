@@ -1,6 +1,7 @@
-//! What a release has promised holds for every later build: its data folders open, whole, and what it offered is there.
+//! Compatibility with earlier releases: their data directories open without loss, and their interfaces still exist.
 //!
-//! For each release there is a data folder that `kill -9` left, and a list of names, both called by the commit.
+//! Each release has a data directory left by `kill -9` and a list of its interfaces. Both files are named after its
+//! commit.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use nightjar_test_support as support;
@@ -10,23 +11,23 @@ use support::{Broker, Connect, Packet, Read, secs, wait_until};
 
 const RELEASES: [&str; 2] = ["05fe04b", "5e8adba"];
 
-fn dump_path(release: &str, ending: &str) -> String {
+fn release_file(release: &str, ending: &str) -> String {
     format!("tests/released/{release}.{ending}")
 }
 
-/// Message number `n` of 300 that a publisher sent to `queue/…`, with QoS 1 and 2 in turn.
-fn queued(n: usize) -> (String, String) {
+/// The topic and payload of message `n` of the 300 queued ones, which alternate between QoS 1 and 2.
+fn queued_message(n: usize) -> (String, String) {
     let rest = if n % 50 == 7 { "ä".repeat(9000) } else { "x".repeat(n % 90) };
     (format!("queue/{}", n % 7), format!("{n} {rest}"))
 }
 
 #[test]
-fn data_folders_of_all_releases_can_be_opened() {
+fn data_directories_of_all_releases_can_be_opened() {
     RELEASES.into_iter().for_each(|release| check_content(&start(release)));
 }
 
 #[test]
-fn data_folders_of_all_releases_can_be_backed_up_and_restored() {
+fn data_directories_of_all_releases_can_be_backed_up_and_restored() {
     for release in RELEASES {
         let mut broker = start(release);
         let file = broker.scratch().join("backup");
@@ -42,8 +43,11 @@ fn data_folders_of_all_releases_can_be_backed_up_and_restored() {
 
 fn start(release: &str) -> Broker {
     let mut broker = Broker::prepare(&["session.expiry_v3=unlimited"]);
-    let unpacked =
-        Command::new("tar").args(["-xzf", &dump_path(release, "tar.gz"), "-C"]).arg(broker.scratch()).status().unwrap();
+    let unpacked = Command::new("tar")
+        .args(["-xzf", &release_file(release, "tar.gz"), "-C"])
+        .arg(broker.scratch())
+        .status()
+        .unwrap();
     assert!(unpacked.success());
     broker.start_again();
     broker
@@ -59,7 +63,7 @@ fn check_content(broker: &Broker) {
         received[usize::from(message.qos) - 1].push((message.topic, text));
     }
     for (qos, received) in received.into_iter().enumerate() {
-        let sent: Vec<_> = (0..300).filter(|n| n % 2 == qos).map(queued).collect();
+        let sent: Vec<_> = (0..300).filter(|n| n % 2 == qos).map(queued_message).collect();
         assert!(received == sent, "the queue at QoS {} is another", qos + 1);
     }
 
@@ -111,12 +115,12 @@ fn interfaces_of_all_releases_still_exist() {
         help.split(|c: char| !(c.is_ascii_alphanumeric() || c == '-')).any(|word| word == last)
     };
     let names: String =
-        RELEASES.into_iter().map(|release| std::fs::read_to_string(dump_path(release, "txt")).unwrap()).collect();
+        RELEASES.into_iter().map(|release| std::fs::read_to_string(release_file(release, "txt")).unwrap()).collect();
     let (mut missing_items, mut seen) = (Vec::new(), 0);
     for line in names.lines().filter(|line| !line.starts_with('#')) {
         let (kind, name) = line.split_once(' ').unwrap();
         seen += 1;
-        let is_there = match kind {
+        let is_present = match kind {
             // A current name is a heading, and an older name is listed in bold.
             "setting" => settings.contains(&format!("### `{name}`\n")) || settings.contains(&format!("**`{name}`**")),
             "metric" => metrics.contains(&format!("`{name}`")),
@@ -127,7 +131,7 @@ fn interfaces_of_all_releases_still_exist() {
             "command" => has_command(name),
             other => panic!("{other} is no kind of name"),
         };
-        if !is_there {
+        if !is_present {
             missing_items.push(line);
         }
     }

@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::commit_proxy::{CommitProxy, Fault};
 use crate::servers::Postgres;
 use crate::support::broker::program;
-use crate::support::{Broker, Random, copy_folder, ms, secs, seed, wait_until};
+use crate::support::{Broker, Random, copy_directory, ms, secs, seed, wait_until};
 use crate::{
     TIMEOUT, bridge, ctl, publish, publish_qos0, start, status, wait_empty, wait_error, wait_state, wait_status,
 };
@@ -23,7 +23,7 @@ pub(crate) fn database() -> Postgres {
 pub(crate) fn start_cluster(address: &str) -> Cluster {
     let cluster = Cluster::prepare_with(3, &["cluster.grace_period=5s"]);
     (0..3).for_each(|node| cluster.append_config(node, &bridge(address, TABLE)));
-    cluster.all()
+    cluster.start_all()
 }
 
 /// The one of these nodes whose sink is connected.
@@ -159,7 +159,7 @@ fn reused_sequences_are_not_taken_for_stored_messages() {
     };
     broker.terminate();
     let snapshot = broker.scratch().join("snapshot");
-    copy_folder(&broker.data(), &snapshot);
+    copy_directory(&broker.data(), &snapshot);
     broker.start_again();
     publish_while_paused(&broker, 0..50);
 

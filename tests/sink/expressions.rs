@@ -48,7 +48,7 @@ fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
 fn a_misspelled_filter_is_reported_before_it_discards_a_backlog() {
     let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with(3, &[]));
     (0..3).for_each(|node| cluster.append_config(node, &bridge(&endpoint.url, "")));
-    let cluster = cluster.all();
+    let cluster = cluster.start_all();
     let node = owner(&cluster, &[0, 1, 2]);
     let (running, other) = (&cluster[node], &cluster[cluster.others(node)[0]]);
     ctl(other, &["bridge", "pause", "out"]);
@@ -228,7 +228,7 @@ fn a_different_filter_on_one_node_is_reported_and_a_run_time_filter_survives_fai
     for (node, lines) in ["", "", "filter = 'payload < 5'"].into_iter().enumerate() {
         cluster.append_config(node, &bridge(&endpoint.url, lines));
     }
-    let mut cluster = cluster.all();
+    let mut cluster = cluster.start_all();
     let diff = cluster[0].ctl_command(&["config", "diff"]).output().unwrap();
     assert!(String::from_utf8_lossy(&diff.stdout).contains("bridges.out.filter"), "{diff:?}");
     ctl(&cluster[0], &["bridge", "set", "out", "filter=payload is odd"]);

@@ -4,7 +4,7 @@ use crate::endpoint::{Endpoint, HANG, Request};
 use crate::support::burst::publish_all;
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::Authority;
-use crate::support::service::start_through;
+use crate::support::service::run_before_start;
 use crate::support::{Broker, Publish, prop, secs, wait_until};
 use crate::{
     TIMEOUT, bridge, config, ctl, publish, publish_qos0, start, status, wait_empty, wait_error, wait_state, wait_status,
@@ -68,7 +68,7 @@ fn the_raw_format_sends_the_payload_and_no_proxy_is_used() {
     let (endpoint, proxy) = (Endpoint::start(200), Endpoint::start(200));
     let tables = bridge(&endpoint.url, "format = 'raw'\nusername = 'ann'\npassword = 'pw'");
     let mut broker = Broker::prepare_with_config(&config(&tables), &[]);
-    start_through(&mut broker, &format!("export http_proxy={0} HTTP_PROXY={0} ALL_PROXY={0}", proxy.url));
+    run_before_start(&mut broker, &format!("export http_proxy={0} HTTP_PROXY={0} ALL_PROXY={0}", proxy.url));
     broker.start_again();
     let message = Publish::new("t/é 1%", b"\0\xff").qos(1).prop(prop::content_type("image/png"));
     broker.v5("publisher").publish_as(message);

@@ -2,7 +2,7 @@
 
 use crate::TIMEOUT;
 use crate::support::broker::free_port;
-use crate::support::secrets::Signed;
+use crate::support::secrets::SignedCertificate;
 use crate::support::{missing, ms, wait_until};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use std::fs::{self, File};
@@ -29,7 +29,7 @@ impl Postgres {
         server
     }
 
-    pub(crate) fn start_with_tls(signed: &Signed) -> Self {
+    pub(crate) fn start_with_tls(signed: &SignedCertificate) -> Self {
         let mut server = Self::prepare();
         server.write("server.crt", &signed.certificate);
         server.write("server.key", &signed.key);

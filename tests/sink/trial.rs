@@ -96,7 +96,7 @@ fn only_an_administrator_sees_the_path_of_a_webhook() {
         cluster.append_config(node, &bridge(&format!("{}/s3cret{node}", endpoint.url), ""));
     }
     cluster.append_config(0, &format!("[admin]\nread_token = '{token}'\n"));
-    let cluster = cluster.all();
+    let cluster = cluster.start_all();
     publish(&cluster[0], [1]);
     endpoint.wait_requests(2);
     let get = |path: &str| {

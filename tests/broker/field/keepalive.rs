@@ -33,7 +33,7 @@ fn f38_server_keep_alive_applies_only_to_v5_clients() {
             assert_eq!(wire::number(&new.connack, prop::SERVER_KEEP_ALIVE), Some(3));
             expect_kept_alive_by(&mut new, ms(2200), 3, pingreq);
             let start = Instant::now();
-            new.expect_cut(&[0x8d]);
+            new.expect_closed_by_broker(&[0x8d]);
             let after = start.elapsed() + ms(300);
             assert!(after > ms(4300) && after < ms(7500), "cut after {after:?}");
         });

@@ -1,7 +1,7 @@
 //! F40 to F43: restarts, SIGKILL and damaged store files.
 
 use crate::support::persist::{Publisher, Subscriber};
-use crate::support::{Broker, Connect, Packet, Random, Read, V5, V311, VERSIONS, copy_folder, files_of, ms, secs};
+use crate::support::{Broker, Connect, Packet, Random, Read, V5, V311, VERSIONS, copy_directory, list_files, ms, secs};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -82,8 +82,8 @@ fn f41_a_damaged_file_is_reported_or_repaired() {
     }
     broker.terminate();
     let intact = broker.scratch().join("whole");
-    copy_folder(&broker.data(), &intact);
-    let files = files_of(&intact);
+    copy_directory(&broker.data(), &intact);
+    let files = list_files(&intact);
     assert!(!files.is_empty());
     for file in files {
         for damage in ["zeros", "half", "empty"] {
@@ -92,7 +92,7 @@ fn f41_a_damaged_file_is_reported_or_repaired() {
                 continue;
             }
             fs::remove_dir_all(broker.data()).unwrap();
-            copy_folder(&intact, &broker.data());
+            copy_directory(&intact, &broker.data());
             damage_file(&broker.data().join(&file), damage, length);
             let case = format!("{damage} {}", file.display());
             assert_recovers_or_reports_damage(&mut broker, &file, &case);
@@ -144,7 +144,7 @@ fn assert_recovers_or_reports_damage(broker: &mut Broker, file: &Path, case: &st
     let aside = run("set-aside");
     assert_eq!(aside.status.code(), Some(0), "{case}: set-aside: {aside:?}");
     let kept =
-        files_of(broker.scratch()).into_iter().any(|f| f.file_name() == file.file_name() && !f.starts_with("whole"));
+        list_files(broker.scratch()).into_iter().any(|f| f.file_name() == file.file_name() && !f.starts_with("whole"));
     assert!(kept, "{case}: the damaged copy must be kept");
     broker.start_again();
     broker.kill();

@@ -12,7 +12,7 @@ fn f29_a_null_character_in_a_topic_closes_the_connection() {
         for bytes in packets {
             let mut client = connect_minimal(&broker, version);
             client.send_hex(bytes);
-            client.expect_cut(&[0x81, 0x82, 0x8f, 0x90]);
+            client.expect_closed_by_broker(&[0x81, 0x82, 0x8f, 0x90]);
         }
     }
 }

@@ -77,7 +77,7 @@ fn f58_packets_may_span_frames() {
 
         // [MQTT-6.0.0-1]: a text frame ends the connection.
         client.stream().frames().send_raw(&frame(0x81, &[0xc0, 0]));
-        client.expect_cut(&[0x81, 0x82]);
+        client.expect_closed_by_broker(&[0x81, 0x82]);
         watcher.ping();
     }
 }

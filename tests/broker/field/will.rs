@@ -122,12 +122,12 @@ fn f24_every_close_except_a_normal_disconnect_publishes_the_will() {
         w.expect_payload("will");
         let mut silent = open(2);
         let start = Instant::now();
-        silent.expect_cut(&[0x8d]);
+        silent.expect_closed_by_broker(&[0x8d]);
         assert!(start.elapsed() > ms(2500), "cut after {:?}", start.elapsed());
         w.expect_payload("will");
         let mut bad = open(60);
         bad.send_hex("3003000501");
-        bad.expect_cut(&[0x81, 0x82]);
+        bad.expect_closed_by_broker(&[0x81, 0x82]);
         w.expect_payload("will");
         open(60).disconnect();
         let mut short = open(60);

@@ -1,4 +1,4 @@
-//! The broker as a process: a free port, a data folder of its own, its log kept for when a test fails.
+//! Runs the broker as a child process with its own port and data directory, and keeps its log for failed tests.
 
 use super::{Client, Connect, V311, WAIT_TIMEOUT, secs, wait_until};
 use std::fs::{self, File};
@@ -10,24 +10,25 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// A command that starts another broker to test, with `{port}` and `{data}` in it. Settings are not passed on.
+/// Holds a command that starts a different broker, with the placeholders `{port}` and `{data}`. That broker gets no
+/// settings.
 const OTHER_BROKER_VARIABLE: &str = "NIGHTJAR_TEST_BROKER_CMD";
 
-/// Another build of Nightjar to test instead of the one that was built with the tests.
+/// Holds the path of a Nightjar binary to test instead of the one that was built with the tests.
 const PROGRAM_VARIABLE: &str = "NIGHTJAR_BIN";
 
-/// A folder for the complete log of each broker whose test failed.
-const LOG_FOLDER_VARIABLE: &str = "NIGHTJAR_TEST_LOGS";
+/// Holds a directory that receives the complete log of each broker whose test failed.
+const LOG_DIRECTORY_VARIABLE: &str = "NIGHTJAR_TEST_LOGS";
 
-/// The program that is tested.
+/// The path of the binary under test.
 pub fn program() -> String {
     std::env::var(PROGRAM_VARIABLE).unwrap_or_else(|_| built_program())
 }
 
-/// The program that was built with the tests. Cargo names it to a test that it starts, but not to a library that it compiles.
+/// The binary that was built with the tests. Cargo sets its path when running a test, but not when compiling a library.
 fn built_program() -> String {
     std::env::var("CARGO_BIN_EXE_nightjar").unwrap_or_else(|_| {
-        // Without cargo, the test was started directly: the test is `PROFILE/deps/NAME`, the program `PROFILE/nightjar`.
+        // The test was started without cargo. It is at `PROFILE/deps/NAME`, and the broker at `PROFILE/nightjar`.
         let test = std::env::current_exe().expect("the path of the test program");
         let program = test.ancestors().nth(2).expect("a test program lies in `deps`").join("nightjar");
         assert!(program.exists(), "{} is not there: name the program by {PROGRAM_VARIABLE}", program.display());
@@ -35,32 +36,32 @@ fn built_program() -> String {
     })
 }
 
-/// A running broker (or one between two runs). Killed when dropped; its log is printed if the test failed.
+/// A broker process, running or stopped. Dropping it kills the process, and prints its log if the test failed.
 #[derive(Debug)]
 pub struct Broker {
     child: Option<Child>,
     port: u16,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     settings: Vec<String>,
     /// Whether the broker uses the listeners of a config file.
     configured: bool,
     /// The network namespace of the broker, if it is not the test's.
     namespace: Option<String>,
     flags: Vec<&'static str>,
-    /// The program, if it is not the tested one.
+    /// The binary to run instead of the one under test, if any.
     program: Option<String>,
     /// The length of the log when the process was started.
     previous_log_length: usize,
 }
 
 impl Broker {
-    /// Starts one with the default settings.
+    /// Starts a broker with the default settings.
     #[track_caller]
     pub fn start() -> Self {
         Self::with(&[])
     }
 
-    /// Starts one with settings of the form `section.key=value`.
+    /// Starts a broker with settings of the form `section.key=value`.
     #[track_caller]
     pub fn with(settings: &[&str]) -> Self {
         let mut broker = Self::prepare(settings);
@@ -71,12 +72,12 @@ impl Broker {
 
     /// Prepares a broker without starting it.
     pub fn prepare(settings: &[&str]) -> Self {
-        let folder = tempfile::Builder::new().prefix("nightjar-test-").tempdir().expect("temporary folder");
+        let directory = tempfile::Builder::new().prefix("nightjar-test-").tempdir().expect("temporary folder");
         let settings = settings.iter().map(|s| (*s).into()).collect();
         Self {
             child: None,
             port: free_port(),
-            folder,
+            directory,
             settings,
             configured: false,
             namespace: None,
@@ -86,8 +87,8 @@ impl Broker {
         }
     }
 
-    /// Starts a broker with this config file. `{port}` in it stands for the broker's port, `{folder}` for its folder,
-    /// to which `files` (name and content) are written first.
+    /// Starts a broker with this config file, in which `{port}` and `{folder}` are replaced by the broker's port and
+    /// scratch directory. `files` (name and content) are written to that directory first.
     #[track_caller]
     pub fn configured(config: &str, files: &[(&str, &str)]) -> Self {
         Self::configured_with(config, files, &[])
@@ -112,7 +113,7 @@ impl Broker {
         broker
     }
 
-    /// Starts it with a config file that is already in its folder.
+    /// Starts the broker with the config file that is already in its scratch directory.
     #[track_caller]
     pub fn start_with_existing_config(&mut self) {
         self.configured = true;
@@ -129,30 +130,30 @@ impl Broker {
         self.namespace = Some(namespace);
     }
 
-    /// Sets the program for the next start; `None` for the tested one.
+    /// Sets the binary for the next start. `None` selects the binary under test.
     pub fn set_program(&mut self, program: Option<&str>) {
         self.program = program.map(str::to_owned);
     }
 
-    /// Writes a file to its folder, readable only by its user.
+    /// Writes a file with mode 0600 to the scratch directory.
     pub fn write(&self, name: &str, text: &str) {
-        let path = self.folder.path().join(name);
+        let path = self.directory.path().join(name);
         fs::write(&path, text).expect("write a file");
         fs::set_permissions(path, fs::Permissions::from_mode(0o600)).expect("set the mode");
     }
 
-    /// Writes its config file.
+    /// Writes the config file.
     pub fn configure(&self, config: &str) {
-        let folder = self.folder.path().to_string_lossy();
-        self.write("nightjar.toml", &config.replace("{port}", &self.port.to_string()).replace("{folder}", &folder));
+        let directory = self.directory.path().to_string_lossy();
+        self.write("nightjar.toml", &config.replace("{port}", &self.port.to_string()).replace("{folder}", &directory));
     }
 
-    /// Its config file.
+    /// The path of the config file.
     pub fn config_path(&self) -> PathBuf {
-        self.folder.path().join("nightjar.toml")
+        self.directory.path().join("nightjar.toml")
     }
 
-    /// Sends SIGHUP and waits for the result in the log. Returns that line.
+    /// Sends SIGHUP, and returns the log line with the result of the reload.
     #[track_caller]
     pub fn reload(&self) -> String {
         let lines = |log: &str| {
@@ -180,12 +181,12 @@ impl Broker {
             command.args(["-c", &format!("exec {line}")]);
             return command;
         }
-        let ours = self.program.clone().unwrap_or_else(program);
+        let binary = self.program.clone().unwrap_or_else(program);
         let mut command = match &self.namespace {
-            None => Command::new(ours),
+            None => Command::new(binary),
             Some(namespace) => {
                 let mut command = Command::new("ip");
-                command.args(["netns", "exec", namespace, &ours]);
+                command.args(["netns", "exec", namespace, &binary]);
                 command
             }
         };
@@ -195,7 +196,7 @@ impl Broker {
         } else {
             command.args(["--listen", &format!("127.0.0.1:{}", self.port), "--anonymous"]);
         }
-        // Segments are preallocated, and a test needs little space. Several shards find more mistakes than one.
+        // Segments are preallocated, so tests use small ones. Several shards expose more bugs than one.
         let defaults = ["store.segment_size=1MiB", "store.reserve=1MiB", "store.shards=3", "admin.address=off"];
         for setting in defaults.into_iter().chain(self.settings.iter().map(String::as_str)) {
             command.args(["--set", setting]);
@@ -228,7 +229,7 @@ impl Broker {
                 panic!("the broker ended at start: {status}");
             }
             if self.configured {
-                return self.listens();
+                return self.all_listeners_are_open();
             }
             match Connect::v311("nightjar-test-probe").try_open(self.port, secs(5)) {
                 Some(probe) => {
@@ -241,7 +242,7 @@ impl Broker {
     }
 
     /// Whether all listeners of the config file are open.
-    fn listens(&self) -> bool {
+    fn all_listeners_are_open(&self) -> bool {
         let config = fs::read_to_string(self.config_path()).expect("read the config");
         let log = self.log().split_off(self.previous_log_length).replace("the admin API is listening", "");
         log.matches(" listening ").count() >= config.matches("[listeners.").count()
@@ -251,12 +252,12 @@ impl Broker {
         self.child.as_mut().and_then(|c| c.try_wait().expect("wait for the broker"))
     }
 
-    /// Its port on 127.0.0.1.
+    /// The MQTT port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Its process id.
+    /// The process ID.
     #[track_caller]
     pub fn pid(&self) -> u32 {
         self.child.as_ref().expect("running").id()
@@ -267,17 +268,17 @@ impl Broker {
         self.child.is_some() && self.try_wait().is_none()
     }
 
-    /// Its data folder.
+    /// The data directory.
     pub fn data(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.directory.path().join("data")
     }
 
-    /// A folder for other files of the test.
+    /// A temporary directory for the test's own files.
     pub fn scratch(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
-    /// SIGKILL.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().expect("kill the broker");
@@ -285,7 +286,7 @@ impl Broker {
         }
     }
 
-    /// Sends SIGTERM. The broker must end with exit code 0.
+    /// Sends SIGTERM, and asserts that the broker exits with code 0.
     #[track_caller]
     pub fn terminate(&mut self) {
         let status = self.stop();
@@ -306,7 +307,7 @@ impl Broker {
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("send SIGTERM");
     }
 
-    /// Waits for the process to end.
+    /// Waits for the process to exit.
     #[track_caller]
     pub fn wait_exit(&mut self, limit: Duration) -> ExitStatus {
         let mut status = None;
@@ -336,7 +337,7 @@ impl Broker {
 
     /// The disk space of the data directory in MiB.
     pub fn disk_mib(&self) -> u64 {
-        // A file may disappear meanwhile, for which `du` fails but still prints the total.
+        // `du` fails if a file disappears during the scan, but it still prints the total.
         let output = Command::new("du").arg("-sm").arg(self.data()).output().expect("run du");
         String::from_utf8_lossy(&output.stdout)
             .split_whitespace()
@@ -373,7 +374,7 @@ impl Broker {
     }
 
     fn log_path(&self) -> PathBuf {
-        self.folder.path().join("log")
+        self.directory.path().join("log")
     }
 
     /// Everything that the broker has written to its log.
@@ -399,31 +400,31 @@ impl Broker {
         line.split_whitespace().nth(1).expect("a number").parse().expect("a number")
     }
 
-    /// A plain 3.1.1 client.
+    /// Connects an MQTT 3.1.1 client with default options.
     #[track_caller]
     pub fn v311(&self, id: &str) -> Client {
         Connect::v311(id).open(self)
     }
 
-    /// A plain v5 client.
+    /// Connects an MQTT 5 client with default options.
     #[track_caller]
     pub fn v5(&self, id: &str) -> Client {
         Connect::v5(id).open(self)
     }
 
-    /// A plain client of this version.
+    /// Connects a client of this protocol version with default options.
     #[track_caller]
     pub fn client(&self, version: u8, id: &str) -> Client {
         Connect::of(version, id).open(self)
     }
 
-    /// A new connection on which nothing was sent.
+    /// Opens a TCP connection without sending CONNECT.
     #[track_caller]
     pub fn socket(&self) -> Client {
         Client::raw(self.port, V311)
     }
 
-    /// A new connection for this protocol version on which nothing was sent.
+    /// Opens a TCP connection for this protocol version without sending CONNECT.
     #[track_caller]
     pub fn socket_for(&self, version: u8) -> Client {
         Client::raw(self.port, version)
@@ -435,9 +436,9 @@ impl Drop for Broker {
         self.kill();
         if std::thread::panicking() {
             let log = self.log();
-            if let Ok(folder) = std::env::var(LOG_FOLDER_VARIABLE) {
+            if let Ok(directory) = std::env::var(LOG_DIRECTORY_VARIABLE) {
                 let name = crate::test_name().replace("::", ".");
-                fs::write(Path::new(&folder).join(format!("{name}-{}", self.port)), &log).ok();
+                fs::write(Path::new(&directory).join(format!("{name}-{}", self.port)), &log).ok();
             }
             let tail: Vec<&str> = log.lines().rev().take(60).collect();
             println!("--- end of the broker's log, port {} ---", self.port);
@@ -446,11 +447,11 @@ impl Drop for Broker {
     }
 }
 
-/// A port that no other test uses, even while nothing listens on it. Below the ephemeral range, so that no outgoing
-/// connection uses it either.
+/// Returns a port that no other test uses, even while nothing listens on it. The port is below the ephemeral range, so
+/// no outgoing connection uses it either.
 pub fn free_port() -> u16 {
     static PORTS: Mutex<Range<u16>> = Mutex::new(0..0);
-    let mut ports = PORTS.lock().expect("no test panics with it");
+    let mut ports = PORTS.lock().expect("the mutex is not poisoned");
     loop {
         let Some(port) = ports.next() else {
             *ports = reserve_ports();
@@ -462,7 +463,7 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// A range of ports for this process. As long as it lives it holds the one before them.
+/// Reserves a range of ports by keeping the port just below the range bound until the process exits.
 fn reserve_ports() -> Range<u16> {
     const COUNT: u16 = 250;
     let guard = |first: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *first)).map(std::mem::forget).is_ok();

@@ -1,4 +1,4 @@
-//! Publishes and receives messages as fast as possible with little work of its own, for measurements.
+//! Low-overhead publishers and subscribers for measurements and bulk loads.
 
 use super::{Broker, Client, Connect, Packet, Publish, Read, V311, secs};
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ const PAYLOAD_BYTES: usize = 64;
 /// The result of a measurement.
 #[derive(Debug)]
 pub struct Burst {
-    /// From the first message to the last acknowledgement.
+    /// The time from the first message to the last acknowledgement.
     pub time: Duration,
     /// How long each message waited for its acknowledgement.
     pub latencies: Vec<Duration>,
@@ -37,8 +37,8 @@ pub fn publish_all(client: &mut Client, messages: impl IntoIterator<Item = Publi
     refused
 }
 
-/// Leaves a persistent session behind that has subscribed to `filter` with QoS 1. Returns how to resume it.
-pub fn absent_subscriber(broker: &Broker, id: &str, filter: &str) -> Connect {
+/// Creates an offline persistent session with a QoS 1 subscription to `filter`. Returns the CONNECT that resumes it.
+pub fn offline_subscriber(broker: &Broker, id: &str, filter: &str) -> Connect {
     // The session must outlast the long runs.
     let connect = Connect::v5(id).persistent().expiry(86_400);
     let mut client = connect.open(broker);
@@ -47,8 +47,8 @@ pub fn absent_subscriber(broker: &Broker, id: &str, filter: &str) -> Connect {
     connect
 }
 
-/// The same for very many, a hundred at a time.
-pub fn absent_subscribers(broker: &Broker, count: usize, filter: impl Fn(usize) -> String) {
+/// Creates `count` offline persistent sessions with one subscription each, in batches of 100.
+pub fn offline_subscribers(broker: &Broker, count: usize, filter: impl Fn(usize) -> String) {
     for first in (0..count).step_by(100) {
         let begin = |number: usize| {
             let mut client = Connect::v5(&format!("absent-{number}")).persistent().send_to(broker);
@@ -63,13 +63,13 @@ pub fn absent_subscribers(broker: &Broker, count: usize, filter: impl Fn(usize) 
         for mut client in clients {
             // Until the broker has read the DISCONNECT, it would send new messages instead of queueing them.
             client.expect_closed();
-            // A reset leaves no port waiting.
+            // A reset avoids leaving the port in TIME_WAIT.
             client.rst();
         }
     }
 }
 
-/// A connection of MQTT 3.1.1; `clean` is its Clean Session.
+/// Opens an MQTT 3.1.1 connection. `clean` is the Clean Session flag.
 pub fn connect(port: u16, id: &str, clean: bool) -> TcpStream {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_nodelay(true).unwrap();
@@ -127,7 +127,7 @@ pub fn receive(port: u16, filter: &str, count: u64, clean: bool, ready: impl FnO
         assert!(read > 0, "closed after {received_count}");
         received.extend_from_slice(&buffer[..read]);
         let (mut at, mut acks) = (0, Vec::new());
-        // All packets are short, with one byte of length.
+        // All packets are short, so the Remaining Length is one byte.
         while received.len() >= at + 2 && received.len() >= at + 2 + usize::from(received[at + 1]) {
             if received[at] >> 4 == 3 {
                 let topic = usize::from(received[at + 3]);

@@ -1,7 +1,7 @@
 //! A scripted MQTT client on a plain socket. It sends exactly the given bytes and reads packet by packet.
 
 use super::wire::{self, PUBACK, PUBCOMP, PUBREC, PUBREL, Packet, Prop, Publish, V5, V31};
-use super::{ABSENCE_TIME, Stream, WAIT_TIMEOUT, secs};
+use super::{SILENCE_TIMEOUT, Stream, WAIT_TIMEOUT, secs};
 use socket2::{Domain, Socket, Type};
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -15,7 +15,7 @@ pub enum Read {
     Packet(Packet),
     /// The connection is closed, by FIN or RST.
     Closed,
-    /// No complete packet in time.
+    /// No complete packet arrived in time.
     Timeout,
 }
 
@@ -25,25 +25,25 @@ pub struct Client {
     stream: Stream,
     bytes: Vec<u8>,
     version: u8,
-    /// Packets that arrived while another one was awaited.
+    /// Packets that arrived while the client was waiting for a different one.
     inbox: VecDeque<Packet>,
     next_id: u16,
-    /// Answers PUBLISH and PUBREL as they are read off the socket.
+    /// Whether PUBLISH and PUBREL are acknowledged automatically when they are read.
     pub auto_ack: bool,
-    /// From the CONNACK.
+    /// The Session Present flag of the CONNACK.
     pub session_present: bool,
     /// The CONNACK's properties.
     pub connack: Vec<Prop>,
 }
 
 impl Client {
-    /// A TCP connection on which nothing was sent.
+    /// Opens a TCP connection without sending CONNECT.
     #[track_caller]
     pub fn raw(port: u16, version: u8) -> Self {
         Self::raw_with(port, version, None).expect("TCP connect")
     }
 
-    /// The same with a small receive buffer. Returns an error instead of panicking.
+    /// Like [`Self::raw`], but can limit the receive buffer, and returns an error instead of panicking.
     pub fn raw_with(port: u16, version: u8, receive_buffer: Option<usize>) -> std::io::Result<Self> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         if let Some(n) = receive_buffer {
@@ -56,7 +56,7 @@ impl Client {
         Ok(Self::over(Stream::Tcp(stream), version))
     }
 
-    /// A client on this stream.
+    /// Wraps an open stream.
     pub fn over(stream: Stream, version: u8) -> Self {
         Self {
             stream,
@@ -86,7 +86,7 @@ impl Client {
         self.stream.write_all(bytes).is_ok()
     }
 
-    /// Sends bytes given as hex digits. It is no error if the broker has already closed.
+    /// Sends bytes given as hex digits. Write errors are ignored, because the broker may have closed the connection.
     pub fn send_hex(&mut self, digits: &str) {
         self.try_send(&wire::hex(digits));
     }
@@ -110,7 +110,7 @@ impl Client {
         loop {
             if let Some((packet, used)) = decode_front(&self.bytes, self.version) {
                 self.bytes.drain(..used);
-                if self.auto_ack && self.answer(&packet) {
+                if self.auto_ack && self.acknowledge(&packet) {
                     continue;
                 }
                 return Read::Packet(packet);
@@ -131,7 +131,7 @@ impl Client {
     }
 
     /// Acknowledges a packet. Returns true if the test does not need to see it.
-    fn answer(&mut self, packet: &Packet) -> bool {
+    fn acknowledge(&mut self, packet: &Packet) -> bool {
         match packet {
             Packet::Publish(p) if p.qos == 1 => self.try_send(&ack_bytes(PUBACK, p.id)),
             Packet::Publish(p) if p.qos == 2 => self.try_send(&ack_bytes(PUBREC, p.id)),
@@ -200,10 +200,10 @@ impl Client {
         }
     }
 
-    /// Expects that nothing but a PINGRESP arrives, and nothing for a while after it.
+    /// Sends PINGREQ, and expects PINGRESP followed by a short silence.
     #[track_caller]
     pub fn expect_nothing(&mut self) {
-        self.expect_nothing_for(ABSENCE_TIME);
+        self.expect_nothing_for(SILENCE_TIMEOUT);
     }
 
     /// Expects that nothing arrives for this long.
@@ -222,13 +222,13 @@ impl Client {
         self.recv_where("PINGRESP", |p| (*p == Packet::Pingresp).then_some(()));
     }
 
-    /// Expects that the broker closes. Returns the packets before that, of which only the last may be a DISCONNECT.
+    /// Expects the broker to close the connection. Returns the packets that arrived before.
     #[track_caller]
     pub fn expect_closed(&mut self) -> Vec<Packet> {
         self.expect_closed_within(WAIT_TIMEOUT)
     }
 
-    /// The same within a given time.
+    /// Like [`Self::expect_closed`], with a custom timeout.
     #[track_caller]
     pub fn expect_closed_within(&mut self, limit: Duration) -> Vec<Packet> {
         let deadline = Instant::now() + limit;
@@ -242,7 +242,7 @@ impl Client {
         }
     }
 
-    /// Reads until the broker closes. Returns the bytes.
+    /// Returns all bytes that arrive until the broker closes the connection.
     #[track_caller]
     pub fn bytes_until_closed(&mut self) -> Vec<u8> {
         self.stream.socket().set_read_timeout(Some(WAIT_TIMEOUT)).expect("set the timeout");
@@ -255,7 +255,8 @@ impl Client {
         }
     }
 
-    /// Expects that the broker closes, in v5 after a DISCONNECT with one of these codes, and sends nothing else.
+    /// Expects the broker to close the connection. In MQTT 5, a DISCONNECT with one of these codes must precede that.
+    /// No other packet may arrive.
     #[track_caller]
     pub fn expect_disconnect(&mut self, codes: &[u8]) {
         let seen = self.expect_closed();
@@ -266,9 +267,9 @@ impl Client {
         }
     }
 
-    /// Expects that the broker closes. A DISCONNECT before that must have one of these codes.
+    /// Expects the broker to close the connection, optionally after a DISCONNECT with one of these codes.
     #[track_caller]
-    pub fn expect_cut(&mut self, codes: &[u8]) {
+    pub fn expect_closed_by_broker(&mut self, codes: &[u8]) {
         match self.expect_closed().as_slice() {
             [] => {}
             [Packet::Disconnect { code, .. }] if codes.contains(code) => {}
@@ -282,7 +283,7 @@ impl Client {
         self.subscribe_many(&[(filter, options)], &[])[0]
     }
 
-    /// SUBSCRIBE with several filters and properties.
+    /// Subscribes to several filters, with properties. Returns the reason codes.
     #[track_caller]
     pub fn subscribe_many(&mut self, filters: &[(&str, u8)], props: &[Prop]) -> Vec<u8> {
         let id = self.send_subscribe(filters, props);
@@ -336,7 +337,7 @@ impl Client {
         self.publish_as(Publish::new(topic, payload).qos(qos).retain())
     }
 
-    /// Publishes this and completes the exchange.
+    /// Publishes this message and completes the exchange.
     #[track_caller]
     pub fn publish_as(&mut self, publish: Publish) -> u8 {
         let id = self.send_publish(publish.clone());
@@ -384,7 +385,7 @@ impl Client {
         self.expect_closed();
     }
 
-    /// Sends DISCONNECT with a reason code and properties (v5), and waits for the end.
+    /// Sends DISCONNECT with a reason code and properties (v5), and waits until the broker closes the connection.
     #[track_caller]
     pub fn disconnect_with(mut self, code: u8, props: &[Prop]) {
         let mut body = vec![code];
@@ -403,7 +404,7 @@ impl Client {
         self.stream.socket().shutdown(Shutdown::Both).ok();
     }
 
-    /// Whether the session was present. MQTT 3.1 has no flag for it, so tests have to find out in other ways.
+    /// Whether the session was present. Always true for MQTT 3.1, which has no Session Present flag.
     pub fn resumed(&self) -> bool {
         self.session_present || self.version == V31
     }
@@ -419,7 +420,7 @@ impl Client {
     }
 }
 
-/// As `decode`, but panics with the bytes if they are invalid.
+/// Decodes the first packet, if it is complete. Panics if it is invalid.
 fn decode_front(bytes: &[u8], version: u8) -> Option<(Packet, usize)> {
     if bytes.len() < 2 {
         return None;
@@ -427,7 +428,7 @@ fn decode_front(bytes: &[u8], version: u8) -> Option<(Packet, usize)> {
     wire::decode(bytes, version)
 }
 
-/// An acknowledgement of two bytes, which every version knows.
+/// Encodes an acknowledgement with only a packet identifier, which is valid in every protocol version.
 pub fn ack_bytes(kind: u8, id: u16) -> Vec<u8> {
     let flags = if kind == PUBREL { 2 } else { 0 };
     wire::packet(kind << 4 | flags, &id.to_be_bytes())

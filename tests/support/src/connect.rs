@@ -19,22 +19,22 @@ impl Will {
     pub fn new(topic: &str, payload: impl AsRef<[u8]>) -> Self {
         Self { topic: topic.into(), payload: payload.as_ref().into(), qos: 0, retain: false, props: Vec::new() }
     }
-    /// With this QoS.
+    /// Sets the QoS.
     pub fn qos(mut self, qos: u8) -> Self {
         self.qos = qos;
         self
     }
-    /// With Will Retain = 1.
+    /// Sets the Will Retain flag.
     pub fn retain(mut self) -> Self {
         self.retain = true;
         self
     }
-    /// With one more will property (v5).
+    /// Adds a will property (v5).
     pub fn prop(mut self, prop: Prop) -> Self {
         self.props.push(prop);
         self
     }
-    /// With a Will Delay Interval (v5).
+    /// Sets the Will Delay Interval (v5).
     pub fn delay(self, seconds: u32) -> Self {
         self.prop(prop::will_delay(seconds))
     }
@@ -55,7 +55,7 @@ pub struct Connect {
 }
 
 impl Connect {
-    /// For this protocol level.
+    /// A CONNECT for this protocol level.
     pub fn of(version: u8, id: &str) -> Self {
         Self {
             version,
@@ -81,12 +81,12 @@ impl Connect {
     pub fn v5(id: &str) -> Self {
         Self::of(V5, id)
     }
-    /// Clean session 0; in v5 Clean Start 0 with an expiry of 300 s.
+    /// Requests a persistent session: Clean Session 0, or in v5 Clean Start 0 with an expiry of 300 s.
     pub fn persistent(mut self) -> Self {
         self.clean = false;
         if self.version == V5 { self.expiry(300) } else { self }
     }
-    /// The clean session or Clean Start flag.
+    /// Sets the Clean Session or Clean Start flag.
     pub fn clean(mut self, clean: bool) -> Self {
         self.clean = clean;
         self
@@ -96,7 +96,7 @@ impl Connect {
         self.keep_alive = seconds;
         self
     }
-    /// With one more property (v5).
+    /// Adds a property (v5).
     pub fn prop(mut self, prop: Prop) -> Self {
         self.props.push(prop);
         self
@@ -110,12 +110,12 @@ impl Connect {
     pub fn receive_maximum(self, n: u16) -> Self {
         self.prop(prop::receive_maximum(n))
     }
-    /// With a will.
+    /// Sets the will.
     pub fn will(mut self, will: Will) -> Self {
         self.will = Some(will);
         self
     }
-    /// With user name and, perhaps, password.
+    /// Sets the user name and an optional password.
     pub fn user(mut self, name: &str, password: Option<&[u8]>) -> Self {
         self.user = Some((name.into(), password.map(Into::into)));
         self
@@ -178,13 +178,13 @@ impl Connect {
         client
     }
 
-    /// Stands for the reason code if the broker closes the connection without a CONNACK.
+    /// The pseudo reason code for a connection that the broker closes without a CONNACK.
     pub const CLOSED: u8 = 0xff;
 
     /// Opens a connection. Returns the reason code of the CONNACK too.
     #[track_caller]
     pub fn open_any(&self, broker: &Broker) -> (Client, u8) {
-        Self::answered(self.send_to(broker))
+        Self::read_connack(self.send_to(broker))
     }
 
     /// Opens a connection over this stream; the CONNACK must accept it.
@@ -201,11 +201,11 @@ impl Connect {
         let mut client = Client::over(stream, self.version);
         client.auto_ack = self.auto_ack;
         client.send(&self.encode());
-        Self::answered(client)
+        Self::read_connack(client)
     }
 
     #[track_caller]
-    fn answered(mut client: Client) -> (Client, u8) {
+    fn read_connack(mut client: Client) -> (Client, u8) {
         match client.read_packet(WAIT_TIMEOUT) {
             Read::Packet(Packet::Connack { session_present, code, props }) => {
                 client.session_present = session_present;

@@ -1,6 +1,6 @@
 //! An HTTP or HTTPS server on loopback that mocks an authentication service or an identity provider.
 
-use crate::secrets::Signed;
+use crate::secrets::SignedCertificate;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -33,7 +33,7 @@ pub struct HttpServer {
 
 impl HttpServer {
     /// Starts a server that returns 404 for every path. With a certificate it uses TLS.
-    pub fn start(certificate: Option<&Signed>) -> Self {
+    pub fn start(certificate: Option<&SignedCertificate>) -> Self {
         let (listener, tls) = (TcpListener::bind("127.0.0.1:0").unwrap(), certificate.map(tls_config));
         let host = if tls.is_some() { "https://localhost" } else { "http://127.0.0.1" };
         let server =
@@ -61,7 +61,7 @@ impl HttpServer {
     }
 }
 
-fn tls_config(signed: &Signed) -> Arc<ServerConfig> {
+fn tls_config(signed: &SignedCertificate) -> Arc<ServerConfig> {
     let chain = vec![CertificateDer::from_pem_slice(signed.certificate.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(signed.key.as_bytes()).unwrap();
     let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));

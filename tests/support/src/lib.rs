@@ -1,7 +1,6 @@
-//! What the suites against the real process share: a broker to start and stop, and a scripted MQTT peer.
+//! Shared code for the integration tests: a broker process to start and stop, and a scripted MQTT client.
 //!
-//! Nothing here uses Nightjar's own codec: the peer reads and writes bytes by itself, so that an error in the codec
-//! cannot hide on both sides at once.
+//! The client has its own codec, so that a bug in Nightjar's codec cannot cancel out on both sides.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests panic, read clocks and start threads")]
 
@@ -9,8 +8,8 @@ pub mod broker;
 pub mod burst;
 pub mod client;
 pub mod connect;
+pub mod directory;
 pub mod disk;
-pub mod folder;
 pub mod http_server;
 pub mod missing;
 pub mod mosquitto;
@@ -26,22 +25,22 @@ use std::time::{Duration, Instant};
 pub use broker::Broker;
 pub use client::{Client, Read};
 pub use connect::{Connect, Will};
+pub use directory::{copy_directory, list_files};
 pub use disk::Disk;
-pub use folder::{copy_folder, files_of};
 pub use missing::{missing, need};
 pub use mosquitto::Mosquitto;
 pub use proxy::Proxy;
 pub use stream::Stream;
 pub use wire::{Packet, Prop, Publish, V5, V31, V311, hex, prop};
 
-/// The versions that most tests run through.
+/// The protocol versions that most tests cover.
 pub const VERSIONS: [u8; 3] = [V31, V311, V5];
 
 /// The time limit for a condition; much more than a loaded machine needs.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a test watches that something does not happen.
-pub const ABSENCE_TIME: Duration = Duration::from_millis(150);
+/// How long a test waits to confirm that something does not happen.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Polls until the condition is true. Panics with `what` after `limit`.
 #[track_caller]
@@ -96,7 +95,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A value below `n`.
+    /// A random value in `0..n`.
     pub fn below(&mut self, n: u64) -> u64 {
         self.next() % n.max(1)
     }

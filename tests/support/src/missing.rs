@@ -1,16 +1,16 @@
-//! Tests that this machine cannot run fail with the name of the missing tool. `tests/run.sh` separates them from tests
-//! that have found a mistake, and lists them at its end.
+//! A test that needs a missing tool fails with the tool's name. `tests/run.sh` separates such tests from real failures,
+//! and lists them at the end.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
 
-/// A file to which each skipped test adds a line.
-const LIST: &str = "NIGHTJAR_SKIPPED";
+/// The environment variable with the path of a file to which each skipped test appends a line.
+const SKIPPED_LIST_VARIABLE: &str = "NIGHTJAR_SKIPPED";
 
 /// Ends the current test because a tool is missing.
 #[track_caller]
 pub fn missing(what: &str) -> ! {
-    if let Some(path) = std::env::var_os(LIST) {
+    if let Some(path) = std::env::var_os(SKIPPED_LIST_VARIABLE) {
         let mut list = OpenOptions::new().append(true).create(true).open(path).expect("open the list");
         let binary = std::env::var("NEXTEST_BINARY_ID").unwrap_or_default();
         // One write, because other tests append at the same time.

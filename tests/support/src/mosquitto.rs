@@ -1,4 +1,4 @@
-//! Debian's mosquitto as a process: the other end of bridges.
+//! Runs Debian's mosquitto as the remote broker for bridge tests.
 
 use super::broker::free_port;
 use super::{Client, Connect, WAIT_TIMEOUT, missing, secs, wait_until};
@@ -6,21 +6,21 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// A running mosquitto (or one between two runs). Killed when dropped; its log is printed if the test failed.
+/// A mosquitto process, running or stopped. Dropping it kills the process, and prints its log if the test failed.
 #[derive(Debug)]
 pub struct Mosquitto {
     child: Option<Child>,
     port: u16,
     folder: tempfile::TempDir,
-    /// Whether the port needs TLS or WebSocket.
-    is_not_plain: bool,
+    /// Whether a plain anonymous CONNECT would fail, so the readiness probe only opens a TCP connection.
+    needs_tcp_probe: bool,
     starts: usize,
-    /// Whether it does not log every packet.
+    /// Whether to run without `-v`, which logs every packet.
     is_quiet: bool,
 }
 
 impl Mosquitto {
-    /// Starts one that accepts everybody, with these additional lines in its configuration.
+    /// Starts a mosquitto that accepts anonymous clients, with these additional configuration lines.
     #[track_caller]
     pub fn with(lines: &str) -> Self {
         let mut broker = Self::prepare();
@@ -29,26 +29,26 @@ impl Mosquitto {
         broker
     }
 
-    /// Starts one.
+    /// Starts a mosquitto that accepts anonymous clients.
     #[track_caller]
     pub fn start() -> Self {
         Self::with("")
     }
 
-    /// Prepares one without configuration.
+    /// Prepares a mosquitto without configuring or starting it.
     pub fn prepare() -> Self {
         let folder = tempfile::Builder::new().prefix("nightjar-mosquitto-").tempdir().expect("temporary folder");
-        Self { child: None, port: free_port(), folder, is_not_plain: false, starts: 0, is_quiet: false }
+        Self { child: None, port: free_port(), folder, needs_tcp_probe: false, starts: 0, is_quiet: false }
     }
 
-    /// Writes its configuration; `{folder}` in it stands for its folder.
+    /// Writes the config file, replacing `{folder}` with the scratch directory.
     pub fn configure(&mut self, text: &str) {
         let folder = self.folder.path().to_string_lossy();
-        let user = format!("user {}\n", user());
-        fs::write(self.folder.path().join("mosquitto.conf"), user + &text.replace("{folder}", &folder))
+        let user_line = format!("user {}\n", current_user());
+        fs::write(self.folder.path().join("mosquitto.conf"), user_line + &text.replace("{folder}", &folder))
             .expect("write the configuration");
         self.is_quiet = text.contains("sys_interval 1");
-        self.is_not_plain = text.contains("certfile") || text.contains("protocol websockets");
+        self.needs_tcp_probe = text.contains("certfile") || text.contains("protocol websockets");
     }
 
     /// Starts the process, and waits until it answers.
@@ -63,12 +63,12 @@ impl Mosquitto {
         self.starts += 1;
         let child = command.stdin(Stdio::null()).stdout(log()).stderr(log()).spawn();
         self.child = Some(child.unwrap_or_else(|_| missing("mosquitto")));
-        let (port, is_not_plain) = (self.port, self.is_not_plain);
+        let (port, needs_tcp_probe) = (self.port, self.needs_tcp_probe);
         wait_until("mosquitto answers", WAIT_TIMEOUT, || {
             if let Some(status) = self.child.as_mut().and_then(|child| child.try_wait().expect("wait")) {
                 panic!("mosquitto ended: {status}\n{}", self.log());
             }
-            if is_not_plain {
+            if needs_tcp_probe {
                 return std::net::TcpStream::connect(("127.0.0.1", port)).is_ok();
             }
             Connect::v311("nightjar-test-probe").try_open(port, secs(5)).map(Client::disconnect).is_some()
@@ -77,17 +77,17 @@ impl Mosquitto {
 
     /// As [`Self::launch`], for a configuration that requires a password.
     #[track_caller]
-    pub fn launch_refusing(&mut self) {
-        self.is_not_plain = true;
+    pub fn launch_with_tcp_probe(&mut self) {
+        self.needs_tcp_probe = true;
         self.launch();
     }
 
-    /// Its process id.
+    /// The process ID.
     pub fn pid(&self) -> u32 {
         self.child.as_ref().expect("running").id()
     }
 
-    /// Its port on 127.0.0.1.
+    /// The MQTT port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -97,17 +97,17 @@ impl Mosquitto {
         self.starts - 1
     }
 
-    /// A folder of its own.
+    /// The scratch directory.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// What it has logged.
+    /// The log so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
 
-    /// SIGKILL.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
@@ -115,7 +115,7 @@ impl Mosquitto {
         }
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM, and waits for the process to exit.
     pub fn stop(&mut self) {
         if let Some(mut child) = self.child.take() {
             let pid = rustix::process::Pid::from_child(&child);
@@ -124,7 +124,7 @@ impl Mosquitto {
         }
     }
 
-    /// A client of it.
+    /// Connects a client.
     #[track_caller]
     pub fn client(&self, version: u8, id: &str) -> Client {
         open(self.port, &Connect::of(version, id))
@@ -134,11 +134,11 @@ impl Mosquitto {
 /// Opens a connection to the broker on this port.
 #[track_caller]
 pub fn open(port: u16, connect: &Connect) -> Client {
-    connect.try_open(port, WAIT_TIMEOUT).expect("let in")
+    connect.try_open(port, WAIT_TIMEOUT).expect("the broker accepts the client")
 }
 
-/// The user that mosquitto runs as. By default it gives up root's rights and cannot read its folder.
-fn user() -> String {
+/// The user that mosquitto runs as. By default it would drop root privileges and could not read its directory.
+fn current_user() -> String {
     let output = Command::new("id").arg("-un").output().expect("id");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }

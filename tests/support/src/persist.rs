@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 struct Inflight {
     id: u16,
     seq: u64,
-    /// PUBREC was received, so from now on PUBREL is repeated and not PUBLISH [MQTT-4.3.3-7].
+    /// Whether PUBREC was received. If so, a retransmission sends PUBREL instead of PUBLISH [MQTT-4.3.3-7].
     received: bool,
 }
 
@@ -24,7 +24,7 @@ pub struct Publisher {
     name: String,
     topic: String,
     qos: u8,
-    /// Every message is retained.
+    /// Whether messages have the retain flag.
     pub retain: bool,
     /// The maximum number of unacknowledged messages.
     pub window: usize,
@@ -39,11 +39,11 @@ pub struct Publisher {
     pub session_losses: u64,
     /// The number of CONNACKs.
     pub connects: u64,
-    /// Refused messages (reason codes from 0x80).
+    /// The number of refused messages (reason code 0x80 or higher).
     pub refused: u64,
     /// The pause after each round of reading acknowledgements.
     pub pause: Duration,
-    /// Leaves its connection open at the end of a run, so that the next one takes over.
+    /// Whether the connection stays open after a run, so that the next run causes a takeover.
     pub takeover: bool,
     open_client: Option<Client>,
     /// Progress that other threads can read.
@@ -84,12 +84,12 @@ impl Publisher {
         }
     }
 
-    /// Its name, which is in every payload.
+    /// The publisher's name, which is part of every payload.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The QoS that it publishes at.
+    /// The QoS of all messages.
     pub fn qos(&self) -> u8 {
         self.qos
     }
@@ -142,7 +142,7 @@ impl Publisher {
             self.session_losses += 1;
         }
         self.has_session = true;
-        // In their order, with their identifiers [MQTT-4.4.0-1] [MQTT-4.6.0-1].
+        // Retransmit in the original order, with the original packet identifiers [MQTT-4.4.0-1] [MQTT-4.6.0-1].
         for m in &self.inflight {
             let bytes = if m.received {
                 super::client::ack_bytes(PUBREL, m.id)
@@ -224,12 +224,12 @@ pub struct Delivered {
     pub publisher: String,
     /// The sequence number in the payload; 0 for other payloads.
     pub seq: u64,
-    /// As delivered.
+    /// The QoS of the delivery.
     pub qos: u8,
 }
 
 impl Delivered {
-    fn of(m: &Publish) -> Self {
+    fn from_publish(m: &Publish) -> Self {
         let text = m.text();
         let (publisher, seq) = text.split_once(':').unwrap_or((&text, ""));
         Self { publisher: publisher.into(), seq: seq.parse().unwrap_or(0), qos: m.qos }
@@ -241,14 +241,14 @@ impl Delivered {
 #[derive(Debug)]
 pub struct Subscriber {
     connect: Connect,
-    /// Its name in reports.
+    /// The subscriber's name in reports.
     pub name: String,
     filters: Vec<String>,
-    /// The QoS that it subscribes with.
+    /// The QoS of the subscriptions.
     pub qos: u8,
-    /// Waits this long before each acknowledgement.
+    /// The delay before each acknowledgement.
     pub pace: Duration,
-    /// Leaves its connection open at the end of a run, so that the next one takes over.
+    /// Whether the connection stays open after a run, so that the next run causes a takeover.
     pub takeover: bool,
     open_client: Option<Client>,
     unreleased: BTreeSet<u16>,
@@ -343,7 +343,7 @@ impl Subscriber {
         client.disconnect();
     }
 
-    /// The packets with the identifiers of this payload, near each of its deliveries.
+    /// The traced packets around each delivery of this payload that have the same packet identifier.
     pub fn explain(&self, payload: &str) -> Vec<String> {
         let of_payload = |line: &str| line.ends_with(&format!(" {payload}"));
         let ids: BTreeSet<&str> =
@@ -374,7 +374,7 @@ impl Subscriber {
                 if new && m.retain {
                     self.retained_copies += 1;
                 } else if new {
-                    self.delivered.push(Delivered::of(&m));
+                    self.delivered.push(Delivered::from_publish(&m));
                 }
                 if !self.pace.is_zero() {
                     std::thread::sleep(self.pace);

@@ -15,11 +15,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The state of the link.
 #[derive(Debug, Default)]
 struct State {
-    /// New connections are closed at once.
+    /// Whether new connections are closed immediately.
     down: AtomicBool,
-    /// Nothing is forwarded in either direction, and connections stay open.
+    /// Whether forwarding is suspended in both directions. Connections stay open.
     stalled: AtomicBool,
-    /// The delay of each piece in milliseconds.
+    /// The delay before each chunk is forwarded, in milliseconds.
     delay: AtomicU64,
     stopped: AtomicBool,
     accepted: AtomicUsize,
@@ -41,8 +41,8 @@ struct PublishLog {
     first_ids: HashMap<MessageKey, u16>,
     /// Identifiers of QoS 2 messages without PUBCOMP.
     open: HashSet<u16>,
-    /// Messages that were published under such an identifier. The sender had lost its state, and the receiver takes
-    /// them for the earlier message [MQTT-4.3.3-10].
+    /// Messages that reused a packet identifier in `open`. The sender had lost its state, and the receiver treats them
+    /// as duplicates of the earlier message [MQTT-4.3.3-10].
     reused_identifiers: HashSet<MessageKey>,
     /// Messages that the other side has acknowledged.
     acknowledged: HashSet<MessageKey>,
@@ -76,7 +76,7 @@ impl PublishLog {
     }
 
     /// Records a packet of the receiving side.
-    fn record_answer(&mut self, packet: &Packet) {
+    fn record_ack(&mut self, packet: &Packet) {
         match packet {
             Packet::Ack { kind: PUBACK | PUBREC, id, .. } => {
                 let message = self.published.get(id).map(|(message, _)| message);
@@ -103,12 +103,12 @@ impl PacketLog {
             true => (&mut self.from_target, &mut self.to_target),
             false => (&mut self.to_target, &mut self.from_target),
         };
-        other.record_answer(&packet);
+        other.record_ack(&packet);
         sender.record_sent(packet);
     }
 }
 
-/// A link to a port on this machine. It ends when dropped.
+/// A proxy for a local port. It stops when dropped.
 #[derive(Debug)]
 pub struct Proxy {
     port: u16,
@@ -116,17 +116,17 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// A link to `target`.
+    /// Starts a proxy for the port `target`.
     pub fn to(target: u16) -> Self {
         Self::at(free_port(), target)
     }
 
-    /// The same at a port that was named before. Until now the system has refused connections there.
+    /// Starts a proxy on a given port, which refuses connections until this call.
     pub fn at(port: u16, target: u16) -> Self {
         Self::start(port, target, State::default())
     }
 
-    /// A link to `target` that records its packets, for this version of MQTT.
+    /// Starts a proxy for `target` that records the packets of this MQTT version.
     pub fn recording(target: u16, version: u8) -> Self {
         let packet_log = Some(Mutex::new(PacketLog { version, ..PacketLog::default() }));
         Self::start(free_port(), target, State { packet_log, ..State::default() })
@@ -154,7 +154,7 @@ impl Proxy {
         Self { port, state }
     }
 
-    /// Its port on 127.0.0.1.
+    /// The proxy's port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -175,14 +175,10 @@ impl Proxy {
         })
     }
 
-    fn read_log<T>(&self, of: impl FnOnce(&PacketLog) -> T) -> T {
-        of(&self
-            .state
-            .packet_log
-            .as_ref()
-            .expect("a proxy that listens")
-            .lock()
-            .expect("no test thread panics with it"))
+    fn read_log<T>(&self, read_fields: impl FnOnce(&PacketLog) -> T) -> T {
+        read_fields(
+            &self.state.packet_log.as_ref().expect("a proxy that listens").lock().expect("the mutex is not poisoned"),
+        )
     }
 
     /// The number of accepted connections.
@@ -204,7 +200,7 @@ impl Proxy {
 
     /// Closes all connections but accepts new ones.
     pub fn cut(&self) {
-        for stream in self.state.open.lock().expect("no test thread panics with it").drain(..) {
+        for stream in self.state.open.lock().expect("the mutex is not poisoned").drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -214,26 +210,26 @@ impl Proxy {
         self.state.stalled.store(true, Ordering::Relaxed);
     }
 
-    /// Delays each piece by this time.
+    /// Delays each forwarded chunk by this time.
     pub fn delay(&self, time: Duration) {
         self.state.delay.store(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 }
 
 fn connect_both(state: &Arc<State>, one: TcpStream, other: TcpStream) {
-    let both = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
+    let duplicate = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
     for stream in [&one, &other] {
         let _ = stream.set_nodelay(true);
-        state.open.lock().expect("no test thread panics with it").push(both(stream));
+        state.open.lock().expect("the mutex is not poisoned").push(duplicate(stream));
     }
-    let directions = [(both(&one), both(&other), false), (other, one, true)];
-    for (from, to, is_answer) in directions {
+    let directions = [(duplicate(&one), duplicate(&other), false), (other, one, true)];
+    for (from, to, is_from_target) in directions {
         let state = Arc::clone(state);
-        std::thread::spawn(move || forward(&state, from, to, is_answer));
+        std::thread::spawn(move || forward(&state, from, to, is_from_target));
     }
 }
 
-fn forward(state: &State, mut from: TcpStream, mut to: TcpStream, is_answer: bool) {
+fn forward(state: &State, mut from: TcpStream, mut to: TcpStream, is_from_target: bool) {
     let mut buffer = [0; 16 * 1024];
     let mut received = Vec::new();
     let _ = from.set_read_timeout(Some(Duration::from_millis(200)));
@@ -252,14 +248,14 @@ fn forward(state: &State, mut from: TcpStream, mut to: TcpStream, is_answer: boo
                     }
                 }
                 if let Some(packet_log) = &state.packet_log {
-                    let mut packet_log = packet_log.lock().expect("no test thread panics with it");
+                    let mut packet_log = packet_log.lock().expect("the mutex is not poisoned");
                     received.extend_from_slice(&buffer[..count]);
                     while let Some(body) = body(&received) {
                         // Only PUBLISH and its acknowledgements are recorded.
                         if (3..=7).contains(&(received[0] >> 4))
                             && let Some((packet, _)) = decode(&received, packet_log.version)
                         {
-                            packet_log.record(packet, is_answer);
+                            packet_log.record(packet, is_from_target);
                         }
                         received.drain(..body.end);
                     }
@@ -283,7 +279,7 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         self.state.stopped.store(true, Ordering::Relaxed);
         self.cut();
-        // Wakes the thread that accepts.
+        // Wakes the accept thread.
         let _ = TcpStream::connect(("127.0.0.1", self.port));
     }
 }

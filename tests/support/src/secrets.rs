@@ -12,25 +12,25 @@ use std::num::NonZeroU32;
 /// Iterations of SCRAM's hash; few, to keep tests fast.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).unwrap();
 
-/// A line of a password file with a cheap hash of an old mosquitto.
+/// A password file line with the fast SHA-512 hash of older mosquitto versions.
 pub fn password_line(user: &str, password: &str) -> String {
     let digest = digest::digest(&digest::SHA512, &[password.as_bytes(), b"salt"].concat());
     format!("{user}:$6${}${}\n", STANDARD.encode("salt"), STANDARD.encode(digest))
 }
 
-/// A line with SCRAM keys.
+/// A password file line with SCRAM keys.
 pub fn scram_line(user: &str, password: &str) -> String {
-    let salted = salted(password, b"salty");
-    let stored = digest::digest(&digest::SHA256, &mac(&salted, b"Client Key"));
-    let server = STANDARD.encode(mac(&salted, b"Server Key"));
+    let salted_password = salted_password(password, b"salty");
+    let stored = digest::digest(&digest::SHA256, &mac(&salted_password, b"Client Key"));
+    let server = STANDARD.encode(mac(&salted_password, b"Server Key"));
     let (salt, stored) = (STANDARD.encode("salty"), STANDARD.encode(stored));
     format!("{user}:$scram-sha-256$i={ITERATIONS}${salt}${stored}${server}\n")
 }
 
-fn salted(password: &str, salt: &[u8]) -> [u8; 32] {
-    let mut salted = [0; 32];
-    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, salt, password.as_bytes(), &mut salted);
-    salted
+fn salted_password(password: &str, salt: &[u8]) -> [u8; 32] {
+    let mut salted_password = [0; 32];
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, salt, password.as_bytes(), &mut salted_password);
+    salted_password
 }
 
 fn mac(key: &[u8], message: &[u8]) -> Vec<u8> {
@@ -48,15 +48,15 @@ pub fn scram_last(user: &str, password: &str, challenge: &str) -> (String, Strin
         |name: &str| challenge.split(',').find_map(|part| part.strip_prefix(name)).expect("part of the challenge");
     let (nonce, salt) = (part("r="), STANDARD.decode(part("s=")).expect("salt in base64"));
     let iterations: NonZeroU32 = part("i=").parse().expect("a number of iterations");
-    let mut salted = [0; 32];
-    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, &salt, password.as_bytes(), &mut salted);
+    let mut salted_password = [0; 32];
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, &salt, password.as_bytes(), &mut salted_password);
     let without_proof = format!("c=biws,r={nonce}");
     let transcript = format!("n={user},r=clientnonce,{challenge},{without_proof}");
-    let client_key = mac(&salted, b"Client Key");
+    let client_key = mac(&salted_password, b"Client Key");
     let stored = digest::digest(&digest::SHA256, &client_key);
     let signature = mac(stored.as_ref(), transcript.as_bytes());
     let proof: Vec<u8> = client_key.iter().zip(signature).map(|(one, other)| one ^ other).collect();
-    let answer = mac(&mac(&salted, b"Server Key"), transcript.as_bytes());
+    let answer = mac(&mac(&salted_password, b"Server Key"), transcript.as_bytes());
     (format!("{without_proof},p={}", STANDARD.encode(proof)), format!("v={}", STANDARD.encode(answer)))
 }
 
@@ -74,20 +74,20 @@ pub fn in_seconds(later: i64) -> i64 {
     i64::try_from(now.as_secs()).expect("a time of this age") + later
 }
 
-/// An authority that signs certificates for tests.
+/// A certificate authority for tests.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 /// A certificate and its key, in PEM.
-pub struct Signed {
+pub struct SignedCertificate {
     /// The certificate.
     pub certificate: String,
-    /// Its private key.
+    /// The private key.
     pub key: String,
     serial: SerialNumber,
 }
 
 impl Authority {
-    /// A new one.
+    /// Creates a CA with a new key.
     #[expect(clippy::new_without_default, reason = "each one has another key")]
     pub fn new() -> Self {
         let mut params = CertificateParams::default();
@@ -97,23 +97,23 @@ impl Authority {
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    /// Its own certificate.
+    /// The CA certificate in PEM.
     pub fn certificate(&self) -> String {
         self.0.pem()
     }
 
     /// The authority's own certificate and key, which is what `openssl req -x509` creates for a server.
-    pub fn self_signed(&self) -> Signed {
-        Signed { certificate: self.0.pem(), key: self.0.key().serialize_pem(), serial: 0.into() }
+    pub fn self_signed(&self) -> SignedCertificate {
+        SignedCertificate { certificate: self.0.pem(), key: self.0.key().serialize_pem(), serial: 0.into() }
     }
 
-    /// A certificate with this common name, for `localhost` as well.
-    pub fn sign(&self, name: &str, serial: u64) -> Signed {
+    /// Issues a certificate with this common name, which is also valid for `localhost`.
+    pub fn sign(&self, name: &str, serial: u64) -> SignedCertificate {
         self.sign_for(name, serial, 1 << 31)
     }
 
-    /// A certificate that is valid for so many seconds.
-    pub fn sign_for(&self, name: &str, serial: u64, seconds: i64) -> Signed {
+    /// Issues a certificate that expires after `seconds`.
+    pub fn sign_for(&self, name: &str, serial: u64, seconds: i64) -> SignedCertificate {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         params.serial_number = Some(serial.into());
@@ -122,18 +122,18 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.0).unwrap();
-        Signed { certificate: certificate.pem(), key: key.serialize_pem(), serial: serial.into() }
+        SignedCertificate { certificate: certificate.pem(), key: key.serialize_pem(), serial: serial.into() }
     }
 
-    /// A list that revokes these.
-    pub fn revocations(&self, revoked: &[&Signed]) -> String {
+    /// A certificate revocation list with these certificates, in PEM.
+    pub fn revocations(&self, revoked: &[&SignedCertificate]) -> String {
         self.revocations_until(2090, revoked)
     }
 
-    /// The same in a list that ends when `year` begins.
-    pub fn revocations_until(&self, year: i32, revoked: &[&Signed]) -> String {
+    /// Like [`Self::revocations`], but the list expires at the start of `year`.
+    pub fn revocations_until(&self, year: i32, revoked: &[&SignedCertificate]) -> String {
         let (then, until) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(year, 1, 1));
-        let revoke = |signed: &&Signed| RevokedCertParams {
+        let revoke = |signed: &&SignedCertificate| RevokedCertParams {
             serial_number: signed.serial.clone(),
             revocation_time: then,
             reason_code: None,

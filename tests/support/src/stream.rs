@@ -1,4 +1,4 @@
-//! What a scripted peer reads and writes: a TCP or Unix socket, plain, within TLS, or in WebSocket frames.
+//! Transports for the scripted client: TCP, Unix sockets, TLS and WebSocket.
 
 use super::WAIT_TIMEOUT;
 use rustls::pki_types::pem::PemObject as _;
@@ -11,21 +11,21 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A connection of bytes.
+/// A byte stream to the broker.
 #[derive(Debug)]
 pub enum Stream {
-    /// TCP as it is.
+    /// Plain TCP.
     Tcp(TcpStream),
     /// A Unix socket.
     Unix(UnixStream),
     /// TLS over TCP.
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
-    /// WebSocket over any of them.
+    /// WebSocket over any other transport.
     WebSocket(Box<WebSocket>),
 }
 
 impl Stream {
-    /// TCP to this port of 127.0.0.1.
+    /// Connects to this TCP port on 127.0.0.1.
     #[track_caller]
     pub fn tcp(port: u16) -> Self {
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("TCP connect");
@@ -33,7 +33,7 @@ impl Stream {
         Self::Tcp(stream).with_timeouts()
     }
 
-    /// The Unix socket at `path`.
+    /// Connects to the Unix socket at `path`.
     #[track_caller]
     pub fn unix(path: &Path) -> Self {
         Self::Unix(UnixStream::connect(path).expect("connect to the Unix socket")).with_timeouts()
@@ -83,7 +83,7 @@ impl Stream {
         while !head.ends_with(b"\r\n\r\n") && matches!(self.read(&mut byte), Ok(1)) {
             head.push(byte[0]);
         }
-        let socket = WebSocket { inner: self, raw: Vec::new(), ready: Vec::new(), control: Vec::new() };
+        let socket = WebSocket { inner: self, undecoded: Vec::new(), decoded: Vec::new(), control: Vec::new() };
         (Self::WebSocket(Box::new(socket)), String::from_utf8(head).expect("the head is text"))
     }
 
@@ -128,7 +128,7 @@ impl Stream {
         }
     }
 
-    /// Its WebSocket.
+    /// The WebSocket layer. Panics if there is none.
     #[track_caller]
     pub fn frames(&mut self) -> &mut WebSocket {
         match self {
@@ -174,8 +174,8 @@ impl Write for Stream {
 #[derive(Debug)]
 pub struct WebSocket {
     inner: Stream,
-    raw: Vec<u8>,
-    ready: Vec<u8>,
+    undecoded: Vec<u8>,
+    decoded: Vec<u8>,
     /// Received control frames: opcode and payload.
     pub control: Vec<(u8, Vec<u8>)>,
 }
@@ -188,25 +188,25 @@ impl WebSocket {
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.ready.is_empty() {
+        while self.decoded.is_empty() {
             if self.take_frame()? {
                 continue;
             }
             let mut chunk = [0; 16 * 1024];
             match self.inner.read(&mut chunk)? {
                 0 => return Ok(0),
-                count => self.raw.extend_from_slice(&chunk[..count]),
+                count => self.undecoded.extend_from_slice(&chunk[..count]),
             }
         }
-        let count = buffer.len().min(self.ready.len());
-        buffer[..count].copy_from_slice(&self.ready[..count]);
-        self.ready.drain(..count);
+        let count = buffer.len().min(self.decoded.len());
+        buffer[..count].copy_from_slice(&self.decoded[..count]);
+        self.decoded.drain(..count);
         Ok(count)
     }
 
     /// Reads one frame from the received bytes. Returns false if none is complete.
     fn take_frame(&mut self) -> io::Result<bool> {
-        let [first, length, rest @ ..] = &self.raw[..] else { return Ok(false) };
+        let [first, length, rest @ ..] = &self.undecoded[..] else { return Ok(false) };
         assert_eq!(length & 0x80, 0, "a server must not mask (RFC 6455 section 5.1)");
         let (head, length) = match (length, rest) {
             (126, [a, b, ..]) => (4, usize::from(u16::from_be_bytes([*a, *b]))),
@@ -214,14 +214,14 @@ impl WebSocket {
             (126 | 127, _) => return Ok(false),
             (short, _) => (2, usize::from(*short)),
         };
-        if self.raw.len() < head + length {
+        if self.undecoded.len() < head + length {
             return Ok(false);
         }
         let opcode = first & 15;
-        let payload = self.raw[head..head + length].to_vec();
-        self.raw.drain(..head + length);
+        let payload = self.undecoded[head..head + length].to_vec();
+        self.undecoded.drain(..head + length);
         match opcode {
-            0 | 2 => self.ready.extend(payload),
+            0 | 2 => self.decoded.extend(payload),
             8..=10 => {
                 self.control.push((opcode, payload));
                 if opcode == 8 {

@@ -1,5 +1,4 @@
-//! MQTT packets as bytes: an encoder and a decoder that know only what the tests need, written apart from the
-//! broker's own.
+//! A minimal MQTT encoder and decoder for tests, independent of the broker's codec.
 
 #![allow(missing_docs, reason = "packets, fields and properties have the names of the specification")]
 
@@ -202,27 +201,27 @@ impl Publish {
     pub fn new(topic: &str, payload: impl AsRef<[u8]>) -> Self {
         Self { topic: topic.into(), payload: payload.as_ref().into(), ..Self::default() }
     }
-    /// With this QoS.
+    /// Sets the QoS.
     pub fn qos(mut self, qos: u8) -> Self {
         self.qos = qos;
         self
     }
-    /// With RETAIN = 1.
+    /// Sets the RETAIN flag.
     pub fn retain(mut self) -> Self {
         self.retain = true;
         self
     }
-    /// With DUP = 1.
+    /// Sets the DUP flag.
     pub fn dup(mut self) -> Self {
         self.dup = true;
         self
     }
-    /// With this packet identifier.
+    /// Sets the packet identifier.
     pub fn id(mut self, id: u16) -> Self {
         self.id = id;
         self
     }
-    /// With one more property (v5).
+    /// Adds a property (v5).
     pub fn prop(mut self, prop: Prop) -> Self {
         self.props.push(prop);
         self
@@ -326,7 +325,7 @@ pub fn text(props: &[Prop], id: u8) -> Option<&str> {
     })
 }
 
-/// Decodes the first packet of a server in the bytes, if it is complete. Returns the packet and its length.
+/// Decodes the first server packet in `bytes`, if it is complete. Returns the packet and its length.
 pub fn decode(bytes: &[u8], version: u8) -> Option<(Packet, usize)> {
     let body = body(bytes)?;
     Some((parse(bytes[0], &mut Cursor { bytes: &bytes[body.clone()], version }), body.end))
@@ -363,13 +362,13 @@ fn parse(first: u8, c: &mut Cursor<'_>) -> Packet {
         }
         3 => Packet::Publish(parse_publish(flags, c)),
         4..=7 => {
-            let id = c.two();
+            let id = c.two_byte_integer();
             let code = if c.bytes.is_empty() { 0 } else { c.byte() };
             let props = if c.bytes.is_empty() { Vec::new() } else { c.props() };
             Packet::Ack { kind, id, code, props }
         }
-        9 => Packet::Suback { id: c.two(), props: c.props(), codes: c.rest() },
-        11 => Packet::Unsuback { id: c.two(), props: c.props(), codes: c.rest() },
+        9 => Packet::Suback { id: c.two_byte_integer(), props: c.props(), codes: c.rest() },
+        11 => Packet::Unsuback { id: c.two_byte_integer(), props: c.props(), codes: c.rest() },
         13 => Packet::Pingresp,
         14 => {
             assert_eq!(c.version, V5, "a 3.1.1 server sends no DISCONNECT");
@@ -388,7 +387,7 @@ fn parse_publish(flags: u8, c: &mut Cursor<'_>) -> Publish {
     assert!(qos < 3, "QoS 3");
     assert!(!dup || qos > 0, "DUP at QoS 0 [MQTT-3.3.1-2]");
     let topic = String::from_utf8(c.field()).expect("topic is UTF-8");
-    let id = if qos > 0 { c.two() } else { 0 };
+    let id = if qos > 0 { c.two_byte_integer() } else { 0 };
     assert!(qos == 0 || id != 0, "packet identifier 0");
     Publish { dup, qos, retain, topic, id, props: c.props(), payload: c.rest() }
 }
@@ -410,13 +409,13 @@ impl Cursor<'_> {
     fn byte(&mut self) -> u8 {
         self.take(1)[0]
     }
-    fn two(&mut self) -> u16 {
+    fn two_byte_integer(&mut self) -> u16 {
         u16::from_be_bytes(self.take(2).try_into().expect("two bytes"))
     }
-    fn four(&mut self) -> u32 {
+    fn four_byte_integer(&mut self) -> u32 {
         u32::from_be_bytes(self.take(4).try_into().expect("four bytes"))
     }
-    fn var(&mut self) -> u32 {
+    fn variable_byte_integer(&mut self) -> u32 {
         let mut value = 0;
         for shift in [0, 7, 14, 21] {
             let byte = self.byte();
@@ -428,7 +427,7 @@ impl Cursor<'_> {
         panic!("variable byte integer of more than four bytes");
     }
     fn field(&mut self) -> Vec<u8> {
-        let n = self.two();
+        let n = self.two_byte_integer();
         self.take(usize::from(n))
     }
     fn text(&mut self) -> String {
@@ -438,7 +437,7 @@ impl Cursor<'_> {
         if self.version != V5 {
             return Vec::new();
         }
-        let n = self.var() as usize;
+        let n = self.variable_byte_integer() as usize;
         let block = self.take(n);
         let mut c = Cursor { bytes: &block, version: V5 };
         let mut out = Vec::new();
@@ -446,9 +445,9 @@ impl Cursor<'_> {
             let id = c.byte();
             let value = match id {
                 0x01 | 0x17 | 0x19 | 0x24 | 0x25 | 0x28 | 0x29 | 0x2a => Value::Byte(c.byte()),
-                0x13 | 0x21 | 0x22 | 0x23 => Value::Two(c.two()),
-                0x02 | 0x11 | 0x18 | 0x27 => Value::Four(c.four()),
-                0x0b => Value::Var(c.var()),
+                0x13 | 0x21 | 0x22 | 0x23 => Value::Two(c.two_byte_integer()),
+                0x02 | 0x11 | 0x18 | 0x27 => Value::Four(c.four_byte_integer()),
+                0x0b => Value::Var(c.variable_byte_integer()),
                 0x03 | 0x08 | 0x12 | 0x15 | 0x1a | 0x1c | 0x1f => Value::Text(c.text()),
                 0x09 | 0x16 => Value::Bin(c.field()),
                 0x26 => Value::Pair(c.text(), c.text()),
