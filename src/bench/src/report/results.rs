@@ -27,21 +27,22 @@ pub(crate) enum Outcome {
     Skipped(String),
 }
 
-/// The middle and the ends of some values.
+/// The cost of the first broker divided by the cost of another broker.
 #[derive(Debug, PartialEq)]
-pub(super) struct Spread {
-    pub(super) median: f64,
-    pub(super) least: f64,
-    pub(super) most: f64,
+pub(super) struct Ratio {
+    /// The ratio of the two medians that the table prints. Goals are checked against this value.
+    pub(super) of_medians: f64,
+    /// The lowest ratio in a single round.
+    pub(super) min: f64,
+    /// The highest ratio in a single round.
+    pub(super) max: f64,
 }
 
-impl Spread {
-    fn of(values: impl Iterator<Item = f64>) -> Option<Self> {
-        let mut values: Vec<f64> = values.collect();
-        values.sort_by(f64::total_cmp);
-        let (&least, &most) = values.first().zip(values.last())?;
-        Some(Self { median: values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]), least, most })
-    }
+fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    let upper = *values.get(values.len() / 2)?;
+    Some(values[(values.len() - 1) / 2].midpoint(upper))
 }
 
 impl Series {
@@ -50,7 +51,7 @@ impl Series {
     }
 
     pub(super) fn median(&self, part: usize, figure: impl Fn(&Measurement) -> Option<f64>) -> Option<f64> {
-        Spread::of(self.runs().iter().filter_map(|run| figure(&run[part]))).map(|spread| spread.median)
+        median(self.runs().iter().filter_map(|run| figure(&run[part])))
     }
 }
 
@@ -61,11 +62,14 @@ impl Results {
         run.map_or(vec![""], |parts| parts.iter().map(|part| part.unit).collect())
     }
 
-    /// The cost of the first broker divided by that of `other`, round by round. None if `other` had none in a round.
-    pub(super) fn ratio(&self, part: usize, other: &Series) -> Option<Spread> {
-        let rounds = self.series[0].runs().iter().zip(other.runs());
-        let ratios = rounds.filter_map(|(first, other)| Some(first[part].cost_each()? / other[part].cost_each()?));
-        Spread::of(ratios).filter(|spread| spread.least.is_finite() && spread.most.is_finite())
+    /// Compares the first broker with `other`. `None` if a cost is unknown, or if `other` had zero cost in a round.
+    pub(super) fn ratio(&self, part: usize, other: &Series) -> Option<Ratio> {
+        let first = &self.series[0];
+        let of_medians = first.median(part, Measurement::cost_each)? / other.median(part, Measurement::cost_each)?;
+        let rounds = first.runs().iter().zip(other.runs());
+        let per_round = rounds.filter_map(|(first, other)| Some(first[part].cost_each()? / other[part].cost_each()?));
+        let (min, max) = (per_round.clone().min_by(f64::total_cmp)?, per_round.max_by(f64::total_cmp)?);
+        (min.is_finite() && max.is_finite()).then_some(Ratio { of_medians, min, max })
     }
 
     /// What that ratio should be at most.
@@ -105,8 +109,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_median_of_an_even_number_lies_between_two() {
-        let spread = Spread::of([9.0, 1.0, 2.0, 4.0].into_iter());
-        assert_eq!(spread, Some(Spread { median: 3.0, least: 1.0, most: 9.0 }));
+    fn ratio_divides_the_medians_and_keeps_the_per_round_range() {
+        // The medians are 3 and 4. The per-round ratios are 0.25, 2 and 1.5, so their median would be 1.5.
+        let results = example();
+        let Ratio { of_medians, min, max } = results.ratio(0, &results.series[1]).expect("both were measured");
+        assert_eq!([of_medians, min, max].map(crate::units::rounded), ["0.75", "0.25", "2.00"]);
+    }
+
+    #[test]
+    fn median_of_an_even_count_is_the_midpoint() {
+        assert_eq!(median([9.0, 1.0, 2.0, 4.0].into_iter()), Some(3.0));
+        assert_eq!(median([].into_iter()), None);
     }
 }

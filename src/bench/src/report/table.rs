@@ -5,13 +5,13 @@ use crate::units::{bytes, count, rounded, time, whole};
 
 const HEAD: [&str; 9] = ["row", "for each", "broker", "CPU", "ratio", "goal", "a second", "p50, p99", "memory"];
 
-const LEGEND: &str = "**CPU** is the broker's user and system time. The **ratio** is the CPU of the first broker divided \
-                      by that of this one, with its range over the rounds. Missed goals are bold. **Memory** is \
-                      resident at the end.";
+const LEGEND: &str = "**CPU** is the broker's user and system time. The **ratio** is the median CPU of the first broker \
+                      divided by that of this one, with the range of the per-round ratios in parentheses. Missed goals \
+                      are bold. **Memory** is resident at the end.";
 
 const INSTRUCTIONS_LEGEND: &str = "**Instructions** are those of the broker in user space, counted by Callgrind. The \
-                                   **ratio** is the count of the first broker divided by that of this one, with its \
-                                   range over the rounds.";
+                                   **ratio** is the median count of the first broker divided by that of this one, with \
+                                   the range of the per-round ratios in parentheses.";
 
 const DISK_HEAD: [&str; 11] =
     ["row", "for each", "broker", "count", "written", "flushes", "syncs", "disk", "PUBACK p50, max", "read", "unready"];
@@ -79,12 +79,12 @@ fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [S
         Outcome::Void(_) => Some("void".to_owned()),
         Outcome::Skipped(_) => Some("skipped".to_owned()),
     };
-    let spread = row.ratio(part, series).filter(|_| is_compared);
-    let goal = row.goal(part, series).zip(spread.as_ref());
-    let goal = goal.map(|(goal, ratio)| if ratio.median > goal { format!("**{goal}**") } else { goal.to_string() });
-    let ratio = spread.map(|ratio| match [ratio.median, ratio.least, ratio.most].map(rounded) {
-        [median, least, most] if least == most => median,
-        [median, least, most] => format!("{median} ({least} to {most})"),
+    let ratio = row.ratio(part, series).filter(|_| is_compared);
+    let goal = row.goal(part, series).zip(ratio.as_ref());
+    let goal = goal.map(|(goal, ratio)| if ratio.of_medians > goal { format!("**{goal}**") } else { goal.to_string() });
+    let ratio = ratio.map(|ratio| match [ratio.of_medians, ratio.min, ratio.max].map(rounded) {
+        [of_medians, min, max] if min == max => of_medians,
+        [of_medians, min, max] => format!("{of_medians} ({min} to {max})"),
     });
     let took = series.median(part, |run| run.took).map(|took| format!(", all in {}", time(took)));
     let rate = series.median(part, |run| run.per_second).map(|rate| rounded(rate) + &took.unwrap_or_default());
@@ -130,19 +130,26 @@ mod tests {
     use crate::report::results::tests::example;
 
     #[test]
-    fn ratios_are_taken_round_by_round_and_a_void_broker_has_none() {
+    fn ratio_and_goal_use_the_printed_medians_and_a_void_broker_has_neither() {
         let table = markdown("", &[example()], false);
         let lines: Vec<String> =
             table.lines().skip(4).map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         let expected = [
             "| `steady` | message | Nightjar | 3.00 µs | | | | | |",
-            "| | | other 2.1 | 4.00 µs | 1.50 (0.25 to 2.00) | **0.8** | | | |",
+            "| | | other 2.1 | 4.00 µs | 0.75 (0.25 to 2.00) | 0.8 | | | |",
             "| | | \\<a\\|b> | void | | | | | |",
             "",
             "- `steady`: 20 pairs",
             "- \\<a\\|b> is void: 1 lost",
         ];
         assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn a_missed_goal_is_bold() {
+        let mut results = example();
+        results.goal.as_mut().expect("the example has a goal").ratio = 0.7;
+        assert!(markdown("", &[results], false).contains("| **0.7** |"));
     }
 
     #[test]
