@@ -1,15 +1,15 @@
 //! Measures what the same load costs Nightjar and other MQTT brokers. See `docs/dev/benchmarks.md` for usage.
 //!
 //! ```text
-//! rows     the loads by name, with their goals
+//! rows     the named benchmarks, with their loads and goals
 //! rounds   runs a row against each broker in turn
-//! report   medians and ratios, as a table and a picture
-//! load     what the clients do, and the checks of what arrives
+//! report   medians and ratios, as a table and a chart
+//! load     the client workloads, and the validation of received messages
 //! client   MQTT 3.1.1 over TCP or TLS, all connections in one thread
-//! broker   starts brokers by their recipes, and reads what they use
+//! broker   starts brokers from recipes, and reads their resource usage
 //! ```
 //!
-//! It shares no code with the broker, so that a change there cannot change the load.
+//! The benchmark shares no code with the broker, so that a change to the broker cannot change the load.
 
 #![allow(clippy::disallowed_methods, reason = "no part of the broker: it reads the clock itself")]
 
@@ -55,14 +55,14 @@ fn run(options: &Options) -> Result<Report, String> {
         }
         brokers.truncate(1);
     }
-    let in_folder = |error| format!("{}: {error}", options.out.display());
-    fs::create_dir_all(&options.out).map_err(in_folder)?;
+    let directory_error = |error| format!("{}: {error}", options.out.display());
+    fs::create_dir_all(&options.out).map_err(directory_error)?;
     eprintln!("brokers: {}", brokers.iter().map(|broker| broker.name.as_str()).collect::<Vec<_>>().join(", "));
 
     for row in rows {
         report.add(rounds::run(row, &brokers, options));
-        // After each row, so that an interrupted benchmark leaves what it has measured.
-        report.save(&options.out).map_err(in_folder)?;
+        // Save after each row, so that an interrupted benchmark keeps its results.
+        report.save(&options.out).map_err(directory_error)?;
     }
     print!("{}", report.table());
     eprintln!("\nresults.md, cpu.svg and runs.tsv are in {}", options.out.display());

@@ -55,7 +55,7 @@ pub(crate) struct Options {
     pub(crate) out: PathBuf,
 }
 
-/// At most half of the clients' keep alive, since they do not ping by themselves.
+/// Parses `--seconds`. The limit is half of the Keep Alive, because the clients do not ping automatically.
 fn seconds(text: &str) -> Result<Duration, String> {
     number_within(text, 0.1, 300.0).map(Duration::from_secs_f64)
 }
@@ -68,7 +68,7 @@ fn scale(text: &str) -> Result<f64, String> {
     number_within(text, 0.001, 100.0)
 }
 
-fn number_within(text: &str, least: f64, most: f64) -> Result<f64, String> {
-    let number = text.parse().ok().filter(|number| (least..=most).contains(number));
-    number.ok_or_else(|| format!("expected a number from {least} to {most}"))
+fn number_within(text: &str, min: f64, max: f64) -> Result<f64, String> {
+    let number = text.parse().ok().filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| format!("expected a number from {min} to {max}"))
 }

@@ -1,6 +1,6 @@
-//! Runs a row against each broker in turn, so that a machine that changes its speed affects all alike.
+//! Runs a row against each broker in turn, so that changes in the machine's speed affect all brokers equally.
 
-use crate::broker::{Broker, Conditions, Setup, callgrind, slow_disk};
+use crate::broker::{Broker, RunConditions, Setup, callgrind, slow_disk};
 use crate::fault::Fault;
 use crate::load::{Cluster, Load, MAX_REFILL_BYTES, Measurement, Storage};
 use crate::options::Options;
@@ -10,65 +10,66 @@ use rustix::fs::{StatVfs, statvfs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
 
-/// Files that a broker and the load have open besides the connections. Nightjar reserves up to 512.
-const OTHER_FILES: u64 = 600;
+/// The file descriptors that a broker or the load needs in addition to connections. Nightjar reserves up to 512.
+const EXTRA_FILE_DESCRIPTORS: u64 = 600;
 const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 /// With a longer interval, Nightjar also runs checkpoints that omit the sessions.
 const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A broker with the load that it gets.
-struct Entrant<'b> {
+/// A broker, with the load and setup that it is measured with.
+struct Participant<'b> {
     name: String,
     broker: &'b Broker,
     load: Load,
     setup: Setup,
 }
 
-/// All rounds of a row. Each run has a new broker with an empty data folder.
+/// Runs all rounds of a row. Each run starts a new broker with an empty data directory.
 pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> Results {
     let load = row.load.scaled(options.scale);
     eprintln!("{}: {load}", row.name);
-    let entrants = entrants(load, brokers, options.growth);
-    let mut series: Vec<Series> = entrants.iter().map(|entrant| entrant.before_first_round(options)).collect();
+    let participants = participants(load, brokers, options.growth);
+    let mut series: Vec<Series> =
+        participants.iter().map(|participant| participant.check_prerequisites(options)).collect();
 
     for round in 1..=options.rounds {
-        let mut turns: Vec<_> = entrants.iter().zip(&mut series).collect();
-        // Nobody is always the first.
+        let mut turns: Vec<_> = participants.iter().zip(&mut series).collect();
+        // Alternate the order, so that no broker always runs first.
         if round % 2 == 0 {
             turns.reverse();
         }
-        for (entrant, series) in turns {
+        for (participant, series) in turns {
             let Outcome::Measured(runs) = &mut series.outcome else { continue };
-            match entrant.run(options) {
+            match participant.run(options) {
                 Ok(parts) => {
-                    eprintln!("  {round}/{} {}: {}", options.rounds, entrant.name, crate::report::in_short(&parts));
+                    eprintln!("  {round}/{} {}: {}", options.rounds, participant.name, crate::report::summary(&parts));
                     runs.push(parts);
                 }
                 Err(fault) => {
-                    eprintln!("  {round}/{} {}: void: {fault}", options.rounds, entrant.name);
+                    eprintln!("  {round}/{} {}: void: {fault}", options.rounds, participant.name);
                     series.outcome = Outcome::Void(fault.to_string());
                 }
             }
         }
     }
-    // A goal holds for Nightjar, at the size of its row.
+    // Goals apply only to Nightjar, and only at the row's default size.
     let goal = row.goal.filter(|_| brokers[0].name.starts_with("Nightjar") && options.scale == 1.0 && !options.growth);
     let goal = goal.filter(|_| !options.instructions);
-    let load = if options.growth { format!("{load};\nten times: {}", entrants[0].load) } else { load.to_string() };
+    let load = if options.growth { format!("{load};\nten times: {}", participants[0].load) } else { load.to_string() };
     Results { row: row.name, load, goal, series }
 }
 
-/// Who runs a load. The first is compared with the others.
-fn entrants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Entrant<'_>> {
+/// Lists the participants for a load. The first is compared with the others.
+fn participants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Participant<'_>> {
     let setup = load.setup();
-    let first = |name: &str, load| Entrant { name: name.to_owned(), broker: &brokers[0], load, setup };
+    let first = |name: &str, load| Participant { name: name.to_owned(), broker: &brokers[0], load, setup };
     if growth {
         return vec![first(&format!("{}, ten times", brokers[0].name), load.grown()), first("once", load)];
     }
     let mut all: Vec<_> =
-        brokers.iter().map(|broker| Entrant { name: broker.name.clone(), broker, load, setup }).collect();
+        brokers.iter().map(|broker| Participant { name: broker.name.clone(), broker, load, setup }).collect();
     if setup == Setup::Cluster && !needs_leader(load) && brokers[0].supports(setup) {
-        all.insert(1, Entrant { setup: Setup::Plain, ..first(ONE_NODE, load) });
+        all.insert(1, Participant { setup: Setup::Plain, ..first(ONE_NODE, load) });
     }
     all
 }
@@ -81,10 +82,10 @@ fn needs_leader(load: Load) -> bool {
     matches!(load, Load::Cluster(Cluster::At(..)))
 }
 
-impl Entrant<'_> {
-    fn before_first_round(&self, options: &Options) -> Series {
+impl Participant<'_> {
+    fn check_prerequisites(&self, options: &Options) -> Series {
         let is_small = |disk: StatVfs| disk.f_blocks * disk.f_frsize <= MAX_REFILL_BYTES;
-        let (setup, files) = (self.setup, self.load.connections() + OTHER_FILES);
+        let (setup, files) = (self.setup, self.load.connections() + EXTRA_FILE_DESCRIPTORS);
         let outcome = if !self.broker.supports(setup) {
             Outcome::Skipped(format!("needs a recipe with the setup `{setup}`"))
         } else if options.instructions && self.load.setup().is_cluster() {
@@ -112,7 +113,7 @@ impl Entrant<'_> {
     }
 
     fn run(&self, options: &Options) -> Result<Vec<Measurement>, Fault> {
-        let conditions = Conditions {
+        let conditions = RunConditions {
             slow_disk: self.load.needs_slow_disk(),
             counts_instructions: options.instructions,
             checkpoint_interval: needs_checkpoints(self.load)
@@ -120,20 +121,20 @@ impl Entrant<'_> {
         };
         let mut instance = self.broker.start(self.setup, conditions, &options.out)?;
         let outcome = self.load.run(&mut instance, options.seconds, options.settle);
-        // That the broker has ended says more than what the clients saw of it.
+        // Prefer reporting the broker's exit, which explains more than the resulting client error.
         let parts = instance.check_alive().and(outcome)?;
         if !options.instructions {
             return Ok(parts);
         }
         // A part that ends with a stopped broker has neither figure.
         if parts.iter().any(|part| part.cpu_each.is_some() && part.instructions_each.is_none()) {
-            return Err(Fault::NotCounted);
+            return Err(Fault::NoInstructionCount);
         }
         Ok(parts.into_iter().map(Measurement::instructions_only).collect())
     }
 }
 
-/// Allows this process and the brokers that it starts as many open files as it may, and returns the number.
+/// Raises the open file limit of this process and its brokers to the hard limit, and returns the effective limit.
 fn raise_file_limit() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok();

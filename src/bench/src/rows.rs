@@ -1,10 +1,10 @@
-//! The rows: each load with its name, and its goal if it has one.
+//! The table of benchmarks. Each row has a name, a load and an optional goal.
 
 use crate::broker::{Role, Setup};
 use crate::load::{Broadcast, Cluster, Handshake, History, Interruption, Load, Pace, Queues, Shape, Storage, Traffic};
 use Pace::{InFlight, PerSecond};
 
-/// A load that can be asked for by its name or by its group.
+/// A benchmark that can be selected by its name or its group.
 pub(crate) struct Row {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
@@ -12,15 +12,15 @@ pub(crate) struct Row {
     pub(crate) goal: Option<Goal>,
 }
 
-/// What Nightjar's CPU for the first part of a load should be at most, as a multiple of another's.
+/// The target for Nightjar's CPU time in the first part of a load, as a maximum multiple of another broker's.
 #[derive(Clone, Copy)]
 pub(crate) struct Goal {
     pub(crate) ratio: f64,
-    /// How the names of the others begin.
-    pub(crate) beside: &'static [&'static str],
+    /// The name prefixes of the brokers to compare with.
+    pub(crate) baselines: &'static [&'static str],
 }
 
-/// The name under which a broker runs beside its own cluster.
+/// The result label for the standalone broker that is compared with its own cluster.
 pub(crate) const ONE_NODE: &str = "one node";
 /// The group that `all` does not select, because each run can take an hour.
 const LONG: &str = "long";
@@ -30,7 +30,7 @@ const REPLICATING: &[&str] = &["RabbitMQ", "NATS"];
 
 #[rustfmt::skip]
 static ROWS: &[Row] = &[
-    row("light", "churn", Load::Churn { at_once: 20, handshake: Handshake::None }).goal(0.8, &[MOSQUITTO]),
+    row("light", "churn", Load::Churn { concurrency: 20, handshake: Handshake::None }).goal(0.8, &[MOSQUITTO]),
     row("light", "steady", clean(Shape::Pairs, 20, 1, 64, PerSecond(4_000))).goal(0.8, &[MOSQUITTO]),
     row("light", "slow-pairs", clean(Shape::Pairs, 2_000, 1, 64, PerSecond(2_000))).goal(0.8, &[MOSQUITTO]),
     row("light", "devices", clean(Shape::FanIn, 4_000, 1, 64, PerSecond(2_000))).goal(0.8, &[MOSQUITTO]),
@@ -62,8 +62,8 @@ static ROWS: &[Row] = &[
     row("fleet", "pings-10k", Load::Pings { clients: 10_000 }),
     row("fleet", "pings-50k", Load::Pings { clients: 50_000 }),
     row("fleet", "restart", queues(100_000, 1, Interruption::Stop)),
-    row("fleet", "tls-full", Load::Churn { at_once: 20, handshake: Handshake::Full }),
-    row("fleet", "tls-resumed", Load::Churn { at_once: 20, handshake: Handshake::Resumed }),
+    row("fleet", "tls-full", Load::Churn { concurrency: 20, handshake: Handshake::Full }),
+    row("fleet", "tls-resumed", Load::Churn { concurrency: 20, handshake: Handshake::Resumed }),
     row("fleet", "dashboard", clean(Shape::Dashboard, 2_000, 1, 64, PerSecond(2_000))),
     row("fleet", "large", clean(Shape::Pairs, 10, 1, 100_000, InFlight(4))),
     row("fleet", "broadcast", broadcast(Setup::Restart, 200_000, 2)),
@@ -91,7 +91,7 @@ static ROWS: &[Row] = &[
     cluster("cluster-leader", Cluster::At(Role::Leader, persistent(1, 1, 256, InFlight(1)))),
     cluster("cluster-follower", Cluster::At(Role::Follower, persistent(1, 1, 256, InFlight(1)))),
     cluster("cluster-slow-disk", Cluster::SlowDisk(persistent(10, 1, 256, PerSecond(200)))),
-    cluster("cluster-churn", Cluster::Churn { at_once: 1 }),
+    cluster("cluster-churn", Cluster::Churn { concurrency: 1 }),
     cluster("cluster-downloads", downloads(false)),
     cluster("cluster-downloads-clean", downloads(true)),
     row("cluster", "cluster-broadcast", broadcast(Setup::Cluster, 200_000, 2)),
@@ -135,29 +135,29 @@ const fn broadcast(setup: Setup, sessions: u32, messages: u32) -> Load {
 }
 
 impl Row {
-    const fn goal(self, ratio: f64, beside: &'static [&'static str]) -> Self {
-        Self { goal: Some(Goal { ratio, beside }), ..self }
+    const fn goal(self, ratio: f64, baselines: &'static [&'static str]) -> Self {
+        Self { goal: Some(Goal { ratio, baselines }), ..self }
     }
 
-    fn answers_to(&self, word: &str) -> bool {
+    fn matches(&self, word: &str) -> bool {
         [self.name, self.group].contains(&word)
             || (word == "all" && self.group != LONG)
             || (word == "goals" && self.goal.is_some())
     }
 }
 
-/// The rows that `words` name, each once.
+/// The rows that match any of `words`, without duplicates.
 pub(crate) fn select(words: &[String]) -> Result<Vec<&'static Row>, String> {
-    if let Some(unknown) = words.iter().find(|word| !ROWS.iter().any(|row| row.answers_to(word))) {
+    if let Some(unknown) = words.iter().find(|word| !ROWS.iter().any(|row| row.matches(word))) {
         return Err(format!("`{unknown}` is not a benchmark or group; see --list"));
     }
-    Ok(ROWS.iter().filter(|row| words.iter().any(|word| row.answers_to(word))).collect())
+    Ok(ROWS.iter().filter(|row| words.iter().any(|word| row.matches(word))).collect())
 }
 
-/// All rows, a line each.
+/// Formats one line for each row, for `--list`.
 pub(crate) fn list() -> String {
     let line = |row: &Row| {
-        let goal = row.goal.map(|goal| format!(". Goal: {} beside {}", goal.ratio, goal.beside.join(" and ")));
+        let goal = row.goal.map(|goal| format!(". Goal: {} beside {}", goal.ratio, goal.baselines.join(" and ")));
         format!("{:9}{:24}{}{}\n", row.group, row.name, row.load, goal.unwrap_or_default())
     };
     ROWS.iter().map(line).collect()

@@ -1,11 +1,11 @@
-//! Numbers as people read them.
+//! Formats numbers, times and sizes for display.
 
-/// With commas between the thousands.
+/// Formats an integer with thousands separators.
 pub(crate) fn count(number: u32) -> String {
     grouped(number.into())
 }
 
-/// Rounded to an integer, with commas between the thousands.
+/// Rounds to an integer, and formats it with thousands separators.
 pub(crate) fn whole(number: f64) -> String {
     grouped(number.round() as u64)
 }
@@ -14,7 +14,7 @@ fn grouped(number: u64) -> String {
     if number < 1000 { number.to_string() } else { format!("{},{:03}", grouped(number / 1000), number % 1000) }
 }
 
-/// With three significant digits, and at most two behind the point.
+/// Formats a number with three significant digits, and at most two decimals.
 pub(crate) fn rounded(number: f64) -> String {
     match number {
         ..9.995 => format!("{number:.2}"),

@@ -1,6 +1,6 @@
 //! Counts user-space instructions with Valgrind's Callgrind, which needs no hardware counters.
 
-use super::node::POLL;
+use super::node::POLL_INTERVAL;
 use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
@@ -50,17 +50,17 @@ fn request_dump(directory: &Path, process: u32, port: u16) -> Option<()> {
     command.arg(format!("--vgdb-prefix={}/vgdb", directory.display())).arg(format!("--pid={process}"));
     command.args(["--max-invoke-ms=0", "dump"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut vgdb = command.spawn().ok()?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut next_wake = WAKE_INTERVAL;
     while matches!(vgdb.try_wait(), Ok(None)) {
-        if began.elapsed() > TIMEOUT {
+        if started_at.elapsed() > TIMEOUT {
             vgdb.kill().ok()?;
-        } else if began.elapsed() > next_wake {
+        } else if started_at.elapsed() > next_wake {
             // Valgrind answers only while the broker runs, and vgdb cannot interrupt a process that strace traces.
             let _ = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), WAKE_INTERVAL);
             next_wake += WAKE_INTERVAL;
         }
-        thread::sleep(POLL);
+        thread::sleep(POLL_INTERVAL);
     }
     vgdb.wait().ok()?.success().then_some(())
 }

@@ -1,4 +1,4 @@
-//! What a broker's directory takes on the disk, and what its block device has written.
+//! Measures the disk space of a broker's directory, and the writes to its block device.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;

@@ -1,6 +1,6 @@
-//! A broker for the time of one run.
+//! A running broker, which may have several nodes, for the duration of one run.
 
-use super::node::{Launch, Node, POLL, START_AND_STOP};
+use super::node::{LaunchConfig, Node, POLL_INTERVAL, START_STOP_TIMEOUT};
 use super::recipe::{Recipe, Setup};
 use super::{DeviceCounters, Usage, callgrind, disk, metrics, port, usage};
 use crate::client::{Certificate, Network, Packet, packet};
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 use tempfile::TempDir;
 
-const NODES_OF_A_CLUSTER: usize = 3;
+const CLUSTER_SIZE: usize = 3;
 /// How long a checkpoint, a node replacement or the recovery of a large backlog may take.
-const LONG_OPERATION: Duration = Duration::from_secs(1200);
+const LONG_OPERATION_TIMEOUT: Duration = Duration::from_secs(1200);
 /// The interval between checks that make the broker work, such as reading its metrics.
-const SLOW_POLL: Duration = Duration::from_millis(500);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The Raft role of a node.
 #[derive(Clone, Copy)]
@@ -27,7 +27,7 @@ pub(crate) enum Role {
 
 /// How a broker is run, in addition to its setup.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Conditions {
+pub(crate) struct RunConditions {
     pub(crate) slow_disk: bool,
     pub(crate) counts_instructions: bool,
     /// Replaces the broker's default, for loads that wait for a checkpoint.
@@ -35,7 +35,7 @@ pub(crate) struct Conditions {
 }
 
 pub(crate) struct Instance {
-    /// Where the clients connect, in turn.
+    /// The addresses to which clients connect, in round-robin order.
     addresses: Vec<SocketAddr>,
     /// The metric that is positive on the leader of a cluster.
     leader_metric: Option<String>,
@@ -51,12 +51,12 @@ pub(crate) struct Instance {
     remote: Option<Box<Instance>>,
     start_timeout: Duration,
     certificate: Option<Certificate>,
-    /// Whose CPU and memory count, with their descendants. None, if that is not known.
+    /// The processes whose CPU and memory are measured, including their descendants. Empty if they are unknown.
     processes: Vec<u32>,
-    launches: Vec<Launch>,
+    launches: Vec<LaunchConfig>,
     nodes: Vec<Node>,
-    /// It is removed after the nodes have ended. A broker that runs already has none.
-    folder: Option<TempDir>,
+    /// The run's temporary directory, removed after the nodes have exited. `None` for an external broker.
+    directory: Option<TempDir>,
     counts_instructions: bool,
     /// Off by default, because reading the counters syncs the file system.
     pub(crate) measures_disk: bool,
@@ -73,50 +73,57 @@ impl Instance {
             journal_metric: None,
             ready_path: None,
             remote: None,
-            start_timeout: START_AND_STOP,
+            start_timeout: START_STOP_TIMEOUT,
             certificate: None,
             processes,
             launches: Vec::new(),
             nodes: Vec::new(),
-            folder: None,
+            directory: None,
             counts_instructions: false,
             measures_disk: false,
         }
     }
 
-    pub(super) fn start(recipe: &Recipe, setup: Setup, conditions: Conditions, below: &Path) -> Result<Self, Fault> {
-        let folder = tempfile::tempdir_in(path::absolute(below)?)?;
+    pub(super) fn start(
+        recipe: &Recipe,
+        setup: Setup,
+        conditions: RunConditions,
+        parent_directory: &Path,
+    ) -> Result<Self, Fault> {
+        let directory = tempfile::tempdir_in(path::absolute(parent_directory)?)?;
         let certificate = (setup == Setup::Tls).then(Certificate::new).transpose()?;
-        let launches = launches(recipe, setup, conditions, certificate.as_ref(), folder.path())?;
+        let launches = launches(recipe, setup, conditions, certificate.as_ref(), directory.path())?;
         let address = (Ipv4Addr::LOCALHOST, launches[0].port).into();
-        let mut instance = Self { certificate, launches, folder: Some(folder), ..Self::running(address, None) };
-        instance.leader_metric = recipe.fact("leader-metric").filter(|_| setup.is_cluster()).map(str::to_owned);
-        instance.syncs_metric = recipe.fact("syncs-metric").map(str::to_owned);
+        let mut instance = Self { certificate, launches, directory: Some(directory), ..Self::running(address, None) };
+        instance.leader_metric =
+            recipe.metadata_value("leader-metric").filter(|_| setup.is_cluster()).map(str::to_owned);
+        instance.syncs_metric = recipe.metadata_value("syncs-metric").map(str::to_owned);
         instance.counts_instructions = conditions.counts_instructions;
-        instance.checkpoints_metric = recipe.fact("checkpoints-metric").map(str::to_owned);
-        instance.journal_metric = recipe.fact("journal-metric").map(str::to_owned);
-        instance.ready_path = recipe.fact("ready-path").map(str::to_owned);
+        instance.checkpoints_metric = recipe.metadata_value("checkpoints-metric").map(str::to_owned);
+        instance.journal_metric = recipe.metadata_value("journal-metric").map(str::to_owned);
+        instance.ready_path = recipe.metadata_value("ready-path").map(str::to_owned);
         if setup == Setup::Bridge {
-            let remote = Self::start(recipe, Setup::Remote, Conditions::default(), below)?;
+            let remote = Self::start(recipe, Setup::Remote, RunConditions::default(), parent_directory)?;
             instance.launches[0].variables.push(("REMOTE_PORT", remote.launches[0].port.to_string()));
             instance.remote = Some(Box::new(remote));
-            instance.start_timeout = LONG_OPERATION;
+            instance.start_timeout = LONG_OPERATION_TIMEOUT;
         }
         instance.start_nodes()?;
         Ok(instance)
     }
 
-    /// Sends new connections to a node with this role, or else to all nodes in turn, beginning with the leader.
+    /// Directs new connections to a node with this role. Without a role, uses all nodes in turn, starting with the
+    /// leader.
     pub(crate) fn place_clients(&mut self, role: Option<Role>) -> Result<(), Fault> {
         self.addresses = self.launches.iter().map(|launch| (Ipv4Addr::LOCALHOST, launch.port).into()).collect();
         let Some(metric) = &self.leader_metric else { return Ok(()) };
-        let leads = |launch: &Launch| metrics::read(launch.admin_port, metric).is_some_and(|value| value > 0.0);
-        let began = Instant::now();
+        let leads = |launch: &LaunchConfig| metrics::read(launch.admin_port, metric).is_some_and(|value| value > 0.0);
+        let started_at = Instant::now();
         let leader = loop {
             match self.launches.iter().position(leads) {
                 Some(leader) => break leader,
-                None if began.elapsed() < START_AND_STOP => thread::sleep(POLL),
-                None => return Err(Fault::Process { what: "reports no leader", last_words: String::new() }),
+                None if started_at.elapsed() < START_STOP_TIMEOUT => thread::sleep(POLL_INTERVAL),
+                None => return Err(Fault::Process { what: "reports no leader", output_tail: String::new() }),
             }
         };
         self.addresses.rotate_left(leader);
@@ -139,7 +146,7 @@ impl Instance {
     pub(crate) fn replace_node(&mut self, index: usize) -> Result<(), Fault> {
         drop(self.nodes.remove(index));
         let launch = &self.launches[index];
-        fs::remove_dir_all(&launch.folder)?;
+        fs::remove_dir_all(&launch.directory)?;
         self.nodes.insert(index, Node::start(launch)?);
         self.processes[index] = self.nodes[index].process();
         let address = (Ipv4Addr::LOCALHOST, launch.port).into();
@@ -163,19 +170,19 @@ impl Instance {
         })
     }
 
-    fn wait_until(&self, otherwise: &'static str, mut is_done: impl FnMut() -> bool) -> Result<(), Fault> {
-        let began = Instant::now();
+    fn wait_until(&self, timeout_message: &'static str, mut is_done: impl FnMut() -> bool) -> Result<(), Fault> {
+        let started_at = Instant::now();
         while !is_done() {
             self.check_alive()?;
-            if began.elapsed() > LONG_OPERATION {
-                return Err(Fault::Process { what: otherwise, last_words: String::new() });
+            if started_at.elapsed() > LONG_OPERATION_TIMEOUT {
+                return Err(Fault::Process { what: timeout_message, output_tail: String::new() });
             }
-            thread::sleep(SLOW_POLL);
+            thread::sleep(SLOW_POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// A check whether all nodes that currently get new connections are ready.
+    /// Returns a closure that checks the readiness of all nodes that currently get new connections.
     pub(crate) fn readiness_check(&self) -> Option<impl Fn() -> bool + use<>> {
         let path = self.ready_path.clone()?;
         let serving =
@@ -192,26 +199,26 @@ impl Instance {
         self.launches.len()
     }
 
-    /// Starts the nodes with the data that they have, and waits until each serves clients.
+    /// Starts the nodes on their existing data, and waits until each serves clients.
     pub(crate) fn start_nodes(&mut self) -> Result<(), Fault> {
         self.nodes = self.launches.iter().map(Node::start).collect::<io::Result<_>>()?;
         for (node, launch) in self.nodes.iter().zip(&self.launches) {
-            node.wait_until_it_listens(self.start_timeout)?;
+            node.wait_until_listening(self.start_timeout)?;
             // A node of a cluster listens before the cluster has formed.
-            let began = Instant::now();
+            let started_at = Instant::now();
             while let Err(fault) = self.probe((Ipv4Addr::LOCALHOST, launch.port).into()) {
                 self.check_alive()?;
-                if began.elapsed() > self.start_timeout {
+                if started_at.elapsed() > self.start_timeout {
                     return Err(fault);
                 }
-                thread::sleep(POLL);
+                thread::sleep(POLL_INTERVAL);
             }
         }
         self.processes = self.nodes.iter().map(Node::process).collect();
         Ok(())
     }
 
-    /// Connects, subscribes and leaves.
+    /// Checks that the broker serves clients: connects, subscribes and disconnects.
     pub(super) fn probe(&self, address: SocketAddr) -> Result<(), Fault> {
         let mut network = Network::new(vec![address], self.certificate.as_ref())?;
         // A new identifier each time, because another node may still be removing the previous session.
@@ -230,29 +237,29 @@ impl Instance {
         network.disconnect(0)
     }
 
-    /// Ends the nodes with SIGTERM.
+    /// Stops the nodes with SIGTERM.
     pub(crate) fn stop_nodes(&mut self) -> Result<(), Fault> {
         self.nodes.drain(..).try_for_each(|node| node.stop())
     }
 
-    /// Ends the nodes with SIGKILL.
+    /// Kills the nodes with SIGKILL.
     pub(crate) fn kill_nodes(&mut self) {
         self.nodes.clear();
     }
 
     pub(crate) fn check_alive(&self) -> Result<(), Fault> {
-        if self.outlives_the_run() && !self.processes.iter().all(|&id| usage::is_alive(id)) {
-            return Err(Fault::Process { what: "has ended", last_words: String::new() });
+        if self.is_external() && !self.processes.iter().all(|&id| usage::is_alive(id)) {
+            return Err(Fault::Process { what: "has ended", output_tail: String::new() });
         }
         self.nodes.iter().try_for_each(Node::check_alive)
     }
 
-    /// Whether the broker lives on after the run, so that a load must remove what it has stored.
-    pub(crate) fn outlives_the_run(&self) -> bool {
-        self.folder.is_none()
+    /// Whether the broker is external and keeps running, in which case a load must delete the state that it created.
+    pub(crate) fn is_external(&self) -> bool {
+        self.directory.is_none()
     }
 
-    /// A network without connections yet, which all lead to this broker.
+    /// Creates an empty set of client connections to this broker.
     pub(crate) fn network(&self) -> Result<Network, Fault> {
         let mut network = Network::new(self.addresses.clone(), self.certificate.as_ref())?;
         if self.counts_instructions {
@@ -262,20 +269,20 @@ impl Instance {
     }
 
     fn measured_directory(&self) -> Option<&Path> {
-        self.folder.as_ref().filter(|_| self.measures_disk).map(TempDir::path)
+        self.directory.as_ref().filter(|_| self.measures_disk).map(TempDir::path)
     }
 
     pub(crate) fn device_counters(&self) -> Option<DeviceCounters> {
         self.measured_directory().and_then(DeviceCounters::of)
     }
 
-    /// The syncs of all nodes, by their own count.
+    /// The total number of syncs that the nodes report in their metrics.
     pub(crate) fn syncs(&self) -> Option<f64> {
         let metric = self.syncs_metric.as_ref().filter(|_| self.measures_disk && !self.nodes.is_empty())?;
         self.launches.iter().map(|launch| metrics::read(launch.admin_port, metric)).sum()
     }
 
-    /// The bytes that all nodes have written to their journals, by their own count.
+    /// The total number of journal bytes that the nodes report in their metrics.
     pub(crate) fn journal_bytes(&self) -> Option<f64> {
         let metric = self.journal_metric.as_ref()?;
         self.launches.iter().map(|launch| metrics::read(launch.admin_port, metric)).sum()
@@ -293,32 +300,32 @@ impl Instance {
     /// The instructions since the broker last started, if they are counted.
     pub(crate) fn instructions(&self) -> Option<u64> {
         let launch = self.launches.first().filter(|_| self.counts_instructions)?;
-        callgrind::instructions(&launch.folder_of_run, self.nodes.first()?.process(), launch.port)
+        callgrind::instructions(&launch.run_directory, self.nodes.first()?.process(), launch.port)
     }
 
     pub(crate) fn usage(&self) -> Option<Usage> {
-        // Anew each time: a broker may start processes while it runs.
+        // List the descendants on every call, because a broker may start processes while it runs.
         let all: Vec<u32> = self.processes.iter().flat_map(|&id| usage::with_descendants(id)).collect();
         (!all.is_empty()).then(|| Usage::of(&all))
     }
 }
 
-/// Gives each node its ports, its folder, and the variables that recipes read.
+/// Assigns each node its ports, its directory, and the environment variables that recipes read.
 fn launches(
     recipe: &Recipe,
     setup: Setup,
-    conditions: Conditions,
+    conditions: RunConditions,
     certificate: Option<&Certificate>,
-    folder: &Path,
-) -> io::Result<Vec<Launch>> {
-    let nodes = if setup.is_cluster() { NODES_OF_A_CLUSTER } else { 1 };
+    directory: &Path,
+) -> io::Result<Vec<LaunchConfig>> {
+    let nodes = if setup.is_cluster() { CLUSTER_SIZE } else { 1 };
     let cluster_ports = (0..nodes).map(|_| Ok(port::free()?.to_string())).collect::<io::Result<Vec<_>>>()?;
     let mut common = vec![("SETUP", setup.to_string()), ("CLUSTER_PORTS", cluster_ports.join(" "))];
     common.push(("SHARED_PORT", port::free()?.to_string()));
     common.extend(conditions.checkpoint_interval.map(|interval| ("CHECKPOINT_MS", interval.as_millis().to_string())));
     if let Some(program) = recipe.program.as_ref().map(|program| program.display().to_string()) {
         if conditions.counts_instructions {
-            common.push(("PROGRAM", callgrind::write_wrapper(folder)?.display().to_string()));
+            common.push(("PROGRAM", callgrind::write_wrapper(directory)?.display().to_string()));
             common.push(("COUNTED_PROGRAM", program));
         } else {
             common.push(("PROGRAM", program));
@@ -328,20 +335,20 @@ fn launches(
         for (variable, file, pem) in
             [("CERTIFICATE", "crt.pem", &certificate.pem), ("KEY", "key.pem", &certificate.key)]
         {
-            fs::write(folder.join(file), pem)?;
-            common.push((variable, folder.join(file).display().to_string()));
+            fs::write(directory.join(file), pem)?;
+            common.push((variable, directory.join(file).display().to_string()));
         }
     }
     let launch = |cluster_port: String| {
         let admin_port = port::free()?;
         let own = [("CLUSTER_PORT", cluster_port.clone()), ("ADMIN_PORT", admin_port.to_string())];
-        Ok(Launch {
+        Ok(LaunchConfig {
             script: recipe.script.clone(),
             port: port::free()?,
             admin_port,
             slow_disk: conditions.slow_disk,
-            folder: folder.join(&cluster_port),
-            folder_of_run: folder.to_owned(),
+            directory: directory.join(&cluster_port),
+            run_directory: directory.to_owned(),
             variables: [common.as_slice(), &own].concat(),
         })
     };
@@ -355,7 +362,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn a_later_child_counts_and_the_end_of_the_process_is_a_fault() {
+    fn usage_includes_new_children_and_process_exit_is_a_fault() {
         let mut shell = Command::new("sh");
         shell.args(["-c", "echo; read -r _; cat; true"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut shell = shell.spawn().expect("there is a shell");

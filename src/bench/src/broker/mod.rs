@@ -1,4 +1,4 @@
-//! The brokers that are measured: which there are, how they are started, and what they use.
+//! Selects and starts the brokers under test, and measures their resource usage.
 
 pub(crate) mod callgrind;
 mod disk;
@@ -11,7 +11,7 @@ pub(crate) mod slow_disk;
 mod usage;
 
 pub(crate) use disk::DeviceCounters;
-pub(crate) use instance::{Conditions, Instance, Role};
+pub(crate) use instance::{Instance, Role, RunConditions};
 pub(crate) use recipe::Setup;
 pub(crate) use usage::Usage;
 
@@ -22,19 +22,20 @@ use std::cell::RefCell;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::Path;
 
-/// A broker that takes part.
+/// A broker under test.
 pub(crate) struct Broker {
-    /// With its version, as the results show it.
+    /// The name and version, as shown in the results.
     pub(crate) name: String,
     source: Source,
-    /// The setups in which it did not come to listen. Each further try would take two minutes.
-    given_up: RefCell<Vec<Setup>>,
+    /// The setups in which the broker never started to listen. They are not retried, because each attempt takes two
+    /// minutes.
+    failed_setups: RefCell<Vec<Setup>>,
 }
 
 enum Source {
-    /// It is started for each run, on loopback.
+    /// The benchmark starts the broker on loopback for each run.
     Recipe(Recipe),
-    /// It runs already, where the user has said.
+    /// An external broker that is already running at the address that the user specified.
     Running { address: SocketAddr, process: Option<u32> },
 }
 
@@ -45,9 +46,9 @@ impl Broker {
             return Self::installed();
         }
         let mut brokers = arguments.iter().map(|argument| Self::parse(argument)).collect::<Result<Vec<_>, _>>()?;
-        // Two builds of one version are told apart by how the user has named them, or else by their place.
-        tell_apart(&mut brokers, |place| arguments[place].rsplit('=').next().unwrap_or_default().to_owned());
-        tell_apart(&mut brokers, |place| (place + 1).to_string());
+        // Distinguish two builds of one version by their command-line arguments, or else by their positions.
+        disambiguate_names(&mut brokers, |index| arguments[index].rsplit('=').next().unwrap_or_default().to_owned());
+        disambiguate_names(&mut brokers, |index| (index + 1).to_string());
         Ok(brokers)
     }
 
@@ -56,7 +57,7 @@ impl Broker {
         for name in recipe::names() {
             match Self::parse(name) {
                 Ok(broker) => brokers.push(broker),
-                Err(why) if recipe::chosen_program(name).is_some() => {
+                Err(why) if recipe::program_override(name).is_some() => {
                     return Err(format!("{}_BIN: {why}", name.to_uppercase()));
                 }
                 Err(why) => eprintln!("left out: {why}"),
@@ -66,22 +67,23 @@ impl Broker {
     }
 
     fn new(name: String, source: Source) -> Self {
-        Self { name, source, given_up: RefCell::default() }
+        Self { name, source, failed_setups: RefCell::default() }
     }
 
     fn parse(argument: &str) -> Result<Self, String> {
-        // The path of a recipe may hold a `=` itself.
+        // The path of a recipe may itself contain `=`.
         let halves = argument.split_once('=').filter(|_| !Path::new(argument).is_file());
-        let (what, with) = halves.map_or((argument, None), |(what, with)| (what, Some(with)));
+        let (what, program_or_pid) =
+            halves.map_or((argument, None), |(what, program_or_pid)| (what, Some(program_or_pid)));
         let Some(name) = what.strip_prefix("mqtt://") else {
-            let recipe = Recipe::load(what, with)?;
+            let recipe = Recipe::load(what, program_or_pid)?;
             return Ok(Self::new(recipe.name_and_version(), Source::Recipe(recipe)));
         };
         let addresses =
             name.to_socket_addrs().map_err(|error| format!("{what}: {error}; expected mqtt://HOST:PORT"))?;
-        // `localhost` has both families, and most brokers listen on IPv4.
+        // `localhost` resolves to both IPv4 and IPv6, and most brokers listen on IPv4.
         let address = addresses.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| format!("{what} has no address"))?;
-        let process = with.map(|id| usage::process(id).ok_or_else(|| format!("there is no process `{id}`")));
+        let process = program_or_pid.map(|id| usage::process(id).ok_or_else(|| format!("there is no process `{id}`")));
         let process = process.transpose()?;
         if let Some(id) = process.filter(|&id| !port::is_held_by(address.port(), id)) {
             if port::is_visible(id) {
@@ -95,13 +97,13 @@ impl Broker {
 
     pub(crate) fn supports(&self, setup: Setup) -> bool {
         match &self.source {
-            Source::Recipe(recipe) => recipe.has(setup),
+            Source::Recipe(recipe) => recipe.supports_setup(setup),
             Source::Running { .. } => setup == Setup::Plain,
         }
     }
 
     pub(crate) fn supports_slow_disk(&self) -> bool {
-        matches!(&self.source, Source::Recipe(recipe) if recipe.fact("slow-disk") != Some("no"))
+        matches!(&self.source, Source::Recipe(recipe) if recipe.metadata_value("slow-disk") != Some("no"))
     }
 
     pub(crate) fn has_program(&self) -> bool {
@@ -109,22 +111,22 @@ impl Broker {
     }
 
     pub(crate) fn reports_checkpoints(&self) -> bool {
-        matches!(&self.source, Source::Recipe(recipe) if recipe.fact("checkpoints-metric").is_some())
+        matches!(&self.source, Source::Recipe(recipe) if recipe.metadata_value("checkpoints-metric").is_some())
     }
 
     pub(crate) fn reports_leader(&self) -> bool {
-        matches!(&self.source, Source::Recipe(recipe) if recipe.fact("leader-metric").is_some())
+        matches!(&self.source, Source::Recipe(recipe) if recipe.metadata_value("leader-metric").is_some())
     }
 
-    /// Makes the broker ready for one run, with its data in a new folder below `folder`.
-    pub(crate) fn start(&self, setup: Setup, conditions: Conditions, folder: &Path) -> Result<Instance, Fault> {
+    /// Prepares the broker for one run, with its data in a new subdirectory of `directory`.
+    pub(crate) fn start(&self, setup: Setup, conditions: RunConditions, directory: &Path) -> Result<Instance, Fault> {
         match &self.source {
-            Source::Recipe(_) if self.given_up.borrow().contains(&setup) => {
-                Err(Fault::Process { what: "did not listen on $PORT in an earlier row", last_words: String::new() })
+            Source::Recipe(_) if self.failed_setups.borrow().contains(&setup) => {
+                Err(Fault::Process { what: "did not listen on $PORT in an earlier row", output_tail: String::new() })
             }
-            Source::Recipe(recipe) => Instance::start(recipe, setup, conditions, folder).inspect_err(|fault| {
+            Source::Recipe(recipe) => Instance::start(recipe, setup, conditions, directory).inspect_err(|fault| {
                 if !conditions.slow_disk && matches!(fault, Fault::Process { what: DOES_NOT_LISTEN, .. }) {
-                    self.given_up.borrow_mut().push(setup);
+                    self.failed_setups.borrow_mut().push(setup);
                 }
             }),
             Source::Running { address, process } => Ok(Instance::running(*address, *process)),
@@ -132,12 +134,12 @@ impl Broker {
     }
 }
 
-/// Adds a mark to each name that is there more than once.
-fn tell_apart(brokers: &mut [Broker], mark: impl Fn(usize) -> String) {
+/// Appends a suffix to each duplicate broker name.
+fn disambiguate_names(brokers: &mut [Broker], suffix: impl Fn(usize) -> String) {
     let names: Vec<String> = brokers.iter().map(|broker| broker.name.clone()).collect();
-    for (place, broker) in brokers.iter_mut().enumerate() {
+    for (index, broker) in brokers.iter_mut().enumerate() {
         if names.iter().filter(|name| **name == broker.name).count() > 1 {
-            broker.name += &format!(" ({})", mark(place));
+            broker.name += &format!(" ({})", suffix(index));
         }
     }
 }

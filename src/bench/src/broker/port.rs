@@ -1,4 +1,4 @@
-//! Ports on loopback for the brokers that are started.
+//! Allocates loopback ports for brokers, and checks which process listens on a port.
 
 use super::usage;
 use std::net::{Ipv4Addr, TcpListener};
@@ -6,13 +6,13 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::{fs, io, process};
 
-/// Below the ports that Linux gives to clients, so that no connection takes one before the broker listens.
+/// Below the ephemeral port range of Linux, so that no client connection takes a port before the broker listens.
 const PORTS: Range<u32> = 20_000..32_000;
 
-/// A port on which nobody listens. Two calls in a row give two ports.
+/// Finds an unused port. Consecutive calls return different ports.
 pub(super) fn free() -> io::Result<u16> {
     static TRIED: AtomicU32 = AtomicU32::new(0);
-    // Benchmarks that run side by side begin at different ports.
+    // Concurrent benchmarks start their search at different ports.
     let first = process::id().wrapping_mul(101);
     let next = |_| PORTS.start + first.wrapping_add(TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
     let found =
@@ -20,19 +20,20 @@ pub(super) fn free() -> io::Result<u16> {
     found.ok_or_else(|| io::Error::other("no port is free"))
 }
 
-/// Whether `process` or a descendant listens on `port`. Another program may have taken it, and must get no load.
+/// Whether `process` or a descendant listens on `port`. Another program may have taken the port, and must get no load.
 pub(super) fn is_held_by(port: u16, process: u32) -> bool {
     let sockets = listeners(port);
-    // This is asked a hundred times a second while a broker starts, and finding descendants is costly.
+    // Return early: this runs 100 times per second while a broker starts, and listing descendants is expensive.
     if sockets.is_empty() {
         return false;
     }
-    let folders = usage::with_descendants(process).into_iter().flat_map(|id| fs::read_dir(format!("/proc/{id}/fd")));
-    let mut targets = folders.flatten().flatten().flat_map(|file| fs::read_link(file.path()));
+    let directories =
+        usage::with_descendants(process).into_iter().flat_map(|id| fs::read_dir(format!("/proc/{id}/fd")));
+    let mut targets = directories.flatten().flatten().flat_map(|file| fs::read_link(file.path()));
     targets.any(|target| sockets.iter().any(|socket| target.as_os_str() == socket.as_str()))
 }
 
-/// Whether [`is_held_by`] can know: not of another user's process, nor of one in a container with its own network.
+/// Whether [`is_held_by`] can inspect `process`. It cannot for another user's process or another network namespace.
 pub(super) fn is_visible(process: u32) -> bool {
     let own = fs::read_link("/proc/self/ns/net").ok();
     let shares_network = |id| own.is_some() && fs::read_link(format!("/proc/{id}/ns/net")).ok() == own;
@@ -47,7 +48,7 @@ fn listeners(port: u16) -> Vec<String> {
     for table in ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().flat_map(fs::File::open) {
         for line in io::BufReader::new(table).lines().map_while(Result::ok).skip(1) {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            // Listeners come first, before what may be a hundred thousand connections.
+            // The table lists listeners first, followed by up to 100,000 connections that need not be read.
             let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { break };
             if local.ends_with(&format!(":{port:04X}")) {
                 sockets.push(format!("socket:[{inode}]"));

@@ -1,6 +1,6 @@
-//! A recipe: a shell script that starts a broker, with a few facts in comments at its head.
+//! A recipe: a shell script that starts a broker, with `# key: value` metadata in its header comments.
 
-use super::node::POLL;
+use super::node::POLL_INTERVAL;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use std::{env, fmt, fs, thread};
 use tempfile::NamedTempFile;
 
-/// How long a program may take to print its version. A wrapper that drops the option would run for ever.
-const FOR_THE_VERSION: Duration = Duration::from_secs(5);
+/// How long a program may take to print its version. A wrapper script that drops the option would run forever.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 const BUILT_IN: [(&str, &str); 6] = [
     ("nightjar", include_str!("../../recipes/nightjar.sh")),
@@ -22,12 +22,12 @@ const BUILT_IN: [(&str, &str); 6] = [
     ("nats", include_str!("../../recipes/nats.sh")),
 ];
 
-/// How a load needs the broker to be configured. A recipe finds it in `$SETUP`.
+/// The broker configuration that a load requires. Recipes read it from `$SETUP`.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Setup {
     Plain,
     Tls,
-    /// It keeps its sessions when it is started again in the same folder.
+    /// The broker keeps its sessions across a restart in the same directory.
     Restart,
     /// Three nodes.
     Cluster,
@@ -65,24 +65,25 @@ impl fmt::Display for Setup {
 pub(super) struct Recipe {
     name: String,
     pub(super) script: String,
-    /// An absolute path, since the script runs in the data folder. A script may do without.
+    /// The broker's executable, if the script uses one. The path is absolute because the script runs in the data
+    /// directory.
     pub(super) program: Option<PathBuf>,
 }
 
-/// The recipes that are built in, Nightjar's first.
+/// The names of the built-in recipes, starting with Nightjar.
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
     BUILT_IN.iter().map(|(name, _)| *name)
 }
 
-/// What the user has put in place of the usual program, as in `MOSQUITTO_BIN`, or `NATS_BIN` for `nats-server`.
-pub(super) fn chosen_program(usual: &str) -> Option<String> {
-    env::var(format!("{}_BIN", usual.trim_end_matches("-server").to_uppercase()))
+/// The user's override of the default program, from a variable such as `MOSQUITTO_BIN` (`NATS_BIN` for `nats-server`).
+pub(super) fn program_override(default_program: &str) -> Option<String> {
+    env::var(format!("{}_BIN", default_program.trim_end_matches("-server").to_uppercase()))
         .ok()
         .filter(|program| !program.is_empty())
 }
 
 impl Recipe {
-    /// The recipe with this name or in this file, for `program` or else for the one that it names.
+    /// Loads a built-in recipe by name, or a recipe file by path. `program` overrides the recipe's default program.
     pub(super) fn load(name: &str, program: Option<&str>) -> Result<Self, String> {
         let script = match BUILT_IN.iter().find(|(known, _)| *known == name) {
             Some((_, script)) => (*script).to_owned(),
@@ -93,29 +94,31 @@ impl Recipe {
                 )
             })?,
         };
-        // The shell would take a carriage return for a part of the line.
+        // The shell would treat a carriage return as part of the line.
         let script = script.replace("\r\n", "\n");
         let program = program.map(str::to_owned).or_else(|| {
-            let usual = fact(&script, "program")?;
-            Some(chosen_program(usual).unwrap_or_else(|| usual.to_owned()))
+            let default_program = metadata_value(&script, "program")?;
+            Some(program_override(default_program).unwrap_or_else(|| default_program.to_owned()))
         });
-        let hint = fact(&script, "install").map(|how| format!("; to install it, run {how}")).unwrap_or_default();
-        let program =
-            program.map(|program| find(&program).ok_or_else(|| format!("no executable `{program}` was found{hint}")));
+        let hint =
+            metadata_value(&script, "install").map(|how| format!("; to install it, run {how}")).unwrap_or_default();
+        let program = program.map(|program| {
+            find_executable(&program).ok_or_else(|| format!("no executable `{program}` was found{hint}"))
+        });
         // A tab would shift the columns of `runs.tsv`.
-        let name = fact(&script, "name").unwrap_or(name).replace(char::is_control, " ");
+        let name = metadata_value(&script, "name").unwrap_or(name).replace(char::is_control, " ");
         Ok(Self { name, program: program.transpose()?, script })
     }
 
-    pub(super) fn fact(&self, key: &str) -> Option<&str> {
-        fact(&self.script, key)
+    pub(super) fn metadata_value(&self, key: &str) -> Option<&str> {
+        metadata_value(&self.script, key)
     }
 
-    pub(super) fn has(&self, setup: Setup) -> bool {
+    pub(super) fn supports_setup(&self, setup: Setup) -> bool {
         if setup == Setup::Plain {
-            return self.fact("standalone") != Some("no");
+            return self.metadata_value("standalone") != Some("no");
         }
-        self.fact("setups").is_some_and(|all| all.split_whitespace().any(|one| one == setup.to_string()))
+        self.metadata_value("setups").is_some_and(|all| all.split_whitespace().any(|one| one == setup.to_string()))
     }
 
     pub(super) fn name_and_version(&self) -> String {
@@ -124,26 +127,26 @@ impl Recipe {
 
     fn version(&self) -> Option<String> {
         let program = self.program.as_deref()?;
-        let (runner, arguments) = match self.fact("version-command") {
+        let (runner, arguments) = match self.metadata_value("version-command") {
             Some(line) => (Path::new("sh"), vec!["-c", line]),
-            None => (program, vec![self.fact("version")?]),
+            None => (program, vec![self.metadata_value("version")?]),
         };
-        let (output, began, mut command) = (NamedTempFile::new().ok()?, Instant::now(), Command::new(runner));
+        let (output, started_at, mut command) = (NamedTempFile::new().ok()?, Instant::now(), Command::new(runner));
         command.args(arguments).env("PROGRAM", program);
         command.stdin(Stdio::null()).stdout(output.reopen().ok()?).stderr(Stdio::null());
         let mut child = command.process_group(0).spawn().ok()?;
         while child.try_wait().ok()?.is_none() {
-            if began.elapsed() > FOR_THE_VERSION {
+            if started_at.elapsed() > VERSION_TIMEOUT {
                 kill_process_group(Pid::from_child(&child), Signal::KILL).ok()?;
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
         version_in(&String::from_utf8_lossy(&fs::read(output.path()).ok()?)).map(str::to_owned)
     }
 }
 
 /// The value of the line `# key: value`.
-fn fact<'s>(script: &'s str, key: &str) -> Option<&'s str> {
+fn metadata_value<'s>(script: &'s str, key: &str) -> Option<&'s str> {
     script.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(key)?.strip_prefix(':')).map(str::trim)
 }
 
@@ -153,15 +156,15 @@ fn version_in(text: &str) -> Option<&str> {
     words.find(|word| word.starts_with(|first: char| first.is_ascii_digit()) && word.contains('.'))
 }
 
-/// Looks for a program as a shell does, and where Debian puts servers.
-fn find(program: &str) -> Option<PathBuf> {
+/// Searches for an executable in `PATH`, and in the `sbin` directories where Debian installs servers.
+fn find_executable(program: &str) -> Option<PathBuf> {
     let runs = |path: &PathBuf| path.metadata().is_ok_and(|of| of.is_file() && of.permissions().mode() & 0o111 != 0);
     if program.contains('/') {
         return path::absolute(program).ok().filter(runs);
     }
     let path = env::var_os("PATH").unwrap_or_default();
-    let folders = env::split_paths(&path).chain(["/usr/local/sbin", "/usr/sbin"].map(PathBuf::from));
-    folders.map(|folder| folder.join(program)).find(runs).and_then(|at| path::absolute(at).ok())
+    let directories = env::split_paths(&path).chain(["/usr/local/sbin", "/usr/sbin"].map(PathBuf::from));
+    directories.map(|directory| directory.join(program)).find(runs).and_then(|at| path::absolute(at).ok())
 }
 
 #[cfg(test)]
@@ -169,22 +172,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_may_not_be_run_is_no_program() {
+    fn a_non_executable_file_is_not_found_as_a_program() {
         let file = NamedTempFile::new().expect("a temporary file");
-        assert_eq!(find(&file.path().to_string_lossy()), None);
+        assert_eq!(find_executable(&file.path().to_string_lossy()), None);
     }
 
     #[test]
-    fn the_head_of_a_recipe_says_what_it_can_do() {
+    fn recipe_metadata_lists_the_supported_setups() {
         let recipe = Recipe::load("mosquitto", Some("sh")).expect("there is a shell");
-        assert_eq!([Setup::Tls, Setup::Restart, Setup::Cluster].map(|setup| recipe.has(setup)), [true, true, false]);
+        assert_eq!(
+            [Setup::Tls, Setup::Restart, Setup::Cluster].map(|setup| recipe.supports_setup(setup)),
+            [true, true, false]
+        );
     }
 
     #[test]
-    fn replicating_peers_run_only_as_clusters_and_say_how_to_install_them() {
+    fn rabbitmq_and_nats_support_only_clusters_and_have_install_hints() {
         for name in ["rabbitmq", "nats"] {
             let recipe = Recipe::load(name, Some("sh")).expect("there is a shell");
-            assert_eq!([Setup::Plain, Setup::Cluster].map(|setup| recipe.has(setup)), [false, true]);
+            assert_eq!([Setup::Plain, Setup::Cluster].map(|setup| recipe.supports_setup(setup)), [false, true]);
             assert!(Recipe::load(name, Some("./missing")).is_err_and(|why| why.contains("to install it")));
         }
     }
@@ -197,10 +203,11 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_does_not_end_has_no_version() {
-        let recipe = Recipe { name: "a".to_owned(), script: "# version: 60".to_owned(), program: find("sleep") };
-        let began = Instant::now();
+    fn version_detection_times_out_for_a_hanging_program() {
+        let recipe =
+            Recipe { name: "a".to_owned(), script: "# version: 60".to_owned(), program: find_executable("sleep") };
+        let started_at = Instant::now();
         assert_eq!(recipe.name_and_version(), "a");
-        assert!(began.elapsed() < Duration::from_secs(50));
+        assert!(started_at.elapsed() < Duration::from_secs(50));
     }
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 /// The unit of the times in `/proc/PID/stat`: `USER_HZ` is 100 on x86 and Arm.
 const TICK: Duration = Duration::from_millis(10);
 
-/// What some processes have used up to a moment. The default is the moment before they began.
+/// A snapshot of the cumulative resource usage of a set of processes. The default represents zero usage.
 #[derive(Default)]
 pub(crate) struct Usage {
-    /// User and system time of each thread that lives, from `schedstat`, which counts nanoseconds.
+    /// User and system time of each live thread, from `schedstat`, which counts nanoseconds.
     threads: HashMap<u32, Duration>,
-    /// The same of all threads and children, also those that have ended, but in ticks.
+    /// User and system time in ticks, including threads and children that have exited.
     ticks: u32,
     processes: u32,
     /// Resident bytes.
@@ -28,7 +28,7 @@ impl Usage {
     pub(super) fn of(processes: &[u32]) -> Self {
         let mut usage = Self::default();
         for id in processes {
-            for thread in numbered(&format!("/proc/{id}/task")) {
+            for thread in numeric_entries(&format!("/proc/{id}/task")) {
                 let nanoseconds = first_number(&read(&format!("/proc/{id}/task/{thread}/schedstat")));
                 usage.threads.insert(thread, Duration::from_nanos(nanoseconds));
             }
@@ -46,12 +46,12 @@ impl Usage {
         usage
     }
 
-    /// The CPU time between two moments.
+    /// The CPU time used between two snapshots.
     pub(crate) fn cpu_since(&self, before: &Self) -> Duration {
         let earlier = |thread| before.threads.get(thread).copied().unwrap_or_default();
         let precise: Duration = self.threads.iter().map(|(thread, time)| time.saturating_sub(earlier(thread))).sum();
         let coarse = TICK * self.ticks.saturating_sub(before.ticks);
-        // User and system time are each rounded to a tick. What is beyond that was used by threads that have ended.
+        // User and system time are each rounded to a tick. Any larger difference is due to threads that have exited.
         if coarse > precise + TICK * 2 * self.processes { coarse } else { precise }
     }
 }
@@ -70,7 +70,7 @@ impl Stat {
     }
 
     fn parse(line: &str) -> Option<Self> {
-        // The name, the second field, may hold spaces and parentheses.
+        // The second field is the process name, which may contain spaces and parentheses.
         let from_third: Vec<&str> = line.rsplit_once(") ")?.1.split(' ').collect();
         let field = |number: usize| from_third.get(number - 3)?.parse::<u32>().ok();
         let page_faults = from_third.get(10 - 3)?.parse().ok()?;
@@ -78,19 +78,19 @@ impl Stat {
     }
 }
 
-/// The process with this id, if there is one.
+/// Parses a process ID. Returns `None` unless the process is alive.
 pub(super) fn process(id: &str) -> Option<u32> {
     id.parse().ok().filter(|&id| is_alive(id))
 }
 
-/// A process that has ended has no memory, even if nobody has reaped it.
+/// Detects an exited process by its missing `VmRSS`, which also works before it is reaped.
 pub(super) fn is_alive(process: u32) -> bool {
     read(&format!("/proc/{process}/status")).contains("VmRSS:")
 }
 
-/// A process, its children, their children and so on.
+/// Lists a process and all its descendants.
 pub(super) fn with_descendants(process: u32) -> Vec<u32> {
-    let parents: Vec<(u32, u32)> = numbered("/proc").filter_map(|id| Some((id, Stat::of(id)?.parent))).collect();
+    let parents: Vec<(u32, u32)> = numeric_entries("/proc").filter_map(|id| Some((id, Stat::of(id)?.parent))).collect();
     let (mut family, mut unvisited) = (Vec::new(), vec![process]);
     while let Some(member) = unvisited.pop() {
         family.push(member);
@@ -99,13 +99,13 @@ pub(super) fn with_descendants(process: u32) -> Vec<u32> {
     family
 }
 
-/// The entries of a folder whose names are numbers.
-fn numbered(folder: &str) -> impl Iterator<Item = u32> + use<> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+/// The numeric entry names of a directory.
+fn numeric_entries(directory: &str) -> impl Iterator<Item = u32> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// Empty, if the process or thread has ended meanwhile.
+/// Reads a file of `/proc`. Returns an empty string if the process or thread has exited.
 fn read(file: &str) -> String {
     fs::read_to_string(file).unwrap_or_default()
 }
@@ -124,19 +124,19 @@ mod tests {
     }
 
     #[test]
-    fn less_than_a_tick_is_measured() {
+    fn cpu_time_has_sub_tick_precision() {
         let (before, after) = (usage(&[(1, 9_900)], 0), usage(&[(1, 10_200), (2, 50)], 1));
         assert_eq!(after.cpu_since(&before), Duration::from_micros(350));
     }
 
     #[test]
-    fn a_thread_that_has_ended_counts() {
+    fn cpu_time_includes_exited_threads() {
         let (before, after) = (usage(&[(1, 1_000), (2, 100_000)], 10), usage(&[(1, 2_000)], 60));
         assert_eq!(after.cpu_since(&before), Duration::from_millis(500));
     }
 
     #[test]
-    fn the_name_of_a_process_may_be_anything() {
+    fn stat_parser_accepts_spaces_and_parentheses_in_the_name() {
         let line = "42 (a) b (c) S 7 42 42 0 -1 4194304 100 0 0 0 30 12 5 5 20 0 1 0";
         assert_eq!(Stat::parse(line), Some(Stat { parent: 7, page_faults: 100, ticks: 52 }));
     }

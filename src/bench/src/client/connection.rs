@@ -1,4 +1,4 @@
-//! One socket that never blocks, with or without TLS.
+//! A non-blocking client connection, with or without TLS.
 
 use super::socket;
 use crate::fault::Fault;
@@ -9,9 +9,9 @@ use std::net::{SocketAddr, TcpStream};
 pub(super) struct Connection {
     pub(super) socket: TcpStream,
     tls: Option<Box<ClientConnection>>,
-    /// Read, but no whole packet yet.
+    /// Received bytes that do not form a complete packet yet.
     pub(super) input: Vec<u8>,
-    /// Not yet taken by the socket.
+    /// Bytes that are not yet written to the socket.
     pub(super) output: Vec<u8>,
 }
 
@@ -20,9 +20,9 @@ impl Connection {
         Ok(Self { socket: socket::connect(address)?, tls: tls.map(Box::new), input: Vec::new(), output: Vec::new() })
     }
 
-    /// Adds to `input` what has arrived, by way of `buffer`. True if more may be waiting.
+    /// Appends received bytes to `input`, using `buffer` as scratch space. Returns true if more may be readable.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> Result<bool, Fault> {
-        let Some(length) = unless_blocked(self.socket.read(buffer))? else { return Ok(false) };
+        let Some(length) = ignore_would_block(self.socket.read(buffer))? else { return Ok(false) };
         let mut bytes = &buffer[..length];
         match &mut self.tls {
             _ if bytes.is_empty() => return Err(Fault::Closed),
@@ -33,29 +33,30 @@ impl Connection {
                         return Err(Fault::Closed);
                     }
                     tls.process_new_packets()?;
-                    unless_blocked(tls.reader().read_to_end(&mut self.input))?;
+                    ignore_would_block(tls.reader().read_to_end(&mut self.input))?;
                 }
             }
         }
         Ok(length == buffer.len())
     }
 
-    /// Writes as much as the socket takes.
+    /// Writes as much of `output` as the socket accepts.
     pub(super) fn flush(&mut self) -> Result<(), Fault> {
         if let Some(tls) = &mut self.tls {
             tls.writer().write_all(&self.output)?;
             self.output.clear();
-            while tls.wants_write() && unless_blocked(tls.write_tls(&mut self.socket))?.is_some() {}
+            while tls.wants_write() && ignore_would_block(tls.write_tls(&mut self.socket))?.is_some() {}
         }
         while !self.output.is_empty()
-            && let Some(written) = unless_blocked(self.socket.write(&self.output))?
+            && let Some(written) = ignore_would_block(self.socket.write(&self.output))?
         {
             self.output.drain(..written);
         }
         Ok(())
     }
 
-    /// Says that nothing follows `output`. Without it, OpenSSL does not resume the session.
+    /// Flushes `output`, followed by the TLS `close_notify` alert. Without the alert, OpenSSL does not resume the
+    /// session.
     pub(super) fn finish(&mut self) -> Result<(), Fault> {
         if let Some(tls) = &mut self.tls {
             tls.writer().write_all(&self.output)?;
@@ -70,7 +71,7 @@ impl Connection {
     }
 }
 
-fn unless_blocked(result: io::Result<usize>) -> Result<Option<usize>, Fault> {
+fn ignore_would_block(result: io::Result<usize>) -> Result<Option<usize>, Fault> {
     match result {
         Ok(length) => Ok(Some(length)),
         Err(error) => match error.kind() {

@@ -1,4 +1,4 @@
-//! The connections of a load, and the loop that serves them. A load gives its clients numbers from 0.
+//! The client connections of a load, and their event loop. Each load numbers its clients from 0.
 
 use super::connection::Connection;
 use super::packet::{self, Packet};
@@ -15,31 +15,31 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-/// A broker that owes an answer and sends nothing for so long will not send it.
+/// How long a broker may stay silent while a response is outstanding.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long clients stay after their last message.
+/// How long clients stay connected after their last message, to detect duplicates.
 const LINGER: Duration = Duration::from_millis(100);
-/// The longest that a turn waits, so that loads can look at the clock.
-const LONGEST_TURN: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
+/// The longest time that one iteration of the event loop blocks, so that loads can check their deadlines.
+const MAX_TURN_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 const TIMER: u64 = u64::MAX;
-const EVENTS_AT_ONCE: usize = 1024;
+const MAX_EVENTS: usize = 1024;
 const READ_SIZE: usize = 256 * 1024;
 
 pub(crate) struct Network {
-    /// The nodes of the broker, which get connections in turn. The first one is next.
+    /// The addresses of the broker's nodes, used in round-robin order. The first gets the next connection.
     addresses: Vec<SocketAddr>,
     tls: Option<Connector>,
     epoll: OwnedFd,
-    /// Wakes a turn more precisely than the milliseconds of epoll.
+    /// Wakes the event loop more precisely than epoll's millisecond timeout.
     timer: OwnedFd,
     connections: Vec<Option<Connection>>,
-    /// Clients with output, which the next turn writes.
+    /// Clients whose output the next iteration flushes.
     unsent: Vec<u32>,
     events: Vec<Event>,
     buffer: Vec<u8>,
-    /// Connections that have ended after a resumed TLS handshake.
+    /// The number of closed connections that had resumed a TLS session.
     pub(crate) resumed: u32,
-    /// Since when the load has neither sent nor been told anything.
+    /// The start of the current period in which the load has neither sent nor received a packet.
     quiet_since: Option<Instant>,
     /// How long [`Self::wait`] tolerates silence.
     pub(crate) timeout: Duration,
@@ -57,7 +57,7 @@ impl Network {
             timer,
             connections: Vec::new(),
             unsent: Vec::new(),
-            events: Vec::with_capacity(EVENTS_AT_ONCE),
+            events: Vec::with_capacity(MAX_EVENTS),
             buffer: vec![0; READ_SIZE],
             resumed: 0,
             quiet_since: None,
@@ -65,14 +65,14 @@ impl Network {
         })
     }
 
-    /// From now on each client resumes the TLS session of its last connection.
+    /// Makes each client resume the TLS session of its previous connection.
     pub(crate) fn resume_tls(&mut self) {
         if let Some(tls) = &mut self.tls {
-            tls.remembering = Some(HashMap::new());
+            tls.resumption_configs = Some(HashMap::new());
         }
     }
 
-    /// Opens a connection for `client`, and returns its output.
+    /// Opens a connection for `client`, and returns its output buffer.
     pub(crate) fn open(&mut self, client: u32) -> Result<&mut Vec<u8>, Fault> {
         let tls = self.tls.as_mut().map(|tls| tls.connect(client)).transpose()?;
         let connection = Connection::open(self.addresses[0], tls)?;
@@ -84,11 +84,11 @@ impl Network {
         Ok(self.output(client))
     }
 
-    /// Where `client` writes its packets. The next turn sends them.
+    /// The output buffer of `client`. The next iteration of the event loop sends its contents.
     pub(crate) fn output(&mut self, client: u32) -> &mut Vec<u8> {
         self.quiet_since = None;
         let connection = self.connections[client as usize].as_mut().expect("loads write to connected clients");
-        // Output that is there already is in the list, or waits until the socket has room.
+        // With a non-empty buffer, the client is already in `unsent` or is waiting for the socket to become writable.
         if connection.output.is_empty() {
             self.unsent.push(client);
         }
@@ -103,30 +103,30 @@ impl Network {
         connection.finish()
     }
 
-    /// Ends the next turn at this moment at the latest.
-    pub(crate) fn wake_at(&self, moment: Instant) -> Result<(), Fault> {
-        // Zero would stop the timer.
-        let delay = moment.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1));
+    /// Makes the next [`Self::turn`] return by `deadline`.
+    pub(crate) fn wake_at(&self, deadline: Instant) -> Result<(), Fault> {
+        // A zero delay would disarm the timer.
+        let delay = deadline.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1));
         let it_value = Timespec { tv_sec: delay.as_secs() as i64, tv_nsec: delay.subsec_nanos().into() };
         let once = Itimerspec { it_interval: Timespec::default(), it_value };
         timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &once)?;
         Ok(())
     }
 
-    /// A turn while the broker owes an answer.
+    /// Like [`Self::turn`], but fails if the broker has been silent for longer than `timeout`.
     pub(crate) fn wait(
         &mut self,
         handler: impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
         self.turn(handler)?;
         if self.quiet_since.get_or_insert_with(Instant::now).elapsed() > self.timeout {
-            Err(Fault::Silent)
+            Err(Fault::ResponseTimeout)
         } else {
             Ok(())
         }
     }
 
-    /// Turns for a while after all has arrived: a repetition of the last message comes after it.
+    /// Keeps the event loop running briefly after the last expected message, to detect a duplicate of it.
     pub(crate) fn linger(
         &mut self,
         mut handler: impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault>,
@@ -138,8 +138,8 @@ impl Network {
         Ok(())
     }
 
-    /// Sends what was written, waits until something arrives, and tells `handler` of each packet: the client that got
-    /// it, the packet, and the output of that client.
+    /// Runs one iteration of the event loop: flushes output, waits for input, and calls `handler` with the client, the
+    /// packet and the client's output buffer for each received packet.
     pub(crate) fn turn(
         &mut self,
         mut handler: impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault>,
@@ -148,7 +148,7 @@ impl Network {
             self.connections[client as usize].as_mut().map_or(Ok(()), Connection::flush)?;
         }
         let mut events = mem::take(&mut self.events);
-        match epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&LONGEST_TURN)) {
+        match epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&MAX_TURN_WAIT)) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -170,10 +170,10 @@ impl Network {
         let Some(connection) = &mut self.connections[client as usize] else { return Ok(()) };
         let mut readable = flags.contains(EventFlags::IN);
         while readable {
-            // The end of the stream has no event of its own if it comes together with data.
+            // EOF gets no event of its own if it arrives together with data.
             readable = connection.read(&mut self.buffer)? || flags.contains(EventFlags::RDHUP);
             let mut rest = connection.input.as_slice();
-            while let Some((first, body)) = packet::cut(&mut rest)? {
+            while let Some((first, body)) = packet::split_packet(&mut rest)? {
                 if let Some(packet) = packet::receive(first, body, &mut connection.output)? {
                     self.quiet_since = None;
                     handler(client, packet, &mut connection.output)?;
@@ -181,7 +181,7 @@ impl Network {
             }
             connection.input.drain(..connection.input.len() - rest.len());
         }
-        // There may be replies, a TLS handshake to continue, or room for what the socket did not take.
+        // Flush again: there may be replies, TLS handshake data, or earlier output for which the socket now has room.
         self.unsent.push(client);
         Ok(())
     }

@@ -15,12 +15,12 @@ const PINGRESP: u8 = 0xD0;
 pub(crate) const PINGREQ: [u8; 2] = [0xC0, 0];
 pub(super) const DISCONNECT: [u8; 2] = [0xE0, 0];
 
-/// In seconds. Longer than any load, so that clients ping only where that is the load.
+/// The Keep Alive in seconds. It exceeds the duration of any load, so that only the ping loads have to send PINGREQ.
 const KEEP_ALIVE: u16 = 600;
-/// How the topics of all loads begin. A subscriber of `#` may get others too, which are ignored.
-const OUR_TOPICS: &[u8] = b"bench/";
+/// The topic prefix of all loads. A subscriber of `#` may also receive other topics, which are ignored.
+const TOPIC_PREFIX: &[u8] = b"bench/";
 
-/// What a load is told of.
+/// A received packet that is passed to the load.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Packet<'b> {
     ConnAck {
@@ -28,7 +28,7 @@ pub(crate) enum Packet<'b> {
     },
     SubAck,
     Publish(Message<'b>),
-    /// A PUBLISH with the flag RETAIN.
+    /// A PUBLISH with the RETAIN flag set.
     Retained(Message<'b>),
     /// PUBACK for QoS 1, PUBCOMP for QoS 2.
     Acknowledged {
@@ -39,13 +39,13 @@ pub(crate) enum Packet<'b> {
 }
 
 impl Packet<'_> {
-    /// The fault, if a load does not wait for this packet.
+    /// The fault to report if the load did not expect this packet.
     pub(crate) fn unexpected(&self) -> Fault {
-        if matches!(self, Self::Retained(_)) { Fault::Leftover } else { Fault::Stray }
+        if matches!(self, Self::Retained(_)) { Fault::LeftoverRetained } else { Fault::UnexpectedMessage }
     }
 }
 
-/// A PUBLISH that has arrived.
+/// A received PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Message<'b> {
     pub(crate) topic: &'b [u8],
@@ -53,13 +53,13 @@ pub(crate) struct Message<'b> {
     pub(crate) payload: &'b [u8],
 }
 
-/// The head of a PUBLISH.
+/// The header fields of an outgoing PUBLISH.
 #[derive(Clone, Copy)]
 pub(crate) struct Publish<'t> {
     pub(crate) topic: &'t str,
     pub(crate) qos: u8,
     pub(crate) retain: bool,
-    /// Counts the messages of the connection, and so gives the packet identifier.
+    /// The message's sequence number on its connection, from which the packet identifier is derived.
     pub(crate) number: u32,
 }
 
@@ -87,16 +87,16 @@ pub(crate) fn subscribe(out: &mut Vec<u8>, filters: &[String], qos: u8) {
     }
 }
 
-/// A PUBLISH whose payload is `start`, filled up with `filling` to `size` bytes.
+/// Encodes a PUBLISH whose payload is `start`, padded to `size` bytes with `padding`.
 #[inline]
-pub(crate) fn publish(out: &mut Vec<u8>, head: Publish<'_>, start: &[u8], filling: u8, size: usize) {
+pub(crate) fn publish(out: &mut Vec<u8>, head: Publish<'_>, start: &[u8], padding: u8, size: usize) {
     let id = head.id().to_be_bytes();
     let id: &[u8] = if head.qos > 0 { &id } else { &[] };
     fixed_header(out, PUBLISH | head.qos << 1 | u8::from(head.retain), 2 + head.topic.len() + id.len() + size);
     string(out, head.topic);
     out.extend_from_slice(id);
     out.extend_from_slice(start);
-    out.resize(out.len() + size - start.len(), filling);
+    out.resize(out.len() + size - start.len(), padding);
 }
 
 fn fixed_header(out: &mut Vec<u8>, first: u8, mut length: usize) {
@@ -113,14 +113,14 @@ fn string(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-/// Cuts a packet off `input`, if it is complete: its first byte, and what follows its length.
-pub(super) fn cut<'b>(input: &mut &'b [u8]) -> Result<Option<(u8, &'b [u8])>, Fault> {
+/// Removes the next packet from `input`, if it is complete. Returns its first byte and its body.
+pub(super) fn split_packet<'b>(input: &mut &'b [u8]) -> Result<Option<(u8, &'b [u8])>, Fault> {
     let mut length = 0;
-    for place in 1..=4 {
-        let Some(&byte) = input.get(place) else { return Ok(None) };
-        length |= usize::from(byte & 0x7F) << (7 * (place - 1));
+    for index in 1..=4 {
+        let Some(&byte) = input.get(index) else { return Ok(None) };
+        length |= usize::from(byte & 0x7F) << (7 * (index - 1));
         if byte < 0x80 {
-            let Some((body, rest)) = input[place + 1..].split_at_checked(length) else { return Ok(None) };
+            let Some((body, rest)) = input[index + 1..].split_at_checked(length) else { return Ok(None) };
             let first = input[0];
             *input = rest;
             return Ok(Some((first, body)));
@@ -129,14 +129,14 @@ pub(super) fn cut<'b>(input: &mut &'b [u8]) -> Result<Option<(u8, &'b [u8])>, Fa
     Err(Fault::Malformed)
 }
 
-/// Reads a packet, and writes to `reply` what its QoS asks for.
+/// Decodes a packet, and writes the acknowledgement that its QoS requires to `reply`.
 #[inline]
 pub(super) fn receive<'b>(first: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Result<Option<Packet<'b>>, Fault> {
     match (first, body) {
         _ if first & 0xF0 == PUBLISH => {
             let message = receive_publish((first >> 1) & 3, body, reply).ok_or(Fault::Malformed)?;
             let packet = if first & 1 == 1 { Packet::Retained(message) } else { Packet::Publish(message) };
-            Ok(message.topic.starts_with(OUR_TOPICS).then_some(packet))
+            Ok(message.topic.starts_with(TOPIC_PREFIX).then_some(packet))
         }
         (PUBACK | PUBCOMP, &[high, low]) => Ok(Some(Packet::Acknowledged {
             qos: if first == PUBACK { 1 } else { 2 },
@@ -180,23 +180,23 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_is_cut_off_only_when_it_is_complete() {
+    fn split_packet_returns_only_complete_packets() {
         let bytes = published("bench/a", 20_000);
         for length in [0, 1, 2, 3, 4, bytes.len() - 1] {
-            assert!(matches!(cut(&mut &bytes[..length]), Ok(None)), "{length}");
+            assert!(matches!(split_packet(&mut &bytes[..length]), Ok(None)), "{length}");
         }
         let mut input = &bytes[..];
-        assert!(matches!(cut(&mut input), Ok(Some((0x32, body))) if body.len() == 20_011));
+        assert!(matches!(split_packet(&mut input), Ok(Some((0x32, body))) if body.len() == 20_011));
         assert!(input.is_empty());
-        assert!(matches!(cut(&mut &[0x30, 0xFF, 0xFF, 0xFF, 0xFF][..]), Err(Fault::Malformed)));
+        assert!(matches!(split_packet(&mut &[0x30, 0xFF, 0xFF, 0xFF, 0xFF][..]), Err(Fault::Malformed)));
     }
 
     #[test]
-    fn a_message_of_others_is_acknowledged_and_ignored() {
+    fn a_message_on_an_unrelated_topic_is_acknowledged_and_ignored() {
         let ours = Message { topic: b"bench/a", qos: 1, payload: b"x\0" };
-        for (topic, told) in [("bench/a", Some(Packet::Publish(ours))), ("home/a", None)] {
+        for (topic, expected) in [("bench/a", Some(Packet::Publish(ours))), ("home/a", None)] {
             let (bytes, mut reply) = (published(topic, 2), Vec::new());
-            assert_eq!(receive(bytes[0], &bytes[2..], &mut reply).expect("it is well formed"), told);
+            assert_eq!(receive(bytes[0], &bytes[2..], &mut reply).expect("it is well formed"), expected);
             assert_eq!(reply, [PUBACK, 2, 0, 1]);
         }
     }

@@ -1,8 +1,8 @@
-//! Opens sockets, on loopback from many addresses.
+//! Opens client sockets. On loopback, it spreads them over many source addresses.
 //!
-//! Linux has 28,000 ports for the connections from one address to one port, and a closed connection keeps its port for a
-//! while. That is too few, so clients on loopback choose their address. They choose their port too: one that the kernel
-//! gives to a bound socket is lost to the other programs of the machine for a minute.
+//! Linux has about 28,000 ephemeral ports for connections from one address to one port, and a closed connection keeps
+//! its port for a while. That is too few, so loopback clients choose their source address. They also choose their port,
+//! because a port that the kernel assigns to a bound socket is unavailable to other programs for a minute.
 
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
@@ -11,11 +11,11 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 const ADDRESSES: u32 = 250;
-/// Above those that Linux gives to clients.
+/// The first source port, above the ephemeral port range of Linux.
 const FIRST_PORT: u32 = 61_000;
 const SOURCES: u32 = ADDRESSES * (65_536 - FIRST_PORT);
 
-/// Begins to connect, without blocking.
+/// Starts a non-blocking connect.
 pub(super) fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     if !(address.is_ipv4() && address.ip().is_loopback()) {
         return connect_from(None, address);

@@ -9,14 +9,14 @@ use std::io;
 use std::sync::Arc;
 
 const NAME: &str = "localhost";
-/// Room for the tickets of one client. rustls counts eight for each server, and needs room for several servers.
-const TICKETS: usize = 32;
+/// The session cache size of one client. rustls counts eight tickets per server, and needs room for several servers.
+const TICKET_CACHE_SIZE: usize = 32;
 
-/// Self-signed, with an ECDSA P-256 key, and made for one run.
+/// A self-signed ECDSA P-256 certificate, generated for one run.
 pub(crate) struct Certificate {
     pub(crate) pem: String,
     pub(crate) key: String,
-    trusting: ClientConfig,
+    client_config: ClientConfig,
 }
 
 impl Certificate {
@@ -25,36 +25,36 @@ impl Certificate {
         let mut roots = RootCertStore::empty();
         roots.add(made.cert.der().clone())?;
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let mut trusting =
+        let mut client_config =
             builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
-        trusting.resumption = Resumption::disabled();
-        Ok(Self { pem: made.cert.pem(), key: made.signing_key.serialize_pem(), trusting })
+        client_config.resumption = Resumption::disabled();
+        Ok(Self { pem: made.cert.pem(), key: made.signing_key.serialize_pem(), client_config })
     }
 }
 
-/// Begins the TLS of each connection.
+/// Creates the TLS state of each client connection.
 pub(super) struct Connector {
-    forgetful: Arc<ClientConfig>,
-    /// If sessions are resumed: for each client its own tickets, so that no other uses them up.
-    pub(super) remembering: Option<HashMap<u32, Arc<ClientConfig>>>,
+    without_resumption: Arc<ClientConfig>,
+    /// With session resumption, each client has its own ticket cache, so that other clients cannot consume its tickets.
+    pub(super) resumption_configs: Option<HashMap<u32, Arc<ClientConfig>>>,
 }
 
 impl Connector {
     pub(super) fn new(certificate: &Certificate) -> Self {
-        Self { forgetful: Arc::new(certificate.trusting.clone()), remembering: None }
+        Self { without_resumption: Arc::new(certificate.client_config.clone()), resumption_configs: None }
     }
 
     pub(super) fn connect(&mut self, client: u32) -> Result<ClientConnection, Fault> {
-        let config = match &mut self.remembering {
-            None => &self.forgetful,
+        let config = match &mut self.resumption_configs {
+            None => &self.without_resumption,
             Some(configs) => configs.entry(client).or_insert_with(|| {
-                let mut config = ClientConfig::clone(&self.forgetful);
-                config.resumption = Resumption::in_memory_sessions(TICKETS);
+                let mut config = ClientConfig::clone(&self.without_resumption);
+                config.resumption = Resumption::in_memory_sessions(TICKET_CACHE_SIZE);
                 Arc::new(config)
             }),
         };
         let mut tls = ClientConnection::new(Arc::clone(config), ServerName::try_from(NAME).expect("a host name"))?;
-        // The loads bound what they send.
+        // The loads limit their own output, so rustls needs no buffer limit.
         tls.set_buffer_limit(None);
         Ok(tls)
     }

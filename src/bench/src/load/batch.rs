@@ -1,4 +1,4 @@
-//! Publishes a number of messages at QoS 1 that nobody waits for yet.
+//! Publishes a fixed number of QoS 1 messages, without waiting for their delivery to subscribers.
 
 use super::clients;
 use super::in_flight::InFlight;
@@ -8,10 +8,10 @@ use crate::client::packet::Publish;
 use crate::fault::Fault;
 use std::time::Duration;
 
-/// Publishers that take turns.
+/// A set of publishers, each with a window of unacknowledged messages.
 pub(super) struct Batch {
     network: Network,
-    /// For each publisher.
+    /// The unacknowledged messages of each publisher.
     in_flight: Vec<InFlight>,
     window: u32,
 }
@@ -30,7 +30,7 @@ impl Batch {
         self
     }
 
-    /// Waits until `publisher` may send the message with this head, and returns where it has to write it.
+    /// Waits for room in the window of `publisher`, and returns the buffer to which the caller must write the message.
     pub(super) fn next(&mut self, publisher: u32, head: Publish<'_>) -> Result<&mut Vec<u8>, Fault> {
         while self.in_flight[publisher as usize].count == self.window {
             self.wait()?;
@@ -39,7 +39,7 @@ impl Batch {
         Ok(self.network.output(publisher))
     }
 
-    /// Waits until all is acknowledged.
+    /// Waits until all messages are acknowledged.
     pub(super) fn finish(&mut self) -> Result<(), Fault> {
         while self.in_flight.iter().any(|one| one.count > 0) {
             self.wait()?;

@@ -1,11 +1,11 @@
 //! Measures how long other publishers wait during a broadcast to offline sessions, and while a node is replaced.
 
+use super::background::BackgroundTraffic;
 use super::batch::Batch;
-use super::bystanders::Bystanders;
 use super::meter::{Measurement, Meter};
 use super::stamp::Stamp;
 use super::traffic::Traffic;
-use super::visits::{self, BROADCAST_TOPIC, Errand};
+use super::visits::{self, Action, BROADCAST_TOPIC};
 use crate::broker::{Instance, Setup};
 use crate::client::packet::Publish;
 use crate::fault::Fault;
@@ -15,8 +15,8 @@ use std::time::Duration;
 
 const SIZE: usize = 1_000;
 /// Concurrent connections share their syncs, which a million sessions need to finish in minutes.
-const MAX_AT_ONCE: u32 = 1_500;
-/// A long stall is the result of this load, and must not void it.
+const MAX_CONCURRENCY: u32 = 1_500;
+/// Generous, because a long stall is what this load measures and must not invalidate the run.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy)]
@@ -32,39 +32,39 @@ impl Broadcast {
     pub(super) fn run(self, broker: &mut Instance) -> Result<Vec<Measurement>, Fault> {
         broker.measures_disk = true;
         broker.place_clients(None)?;
-        self.visit(broker, Errand::SubscribeToBroadcast)?;
+        self.visit(broker, Action::SubscribeToBroadcast)?;
         let replaced = (self.setup == Setup::Replace).then(|| broker.reserve_follower()).transpose()?;
-        let mut bystanders = Bystanders::connect(broker, self.traffic, TIMEOUT)?;
+        let mut background = BackgroundTraffic::connect(broker, self.traffic, TIMEOUT)?;
         // This result is discarded: writing the new sessions must not count as a cost of the broadcast.
-        bystanders.measure(broker, "session", self.sessions, |broker| broker.wait_for_checkpoint())?;
+        background.measure(broker, "session", self.sessions, |broker| broker.wait_for_checkpoint())?;
 
-        let mut parts = vec![bystanders.measure(broker, "recipient", self.sessions, |broker| {
+        let mut parts = vec![background.measure(broker, "recipient", self.sessions, |broker| {
             self.publish(broker)?;
             broker.wait_for_checkpoint()
         })?];
         if let Some(node) = replaced {
             let part =
-                bystanders.measure(broker, "copied session", self.sessions, |broker| broker.replace_node(node))?;
+                background.measure(broker, "copied session", self.sessions, |broker| broker.replace_node(node))?;
             parts.push(part.after_replacement());
         }
-        drop(bystanders);
+        drop(background);
 
         let meter = Meter::start(broker);
-        self.visit(broker, Errand::CollectBroadcast { messages: self.messages, size: SIZE })?;
-        parts.push(meter.stop_done(broker, "resumed session", self.sessions.into()));
+        self.visit(broker, Action::CollectBroadcast { messages: self.messages, size: SIZE })?;
+        parts.push(meter.stop_with_elapsed(broker, "resumed session", self.sessions.into()));
         Ok(parts)
     }
 
-    pub(super) fn at_once(self) -> u32 {
-        self.sessions.min(MAX_AT_ONCE)
+    pub(super) fn concurrency(self) -> u32 {
+        self.sessions.min(MAX_CONCURRENCY)
     }
 
-    fn visit(self, broker: &Instance, errand: Errand) -> Result<(), Fault> {
+    fn visit(self, broker: &Instance, action: Action) -> Result<(), Fault> {
         let mut network = broker.network()?;
         network.timeout = TIMEOUT;
         // The lower client identifiers belong to the traffic.
         let first = self.traffic.subscribers();
-        visits::run(&mut network, errand, self.at_once(), first..first + self.sessions).map(drop)
+        visits::run(&mut network, action, self.concurrency(), first..first + self.sessions).map(drop)
     }
 
     fn publish(self, broker: &Instance) -> Result<(), Fault> {

@@ -1,14 +1,14 @@
-//! Devices that connect, subscribe, publish and leave, one after the other.
+//! Connection churn: a stream of devices that each connect, subscribe, publish and disconnect.
 
 use super::WARM_UP;
 use super::meter::{Measurement, Meter};
-use super::visits::{self, Errand};
+use super::visits::{self, Action};
 use crate::broker::Instance;
 use crate::fault::Fault;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// The TLS of each connection.
+/// The TLS handshake that each connection performs.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Handshake {
     None,
@@ -28,7 +28,7 @@ impl fmt::Display for Handshake {
 
 pub(super) fn run(
     broker: &Instance,
-    at_once: u32,
+    concurrency: u32,
     handshake: Handshake,
     duration: Duration,
 ) -> Result<Measurement, Fault> {
@@ -36,15 +36,15 @@ pub(super) fn run(
     if handshake == Handshake::Resumed {
         network.resume_tls();
     }
-    // Each is another device, so that none takes over a connection that has not quite ended.
+    // Each visit uses a new client ID, so that it never takes over a connection that is still closing.
     let mut devices = 0..;
-    // Each seat has its first visit here, and so its ticket.
-    visits::run(&mut network, Errand::Echo, at_once, devices.by_ref().take(at_once as usize))?;
-    visits::run(&mut network, Errand::Echo, at_once, during(WARM_UP, &mut devices))?;
+    // Use each client slot once, so that it gets a TLS session ticket.
+    visits::run(&mut network, Action::Echo, concurrency, devices.by_ref().take(concurrency as usize))?;
+    visits::run(&mut network, Action::Echo, concurrency, during(WARM_UP, &mut devices))?;
 
     let (meter, resumed_before) = (Meter::start(broker), network.resumed);
-    let latencies = visits::run(&mut network, Errand::Echo, at_once, during(duration, &mut devices))?;
-    let measurement = meter.stop(broker, "visit", latencies.count() as f64).with(&latencies);
+    let latencies = visits::run(&mut network, Action::Echo, concurrency, during(duration, &mut devices))?;
+    let measurement = meter.stop(broker, "visit", latencies.count() as f64).with_latencies(&latencies);
     if handshake == Handshake::Resumed && u64::from(network.resumed - resumed_before) < latencies.count() {
         return Err(Fault::NotResumed);
     }

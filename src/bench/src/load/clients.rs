@@ -1,13 +1,13 @@
-//! Connects clients that stay.
+//! Connects long-lived clients.
 
 use crate::client::{Network, Packet, packet};
 use crate::fault::Fault;
 use std::ops::Range;
 
-/// Clients that are in their handshake at a time: fewer than the backlog of any broker's listener.
-pub(super) const AT_ONCE: u32 = 64;
+/// The maximum number of concurrent handshakes. It is below the listen backlog of every broker.
+pub(super) const MAX_HANDSHAKES: u32 = 64;
 
-/// The client identifier of a subscriber, which is that of its session.
+/// The client ID of a subscriber, which also identifies its session.
 pub(super) fn subscriber_id(number: u32) -> String {
     format!("bench-s{number}")
 }
@@ -32,7 +32,7 @@ pub(super) fn subscribe(
     handshakes(network, 0..count, |client| (subscriber_id(client), !persistent), subscribe)
 }
 
-/// `identity` gives the identifier and the flag *clean session*. `subscribe` says whether it has sent a SUBSCRIBE.
+/// `identity` returns the client ID and the Clean Session flag. `subscribe` returns whether it sent a SUBSCRIBE.
 fn handshakes(
     network: &mut Network,
     mut clients: Range<u32>,
@@ -41,7 +41,7 @@ fn handshakes(
 ) -> Result<(), Fault> {
     let mut unfinished = 0;
     while unfinished > 0 || !clients.is_empty() {
-        for client in clients.by_ref().take(AT_ONCE as usize - unfinished) {
+        for client in clients.by_ref().take(MAX_HANDSHAKES as usize - unfinished) {
             let (id, clean_session) = identity(client);
             packet::connect(network.open(client)?, &id, clean_session);
             unfinished += 1;

@@ -23,7 +23,7 @@ pub(crate) enum Cluster {
     /// Like `Spread`, with delayed syncs.
     SlowDisk(Traffic),
     /// Clean sessions that connect, subscribe, publish and disconnect.
-    Churn { at_once: u32 },
+    Churn { concurrency: u32 },
     /// Like `Spread`, while other clients fetch a large message.
     Downloads { clients: u32, clean: bool, traffic: Traffic },
 }
@@ -40,7 +40,7 @@ impl Cluster {
                 let warm_up = MAX_WARM_UP.min(duration * factor);
                 traffic.measure(broker, network, flow.timing_acknowledgements(), warm_up, duration)
             }
-            Self::Churn { at_once } => churn::run(broker, at_once, Handshake::None, duration),
+            Self::Churn { concurrency } => churn::run(broker, concurrency, Handshake::None, duration),
             Self::Downloads { clients, clean, traffic } => downloads::run(broker, clients, clean, traffic),
         }
     }
@@ -50,7 +50,7 @@ impl Cluster {
             Self::Spread(traffic) => Self::Spread(traffic.scaled(times)),
             Self::At(role, traffic) => Self::At(role, traffic.scaled(times)),
             Self::SlowDisk(traffic) => Self::SlowDisk(traffic.scaled(times)),
-            Self::Churn { at_once } => Self::Churn { at_once: times(at_once) },
+            Self::Churn { concurrency } => Self::Churn { concurrency: times(concurrency) },
             Self::Downloads { clients, clean, traffic } => Self::Downloads { clients: times(clients), clean, traffic },
         }
     }
@@ -58,7 +58,7 @@ impl Cluster {
     pub(super) fn connections(self) -> u32 {
         match self {
             Self::Spread(traffic) | Self::At(_, traffic) | Self::SlowDisk(traffic) => traffic.connections(),
-            Self::Churn { at_once } => at_once,
+            Self::Churn { concurrency } => concurrency,
             Self::Downloads { clients, traffic, .. } => clients + traffic.connections(),
         }
     }
@@ -73,7 +73,9 @@ impl fmt::Display for Cluster {
             Self::SlowDisk(traffic) => {
                 write!(formatter, "{traffic}; syncs delayed by {} ms", slow_disk::SYNC_DELAY.as_millis())
             }
-            Self::Churn { at_once } => write!(formatter, "{}", Load::Churn { at_once, handshake: Handshake::None }),
+            Self::Churn { concurrency } => {
+                write!(formatter, "{}", Load::Churn { concurrency, handshake: Handshake::None })
+            }
             Self::Downloads { clients, clean, traffic } => {
                 let kind = if clean { "clean" } else { "persistent" };
                 write!(

@@ -1,7 +1,7 @@
 //! Measures how long publishers wait for acknowledgements while other clients fetch a large retained message.
 
+use super::background::BackgroundTraffic;
 use super::batch::Batch;
-use super::bystanders::Bystanders;
 use super::meter::{Measurement, Meter};
 use super::stamp::Stamp;
 use super::traffic::Traffic;
@@ -14,12 +14,12 @@ use std::time::Duration;
 pub(super) const SIZE: usize = 16_000_000;
 pub(super) const FIRMWARE_SIZE: usize = 1_000_000;
 const TOPIC: &str = "bench/firmware";
-/// A long stall is the result of this load, and must not void it.
+/// Generous, because a long stall is what this load measures and must not invalidate the run.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(broker: &mut Instance, clients: u32, clean: bool, traffic: Traffic) -> Result<Measurement, Fault> {
     store(broker, SIZE)?;
-    Bystanders::connect(broker, traffic, TIMEOUT)?
+    BackgroundTraffic::connect(broker, traffic, TIMEOUT)?
         .measure(broker, "download", clients, |broker| fetch(broker, clients, clean, SIZE))
 }
 
@@ -31,7 +31,8 @@ pub(super) fn firmware(broker: &mut Instance, clients: u32, settle: Duration) ->
     let before = broker.journal_bytes();
     let meter = Meter::start(broker);
     fetch(broker, clients, false, FIRMWARE_SIZE)?;
-    let downloads = Measurement { memory_each: None, ..meter.stop_stored(broker, "download", clients.into(), settle) };
+    let downloads =
+        Measurement { memory_each: None, ..meter.stop_after_settling(broker, "download", clients.into(), settle) };
     let nodes = broker.node_count() as f64;
     let journal = Measurement {
         unit: "node's journal",
@@ -71,7 +72,7 @@ fn fetch(broker: &Instance, clients: u32, clean: bool, size: usize) -> Result<()
                     Stamp::read(message, 1, size)?;
                     has_message[client as usize] = true;
                 }
-                _ => return Err(Fault::Stray),
+                _ => return Err(Fault::UnexpectedMessage),
             }
             Ok(())
         })?;

@@ -1,4 +1,4 @@
-//! Traffic while it runs: who may send, and what has arrived.
+//! The run-time state of a [`Traffic`] load: flow control for publishers, and a record of deliveries.
 
 use super::in_flight::InFlight;
 use super::latency::Latencies;
@@ -15,38 +15,39 @@ use crate::fault::Fault;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// A publisher with a rate does not wait for acknowledgements, but it needs a free packet identifier.
-const MOST_IN_FLIGHT: u32 = u16::MAX as u32;
-/// How much longer than planned it waits for a first message.
-const OVERTIME: Duration = Duration::from_secs(3);
+/// A fixed-rate publisher does not wait for acknowledgements, but it needs a free packet identifier.
+const MAX_IN_FLIGHT: u32 = u16::MAX as u32;
+/// How far [`Flow::run_for`] may exceed its duration while it waits for the first delivery.
+const FIRST_DELIVERY_GRACE: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 struct Publisher {
     topic: String,
     sent: u32,
     in_flight: InFlight,
-    /// When the messages in flight were sent, if acknowledgements are timed. These come in order [MQTT-4.6.0-2].
+    /// The send times of in-flight messages, if acknowledgements are timed. Acknowledgements arrive in order
+    /// [MQTT-4.6.0-2].
     sent_at: VecDeque<Duration>,
-    /// Copies of its messages that have not arrived.
+    /// The number of outstanding deliveries of this publisher's messages.
     undelivered: u64,
 }
 
-/// The subscribers are the first clients of the network, then come the publishers.
+/// Running traffic. In the network, subscribers have the lowest client numbers and publishers follow.
 pub(super) struct Flow {
     traffic: Traffic,
     publishers: Vec<Publisher>,
-    /// With a rate: when the next message is due.
+    /// The send schedule of a fixed-rate load.
     schedule: Option<Schedule>,
-    /// Without one: the publishers that have heard something since they last sent.
-    stirred: Vec<u32>,
+    /// For a windowed load: the publishers that may have room again, after an acknowledgement or a delivery.
+    ready_publishers: Vec<u32>,
     ledger: Ledger,
     pub(super) latencies: Latencies,
-    /// Off by default, because reading the clock for each one slows the clients down at high rates.
+    /// Off by default, because reading the clock for each acknowledgement slows the clients down at high rates.
     times_acknowledgements: bool,
     pub(super) acknowledgements: Latencies,
     /// When the measurement began.
     measured_from: Duration,
-    /// How long the clients stood still just before that.
+    /// How long the clients were paused while the meter started.
     pause: Duration,
 }
 
@@ -57,7 +58,7 @@ impl Flow {
             traffic,
             publishers: (0..traffic.publishers).map(publisher).collect(),
             schedule: if let Pace::PerSecond(rate) = traffic.pace { Some(Schedule::new(rate.into())) } else { None },
-            stirred: (0..traffic.publishers).collect(),
+            ready_publishers: (0..traffic.publishers).collect(),
             ledger: Ledger::default(),
             latencies: Latencies::new(),
             times_acknowledgements: false,
@@ -73,9 +74,9 @@ impl Flow {
 
     /// Ends the warm-up. Starting a meter can take long, which must cause neither a burst nor high latencies.
     pub(super) fn start_meter(&mut self, broker: &Instance) -> Meter {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let meter = Meter::start(broker);
-        self.pause = began.elapsed();
+        self.pause = started_at.elapsed();
         if let Some(schedule) = &mut self.schedule {
             schedule.postpone(self.pause);
         }
@@ -87,47 +88,47 @@ impl Flow {
     /// Runs for `duration`, and longer if no message has arrived by then.
     pub(super) fn run_for(&mut self, network: &mut Network, duration: Duration) -> Result<(), Fault> {
         let (end, before) = (Instant::now() + duration, self.ledger.arrived);
-        let may_end = |ledger: &Ledger| if ledger.arrived > before { end } else { end + OVERTIME };
+        let may_end = |ledger: &Ledger| if ledger.arrived > before { end } else { end + FIRST_DELIVERY_GRACE };
         while Instant::now() < may_end(&self.ledger) {
             match self.traffic.pace {
                 Pace::InFlight(window) => self.fill_windows(network, window),
-                Pace::PerSecond(_) => self.send_what_is_due(network)?,
+                Pace::PerSecond(_) => self.send_due_messages(network)?,
             }
             network.turn(self.receiver())?;
         }
         Ok(())
     }
 
-    /// Waits for all that is on its way, and judges what has arrived.
+    /// Waits for all outstanding acknowledgements and deliveries, then checks for loss, duplicates and reordering.
     pub(super) fn settle(&mut self, network: &mut Network) -> Result<(), Fault> {
-        let mut waited = Ok(());
-        while waited.is_ok() && self.publishers.iter().any(|one| one.in_flight.count > 0 || one.undelivered > 0) {
-            waited = network.wait(self.receiver()).and_then(|()| self.ledger.check_progress());
+        let mut wait_result = Ok(());
+        while wait_result.is_ok() && self.publishers.iter().any(|one| one.in_flight.count > 0 || one.undelivered > 0) {
+            wait_result = network.wait(self.receiver()).and_then(|()| self.ledger.check_progress());
         }
-        waited = waited.and_then(|()| network.linger(self.receiver()));
+        wait_result = wait_result.and_then(|()| network.linger(self.receiver()));
         let sent: u64 = self.publishers.iter().map(|publisher| u64::from(publisher.sent)).sum();
-        self.ledger.verdict(sent * self.traffic.shape.copies(), waited)
+        self.ledger.check_deliveries(sent * self.traffic.shape.copies(), wait_result)
     }
 
     fn fill_windows(&mut self, network: &mut Network, window: u32) {
         let copies = self.traffic.shape.copies();
-        let most_undelivered = u64::from(if self.traffic.qos == 0 { window } else { 2 * window }) * copies;
-        let has_room = |one: &Publisher| one.in_flight.count < window && one.undelivered + copies <= most_undelivered;
-        let (mut stirred, now) = (std::mem::take(&mut self.stirred), stamp::now());
-        for number in stirred.drain(..) {
+        let max_undelivered = u64::from(if self.traffic.qos == 0 { window } else { 2 * window }) * copies;
+        let has_room = |one: &Publisher| one.in_flight.count < window && one.undelivered + copies <= max_undelivered;
+        let (mut ready_publishers, now) = (std::mem::take(&mut self.ready_publishers), stamp::now());
+        for number in ready_publishers.drain(..) {
             while has_room(&self.publishers[number as usize]) {
                 self.send(network, number, now);
             }
         }
-        self.stirred = stirred;
+        self.ready_publishers = ready_publishers;
     }
 
-    fn send_what_is_due(&mut self, network: &mut Network) -> Result<(), Fault> {
+    fn send_due_messages(&mut self, network: &mut Network) -> Result<(), Fault> {
         let (now, publishers) = (Instant::now(), self.traffic.publishers);
-        self.stirred.clear();
+        self.ready_publishers.clear();
         while let Some(number) = self.schedule.as_mut().and_then(|schedule| schedule.take(now, publishers)) {
-            if self.publishers[number as usize].in_flight.count == MOST_IN_FLIGHT {
-                return Err(Fault::Behind);
+            if self.publishers[number as usize].in_flight.count == MAX_IN_FLIGHT {
+                return Err(Fault::RateNotMet);
             }
             self.send(network, number, stamp::now());
         }
@@ -147,7 +148,8 @@ impl Flow {
         publisher.undelivered += shape.copies();
     }
 
-    /// Handles the packets of one turn. Those of one client were read together, so the clock is read once for them.
+    /// Returns the packet handler for one event loop iteration. It reads the clock once per client, because a client's
+    /// packets are read together.
     fn receiver(&mut self) -> impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault> {
         let (mut last_client, mut now) = (None, Duration::ZERO);
         move |client, received, _| {
@@ -169,20 +171,21 @@ impl Flow {
                 }
                 _ => return Err(received.unexpected()),
             };
-            if self.stirred.last() != Some(&publisher) {
-                self.stirred.push(publisher);
+            if self.ready_publishers.last() != Some(&publisher) {
+                self.ready_publishers.push(publisher);
             }
             Ok(())
         }
     }
 
-    /// Returns the publisher.
+    /// Records a delivery, and returns the index of its publisher.
     #[inline]
     fn delivered(&mut self, subscriber: u32, stamp: Stamp, now: Duration) -> Result<u32, Fault> {
         let Traffic { shape, publishers, .. } = self.traffic;
         let publisher = self.publishers.get_mut(stamp.source as usize).filter(|one| stamp.number < one.sent);
-        let publisher = publisher.ok_or(Fault::Stray)?;
-        let (stream, lane) = shape.stream_and_lane(publishers, stamp.source, subscriber).ok_or(Fault::Stray)?;
+        let publisher = publisher.ok_or(Fault::UnexpectedMessage)?;
+        let (stream, lane) =
+            shape.stream_and_lane(publishers, stamp.source, subscriber).ok_or(Fault::UnexpectedMessage)?;
         if self.ledger.record_in_order(stream, lane, stamp.number) {
             publisher.undelivered -= 1;
             let pause = if stamp.sent < self.measured_from { self.pause } else { Duration::ZERO };

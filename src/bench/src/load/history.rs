@@ -1,10 +1,10 @@
 //! Loads that record a stream and query it.
 
+use super::background::BackgroundTraffic;
 use super::batch::Batch;
-use super::bystanders::Bystanders;
 use super::meter::{Measurement, Meter};
 use super::stamp::Stamp;
-use super::visits::{self, Errand};
+use super::visits::{self, Action};
 use super::{Traffic, storage};
 use crate::broker::Instance;
 use crate::client::packet::Publish;
@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 const SIZE: usize = 100;
 const IN_FLIGHT: u32 = 1_000;
 const SEEKS: u32 = 200;
-/// So many messages are scanned beside the traffic, whatever the size of the stream.
-const SCANNED: u32 = 10_000_000;
+/// The number of messages to scan while other traffic runs, regardless of the stream's size.
+const SCANNED_MESSAGES: u32 = 10_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// No message has this topic, so a query reads the whole stream.
 const SCAN: &str = "/api/v1/stream-messages?filter=bench/history/none";
@@ -44,7 +44,7 @@ impl History {
         broker.measures_disk = true;
         match self {
             Self::Queue { messages } => {
-                visits::run(&mut broker.network()?, Errand::Subscribe, 1, 0..1)?;
+                visits::run(&mut broker.network()?, Action::Subscribe, 1, 0..1)?;
                 Ok(vec![store(broker, &visits::topic(0), "queued message", messages, settle)?])
             }
             Self::Stream { messages, traffic } => stream(broker, messages, traffic, settle),
@@ -79,7 +79,7 @@ fn store(
         Stamp::untimed(0, number).publish(batch.next(0, head)?, head, SIZE);
     }
     batch.finish()?;
-    Ok(meter.stop_stored(broker, unit, messages.into(), settle))
+    Ok(meter.stop_after_settling(broker, unit, messages.into(), settle))
 }
 
 fn query(broker: &Instance, path: &str) -> Result<String, Fault> {
@@ -95,31 +95,32 @@ fn scan(broker: &Instance) -> Result<(), Fault> {
 }
 
 fn stream(broker: &mut Instance, messages: u32, traffic: Traffic, settle: Duration) -> Result<Vec<Measurement>, Fault> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let recorded = store(broker, "bench/history/0", "recorded message", messages, settle)?;
-    let recording = Duration::from_secs_f64(recorded.took.unwrap_or_default());
+    let recording = Duration::from_secs_f64(recorded.elapsed_seconds.unwrap_or_default());
     // Queries of a running stream mostly read the tables, so the messages must not be in memory.
     broker.stop_nodes()?;
     broker.start_nodes()?;
 
     let meter = Meter::start(broker);
     for seek in 0..SEEKS {
-        let ago = began.elapsed().saturating_sub(recording * (seek * 73 % SEEKS) / (SEEKS + 10)).as_millis();
+        let ago = started_at.elapsed().saturating_sub(recording * (seek * 73 % SEEKS) / (SEEKS + 10)).as_millis();
         if !query(broker, &format!("/api/v1/stream-messages?stream=history&from=-{ago}ms"))?.contains("\"offset\"") {
             return Err(Fault::Refused("to return recorded messages"));
         }
     }
-    let seeks = meter.stop_done(broker, "first page", SEEKS.into());
+    let seeks = meter.stop_with_elapsed(broker, "first page", SEEKS.into());
 
     let meter = Meter::start(broker);
     scan(broker)?;
-    let scanned = meter.stop_done(broker, "scanned message", messages.into());
+    let scanned = meter.stop_with_elapsed(broker, "scanned message", messages.into());
 
-    let (mut bystanders, scans) = (Bystanders::connect(broker, traffic, TIMEOUT)?, SCANNED.div_ceil(messages));
+    let (mut background, scans) =
+        (BackgroundTraffic::connect(broker, traffic, TIMEOUT)?, SCANNED_MESSAGES.div_ceil(messages));
     let busy =
-        bystanders.measure(broker, "scan beside traffic", scans, |broker| (0..scans).try_for_each(|_| scan(broker)))?;
-    let pause = Duration::from_secs_f64(busy.took.unwrap_or_default());
-    let idle = bystanders.measure(broker, "pause beside traffic", 1, |_| {
+        background.measure(broker, "scan beside traffic", scans, |broker| (0..scans).try_for_each(|_| scan(broker)))?;
+    let pause = Duration::from_secs_f64(busy.elapsed_seconds.unwrap_or_default());
+    let idle = background.measure(broker, "pause beside traffic", 1, |_| {
         std::thread::sleep(pause);
         Ok(())
     })?;

@@ -1,4 +1,4 @@
-//! The messages of a publisher that are not acknowledged yet.
+//! Tracks the unacknowledged messages of a publisher.
 
 use crate::client::Packet;
 use crate::client::packet::Publish;
@@ -7,8 +7,8 @@ use crate::fault::Fault;
 #[derive(Clone, Default)]
 pub(super) struct InFlight {
     pub(super) count: u32,
-    /// The sum of their packet identifiers. It finds a wrong one, in whatever order they are acknowledged.
-    ids: u16,
+    /// The sum of their packet identifiers. It detects a wrong identifier regardless of the acknowledgement order.
+    id_sum: u16,
 }
 
 impl InFlight {
@@ -16,20 +16,20 @@ impl InFlight {
     pub(super) fn add(&mut self, head: Publish<'_>) {
         if head.qos > 0 {
             self.count += 1;
-            self.ids = self.ids.wrapping_add(head.id());
+            self.id_sum = self.id_sum.wrapping_add(head.id());
         }
     }
 
-    /// `received` must acknowledge one of them, which were sent with `sent_qos`.
+    /// Checks that `received` acknowledges an in-flight message at `sent_qos`, and removes that message.
     #[inline]
     pub(super) fn remove(&mut self, received: &Packet<'_>, sent_qos: u8) -> Result<(), Fault> {
         let &Packet::Acknowledged { qos, id } = received else { return Err(received.unexpected()) };
         self.count = self.count.checked_sub(1).ok_or(Fault::Acknowledgement)?;
-        self.ids = self.ids.wrapping_sub(id);
+        self.id_sum = self.id_sum.wrapping_sub(id);
         if qos != sent_qos {
             return Err(Fault::Changed("the QoS"));
         }
-        if self.count == 0 && self.ids != 0 { Err(Fault::Acknowledgement) } else { Ok(()) }
+        if self.count == 0 && self.id_sum != 0 { Err(Fault::Acknowledgement) } else { Ok(()) }
     }
 }
 
@@ -37,8 +37,8 @@ impl InFlight {
 mod tests {
     use super::*;
 
-    /// Two messages of QoS 2 get these acknowledgements.
-    fn answer(qos: u8, ids: &[u16]) -> Result<(), Fault> {
+    /// Sends two QoS 2 messages, and applies these acknowledgements.
+    fn acknowledge(qos: u8, ids: &[u16]) -> Result<(), Fault> {
         let mut in_flight = InFlight::default();
         (0..2).for_each(|number| in_flight.add(Publish { topic: "t", qos: 2, retain: false, number }));
         ids.iter().try_for_each(|&id| in_flight.remove(&Packet::Acknowledged { qos, id }, 2))
@@ -46,10 +46,10 @@ mod tests {
 
     #[test]
     fn each_message_is_acknowledged_once_at_its_qos_in_any_order() {
-        assert!(answer(2, &[1, 2]).is_ok() && answer(2, &[2, 1]).is_ok());
-        assert!(matches!(answer(1, &[1, 2]), Err(Fault::Changed(_))));
+        assert!(acknowledge(2, &[1, 2]).is_ok() && acknowledge(2, &[2, 1]).is_ok());
+        assert!(matches!(acknowledge(1, &[1, 2]), Err(Fault::Changed(_))));
         for ids in [&[0, 0][..], &[1, 1], &[1, 2, 2]] {
-            assert!(matches!(answer(2, ids), Err(Fault::Acknowledgement)), "{ids:?}");
+            assert!(matches!(acknowledge(2, ids), Err(Fault::Acknowledgement)), "{ids:?}");
         }
     }
 }

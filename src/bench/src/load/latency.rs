@@ -23,7 +23,7 @@ impl Latencies {
         self.0.iter().sum()
     }
 
-    /// The seconds that this share of the latencies did not exceed.
+    /// The latency, in seconds, that this fraction of the samples did not exceed.
     pub(super) fn quantile(&self, share: f64) -> Option<f64> {
         let (rank, mut below) = (((self.count() as f64 * share).ceil() as u64).max(1), 0);
         let bucket = self.0.iter().position(|count| {

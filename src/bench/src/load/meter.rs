@@ -1,4 +1,4 @@
-//! What a part of a load has cost the broker.
+//! Measures the broker's cost for one part of a load.
 
 use super::latency::Latencies;
 use crate::broker::{DeviceCounters, Instance, Usage};
@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 /// The figures of one part of one run. Times are in seconds. Without the broker's process, CPU and memory are unknown.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Measurement {
-    /// What is counted: "message", "connect".
+    /// The unit of work, such as "message" or "connect".
     pub(crate) unit: &'static str,
     pub(crate) cpu_each: Option<f64>,
     pub(crate) per_second: Option<f64>,
-    /// Of work that has an end.
-    pub(crate) took: Option<f64>,
+    /// The elapsed time of a fixed amount of work. `None` for a steady load.
+    pub(crate) elapsed_seconds: Option<f64>,
     pub(crate) p50: Option<f64>,
     pub(crate) p99: Option<f64>,
     /// Resident bytes at the end.
     pub(crate) memory: Option<f64>,
-    /// By how much they have grown for each unit that the broker keeps.
+    /// The growth of resident memory per unit that the broker keeps.
     pub(crate) memory_each: Option<f64>,
     /// The number of units.
     pub(crate) count: Option<f64>,
@@ -48,7 +48,7 @@ impl Measurement {
         Self { unit: self.unit, count: self.count, instructions_each: self.instructions_each, ..Self::default() }
     }
 
-    /// Discards the sums over all nodes, which have lost the share of the replaced one.
+    /// Discards the totals over all nodes, because the counters of a replaced node restart at zero.
     pub(super) fn after_replacement(self) -> Self {
         Self { syncs_each: None, page_faults_each: None, read_each: None, memory_each: None, ..self }
     }
@@ -58,7 +58,7 @@ impl Measurement {
         self.instructions_each.or(self.cpu_each)
     }
 
-    pub(super) fn with(self, latencies: &Latencies) -> Self {
+    pub(super) fn with_latencies(self, latencies: &Latencies) -> Self {
         Self { p50: latencies.quantile(0.5), p99: latencies.quantile(0.99), ..self }
     }
 
@@ -72,7 +72,7 @@ pub(super) struct Meter {
     syncs: Option<f64>,
     before: Option<Usage>,
     instructions: Option<u64>,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl Meter {
@@ -82,59 +82,64 @@ impl Meter {
             syncs: broker.syncs(),
             before: broker.usage(),
             instructions: broker.instructions(),
-            began: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
-    /// For a broker that is about to be started.
-    pub(super) fn start_from_nothing(broker: &Instance) -> Self {
+    /// Starts with zero counters, for a broker that is about to be started.
+    pub(super) fn start_from_zero(broker: &Instance) -> Self {
         Self {
             device: broker.device_counters(),
             syncs: None,
             before: Some(Usage::default()),
             instructions: Some(0),
-            began: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
-    /// After a steady load, in which `count` units were done.
+    /// Ends the measurement of a steady load that completed `count` units.
     pub(super) fn stop(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
-        Measurement { took: None, ..self.stop_done(broker, unit, count) }
+        Measurement { elapsed_seconds: None, ..self.stop_with_elapsed(broker, unit, count) }
     }
 
-    /// After work that has an end.
-    pub(super) fn stop_done(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
-        Measurement { memory_each: None, ..self.stop_kept(broker, unit, count) }
+    /// Ends the measurement of a fixed amount of work. Also reports the elapsed time.
+    pub(super) fn stop_with_elapsed(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
+        Measurement { memory_each: None, ..self.stop_with_memory(broker, unit, count) }
     }
 
-    /// After storing. The rate is that until now; CPU and memory include what the broker puts off for up to `settle`.
-    pub(super) fn stop_stored(
+    /// Ends the measurement of stored data. The rate excludes `settle`, but CPU and memory include the work that the
+    /// broker defers until then.
+    pub(super) fn stop_after_settling(
         self,
         broker: &Instance,
         unit: &'static str,
         count: f64,
         settle: Duration,
     ) -> Measurement {
-        let took = self.began.elapsed().as_secs_f64();
+        let elapsed_seconds = self.started_at.elapsed().as_secs_f64();
         thread::sleep(settle);
-        Measurement { per_second: Some(count / took), took: Some(took), ..self.stop_kept(broker, unit, count) }
+        Measurement {
+            per_second: Some(count / elapsed_seconds),
+            elapsed_seconds: Some(elapsed_seconds),
+            ..self.stop_with_memory(broker, unit, count)
+        }
     }
 
-    /// After work whose units the broker keeps.
-    pub(super) fn stop_kept(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
-        let took = self.began.elapsed().as_secs_f64();
+    /// Ends the measurement of work that adds state to the broker. Also reports the memory per unit.
+    pub(super) fn stop_with_memory(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
+        let elapsed_seconds = self.started_at.elapsed().as_secs_f64();
         let instructions = self.instructions.and_then(|before| broker.instructions()?.checked_sub(before));
         let usages = self.before.zip(broker.usage());
         let syncs = self.syncs.zip(broker.syncs());
         let device = self.device.zip(broker.device_counters());
-        // A broker that has run before uses again what it has freed, and would seem to need nothing.
-        let is_new = !broker.outlives_the_run();
+        // An external broker reuses memory that it freed earlier, so its growth per unit would be too low.
+        let is_new = !broker.is_external();
         let figure = |of: &dyn Fn(&Usage, &Usage) -> f64| usages.as_ref().map(|(before, after)| of(before, after));
         Measurement {
             unit,
             cpu_each: figure(&|before, after| after.cpu_since(before).as_secs_f64() / count),
-            per_second: Some(count / took),
-            took: Some(took),
+            per_second: Some(count / elapsed_seconds),
+            elapsed_seconds: Some(elapsed_seconds),
             memory: figure(&|_, after| after.memory as f64),
             memory_each: figure(&|before, after| after.memory.saturating_sub(before.memory) as f64 / count)
                 .filter(|_| is_new),

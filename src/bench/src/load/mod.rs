@@ -1,8 +1,8 @@
-//! What the clients do. Each load checks what arrives, and measures one or more parts of its work.
+//! The client workloads. Each load validates what it receives, and measures one or more parts of its work.
 
+mod background;
 mod batch;
 mod broadcast;
-mod bystanders;
 mod churn;
 mod clients;
 mod cluster;
@@ -50,7 +50,7 @@ pub(crate) enum Load {
     Idle,
     Traffic(Traffic),
     Cluster(Cluster),
-    Churn { at_once: u32, handshake: Handshake },
+    Churn { concurrency: u32, handshake: Handshake },
     Pings { clients: u32 },
     Queues(Queues),
     Storage(Storage),
@@ -63,7 +63,8 @@ pub(crate) enum Load {
 }
 
 impl Load {
-    /// A steady load is measured for `duration`, any other until it is done. Storing counts for `settle` longer.
+    /// Measures a steady load for `duration`, and any other load until it completes. Parts that store data are measured
+    /// for an additional `settle`.
     pub(crate) fn run(
         self,
         broker: &mut Instance,
@@ -74,7 +75,7 @@ impl Load {
             Self::Idle => Ok(vec![idle(broker, duration)]),
             Self::Traffic(traffic) => Ok(vec![traffic.run(broker, duration)?]),
             Self::Cluster(cluster) => Ok(vec![cluster.run(broker, duration)?]),
-            Self::Churn { at_once, handshake } => Ok(vec![churn::run(broker, at_once, handshake, duration)?]),
+            Self::Churn { concurrency, handshake } => Ok(vec![churn::run(broker, concurrency, handshake, duration)?]),
             Self::Pings { clients } => pings::run(broker, clients, duration),
             Self::Queues(queues) => queues.run(broker, settle),
             Self::Storage(storage) => storage.run(broker, duration, settle),
@@ -87,14 +88,14 @@ impl Load {
         }
     }
 
-    /// With `factor` times as many clients or topics, each of which does the same.
+    /// Multiplies the number of clients or topics by `factor`, with the same work for each.
     pub(crate) fn scaled(self, factor: f64) -> Self {
         let times = |number: u32| ((f64::from(number) * factor).round() as u32).max(1);
         match self {
             Self::Idle => Self::Idle,
             Self::Traffic(traffic) => Self::Traffic(traffic.scaled(times)),
             Self::Cluster(cluster) => Self::Cluster(cluster.scaled(times)),
-            Self::Churn { at_once, handshake } => Self::Churn { at_once: times(at_once), handshake },
+            Self::Churn { concurrency, handshake } => Self::Churn { concurrency: times(concurrency), handshake },
             Self::Pings { clients } => Self::Pings { clients: times(clients) },
             Self::Queues(queues) => Self::Queues(Queues { sessions: times(queues.sessions), ..queues }),
             Self::Storage(storage) => Self::Storage(storage.scaled(times)),
@@ -107,7 +108,8 @@ impl Load {
         }
     }
 
-    /// With ten times as many. A fixed rate stays, since a higher one would hide their cost: each read would bring more messages.
+    /// Scales the load by ten but keeps a fixed rate. A higher rate would batch more messages per read, and so hide the
+    /// cost of the additional clients.
     pub(crate) fn grown(self) -> Self {
         match (self, self.scaled(10.0)) {
             (Self::Traffic(once), Self::Traffic(grown)) => Self::Traffic(Traffic { pace: once.pace, ..grown }),
@@ -140,14 +142,14 @@ impl Load {
         matches!(self, Self::Cluster(Cluster::SlowDisk(_)))
     }
 
-    /// About how many are open at once.
+    /// The approximate number of concurrent connections.
     pub(crate) fn connections(self) -> u64 {
         u64::from(match self {
             Self::Cluster(cluster) => cluster.connections(),
             Self::Traffic(traffic) | Self::Storage(Storage::Warm(traffic)) => traffic.connections(),
-            Self::Churn { at_once: clients, .. } | Self::Pings { clients } | Self::Filters { clients } => clients,
-            Self::Queues(_) => clients::AT_ONCE,
-            Self::Broadcast(broadcast) => broadcast.at_once() + broadcast.traffic.connections(),
+            Self::Churn { concurrency: clients, .. } | Self::Pings { clients } | Self::Filters { clients } => clients,
+            Self::Queues(_) => clients::MAX_HANDSHAKES,
+            Self::Broadcast(broadcast) => broadcast.concurrency() + broadcast.traffic.connections(),
             Self::Firmware { clients } => clients,
             Self::Idle | Self::Retained { .. } | Self::Outage { .. } | Self::Storage(_) | Self::History(_) => 0,
         })
@@ -160,8 +162,8 @@ impl fmt::Display for Load {
             Self::Idle => write!(formatter, "no clients"),
             Self::Traffic(traffic) => write!(formatter, "{traffic}"),
             Self::Cluster(cluster) => write!(formatter, "three nodes: {cluster}"),
-            Self::Churn { at_once, handshake } => {
-                write!(formatter, "connect, subscribe, publish, leave; {} at once{handshake}", count(at_once))
+            Self::Churn { concurrency, handshake } => {
+                write!(formatter, "connect, subscribe, publish, leave; {} at once{handshake}", count(concurrency))
             }
             Self::Pings { clients } => {
                 write!(formatter, "{} connections that ping every {} s", count(clients), pings::INTERVAL)
@@ -182,7 +184,7 @@ impl fmt::Display for Load {
             ),
             Self::Retained { topics } => write!(formatter, "{} retained topics, {} B", count(topics), retained::SIZE),
             Self::Filters { clients } => {
-                write!(formatter, "{} clients with {} filters each", count(clients), filters::EACH)
+                write!(formatter, "{} clients with {} filters each", count(clients), filters::FILTERS_PER_CLIENT)
             }
         }
     }

@@ -3,7 +3,7 @@
 use super::batch::Batch;
 use super::meter::{Measurement, Meter};
 use super::storage::enqueue;
-use super::visits::{self, Errand};
+use super::visits::{self, Action};
 use crate::broker::Instance;
 use crate::fault::Fault;
 use std::time::Duration;
@@ -17,10 +17,10 @@ pub(super) fn run(broker: &mut Instance, messages: u32) -> Result<Vec<Measuremen
     broker.measures_disk = true;
     let mut remote = broker.take_remote().expect("the bridge setup has a remote");
     // The session holds the messages that the bridge forwards before the subscriber has reconnected.
-    visits::run(&mut remote.network()?, Errand::Subscribe, 1, 0..1)?;
+    visits::run(&mut remote.network()?, Action::Subscribe, 1, 0..1)?;
     remote.stop_nodes()?;
     let stop = |meter: Meter, broker: &Instance, unit| {
-        let measurement = meter.stop_done(broker, unit, messages.into());
+        let measurement = meter.stop_with_elapsed(broker, unit, messages.into());
         Measurement { memory: broker.usage().map(|usage| usage.peak_memory as f64), ..measurement }
     };
 
@@ -30,7 +30,7 @@ pub(super) fn run(broker: &mut Instance, messages: u32) -> Result<Vec<Measuremen
     let queued = stop(meter, broker, "queued message");
 
     broker.kill_nodes();
-    let meter = Meter::start_from_nothing(broker);
+    let meter = Meter::start_from_zero(broker);
     broker.start_nodes()?;
     let started = stop(meter, broker, "message at the start");
 
@@ -38,7 +38,7 @@ pub(super) fn run(broker: &mut Instance, messages: u32) -> Result<Vec<Measuremen
     remote.start_nodes()?;
     let mut network = remote.network()?;
     network.timeout = TIMEOUT;
-    let collected = visits::run(&mut network, Errand::Collect { messages, size: SIZE }, 1, 0..1);
+    let collected = visits::run(&mut network, Action::Collect { messages, size: SIZE }, 1, 0..1);
     remote.check_alive().and(collected)?;
     Ok(vec![queued, started, stop(meter, broker, "forwarded message")])
 }

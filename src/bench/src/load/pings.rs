@@ -9,14 +9,14 @@ use crate::client::{Packet, packet};
 use crate::fault::Fault;
 use std::time::{Duration, Instant};
 
-/// Seconds between two pings of a client. Fewer than the network's patience, so that one client alone is no silence.
+/// Seconds between a client's pings. Below the response timeout, so that a run with one client does not time out.
 pub(super) const INTERVAL: u32 = 10;
 
 pub(super) fn run(broker: &Instance, count: u32, duration: Duration) -> Result<Vec<Measurement>, Fault> {
     let mut network = broker.network()?;
     let meter = Meter::start(broker);
     clients::connect(&mut network, 0..count)?;
-    let connecting = meter.stop_kept(broker, "connect", count.into());
+    let connecting = meter.stop_with_memory(broker, "connect", count.into());
 
     let meter = Meter::start(broker);
     let (mut schedule, end) = (Schedule::new(f64::from(count) / f64::from(INTERVAL)), Instant::now() + duration);
@@ -25,7 +25,7 @@ pub(super) fn run(broker: &Instance, count: u32, duration: Duration) -> Result<V
         let now = Instant::now();
         while let Some(client) = schedule.take(now.min(end), count) {
             if sent_at[client as usize].replace(now).is_some() {
-                return Err(Fault::Behind);
+                return Err(Fault::RateNotMet);
             }
             network.output(client).extend(packet::PINGREQ);
             unanswered += 1;
@@ -35,10 +35,10 @@ pub(super) fn run(broker: &Instance, count: u32, duration: Duration) -> Result<V
         }
         network.wait(|client, received, _| {
             let sent = sent_at[client as usize].take().filter(|_| received == Packet::PingResp);
-            latencies.add(sent.ok_or(Fault::Stray)?.elapsed());
+            latencies.add(sent.ok_or(Fault::UnexpectedMessage)?.elapsed());
             unanswered -= 1;
             Ok(())
         })?;
     }
-    Ok(vec![connecting, meter.stop(broker, "ping", latencies.count() as f64).with(&latencies)])
+    Ok(vec![connecting, meter.stop(broker, "ping", latencies.count() as f64).with_latencies(&latencies)])
 }

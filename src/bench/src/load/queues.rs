@@ -1,10 +1,10 @@
-//! Persistent sessions that are away while messages come for them, and return.
+//! Queues messages for offline persistent sessions, then resumes the sessions and receives the messages.
 
 use super::batch::Batch;
-use super::clients::AT_ONCE;
+use super::clients::MAX_HANDSHAKES;
 use super::meter::{Measurement, Meter};
 use super::stamp::Stamp;
-use super::visits::{self, Errand};
+use super::visits::{self, Action};
 use crate::broker::Instance;
 use crate::client::packet::Publish;
 use crate::fault::Fault;
@@ -21,12 +21,12 @@ const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Clone, Copy)]
 pub(crate) struct Queues {
     pub(crate) sessions: u32,
-    /// For each session.
+    /// The number of messages per session.
     pub(crate) messages: u32,
     pub(crate) interruption: Interruption,
 }
 
-/// What happens to the broker while the sessions are away. It is started again.
+/// How the broker is restarted while the sessions are offline.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Interruption {
     None,
@@ -36,22 +36,22 @@ pub(crate) enum Interruption {
 
 impl Queues {
     pub(super) fn run(self, broker: &mut Instance, settle: Duration) -> Result<Vec<Measurement>, Fault> {
-        visits::forget_sessions(broker, self.sessions)?;
-        let outcome = self.leave_and_return(broker, settle);
-        let forgotten = visits::forget_sessions(broker, self.sessions);
-        outcome.and_then(|parts| forgotten.map(|()| parts))
+        visits::delete_sessions(broker, self.sessions)?;
+        let outcome = self.queue_and_resume(broker, settle);
+        let cleanup = visits::delete_sessions(broker, self.sessions);
+        outcome.and_then(|parts| cleanup.map(|()| parts))
     }
 
-    fn leave_and_return(self, broker: &mut Instance, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+    fn queue_and_resume(self, broker: &mut Instance, settle: Duration) -> Result<Vec<Measurement>, Fault> {
         let messages = f64::from(self.sessions) * f64::from(self.messages);
-        visits::run(&mut broker.network()?, Errand::Subscribe, AT_ONCE, 0..self.sessions)?;
+        visits::run(&mut broker.network()?, Action::Subscribe, MAX_HANDSHAKES, 0..self.sessions)?;
 
         let mut batch = Batch::connect(broker, PUBLISHERS, IN_FLIGHT)?.with_timeout(BACKPRESSURE_TIMEOUT);
         let meter = Meter::start(broker);
         self.publish(&mut batch)?;
-        // A crash must find out whether an acknowledged message is safe at once.
+        // Kill without a delay, to check that a message is durable as soon as it is acknowledged.
         let settle = if self.interruption == Interruption::Kill { Duration::ZERO } else { settle };
-        let mut parts = vec![meter.stop_stored(broker, "queued message", messages, settle)];
+        let mut parts = vec![meter.stop_after_settling(broker, "queued message", messages, settle)];
 
         match self.interruption {
             Interruption::None => {}
@@ -59,19 +59,19 @@ impl Queues {
             Interruption::Kill => broker.kill_nodes(),
         }
         if self.interruption != Interruption::None {
-            let meter = Meter::start_from_nothing(broker);
+            let meter = Meter::start_from_zero(broker);
             broker.start_nodes()?;
-            parts.push(meter.stop_done(broker, "message at the start", messages));
+            parts.push(meter.stop_with_elapsed(broker, "message at the start", messages));
         }
 
-        let (mut network, errand) = (broker.network()?, Errand::Collect { messages: self.messages, size: SIZE });
+        let (mut network, action) = (broker.network()?, Action::Collect { messages: self.messages, size: SIZE });
         let meter = Meter::start(broker);
-        visits::run(&mut network, errand, AT_ONCE, 0..self.sessions)?;
-        parts.push(meter.stop_done(broker, "collected message", messages));
+        visits::run(&mut network, action, MAX_HANDSHAKES, 0..self.sessions)?;
+        parts.push(meter.stop_with_elapsed(broker, "collected message", messages));
         Ok(parts)
     }
 
-    /// The messages of a session come from one publisher, so that they have an order.
+    /// Publishes all messages of a session through one publisher, so that their order is defined.
     fn publish(self, batch: &mut Batch) -> Result<(), Fault> {
         let topics: Vec<String> = (0..self.sessions).map(visits::topic).collect();
         let mut published = [0; PUBLISHERS as usize];
@@ -95,7 +95,7 @@ impl fmt::Display for Queues {
             Interruption::Kill => " after kill -9",
         };
         let (sessions, messages) = (count(self.sessions), count(self.messages));
-        let they_return = if self.sessions == 1 { "session returns" } else { "sessions return" };
-        write!(formatter, "{sessions} {they_return}{after}, each for {messages} × {SIZE} B, QoS 1")
+        let subject = if self.sessions == 1 { "session returns" } else { "sessions return" };
+        write!(formatter, "{sessions} {subject}{after}, each for {messages} × {SIZE} B, QoS 1")
     }
 }

@@ -18,10 +18,10 @@ pub(super) fn run(broker: &Instance, topics: u32, settle: Duration) -> Result<Ve
     let mut batch = Batch::connect(broker, 1, IN_FLIGHT)?;
     let meter = Meter::start(broker);
     publish(&mut batch, topics, |out, head| Stamp::untimed(0, head.number).publish(out, head, SIZE))?;
-    let storing = meter.stop_stored(broker, "stored topic", topics.into(), settle);
+    let storing = meter.stop_after_settling(broker, "stored topic", topics.into(), settle);
 
     let reading = read(broker, topics);
-    if broker.outlives_the_run() {
+    if broker.is_external() {
         // An empty message removes the retained one [MQTT-3.3.1-10].
         publish(&mut batch, topics, |out, head| packet::publish(out, head, &[], 0, 0))?;
     }
@@ -38,21 +38,21 @@ fn publish(batch: &mut Batch, topics: u32, write: impl Fn(&mut Vec<u8>, Publish<
 }
 
 fn read(broker: &Instance, topics: u32) -> Result<Measurement, Fault> {
-    /// Not the publisher's number, which is in its client identifier.
+    /// Differs from the publisher's client number, because the number is part of the client ID.
     const READER: u32 = 1;
     let mut network = broker.network()?;
     clients::connect(&mut network, READER..READER + 1)?;
 
     let meter = Meter::start(broker);
     packet::subscribe(network.output(READER), &["bench/retained/#".to_owned()], 0);
-    let (mut ledger, mut waited) = (Ledger::default(), Ok(()));
-    while waited.is_ok() && ledger.arrived < topics.into() {
-        waited = network.wait(|_, received, _| receive(received, topics, &mut ledger));
-        waited = waited.and_then(|()| ledger.check_progress());
+    let (mut ledger, mut wait_result) = (Ledger::default(), Ok(()));
+    while wait_result.is_ok() && ledger.arrived < topics.into() {
+        wait_result = network.wait(|_, received, _| receive(received, topics, &mut ledger));
+        wait_result = wait_result.and_then(|()| ledger.check_progress());
     }
-    let reading = meter.stop_done(broker, "read topic", topics.into());
-    waited = waited.and_then(|()| network.linger(|_, received, _| receive(received, topics, &mut ledger)));
-    ledger.verdict(topics.into(), waited)?;
+    let reading = meter.stop_with_elapsed(broker, "read topic", topics.into());
+    wait_result = wait_result.and_then(|()| network.linger(|_, received, _| receive(received, topics, &mut ledger)));
+    ledger.check_deliveries(topics.into(), wait_result)?;
     Ok(reading)
 }
 
@@ -61,10 +61,10 @@ fn receive(received: Packet<'_>, topics: u32, ledger: &mut Ledger) -> Result<(),
         Packet::SubAck => {}
         Packet::Retained(message) => {
             let number = Some(Stamp::read(message, 0, SIZE)?.number).filter(|number| *number < topics);
-            ledger.record(0, number.ok_or(Fault::Leftover)?);
+            ledger.record(0, number.ok_or(Fault::LeftoverRetained)?);
         }
         Packet::Publish(_) => return Err(Fault::Changed("the flag RETAIN")),
-        _ => return Err(Fault::Stray),
+        _ => return Err(Fault::UnexpectedMessage),
     }
     Ok(())
 }

@@ -1,28 +1,28 @@
-//! Events at even distances, whatever the broker does.
+//! A fixed-rate schedule that does not depend on the broker's speed.
 
 use std::time::{Duration, Instant};
 
 pub(super) struct Schedule {
-    began: Instant,
+    started_at: Instant,
     per_second: f64,
     taken: u64,
 }
 
 impl Schedule {
     pub(super) fn new(per_second: f64) -> Self {
-        Self { began: Instant::now(), per_second, taken: 0 }
+        Self { started_at: Instant::now(), per_second, taken: 0 }
     }
 
     pub(super) fn postpone(&mut self, by: Duration) {
-        self.began += by;
+        self.started_at += by;
     }
 
     /// When the next event is due.
     pub(super) fn next(&self) -> Instant {
-        self.began + Duration::from_secs_f64(self.taken as f64 / self.per_second)
+        self.started_at + Duration::from_secs_f64(self.taken as f64 / self.per_second)
     }
 
-    /// If an event is due at `now`: whose turn it is, of `clients` that take turns.
+    /// If an event is due at `now`, consumes it and returns the next of `clients` in round-robin order.
     pub(super) fn take(&mut self, now: Instant, clients: u32) -> Option<u32> {
         let client = (self.next() <= now).then_some((self.taken % u64::from(clients)) as u32)?;
         self.taken += 1;
@@ -35,9 +35,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_missed_is_made_up_for() {
+    fn overdue_events_are_all_returned() {
         let mut schedule = Schedule::new(10.0);
-        let late = schedule.began + Duration::from_millis(350);
+        let late = schedule.started_at + Duration::from_millis(350);
         assert_eq!(std::iter::from_fn(|| schedule.take(late, 3)).collect::<Vec<_>>(), [0, 1, 2, 0]);
     }
 }

@@ -1,14 +1,14 @@
-//! Who gets whose messages. Each publisher has a topic of its own.
+//! The topology of publishers and subscribers. Each publisher has its own topic.
 
 #[derive(Clone, Copy)]
 pub(crate) enum Shape {
-    /// Each publisher has its subscriber.
+    /// Each publisher has one subscriber.
     Pairs,
-    /// Pairs, and one more subscriber, of `#`.
+    /// Like `Pairs`, with an additional subscriber of `#`.
     Dashboard,
-    /// One subscriber gets all, by a wildcard.
+    /// One subscriber receives all messages through a wildcard filter.
     FanIn,
-    /// All get the messages of the one publisher.
+    /// All subscribers receive the messages of a single publisher.
     FanOut { subscribers: u32 },
     /// Each message goes to one member of a shared subscription.
     Shared { members: u32 },
@@ -38,7 +38,7 @@ impl Shape {
         }
     }
 
-    /// How often each message is delivered.
+    /// The number of deliveries per message.
     pub(super) fn copies(self) -> u64 {
         match self {
             Self::Pairs | Self::FanIn | Self::Shared { .. } => 1,
@@ -71,16 +71,16 @@ mod tests {
         for (shape, publishers) in
             [(Shape::Pairs, 3), (Shape::Dashboard, 3), (Shape::FanIn, 3), (fan_out, 1), (shared, 3)]
         {
-            let ways = (0..publishers).flat_map(|from| (0..shape.subscribers(publishers)).map(move |to| (from, to)));
+            let routes = (0..publishers).flat_map(|from| (0..shape.subscribers(publishers)).map(move |to| (from, to)));
             let (streams, lanes): (BTreeSet<_>, Vec<_>) =
-                ways.filter_map(|(from, to)| shape.stream_and_lane(publishers, from, to)).unzip();
+                routes.filter_map(|(from, to)| shape.stream_and_lane(publishers, from, to)).unzip();
             assert_eq!(streams.len() as u64, u64::from(publishers) * shape.copies());
             assert_eq!(lanes.iter().collect::<BTreeSet<_>>().len(), lanes.len());
         }
     }
 
     #[test]
-    fn a_message_for_another_pair_is_a_stray() {
+    fn a_message_for_another_pair_has_no_stream() {
         assert_eq!(Shape::Pairs.stream_and_lane(3, 0, 1), None);
     }
 }

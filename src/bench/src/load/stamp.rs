@@ -1,7 +1,8 @@
-//! The beginning of each payload, by which a message is known when it arrives.
+//! The header of each payload, which identifies and validates a message on arrival.
 //!
-//! It has 32 bits for the source, 32 for the number, 48 for the time in nanoseconds, and 16 for a checksum of these and
-//! of the topic. The rest of the payload is filled with a byte of the checksum, so that it differs among messages.
+//! The header has 32 bits for the source, 32 for the sequence number, 48 for the time in nanoseconds, and 16 for a
+//! checksum of these fields and the topic. The rest of the payload is padded with a byte of the checksum, so that it
+//! differs between messages.
 
 use crate::client::packet::{self, Message, Publish};
 use crate::fault::Fault;
@@ -10,27 +11,27 @@ use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Stamp {
-    /// Which sequence of messages it belongs to, such as a publisher's.
+    /// Identifies the message's sequence, for example by its publisher.
     pub(super) source: u32,
-    /// Its place in that sequence, from 0.
+    /// The sequence number, starting at 0.
     pub(super) number: u32,
-    /// By [`now`].
+    /// The send time, according to [`now`].
     pub(super) sent: Duration,
 }
 
-/// The smallest payload.
+/// The size of the header, and so the minimum payload size.
 pub(super) const SIZE: usize = 16;
 
 const TIME_MASK: u64 = (1 << 48) - 1;
 
-/// The time since this was first called. After 78 hours it begins again.
+/// The time since the first call. It wraps around after 78 hours.
 pub(super) fn now() -> Duration {
     static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
     Duration::from_nanos(FIRST.elapsed().as_nanos() as u64 & TIME_MASK)
 }
 
 impl Stamp {
-    /// For a message whose latency does not matter.
+    /// Creates a stamp for a message whose latency is not measured.
     pub(super) fn untimed(source: u32, number: u32) -> Self {
         Self { source, number, sent: Duration::ZERO }
     }
@@ -38,46 +39,46 @@ impl Stamp {
     /// Writes a PUBLISH with this stamp, and a payload of `size` bytes.
     #[inline]
     pub(super) fn publish(self, out: &mut Vec<u8>, head: Publish<'_>, size: usize) {
-        let (place, time) = (u64::from(self.source) << 32 | u64::from(self.number), self.sent.as_nanos() as u64);
-        let sum = checksum(head.topic.as_bytes(), place, time);
-        let bits = u128::from(place) << 64 | u128::from(time << 16 | u64::from(sum));
-        packet::publish(out, head, &bits.to_be_bytes(), filling(sum), size);
+        let (position, time) = (u64::from(self.source) << 32 | u64::from(self.number), self.sent.as_nanos() as u64);
+        let sum = checksum(head.topic.as_bytes(), position, time);
+        let bits = u128::from(position) << 64 | u128::from(time << 16 | u64::from(sum));
+        packet::publish(out, head, &bits.to_be_bytes(), padding(sum), size);
     }
 
-    /// The stamp of a message that must have this QoS, and `size` bytes.
+    /// Validates the QoS, size and checksum of a message, and returns its stamp.
     #[inline]
     pub(super) fn read(message: Message<'_>, qos: u8, size: usize) -> Result<Self, Fault> {
-        let (stamp, rest) = message.payload.split_first_chunk::<SIZE>().ok_or(Fault::Stray)?;
+        let (stamp, rest) = message.payload.split_first_chunk::<SIZE>().ok_or(Fault::UnexpectedMessage)?;
         let bits = u128::from_be_bytes(*stamp);
-        let (place, time, sum) = ((bits >> 64) as u64, bits as u64 >> 16, bits as u16);
-        // Without an early end, so that it is done many bytes at a time.
-        let differences = rest.iter().fold(0, |all, byte| all | (byte ^ filling(sum)));
-        if message.payload.len() != size || differences != 0 || sum != checksum(message.topic, place, time) {
-            return Err(Fault::Stray);
+        let (position, time, sum) = ((bits >> 64) as u64, bits as u64 >> 16, bits as u16);
+        // No early exit, so that the compiler can vectorize the loop.
+        let differences = rest.iter().fold(0, |all, byte| all | (byte ^ padding(sum)));
+        if message.payload.len() != size || differences != 0 || sum != checksum(message.topic, position, time) {
+            return Err(Fault::UnexpectedMessage);
         }
         if message.qos != qos {
             return Err(Fault::Changed("the QoS"));
         }
-        Ok(Self { source: (place >> 32) as u32, number: place as u32, sent: Duration::from_nanos(time) })
+        Ok(Self { source: (position >> 32) as u32, number: position as u32, sent: Duration::from_nanos(time) })
     }
 }
 
-/// One multiplication for eight bytes, since the clients share their cores with the broker.
+/// Uses only one multiplication per eight bytes, because the clients share their cores with the broker.
 #[inline]
-fn checksum(topic: &[u8], place: u64, time: u64) -> u16 {
+fn checksum(topic: &[u8], position: u64, time: u64) -> u16 {
     let mix = |sum: u64, word: u64| {
-        // Both halves of the product, or the high bits of a word would change too little.
+        // Fold both halves of the product, or the high bits of a word would have too little effect.
         let product = u128::from(sum ^ word) * 0x9E37_79B9_7F4A_7C15;
         product as u64 ^ (product >> 64) as u64
     };
-    // No topic of a load is shorter than a word, so the last word covers what the others leave.
+    // Every topic has at least eight bytes, so the last eight cover the remainder after the whole chunks.
     let words = topic.as_chunks::<8>().0.iter().chain(topic.last_chunk());
     let of_topic = words.fold(topic.len() as u64, |sum, word| mix(sum, u64::from_le_bytes(*word)));
-    mix(mix(of_topic, place), time) as u16
+    mix(mix(of_topic, position), time) as u16
 }
 
-/// Never zero, which is what a buffer holds that was not written.
-fn filling(checksum: u16) -> u8 {
+/// The padding byte. It is never zero, so that an unwritten buffer is detected.
+fn padding(checksum: u16) -> u8 {
     checksum as u8 | 1
 }
 
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn each_bit_of_topic_and_payload_counts() {
+    fn any_flipped_bit_in_topic_or_payload_is_detected() {
         for size in [SIZE, 64] {
             let whole = [TOPIC.as_bytes(), &payload(STAMP, size)].concat();
             let read = |bytes: &[u8]| read(&bytes[..TOPIC.len()], &bytes[TOPIC.len()..], size);
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_with_a_wrong_end_is_refused() {
+    fn truncated_or_wrong_padding_is_rejected() {
         let (own, other) = (payload(STAMP, 64), payload(Stamp { number: 10, ..STAMP }, 64));
         for end in [&own[32..63], &[0; 32], &other[32..]] {
             assert_eq!(read(TOPIC.as_bytes(), &[&own[..32], end].concat(), 64), None);

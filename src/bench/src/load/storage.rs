@@ -4,7 +4,7 @@ use super::batch::Batch;
 use super::meter::{Measurement, Meter};
 use super::schedule::Schedule;
 use super::stamp::Stamp;
-use super::visits::{self, Errand};
+use super::visits::{self, Action};
 use super::{Traffic, clients};
 use crate::broker::Instance;
 use crate::client::packet::Publish;
@@ -80,8 +80,8 @@ impl Storage {
     }
 }
 
-fn visit(broker: &Instance, errand: Errand) -> Result<(), Fault> {
-    visits::run(&mut broker.network()?, errand, 1, 0..1).map(drop)
+fn visit(broker: &Instance, action: Action) -> Result<(), Fault> {
+    visits::run(&mut broker.network()?, action, 1, 0..1).map(drop)
 }
 
 /// Publishes messages for the offline session, and waits for their acknowledgements.
@@ -96,7 +96,7 @@ pub(super) fn enqueue(batch: &mut Batch, numbers: Range<u32>, size: usize) -> Re
 
 fn refill(broker: &mut Instance) -> Result<Vec<Measurement>, Fault> {
     let mut parts = Vec::new();
-    visit(broker, Errand::Subscribe)?;
+    visit(broker, Action::Subscribe)?;
     for unit in ["message of the first fill", "message of the second fill", "message of a fill after a restart"] {
         if parts.len() == 2 {
             broker.stop_nodes()?;
@@ -107,65 +107,65 @@ fn refill(broker: &mut Instance) -> Result<Vec<Measurement>, Fault> {
         while u64::from(sent) * (BACKLOG_MESSAGE_SIZE as u64) < MAX_REFILL_BYTES {
             sent += IN_FLIGHT;
             match enqueue(&mut batch, sent - IN_FLIGHT..sent, BACKLOG_MESSAGE_SIZE) {
-                Err(Fault::Silent) => break,
+                Err(Fault::ResponseTimeout) => break,
                 other => other?,
             }
         }
-        parts.push(meter.stop_done(broker, unit, sent.into()));
+        parts.push(meter.stop_with_elapsed(broker, unit, sent.into()));
         // The publisher is still connected, so its last messages are accepted as soon as there is space.
-        visit(broker, Errand::Collect { messages: sent, size: BACKLOG_MESSAGE_SIZE })?;
+        visit(broker, Action::Collect { messages: sent, size: BACKLOG_MESSAGE_SIZE })?;
     }
     Ok(parts)
 }
 
 fn backlog(broker: &mut Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
-    visit(broker, Errand::Subscribe)?;
+    visit(broker, Action::Subscribe)?;
     let meter = Meter::start(broker);
     enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, BACKLOG_MESSAGE_SIZE)?;
-    let stored = meter.stop_stored(broker, "queued message", messages.into(), settle);
+    let stored = meter.stop_after_settling(broker, "queued message", messages.into(), settle);
 
     let meter = Meter::start(broker);
-    visit(broker, Errand::Collect { messages, size: BACKLOG_MESSAGE_SIZE })?;
-    let delivered = meter.stop_stored(broker, "delivered message", messages.into(), MINUTE);
+    visit(broker, Action::Collect { messages, size: BACKLOG_MESSAGE_SIZE })?;
+    let delivered = meter.stop_after_settling(broker, "delivered message", messages.into(), MINUTE);
 
     broker.stop_nodes()?;
-    let meter = Meter::start_from_nothing(broker);
+    let meter = Meter::start_from_zero(broker);
     broker.start_nodes()?;
-    Ok(vec![stored, delivered, meter.stop_stored(broker, "start", 1.0, Duration::from_secs(2))])
+    Ok(vec![stored, delivered, meter.stop_after_settling(broker, "start", 1.0, Duration::from_secs(2))])
 }
 
 fn restarts(broker: &mut Instance, messages: u32) -> Result<Vec<Measurement>, Fault> {
-    visit(broker, Errand::Subscribe)?;
+    visit(broker, Action::Subscribe)?;
     enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, READING_SIZE)?;
     let mut parts = Vec::new();
     for unit in ["message at the first start", "message at the second start"] {
         broker.stop_nodes()?;
-        let meter = Meter::start_from_nothing(broker);
+        let meter = Meter::start_from_zero(broker);
         broker.start_nodes()?;
-        parts.push(meter.stop_done(broker, unit, messages.into()));
+        parts.push(meter.stop_with_elapsed(broker, unit, messages.into()));
     }
-    visit(broker, Errand::Collect { messages, size: READING_SIZE })?;
+    visit(broker, Action::Collect { messages, size: READING_SIZE })?;
     Ok(parts)
 }
 
 fn snapshot(broker: &mut Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
     let follower = broker.reserve_follower()?;
-    visit(broker, Errand::Subscribe)?;
+    visit(broker, Action::Subscribe)?;
     enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, READING_SIZE)?;
     thread::sleep(settle);
     let meter = Meter::start(broker);
     broker.replace_node(follower)?;
-    let copied = meter.stop_stored(broker, "copied message", messages.into(), settle).after_replacement();
-    visit(broker, Errand::Collect { messages, size: READING_SIZE })?;
+    let copied = meter.stop_after_settling(broker, "copied message", messages.into(), settle).after_replacement();
+    visit(broker, Action::Collect { messages, size: READING_SIZE })?;
     Ok(vec![copied])
 }
 
 fn abandoned(broker: &Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
-    visit(broker, Errand::Subscribe)?;
+    visit(broker, Action::Subscribe)?;
     let quarter = |unit| {
         let meter = Meter::start(broker);
         enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, ABANDONED_MESSAGE_SIZE)?;
-        Ok(meter.stop_stored(broker, unit, messages.into(), settle))
+        Ok(meter.stop_after_settling(broker, unit, messages.into(), settle))
     };
     ["message, part 1", "message, part 2", "message, part 3", "message, part 4"].into_iter().map(quarter).collect()
 }
@@ -187,10 +187,10 @@ fn home(broker: &mut Instance, qos: u8, duration: Duration, settle: Duration) ->
     }
     let steady = meter.stop(broker, "message", messages.into());
 
-    // A stop writes what the broker has put off, as a periodic checkpoint does.
+    // Stopping writes the broker's deferred data, as a periodic checkpoint does.
     let meter = Meter::start(broker);
     broker.stop_nodes()?;
-    Ok(vec![steady, Measurement { cpu_each: None, memory: None, ..meter.stop_done(broker, "stop", 1.0) }])
+    Ok(vec![steady, Measurement { cpu_each: None, memory: None, ..meter.stop_with_elapsed(broker, "stop", 1.0) }])
 }
 
 /// A publisher and a subscriber of retained topics.
@@ -220,7 +220,7 @@ impl Home {
                         is_delivered = true;
                     }
                     Packet::Acknowledged { .. } => is_acknowledged = true,
-                    _ => return Err(Fault::Stray),
+                    _ => return Err(Fault::UnexpectedMessage),
                 }
                 Ok(())
             })?;

@@ -11,29 +11,29 @@ use crate::units::count;
 use std::fmt;
 use std::time::Duration;
 
-/// The share of a fixed rate that a broker must deliver.
-const ENOUGH: f64 = 0.9;
-/// The messages of so many seconds may be missing besides, so that one stall does not void a short run.
-const STALL: f64 = 0.1;
+/// The fraction of a fixed rate that a broker must deliver.
+const MIN_RATE_FRACTION: f64 = 0.9;
+/// This many seconds of messages may also be missing, so that one stall does not invalidate a short run.
+const STALL_SECONDS: f64 = 0.1;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Traffic {
     pub(crate) shape: Shape,
     pub(crate) publishers: u32,
     pub(crate) qos: u8,
-    /// Of a payload.
+    /// The payload size in bytes.
     pub(crate) size: usize,
     pub(crate) pace: Pace,
-    /// Whether the sessions of the subscribers are.
+    /// Whether the subscribers have persistent sessions.
     pub(crate) persistent: bool,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) enum Pace {
-    /// As fast as the broker allows: each publisher has so many unacknowledged messages, and at most twice as many
-    /// undelivered ones. At QoS 0 it has so many undelivered ones.
+    /// As fast as the broker allows. Each publisher keeps this many messages unacknowledged, and at most twice as many
+    /// undelivered. At QoS 0, it keeps this many undelivered.
     InFlight(u32),
-    /// So many messages a second of all publishers together, evenly spread.
+    /// This many messages per second from all publishers together, evenly spaced.
     PerSecond(u32),
 }
 
@@ -58,11 +58,11 @@ impl Traffic {
 
     pub(super) fn run(self, broker: &Instance, duration: Duration) -> Result<Measurement, Fault> {
         let sessions = if self.persistent { self.subscribers() } else { 0 };
-        visits::forget_sessions(broker, sessions)?;
+        visits::delete_sessions(broker, sessions)?;
         let outcome =
             self.connect(broker).and_then(|(network, flow)| self.measure(broker, network, flow, WARM_UP, duration));
-        let forgotten = visits::forget_sessions(broker, sessions);
-        outcome.and_then(|measurement| forgotten.map(|()| measurement))
+        let cleanup = visits::delete_sessions(broker, sessions);
+        outcome.and_then(|measurement| cleanup.map(|()| measurement))
     }
 
     pub(super) fn connect(self, broker: &Instance) -> Result<(Network, Flow), Fault> {
@@ -85,16 +85,16 @@ impl Traffic {
         let meter = flow.start_meter(broker);
         flow.run_for(&mut network, duration)?;
         let delivered = flow.latencies.count();
-        let measurement = meter.stop(broker, "message", delivered as f64).with(&flow.latencies);
+        let measurement = meter.stop(broker, "message", delivered as f64).with_latencies(&flow.latencies);
         let measurement = measurement.with_acknowledgements(&flow.acknowledgements);
         flow.settle(&mut network)?;
-        if delivered < self.least_delivered(duration) { Err(Fault::Behind) } else { Ok(measurement) }
+        if delivered < self.min_delivered(duration) { Err(Fault::RateNotMet) } else { Ok(measurement) }
     }
 
-    /// With fewer deliveries, the figures would not be those of this load.
-    fn least_delivered(self, duration: Duration) -> u64 {
+    /// The minimum number of deliveries for a valid result.
+    fn min_delivered(self, duration: Duration) -> u64 {
         let Pace::PerSecond(rate) = self.pace else { return 1 };
-        let messages = f64::from(rate) * (ENOUGH * duration.as_secs_f64() - STALL);
+        let messages = f64::from(rate) * (MIN_RATE_FRACTION * duration.as_secs_f64() - STALL_SECONDS);
         (messages as u64 * self.shape.copies()).max(1)
     }
 }

@@ -1,4 +1,4 @@
-//! Clients that connect, do one thing, and leave.
+//! Short-lived connections, called visits: a client connects, performs one action, and disconnects.
 
 use super::clients::{self, subscriber_id};
 use super::latency::Latencies;
@@ -10,21 +10,21 @@ use crate::client::{Network, Packet};
 use crate::fault::Fault;
 use std::time::Instant;
 
-/// What each client does.
+/// The action that a client performs during its visit.
 #[derive(Clone, Copy)]
-pub(super) enum Errand {
+pub(super) enum Action {
     /// Subscribes to its topic, publishes to it at QoS 0, and gets the message.
     Echo,
-    /// Leaves a persistent session that is subscribed to its topic at QoS 1.
+    /// Creates a persistent session that is subscribed to the client's topic at QoS 1.
     Subscribe,
-    /// Finds that session, with so many messages of this size.
+    /// Resumes that session, and receives this many queued messages of this size.
     Collect { messages: u32, size: usize },
     /// Like `Subscribe`, with [`BROADCAST_TOPIC`].
     SubscribeToBroadcast,
     /// Like `Collect`, for messages from source 0 that all sessions receive.
     CollectBroadcast { messages: u32, size: usize },
-    /// Ends that session.
-    Forget,
+    /// Deletes that session by connecting with Clean Session.
+    DeleteSession,
 }
 
 pub(super) const BROADCAST_TOPIC: &str = "bench/broadcast";
@@ -33,121 +33,122 @@ pub(super) fn topic(device: u32) -> String {
     format!("bench/device/{device}")
 }
 
-/// A visit that has begun.
+/// A visit in progress.
 struct Visit {
     device: u32,
-    began: Instant,
+    started_at: Instant,
     received: u32,
     is_done: bool,
 }
 
-/// Each of `devices` pays a visit, `at_once` at a time. Returns how long the visits took.
+/// Runs one visit for each of `devices`, `concurrency` at a time. Returns the durations of the visits.
 pub(super) fn run(
     network: &mut Network,
-    errand: Errand,
-    at_once: u32,
+    action: Action,
+    concurrency: u32,
     devices: impl Iterator<Item = u32>,
 ) -> Result<Latencies, Fault> {
     let mut devices = devices.fuse();
-    let mut seats: Vec<Option<Visit>> = (0..at_once).map(|_| None).collect();
+    let mut slots: Vec<Option<Visit>> = (0..concurrency).map(|_| None).collect();
     let (mut ledger, mut latencies, mut expected) = (Ledger::default(), Latencies::new(), 0);
     loop {
-        for (client, seat) in (0..).zip(&mut seats) {
-            if let Some(visit) = seat.take_if(|visit| visit.is_done) {
+        for (client, slot) in (0..).zip(&mut slots) {
+            if let Some(visit) = slot.take_if(|visit| visit.is_done) {
                 network.disconnect(client)?;
-                latencies.add(visit.began.elapsed());
+                latencies.add(visit.started_at.elapsed());
             }
-            if seat.is_none()
+            if slot.is_none()
                 && let Some(device) = devices.next()
             {
-                *seat = Some(Visit { device, began: Instant::now(), received: 0, is_done: false });
-                let clean_session = matches!(errand, Errand::Echo | Errand::Forget);
+                *slot = Some(Visit { device, started_at: Instant::now(), received: 0, is_done: false });
+                let clean_session = matches!(action, Action::Echo | Action::DeleteSession);
                 packet::connect(network.open(client)?, &subscriber_id(device), clean_session);
-                expected += u64::from(errand.messages());
+                expected += u64::from(action.messages());
             }
         }
-        if seats.iter().all(Option::is_none) {
-            return ledger.verdict(expected, Ok(())).map(|()| latencies);
+        if slots.iter().all(Option::is_none) {
+            return ledger.check_deliveries(expected, Ok(())).map(|()| latencies);
         }
-        let waited = network.wait(|client, received, reply| {
-            let visit = seats[client as usize].as_mut().expect("a connected client has its seat");
-            visit.go_on(errand, received, reply, &mut ledger)
+        let wait_result = network.wait(|client, received, reply| {
+            let visit = slots[client as usize].as_mut().expect("a connected client has a slot");
+            visit.handle_packet(action, received, reply, &mut ledger)
         });
-        let waited = waited.and_then(|()| ledger.check_progress());
-        if waited.is_err() {
-            ledger.verdict(expected, waited)?;
+        let wait_result = wait_result.and_then(|()| ledger.check_progress());
+        if wait_result.is_err() {
+            ledger.check_deliveries(expected, wait_result)?;
         }
     }
 }
 
-/// Ends the sessions of `0..count` at a broker that outlives the run: before it, what an interrupted run has left.
-pub(super) fn forget_sessions(broker: &Instance, count: u32) -> Result<(), Fault> {
-    if broker.outlives_the_run() {
-        run(&mut broker.network()?, Errand::Forget, clients::AT_ONCE, 0..count)?;
+/// Deletes the sessions `0..count` at an external broker. Before a run, this removes the leftovers of an interrupted
+/// run.
+pub(super) fn delete_sessions(broker: &Instance, count: u32) -> Result<(), Fault> {
+    if broker.is_external() {
+        run(&mut broker.network()?, Action::DeleteSession, clients::MAX_HANDSHAKES, 0..count)?;
     }
     Ok(())
 }
 
-impl Errand {
+impl Action {
     fn messages(self) -> u32 {
         match self {
             Self::Echo => 1,
             Self::Collect { messages, .. } | Self::CollectBroadcast { messages, .. } => messages,
-            Self::Subscribe | Self::SubscribeToBroadcast | Self::Forget => 0,
+            Self::Subscribe | Self::SubscribeToBroadcast | Self::DeleteSession => 0,
         }
     }
 }
 
 impl Visit {
-    fn go_on(
+    fn handle_packet(
         &mut self,
-        errand: Errand,
+        action: Action,
         received: Packet<'_>,
         reply: &mut Vec<u8>,
         ledger: &mut Ledger,
     ) -> Result<(), Fault> {
-        match (errand, received) {
-            (Errand::Echo, Packet::ConnAck { .. }) => packet::subscribe(reply, &[topic(self.device)], 0),
-            (Errand::Echo, Packet::SubAck) => {
+        match (action, received) {
+            (Action::Echo, Packet::ConnAck { .. }) => packet::subscribe(reply, &[topic(self.device)], 0),
+            (Action::Echo, Packet::SubAck) => {
                 let head = Publish { topic: &topic(self.device), qos: 0, retain: false, number: 0 };
                 Stamp::untimed(self.device, 0).publish(reply, head, stamp::SIZE);
             }
-            (Errand::Echo, Packet::Publish(message)) => {
+            (Action::Echo, Packet::Publish(message)) => {
                 self.receive(Stamp::read(message, 0, stamp::SIZE)?, 1, ledger)?
             }
 
-            (Errand::Subscribe, Packet::ConnAck { .. }) => packet::subscribe(reply, &[topic(self.device)], 1),
-            (Errand::SubscribeToBroadcast, Packet::ConnAck { .. }) => {
+            (Action::Subscribe, Packet::ConnAck { .. }) => packet::subscribe(reply, &[topic(self.device)], 1),
+            (Action::SubscribeToBroadcast, Packet::ConnAck { .. }) => {
                 packet::subscribe(reply, &[BROADCAST_TOPIC.to_owned()], 1)
             }
-            (Errand::Subscribe | Errand::SubscribeToBroadcast, Packet::SubAck)
-            | (Errand::Forget, Packet::ConnAck { .. }) => self.is_done = true,
+            (Action::Subscribe | Action::SubscribeToBroadcast, Packet::SubAck)
+            | (Action::DeleteSession, Packet::ConnAck { .. }) => self.is_done = true,
 
-            (Errand::Collect { .. } | Errand::CollectBroadcast { .. }, Packet::ConnAck { session_present: true }) => {}
-            (Errand::Collect { .. } | Errand::CollectBroadcast { .. }, Packet::ConnAck { session_present: false }) => {
+            (Action::Collect { .. } | Action::CollectBroadcast { .. }, Packet::ConnAck { session_present: true }) => {}
+            (Action::Collect { .. } | Action::CollectBroadcast { .. }, Packet::ConnAck { session_present: false }) => {
                 return Err(Fault::SessionLost);
             }
-            (Errand::Collect { messages, size }, Packet::Publish(message)) => {
+            (Action::Collect { messages, size }, Packet::Publish(message)) => {
                 self.receive(Stamp::read(message, 1, size)?, messages, ledger)?;
             }
-            (Errand::CollectBroadcast { messages, size }, Packet::Publish(message)) => {
+            (Action::CollectBroadcast { messages, size }, Packet::Publish(message)) => {
                 let stamp = Stamp::read(message, 1, size)?;
                 if stamp.source != 0 {
-                    return Err(Fault::Stray);
+                    return Err(Fault::UnexpectedMessage);
                 }
                 self.receive(Stamp { source: self.device, ..stamp }, messages, ledger)?;
             }
-            _ => return Err(Fault::Stray),
+            _ => return Err(Fault::UnexpectedMessage),
         }
         Ok(())
     }
 
-    fn receive(&mut self, stamp: Stamp, awaited: u32, ledger: &mut Ledger) -> Result<(), Fault> {
-        if stamp.source != self.device || stamp.number >= awaited {
-            return Err(Fault::Stray);
+    fn receive(&mut self, stamp: Stamp, expected_count: u32, ledger: &mut Ledger) -> Result<(), Fault> {
+        if stamp.source != self.device || stamp.number >= expected_count {
+            return Err(Fault::UnexpectedMessage);
         }
         self.received += u32::from(ledger.record_in_order(self.device, self.device, stamp.number));
-        self.is_done = self.received == awaited;
+        self.is_done = self.received == expected_count;
         Ok(())
     }
 }

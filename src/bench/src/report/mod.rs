@@ -1,4 +1,4 @@
-//! The results, and the files that are made of them.
+//! Collects the results, and writes the report files.
 
 mod picture;
 mod results;
@@ -16,7 +16,7 @@ use std::path::Path;
 use std::{env, fs, io, thread};
 
 pub(crate) struct Report {
-    /// How and where it was measured.
+    /// Describes the measurement settings and the machine.
     caption: String,
     counts_instructions: bool,
     rows: Vec<Results>,
@@ -52,14 +52,14 @@ impl Report {
         table::markdown(&self.caption, &self.rows, self.counts_instructions)
     }
 
-    pub(crate) fn save(&self, folder: &Path) -> io::Result<()> {
-        fs::write(folder.join("results.md"), self.table())?;
-        fs::write(folder.join("cpu.svg"), picture::svg(&self.caption, &self.rows))?;
-        fs::write(folder.join("runs.tsv"), runs::tsv(&self.rows))
+    pub(crate) fn save(&self, directory: &Path) -> io::Result<()> {
+        fs::write(directory.join("results.md"), self.table())?;
+        fs::write(directory.join("cpu.svg"), picture::svg(&self.caption, &self.rows))?;
+        fs::write(directory.join("runs.tsv"), runs::tsv(&self.rows))
     }
 }
 
-/// A line for each variable that changes a setting of Nightjar. Results are passed on, so secrets are left out.
+/// Lists the environment variables that override Nightjar settings. Secrets are masked, because results get shared.
 fn settings() -> String {
     let line = |(name, value): (OsString, OsString)| {
         let name = name.to_str().filter(|name| name.starts_with("NIGHTJAR_") && name.contains("__"))?;
@@ -69,8 +69,8 @@ fn settings() -> String {
     env::vars_os().filter_map(line).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// A run in a few words, for those who watch.
-pub(crate) fn in_short(parts: &[Measurement]) -> String {
+/// Summarizes a run for the progress output.
+pub(crate) fn summary(parts: &[Measurement]) -> String {
     let part = |part: &Measurement| match (part.cpu_each, part.per_second) {
         (Some(cpu), _) => format!("{} a {}", units::time(cpu), part.unit),
         (None, Some(rate)) => format!("{}/s", units::rounded(rate)),

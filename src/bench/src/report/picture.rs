@@ -1,4 +1,4 @@
-//! The CPU of each row as bars, in SVG.
+//! Draws the CPU time of each row as an SVG bar chart.
 
 use super::results::{Outcome, Results, Series};
 use crate::units::time;
@@ -6,7 +6,7 @@ use crate::units::time;
 const WIDTH: usize = 760;
 const MARGIN: usize = 16;
 const LINE: usize = 20;
-/// Of the longest bar of each row. The figure and the broker's name stand behind a bar.
+/// The length of each row's longest bar. The value and the broker's name follow the bar.
 const LONGEST_BAR: f64 = 400.0;
 const FIRST_BROKER: &str = "#1f6fb2";
 const OTHER_BROKERS: &str = "#a9b1ba";
@@ -28,7 +28,7 @@ pub(super) fn svg(caption: &str, rows: &[Results]) -> String {
     )
 }
 
-/// It grows downwards, a line at a time.
+/// An SVG image that is built from top to bottom, one line at a time.
 struct Picture {
     elements: String,
     top: usize,
@@ -46,10 +46,10 @@ impl Picture {
         // The two sizes of `--growth` are too long for one line.
         let heading = if unit.is_empty() { row.load.clone() } else { format!("{} (each {unit})", row.load) };
         heading.lines().for_each(|line| self.heading(line));
-        for (place, (series, median)) in row.series.iter().zip(medians).enumerate() {
+        for (index, (series, median)) in row.series.iter().zip(medians).enumerate() {
             if let Some(cpu) = median {
                 let length = ((cpu / most * LONGEST_BAR).round() as usize).max(1);
-                let (top, colour) = (self.top + 2, if place == 0 { FIRST_BROKER } else { OTHER_BROKERS });
+                let (top, colour) = (self.top + 2, if index == 0 { FIRST_BROKER } else { OTHER_BROKERS });
                 self.elements +=
                     &format!("<rect x=\"{MARGIN}\" y=\"{top}\" width=\"{length}\" height=\"16\" fill=\"{colour}\"/>\n");
                 self.line(MARGIN + length + 6, "", &format!("{}, {}", time(cpu), series.broker));

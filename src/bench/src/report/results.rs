@@ -6,10 +6,10 @@ use crate::rows::Goal;
 /// All runs of one row.
 pub(crate) struct Results {
     pub(crate) row: &'static str,
-    /// In words.
+    /// The description of the load.
     pub(crate) load: String,
     pub(crate) goal: Option<Goal>,
-    /// The first is compared with the others.
+    /// One series per broker. The first is compared with the others.
     pub(crate) series: Vec<Series>,
 }
 
@@ -20,9 +20,9 @@ pub(crate) struct Series {
 }
 
 pub(crate) enum Outcome {
-    /// For each round, the parts of the load.
+    /// For each round, the measurement of each part of the load.
     Measured(Vec<Vec<Measurement>>),
-    /// One run had this fault, so none counts.
+    /// One run had this fault, which invalidates all runs of the broker.
     Void(String),
     Skipped(String),
 }
@@ -56,7 +56,7 @@ impl Series {
 }
 
 impl Results {
-    /// What each part of the load counts. If nobody was measured, there is one part without a name.
+    /// The unit of each part of the load. If no broker was measured, returns a single empty name.
     pub(super) fn units(&self) -> Vec<&'static str> {
         let run = self.series.iter().find_map(|series| series.runs().first());
         run.map_or(vec![""], |parts| parts.iter().map(|part| part.unit).collect())
@@ -72,10 +72,10 @@ impl Results {
         (min.is_finite() && max.is_finite()).then_some(Ratio { of_medians, min, max })
     }
 
-    /// What that ratio should be at most.
+    /// The target for the ratio to `other`, if the row has one for this part and broker.
     pub(super) fn goal(&self, part: usize, other: &Series) -> Option<f64> {
         let goal = self.goal.filter(|_| part == 0)?;
-        goal.beside.iter().any(|name| other.broker.starts_with(name)).then_some(goal.ratio)
+        goal.baselines.iter().any(|name| other.broker.starts_with(name)).then_some(goal.ratio)
     }
 }
 
@@ -83,7 +83,7 @@ impl Results {
 pub(super) mod tests {
     use super::*;
 
-    /// Nightjar, a broker with a goal beside it, and one that has lost a message.
+    /// Results for Nightjar, for the broker that the goal refers to, and for a broker that lost a message.
     pub(in crate::report) fn example() -> Results {
         let measured = |broker: &str, micros: &[f64]| {
             let run =
@@ -95,13 +95,13 @@ pub(super) mod tests {
         Results {
             row: "steady",
             load: "20 pairs".to_owned(),
-            goal: Some(Goal { ratio: 0.8, beside: &["other"] }),
+            goal: Some(Goal { ratio: 0.8, baselines: &["other"] }),
             series,
         }
     }
 
     #[test]
-    fn there_is_no_ratio_to_nothing() {
+    fn ratio_to_a_zero_cost_is_none() {
         let mut results = example();
         let Outcome::Measured(runs) = &mut results.series[1].outcome else { panic!("it was measured") };
         runs[0][0].cpu_each = Some(0.0);

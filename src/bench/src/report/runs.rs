@@ -1,4 +1,4 @@
-//! Each single run, as tab-separated values for other programs.
+//! Formats the individual runs as tab-separated values.
 
 use super::results::Results;
 
@@ -15,7 +15,7 @@ pub(super) fn tsv(rows: &[Results]) -> String {
                 let figures = [
                     run.cpu_each,
                     run.per_second,
-                    run.took,
+                    run.elapsed_seconds,
                     run.p50,
                     run.p99,
                     run.memory,

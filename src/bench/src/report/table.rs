@@ -25,9 +25,9 @@ pub(super) fn markdown(caption: &str, rows: &[Results], counts_instructions: boo
     let mut lines = vec![HEAD.map(str::to_owned), HEAD.map(|_| "---".to_owned())];
     for row in rows {
         for (part, unit) in row.units().into_iter().enumerate() {
-            for (place, series) in row.series.iter().enumerate() {
-                let mut line = figures(row, part, series, place > 0);
-                if place == 0 {
+            for (index, series) in row.series.iter().enumerate() {
+                let mut line = figures(row, part, series, index > 0);
+                if index == 0 {
                     line[0] = if part == 0 { format!("`{}`", row.row) } else { String::new() };
                     line[1] = unit.to_owned();
                 }
@@ -71,7 +71,7 @@ fn disk_table(rows: &[Results]) -> String {
     if lines.len() > 2 { format!("{DISK_LEGEND}\n\n{}\n", aligned(&lines)) } else { String::new() }
 }
 
-/// The line of one broker.
+/// The table cells for one broker.
 fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [String; 9] {
     let instructions = series.median(part, |run| run.instructions_each).map(whole);
     let cost = match series.outcome {
@@ -86,8 +86,11 @@ fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [S
         [of_medians, min, max] if min == max => of_medians,
         [of_medians, min, max] => format!("{of_medians} ({min} to {max})"),
     });
-    let took = series.median(part, |run| run.took).map(|took| format!(", all in {}", time(took)));
-    let rate = series.median(part, |run| run.per_second).map(|rate| rounded(rate) + &took.unwrap_or_default());
+    let elapsed_seconds = series
+        .median(part, |run| run.elapsed_seconds)
+        .map(|elapsed_seconds| format!(", all in {}", time(elapsed_seconds)));
+    let rate =
+        series.median(part, |run| run.per_second).map(|rate| rounded(rate) + &elapsed_seconds.unwrap_or_default());
     let latency = series.median(part, |run| run.p50).zip(series.median(part, |run| run.p99));
     let latency = latency.map(|(p50, p99)| format!("{}, {}", time(p50), time(p99)));
     let each = series.median(part, |run| run.memory_each).map(|each| format!(", {} each", bytes(each)));
@@ -96,7 +99,7 @@ fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [S
     [None, None, broker, cost, ratio, goal, rate, latency, memory].map(Option::unwrap_or_default)
 }
 
-/// With columns of one width, so that it can be read in a terminal too.
+/// Formats a table with aligned columns, so that it is also readable in a terminal.
 fn aligned<const N: usize>(lines: &[[String; N]]) -> String {
     let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..N).map(width).collect();
@@ -105,20 +108,21 @@ fn aligned<const N: usize>(lines: &[[String; N]]) -> String {
     lines.iter().map(cells).map(|line: String| line + "|\n").collect()
 }
 
-/// What the load is, why a broker has no figures, and why a goal is not shown.
+/// The notes below the table: the load's description, and the reasons for missing results or goals.
 fn notes(row: &Results) -> String {
     let note = |series: &Series| match &series.outcome {
         Outcome::Measured(_) => None,
         Outcome::Void(why) => Some(format!("  - {} is void: {}\n", escaped(&series.broker), escaped(why))),
         Outcome::Skipped(why) => Some(format!("  - {} is skipped: {why}\n", escaped(&series.broker))),
     };
-    let unjudged = row.goal.filter(|_| row.series.iter().all(|series| row.goal(0, series).is_none()));
-    let unjudged = unjudged.map(|goal| format!("  - its goal needs {} beside it\n", goal.beside.join(" or ")));
-    let notes: String = row.series.iter().filter_map(note).chain(unjudged).collect();
+    let unchecked_goal = row.goal.filter(|_| row.series.iter().all(|series| row.goal(0, series).is_none()));
+    let unchecked_goal =
+        unchecked_goal.map(|goal| format!("  - its goal needs {} beside it\n", goal.baselines.join(" or ")));
+    let notes: String = row.series.iter().filter_map(note).chain(unchecked_goal).collect();
     format!("- `{}`: {}\n{notes}", row.row, row.load.replace('\n', " "))
 }
 
-/// What a recipe or a broker has said, so that Markdown shows it as it is.
+/// Escapes text from a recipe or a broker, so that Markdown shows it literally.
 fn escaped(text: &str) -> String {
     let text = text.replace(char::is_control, " ");
     ['\\', '|', '<', '*', '['].iter().fold(text, |text, &sign| text.replace(sign, &format!("\\{sign}")))
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_goal_without_its_broker_is_noted() {
+    fn a_goal_without_its_baseline_broker_gets_a_note() {
         let mut results = example();
         results.series.remove(1);
         assert!(notes(&results).ends_with("its goal needs other beside it\n"));

@@ -1,4 +1,4 @@
-//! A broker for one subscriber and one publisher of small messages at QoS 0 or 1, which makes one mistake.
+//! A fake broker that injects one fault. It serves one subscriber and one publisher of small QoS 0 or 1 messages.
 
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -6,35 +6,35 @@ use std::thread;
 use std::time::Duration;
 
 const CONNACK: [u8; 4] = [0x20, 2, 0, 0];
-/// The topics of the row `retained` at the scale of the tests.
+/// The number of topics in the `retained` row at the scale of these tests.
 pub(crate) const RETAINED: usize = 2_000;
 
-/// What it does to the third message.
+/// The fault that the broker applies to the third message.
 #[derive(Clone, Copy)]
-pub(crate) enum Mistake {
+pub(crate) enum InjectedFault {
     None,
     Lose,
     Repeat,
-    /// Loses it, and sends the next one again and again.
+    /// Drops the third message, and resends the fourth indefinitely.
     LoseAndResend,
     Reorder,
     Lengthen,
     FlipLastBit,
     ChangeTopic,
     LowerQos,
-    /// From then on it takes 50 ms for each.
+    /// Delays the third and every later message by 50 ms.
     SlowDown,
 }
 
-/// Serves until the publisher has left.
-pub(crate) fn start(mistake: Mistake) -> SocketAddr {
+/// Starts the broker. It runs until the publisher disconnects.
+pub(crate) fn start(fault: InjectedFault) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    thread::spawn(move || serve(&listener, mistake));
+    thread::spawn(move || serve(&listener, fault));
     address
 }
 
-fn serve(listener: &TcpListener, mistake: Mistake) -> Option<()> {
+fn serve(listener: &TcpListener, fault: InjectedFault) -> Option<()> {
     let _probe = accept_subscriber(listener)?;
     let mut subscriber = accept_subscriber(listener)?;
     let mut publisher = accept(listener)?;
@@ -45,19 +45,19 @@ fn serve(listener: &TcpListener, mistake: Mistake) -> Option<()> {
             acknowledge(&mut publisher, &message)?;
         }
         let last_of_topic = end_of_topic(&message) - 1;
-        match (mistake, number) {
-            (Mistake::Lose | Mistake::LoseAndResend, 3) => message.clear(),
-            (Mistake::Repeat, 3) => message = message.repeat(2),
-            (Mistake::LoseAndResend, 4) => resend(&subscriber, &message),
-            (Mistake::Reorder, 3) => message = [read(&mut publisher)?, message].concat(),
-            (Mistake::Lengthen, 3) => {
+        match (fault, number) {
+            (InjectedFault::Lose | InjectedFault::LoseAndResend, 3) => message.clear(),
+            (InjectedFault::Repeat, 3) => message = message.repeat(2),
+            (InjectedFault::LoseAndResend, 4) => resend(&subscriber, &message),
+            (InjectedFault::Reorder, 3) => message = [read(&mut publisher)?, message].concat(),
+            (InjectedFault::Lengthen, 3) => {
                 message[1] += 1;
                 message.push(0);
             }
-            (Mistake::FlipLastBit, 3) => *message.last_mut()? ^= 1,
-            (Mistake::ChangeTopic, 3) => message[last_of_topic] = b'x',
-            (Mistake::LowerQos, 3) => lower_qos(&mut message),
-            (Mistake::SlowDown, 3..) => thread::sleep(Duration::from_millis(50)),
+            (InjectedFault::FlipLastBit, 3) => *message.last_mut()? ^= 1,
+            (InjectedFault::ChangeTopic, 3) => message[last_of_topic] = b'x',
+            (InjectedFault::LowerQos, 3) => lower_qos(&mut message),
+            (InjectedFault::SlowDown, 3..) => thread::sleep(Duration::from_millis(50)),
             _ => {}
         }
         subscriber.get_mut().write_all(&message).ok()?;
@@ -65,7 +65,7 @@ fn serve(listener: &TcpListener, mistake: Mistake) -> Option<()> {
     None
 }
 
-/// Until the subscriber has left.
+/// Resends `message` every second until the subscriber disconnects.
 fn resend(subscriber: &BufReader<TcpStream>, message: &[u8]) {
     let (mut socket, message) = (subscriber.get_ref().try_clone().unwrap(), message.to_vec());
     thread::spawn(move || {
@@ -75,8 +75,8 @@ fn resend(subscriber: &BufReader<TcpStream>, message: &[u8]) {
     });
 }
 
-/// Keeps the retained messages of a publisher, and gives them to a subscriber with each of these first bytes, 30 ms
-/// apart.
+/// Starts a broker that stores retained messages. It sends all of them to the subscriber once for each of these fixed
+/// header bytes, at intervals of 30 ms.
 pub(crate) fn start_retaining(first_bytes: &'static [u8]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -85,7 +85,7 @@ pub(crate) fn start_retaining(first_bytes: &'static [u8]) -> SocketAddr {
         let mut publisher = accept(&listener)?;
         let mut stored = Vec::new();
         while stored.len() < RETAINED {
-            stored.push(take_at_qos_0(&mut publisher)?);
+            stored.push(receive_and_downgrade(&mut publisher)?);
         }
         let mut subscriber = accept_subscriber(&listener)?;
         for &first in first_bytes {
@@ -93,14 +93,14 @@ pub(crate) fn start_retaining(first_bytes: &'static [u8]) -> SocketAddr {
             subscriber.get_mut().write_all(&stored.concat()).ok()?;
             thread::sleep(Duration::from_millis(30));
         }
-        // The benchmark removes them.
-        std::iter::from_fn(|| take_at_qos_0(&mut publisher)).last()
+        // Acknowledge the messages with which the benchmark deletes the retained topics.
+        std::iter::from_fn(|| receive_and_downgrade(&mut publisher)).last()
     });
     address
 }
 
-/// Reads a message of QoS 1, and acknowledges it.
-fn take_at_qos_0(publisher: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
+/// Reads and acknowledges a QoS 1 message, and returns it downgraded to QoS 0.
+fn receive_and_downgrade(publisher: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
     let mut message = read(publisher)?;
     acknowledge(publisher, &message)?;
     lower_qos(&mut message);
@@ -136,7 +136,7 @@ fn accept(listener: &TcpListener) -> Option<BufReader<TcpStream>> {
     Some(client)
 }
 
-/// A whole packet, of less than 128 bytes.
+/// Reads one packet, which must be shorter than 128 bytes.
 fn read(client: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
     let mut packet = vec![0; 2];
     client.read_exact(&mut packet).ok()?;

@@ -1,10 +1,10 @@
-//! The benchmark as its users run it: against Nightjar, and against a broker that makes mistakes.
+//! End-to-end tests of the benchmark, against Nightjar and against a faulty broker.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
 mod faulty;
 
-use faulty::Mistake;
+use faulty::InjectedFault;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,10 +14,10 @@ use tempfile::TempDir;
 
 const BENCH: &str = env!("CARGO_BIN_EXE_nightjar-bench");
 
-/// One short round at a small size, with its files in `folder`.
-fn bench(folder: &TempDir, arguments: &[&str]) -> Command {
+/// The command for one short round at a small scale, with its output in `directory`.
+fn bench(directory: &TempDir, arguments: &[&str]) -> Command {
     let mut command = Command::new(BENCH);
-    command.args(["--rounds", "1", "--out"]).arg(folder.path()).args(arguments);
+    command.args(["--rounds", "1", "--out"]).arg(directory.path()).args(arguments);
     for (option, value) in [("--scale", "0.02"), ("--seconds", "0.1"), ("--settle", "0")] {
         if !arguments.contains(&option) {
             command.args([option, value]);
@@ -26,8 +26,8 @@ fn bench(folder: &TempDir, arguments: &[&str]) -> Command {
     command
 }
 
-/// The exit code, and all that was printed.
-fn finish(mut command: Command) -> (i32, String) {
+/// Runs the command, and returns its exit code and all output.
+fn run_to_end(mut command: Command) -> (i32, String) {
     let output = command.output().unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
@@ -39,10 +39,10 @@ fn nightjar() -> String {
     format!("nightjar={}", program.display())
 }
 
-fn wait_until(what: &str, is_so: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < Duration::from_secs(20), "{what}");
+fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let started_at = Instant::now();
+    while !condition() {
+        assert!(started_at.elapsed() < Duration::from_secs(20), "{what}");
         thread::sleep(Duration::from_millis(20));
     }
 }
@@ -51,11 +51,11 @@ fn wait_until(what: &str, is_so: impl Fn() -> bool) {
 fn each_kind_of_load_measures_nightjar() {
     let rows = "devices pairs-qos2 fan-out-qos0 shared crash retained filters idle pings-10k tls-resumed dashboard large \
                 cluster-sessions";
-    let (rows, folder): (Vec<&str>, _) = (rows.split(' ').collect(), TempDir::new().unwrap());
-    let (code, printed) = finish(bench(&folder, &[&rows[..], &["--broker", &nightjar()]].concat()));
+    let (rows, directory): (Vec<&str>, _) = (rows.split(' ').collect(), TempDir::new().unwrap());
+    let (code, printed) = run_to_end(bench(&directory, &[&rows[..], &["--broker", &nightjar()]].concat()));
     assert_eq!(code, 0, "{printed}");
 
-    let read = |name| fs::read_to_string(folder.path().join(name)).unwrap();
+    let read = |name| fs::read_to_string(directory.path().join(name)).unwrap();
     let runs = read("runs.tsv");
     for row in rows {
         let fields: Vec<&str> = runs.lines().find(|line| line.starts_with(row)).expect(row).split('\t').collect();
@@ -63,15 +63,16 @@ fn each_kind_of_load_measures_nightjar() {
         assert!((cpu > 0.0 || row == "idle") && memory > 1e6, "{fields:?}");
     }
     assert!(printed.starts_with(&read("results.md")) && read("cpu.svg").contains(", one node<"), "{printed}");
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3, "the brokers' data is removed");
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3, "the brokers' data is removed");
 }
 
 #[test]
 fn cluster_rows_count_syncs_and_time_acknowledgements() {
-    let folder = TempDir::new().unwrap();
-    let (code, printed) = finish(bench(&folder, &["cluster-follower", "--seconds", "1", "--broker", &nightjar()]));
+    let directory = TempDir::new().unwrap();
+    let (code, printed) =
+        run_to_end(bench(&directory, &["cluster-follower", "--seconds", "1", "--broker", &nightjar()]));
     assert_eq!(code, 0, "{printed}");
-    let runs = fs::read_to_string(folder.path().join("runs.tsv")).unwrap();
+    let runs = fs::read_to_string(directory.path().join("runs.tsv")).unwrap();
     let (head, run) = runs.trim_end().split_once('\n').unwrap();
     for column in ["syncs_each", "puback_p50_seconds", "puback_max_seconds"] {
         let (_, value) = head.split('\t').zip(run.split('\t')).find(|(name, _)| *name == column).expect(column);
@@ -81,113 +82,113 @@ fn cluster_rows_count_syncs_and_time_acknowledgements() {
 
 #[test]
 fn storage_rows_report_disk_space_and_do_not_fill_a_large_disk() {
-    let folder = TempDir::new().unwrap();
-    let (code, printed) = finish(bench(&folder, &["abandoned", "refill", "--broker", &nightjar()]));
+    let directory = TempDir::new().unwrap();
+    let (code, printed) = run_to_end(bench(&directory, &["abandoned", "refill", "--broker", &nightjar()]));
     assert!(code == 0 && printed.contains("| written") && printed.contains("is skipped: fills the disk"), "{printed}");
-    let runs = fs::read_to_string(folder.path().join("runs.tsv")).unwrap();
+    let runs = fs::read_to_string(directory.path().join("runs.tsv")).unwrap();
     let column = runs.split('\t').position(|name| name == "disk_bytes").unwrap();
     let disk: f64 = runs.lines().last().unwrap().split('\t').nth(column).unwrap().parse().unwrap();
     assert!(disk > 4e6, "{runs}");
 }
 
 #[test]
-fn work_that_is_put_off_counts_for_the_cpu_of_storing_but_not_for_its_rate() {
-    let folder = TempDir::new().unwrap();
-    let recipe = folder.path().join("busy.sh");
+fn deferred_work_counts_towards_cpu_but_not_towards_the_rate() {
+    let directory = TempDir::new().unwrap();
+    let recipe = directory.path().join("busy.sh");
     fs::write(&recipe, format!("while :; do :; done &\n{}", include_str!("../../recipes/nightjar.sh"))).unwrap();
     let broker = nightjar().replacen("nightjar", recipe.to_str().unwrap(), 1);
-    let began = Instant::now();
-    let (code, printed) = finish(bench(&folder, &["retained", "--settle", "3", "--broker", &broker]));
+    let started_at = Instant::now();
+    let (code, printed) = run_to_end(bench(&directory, &["retained", "--settle", "3", "--broker", &broker]));
     assert_eq!(code, 0, "{printed}");
 
-    let runs = fs::read_to_string(folder.path().join("runs.tsv")).unwrap();
+    let runs = fs::read_to_string(directory.path().join("runs.tsv")).unwrap();
     let fields: Vec<&str> = runs.lines().nth(1).unwrap().split('\t').collect();
     let (cpu_each, took): (f64, f64) = (fields[4].parse().unwrap(), fields[6].parse().unwrap());
-    assert!(cpu_each * faulty::RETAINED as f64 > 0.2 && took + 3.0 < began.elapsed().as_secs_f64(), "{runs}");
+    assert!(cpu_each * faulty::RETAINED as f64 > 0.2 && took + 3.0 < started_at.elapsed().as_secs_f64(), "{runs}");
 }
 
 /// The values in one column of `runs.tsv`, without the empty ones.
-fn column(folder: &TempDir, name: &str) -> Vec<f64> {
-    let runs = fs::read_to_string(folder.path().join("runs.tsv")).unwrap();
+fn column(directory: &TempDir, name: &str) -> Vec<f64> {
+    let runs = fs::read_to_string(directory.path().join("runs.tsv")).unwrap();
     let index = runs.lines().next().unwrap().split('\t').position(|head| head == name).expect(name);
     runs.lines().filter_map(|line| line.split('\t').nth(index)?.parse().ok()).collect()
 }
 
 #[test]
 fn instructions_are_counted_for_each_interval() {
-    let folder = TempDir::new().unwrap();
-    let (code, printed) = finish(bench(&folder, &["crash", "--instructions", "--broker", &nightjar()]));
+    let directory = TempDir::new().unwrap();
+    let (code, printed) = run_to_end(bench(&directory, &["crash", "--instructions", "--broker", &nightjar()]));
     assert!(code == 0 && printed.contains("| instructions | ratio |"), "{printed}");
     if printed.contains("is skipped: needs Valgrind") {
         nightjar_test_support::missing("Valgrind and strace");
     }
-    let counts = column(&folder, "instructions_each");
+    let counts = column(&directory, "instructions_each");
     assert!(counts.len() == 3 && counts.iter().all(|&count| count > 100.0), "{printed}");
-    assert!(column(&folder, "cpu_seconds_each").is_empty());
+    assert!(column(&directory, "cpu_seconds_each").is_empty());
 }
 
 #[test]
 fn rows_that_cannot_count_instructions_are_skipped() {
-    let folder = TempDir::new().unwrap();
-    let running = format!("mqtt://{}", faulty::start(Mistake::None));
-    let mut command = bench(&folder, &["idle", "cluster-light", "--instructions"]);
-    command.args(["--broker", &nightjar(), "--broker", &running]).env("PATH", folder.path());
-    let (code, printed) = finish(command);
+    let directory = TempDir::new().unwrap();
+    let running = format!("mqtt://{}", faulty::start(InjectedFault::None));
+    let mut command = bench(&directory, &["idle", "cluster-light", "--instructions"]);
+    command.args(["--broker", &nightjar(), "--broker", &running]).env("PATH", directory.path());
+    let (code, printed) = run_to_end(command);
     for reason in ["needs Valgrind", "does not support cluster", "must start the broker"] {
         assert!(code == 0 && printed.contains(reason), "{reason}: {printed}");
     }
 }
 
 /// Runs a row against Nightjar at the smallest scale.
-fn smallest(row: &str) -> TempDir {
-    let folder = TempDir::new().unwrap();
-    let (code, printed) = finish(bench(&folder, &[row, "--scale", "0.001", "--broker", &nightjar()]));
+fn run_smallest(row: &str) -> TempDir {
+    let directory = TempDir::new().unwrap();
+    let (code, printed) = run_to_end(bench(&directory, &[row, "--scale", "0.001", "--broker", &nightjar()]));
     assert!(code == 0 && !printed.contains("void"), "{printed}");
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3, "the brokers' data is removed");
-    folder
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3, "the brokers' data is removed");
+    directory
 }
 
 #[test]
 fn a_broadcast_times_other_publishers() {
-    let folder = smallest("broadcast");
-    assert_eq!(column(&folder, "count"), [200.0; 2]);
-    assert_eq!(column(&folder, "puback_max_seconds").len(), 1);
-    assert_eq!(column(&folder, "failed_readiness_checks"), [0.0]);
+    let directory = run_smallest("broadcast");
+    assert_eq!(column(&directory, "count"), [200.0; 2]);
+    assert_eq!(column(&directory, "puback_max_seconds").len(), 1);
+    assert_eq!(column(&directory, "failed_readiness_checks"), [0.0]);
 }
 
 #[test]
 fn a_replaced_node_delivers_the_broadcast() {
-    let folder = smallest("cluster-fleet");
-    assert_eq!(column(&folder, "count"), [1_000.0; 3]);
-    assert_eq!(column(&folder, "puback_max_seconds").len(), 2);
+    let directory = run_smallest("cluster-fleet");
+    assert_eq!(column(&directory, "count"), [1_000.0; 3]);
+    assert_eq!(column(&directory, "puback_max_seconds").len(), 2);
 }
 
 #[test]
 fn restarts_report_their_reads() {
-    let reads = column(&smallest("backlog-restarts"), "read_bytes_each");
+    let reads = column(&run_smallest("backlog-restarts"), "read_bytes_each");
     assert!(reads.len() == 2 && reads[0] > 300.0, "{reads:?}");
 }
 
 #[test]
 fn a_replaced_node_delivers_the_backlog() {
-    assert_eq!(column(&smallest("cluster-snapshot"), "count"), [500.0]);
+    assert_eq!(column(&run_smallest("cluster-snapshot"), "count"), [500.0]);
 }
 
 #[test]
 fn firmware_downloads_report_journal_writes() {
-    assert!(column(&smallest("cluster-firmware"), "written_bytes_each").pop().unwrap() > 0.0);
+    assert!(column(&run_smallest("cluster-firmware"), "written_bytes_each").pop().unwrap() > 0.0);
 }
 
 #[test]
 fn a_bridge_delivers_its_backlog_after_a_kill() {
-    let folder = smallest("weekend");
-    assert_eq!(column(&folder, "count"), [20_000.0; 3]);
-    assert!(column(&folder, "memory_bytes")[2] > 1e6);
+    let directory = run_smallest("weekend");
+    assert_eq!(column(&directory, "count"), [20_000.0; 3]);
+    assert!(column(&directory, "memory_bytes")[2] > 1e6);
 }
 
 /// Runs a row against the broker at `address`.
-fn against(address: SocketAddr, arguments: &[&str]) -> (i32, String) {
-    finish(bench(&TempDir::new().unwrap(), &[arguments, &["--broker", &format!("mqtt://{address}")]].concat()))
+fn run_against(address: SocketAddr, arguments: &[&str]) -> (i32, String) {
+    run_to_end(bench(&TempDir::new().unwrap(), &[arguments, &["--broker", &format!("mqtt://{address}")]].concat()))
 }
 
 fn assert_void((code, printed): (i32, String), why: &str) {
@@ -195,53 +196,59 @@ fn assert_void((code, printed): (i32, String), why: &str) {
 }
 
 #[test]
-fn a_broker_without_mistakes_has_a_result() {
+fn a_correct_broker_has_a_valid_result() {
     for (address, row) in [
-        (faulty::start(Mistake::None), "pairs-qos0"),
-        (faulty::start(Mistake::None), "steady"),
+        (faulty::start(InjectedFault::None), "pairs-qos0"),
+        (faulty::start(InjectedFault::None), "steady"),
         (faulty::start_retaining(&[0x31]), "retained"),
     ] {
-        let (code, printed) = against(address, &[row]);
+        let (code, printed) = run_against(address, &[row]);
         assert!(code == 0 && !printed.contains("void"), "{printed}");
     }
 }
 
 #[test]
-fn one_mistake_voids_the_row() {
-    for (mistake, row, why) in [
-        (Mistake::Lose, "pairs-qos0", "1 lost, 0 repeated, 0 out of order"),
-        (Mistake::Repeat, "pairs-qos0", "0 lost, 1 repeated, 0 out of order"),
-        (Mistake::Reorder, "pairs-qos0", "0 lost, 0 repeated, 1 out of order"),
-        (Mistake::Lengthen, "pairs-qos0", "a message arrived damaged"),
-        (Mistake::FlipLastBit, "pairs-qos0", "a message arrived damaged"),
-        (Mistake::ChangeTopic, "pairs-qos0", "a message arrived damaged"),
-        (Mistake::LowerQos, "pairs-qos1", "changed the QoS"),
+fn one_fault_invalidates_the_row() {
+    for (fault, row, why) in [
+        (InjectedFault::Lose, "pairs-qos0", "1 lost, 0 repeated, 0 out of order"),
+        (InjectedFault::Repeat, "pairs-qos0", "0 lost, 1 repeated, 0 out of order"),
+        (InjectedFault::Reorder, "pairs-qos0", "0 lost, 0 repeated, 1 out of order"),
+        (InjectedFault::Lengthen, "pairs-qos0", "a message arrived damaged"),
+        (InjectedFault::FlipLastBit, "pairs-qos0", "a message arrived damaged"),
+        (InjectedFault::ChangeTopic, "pairs-qos0", "a message arrived damaged"),
+        (InjectedFault::LowerQos, "pairs-qos1", "changed the QoS"),
     ] {
-        assert_void(against(faulty::start(mistake), &[row]), why);
+        assert_void(run_against(faulty::start(fault), &[row]), why);
     }
 }
 
 #[test]
-fn repetitions_do_not_prolong_the_wait_for_a_lost_message() {
-    assert_void(against(faulty::start(Mistake::LoseAndResend), &["steady"]), "1 lost");
+fn duplicates_do_not_prolong_the_wait_for_a_lost_message() {
+    assert_void(run_against(faulty::start(InjectedFault::LoseAndResend), &["steady"]), "1 lost");
 }
 
 #[test]
 fn a_broker_that_falls_behind_a_rate_is_void() {
-    assert_void(against(faulty::start(Mistake::SlowDown), &["steady", "--seconds", "0.5"]), "does not keep up");
+    assert_void(
+        run_against(faulty::start(InjectedFault::SlowDown), &["steady", "--seconds", "0.5"]),
+        "does not keep up",
+    );
 }
 
 #[test]
-fn retained_messages_come_once_and_with_their_flag() {
-    assert_void(against(faulty::start_retaining(&[0x31, 0x31]), &["retained"]), "of 2000 messages, 0 lost");
-    assert_void(against(faulty::start_retaining(&[0x30]), &["retained"]), "the flag RETAIN");
+fn retained_messages_must_arrive_once_with_the_retain_flag() {
+    assert_void(run_against(faulty::start_retaining(&[0x31, 0x31]), &["retained"]), "of 2000 messages, 0 lost");
+    assert_void(run_against(faulty::start_retaining(&[0x30]), &["retained"]), "the flag RETAIN");
 }
 
 #[test]
-fn a_running_broker_must_answer_and_be_the_process_that_is_named() {
-    let folder = TempDir::new().unwrap();
+fn an_external_broker_must_respond_and_match_the_given_pid() {
+    let directory = TempDir::new().unwrap();
     let with = |id: u32| {
-        finish(bench(&folder, &["idle", "--broker", &format!("mqtt://{}={id}", faulty::start(Mistake::None))]))
+        run_to_end(bench(
+            &directory,
+            &["idle", "--broker", &format!("mqtt://{}={id}", faulty::start(InjectedFault::None))],
+        ))
     };
     assert_eq!(with(std::process::id()).0, 0);
 
@@ -253,61 +260,61 @@ fn a_running_broker_must_answer_and_be_the_process_that_is_named() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || drop(listener.accept()));
-    let (code, printed) = against(address, &["idle"]);
+    let (code, printed) = run_against(address, &["idle"]);
     assert!(code == 2 && printed.contains("closed a connection"), "{printed}");
 }
 
 #[test]
-fn a_program_that_is_named_and_missing_is_an_error() {
-    let folder = TempDir::new().unwrap();
-    let mut command = bench(&folder, &["idle"]);
-    command.env("NIGHTJAR_BIN", folder.path().join("missing"));
-    let (code, printed) = finish(command);
+fn a_missing_program_override_is_an_error() {
+    let directory = TempDir::new().unwrap();
+    let mut command = bench(&directory, &["idle"]);
+    command.env("NIGHTJAR_BIN", directory.path().join("missing"));
+    let (code, printed) = run_to_end(command);
     assert!(code == 2 && printed.contains("NIGHTJAR_BIN: no executable"), "{printed}");
 }
 
 #[test]
-fn the_results_say_what_has_changed_them() {
-    let folder = TempDir::new().unwrap();
-    let mut command = bench(&folder, &["steady", "--growth", "--broker", &nightjar()]);
+fn results_list_setting_overrides_and_mask_secrets() {
+    let directory = TempDir::new().unwrap();
+    let mut command = bench(&directory, &["steady", "--growth", "--broker", &nightjar()]);
     command.env("NIGHTJAR_NODE__WORKERS", "1").env("NIGHTJAR_ADMIN__TOKEN", "sixteen-characters-or-more");
-    let (code, printed) = finish(command);
+    let (code, printed) = run_to_end(command);
     assert!(code == 0 && printed.contains("`NIGHTJAR_NODE__WORKERS=1`") && !printed.contains("sixteen"), "{printed}");
     assert!(printed.contains("80 messages/s; ten times: 10 pairs, QoS 1, 64 B, 80 messages/s"), "{printed}");
 }
 
 #[test]
-fn a_recipe_may_have_odd_line_ends_and_names() {
-    let folder = TempDir::new().unwrap();
-    let recipe = folder.path().join("a=b.sh");
+fn recipes_may_have_crlf_line_endings_and_special_characters() {
+    let directory = TempDir::new().unwrap();
+    let recipe = directory.path().join("a=b.sh");
     fs::write(&recipe, "# name: a\tb\r\n\r\necho '<b>'\r\n").unwrap();
     let recipe = recipe.to_str().unwrap();
-    let (_, printed) = finish(bench(&folder, &["idle", "--broker", recipe, "--broker", recipe]));
+    let (_, printed) = run_to_end(bench(&directory, &["idle", "--broker", recipe, "--broker", recipe]));
     assert!(printed.contains("a b (b.sh) (2) is void: the broker has ended: \\<b>\n"), "{printed}");
 }
 
 #[test]
-fn a_recipe_that_fails_is_quoted() {
-    let folder = TempDir::new().unwrap();
-    let recipe = folder.path().join("broken.sh");
+fn the_output_of_a_failed_recipe_is_reported() {
+    let directory = TempDir::new().unwrap();
+    let recipe = directory.path().join("broken.sh");
     fs::write(&recipe, "# name: broken\necho no such option >&2\n").unwrap();
-    let (code, printed) = finish(bench(&folder, &["idle", "tls-full", "--broker", recipe.to_str().unwrap()]));
+    let (code, printed) = run_to_end(bench(&directory, &["idle", "tls-full", "--broker", recipe.to_str().unwrap()]));
     assert!(code == 1 && printed.contains("broken is void: the broker has ended: no such option"), "{printed}");
     assert!(printed.contains("broken is skipped: needs a recipe with the setup `tls`"), "{printed}");
 }
 
 #[test]
 fn a_broker_does_not_outlive_a_benchmark_that_is_killed() {
-    let folder = TempDir::new().unwrap();
-    let (recipe, id) = (folder.path().join("slow.sh"), folder.path().join("id"));
+    let directory = TempDir::new().unwrap();
+    let (recipe, id) = (directory.path().join("slow.sh"), directory.path().join("id"));
     fs::write(&recipe, format!("sleep 1\necho $$ >'{}'\nexec sleep 60\n", id.display())).unwrap();
-    let mut command = bench(&folder, &["idle", "--broker", recipe.to_str().unwrap()]);
+    let mut command = bench(&directory, &["idle", "--broker", recipe.to_str().unwrap()]);
     let mut running = command.stderr(Stdio::null()).spawn().unwrap();
     wait_until("the recipe runs", || fs::read_to_string(&id).is_ok_and(|id| id.ends_with('\n')));
     running.kill().and_then(|()| running.wait()).unwrap();
 
-    // A process that has ended has no program, even if nobody has reaped it.
+    // `/proc/PID/exe` disappears when a process exits, even before it is reaped.
     let program = format!("/proc/{}/exe", fs::read_to_string(&id).unwrap().trim());
     wait_until("the broker ends", || !Path::new(&program).exists());
-    wait_until("its data is removed", || fs::read_dir(folder.path()).unwrap().count() == 2);
+    wait_until("its data is removed", || fs::read_dir(directory.path()).unwrap().count() == 2);
 }

@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 use std::{panic, thread};
 
 /// How often the traffic checks whether the work has finished.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) struct Bystanders {
+pub(super) struct BackgroundTraffic {
     network: Network,
     flow: Flow,
 }
 
-impl Bystanders {
+impl BackgroundTraffic {
     /// The clients tolerate a stall of up to `timeout`.
     pub(super) fn connect(broker: &Instance, traffic: Traffic, timeout: Duration) -> Result<Self, Fault> {
         let (mut network, flow) = traffic.connect(broker)?;
@@ -47,7 +47,7 @@ impl Bystanders {
             // In its own thread, so that the work does not delay the clients that are timed.
             let worker = scope.spawn(|| work(broker));
             loop {
-                flow.run_for(network, POLL)?;
+                flow.run_for(network, POLL_INTERVAL)?;
                 if worker.is_finished() {
                     drop(running);
                     break join(worker).map(|()| join(watcher));
@@ -56,9 +56,12 @@ impl Bystanders {
         })?;
         flow.settle(network)?;
         let (unready, ready_p50) = readiness.unzip();
-        let measurement =
-            Measurement { unready, ready_p50: ready_p50.flatten(), ..meter.stop_done(broker, unit, count.into()) };
-        Ok(measurement.with(&flow.latencies).with_acknowledgements(&flow.acknowledgements))
+        let measurement = Measurement {
+            unready,
+            ready_p50: ready_p50.flatten(),
+            ..meter.stop_with_elapsed(broker, unit, count.into())
+        };
+        Ok(measurement.with_latencies(&flow.latencies).with_acknowledgements(&flow.acknowledgements))
     }
 }
 
@@ -70,9 +73,9 @@ fn join<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
 fn watch(is_ready: impl Fn() -> bool, finished: &mpsc::Receiver<()>) -> (f64, Option<f64>) {
     let (mut failures, mut durations) = (0, Latencies::new());
     loop {
-        let began = Instant::now();
+        let started_at = Instant::now();
         failures += u32::from(!is_ready());
-        durations.add(began.elapsed());
+        durations.add(started_at.elapsed());
         if finished.recv_timeout(READINESS_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return (failures.into(), durations.quantile(0.5));
         }
