@@ -1,4 +1,5 @@
-//! Which crate may use which, and that the pure ones stay pure. The compiler and `clippy.toml` refuse everything else.
+//! Checks the dependencies between crates, and that the pure crates perform no I/O. The compiler and `clippy.toml`
+//! enforce the other rules.
 
 use std::fs;
 
@@ -19,10 +20,10 @@ const LAYERS: &[&[&str]] = &[
     &["bench"],
 ];
 
-/// Layers that are pure: without socket, clock, disk, thread or random number.
+/// The number of lowest layers that are pure: they use no sockets, clocks, disks, threads or random numbers.
 const PURE_LAYERS: usize = 5;
 
-/// What pure crates may depend on besides each other.
+/// The third-party crates that pure crates may depend on.
 const PURE_LIBRARIES: &[&str] = &[
     "bincode",
     "bytes",
@@ -38,7 +39,7 @@ const PURE_LIBRARIES: &[&str] = &[
 ];
 
 /// The paths through which the standard library and chrono perform I/O or read a clock.
-const OUTSIDE: &[&str] = &[
+const IO_PATHS: &[&str] = &[
     "std::fs",
     "std::net",
     "std::thread",
@@ -52,14 +53,14 @@ const OUTSIDE: &[&str] = &[
 
 /// The names below `[dependencies]` in the manifest of the crate `name`.
 fn dependencies(name: &str) -> Vec<String> {
-    let text = fs::read_to_string(format!("{}/Cargo.toml", folder(name))).expect("each crate has a manifest");
+    let text = fs::read_to_string(format!("{}/Cargo.toml", crate_directory(name))).expect("each crate has a manifest");
     let section = text.split("\n[dependencies]\n").nth(1).unwrap_or_default();
     let lines = section.lines().take_while(|line| !line.starts_with('['));
     let names = lines.filter_map(|line| line.split(['.', '=', ' ']).next());
     names.filter(|name| !name.is_empty() && !name.starts_with('#')).map(str::to_owned).collect()
 }
 
-fn folder(name: &str) -> String {
+fn crate_directory(name: &str) -> String {
     format!("src/{name}")
 }
 
@@ -87,18 +88,18 @@ fn each_crate_has_a_layer() {
 }
 
 #[test]
-fn pure_crates_do_not_reach_the_outside() {
+fn pure_crates_perform_no_io() {
     for name in LAYERS[..PURE_LAYERS].iter().copied().flatten() {
         for used in dependencies(name) {
             let pure = used.starts_with("nightjar-") || PURE_LIBRARIES.contains(&used.as_str());
             assert!(pure, "{name} uses {used}, which is not among PURE_LIBRARIES");
         }
-        let sources = sources(&format!("{}/src", folder(name)));
+        let sources = sources(&format!("{}/src", crate_directory(name)));
         assert!(!sources.is_empty(), "{name}: its sources were found");
         for (file, text) in sources {
             for (number, line) in (1..).zip(text.lines()) {
-                let outside = OUTSIDE.iter().find(|path| !line.trim_start().starts_with("//") && line.contains(*path));
-                assert!(outside.is_none(), "{file}:{number}: a pure crate knows no clock, disk, socket or thread");
+                let io_path = IO_PATHS.iter().find(|path| !line.trim_start().starts_with("//") && line.contains(*path));
+                assert!(io_path.is_none(), "{file}:{number}: a pure crate knows no clock, disk, socket or thread");
             }
         }
     }
@@ -117,7 +118,7 @@ fn only_platform_depends_on_the_operating_system() {
     };
     let mut files = sources("src");
     for name in LAYERS.iter().copied().flatten() {
-        let manifest = format!("{}/Cargo.toml", folder(name));
+        let manifest = format!("{}/Cargo.toml", crate_directory(name));
         files.push((manifest.clone(), fs::read_to_string(manifest).expect("each crate has a manifest")));
     }
     for (file, text) in files.iter().filter(|(file, _)| !is_exempt(file)) {
@@ -129,10 +130,10 @@ fn only_platform_depends_on_the_operating_system() {
     }
 }
 
-/// The source files below `folder`, with their text.
-fn sources(folder: &str) -> Vec<(String, String)> {
+/// The path and contents of each Rust file below `directory`.
+fn sources(directory: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).expect("a folder of sources") {
+    for entry in fs::read_dir(directory).expect("a source directory") {
         let path = entry.expect("it can be read").path();
         let name = path.to_string_lossy().into_owned();
         if path.is_dir() {
@@ -145,7 +146,7 @@ fn sources(folder: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn admin_modules_use_only_those_before_them() {
+fn admin_modules_import_only_earlier_modules() {
     let root = fs::read_to_string("src/admin/src/lib.rs").expect("the crate has a root");
     let order: Vec<&str> = root.lines().filter_map(|line| line.strip_prefix("//! | `")?.split('`').next()).collect();
     assert!(order.len() > 1, "the table of modules was found");

@@ -1,4 +1,4 @@
-//! The dashboard in a real browser: on a stand-in for the admin API, and on a broker.
+//! Tests the dashboard in a real browser, against a fake admin API and against real brokers.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use nightjar_test_support as support;
@@ -13,13 +13,13 @@ const SESSION: &str = "away <img src=x onerror=alert(1)>";
 
 /// The command for one of the scripts.
 fn script(name: &str) -> Command {
-    let folder: PathBuf = std::path::absolute("tests/page").unwrap();
+    let directory: PathBuf = std::path::absolute("tests/page").unwrap();
     let works = |program: &str| Command::new(program).arg("--version").stdin(Stdio::null()).output().is_ok();
     let chromium = std::env::var("CHROMIUM").unwrap_or_else(|_| "/usr/bin/chromium".to_owned());
-    let driven = works("node") && folder.join("node_modules/playwright-core").exists();
+    let driven = works("node") && directory.join("node_modules/playwright-core").exists();
     need("Chromium, driven by Node.js and playwright-core", driven && works(&chromium));
     let mut command = Command::new("node");
-    command.arg(folder.join(name)).stdin(Stdio::null());
+    command.arg(directory.join(name)).stdin(Stdio::null());
     command
 }
 

@@ -56,7 +56,7 @@ fn edited_and_renamed_files_are_applied_once() {
     replace(&broker, "passwords", &passwords(&["ann"]));
     broker.wait_log(&["reloaded", "access.rules", "auth.password_file"]);
     assert!(may_publish(&broker, "other") && !accepts(&broker, "bob"));
-    // The same contents again are no change.
+    // Rewriting the same contents causes no reload.
     broker.write("rules", "allow everyone to all on #\n");
     std::thread::sleep(SEVERAL_POLLS);
     assert_eq!(count(&broker, "reloaded"), 1);

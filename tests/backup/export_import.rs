@@ -1,13 +1,13 @@
-//! Exports that people read, and what can be made of them.
+//! The JSON Lines export, and importing it.
 
 use crate::support::{Broker, Connect, Packet, Publish, Read, Will, prop, secs};
-use crate::{back_up, done, failed, of_type, parse, run, start_imported, write_lines};
+use crate::{back_up, of_type, parse, run, run_failing, run_ok, start_imported, write_lines};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
 
 /// A stopped broker with a retained message of each kind, and two sessions.
-pub(crate) fn stopped() -> Broker {
+pub(crate) fn stopped_broker() -> Broker {
     let mut broker = Broker::start();
     for (id, filter) in [("reader", "orders/#"), ("other", "other/#")] {
         let mut client = Connect::v5(id).clean(false).expiry(7200).open(&broker);
@@ -26,7 +26,7 @@ pub(crate) fn stopped() -> Broker {
     broker
 }
 
-/// The retained messages of a server.
+/// Reads all retained messages through this client.
 pub(crate) fn retained(mut reader: crate::support::Client) -> BTreeMap<String, Vec<u8>> {
     reader.subscribe("#", 0);
     let mut found = BTreeMap::new();
@@ -39,9 +39,9 @@ pub(crate) fn retained(mut reader: crate::support::Client) -> BTreeMap<String, V
 }
 
 #[test]
-fn an_export_is_read_edited_and_imported() {
-    let broker = stopped();
-    let text = done(&[&"store", &"export", &"--data", &broker.data()]);
+fn an_edited_export_can_be_imported() {
+    let broker = stopped_broker();
+    let text = run_ok(&[&"store", &"export", &"--data", &broker.data()]);
     let lines = parse(&text);
     let queued = of_type(&lines, "queued");
     let order = queued.iter().find(|line| line["client_id"] == "reader").unwrap();
@@ -56,10 +56,10 @@ fn an_export_is_read_edited_and_imported() {
     let file = broker.scratch().join("lines");
     fs::write(&file, text.replace("three blue chairs", "four red ones")).unwrap();
     let mut new = Broker::prepare(&[]);
-    let said = done(&[&"store", &"import", &file, &"--data", &new.data()]);
-    assert!(said.contains("2 sessions with 2 subscriptions, 2 queued and 3 retained messages"), "{said}");
-    // A part, into a folder that is used: the session begins anew.
-    done(&[&"store", &"import", &file, &"--data", &new.data(), &"--client", &"reader"]);
+    let output_text = run_ok(&[&"store", &"import", &file, &"--data", &new.data()]);
+    assert!(output_text.contains("2 sessions with 2 subscriptions, 2 queued and 3 retained messages"), "{output_text}");
+    // A partial import into an existing data directory replaces the session.
+    run_ok(&[&"store", &"import", &file, &"--data", &new.data(), &"--client", &"reader"]);
     new.start_again();
     let mut reader = Connect::v5("reader").clean(false).expiry(7200).open(&new);
     assert!(reader.session_present);
@@ -72,15 +72,15 @@ fn an_export_is_read_edited_and_imported() {
 }
 
 #[test]
-fn parts_of_a_backup_can_be_chosen() {
-    let mut broker = stopped();
+fn export_and_import_filter_by_client_and_topic() {
+    let mut broker = stopped_broker();
     broker.start_again();
     let file = broker.scratch().join("backup");
     back_up(&broker.data(), &file);
     let count = |arguments: &[&str]| {
         let mut all: Vec<&dyn AsRef<std::ffi::OsStr>> = vec![&"store", &"export", &"--backup", &file];
         arguments.iter().for_each(|argument| all.push(argument));
-        let lines = parse(&done(&all));
+        let lines = parse(&run_ok(&all));
         ["retained", "session", "subscription", "queued"].map(|kind| of_type(&lines, kind).len())
     };
     assert_eq!(count(&[]), [3, 2, 2, 2]);
@@ -88,26 +88,29 @@ fn parts_of_a_backup_can_be_chosen() {
     assert_eq!(count(&["--client", "reader"]), [0, 1, 1, 1]);
     assert_eq!(count(&["--client", "reader", "--retained", "doors/+"]), [1, 1, 1, 1]);
     let lines = broker.scratch().join("lines");
-    fs::write(&lines, done(&[&"store", &"export", &"--backup", &file])).unwrap();
+    fs::write(&lines, run_ok(&[&"store", &"export", &"--backup", &file])).unwrap();
     for option in ["--client", "--retained"] {
-        assert!(failed(2, &[&"store", &"export", &"--backup", &file, &option, &"typo"]).contains("\"typo\""));
+        assert!(run_failing(2, &[&"store", &"export", &"--backup", &file, &option, &"typo"]).contains("\"typo\""));
         let new = broker.scratch().join("new");
-        assert!(failed(2, &[&"store", &"import", &lines, &"--data", &new, &option, &"typo"]).contains("\"typo\""));
+        assert!(run_failing(2, &[&"store", &"import", &lines, &"--data", &new, &option, &"typo"]).contains("\"typo\""));
     }
 }
 
 #[test]
-fn a_mistake_is_refused_with_its_line() {
-    let folder = tempfile::tempdir().unwrap();
-    let (file, data) = (folder.path().join("lines"), folder.path().join("data"));
+fn invalid_input_is_rejected_with_its_line_number() {
+    let directory = tempfile::tempdir().unwrap();
+    let (file, data) = (directory.path().join("lines"), directory.path().join("data"));
     let head = r#"{"type":"export","format":1,"version":"0.1.0","exported_at":"2026-12-23T07:00:00Z"}"#;
     let retained = |more: &str| format!(r#"{{"type":"retained","topic":"a","payload":"x"{more}}}"#);
     let session = r#"{"type":"session","client_id":"c"}"#;
     let queued = |more: &str| format!("{session}\n{{\"type\":\"queued\",\"client_id\":\"c\",\"topic\":\"a\"{more}}}");
     let refuse = |content: &[u8], expected: &str| {
         fs::write(&file, content).unwrap();
-        let said = failed(2, &[&"store", &"import", &file, &"--data", &data]);
-        assert!(said.contains(expected) && !said.contains("at line") && !data.exists(), "{expected}: {said}");
+        let output_text = run_failing(2, &[&"store", &"import", &file, &"--data", &data]);
+        assert!(
+            output_text.contains(expected) && !output_text.contains("at line") && !data.exists(),
+            "{expected}: {output_text}"
+        );
     };
     for (text, expected) in [
         (retained("") + "\n" + &retained("").replace("\"a\"", "\"a/#\""), "lines:2: topic"),
@@ -138,34 +141,36 @@ fn a_mistake_is_refused_with_its_line() {
     refuse(b"NIGHTJAR BACKUP\n", "this is a backup");
     fs::write(&file, format!("\u{feff}{}\r\n", retained(r#","retained_at":"2026-12-23 08:00:00.123456+01:00""#)))
         .unwrap();
-    done(&[&"store", &"import", &file, &"--data", &data]);
-    assert!(done(&[&"store", &"export", &"--data", &data]).contains("2026-12-23T07:00:00.123Z"));
+    run_ok(&[&"store", &"import", &file, &"--data", &data]);
+    assert!(run_ok(&[&"store", &"export", &"--data", &data]).contains("2026-12-23T07:00:00.123Z"));
 }
 
 #[test]
-fn a_folder_gets_all_lines_or_none() {
-    let mut broker = stopped();
-    // The newest changes are in the journal alone.
+fn an_import_into_existing_data_is_atomic() {
+    let mut broker = stopped_broker();
+    // After the kill, the newest changes exist only in the journal.
     broker.start_again();
     broker.v5("p").retain("doors/2", "shut", 1);
     broker.kill();
     let (file, data) = (broker.scratch().join("lines"), broker.data());
-    let export = || parse(&done(&[&"store", &"export", &"--data", &data])).split_off(1);
+    let export = || parse(&run_ok(&[&"store", &"export", &"--data", &data])).split_off(1);
     let retain = |topic: &str, payload: &str| json!({"type": "retained", "topic": topic, "payload": payload});
     let queue =
         |client_id: &str| json!({"type": "queued", "client_id": client_id, "topic": "t", "payload": "more", "qos": 1});
     let mut lines = vec![retain("doors/1", "shut"), retain("twice", "1"), retain("new", "x"), retain("twice", "2")];
-    // More than stays in memory.
+    // More data than the import buffers in memory.
     lines.extend((0..100).map(|n| retain(&format!("large/{n}"), &"x".repeat(50_000))));
     lines.extend([json!({"type": "session", "client_id": "reader"}), queue("other"), queue("typo")]);
     write_lines(&file, lines.clone());
     let before = export();
-    assert!(failed(2, &[&"store", &"import", &file, &"--data", &data]).contains("lines:107: \"typo\" has no session"));
+    assert!(
+        run_failing(2, &[&"store", &"import", &file, &"--data", &data]).contains("lines:107: \"typo\" has no session")
+    );
     assert_eq!(export(), before);
 
     lines.pop();
     write_lines(&file, lines);
-    done(&[&"store", &"import", &file, &"--data", &data]);
+    run_ok(&[&"store", &"import", &file, &"--data", &data]);
     broker.start_again();
     broker.v5("p").retain("new", "changed", 1);
     broker.crash();
@@ -188,7 +193,7 @@ fn the_expiry_of_a_will_is_an_interval() {
     let will = Will::new("gone", "bye").qos(1).retain().prop(prop::message_expiry(600));
     let _client = Connect::v5("s").will(will).open(&broker);
     broker.kill();
-    let export = done(&[&"store", &"export", &"--data", &broker.data()]);
+    let export = run_ok(&[&"store", &"export", &"--data", &broker.data()]);
     let will = of_type(&parse(&export), "session")[0]["will"].clone();
     assert!(will["expiry_seconds"] == 600 && will["expires_at"].is_null(), "{will}");
     let imported = start_imported(&export);
@@ -199,19 +204,23 @@ fn the_expiry_of_a_will_is_an_interval() {
 }
 
 #[test]
-fn an_export_says_what_it_lacks_and_a_bridge_that_is_not_there_gathers_nothing() {
+fn export_reports_omissions_and_an_unconfigured_bridge_queues_nothing() {
     let mut broker = Broker::start();
     broker.write("password", "secret\n");
     let (data, password) = (broker.data(), broker.scratch().join("password"));
     crate::support::wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
     let address = format!("mqtt://127.0.0.1:{}", crate::support::broker::free_port());
-    done(&[&"ctl", &"--data", &data, &"bridge", &"add", &"hub", &"--address", &address, &"--topic", &"a/# out 1"]);
+    run_ok(&[&"ctl", &"--data", &data, &"bridge", &"add", &"hub", &"--address", &address, &"--topic", &"a/# out 1"]);
     crate::support::wait_until("the bridge has a session", secs(30), || broker.v5("p").publish("a/1", "x", 1) == 0);
-    done(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
+    run_ok(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
     broker.terminate();
     let exported = run(&[&"store", &"export", &"--data", &data]);
-    let (export, said) = (String::from_utf8(exported.stdout).unwrap(), String::from_utf8(exported.stderr).unwrap());
-    assert!(said.contains("users, groups and roles are not") && said.contains("no bridge settings"), "{said}");
+    let (export, output_text) =
+        (String::from_utf8(exported.stdout).unwrap(), String::from_utf8(exported.stderr).unwrap());
+    assert!(
+        output_text.contains("users, groups and roles are not") && output_text.contains("no bridge settings"),
+        "{output_text}"
+    );
     assert_eq!(of_type(&parse(&export), "queued")[0]["client_id"], "$bridge/hub");
     let no_subscribers = 0x10;
     assert_eq!(start_imported(&export).v5("p").publish("a/1", "x", 1), no_subscribers);

@@ -1,8 +1,8 @@
-//! The file of a backup: private, whole or refused; and what a restore makes of it.
+//! Backup files: permissions, detection of damage, and the state that a restore recreates.
 
 use crate::support::broker::program;
 use crate::support::{Broker, Connect, list_files, secs, wait_until};
-use crate::{back_up, done, run, start_restored};
+use crate::{back_up, run, run_ok, start_restored};
 use nightjar_backup::{BackupError, Source, inspect_from};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
@@ -10,24 +10,24 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
 #[test]
-fn a_backup_is_private_and_whole_or_not_there() {
+fn a_backup_file_is_private_and_a_failed_backup_leaves_no_file() {
     let mut broker = Broker::start();
     broker.v311("p").retain("a", "kept", 1);
-    let folder = broker.scratch().join("copies");
-    fs::create_dir(&folder).unwrap();
-    let file = folder.join("backup");
+    let directory = broker.scratch().join("copies");
+    fs::create_dir(&directory).unwrap();
+    let file = directory.join("backup");
     fs::write(&file, "an older one").unwrap();
-    let said = back_up(&broker.data(), &file);
-    assert!(said.contains("0 sessions, 0 queued and 1 retained message"), "{said}");
+    let output_text = back_up(&broker.data(), &file);
+    assert!(output_text.contains("0 sessions, 0 queued and 1 retained message"), "{output_text}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     broker.kill();
-    let refused = run(&[&"ctl", &"--data", &broker.data(), &"backup", &folder.join("none")]);
+    let refused = run(&[&"ctl", &"--data", &broker.data(), &"backup", &directory.join("none")]);
     assert_eq!(refused.status.code(), Some(7), "{refused:?}");
-    assert_eq!(list_files(&folder).len(), 1, "nothing is left of one that failed");
+    assert_eq!(list_files(&directory).len(), 1, "a failed backup leaves no file");
 }
 
 #[test]
-fn a_damaged_or_cut_file_is_refused_whole_with_the_place() {
+fn a_corrupt_or_truncated_backup_is_rejected_with_the_offset() {
     let broker = Broker::start();
     let mut client = Connect::v311("s").clean(false).open(&broker);
     client.subscribe("a/#", 1);
@@ -58,47 +58,47 @@ fn a_damaged_or_cut_file_is_refused_whole_with_the_place() {
     fs::write(&damaged, &whole[..whole.len() - 1]).unwrap();
     let data = broker.scratch().join("new");
     let refused = run(&[&"store", &"restore", &damaged, &"--data", &data]);
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.status.code() == Some(2) && said.contains("damaged or cut off at offset"), "{said}");
-    assert!(!data.exists(), "nothing was begun");
+    let output_text = String::from_utf8(refused.stderr).unwrap();
+    assert!(refused.status.code() == Some(2) && output_text.contains("damaged or cut off at offset"), "{output_text}");
+    assert!(!data.exists(), "the restore created no directory");
 }
 
 #[test]
 fn an_interrupted_command_leaves_no_file() {
     let broker = Broker::start();
-    let (folder, data) = (broker.scratch().join("copies"), broker.data());
-    fs::create_dir(&folder).unwrap();
-    let file = folder.join("backup");
+    let (directory, data) = (broker.scratch().join("copies"), broker.data());
+    fs::create_dir(&directory).unwrap();
+    let file = directory.join("backup");
     (0..10).for_each(|n| assert_eq!(broker.v311("p").retain(&format!("a/{n}"), "x".repeat(50_000), 1), 0));
     back_up(&data, &file);
     let interrupt = |command: &mut Command| {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let threads = || fs::read_dir(format!("/proc/{}/task", child.id())).unwrap().flatten();
         let waits = |thread: fs::DirEntry| fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"signals\n");
-        wait_until("it has begun", secs(60), || threads().any(waits));
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 2);
+        wait_until("the command handles signals", secs(60), || threads().any(waits));
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 2);
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(143));
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
     };
-    // Nobody reads the one, and nobody answers the other.
-    interrupt(Command::new(program()).env("TMPDIR", &folder).args(["store", "export", "--backup"]).arg(&file));
+    // Both commands block: the export on its unread output, and the backup on the paused broker.
+    interrupt(Command::new(program()).env("TMPDIR", &directory).args(["store", "export", "--backup"]).arg(&file));
     kill_process(Pid::from_raw(broker.pid() as i32).unwrap(), Signal::STOP).unwrap();
     interrupt(Command::new(program()).args(["ctl", "--data"]).arg(&data).arg("backup").arg(&file));
 }
 
 #[test]
-fn bridges_that_were_added_while_it_ran_are_restored() {
+fn bridges_added_at_run_time_are_restored() {
     let mut broker = Broker::start();
     let data = broker.data();
     wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
     let address = "mqtt://127.0.0.1:1";
-    done(&[&"ctl", &"--data", &data, &"bridge", &"add", &"hub", &"--address", &address, &"--topic", &"a/# out 1"]);
+    run_ok(&[&"ctl", &"--data", &data, &"bridge", &"add", &"hub", &"--address", &address, &"--topic", &"a/# out 1"]);
     let file = broker.scratch().join("backup");
     assert!(back_up(&data, &file).contains("bridges.toml"));
     broker.kill();
     let restored = start_restored(&file, &[]);
-    let bridges = done(&[&"ctl", &"--data", &restored.data(), &"bridge", &"list"]);
+    let bridges = run_ok(&[&"ctl", &"--data", &restored.data(), &"bridge", &"list"]);
     assert!(bridges.contains("hub"), "{bridges}");
 }
 
@@ -108,20 +108,20 @@ fn users_and_roles_are_restored() {
     broker.write("password", "secret\n");
     let (data, file, password) = (broker.data(), broker.scratch().join("backup"), broker.scratch().join("password"));
     wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
-    done(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
-    let said = back_up(&data, &file);
-    assert!(said.contains(" users, groups and roles"), "{said}");
+    run_ok(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
+    let output_text = back_up(&data, &file);
+    assert!(output_text.contains(" users, groups and roles"), "{output_text}");
     broker.kill();
     let mut restored = Broker::prepare(&[]);
-    done(&[&"store", &"restore", &file, &"--data", &restored.data()]);
+    run_ok(&[&"store", &"restore", &file, &"--data", &restored.data()]);
     restored.launch();
     let login = |password: &[u8]| Connect::v5("c").user("admin", Some(password)).try_open(restored.port(), secs(5));
-    wait_until("the user is let in", secs(30), || login(b"secret").is_some());
+    wait_until("the user is accepted", secs(30), || login(b"secret").is_some());
     assert!(login(b"another").is_none());
 }
 
 #[test]
-fn a_session_lives_on_from_the_start_as_long_as_it_had_left() {
+fn remaining_session_expiry_counts_from_the_first_start_after_a_restore() {
     let mut broker = Broker::start();
     let leave = |broker: &Broker| {
         let mut client = Connect::v5("s").clean(false).expiry(8).open(broker);
@@ -129,8 +129,8 @@ fn a_session_lives_on_from_the_start_as_long_as_it_had_left() {
         client.disconnect();
     };
     let wait_for_end = |broker: &Broker| {
-        wait_until("it has ended", secs(60), || {
-            let sessions = done(&[&"ctl", &"--data", &broker.data(), &"--json", &"sessions", &"list"]);
+        wait_until("the session expires", secs(60), || {
+            let sessions = run_ok(&[&"ctl", &"--data", &broker.data(), &"--json", &"sessions", &"list"]);
             !sessions.contains("\"client_id\":\"s\"")
         });
     };
@@ -138,8 +138,8 @@ fn a_session_lives_on_from_the_start_as_long_as_it_had_left() {
     let file = broker.scratch().join("backup");
     back_up(&broker.data(), &file);
     let mut early = Broker::prepare(&[]);
-    done(&[&"store", &"restore", &file, &"--data", &early.data()]);
-    // It ends later than any that the restore has seen.
+    run_ok(&[&"store", &"restore", &file, &"--data", &early.data()]);
+    // The renewed session expires after the backed-up one, so waiting for it outlasts the original deadline.
     leave(&broker);
     wait_for_end(&broker);
     broker.kill();

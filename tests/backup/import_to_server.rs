@@ -1,8 +1,8 @@
-//! `import --to`: what another server has taken, and what it has not.
+//! `import --to`: publishing to another server, and reporting the messages that it rejects.
 
-use crate::export_import::{retained, stopped};
+use crate::export_import::{retained, stopped_broker};
 use crate::support::{Broker, Connect, Mosquitto, secs};
-use crate::{done, failed, run, write_lines};
+use crate::{run, run_failing, run_ok, write_lines};
 use serde_json::json;
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -14,23 +14,23 @@ fn address(port: u16) -> String {
 
 #[test]
 fn retained_messages_are_published_to_any_server() {
-    let broker = stopped();
+    let broker = stopped_broker();
     let file = broker.scratch().join("lines");
-    fs::write(&file, done(&[&"store", &"export", &"--data", &broker.data()])).unwrap();
-    let (nightjar, mosquitto, careless) = (Broker::start(), Mosquitto::start(), Mosquitto::with("max_qos 0"));
-    for port in [nightjar.port(), mosquitto.port(), careless.port()] {
-        let said = done(&[&"store", &"import", &file, &"--to", &address(port), &"--retained", &"sensors/#"]);
-        assert!(said.contains("2 retained messages"), "{said}");
-        assert_eq!(said.contains("QoS 0 only"), port == careless.port(), "{said}");
+    fs::write(&file, run_ok(&[&"store", &"export", &"--data", &broker.data()])).unwrap();
+    let (nightjar, mosquitto, qos0_only) = (Broker::start(), Mosquitto::start(), Mosquitto::with("max_qos 0"));
+    for port in [nightjar.port(), mosquitto.port(), qos0_only.port()] {
+        let output_text = run_ok(&[&"store", &"import", &file, &"--to", &address(port), &"--retained", &"sensors/#"]);
+        assert!(output_text.contains("2 retained messages"), "{output_text}");
+        assert_eq!(output_text.contains("QoS 0 only"), port == qos0_only.port(), "{output_text}");
         let found = retained(Connect::v311("r").try_open(port, secs(5)).unwrap());
         assert_eq!(found["sensors/1"], "21.5 °C".as_bytes());
         assert_eq!(found.len(), 2, "{found:?}");
     }
-    failed(2, &[&"store", &"import", &file, &"--to", &address(nightjar.port()), &"--client", &"reader"]);
+    run_failing(2, &[&"store", &"import", &file, &"--to", &address(nightjar.port()), &"--client", &"reader"]);
 }
 
 #[test]
-fn what_a_server_does_not_take_is_named_and_holds_nothing_up() {
+fn rejected_messages_are_reported_and_do_not_block_the_import() {
     let mut mosquitto = Mosquitto::prepare();
     let (rules, file) = (mosquitto.folder().join("rules"), mosquitto.folder().join("lines"));
     fs::write(&rules, "topic readwrite open/#\n").unwrap();
@@ -50,15 +50,15 @@ fn what_a_server_does_not_take_is_named_and_holds_nothing_up() {
     ];
     write_lines(&file, messages.map(retain));
     let output = run(&[&"store", &"import", &file, &"--to", &address(port)]);
-    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     for part in [": 2 retained", "1 were skipped", "3 were refused", "line 2, \"shut\"", "packet too large", "line 4, "]
     {
-        assert!(output.status.code() == Some(1) && said.contains(part), "{part}: {said}");
+        assert!(output.status.code() == Some(1) && output_text.contains(part), "{part}: {output_text}");
     }
     assert_eq!(retained(mosquitto.client(4, "r")).keys().collect::<Vec<_>>(), ["open/1", "open/2"]);
 }
 
-/// The body of the next packet, which is short.
+/// Reads the body of the next packet, which must be shorter than 128 bytes.
 fn read_body(stream: &mut TcpStream) -> Vec<u8> {
     let mut head = [0; 2];
     stream.read_exact(&mut head).unwrap();
@@ -68,9 +68,9 @@ fn read_body(stream: &mut TcpStream) -> Vec<u8> {
 }
 
 #[test]
-fn an_old_server_confirms_nothing_and_one_that_goes_away_leaves_a_count() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("lines");
+fn import_reports_an_mqtt_3_fallback_and_the_progress_before_a_disconnect() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("lines");
     let retain = |topic| json!({"type": "retained", "topic": topic, "payload": "x", "content_type": "text/plain"});
     write_lines(&file, ["a", "b"].map(retain));
     for (answers, expected) in [
@@ -80,7 +80,7 @@ fn an_old_server_confirms_nothing_and_one_that_goes_away_leaves_a_count() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let server = std::thread::spawn(move || {
-            // It closes at MQTT 5.
+            // Close the MQTT 5 connection, so that the client falls back to MQTT 3.1.1.
             read_body(&mut listener.accept().unwrap().0);
             let (mut stream, _) = listener.accept().unwrap();
             drop(listener);
@@ -95,8 +95,8 @@ fn an_old_server_confirms_nothing_and_one_that_goes_away_leaves_a_count() {
         });
         let output = run(&[&"store", &"import", &file, &"--to", &address(port)]);
         assert_eq!(output.status.success(), answers == 2, "{output:?}");
-        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(expected.iter().all(|part| said.contains(part)), "{said}");
+        let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(expected.iter().all(|part| output_text.contains(part)), "{output_text}");
         server.join().unwrap();
     }
 }

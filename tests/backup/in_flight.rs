@@ -1,9 +1,9 @@
-//! What was on its way to and from clients goes on, after a restore as after an export and an import.
+//! In-flight exchanges with clients resume after a restore, and after an export and import.
 
 use crate::cluster::Cluster;
 use crate::support::wire::{PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Publish, prop, secs, wait_until};
-use crate::{back_up, done, of_type, parse, start_imported, start_restored, write_lines};
+use crate::{back_up, of_type, parse, run_ok, start_imported, start_restored, write_lines};
 use serde_json::json;
 use std::path::Path;
 
@@ -15,9 +15,9 @@ fn open(client_id: &str, port: u16) -> Client {
     persistent(client_id).try_open(port, secs(30)).unwrap()
 }
 
-/// Publishes at QoS 2, up to PUBREC.
+/// Publishes at QoS 2, and waits for PUBREC.
 #[track_caller]
-fn begin(publisher: &mut Client, text: &str, id: u16, dup: bool) {
+fn publish_until_pubrec(publisher: &mut Client, text: &str, id: u16, dup: bool) {
     let message = Publish::new("a", text).qos(2).id(id);
     publisher.send_publish(if dup { message.dup() } else { message });
     assert_eq!(publisher.wait_ack(PUBREC, id), 0);
@@ -29,42 +29,42 @@ fn release(publisher: &mut Client, id: u16) {
     publisher.wait_ack(PUBCOMP, id);
 }
 
-/// Takes a message of QoS 2 up to PUBREL.
+/// Receives a QoS 2 message, sends PUBREC and waits for PUBREL.
 #[track_caller]
-fn receive(client: &mut Client, text: &str) -> Publish {
+fn receive_until_pubrel(client: &mut Client, text: &str) -> Publish {
     let message = client.expect_payload(text);
     client.ack(PUBREC, message.id);
     client.wait_ack(PUBREL, message.id);
     message
 }
 
-/// The two ways from a backup to a broker.
-fn both_ways(file: &Path) -> [Broker; 2] {
-    [start_restored(file, &[]), start_imported(&done(&[&"store", &"export", &"--backup", &file]))]
+/// Starts two brokers from a backup: one by a restore, and one by an export and import.
+fn restored_and_imported(file: &Path) -> [Broker; 2] {
+    [start_restored(file, &[]), start_imported(&run_ok(&[&"store", &"export", &"--backup", &file]))]
 }
 
-/// Leaves exchanges of QoS 2 open in each state, and backs up. Returns the identifiers of those to the subscriber.
+/// Takes a backup with an open QoS 2 exchange in each state. Returns the packet identifiers sent to the subscriber.
 fn back_up_open_exchanges(port: u16, data: &Path, file: &Path) -> [u16; 2] {
     let (mut client, mut publisher) = (open("s", port), open("p", port));
     client.subscribe("a", 2);
-    begin(&mut publisher, "first", 7, false);
-    let first = receive(&mut client, "first");
-    begin(&mut publisher, "second", 8, false);
+    publish_until_pubrec(&mut publisher, "first", 7, false);
+    let first = receive_until_pubrel(&mut client, "first");
+    publish_until_pubrec(&mut publisher, "second", 8, false);
     let second = client.expect_payload("second");
     back_up(data, file);
     [first.id, second.id]
 }
 
-/// Ends these exchanges, each once. Returns the identifier of the first new message.
-fn end_open_exchanges(port: u16, [first, second]: [u16; 2]) -> u16 {
-    // A repetition is known, and another message with its identifier too.
+/// Completes those exchanges, and checks exactly-once delivery. Returns the packet identifier of the first new message.
+fn complete_open_exchanges(port: u16, [first, second]: [u16; 2]) -> u16 {
+    // The broker recognizes both a retransmission and a different message that reuses a packet identifier.
     let mut publisher = open("p", port);
-    begin(&mut publisher, "first", 7, true);
-    begin(&mut publisher, "third", 8, false);
+    publish_until_pubrec(&mut publisher, "first", 7, true);
+    publish_until_pubrec(&mut publisher, "third", 8, false);
     [7, 8].into_iter().for_each(|id| release(&mut publisher, id));
     let mut client = open("s", port);
     client.wait_ack(PUBREL, first);
-    let (repeated, third) = (receive(&mut client, "second"), receive(&mut client, "third"));
+    let (repeated, third) = (receive_until_pubrel(&mut client, "second"), receive_until_pubrel(&mut client, "third"));
     assert_eq!((repeated.id, repeated.dup, third.dup), (second, true, false));
     let distance = third.id - second;
     assert!((32_768..50_000).contains(&distance), "the client may still know identifiers near {second}: {distance}");
@@ -75,57 +75,58 @@ fn end_open_exchanges(port: u16, [first, second]: [u16; 2]) -> u16 {
 }
 
 #[test]
-fn exchanges_of_one_node_go_on_with_other_identifiers_each_time() {
+fn standalone_exchanges_resume_and_new_packet_ids_vary_between_restores() {
     let mut broker = Broker::start();
     let file = broker.scratch().join("backup");
     let ids = back_up_open_exchanges(broker.port(), &broker.data(), &file);
     broker.kill();
-    let mut new_ids = both_ways(&file).map(|new| end_open_exchanges(new.port(), ids)).to_vec();
-    new_ids.push(end_open_exchanges(start_restored(&file, &[]).port(), ids));
+    let mut new_ids = restored_and_imported(&file).map(|new| complete_open_exchanges(new.port(), ids)).to_vec();
+    new_ids.push(complete_open_exchanges(start_restored(&file, &[]).port(), ids));
     assert!(new_ids.iter().any(|id| *id != new_ids[0]), "{new_ids:?}");
 }
 
 #[test]
-fn exchanges_of_a_cluster_go_on_at_one_node_and_leave_nothing_behind() {
+fn cluster_exchanges_resume_on_one_node_and_leave_no_stale_state() {
     let mut cluster = Cluster::start(3);
     let file = cluster[0].scratch().join("backup");
     let ids = back_up_open_exchanges(cluster.port(0), &cluster[1].data(), &file);
     (0..3).for_each(|node| cluster.kill(node));
-    let [mut restored, imported] = both_ways(&file);
-    end_open_exchanges(imported.port(), ids);
-    // What a standalone node does about them outlives it.
-    begin(&mut open("p", restored.port()), "first", 7, true);
+    let [mut restored, imported] = restored_and_imported(&file);
+    complete_open_exchanges(imported.port(), ids);
+    // The standalone broker's handling of these exchanges survives a crash.
+    publish_until_pubrec(&mut open("p", restored.port()), "first", 7, true);
     restored.crash();
-    end_open_exchanges(restored.port(), ids);
+    complete_open_exchanges(restored.port(), ids);
 
-    // In a cluster again, the same message under the same identifier is a new one.
-    begin(&mut open("p", restored.port()), "open", 9, false);
+    // After a restore to a cluster, a completed exchange is forgotten: the same payload and identifier are a new
+    // message.
+    publish_until_pubrec(&mut open("p", restored.port()), "open", 9, false);
     back_up(&restored.data(), &file);
     restored.kill();
     let mut cluster = Cluster::prepare(3);
-    done(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
+    run_ok(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
     cluster.launch_all();
     cluster.wait_all();
     let (mut publisher, mut client) = (open("p", cluster.port(0)), open("s", cluster.port(2)));
-    begin(&mut publisher, "open", 9, true);
-    begin(&mut publisher, "first", 7, false);
+    publish_until_pubrec(&mut publisher, "open", 9, true);
+    publish_until_pubrec(&mut publisher, "first", 7, false);
     assert!(client.expect_payload("open").dup);
     client.expect_payload("first");
 }
 
 #[test]
-fn a_stopped_session_moves_with_its_identifiers() {
+fn an_exported_session_keeps_its_packet_ids() {
     let mut broker = Broker::start();
     let (mut client, mut publisher) = (open("s", broker.port()), broker.v311("p"));
     client.subscribe("a", 2);
     publisher.publish("a", "first", 2);
-    let first = receive(&mut client, "first");
+    let first = receive_until_pubrel(&mut client, "first");
     publisher.publish("a", "second", 1);
     let second = client.expect_payload("second");
     client.disconnect();
     publisher.publish("a", "third", 1);
     broker.terminate();
-    let new = start_imported(&done(&[&"store", &"export", &"--data", &broker.data(), &"--client", &"s"]));
+    let new = start_imported(&run_ok(&[&"store", &"export", &"--data", &broker.data(), &"--client", &"s"]));
     let mut client = open("s", new.port());
     client.wait_ack(PUBREL, first.id);
     let (again, third) = (client.expect_payload("second"), client.expect_payload("third"));
@@ -133,16 +134,16 @@ fn a_stopped_session_moves_with_its_identifiers() {
 }
 
 #[test]
-fn a_queue_of_more_messages_than_there_are_identifiers_is_sent() {
+fn a_queue_longer_than_the_packet_id_space_is_delivered() {
     let mut broker = Broker::prepare(&[]);
     let (lines, file) = (broker.scratch().join("lines"), broker.scratch().join("backup"));
     let queued = |n| json!({"type": "queued", "client_id": "s", "topic": "a", "payload": format!("{n}"), "qos": 1});
     let session = json!({"type": "session", "client_id": "s", "next_packet_id": 2});
     write_lines(&lines, [session].into_iter().chain((0..66_000).map(queued)));
-    done(&[&"store", &"import", &lines, &"--data", &broker.data()]);
+    run_ok(&[&"store", &"import", &lines, &"--data", &broker.data()]);
     broker.start_again();
     back_up(&broker.data(), &file);
-    let new = start_imported(&done(&[&"store", &"export", &"--backup", &file]));
+    let new = start_imported(&run_ok(&[&"store", &"export", &"--backup", &file]));
     let mut client = Connect::v5("s").clean(false).open(&new);
     for n in 0..100 {
         let message = client.expect_payload(n.to_string());
@@ -151,7 +152,7 @@ fn a_queue_of_more_messages_than_there_are_identifiers_is_sent() {
 }
 
 #[test]
-fn what_expires_while_it_waits_is_not_sent() {
+fn messages_that_expire_after_the_backup_are_not_delivered() {
     let broker = Broker::start();
     let mut client = open("s", broker.port());
     client.subscribe("a", 2);
@@ -163,23 +164,23 @@ fn what_expires_while_it_waits_is_not_sent() {
     publisher.publish("a", "lasting", 1);
     let (file, mut early) = (broker.scratch().join("backup"), Broker::prepare(&[]));
     back_up(&broker.data(), &file);
-    done(&[&"store", &"restore", &file, &"--data", &early.data()]);
+    run_ok(&[&"store", &"restore", &file, &"--data", &early.data()]);
     let later = broker.scratch().join("later");
-    wait_until("they have expired", secs(60), || back_up(&broker.data(), &later).contains(" 1 queued"));
+    wait_until("the messages expire", secs(60), || back_up(&broker.data(), &later).contains(" 1 queued"));
     early.start_again();
-    for new in [early].into_iter().chain(both_ways(&file)) {
+    for new in [early].into_iter().chain(restored_and_imported(&file)) {
         open("s", new.port()).expect_payload("lasting");
     }
 }
 
 #[test]
-fn the_jobs_of_a_group_stay_with_their_members() {
+fn in_flight_shared_messages_stay_with_their_group_members() {
     let mut broker = Broker::start();
     let member = persistent("w").receive_maximum(2);
     let (mut worker, mut publisher) = (member.open(&broker), broker.v5("p"));
     worker.subscribe("$share/g/j", 2);
     publisher.publish("j", "received", 2);
-    let received = receive(&mut worker, "received");
+    let received = receive_until_pubrel(&mut worker, "received");
     publisher.publish("j", "sent", 2);
     let sent = worker.expect_payload("sent");
     publisher.publish("j", "waiting", 2);
@@ -190,12 +191,12 @@ fn the_jobs_of_a_group_stay_with_their_members() {
         let state = |job: &&serde_json::Value| job["state"].as_str().unwrap_or("waiting").to_owned();
         of_type(&parse(export), "queued").iter().map(state).collect::<Vec<_>>()
     };
-    let export = done(&[&"store", &"export", &"--data", &broker.data()]);
+    let export = run_ok(&[&"store", &"export", &"--data", &broker.data()]);
     assert_eq!(jobs(&export), ["received", "sent", "waiting"]);
-    assert_eq!(jobs(&done(&[&"store", &"export", &"--backup", &file])), ["received", "sent", "maybe_sent"]);
-    assert_eq!(jobs(&done(&[&"store", &"export", &"--backup", &file, &"--client", &"w"])), ["received", "sent"]);
+    assert_eq!(jobs(&run_ok(&[&"store", &"export", &"--backup", &file])), ["received", "sent", "maybe_sent"]);
+    assert_eq!(jobs(&run_ok(&[&"store", &"export", &"--backup", &file, &"--client", &"w"])), ["received", "sent"]);
 
-    for new in both_ways(&file) {
+    for new in restored_and_imported(&file) {
         let mut other = open("other", new.port());
         other.subscribe("$share/g/j", 2);
         assert!(other.expect_payload("waiting").dup);
@@ -203,13 +204,13 @@ fn the_jobs_of_a_group_stay_with_their_members() {
         assert!(!other.expect_payload("new").dup);
     }
 
-    // To import it again, or a part of it, changes nothing.
+    // Importing the same export again, completely or partly, changes nothing.
     let mut new = start_imported(&export);
     new.terminate();
     let lines = new.scratch().join("lines");
-    done(&[&"store", &"import", &lines, &"--data", &new.data()]);
-    done(&[&"store", &"import", &lines, &"--data", &new.data(), &"--client", &"w"]);
-    assert_eq!(jobs(&done(&[&"store", &"export", &"--data", &new.data()])), ["waiting", "received", "sent"]);
+    run_ok(&[&"store", &"import", &lines, &"--data", &new.data()]);
+    run_ok(&[&"store", &"import", &lines, &"--data", &new.data(), &"--client", &"w"]);
+    assert_eq!(jobs(&run_ok(&[&"store", &"export", &"--data", &new.data()])), ["waiting", "received", "sent"]);
     new.start_again();
     let mut other = open("other", new.port());
     other.subscribe("$share/g/j", 2);

@@ -1,23 +1,23 @@
-//! A backup under load has all that was acknowledged before it: on one node, from three nodes to one, and from one to three.
+//! A backup under load contains every message acknowledged before it started, also across cluster sizes.
 
 use crate::cluster::Cluster;
 use crate::support::wire::PUBACK;
 use crate::support::{Broker, Connect, Packet, Publish, Read, ms, secs, wait_until};
-use crate::{back_up, done, start_restored};
+use crate::{back_up, run_ok, start_restored};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// Messages a second.
+/// Messages per second.
 const RATE: u64 = 2_000;
-/// Each is retained, on one of so many topics.
+/// The number of topics. All messages are retained.
 const TOPICS: u64 = 500;
-/// How many there are before the backup begins.
-const BEFORE: u64 = 4_000;
+/// The number of acknowledged messages before the backup starts.
+const MESSAGES_BEFORE_BACKUP: u64 = 4_000;
 
-/// Publishes numbers at this rate until it is stopped, or the broker is gone.
+/// Publishes numbered messages at [`RATE`] until it is stopped or the connection closes.
 struct Load {
     acknowledged: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -27,11 +27,11 @@ struct Load {
 impl Load {
     fn start(port: u16) -> Self {
         let (acknowledged, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, stopped) = (Arc::clone(&acknowledged), Arc::clone(&stop));
+        let (count, stop_requested) = (Arc::clone(&acknowledged), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
             let mut client = Connect::v311("publisher").try_open(port, secs(10)).unwrap();
             let (begin, mut sent) = (Instant::now(), 0);
-            while !stopped.load(Ordering::Relaxed) {
+            while !stop_requested.load(Ordering::Relaxed) {
                 let due = begin.elapsed().as_millis() as u64 * RATE / 1000;
                 while sent < due {
                     let message = Publish::new(&format!("load/{}", sent % TOPICS), sent.to_string()).qos(1).retain();
@@ -39,7 +39,7 @@ impl Load {
                     sent += 1;
                 }
                 match client.read_packet(ms(1)) {
-                    // In the order of the messages.
+                    // PUBACKs arrive in publication order, so counting them is enough.
                     Read::Packet(Packet::Ack { kind: PUBACK, .. }) => drop(count.fetch_add(1, Ordering::SeqCst)),
                     Read::Closed => break,
                     _ => {}
@@ -54,7 +54,7 @@ impl Load {
         self.acknowledged.load(Ordering::SeqCst)
     }
 
-    /// Returns the messages that were acknowledged a second.
+    /// Stops the load, and returns the acknowledged messages per second.
     fn finish(self) -> f64 {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
@@ -67,10 +67,10 @@ fn subscribe(port: u16) {
     queue.disconnect();
 }
 
-/// Backs the broker up under load. Returns how many messages were acknowledged before.
+/// Takes a backup under load. Returns the number of messages acknowledged before it started.
 fn back_up_under_load(publish_port: u16, data: &Path, file: &Path) -> u64 {
     let load = Load::start(publish_port);
-    wait_until("there is load", secs(60), || load.acknowledged() >= BEFORE);
+    wait_until("there is load", secs(60), || load.acknowledged() >= MESSAGES_BEFORE_BACKUP);
     let before = load.acknowledged();
     back_up(data, file);
     let rate = load.finish();
@@ -78,8 +78,8 @@ fn back_up_under_load(publish_port: u16, data: &Path, file: &Path) -> u64 {
     before
 }
 
-/// All messages before `before` must be there, in order, and after them no gap.
-fn check(port: u16, before: u64) {
+/// Checks that the first `before` messages are present, and that the whole queue is in order and without gaps.
+fn assert_restored(port: u16, before: u64) {
     let mut queue = Connect::v311("queue").clean(false).try_open(port, secs(30)).unwrap();
     assert!(queue.session_present);
     let mut next = 0;
@@ -105,35 +105,35 @@ fn check(port: u16, before: u64) {
 }
 
 #[test]
-fn on_one_node() {
+fn a_standalone_backup_under_load_has_all_acknowledged_messages() {
     let mut broker = Broker::start();
     subscribe(broker.port());
     let file = broker.scratch().join("backup");
     let before = back_up_under_load(broker.port(), &broker.data(), &file);
     broker.kill();
-    check(start_restored(&file, &[]).port(), before);
+    assert_restored(start_restored(&file, &[]).port(), before);
 }
 
 #[test]
-fn from_three_nodes_to_one() {
+fn a_cluster_backup_under_load_restores_to_one_node() {
     let mut cluster = Cluster::start(3);
     subscribe(cluster.port(1));
     let file = cluster[0].scratch().join("backup");
     let before = back_up_under_load(cluster.port(0), &cluster[2].data(), &file);
     (0..3).for_each(|node| cluster.kill(node));
-    check(start_restored(&file, &[]).port(), before);
+    assert_restored(start_restored(&file, &[]).port(), before);
 }
 
 #[test]
-fn from_one_node_to_three() {
+fn a_standalone_backup_under_load_restores_to_a_cluster() {
     let mut broker = Broker::start();
     subscribe(broker.port());
     let file = broker.scratch().join("backup");
     let before = back_up_under_load(broker.port(), &broker.data(), &file);
     broker.kill();
     let mut cluster = Cluster::prepare(3);
-    done(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
+    run_ok(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
     cluster.launch_all();
     cluster.wait_all();
-    check(cluster.port(2), before);
+    assert_restored(cluster.port(2), before);
 }

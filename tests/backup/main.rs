@@ -1,4 +1,4 @@
-//! Copies of real brokers: made while they run, and restored into new ones.
+//! End-to-end tests of backup, restore, export and import with real brokers.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 #[allow(dead_code)]
@@ -11,9 +11,9 @@ mod links;
 #[path = "../cluster/namespaces.rs"]
 mod namespaces;
 
+mod directories;
 mod export_import;
 mod files;
-mod folders;
 mod import_to_server;
 mod in_flight;
 mod limits;
@@ -32,22 +32,22 @@ use std::path::Path;
 use std::process::{Command, Output};
 use support::{Broker, broker::program, wait_until};
 
-/// Runs a command of the program.
+/// Runs `nightjar` with these arguments.
 fn run(arguments: &[&dyn AsRef<OsStr>]) -> Output {
     Command::new(program()).args(arguments.iter().map(|argument| argument.as_ref())).output().unwrap()
 }
 
-/// The same; it must succeed. Returns what it has written.
+/// Runs `nightjar`, asserts that it succeeds, and returns its standard output.
 #[track_caller]
-fn done(arguments: &[&dyn AsRef<OsStr>]) -> String {
+fn run_ok(arguments: &[&dyn AsRef<OsStr>]) -> String {
     let output = run(arguments);
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The same; it must end with this code. Returns what it has said.
+/// Runs `nightjar`, asserts that it exits with `code`, and returns its standard error.
 #[track_caller]
-fn failed(code: i32, arguments: &[&dyn AsRef<OsStr>]) -> String {
+fn run_failing(code: i32, arguments: &[&dyn AsRef<OsStr>]) -> String {
     let output = run(arguments);
     assert_eq!(output.status.code(), Some(code), "{output:?}");
     String::from_utf8(output.stderr).unwrap()
@@ -67,28 +67,28 @@ fn of_type<'a>(lines: &'a [Value], kind: &str) -> Vec<&'a Value> {
     lines.iter().filter(|line| line["type"] == kind).collect()
 }
 
-/// Starts a broker with what is in an export.
+/// Imports an export into a new broker, and starts the broker.
 #[track_caller]
 fn start_imported(export: &str) -> Broker {
     let mut broker = Broker::prepare(&[]);
     broker.write("lines", export);
-    done(&[&"store", &"import", &broker.scratch().join("lines"), &"--data", &broker.data(), &"--shards", &"3"]);
+    run_ok(&[&"store", &"import", &broker.scratch().join("lines"), &"--data", &broker.data(), &"--shards", &"3"]);
     broker.start_again();
     broker
 }
 
-/// Makes a backup of the broker with this data folder.
+/// Takes a backup of the running broker that uses this data directory.
 #[track_caller]
 fn back_up(data: &Path, file: &Path) -> String {
     wait_until("the admin API is open", support::secs(10), || data.join("admin.sock").exists());
-    done(&[&"ctl", &"--data", &data, &"backup", &file])
+    run_ok(&[&"ctl", &"--data", &data, &"backup", &file])
 }
 
-/// Starts a broker with what is in a backup.
+/// Restores a backup into a new broker, and starts the broker.
 #[track_caller]
 fn start_restored(file: &Path, settings: &[&str]) -> Broker {
     let mut broker = Broker::prepare(settings);
-    done(&[&"store", &"restore", &file, &"--data", &broker.data()]);
+    run_ok(&[&"store", &"restore", &file, &"--data", &broker.data()]);
     broker.start_again();
     broker
 }

@@ -1,4 +1,4 @@
-//! What backups cost. These are long runs: `make test-long PART=back_up`, best with `CARGOFLAGS=--release`.
+//! Measures the cost of backups. Run these with `make test-long PART=back_up`, preferably with `CARGOFLAGS=--release`.
 
 use crate::support::broker::program;
 use crate::support::{Broker, Connect, burst, ms, secs, wait_until};
@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Publishes so many retained messages of 100 bytes, each on a topic of its own.
+/// Publishes `count` retained messages of 120 bytes, each on its own topic, and queues them for an offline session.
 fn fill(port: u16, count: u32) {
     let mut queue = Connect::v311("queue").clean(false).try_open(port, secs(10)).unwrap();
     queue.subscribe("kept/#", 1);
@@ -36,14 +36,14 @@ fn fill(port: u16, count: u32) {
     }
 }
 
-/// The most memory that a process has used so far, in MiB.
+/// The peak resident memory of a process, in MiB.
 fn peak_memory(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or("0 kB");
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap_or_default() / 1024
 }
 
-/// Runs a command. Returns how long it took, and the most memory that it used.
+/// Runs a command, and returns its duration and peak memory.
 fn measure(arguments: &[&str]) -> (Duration, u64) {
     let (begin, mut memory) = (Instant::now(), 0);
     let mut child = Command::new(program()).args(arguments).stdout(Stdio::null()).spawn().unwrap();
@@ -61,8 +61,8 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// Imports so many retained and as many queued messages, backs them up and restores them. Returns how much memory each of
-/// these took, in MiB: for the backup, what the broker took more and what `ctl` did.
+/// Imports `count` retained and `count` queued messages, backs them up and restores them. Returns the peak memory of
+/// each step in MiB. For the backup, that is the memory of `ctl` plus the broker's growth.
 fn round_trip(count: u32) -> [(&'static str, u64); 3] {
     let settings = ["store.shards=1", "session.queue_messages=unlimited", "session.queue_bytes=unlimited"];
     let mut broker = Broker::prepare(&settings);
@@ -98,9 +98,9 @@ fn round_trip(count: u32) -> [(&'static str, u64); 3] {
 
 #[test]
 #[ignore = "a long run"]
-fn a_million_retained_and_a_million_queued_messages_take_minutes_and_no_more_memory() {
+fn two_million_messages_round_trip_in_minutes_with_bounded_memory() {
     let count = std::env::var("MESSAGES").map_or(1_000_000, |count| count.parse().unwrap());
-    // The caches take a while to fill. Three quarters of the messages are 200 MiB.
+    // Compare with a quarter of the messages, which is enough to fill the caches. The other three quarters are 200 MiB.
     for ((what, of_quarter), (_, of_all)) in round_trip(count / 4).into_iter().zip(round_trip(count)) {
         assert!(of_all <= of_quarter + 64, "{what}: {of_quarter} MiB, and {of_all} for four times as many");
     }
@@ -108,7 +108,7 @@ fn a_million_retained_and_a_million_queued_messages_take_minutes_and_no_more_mem
 
 #[test]
 #[ignore = "a long run"]
-fn acknowledgements_take_at_most_twice_as_long_beside_a_backup() {
+fn a_backup_at_most_doubles_acknowledgement_latency() {
     const ROUNDS: usize = 7;
     let broker = Broker::start();
     fill(broker.port(), 200_000);
@@ -125,19 +125,19 @@ fn acknowledgements_take_at_most_twice_as_long_beside_a_backup() {
     session.disconnect();
     let round = |_| {
         let (alone, is_over) = (p99("alone"), AtomicBool::new(false));
-        let beside = std::thread::scope(|scope| {
+        let with_backups = std::thread::scope(|scope| {
             scope.spawn(|| {
                 while !is_over.load(Ordering::Relaxed) {
                     back_up(&data, &file);
                 }
             });
-            let beside = p99("beside backups, one after the other");
+            let with_backups = p99("beside backups, one after the other");
             is_over.store(true, Ordering::Relaxed);
-            beside
+            with_backups
         });
-        beside.div_duration_f64(alone)
+        with_backups.div_duration_f64(alone)
     };
-    // The middle one: whatever else the machine does hits single rounds.
+    // Use the median, because other load on the machine distorts single rounds.
     let mut factors: Vec<f64> = (0..ROUNDS).map(round).collect();
     factors.sort_by(f64::total_cmp);
     println!("the 99th percentile is {:.2} times as long; all rounds: {factors:.2?}", factors[ROUNDS / 2]);

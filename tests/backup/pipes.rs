@@ -2,7 +2,7 @@
 
 use crate::support::broker::program;
 use crate::support::{Broker, secs, wait_until};
-use crate::{back_up, done, of_type, parse};
+use crate::{back_up, of_type, parse, run_ok};
 use std::fs;
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -28,7 +28,7 @@ fn store(directory: &Path, arguments: &str) -> Command {
 }
 
 fn retained_in(data: &Path) -> usize {
-    of_type(&parse(&done(&[&"store", &"export", &"--data", &data])), "retained").len()
+    of_type(&parse(&run_ok(&[&"store", &"export", &"--data", &data])), "retained").len()
 }
 
 fn is_empty(directory: &Path) -> bool {
@@ -99,7 +99,7 @@ fn invalid_input_is_reported_and_leaves_no_file() {
 }
 
 #[test]
-fn the_copy_is_private_and_does_not_survive_a_kill() {
+fn the_temporary_copy_is_private_and_does_not_survive_a_kill() {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path().canonicalize().unwrap();
     let mut child = store(&directory, "import - --data data").stdin(Stdio::piped()).spawn().unwrap();

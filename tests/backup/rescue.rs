@@ -1,18 +1,18 @@
-//! Exports of damaged folders have all that can be read, and say that they are not whole.
+//! An export of a damaged data directory contains all readable data, and reports the damage.
 
 use crate::support::Broker;
-use crate::{done, of_type, parse, run, write_lines};
+use crate::{of_type, parse, run, run_ok, write_lines};
 use serde_json::json;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Exports a damaged folder. Returns the lines, and how many retained messages they have.
+/// Exports a damaged data directory. Returns the export and its number of retained messages.
 #[track_caller]
-fn rescue(data: &Path) -> (String, usize) {
+fn export_damaged(data: &Path) -> (String, usize) {
     let output = run(&[&"store", &"export", &"--data", &data]);
-    let (export, said) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
+    let (export, output_text) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
     let lines = parse(&export);
-    assert!(output.status.success() && said.contains("from a damaged store"), "{said}");
+    assert!(output.status.success() && output_text.contains("from a damaged store"), "{output_text}");
     assert!(!of_type(&lines, "damage").is_empty());
     let count = of_type(&lines, "retained").len();
     (export, count)
@@ -33,45 +33,45 @@ fn payload(n: usize) -> String {
     format!("P{n:06}{}", "x".repeat(1_000))
 }
 
-/// Imports so many retained messages into a folder in this one, which it returns.
-fn import(folder: &Path, count: usize) -> PathBuf {
-    let (data, file) = (folder.join("data"), folder.join("lines"));
+/// Imports `count` retained messages into a new data directory below `directory`, and returns its path.
+fn import(directory: &Path, count: usize) -> PathBuf {
+    let (data, file) = (directory.join("data"), directory.join("lines"));
     write_lines(
         &file,
         (0..count).map(|n| json!({"type": "retained", "topic": format!("r/{n}"), "payload": payload(n)})),
     );
-    done(&[&"store", &"import", &file, &"--data", &data]);
+    run_ok(&[&"store", &"import", &file, &"--data", &data]);
     data
 }
 
 #[test]
-fn a_damaged_page_costs_its_own_rows() {
-    let folder = tempfile::tempdir().unwrap();
-    // Several segments of the tables.
-    let data = import(folder.path(), 10_000);
+fn a_damaged_page_loses_only_its_own_rows() {
+    let directory = tempfile::tempdir().unwrap();
+    // Enough messages to fill several sled segments.
+    let data = import(directory.path(), 10_000);
     damage(&data, "P000100");
-    let (export, count) = rescue(&data);
+    let (export, count) = export_damaged(&data);
     assert!((9_800..10_000).contains(&count), "{count}");
-    let raw = done(&[&"store", &"export", &"--data", &data, &"--raw"]);
+    let raw = run_ok(&[&"store", &"export", &"--data", &data, &"--raw"]);
     assert!(raw.lines().filter(|line| line.starts_with("row ")).count() > 1_000);
-    let file = folder.path().join("lines");
+    let file = directory.path().join("lines");
     fs::write(&file, export).unwrap();
-    let imported = run(&[&"store", &"import", &file, &"--data", &folder.path().join("new")]);
+    let imported = run(&[&"store", &"import", &file, &"--data", &directory.path().join("new")]);
     assert!(imported.status.success() && String::from_utf8(imported.stderr).unwrap().contains("from a damaged store"));
 }
 
 #[test]
-fn damage_in_the_newest_segment_costs_what_was_written_since() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = import(folder.path(), 2_000);
+fn damage_in_the_newest_segment_loses_only_later_writes() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = import(directory.path(), 2_000);
     damage(&data, "P001600");
-    let (_, count) = rescue(&data);
-    // What was written at once with it is lost too: 256 KiB.
+    let (_, count) = export_damaged(&data);
+    // The rest of the 256 KiB write batch that contains the damage is also lost.
     assert!((1_600 - 256..=1_600).contains(&count), "{count}");
 }
 
 #[test]
-fn what_the_journal_still_has_is_not_lost_with_the_tables() {
+fn rows_of_damaged_tables_are_recovered_from_the_journal() {
     let mut broker = Broker::with(&["store.shards=1", "store.segment_size=4MiB"]);
     // Each stop makes a checkpoint.
     for round in 0..3 {
@@ -81,14 +81,14 @@ fn what_the_journal_still_has_is_not_lost_with_the_tables() {
     }
     broker.terminate();
     damage(&broker.data(), "P000010");
-    assert_eq!(rescue(&broker.data()).1, 150);
+    assert_eq!(export_damaged(&broker.data()).1, 150);
 }
 
 #[test]
-fn tables_that_are_gone_are_damage() {
+fn missing_tables_are_reported_as_damage() {
     let mut broker = Broker::with(&["store.shards=1"]);
     let mut publisher = broker.v311("p");
-    // So much that the first segments of the journal go.
+    // Write enough that the first journal segments are deleted.
     (0..40).for_each(|n| assert_eq!(publisher.retain(&format!("r/{n}"), "x".repeat(100_000), 1), 0));
     broker.checkpoint();
     broker.restart();
@@ -96,6 +96,6 @@ fn tables_that_are_gone_are_damage() {
     broker.checkpoint();
     broker.terminate();
     fs::remove_dir_all(broker.data().join("sled")).unwrap();
-    let damage = format!("{:?}", of_type(&parse(&rescue(&broker.data()).0), "damage"));
+    let damage = format!("{:?}", of_type(&parse(&export_damaged(&broker.data()).0), "damage"));
     assert!(damage.contains("rows are lost"), "{damage}");
 }

@@ -1,14 +1,14 @@
-//! Backups that the broker makes by itself.
+//! Scheduled backups.
 
 use crate::support::{Broker, Disk, list_files, missing, secs, wait_until};
-use crate::{done, start_restored};
+use crate::{run_ok, start_restored};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 fn status(broker: &Broker) -> Value {
     wait_until("the admin API is open", secs(10), || broker.data().join("admin.sock").exists());
-    let answer = done(&[&"ctl", &"--data", &broker.data(), &"--json", &"status"]);
+    let answer = run_ok(&[&"ctl", &"--data", &broker.data(), &"--json", &"status"]);
     serde_json::from_str::<Value>(&answer).unwrap()["backup"].clone()
 }
 
@@ -16,21 +16,21 @@ fn status(broker: &Broker) -> Value {
 fn the_newest_files_are_kept() {
     let broker = Broker::with(&["backup.every=1s", "backup.keep=3"]);
     broker.v311("p").retain("a", "kept", 1);
-    let folder = broker.data().join("backups");
+    let directory = broker.data().join("backups");
     let names = || {
-        let all = if folder.exists() { list_files(&folder) } else { Default::default() };
+        let all = if directory.exists() { list_files(&directory) } else { Default::default() };
         let whole = all.into_iter().filter(|name| name.extension().is_some_and(|of| of == "backup"));
         whole.collect::<Vec<_>>()
     };
-    wait_until("there is one", secs(30), || !names().is_empty());
+    wait_until("a backup exists", secs(30), || !names().is_empty());
     let first = names().remove(0);
-    wait_until("the first one has gone", secs(30), || !names().contains(&first));
-    // Copied at once: it goes too.
-    let (newest, copy) = (folder.join(names().pop().unwrap()), broker.scratch().join("copy"));
+    wait_until("the first backup is deleted", secs(30), || !names().contains(&first));
+    // Copy the newest file immediately, because rotation will soon delete it too.
+    let (newest, copy) = (directory.join(names().pop().unwrap()), broker.scratch().join("copy"));
     fs::copy(&newest, &copy).unwrap();
     assert!((1..=4).contains(&names().len()), "{:?}", names());
     let mode = |path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!((mode(copy.clone()), mode(folder.clone())), (0o600, 0o700), "a copy has the mode of the file");
+    assert_eq!((mode(copy.clone()), mode(directory.clone())), (0o600, 0o700), "a copy has the mode of the file");
     let status = status(&broker);
     assert!(status["every_seconds"] == 1 && status["last_at"].is_string() && status["error"].is_null(), "{status}");
     let restored = start_restored(&copy, &[]);
@@ -40,33 +40,33 @@ fn the_newest_files_are_kept() {
 }
 
 #[test]
-fn a_failure_is_told() {
+fn a_failed_backup_is_reported_in_the_status_and_the_log() {
     let broker = Broker::with(&["backup.every=1h", "backup.folder=/dev/null/backups"]);
-    wait_until("it has failed", secs(30), || status(&broker)["error"].is_string());
+    wait_until("the backup fails", secs(30), || status(&broker)["error"].is_string());
     let status = status(&broker);
     assert!(status["error"].as_str().unwrap().contains("/dev/null/backups"), "{status}");
     broker.wait_log(&["ERROR", "the scheduled backup failed", "/dev/null/backups"]);
 }
 
 #[test]
-fn the_files_of_another_broker_stay() {
-    let folder = tempfile::tempdir().unwrap();
-    let settings = ["backup.every=1h", "backup.keep=1", &format!("backup.folder={}", folder.path().display())];
+fn rotation_keeps_the_backups_of_other_brokers() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = ["backup.every=1h", "backup.keep=1", &format!("backup.folder={}", directory.path().display())];
     for count in 1..=2 {
         let broker = Broker::with(&settings);
         broker.wait_log(&["scheduled backup completed"]);
-        assert_eq!(list_files(folder.path()).len(), count);
+        assert_eq!(list_files(directory.path()).len(), count);
     }
 }
 
 #[test]
-fn backups_leave_the_store_its_free_space() {
+fn scheduled_backups_respect_the_free_space_floor() {
     let mut broker = Broker::prepare(&["backup.every=1h", "store.free_space_floor=100MiB"]);
     let _disk = Disk::tmpfs(&broker.data(), 100).unwrap_or_else(|why| missing(&why));
     broker.start_again();
-    wait_until("it has failed", secs(30), || status(&broker)["error"].is_string());
+    wait_until("the backup fails", secs(30), || status(&broker)["error"].is_string());
     assert!(status(&broker)["last_at"].is_null() && list_files(&broker.data().join("backups")).is_empty());
-    let said = String::from_utf8(crate::run(&[&"ctl", &"--data", &broker.data(), &"status"]).stdout).unwrap();
-    assert!(said.contains("backups: the backup would leave less than store.free_space_floor"), "{said}");
+    let output_text = String::from_utf8(crate::run(&[&"ctl", &"--data", &broker.data(), &"status"]).stdout).unwrap();
+    assert!(output_text.contains("backups: the backup would leave less than store.free_space_floor"), "{output_text}");
     broker.kill();
 }

@@ -3,12 +3,12 @@
 //! The test needs root, Docker, debootstrap, mosquitto's clients and many minutes, so it runs only with
 //! `NIGHTJAR_DOCKER=1`.
 
+use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE, NODES, Running};
 use crate::engine::{Engine, run, success};
 use crate::pods::pods_form_a_cluster;
 use crate::prometheus::{prometheus_reports_a_missing_node, prometheus_scrapes_all_targets};
 use crate::support::{secs, wait_until};
 use crate::traffic::{Brokers as _, create_session, no_message_is_lost};
-use crate::up::{NIGHTJAR, NODES, Running, Up};
 use crate::{image, manual};
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -31,8 +31,8 @@ fn publish(mut client: Command, topic: &str, message: &str, more: &[&str]) {
     run(client.args(["-t", topic, "-m", message]).args(more));
 }
 
-/// Whether the message is acknowledged.
-fn publishes(mut client: Command, topic: &str, message: &str) -> bool {
+/// Publishes a retained QoS 1 message, and returns whether it was acknowledged.
+fn try_publish(mut client: Command, topic: &str, message: &str) -> bool {
     let client = client.args(["-t", topic, "-m", message, "-r", "-q", "1"]).stdin(Stdio::null());
     client.stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap().success()
 }
@@ -52,40 +52,44 @@ fn the_deployment_works() {
         println!("skipped: {ENABLE_VARIABLE}=1 has it start containers");
         return;
     }
-    let up = Up::prepare();
-    manual::start_compose(&up);
-    secrets_are_private_and_kept(&up);
-    image::an_edit_rebuilds_no_dependency(&up);
-    haproxy_spreads_clients_and_passes_their_addresses(&up);
-    the_admin_apis_are_reachable(&up);
-    prometheus_scrapes_all_targets(&up);
-    a_killed_node_is_restarted(&up);
-    clients_continue_without_one_node(&up);
-    data_survives_a_restart(&up);
-    manual::operate_compose(&up);
+    let deployment = ComposeDeployment::prepare();
+    manual::start_compose(&deployment);
+    secrets_are_private_and_kept(&deployment);
+    image::an_edit_rebuilds_no_dependency(&deployment);
+    haproxy_spreads_clients_and_passes_their_addresses(&deployment);
+    the_admin_apis_are_reachable(&deployment);
+    prometheus_scrapes_all_targets(&deployment);
+    a_killed_node_is_restarted(&deployment);
+    clients_continue_without_one_node(&deployment);
+    data_survives_a_restart(&deployment);
+    manual::operate_compose(&deployment);
 
-    manual::build_the_image(&up);
-    image::prebuilt_works_with_both_builders(&up);
-    the_image_alone(&up.engine);
-    manual::one_container(&up);
-    pods_form_a_cluster(&up);
+    manual::build_the_image(&deployment);
+    image::prebuilt_works_with_both_builders(&deployment);
+    image_works_without_compose(&deployment.engine);
+    manual::one_container(&deployment);
+    pods_form_a_cluster(&deployment);
 
-    manual::grow_and_remove_compose(&up);
-    let filter = format!("label=com.docker.compose.project={}", up.project);
-    assert_eq!(run(up.engine.docker().args(["ps", "-aq", "--filter", &filter])), "", "containers are left");
-    assert_eq!(run(up.engine.docker().args(["volume", "ls", "-q", "--filter", &filter])), "", "volumes are left");
+    manual::grow_and_remove_compose(&deployment);
+    let filter = format!("label=com.docker.compose.project={}", deployment.project);
+    assert_eq!(run(deployment.engine.docker().args(["ps", "-aq", "--filter", &filter])), "", "containers are left");
+    assert_eq!(
+        run(deployment.engine.docker().args(["volume", "ls", "-q", "--filter", &filter])),
+        "",
+        "volumes are left"
+    );
 }
 
-/// The image alone refuses to listen publicly without authentication, says why, and only writes to its data folder.
-fn the_image_alone(engine: &Engine) {
+/// Without Compose, the image refuses to listen publicly without authentication, and writes only to its data directory.
+fn image_works_without_compose(engine: &Engine) {
     let hardened = ["run", "--rm", "--read-only", "--cap-drop", "ALL", "--security-opt", "no-new-privileges"];
-    let refused = engine.docker().args(hardened).arg(NIGHTJAR).output().unwrap();
+    let refused = engine.docker().args(hardened).arg(NIGHTJAR_IMAGE).output().unwrap();
     assert_eq!(refused.status.code(), Some(2), "{refused:?}");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("auth.password_file"), "{refused:?}");
-    let version = run(engine.docker().args(hardened).args([NIGHTJAR, "version"]));
+    let version = run(engine.docker().args(hardened).args([NIGHTJAR_IMAGE, "version"]));
     assert!(version.contains(env!("CARGO_PKG_VERSION")), "{version}");
     let open = ["--anonymous", "--set", "auth.password_file=none"];
-    let id = run(engine.docker().args(hardened).args(["-d", NIGHTJAR]).args(open));
+    let id = run(engine.docker().args(hardened).args(["-d", NIGHTJAR_IMAGE]).args(open));
     let health = || run(engine.docker().args(["inspect", "-f", "{{.State.Health.Status}}", &id]));
     wait_until("the image is healthy", secs(60), || health() == "healthy");
     let changed = run(engine.docker().args(["diff", &id]));
@@ -93,37 +97,40 @@ fn the_image_alone(engine: &Engine) {
     assert_eq!(changed, "");
 }
 
-fn secrets_are_private_and_kept(up: &Up) {
-    assert_eq!(run(&mut up.shell("find . -user root")), "", "root owns files in the clone");
-    let logs = run(up.compose().arg("logs"));
+fn secrets_are_private_and_kept(deployment: &ComposeDeployment) {
+    assert_eq!(run(&mut deployment.shell("find . -user root")), "", "root owns files in the clone");
+    let logs = run(deployment.compose().arg("logs"));
     for name in ["nightjar_admin_token", "nightjar_client_password", "mosquitto_bridge_password", "cluster_secret"] {
-        assert!(!logs.contains(&up.secret(name)), "{name} was logged");
+        assert!(!logs.contains(&deployment.secret(name)), "{name} was logged");
     }
-    run(&mut up.shell("sh deploy/compose/secrets.sh && docker compose up -d"));
-    let exported = run(&mut up.shell("cat deploy/compose/secrets/nightjar_client_password"));
-    assert_eq!(exported, up.secret("nightjar_client_password"));
+    run(&mut deployment.shell("sh deploy/compose/secrets.sh && docker compose up -d"));
+    let exported = run(&mut deployment.shell("cat deploy/compose/secrets/nightjar_client_password"));
+    assert_eq!(exported, deployment.secret("nightjar_client_password"));
 }
 
-fn through_a_node_to_mosquitto_and_back(up: &Up, node: usize, round: &str) {
+fn check_bridge_round_trip(deployment: &ComposeDeployment, node: usize, round: &str) {
     let (out, back) = (format!("site/{round}/temperature"), format!("orders/{round}/pump"));
-    create_session(up.there("mosquitto_sub"), round, &format!("plant7/{out}"));
-    publish(up.node(node, "mosquitto_pub"), &out, "21.5", &["-q", "2"]);
-    assert_eq!(fetch(up.there("mosquitto_sub"), round, &format!("plant7/{out}"), 1), [format!("plant7/{out} 21.5")]);
-    create_session(up.node(node, "mosquitto_sub"), round, &back);
-    publish(up.there("mosquitto_pub"), &format!("plant7/{back}"), "on", &["-q", "2"]);
-    assert_eq!(fetch(up.node(node, "mosquitto_sub"), round, &back, 1), [format!("{back} on")]);
+    create_session(deployment.mosquitto_client("mosquitto_sub"), round, &format!("plant7/{out}"));
+    publish(deployment.node(node, "mosquitto_pub"), &out, "21.5", &["-q", "2"]);
+    assert_eq!(
+        fetch(deployment.mosquitto_client("mosquitto_sub"), round, &format!("plant7/{out}"), 1),
+        [format!("plant7/{out} 21.5")]
+    );
+    create_session(deployment.node(node, "mosquitto_sub"), round, &back);
+    publish(deployment.mosquitto_client("mosquitto_pub"), &format!("plant7/{back}"), "on", &["-q", "2"]);
+    assert_eq!(fetch(deployment.node(node, "mosquitto_sub"), round, &back, 1), [format!("{back} on")]);
 }
 
 /// Each node gets some of the clients, with their addresses instead of HAProxy's.
-fn haproxy_spreads_clients_and_passes_their_addresses(up: &Up) {
-    let balancers = up.inspect("haproxy", "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}");
+fn haproxy_spreads_clients_and_passes_their_addresses(deployment: &ComposeDeployment) {
+    let balancers = deployment.inspect("haproxy", "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}");
     let ids = ["watched 1", "watched 2", "watched 3"];
-    let start = |id: &str| up.here("mosquitto_sub").args(["-i", id, "-t", "x"]).spawn().unwrap();
+    let start = |id: &str| deployment.nightjar_client("mosquitto_sub").args(["-i", id, "-t", "x"]).spawn().unwrap();
     let _clients = ids.map(|id| Running(start(id)));
     // The node and the address of each client.
     let addresses = || -> BTreeMap<&str, Vec<String>> {
         let watched = |node: &&'static str| {
-            let clients = up.ctl(node, &["clients", "list"]);
+            let clients = deployment.ctl(node, &["clients", "list"]);
             let clients = clients.as_array().unwrap().iter();
             let clients = clients.filter(|client| ids.contains(&client["client_id"].as_str().unwrap()));
             (*node, clients.map(|client| client["address"].as_str().unwrap().to_owned()).collect())
@@ -135,76 +142,84 @@ fn haproxy_spreads_clients_and_passes_their_addresses(up: &Up) {
         let address = address.rsplit_once(':').unwrap().0;
         assert!(!balancers.split(' ').any(|balancer| balancer == address), "{address} is HAProxy's");
     }
-    let wrong = up.client("mosquitto_pub", up.ports.mqtt, "wrong");
-    assert!(!publishes(wrong, "x", "x"), "a wrong password came in");
+    let wrong = deployment.client("mosquitto_pub", deployment.ports.mqtt, "wrong");
+    assert!(!try_publish(wrong, "x", "x"), "a wrong password was accepted");
 }
 
-fn the_admin_apis_are_reachable(up: &Up) {
-    let token = format!("Authorization: Bearer {}", up.secret("nightjar_admin_token"));
-    for admin in up.ports.nodes[..NODES.len()].iter().map(|(_, admin)| *admin).chain([up.ports.dashboard]) {
+fn the_admin_apis_are_reachable(deployment: &ComposeDeployment) {
+    let token = format!("Authorization: Bearer {}", deployment.secret("nightjar_admin_token"));
+    for admin in
+        deployment.ports.nodes[..NODES.len()].iter().map(|(_, admin)| *admin).chain([deployment.ports.dashboard])
+    {
         let api = format!("http://127.0.0.1:{admin}");
-        let ready = run(up.engine.program("curl").args(["-sf", &format!("{api}/readyz")]));
+        let ready = run(deployment.engine.program("curl").args(["-sf", &format!("{api}/readyz")]));
         assert!(ready.contains("\"ok\":true") && ready.contains("\"cluster\""), "{ready}");
-        let metrics = run(up.engine.program("curl").args(["-sf", &format!("{api}/metrics")]));
+        let metrics = run(deployment.engine.program("curl").args(["-sf", &format!("{api}/metrics")]));
         assert!(metrics.lines().any(|line| line == "nightjar_cluster_nodes_up 3.0"), "{metrics}");
-        run(up.engine.program("curl").args(["-sf", "-H", &token, &format!("{api}/api/v1/clients")]));
+        run(deployment.engine.program("curl").args(["-sf", "-H", &token, &format!("{api}/api/v1/clients")]));
     }
 }
 
-/// The restart policy starts it again, and it rejoins its cluster.
-fn a_killed_node_is_restarted(up: &Up) {
-    let (pid, since) = (up.inspect("node1", "{{.State.Pid}}"), up.inspect("node1", "{{.State.StartedAt}}"));
+/// The restart policy restarts a killed node, and the node rejoins its cluster.
+fn a_killed_node_is_restarted(deployment: &ComposeDeployment) {
+    let (pid, since) =
+        (deployment.inspect("node1", "{{.State.Pid}}"), deployment.inspect("node1", "{{.State.StartedAt}}"));
     run(Command::new("kill").args(["-KILL", &pid]));
-    wait_until("another process", secs(60), || up.inspect("node1", "{{.State.StartedAt}}") != since);
-    up.wait();
+    wait_until("another process", secs(60), || deployment.inspect("node1", "{{.State.StartedAt}}") != since);
+    deployment.wait();
 }
 
 /// Kills the node that runs the bridge. Queued messages are still delivered, clients continue through HAProxy, and
 /// another node runs the bridge.
-fn clients_continue_without_one_node(up: &Up) {
-    create_session(up.here("mosquitto_sub"), "survivor", "site/before/#");
-    publish(up.here("mosquitto_pub"), "site/before/1", "once", &["-q", "1"]);
-    publish(up.here("mosquitto_pub"), "site/before/2", "exactly once", &["-q", "2"]);
-    let lost = NODES.into_iter().find(|node| up.runs_the_bridge(node)).unwrap();
-    no_message_is_lost(up, "kill", || drop(run(up.engine.docker().args(["kill", &up.container(lost)]))));
-    wait_until("a message is acknowledged without it", secs(30), || {
-        publishes(up.here("mosquitto_pub"), "site/without", lost)
+fn clients_continue_without_one_node(deployment: &ComposeDeployment) {
+    create_session(deployment.nightjar_client("mosquitto_sub"), "survivor", "site/before/#");
+    publish(deployment.nightjar_client("mosquitto_pub"), "site/before/1", "once", &["-q", "1"]);
+    publish(deployment.nightjar_client("mosquitto_pub"), "site/before/2", "exactly once", &["-q", "2"]);
+    let lost = NODES.into_iter().find(|node| deployment.runs_the_bridge(node)).unwrap();
+    no_message_is_lost(deployment, "kill", || {
+        drop(run(deployment.engine.docker().args(["kill", &deployment.container(lost)])))
     });
-    let left: Vec<_> = NODES.into_iter().filter(|node| *node != lost).collect();
-    up.wait_for_nodes(&left);
-    assert_eq!(retained(up.here("mosquitto_sub"), "site/without"), format!("site/without {lost}"));
-    let waited = fetch(up.here("mosquitto_sub"), "survivor", "site/before/#", 2);
-    assert_eq!(waited, ["site/before/1 once", "site/before/2 exactly once"]);
-    prometheus_reports_a_missing_node(up);
-    let other = NODES.iter().position(|node| *node == left[1]).unwrap();
-    through_a_node_to_mosquitto_and_back(up, other, "without");
-    assert_eq!(up.inspect(lost, "{{.State.Running}}"), "false", "the node was restarted");
-    up.up();
+    wait_until("a message is acknowledged without it", secs(30), || {
+        try_publish(deployment.nightjar_client("mosquitto_pub"), "site/without", lost)
+    });
+    let survivors: Vec<_> = NODES.into_iter().filter(|node| *node != lost).collect();
+    deployment.wait_for_nodes(&survivors);
+    assert_eq!(retained(deployment.nightjar_client("mosquitto_sub"), "site/without"), format!("site/without {lost}"));
+    let queued = fetch(deployment.nightjar_client("mosquitto_sub"), "survivor", "site/before/#", 2);
+    assert_eq!(queued, ["site/before/1 once", "site/before/2 exactly once"]);
+    prometheus_reports_a_missing_node(deployment);
+    let other = NODES.iter().position(|node| *node == survivors[1]).unwrap();
+    check_bridge_round_trip(deployment, other, "without");
+    assert_eq!(deployment.inspect(lost, "{{.State.Running}}"), "false", "the node was restarted");
+    deployment.up();
 }
 
-fn data_survives_a_restart(up: &Up) {
-    create_session(up.here("mosquitto_sub"), "offline", "site/queued/#");
-    publish(up.here("mosquitto_pub"), "site/state", "kept", &["-q", "1", "-r"]);
-    publish(up.here("mosquitto_pub"), "site/queued/1", "once", &["-q", "1"]);
-    publish(up.here("mosquitto_pub"), "site/queued/2", "exactly once", &["-q", "2"]);
-    let starts = || NODES.map(|node| up.inspect(node, "{{.State.StartedAt}}"));
+fn data_survives_a_restart(deployment: &ComposeDeployment) {
+    create_session(deployment.nightjar_client("mosquitto_sub"), "offline", "site/queued/#");
+    publish(deployment.nightjar_client("mosquitto_pub"), "site/state", "kept", &["-q", "1", "-r"]);
+    publish(deployment.nightjar_client("mosquitto_pub"), "site/queued/1", "once", &["-q", "1"]);
+    publish(deployment.nightjar_client("mosquitto_pub"), "site/queued/2", "exactly once", &["-q", "2"]);
+    let starts = || NODES.map(|node| deployment.inspect(node, "{{.State.StartedAt}}"));
     let before = starts();
-    // Without a clean stop: everything that is there afterwards was on the disks.
-    run(up.compose().args(["kill"]));
-    up.up();
+    // Kill instead of stopping, so that only data that was already written survives.
+    run(deployment.compose().args(["kill"]));
+    deployment.up();
     assert!(before.iter().zip(starts()).all(|(before, after)| *before != after));
     // This also removes the containers, so only the volumes remain.
-    run(up.compose().args(["down", "-t", "10"]));
-    up.up();
-    let waited = fetch(up.here("mosquitto_sub"), "offline", "site/queued/#", 2);
-    assert_eq!(waited, ["site/queued/1 once", "site/queued/2 exactly once"]);
+    run(deployment.compose().args(["down", "-t", "10"]));
+    deployment.up();
+    let queued = fetch(deployment.nightjar_client("mosquitto_sub"), "offline", "site/queued/#", 2);
+    assert_eq!(queued, ["site/queued/1 once", "site/queued/2 exactly once"]);
     // Nothing is delivered again: the next message is the next one published.
-    publish(up.here("mosquitto_pub"), "site/queued/3", "later", &["-q", "2"]);
-    assert_eq!(fetch(up.here("mosquitto_sub"), "offline", "site/queued/#", 1), ["site/queued/3 later"]);
+    publish(deployment.nightjar_client("mosquitto_pub"), "site/queued/3", "later", &["-q", "2"]);
+    assert_eq!(
+        fetch(deployment.nightjar_client("mosquitto_sub"), "offline", "site/queued/#", 1),
+        ["site/queued/3 later"]
+    );
     for node in 0..NODES.len() {
-        assert_eq!(retained(up.node(node, "mosquitto_sub"), "site/state"), "site/state kept");
+        assert_eq!(retained(deployment.node(node, "mosquitto_sub"), "site/state"), "site/state kept");
     }
-    through_a_node_to_mosquitto_and_back(up, 1, "second");
-    let output = up.compose().args(["exec", "-T", "node2", "nightjar", "health"]).output().unwrap();
+    check_bridge_round_trip(deployment, 1, "second");
+    let output = deployment.compose().args(["exec", "-T", "node2", "nightjar", "health"]).output().unwrap();
     success("nightjar health", &output);
 }

@@ -1,4 +1,4 @@
-//! Docker: the one that runs on this machine, or one of our own for the time of a test.
+//! The Docker engine for a test: the machine's own, or a private one that the test starts.
 
 use crate::support::broker::free_port;
 use crate::support::{secs, wait_until};
@@ -6,13 +6,13 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-/// A folder that keeps root filesystems between runs. Without it each run makes them again.
-const CACHE: &str = "NIGHTJAR_DOCKER_CACHE";
+/// The variable that names a cache directory for root file systems. Without it, each run rebuilds them.
+const CACHE_VARIABLE: &str = "NIGHTJAR_DOCKER_CACHE";
 
 /// The Docker engine.
 pub(crate) struct Engine {
     own: Option<EngineProcess>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 /// An engine that this test has started in its own network namespace, so this machine's bridges and packet filter are
@@ -41,10 +41,10 @@ pub(crate) fn works(command: &mut Command) -> bool {
 }
 
 impl Engine {
-    /// The engine of this machine, or one that is started here.
+    /// Uses the machine's engine if it works, and starts a private one otherwise.
     pub(crate) fn find() -> Self {
-        let folder = tempfile::Builder::new().prefix("nightjar-docker-").tempdir().unwrap();
-        let mut engine = Self { own: None, folder };
+        let directory = tempfile::Builder::new().prefix("nightjar-docker-").tempdir().unwrap();
+        let mut engine = Self { own: None, directory };
         if works(engine.docker().arg("info")) && works(engine.docker().args(["ps"])) {
             println!("docker: the engine of this machine");
             return engine;
@@ -60,18 +60,19 @@ impl Engine {
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("dockerd.log")).unwrap_or_default()
+        fs::read_to_string(self.directory.path().join("dockerd.log")).unwrap_or_default()
     }
 
-    /// All files of the engine are in our folder, so nothing is left and another engine is not affected.
+    /// Starts a private engine. Its files are in the test's directory, so it leaves nothing and affects no other
+    /// engine.
     fn start(&self, options: &[&str]) -> Option<EngineProcess> {
-        let folder = self.folder.path();
-        let address = format!("unix://{}/docker.sock", folder.display());
-        let log = File::create(folder.join("dockerd.log")).unwrap();
+        let directory = self.directory.path();
+        let address = format!("unix://{}/docker.sock", directory.display());
+        let log = File::create(directory.join("dockerd.log")).unwrap();
         let mut command = Command::new("unshare");
         command.args(["--net", "sh", "-c", "ip link set lo up && exec dockerd \"$@\"", "dockerd", "--data-root"]);
-        command.arg(folder.join("data")).arg("--exec-root").arg(folder.join("exec"));
-        command.arg("--pidfile").arg(folder.join("docker.pid")).arg("--host").arg(&address);
+        command.arg(directory.join("data")).arg("--exec-root").arg(directory.join("exec"));
+        command.arg("--pidfile").arg(directory.join("docker.pid")).arg("--host").arg(&address);
         // Lowering the OOM score needs a capability that root in a container does not have.
         command.arg("--oom-score-adjust=0").args(options);
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
@@ -85,12 +86,12 @@ impl Engine {
         answers.then_some(own)
     }
 
-    /// A folder for the test's files.
-    pub(crate) fn folder(&self) -> &Path {
-        self.folder.path()
+    /// A directory for the test's files.
+    pub(crate) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
-    /// Runs `docker` or another program in the engine's network, with its address.
+    /// A command that runs in the engine's network namespace, with `DOCKER_HOST` set to the engine.
     pub(crate) fn program(&self, name: &str) -> Command {
         let Some(own) = &self.own else { return Command::new(name) };
         let mut command = Command::new("nsenter");
@@ -120,11 +121,11 @@ impl Engine {
     /// A small Debian image with these packages and an optional entry point. It comes from Debian's archive, since a
     /// registry may not be reachable.
     pub(crate) fn debian(&self, image: &str, packages: &str, entry: Option<&str>, and_then: impl FnOnce(&Path)) {
-        let cache = std::env::var_os(CACHE).map_or_else(|| self.folder.path().join("cache"), PathBuf::from);
+        let cache = std::env::var_os(CACHE_VARIABLE).map_or_else(|| self.directory.path().join("cache"), PathBuf::from);
         fs::create_dir_all(&cache).unwrap();
         let archive = cache.join(format!("{}.tar", packages.replace(',', "+")));
         if !archive.exists() {
-            let root = self.folder.path().join("root");
+            let root = self.directory.path().join("root");
             let mut command = Command::new("debootstrap");
             command.args(["--variant=minbase", &format!("--include={packages}"), "bookworm"]).arg(&root);
             run(command.env("DEBIAN_FRONTEND", "noninteractive"));
@@ -145,29 +146,30 @@ impl Drop for Engine {
     fn drop(&mut self) {
         let Some(own) = &mut self.own else { return };
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.folder.path().join("dockerd.log")).unwrap_or_default();
+            let log = fs::read_to_string(self.directory.path().join("dockerd.log")).unwrap_or_default();
             let last: Vec<&str> = log.lines().rev().take(20).collect();
             eprintln!("dockerd, the last first:\n{}", last.join("\n"));
         }
         let _ = Command::new("kill").arg(own.daemon.id().to_string()).status();
         let _ = own.daemon.wait();
-        // A leftover mount would keep the folder from being removed.
+        // A leftover mount would prevent the removal of the directory.
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let folder = self.folder.path().to_str().unwrap_or_default();
-        for mount in mounts.lines().rev().filter_map(|line| line.split(' ').nth(1)).filter(|at| at.starts_with(folder))
+        let directory = self.directory.path().to_str().unwrap_or_default();
+        for mount in
+            mounts.lines().rev().filter_map(|line| line.split(' ').nth(1)).filter(|at| at.starts_with(directory))
         {
             let _ = Command::new("umount").arg(mount).status();
         }
     }
 }
 
-/// Ports of this machine for a compose file, by the names of its variables.
+/// The host ports that are passed to the Compose file as environment variables.
 pub(crate) struct Ports {
     pub(crate) mqtt: u16,
     pub(crate) dashboard: u16,
     pub(crate) mosquitto: u16,
     pub(crate) prometheus: u16,
-    /// The port for clients and that of the admin API, for each node.
+    /// The MQTT port and the admin API port of each node.
     pub(crate) nodes: [(u16, u16); 5],
 }
 
@@ -177,7 +179,7 @@ impl Ports {
         Self { mqtt: free_port(), dashboard: free_port(), mosquitto: free_port(), prometheus: free_port(), nodes }
     }
 
-    pub(crate) fn tell(&self, command: &mut Command) {
+    pub(crate) fn set_variables(&self, command: &mut Command) {
         command.env("MQTT_PORT", self.mqtt.to_string());
         command.env("DASHBOARD_PORT", self.dashboard.to_string());
         command.env("MOSQUITTO_PORT", self.mosquitto.to_string());

@@ -2,7 +2,7 @@
 
 use crate::engine::run;
 use crate::project::{FIVE_NODES, Project, check_out};
-use crate::{files, keys, read, texts, yaml};
+use crate::{files, keys, read, strings, yaml};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -29,12 +29,12 @@ pub(crate) const PASSWORD: &str = "client:$7$101$jN5jXf/Vn7UkGqzz$zr1zSrSgH3jUEY
 #[test]
 fn the_configuration_of_the_image_is_valid() {
     let directory = tempfile::tempdir().unwrap();
-    let here = directory.path().to_str().unwrap();
-    let config = read("deploy/docker/nightjar.toml").replace("/run/secrets", here).replace("/var/lib/nightjar", here);
+    let root = directory.path().to_str().unwrap();
+    let config = read("deploy/docker/nightjar.toml").replace("/run/secrets", root).replace("/var/lib/nightjar", root);
     fs::write(directory.path().join("nightjar.toml"), config).unwrap();
     fs::write(directory.path().join("nightjar_passwords"), PASSWORD).unwrap();
     let mut program = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    run(program.args(["check-config", "--config", "nightjar.toml"]).current_dir(here));
+    run(program.args(["check-config", "--config", "nightjar.toml"]).current_dir(root));
 }
 
 /// A fresh clone with five nodes, which has every service.
@@ -55,7 +55,7 @@ fn compose_services_are_hardened_and_mount_only_their_own_volumes() {
         let (service, is_script) = (project.service(name), SCRIPTS.contains(&name));
         assert_eq!(service["restart"].as_str(), Some(if is_script { "no" } else { "unless-stopped" }), "{name}");
         assert_eq!(service["read_only"].as_bool(), Some(true), "{name}");
-        assert_eq!(texts(&service["cap_drop"]), ["ALL"], "{name}");
+        assert_eq!(strings(&service["cap_drop"]), ["ALL"], "{name}");
         assert_eq!(service["cap_add"].is_badvalue(), name != "secrets", "{name}");
         assert_eq!(service["network_mode"].as_str() == Some("none"), is_script, "{name}");
         // Nodes use the health check of the image.
@@ -132,11 +132,11 @@ fn only_haproxy_publishes_a_port_beyond_the_host() {
 fn prometheus_has_a_target_for_each_node() {
     let (_directory, project) = project();
     let (prometheus, more) = (yaml("deploy/prometheus/prometheus.yml"), yaml("deploy/compose/five-nodes.targets.yml"));
-    let targets = |job: usize| texts(&prometheus["scrape_configs"][job]["static_configs"][0]["targets"]);
+    let targets = |job: usize| strings(&prometheus["scrape_configs"][job]["static_configs"][0]["targets"]);
     let expected: Vec<_> = project.nodes().iter().map(|node| format!("{node}:9883")).collect();
-    assert_eq!([targets(0), texts(&more[0]["targets"])].concat(), expected);
+    assert_eq!([targets(0), strings(&more[0]["targets"])].concat(), expected);
     assert_eq!(targets(1), ["haproxy:8404"]);
-    assert_eq!(texts(&prometheus["scrape_configs"][0]["file_sd_configs"][0]["files"]), ["*.targets.yml"]);
+    assert_eq!(strings(&prometheus["scrape_configs"][0]["file_sd_configs"][0]["files"]), ["*.targets.yml"]);
     assert!(project.mounts("prometheus").iter().any(|mount| mount.target == "/etc/prometheus/five-nodes.targets.yml"));
 }
 

@@ -1,7 +1,7 @@
 //! The Dockerfile: its inputs, its dependency layer and, with an engine, its targets.
 
+use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE, RUN_IMAGE, TOOLS_IMAGE};
 use crate::engine::{Engine, run};
-use crate::up::{NIGHTJAR, RUN, TOOLS, Up};
 use crate::{at, files, read};
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::Command;
 
 /// Replaces the `rust` image, because a registry may be unreachable.
-pub(crate) const BUILD: &str = "nightjar-test/build:1";
-pub(crate) const PREBUILT: &str = "nightjar-test/prebuilt:1";
+pub(crate) const BUILD_IMAGE: &str = "nightjar-test/build:1";
+pub(crate) const PREBUILT_IMAGE: &str = "nightjar-test/prebuilt:1";
 
 /// The paths that the Dockerfile copies from the repository.
 pub(crate) fn inputs() -> Vec<String> {
@@ -81,8 +81,8 @@ fn the_skeleton_has_the_same_dependencies_and_ignores_source_edits() {
 }
 
 /// Adds this machine's Rust toolchain and the crates of Cargo.lock to an image that has a C compiler.
-pub(crate) fn make_the_build_image(engine: &Engine) {
-    let context = engine.folder().join("build-image");
+pub(crate) fn create_build_image(engine: &Engine) {
+    let context = engine.directory().join("build-image");
     fs::create_dir_all(context.join("cargo")).unwrap();
     let copy = r#"cd "$(rustc --print sysroot)" &&
         cp -R --parents bin/cargo bin/rustc lib/*.so* "lib/rustlib/$(rustc --print host-tuple)" "$0""#;
@@ -90,44 +90,52 @@ pub(crate) fn make_the_build_image(engine: &Engine) {
     run(Command::new(env!("CARGO")).args(["vendor", "--locked"]).arg(context.join("vendor")));
     let config = "source.crates-io.replace-with = 'vendor'\nsource.vendor.directory = '/rust/vendor'\n";
     fs::write(context.join("cargo/config.toml"), config).unwrap();
-    let dockerfile = format!("FROM {TOOLS}\nCOPY . /rust\nENV CARGO_HOME=/rust/cargo PATH=/rust/bin:/usr/bin:/bin\n");
+    let dockerfile =
+        format!("FROM {TOOLS_IMAGE}\nCOPY . /rust\nENV CARGO_HOME=/rust/cargo PATH=/rust/bin:/usr/bin:/bin\n");
     fs::write(context.join("Dockerfile"), dockerfile).unwrap();
-    run(engine.docker().args(["build", "-t", BUILD]).arg(&context));
+    run(engine.docker().args(["build", "-t", BUILD_IMAGE]).arg(&context));
     fs::remove_dir_all(context).unwrap();
 }
 
 /// The options of `docker build` that match the test's Compose build.
 pub(crate) fn build_options() -> String {
-    format!("--build-arg BUILD_IMAGE={BUILD} --build-arg RUN_IMAGE={RUN} --build-arg NIGHTJAR_PROFILE=quick")
+    format!(
+        "--build-arg BUILD_IMAGE={BUILD_IMAGE} --build-arg RUN_IMAGE={RUN_IMAGE} --build-arg NIGHTJAR_PROFILE=quick"
+    )
 }
 
 /// The edit is an error, which ends the build early. Its old timestamp must not hide it from cargo.
-pub(crate) fn an_edit_rebuilds_no_dependency(up: &Up) {
+pub(crate) fn an_edit_rebuilds_no_dependency(deployment: &ComposeDeployment) {
     let file = "src/base/src/lib.rs";
-    run(&mut up.shell(&format!("echo 'compile_error!(\"edited\");' >>{file} && touch -d 2001-01-01 {file}")));
-    run(&mut up.shell("find src/stubs -exec touch {} +"));
-    let output = up.shell("docker compose build 2>&1").output().unwrap();
-    run(&mut up.shell(&format!("sed -i '$d' {file}")));
+    run(&mut deployment.shell(&format!("echo 'compile_error!(\"edited\");' >>{file} && touch -d 2001-01-01 {file}")));
+    run(&mut deployment.shell("find src/stubs -exec touch {} +"));
+    let output = deployment.shell("docker compose build 2>&1").output().unwrap();
+    run(&mut deployment.shell(&format!("sed -i '$d' {file}")));
     // The classic builder colours each write to standard error, which can split a line anywhere.
     let log = String::from_utf8_lossy(&output.stdout).replace("\x1b[91m", "").replace("\x1b[0m", "");
     assert!(!output.status.success() && log.contains("error: edited"), "{log}");
     assert!(log.lines().all(|line| !line.contains("Compiling ") || line.contains("Compiling nightjar")), "{log}");
 }
 
-pub(crate) fn prebuilt_works_with_both_builders(up: &Up) {
+pub(crate) fn prebuilt_works_with_both_builders(deployment: &ComposeDeployment) {
     let build = |buildkit: u8, options: &str| {
-        let target = format!("-f deploy/docker/Dockerfile -t {PREBUILT} --target prebuilt --build-arg RUN_IMAGE={RUN}");
-        up.shell(&format!("DOCKER_BUILDKIT={buildkit} docker build {target} {options} . 2>&1")).output().unwrap()
+        let target = format!(
+            "-f deploy/docker/Dockerfile -t {PREBUILT_IMAGE} --target prebuilt --build-arg RUN_IMAGE={RUN_IMAGE}"
+        );
+        deployment
+            .shell(&format!("DOCKER_BUILDKIT={buildkit} docker build {target} {options} . 2>&1"))
+            .output()
+            .unwrap()
     };
-    let version = |image: &str| run(up.engine.docker().args(["run", "--rm", image, "version"]));
-    assert!(version(NIGHTJAR).contains(env!("CARGO_PKG_VERSION")));
+    let version = |image: &str| run(deployment.engine.docker().args(["run", "--rm", image, "version"]));
+    assert!(version(NIGHTJAR_IMAGE).contains(env!("CARGO_PKG_VERSION")));
     for buildkit in [0, 1] {
         for (profile, options) in [("release", ""), ("dist", "--build-arg BINARY=target/dist/nightjar")] {
-            run(&mut up.shell(&format!("mkdir -p target/{profile}")));
+            run(&mut deployment.shell(&format!("mkdir -p target/{profile}")));
             let missing = build(buildkit, options);
             // The classic builder cannot tell this case from a default build, so the image reports the error.
             let missing = if (buildkit, profile) == (0, "release") {
-                up.shell(&format!("docker run --rm {PREBUILT} 2>&1")).output().unwrap()
+                deployment.shell(&format!("docker run --rm {PREBUILT_IMAGE} 2>&1")).output().unwrap()
             } else {
                 missing
             };
@@ -139,11 +147,11 @@ pub(crate) fn prebuilt_works_with_both_builders(up: &Up) {
 
             // Downloaded build artifacts are not executable.
             let program = env!("CARGO_BIN_EXE_nightjar");
-            run(&mut up.shell(&format!("install -D -m 644 {program} target/{profile}/nightjar")));
+            run(&mut deployment.shell(&format!("install -D -m 644 {program} target/{profile}/nightjar")));
             let built = build(buildkit, options);
             assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stdout));
-            assert_eq!(version(PREBUILT), run(Command::new(program).arg("version")));
-            run(&mut up.shell("rm -r target"));
+            assert_eq!(version(PREBUILT_IMAGE), run(Command::new(program).arg("version")));
+            run(&mut deployment.shell("rm -r target"));
         }
     }
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod compose;
+mod deployment;
 mod engine;
 mod files;
 mod image;
@@ -16,7 +17,6 @@ mod processes;
 mod project;
 mod prometheus;
 mod traffic;
-mod up;
 
 use nightjar_test_support as support;
 use std::fs;
@@ -39,12 +39,12 @@ fn yaml(path: &str) -> Yaml {
     documents.remove(0)
 }
 
-/// All files below a folder with one of these endings, relative to the source tree.
-fn files(folder: &str, ends: &[&str]) -> Vec<String> {
+/// Lists the files below `directory` that have one of these suffixes, relative to the source tree.
+fn files(directory: &str, ends: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(at(folder)).unwrap() {
+    for entry in fs::read_dir(at(directory)).unwrap() {
         let entry = entry.unwrap();
-        let path = format!("{folder}/{}", entry.file_name().to_str().unwrap());
+        let path = format!("{directory}/{}", entry.file_name().to_str().unwrap());
         if entry.file_type().unwrap().is_dir() {
             found.extend(files(&path, ends));
         } else if ends.iter().any(|end| path.ends_with(end)) {
@@ -55,8 +55,8 @@ fn files(folder: &str, ends: &[&str]) -> Vec<String> {
     found
 }
 
-/// The texts of a list.
-fn texts(list: &Yaml) -> Vec<&str> {
+/// The strings in a YAML list.
+fn strings(list: &Yaml) -> Vec<&str> {
     list.as_vec().map(|items| items.iter().filter_map(Yaml::as_str).collect()).unwrap_or_default()
 }
 

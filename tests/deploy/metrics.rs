@@ -1,4 +1,4 @@
-//! Alerts and dashboard ask for metrics and labels that there are.
+//! The alerting rules and the Grafana dashboard use only metrics and labels that exist.
 
 use crate::{read, yaml};
 use serde_json::Value;
@@ -8,12 +8,12 @@ const RULES: &str = "deploy/prometheus/nightjar.rules.yml";
 const DASHBOARD: &str = "deploy/grafana/nightjar.json";
 
 /// Labels that Prometheus adds.
-const ADDED: &[&str] = &["job", "instance"];
+const TARGET_LABELS: &[&str] = &["job", "instance"];
 
-/// The metrics in the manual with their labels. Series with other names are included.
-struct Manual(BTreeMap<String, BTreeSet<String>>);
+/// The documented metrics with their labels, including the `_sum`, `_count` and `_bucket` series of histograms.
+struct DocumentedMetrics(BTreeMap<String, BTreeSet<String>>);
 
-impl Manual {
+impl DocumentedMetrics {
     fn read() -> Self {
         let mut metrics = BTreeMap::new();
         // Prometheus adds this metric: whether a target could be scraped.
@@ -35,69 +35,69 @@ impl Manual {
                 metrics.insert(name, labels);
             }
         }
-        assert!(metrics.len() > 50, "the page has another form");
+        assert!(metrics.len() > 50, "the format of the page has changed");
         Self(metrics)
     }
 
-    /// Checks an expression. Returns the mistakes and the labels of its series.
+    /// Checks a PromQL expression. Returns its errors and the labels of its series.
     fn check(&self, expression: &str) -> (Vec<String>, BTreeSet<String>) {
-        let mut mistakes = Vec::new();
-        let mut all: BTreeSet<String> = ADDED.iter().map(|label| (*label).to_owned()).collect();
+        let mut errors = Vec::new();
+        let mut all: BTreeSet<String> = TARGET_LABELS.iter().map(|label| (*label).to_owned()).collect();
         let mut groups = Vec::new();
         let mut named = 0;
         let mut rest = expression;
         while let Some(start) = rest.find(|c: char| c.is_ascii_alphabetic() || c == '"') {
             rest = &rest[start..];
             if let Some(text) = rest.strip_prefix('"') {
-                rest = text.split_once('"').map_or("", |(_, behind)| behind);
+                rest = text.split_once('"').map_or("", |(_, remainder)| remainder);
                 continue;
             }
             let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
-            let (word, behind) = rest.split_at(end);
-            rest = behind;
+            let (word, remainder) = rest.split_at(end);
+            rest = remainder;
             if let Some(labels) = self.0.get(word) {
                 named += 1;
                 all.extend(labels.iter().cloned());
                 let matchers = rest.strip_prefix('{').and_then(|inner| inner.split_once('}'));
-                if let Some((matchers, behind)) = matchers {
-                    rest = behind;
-                    for label in matched(matchers) {
-                        if !labels.contains(label) && !ADDED.contains(&label) {
-                            mistakes.push(format!("{word} has no label {label}"));
+                if let Some((matchers, remainder)) = matchers {
+                    rest = remainder;
+                    for label in matcher_labels(matchers) {
+                        if !labels.contains(label) && !TARGET_LABELS.contains(&label) {
+                            errors.push(format!("{word} has no label {label}"));
                         }
                     }
                 }
             } else if word.starts_with("nightjar_") {
-                mistakes.push(format!("there is no metric {word}"));
+                errors.push(format!("there is no metric {word}"));
             } else if ["by", "on", "without", "ignoring"].contains(&word) {
-                let (inside, behind) = rest.split_once(')').expect("a list of labels");
+                let (inside, remainder) = rest.split_once(')').expect("a list of labels");
                 groups.extend(inside.trim_start().trim_start_matches('(').split(',').map(|l| l.trim().to_owned()));
-                rest = behind;
+                rest = remainder;
             }
         }
-        mistakes.extend(groups.into_iter().filter(|l| !all.contains(l)).map(|l| format!("nothing has a label {l}")));
+        errors.extend(groups.into_iter().filter(|l| !all.contains(l)).map(|l| format!("nothing has a label {l}")));
         if named == 0 {
-            mistakes.push("it asks for no metric".to_owned());
+            errors.push("it asks for no metric".to_owned());
         }
-        (mistakes, all)
+        (errors, all)
     }
 }
 
-/// The labels of `a="b",c=~"d|e"`.
-fn matched(matchers: &str) -> Vec<&str> {
+/// The label names in matchers such as `a="b",c=~"d|e"`.
+fn matcher_labels(matchers: &str) -> Vec<&str> {
     let outside = matchers.split('"').step_by(2);
     outside.map(|part| part.trim_matches([',', ' ', '=', '!', '~'])).filter(|label| !label.is_empty()).collect()
 }
 
-/// The words that follow each `open`.
-fn behind<'a>(text: &'a str, open: &str) -> Vec<&'a str> {
+/// The identifier after each occurrence of `open`.
+fn identifiers_after<'a>(text: &'a str, open: &str) -> Vec<&'a str> {
     let name = |rest: &'a str| rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next().unwrap_or("");
     text.split(open).skip(1).map(|rest| name(rest.trim_start())).collect()
 }
 
 #[test]
 fn the_check_finds_unknown_metrics_and_labels() {
-    let manual = Manual::read();
+    let manual = DocumentedMetrics::read();
     for good in [
         "up{job=\"nightjar\"} == 0",
         "sum by (instance, reason) (rate(nightjar_refused_total{reason!~\"a|b\",job=~\"$job\"}[10m])) > 1",
@@ -105,39 +105,39 @@ fn the_check_finds_unknown_metrics_and_labels() {
     ] {
         assert_eq!(manual.check(good).0, Vec::<String>::new(), "{good}");
     }
-    for (bad, mistake) in [
+    for (bad, error) in [
         ("nightjar_clients > 1", "there is no metric nightjar_clients"),
         ("nightjar_ready{bridge=\"x\"} > 1", "nightjar_ready has no label bridge"),
         ("sum by (le) (nightjar_ready)", "nothing has a label le"),
         ("nightjar_ack_latency_seconds > 1", "there is no metric nightjar_ack_latency_seconds"),
         ("vector(1)", "it asks for no metric"),
     ] {
-        assert!(manual.check(bad).0.contains(&mistake.to_owned()), "{bad}: {:?}", manual.check(bad).0);
+        assert!(manual.check(bad).0.contains(&error.to_owned()), "{bad}: {:?}", manual.check(bad).0);
     }
 }
 
 #[test]
 fn alerts_use_metrics_and_labels_that_exist() {
-    let manual = Manual::read();
+    let manual = DocumentedMetrics::read();
     let rules = yaml(RULES);
     let mut names = BTreeSet::new();
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
     for group in rules["groups"].as_vec().unwrap() {
         for rule in group["rules"].as_vec().unwrap() {
             let name = rule["alert"].as_str().expect("an alert has a name");
             assert!(names.insert(name), "{name} is there twice");
             let (wrong, labels) = manual.check(rule["expr"].as_str().unwrap());
-            mistakes.extend(wrong.into_iter().map(|mistake| format!("{name}: {mistake}")));
+            errors.extend(wrong.into_iter().map(|error| format!("{name}: {error}")));
             assert!(["warning", "critical"].contains(&rule["labels"]["severity"].as_str().unwrap()), "{name}");
             for part in ["summary", "description"] {
                 let text = rule["annotations"][part].as_str().unwrap_or_else(|| panic!("{name} has no {part}"));
-                let unknown = behind(text, "$labels.").into_iter().filter(|label| !labels.contains(*label));
-                mistakes.extend(unknown.map(|label| format!("{name}: {part} names {label}")));
+                let unknown = identifiers_after(text, "$labels.").into_iter().filter(|label| !labels.contains(*label));
+                errors.extend(unknown.map(|label| format!("{name}: {part} names {label}")));
             }
         }
     }
     assert!(names.len() > 15, "{names:?}");
-    assert!(mistakes.is_empty(), "{}", mistakes.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 /// Release 5e8adba had these labels, and alert routing depends on them.
@@ -154,11 +154,11 @@ fn alerts_about_a_bridge_or_listener_have_its_name_as_a_label() {
         let rule = rules.iter().find(|rule| rule["alert"].as_str() == Some(name)).unwrap();
         let first = rule["expr"].as_str().unwrap().split(" or ").next().unwrap();
         let is_kept = first.split_once(" by (").is_none_or(|(_, rest)| rest.split(')').next().unwrap().contains(label));
-        assert!(Manual::read().check(first).1.contains(label) && is_kept, "{name}");
+        assert!(DocumentedMetrics::read().check(first).1.contains(label) && is_kept, "{name}");
     }
 }
 
-/// The sections of a page of the manual, as GitHub names them in addresses.
+/// The anchors that GitHub generates for the headings of a page.
 fn sections(page: &str) -> BTreeSet<String> {
     let name = |title: &str| {
         let kept = title.to_lowercase().replace(' ', "-");
@@ -169,10 +169,10 @@ fn sections(page: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn whatever_needs_attention_has_a_section_in_the_manual_and_an_alert() {
+fn every_alert_kind_has_a_runbook_section_and_a_prometheus_rule() {
     let manual = sections(&read("docs/alerts.md"));
     let rules = yaml(RULES);
-    let mut told = BTreeSet::new();
+    let mut covered = BTreeSet::new();
     for rule in rules["groups"].as_vec().unwrap().iter().flat_map(|group| group["rules"].as_vec().unwrap()) {
         let name = rule["alert"].as_str().unwrap();
         let runbook = rule["annotations"]["runbook"].as_str().unwrap_or_else(|| panic!("{name} has no runbook"));
@@ -180,14 +180,14 @@ fn whatever_needs_attention_has_a_section_in_the_manual_and_an_alert() {
         assert!(sections(&read(page)).contains(section), "{name}: {runbook} is not there");
         let asked = rule["expr"].as_str().unwrap().split("alert=\"").nth(1).and_then(|rest| rest.split('"').next());
         assert!(asked.is_none_or(|kind| kind == section), "{name} asks for {asked:?}, and its runbook is {runbook}");
-        told.extend(asked.map(|kind| (kind, rule["labels"]["severity"].as_str().unwrap().to_owned())));
+        covered.extend(asked.map(|kind| (kind, rule["labels"]["severity"].as_str().unwrap().to_owned())));
     }
     for kind in nightjar::admin::ALERT_KINDS {
         assert!(manual.contains(kind.name), "docs/alerts.md has no section {}", kind.name);
         let severity = format!("{:?}", kind.severity).to_lowercase();
         assert!(
-            told.contains(&(kind.name, severity)),
-            "no alert of Prometheus is as bad as {}, and asks for it",
+            covered.contains(&(kind.name, severity)),
+            "no Prometheus rule queries {} with the same severity",
             kind.name
         );
     }
@@ -195,9 +195,9 @@ fn whatever_needs_attention_has_a_section_in_the_manual_and_an_alert() {
 
 #[test]
 fn the_dashboard_uses_metrics_and_labels_that_exist() {
-    let manual = Manual::read();
+    let manual = DocumentedMetrics::read();
     let dashboard: Value = serde_json::from_str(&read(DASHBOARD)).unwrap();
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
     let mut ids = BTreeSet::new();
     let mut asked = 0;
     for panel in dashboard["panels"].as_array().unwrap() {
@@ -206,20 +206,20 @@ fn the_dashboard_uses_metrics_and_labels_that_exist() {
         for target in panel["targets"].as_array().into_iter().flatten() {
             asked += 1;
             let (wrong, labels) = manual.check(target["expr"].as_str().unwrap());
-            mistakes.extend(wrong.into_iter().map(|mistake| format!("{title}: {mistake}")));
-            let unknown = behind(target["legendFormat"].as_str().unwrap_or(""), "{{");
+            errors.extend(wrong.into_iter().map(|error| format!("{title}: {error}")));
+            let unknown = identifiers_after(target["legendFormat"].as_str().unwrap_or(""), "{{");
             let unknown = unknown.into_iter().filter(|label| !labels.contains(*label));
-            mistakes.extend(unknown.map(|label| format!("{title}: the legend names {label}")));
+            errors.extend(unknown.map(|label| format!("{title}: the legend names {label}")));
         }
     }
     for variable in dashboard["templating"]["list"].as_array().unwrap() {
         if let Some(query) = variable["query"]["query"].as_str() {
             asked += 1;
-            mistakes.extend(manual.check(query).0);
+            errors.extend(manual.check(query).0);
         }
     }
     assert!(asked > 30, "{asked}");
-    assert!(mistakes.is_empty(), "{}", mistakes.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 #[test]
@@ -228,14 +228,14 @@ fn mounted_prometheus_and_grafana_files_match() {
     let jobs: Vec<_> =
         prometheus["scrape_configs"].as_vec().unwrap().iter().map(|job| job["job_name"].as_str()).collect();
     assert!(jobs.contains(&Some("nightjar")), "the alert NightjarDown asks for this job: {jobs:?}");
-    assert_eq!(crate::texts(&prometheus["rule_files"]), ["nightjar.rules.yml"]);
+    assert_eq!(crate::strings(&prometheus["rule_files"]), ["nightjar.rules.yml"]);
     let source = yaml("deploy/grafana/provisioning/datasources/prometheus.yml");
     assert_eq!(source["datasources"][0]["isDefault"].as_bool(), Some(true));
     let boards = yaml("deploy/grafana/provisioning/dashboards/nightjar.yml");
-    let folder = boards["providers"][0]["options"]["path"].as_str().unwrap();
+    let directory = boards["providers"][0]["options"]["path"].as_str().unwrap();
     let compose = yaml("docker-compose.yml");
-    let mounts = crate::texts(&compose["services"]["grafana"]["volumes"]).join("\n");
-    assert!(mounts.contains(&format!("nightjar.json:{folder}/nightjar.json")), "{mounts}");
-    let mounts = crate::texts(&compose["services"]["prometheus"]["volumes"]).join("\n");
+    let mounts = crate::strings(&compose["services"]["grafana"]["volumes"]).join("\n");
+    assert!(mounts.contains(&format!("nightjar.json:{directory}/nightjar.json")), "{mounts}");
+    let mounts = crate::strings(&compose["services"]["prometheus"]["volumes"]).join("\n");
     assert!(mounts.contains("/prometheus/nightjar.rules.yml:/etc/prometheus/nightjar.rules.yml"), "{mounts}");
 }

@@ -1,22 +1,22 @@
-//! Starts with Docker what Kubernetes would start: containers with the names, configuration, secrets and rights of the
-//! manifests. The files alone do not show that the pods form a cluster.
+//! Emulates the Kubernetes pods with Docker containers that have the names, configuration, secrets and privileges of
+//! the manifests. Static checks of the files cannot show that the pods form a cluster.
 
+use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE};
 use crate::engine::run;
 use crate::support::secrets::password_line;
 use crate::support::{secs, wait_until};
-use crate::up::{NIGHTJAR, Up};
 use crate::yaml;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// Stopped and removed when dropped.
+/// The containers that emulate the pods. They are stopped and removed on drop.
 struct Pods<'a> {
-    up: &'a Up,
-    folder: tempfile::TempDir,
-    /// The name of the network, with which the names of containers begin.
+    deployment: &'a ComposeDeployment,
+    directory: tempfile::TempDir,
+    /// The name of the network, which is also the prefix of the container names.
     name: String,
-    /// The host name of all pods, without their numbers.
+    /// The host name template of the pods, with `#` for the pod's number.
     host: String,
 }
 
@@ -25,8 +25,8 @@ impl Pods<'_> {
     fn start(&self, number: usize) {
         let set = yaml("deploy/kubernetes/statefulset.yaml");
         let container = &set["spec"]["template"]["spec"]["containers"][0];
-        let folder = self.folder.path();
-        let mut docker = self.up.engine.docker();
+        let directory = self.directory.path();
+        let mut docker = self.deployment.engine.docker();
         docker.args(["run", "-d", "--read-only", "--cap-drop", "ALL", "--network", &self.name]);
         docker.args(["--name", &self.pod(number), "--network-alias", &self.host.replace('#', &number.to_string())]);
         let config = yaml("deploy/kubernetes/configmap.yaml");
@@ -41,10 +41,10 @@ impl Pods<'_> {
             if path == "/tmp" {
                 docker.args(["--tmpfs", path]);
             } else if name != "data" {
-                docker.args(["-v", &format!("{}:{path}:ro", folder.join(name).display())]);
+                docker.args(["-v", &format!("{}:{path}:ro", directory.join(name).display())]);
             }
         }
-        docker.arg(NIGHTJAR).args(crate::texts(&container["args"]));
+        docker.arg(NIGHTJAR_IMAGE).args(crate::strings(&container["args"]));
         run(&mut docker);
     }
 
@@ -52,10 +52,11 @@ impl Pods<'_> {
         format!("{}-{number}", self.name)
     }
 
-    /// The first line of the answer to a probe.
+    /// Sends a probe request, and returns the HTTP status line.
     fn probe(&self, number: usize, path: &str) -> String {
         let ask = format!("exec 3<>/dev/tcp/127.0.0.1/9883; printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3; head -1 <&3");
-        let output = self.up.engine.docker().args(["exec", &self.pod(number), "bash", "-c", &ask]).output().unwrap();
+        let output =
+            self.deployment.engine.docker().args(["exec", &self.pod(number), "bash", "-c", &ask]).output().unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }
@@ -64,46 +65,46 @@ impl Drop for Pods<'_> {
     fn drop(&mut self) {
         for number in 0..3 {
             if std::thread::panicking() {
-                let log = self.up.engine.docker().args(["logs", "--tail", "20", &self.pod(number)]).output();
+                let log = self.deployment.engine.docker().args(["logs", "--tail", "20", &self.pod(number)]).output();
                 eprintln!("{}", log.map(|log| String::from_utf8_lossy(&log.stderr).into_owned()).unwrap_or_default());
             }
-            let _ = self.up.engine.docker().args(["rm", "-f", "-v", &self.pod(number)]).output();
+            let _ = self.deployment.engine.docker().args(["rm", "-f", "-v", &self.pod(number)]).output();
         }
-        let _ = self.up.engine.docker().args(["network", "rm", &self.name]).output();
+        let _ = self.deployment.engine.docker().args(["network", "rm", &self.name]).output();
     }
 }
 
-pub(crate) fn pods_form_a_cluster(up: &Up) {
+pub(crate) fn pods_form_a_cluster(deployment: &ComposeDeployment) {
     let set = yaml("deploy/kubernetes/statefulset.yaml");
     let service = set["spec"]["serviceName"].as_str().unwrap();
-    let (name, host) = (format!("{}-pods", up.project), format!("nightjar-#.{service}"));
-    let pods = Pods { up, folder: tempfile::tempdir().unwrap(), name, host };
-    let folder = pods.folder.path();
+    let (name, host) = (format!("{}-pods", deployment.project), format!("nightjar-#.{service}"));
+    let pods = Pods { deployment, directory: tempfile::tempdir().unwrap(), name, host };
+    let directory = pods.directory.path();
     let config = yaml("deploy/kubernetes/configmap.yaml");
     for (name, text) in config["data"].as_hash().unwrap() {
-        write(&folder.join("config").join(name.as_str().unwrap()), text.as_str().unwrap());
+        write(&directory.join("config").join(name.as_str().unwrap()), text.as_str().unwrap());
     }
-    write(&folder.join("secrets/admin-token"), "not a secret, but long enough");
-    write(&folder.join("secrets/passwords"), &password_line("client", "secret"));
+    write(&directory.join("secrets/admin-token"), "not a secret, but long enough");
+    write(&directory.join("secrets/passwords"), &password_line("client", "secret"));
     let mut certificates = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    certificates.args(["cert", "dev"]).arg(folder.join("cluster"));
+    certificates.args(["cert", "dev"]).arg(directory.join("cluster"));
     (0..3).for_each(|number| {
         certificates.args(["--node", &pods.host.replace('#', &number.to_string())]);
     });
     run(&mut certificates);
-    fs::remove_file(folder.join("cluster/cluster-ca.key")).unwrap();
+    fs::remove_file(directory.join("cluster/cluster-ca.key")).unwrap();
     // Files that are readable for the pod's group must be readable for everybody here.
-    run(Command::new("chmod").args(["-R", "a+rX"]).arg(folder));
+    run(Command::new("chmod").args(["-R", "a+rX"]).arg(directory));
 
-    run(up.engine.docker().args(["network", "create", &pods.name]));
+    run(deployment.engine.docker().args(["network", "create", &pods.name]));
     pods.start(0);
     // A single pod has started but is not ready.
-    wait_until("the startup probe is content", secs(60), || pods.probe(0, "/livez").contains(" 200 "));
+    wait_until("the startup probe succeeds", secs(60), || pods.probe(0, "/livez").contains(" 200 "));
     assert!(pods.probe(0, "/readyz").contains(" 503 "), "ready without the others");
     (1..3).for_each(|number| pods.start(number));
     let ready = |number| pods.probe(number, "/readyz").contains(" 200 ");
     wait_until("all are ready", secs(60), || (0..3).all(ready));
-    let mut status = up.engine.docker();
+    let mut status = deployment.engine.docker();
     status.args(["exec", &pods.pod(2), "nightjar", "ctl", "--json", "cluster", "status"]);
     let status: serde_json::Value = serde_json::from_str(&run(&mut status)).unwrap();
     let names = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == true);

@@ -2,7 +2,7 @@
 
 use crate::engine::{run, works};
 use crate::support::missing;
-use crate::{at, keys, texts};
+use crate::{at, keys, strings};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -113,6 +113,6 @@ impl Project {
 
     pub(crate) fn networks(&self, name: &str) -> Vec<&str> {
         let networks = &self.service(name)["networks"];
-        [keys(networks), texts(networks)].concat()
+        [keys(networks), strings(networks)].concat()
     }
 }

@@ -1,19 +1,20 @@
-//! The files of Prometheus for real: it asks all nodes, its alerts can be evaluated, and fall silent and speak as they
-//! should.
+//! Runs a real Prometheus with the shipped configuration, and checks its targets, its rules and which alerts fire.
 
+use crate::deployment::{ComposeDeployment, NODES};
 use crate::engine::run;
 use crate::read;
 use crate::support::{secs, wait_until};
-use crate::up::{NODES, Up};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
 /// Starts Prometheus, and waits until it has scraped HAProxy and this many nodes.
-pub(crate) fn start_prometheus(up: &Up, nodes: usize) {
-    run(up.compose().args(["up", "-d", "prometheus"]));
-    wait_until("Prometheus is healthy", secs(60), || up.inspect("prometheus", "{{.State.Health.Status}}") == "healthy");
+pub(crate) fn start_prometheus(deployment: &ComposeDeployment, nodes: usize) {
+    run(deployment.compose().args(["up", "-d", "prometheus"]));
+    wait_until("Prometheus is healthy", secs(60), || {
+        deployment.inspect("prometheus", "{{.State.Health.Status}}") == "healthy"
+    });
     let reached = || {
-        let targets = up.prometheus("targets", &[]);
+        let targets = deployment.prometheus("targets", &[]);
         let targets = targets["activeTargets"].as_array().unwrap().clone();
         targets.len() == nodes + 1 && targets.iter().all(|target| target["health"] == "up")
     };
@@ -21,24 +22,24 @@ pub(crate) fn start_prometheus(up: &Up, nodes: usize) {
 }
 
 /// Starts Prometheus and checks its targets and alerts while everything works.
-pub(crate) fn prometheus_scrapes_all_targets(up: &Up) {
-    start_prometheus(up, NODES.len());
+pub(crate) fn prometheus_scrapes_all_targets(deployment: &ComposeDeployment) {
+    start_prometheus(deployment, NODES.len());
     let rules = || -> Vec<Value> {
-        let rules = up.prometheus("rules", &[]);
+        let rules = deployment.prometheus("rules", &[]);
         rules["groups"].as_array().unwrap().iter().flat_map(|of| of["rules"].as_array().unwrap().clone()).collect()
     };
     wait_until("every rule was evaluated", secs(60), || rules().iter().all(|rule| rule["health"] == "ok"));
     assert!(rules().len() > 20, "{:?}", rules());
-    // An alert on a change has no history at first.
-    wait_until("nothing alerts", secs(60), || alerts(up).is_empty());
-    the_dashboard_queries_return_data(up);
+    // Alerts that compare with earlier samples can be pending until there is some history.
+    wait_until("nothing alerts", secs(60), || alerts(deployment).is_empty());
+    the_dashboard_queries_return_data(deployment);
 }
 
 /// Every query of the dashboard is valid, and values that all nodes report are counted once.
-fn the_dashboard_queries_return_data(up: &Up) {
+fn the_dashboard_queries_return_data(deployment: &ComposeDeployment) {
     let ask = |query: &str| -> Vec<f64> {
         let query = query.replace("$job", "nightjar").replace("$instance", ".*").replace("$__rate_interval", "1m");
-        let answer = up.prometheus("query", &["--data-urlencode", &format!("query={query}")]);
+        let answer = deployment.prometheus("query", &["--data-urlencode", &format!("query={query}")]);
         let results = answer["result"].as_array().unwrap().iter();
         results.map(|result| result["value"][1].as_str().unwrap().parse().unwrap()).collect()
     };
@@ -51,26 +52,26 @@ fn the_dashboard_queries_return_data(up: &Up) {
         let found = ask(query);
         if query.contains("nightjar_retained_messages") {
             assert_eq!(found, ask("max(nightjar_retained_messages)"), "{query}");
-            assert!(found[0] >= 1.0, "the bridge says how it is in a retained message");
+            assert!(found[0] >= 1.0, "the bridge publishes its state as a retained message");
         }
     }
 }
 
 /// After a node is lost there is an alert for it. There is none for the bridge, which another node runs.
-pub(crate) fn prometheus_reports_a_missing_node(up: &Up) {
-    wait_until("a node is missed", secs(90), || {
-        let alerts = alerts(up);
+pub(crate) fn prometheus_reports_a_missing_node(deployment: &ComposeDeployment) {
+    wait_until("alerts report the missing node", secs(90), || {
+        let alerts = alerts(deployment);
         alerts.contains("NightjarDown") && alerts.contains("NightjarNodesDown")
     });
     // A scrape between the loss and the takeover leaves these pending until the next one.
-    wait_until("nothing alerts of the bridge or the quorum", secs(45), || {
-        !alerts(up).iter().any(|name| name.contains("Bridge") || name.contains("OutOfTouch"))
+    wait_until("no bridge or quorum alert is active", secs(45), || {
+        !alerts(deployment).iter().any(|name| name.contains("Bridge") || name.contains("OutOfTouch"))
     });
 }
 
 /// Firing and pending alerts, without those about this machine's disk.
-fn alerts(up: &Up) -> BTreeSet<String> {
-    let alerts = up.prometheus("alerts", &[]);
+fn alerts(deployment: &ComposeDeployment) -> BTreeSet<String> {
+    let alerts = deployment.prometheus("alerts", &[]);
     let names = alerts["alerts"].as_array().unwrap().iter().map(|alert| alert["labels"]["alertname"].as_str().unwrap());
     names.filter(|name| !name.contains("Disk")).map(str::to_owned).collect()
 }

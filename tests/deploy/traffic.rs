@@ -1,8 +1,8 @@
 //! Message checks that the tests with containers and the tests with processes share.
 
+use crate::deployment::Running;
 use crate::engine::run;
 use crate::support::{secs, wait_until};
-use crate::up::Running;
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Stdio};
@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 /// Commands for `mosquitto_pub` and `mosquitto_sub`, with the address and credentials of a broker.
 pub(crate) trait Brokers {
     /// Connects to Nightjar through HAProxy.
-    fn here(&self, program: &str) -> Command;
+    fn nightjar_client(&self, program: &str) -> Command;
     /// Connects to mosquitto.
-    fn there(&self, program: &str) -> Command;
+    fn mosquitto_client(&self, program: &str) -> Command;
 }
 
 /// Creates a persistent session and disconnects, so that messages are queued from now on.
@@ -64,16 +64,16 @@ pub(crate) fn no_message_is_lost(brokers: &impl Brokers, name: &str, fault: impl
     let (out, back) = (format!("site/{name}"), format!("orders/{name}"));
     let (remote_out, remote_back) = (format!("plant7/{out}"), format!("plant7/{back}"));
     let back_id = format!("{name}-back");
-    create_session(brokers.here("mosquitto_sub"), name, &out);
-    create_session(brokers.here("mosquitto_sub"), &back_id, &back);
-    create_session(brokers.there("mosquitto_sub"), name, &remote_out);
+    create_session(brokers.nightjar_client("mosquitto_sub"), name, &out);
+    create_session(brokers.nightjar_client("mosquitto_sub"), &back_id, &back);
+    create_session(brokers.mosquitto_client("mosquitto_sub"), name, &remote_out);
     let mut fault = Some(fault);
     for batch in (0..COUNT).collect::<Vec<_>>().chunks(10) {
-        publish_numbers(|| brokers.there("mosquitto_pub"), &remote_back, batch, || ());
+        publish_numbers(|| brokers.mosquitto_client("mosquitto_pub"), &remote_back, batch, || ());
         let fault = fault.take_if(|_| batch[0] == COUNT / 2);
-        publish_numbers(|| brokers.here("mosquitto_pub"), &out, batch, || fault.map_or((), |fault| fault()));
+        publish_numbers(|| brokers.nightjar_client("mosquitto_pub"), &out, batch, || fault.map_or((), |fault| fault()));
     }
-    expect_numbers(brokers.here("mosquitto_sub"), name, &out, COUNT);
-    expect_numbers(brokers.there("mosquitto_sub"), name, &remote_out, COUNT);
-    expect_numbers(brokers.here("mosquitto_sub"), &back_id, &back, COUNT);
+    expect_numbers(brokers.nightjar_client("mosquitto_sub"), name, &out, COUNT);
+    expect_numbers(brokers.mosquitto_client("mosquitto_sub"), name, &remote_out, COUNT);
+    expect_numbers(brokers.nightjar_client("mosquitto_sub"), &back_id, &back, COUNT);
 }

@@ -82,12 +82,12 @@ async fn use_from_async_code() {
 }
 
 #[tokio::test]
-async fn it_works_in_a_current_thread_runtime() {
+async fn embedded_broker_works_in_a_current_thread_runtime() {
     use_from_async_code().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_works_in_a_multi_thread_runtime() {
+async fn embedded_broker_works_in_a_multi_thread_runtime() {
     use_from_async_code().await;
 }
 
@@ -146,9 +146,9 @@ fn an_unread_subscription_does_not_delay_the_shutdown() {
     let broker = in_memory().set("node.shutdown_timeout", "60s").start().unwrap();
     let _unread = broker.blocking_subscribe("t").unwrap();
     (0..100).for_each(|_| broker.blocking_publish(Message::new("t", vec![0; 100_000])).unwrap());
-    let begun = Instant::now();
+    let started_at = Instant::now();
     broker.shutdown().unwrap();
-    assert!(begun.elapsed() < WAIT_TIMEOUT);
+    assert!(started_at.elapsed() < WAIT_TIMEOUT);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The enums of the configuration at 5e8adba. A further variant breaks a program that matches on all of them.
+//! The configuration enums of release 5e8adba. Adding a variant would break programs that match exhaustively.
 
 use nightjar::config::{
     Bridge, Config, DeniedPublish, Durability, ForeignSession, Format, Identity, Level, ListenAddress, Listener, Mode,

@@ -1,4 +1,4 @@
-//! What an embedded broker does to its process. Each test runs again in a child process, which is the host.
+//! The effects of an embedded broker on its host process. Each test runs itself in a child process, which is the host.
 
 use crate::builder::{connect, in_memory, on_disk};
 use crate::panics::PanicAt;
@@ -73,7 +73,7 @@ fn a_message_survives_a_kill_after_publish_has_returned() {
 }
 
 #[test]
-fn the_process_is_left_as_it_was() {
+fn an_embedded_broker_leaves_process_state_unchanged() {
     let Some(directory) = host_directory() else {
         let directory = tempfile::tempdir().unwrap();
         let (socket, config) = (directory.path().join("notify"), directory.path().join("nightjar.toml"));
@@ -117,11 +117,11 @@ fn the_process_is_left_as_it_was() {
         thread_names().into_iter().filter(is_ours).count() <= threads
             && count(Path::new("/proc/self/fd")) <= descriptors
     };
-    let begun = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     while !is_released() {
         let open: Vec<_> =
             fs::read_dir("/proc/self/fd").unwrap().flatten().flat_map(|file| file.path().read_link()).collect();
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{threads} {descriptors}: {:?} {open:?}", thread_names());
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "{threads} {descriptors}: {:?} {open:?}", thread_names());
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     assert!(!tracing::dispatcher::has_been_set());
@@ -186,7 +186,7 @@ fn the_recovery_guard_forwards_to_the_logger_of_the_host() {
 }
 
 #[test]
-fn the_recovery_guard_stops_a_start_that_cannot_read() {
+fn the_recovery_guard_fails_the_start_on_a_read_error() {
     fn install() -> Result<(), log::SetLoggerError> {
         nightjar::install_recovery_guard(None)?;
         Ok(())

@@ -1,7 +1,7 @@
 //! Programs that embed the broker. `builder`, `host` and `manual` test `nightjar::Builder`.
 //!
-//! This file, `enums`, `signatures` and `traits` were written against the release 5e8adba, and stand for the programs of users.
-//! If they do not compile, fix the crates, not the test.
+//! This file, `enums`, `signatures` and `traits` were written against the release 5e8adba, and represent users'
+//! programs. If they do not compile, fix the crates, not the test.
 #![allow(deprecated, reason = "these tests use the released API")]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
@@ -69,14 +69,14 @@ impl Client {
 
 #[test]
 fn a_node_starts_in_the_process_delivers_a_message_and_stops() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let address = format!("127.0.0.1:{}", free_port());
-    // Every field is named: a new one would break a program that does the same.
+    // List every field, because adding a field would break a user's program that does the same.
     let sources = Sources {
         file: None,
         environment: Vec::new(),
         set: ["store.segment_size=1MiB", "store.reserve=1MiB", "admin.address=off"].map(str::to_owned).into(),
-        data: Some(folder.path().join("data")),
+        data: Some(directory.path().join("data")),
         listen: vec![address.clone()],
         anonymous: true,
         overrides: None,

@@ -18,7 +18,7 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 
 const CHILD_VARIABLE: &str = "EMBEDDED_NODE";
 
-/// Prints each event. Panics at those that a task logs and that contain the text.
+/// A subscriber that prints each event, and panics when a tokio task logs an event that contains this text.
 pub(crate) struct PanicAt(pub(crate) &'static str);
 
 impl Subscriber for PanicAt {
@@ -98,7 +98,7 @@ fn a_panic_in_a_cluster_task_stops_the_node() {
 }
 
 #[test]
-fn a_panic_in_a_connection_costs_only_that_connection() {
+fn a_panic_in_a_connection_affects_only_that_connection() {
     let node = EmbeddedNode::start("doomed", &[]);
     wait_until("the node listens", WAIT_TIMEOUT, || TcpStream::connect(&node.address).is_ok());
     let (mut socket, mut bytes) = (TcpStream::connect(&node.address).unwrap(), Vec::new());

@@ -30,7 +30,7 @@ const _: fn(&Sources, Loaded) -> Result<(), node::Error> = node::run;
 const _: fn(&Loaded, &Clock) -> bool = |loaded, clock| node::build_parts(loaded, clock, None).is_ok();
 const _: fn(&Loaded, &Clock) -> bool = |loaded, clock| node::parts(loaded, clock, None).is_ok();
 
-// The configuration, and what has moved or changed in the layers since.
+// The configuration, and items that have moved between crates since that release.
 const _: fn(&Sources) -> Result<Loaded, ConfigErrors> = Config::load;
 const _: fn(&Sources) -> Option<PathBuf> = Sources::file;
 const _: fn(&Path) -> Result<String, String> = config::access::read_text;

@@ -1,4 +1,4 @@
-//! The traits of 5e8adba, with the methods that they had then. A further one without a default breaks whoever has them.
+//! The traits of release 5e8adba with their original methods. A new method without a default would break implementors.
 #![allow(dead_code, reason = "that it compiles is the check")]
 
 use futures_util::future;
@@ -12,18 +12,18 @@ use nightjar_policy::Rights;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-enum Theirs {}
+enum UserType {}
 
 /// Compiles only if the trait needs no other methods.
-macro_rules! has_only {
+macro_rules! assert_required_methods {
     ($($name:ident { $(fn $method:ident $(<$life:lifetime>)? ($($argument:ty),*) $(-> $result:ty)?;)* })*) => {
-        $(impl $name for Theirs {
+        $(impl $name for UserType {
             $(fn $method $(<$life>)? (&$($life)? self, $(_: $argument),*) $(-> $result)? { match *self {} })*
         })*
     };
 }
 
-has_only! {
+assert_required_methods! {
     BridgeHost {
         fn adopt(UnixStream, &Arc<Listener>);
         fn runs_bridge(&str) -> Option<bool>;
@@ -64,7 +64,7 @@ has_only! {
     }
 }
 
-impl StateMachine for Theirs {
+impl StateMachine for UserType {
     fn applied(&self) -> u64 {
         match *self {}
     }

@@ -1,4 +1,4 @@
-//! The examples of `docs/api.md` and `docs/bridges-operating.md`, as they stand there.
+//! Runs the examples of `docs/api.md` and `docs/bridges-operating.md`.
 
 use super::{success, works};
 use crate::support::broker::free_port;
@@ -21,8 +21,8 @@ fn examples(document: &str) -> Vec<(String, String)> {
     found
 }
 
-/// Whether `text` matches `pattern`, in which `…` stands for any text.
-fn fits(pattern: &str, text: &str) -> bool {
+/// Whether `text` matches `pattern`, in which `…` matches any text.
+fn matches_pattern(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('…');
     let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else { return false };
     let mut whole = rest.is_empty();
@@ -36,8 +36,8 @@ fn fits(pattern: &str, text: &str) -> bool {
 
 #[test]
 fn patterns_match_as_documented() {
-    assert!(fits("a…c", "abc") && fits("a…", "abc") && fits("abc", "abc"));
-    assert!(!fits("a…c", "abd") && !fits("ab", "abc") && !fits("a…b", "abc"));
+    assert!(matches_pattern("a…c", "abc") && matches_pattern("a…", "abc") && matches_pattern("abc", "abc"));
+    assert!(!matches_pattern("a…c", "abd") && !matches_pattern("ab", "abc") && !matches_pattern("a…b", "abc"));
 }
 
 #[test]
@@ -51,12 +51,12 @@ fn the_api_examples_give_the_documented_answers() {
     let examples = examples("docs/api.md");
     assert!(examples.len() > 8, "{examples:#?}");
     for (command, expected) in examples {
-        let here = command
+        let local_command = command
             .replace("nightjar-data", &broker.data().display().to_string())
             .replace("127.0.0.1:9883", &format!("127.0.0.1:{port}"));
-        let shell = Command::new("bash").args(["-c", &here]).stdin(Stdio::null()).output().unwrap();
+        let shell = Command::new("bash").args(["-c", &local_command]).stdin(Stdio::null()).output().unwrap();
         let answer = success(&command, shell);
-        assert!(fits(&expected, answer.trim_end()), "{command}\nexpected {expected}\ngot      {answer}");
+        assert!(matches_pattern(&expected, answer.trim_end()), "{command}\nexpected {expected}\ngot      {answer}");
     }
     lamp.expect_publish();
     lamp.expect_closed();
@@ -70,7 +70,7 @@ fn the_bridge_examples_give_the_documented_answers() {
     let examples = examples("docs/bridges-operating.md");
     assert!(examples.len() > 8, "{examples:#?}");
     for (command, expected) in examples {
-        let here = command
+        let local_command = command
             .replacen("nightjar ctl", &format!("{} ctl", env!("CARGO_BIN_EXE_nightjar")), 1)
             .replace("nightjar-data", &broker.data().display().to_string())
             .replace("mqtt://hub.example", &format!("mqtt://127.0.0.1:{}", hub.port()));
@@ -79,11 +79,11 @@ fn the_bridge_examples_give_the_documented_answers() {
         // A new bridge needs a moment to connect, so commands that only read are repeated.
         let is_reading = [" list", " show ", " map "].iter().any(|command_part| command.contains(command_part));
         wait_until(&format!("{command} answers\n{expected}\n"), WAIT_TIMEOUT, || {
-            let shell = Command::new("bash").args(["-c", &here]).stdin(Stdio::null()).output().unwrap();
+            let shell = Command::new("bash").args(["-c", &local_command]).stdin(Stdio::null()).output().unwrap();
             answer = success(&command, shell);
-            let does = fits(&expected, answer.trim_end());
-            assert!(does || is_reading, "{command}\nexpected {expected}\ngot      {answer}");
-            does
+            let is_match = matches_pattern(&expected, answer.trim_end());
+            assert!(is_match || is_reading, "{command}\nexpected {expected}\ngot      {answer}");
+            is_match
         });
     }
 }

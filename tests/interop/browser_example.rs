@@ -23,7 +23,7 @@ fn the_script_for_browsers_receives_over_wss() {
     let script = super::examples(PAGE, "js").replace("broker.example.org:8443", &format!("localhost:{port}"));
     let end = "client.on('message', () => client.end()); setTimeout(() => process.exit(1), 30000).unref();";
     let mut node = Command::new("node");
-    node.args(["--input-type=module", "-e", &format!("{script}{end}")]).current_dir(super::folder());
-    let said = success(PAGE, node.env("NODE_EXTRA_CA_CERTS", broker.scratch().join("ca.crt")).output().unwrap());
-    assert_eq!(said, "hello/page welcome\n");
+    node.args(["--input-type=module", "-e", &format!("{script}{end}")]).current_dir(super::interop_directory());
+    let output = success(PAGE, node.env("NODE_EXTRA_CA_CERTS", broker.scratch().join("ca.crt")).output().unwrap());
+    assert_eq!(output, "hello/page welcome\n");
 }

@@ -1,5 +1,5 @@
-//! Moving in from mosquitto: a real one is stopped, its configuration and database are imported, and its clients go on
-//! with Nightjar as if nothing had happened.
+//! Migration from mosquitto: the tests stop a real mosquitto, import its configuration and database, and check that its
+//! clients resume their sessions on Nightjar.
 
 use super::{success, works};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
@@ -11,23 +11,23 @@ fn need_mosquitto() {
     need("mosquitto", works(Command::new("sh").args(["-c", "command -v mosquitto"])));
 }
 
-/// A mosquitto that uses the folder and port of a stopped broker. Killed when dropped.
+/// A mosquitto that uses the directory and port of a stopped broker. It is killed on drop.
 struct Mosquitto {
     child: Child,
 }
 
 impl Mosquitto {
-    /// Starts it with these options in addition to the usual ones, and waits until it answers.
+    /// Starts mosquitto with these additional options, and waits until it accepts connections.
     fn start(broker: &Broker, options: &str) -> Self {
-        let folder = broker.scratch().display().to_string();
-        // Otherwise it gives up root's rights and cannot write here.
+        let directory = broker.scratch().display().to_string();
+        // Otherwise mosquitto drops root privileges and cannot write to the directory.
         let user = if rustix::process::geteuid().is_root() { "user root\n" } else { "" };
         let text = format!(
-            "listener {} 127.0.0.1\nallow_anonymous true\npersistence true\npersistence_location {folder}/\n{user}{options}",
+            "listener {} 127.0.0.1\nallow_anonymous true\npersistence true\npersistence_location {directory}/\n{user}{options}",
             broker.port()
         );
         broker.write("mosquitto.conf", &text);
-        Self::run(&format!("{folder}/mosquitto.conf"), broker.port())
+        Self::run(&format!("{directory}/mosquitto.conf"), broker.port())
     }
 
     fn run(config: &str, port: u16) -> Self {
@@ -42,7 +42,7 @@ impl Mosquitto {
         rustix::process::kill_process(rustix::process::Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Stops it, so that it writes its database.
+    /// Stops mosquitto gracefully, so that it writes its database.
     fn stop(mut self) {
         self.signal(rustix::process::Signal::TERM);
         assert!(self.child.wait().unwrap().success());
@@ -56,16 +56,16 @@ impl Drop for Mosquitto {
     }
 }
 
-/// Imports the files in the broker's folder. Returns the report.
+/// Imports the mosquitto files in the broker's scratch directory, and returns the report.
 fn import(broker: &Broker, arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    let folder = broker.scratch();
-    command.args(["import", "mosquitto", "--conf"]).arg(folder.join("mosquitto.conf")).arg("--out").arg(folder);
+    let directory = broker.scratch();
+    command.args(["import", "mosquitto", "--conf"]).arg(directory.join("mosquitto.conf")).arg("--out").arg(directory);
     success("import", command.args(arguments).output().unwrap())
 }
 
-/// The next PUBLISH, PUBREL or PUBREC as type, identifier, DUP and text.
-fn next(client: &mut Client) -> (&'static str, u16, bool, String) {
+/// Reads the next PUBLISH or PUBREL, and returns its type, packet identifier, DUP flag and payload.
+fn next_packet(client: &mut Client) -> (&'static str, u16, bool, String) {
     match client.recv() {
         Packet::Publish(publish) => ("publish", publish.id, publish.dup, publish.text()),
         Packet::Ack { kind: PUBREL, id, .. } => ("pubrel", id, false, String::new()),
@@ -88,11 +88,11 @@ fn fill_mosquitto(broker: &Broker) {
     for expected in
         [("publish", 1, false, "received"), ("publish", 2, false, "sent"), ("publish", 3, false, "sent too")]
     {
-        let (kind, id, dup, text) = next(&mut keeper);
+        let (kind, id, dup, text) = next_packet(&mut keeper);
         assert_eq!((kind, id, dup, text.as_str()), expected);
     }
     keeper.ack(PUBREC, 1);
-    assert_eq!(next(&mut keeper), ("pubrel", 1, false, String::new()));
+    assert_eq!(next_packet(&mut keeper), ("pubrel", 1, false, String::new()));
     keeper.fin();
     // mosquitto may notice the disconnect late. Messages until then are in flight too and must not be lost.
     sender.publish("q/d", "queued", 1);
@@ -147,7 +147,7 @@ fn check_import(broker: &mut Broker) {
     assert!(keeper.session_present);
     let mut all = Vec::new();
     for _ in 0..7 {
-        all.push(next(&mut keeper));
+        all.push(next_packet(&mut keeper));
     }
     let texts: Vec<&str> = all.iter().map(|(_, _, _, text)| text.as_str()).collect();
     // First the message that waits for PUBREL, then the queue in order, then the message of `sender`.
@@ -166,7 +166,7 @@ fn check_import(broker: &mut Broker) {
             keeper.ack(PUBACK, *id);
         } else {
             keeper.ack(PUBREC, *id);
-            assert_eq!(next(&mut keeper), ("pubrel", *id, false, String::new()));
+            assert_eq!(next_packet(&mut keeper), ("pubrel", *id, false, String::new()));
             keeper.ack(PUBCOMP, *id);
         }
     }
@@ -206,7 +206,7 @@ fn check_import(broker: &mut Broker) {
 }
 
 #[test]
-fn a_database_of_a_running_mosquitto_is_reported_as_old() {
+fn a_database_of_a_running_mosquitto_is_reported_as_stale() {
     need_mosquitto();
     let broker = Broker::prepare(&[]);
     let mosquitto = Mosquitto::start(&broker, "");
@@ -252,7 +252,7 @@ fn a_bridge_continues_with_its_imported_queue() {
     watcher.expect_payload("1");
 }
 
-/// What mosquitto 2.1's plugin `persist_sqlite` has written.
+/// A database in the format of mosquitto 2.1's `persist_sqlite` plugin.
 const SQLITE: &str = r#"PRAGMA journal_mode=WAL;
 CREATE TABLE base_msgs (store_id INT64 PRIMARY KEY, expiry_time INT64, topic STRING NOT NULL, payload BLOB, source_id STRING,
   source_username STRING, payloadlen INTEGER, source_mid INTEGER, source_port INTEGER, qos INTEGER, retain INTEGER, properties STRING);
@@ -279,18 +279,18 @@ INSERT INTO client_msgs VALUES ('keeper', 2, 2, 0, 1, 0, 1, 0, 11, 0);
 fn a_sqlite_database_is_imported() {
     need("sqlite3", works(Command::new("sqlite3").arg("-version")));
     let mut broker = Broker::prepare(&[]);
-    let (folder, port) = (broker.scratch().to_owned(), broker.port());
+    let (directory, port) = (broker.scratch().to_owned(), broker.port());
     let conf = format!(
         "listener {port} 127.0.0.1\nallow_anonymous true\npersistence_location {}/\nglobal_plugin /x/mosquitto_persist_sqlite.so\n",
-        folder.display()
+        directory.display()
     );
     broker.write("mosquitto.conf", &conf);
-    success("sqlite3", Command::new("sqlite3").arg(folder.join("mosquitto.sqlite3")).arg(SQLITE).output().unwrap());
+    success("sqlite3", Command::new("sqlite3").arg(directory.join("mosquitto.sqlite3")).arg(SQLITE).output().unwrap());
     let report = import(&broker, &[]);
     for line in ["format SQLite", " 1 session", " 1 queued message", " 1 message in flight", " 1 retained message"] {
         assert!(report.contains(line), "{line}:\n{report}");
     }
-    assert!(!folder.join("mosquitto.sqlite3-shm").exists(), "nothing is written beside it");
+    assert!(!directory.join("mosquitto.sqlite3-shm").exists(), "nothing is written beside it");
     broker.start_with_existing_config();
     let mut keeper = Connect::v5("keeper").clean(false).manual().open(&broker);
     assert!(keeper.session_present);

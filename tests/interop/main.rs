@@ -1,5 +1,5 @@
-//! Real clients of other makes against the broker: mosquitto's, paho for Python and C, rumqttc, MQTT.js, and
-//! curl at the admin API.
+//! Tests the broker with third-party clients: mosquitto's tools, Paho for Python and C, rumqttc, MQTT.js, and curl for
+//! the admin API.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod api;
@@ -19,7 +19,7 @@ fn works(command: &mut Command) -> bool {
     command.stdin(Stdio::null()).output().is_ok_and(|o| o.status.success())
 }
 
-fn folder() -> PathBuf {
+fn interop_directory() -> PathBuf {
     std::path::absolute("tests/interop").unwrap()
 }
 
@@ -51,14 +51,14 @@ impl Mosquitto {
         success("mosquitto_pub", command.output().unwrap());
     }
 
-    /// Starts `mosquitto_sub`, and waits until it has its SUBACK.
+    /// Starts `mosquitto_sub`, without waiting for its subscription.
     fn subscribe(&self, arguments: &[&str]) -> Child {
         let mut command = Command::new("mosquitto_sub");
         command.args(["-p", &self.port, "-V", self.version, "-W", "20", "-F", "%t %p %q %r"]).args(arguments);
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
-    /// The output of a process that ends by itself.
+    /// Waits until the process exits, and returns its output lines.
     fn lines(&self, child: Child) -> Vec<String> {
         success("mosquitto_sub", child.wait_with_output().unwrap()).lines().map(str::to_owned).collect()
     }
@@ -77,14 +77,13 @@ fn with_mosquitto(test: impl Fn(&Broker, &Mosquitto)) {
     }
 }
 
-/// Waits until the log shows that a client is connected, since the tools do not report when they are subscribed. The
-/// next message is also retained, so it arrives even if it is published first.
-fn connected(broker: &Broker, id: &str) {
+/// Waits until the log shows that a client is connected, because the tools do not report it.
+fn wait_connected(broker: &Broker, id: &str) {
     broker.wait_log(&[id]);
 }
 
 #[test]
-fn mosquitto_clients_at_every_qos() {
+fn mosquitto_clients_exchange_messages_at_every_qos() {
     with_mosquitto(|broker, m| {
         for subscribed in ["0", "1", "2"] {
             for published in ["0", "1", "2"] {
@@ -94,7 +93,8 @@ fn mosquitto_clients_at_every_qos() {
                 assert!(m.lines(quick).is_empty());
                 let sub = m.subscribe(&["-i", &id, "-c", "-q", subscribed, "-t", "a/#", "-C", "1"]);
                 wait_until("the subscriber is back", secs(10), || broker.log().matches(&id).count() >= 3);
-                // QoS 0 messages are only delivered to connected clients, so SUBSCRIBE gets a moment.
+                // QoS 0 messages reach only connected clients, so publish repeatedly until the subscriber has received
+                // one.
                 let mut child = Some(sub);
                 for _ in 0..50 {
                     m.publish(&["-t", "a/b", "-m", "text", "-q", published]);
@@ -113,7 +113,7 @@ fn mosquitto_clients_at_every_qos() {
 }
 
 #[test]
-fn mosquitto_clients_and_retained_messages() {
+fn mosquitto_clients_store_and_delete_retained_messages() {
     with_mosquitto(|_, m| {
         m.publish(&["-t", "kept", "-m", "value", "-q", "1", "-r"]);
         assert_eq!(m.lines(m.subscribe(&["-t", "kept", "-q", "2", "-C", "1"])), ["kept value 1 1"]);
@@ -124,7 +124,7 @@ fn mosquitto_clients_and_retained_messages() {
 }
 
 #[test]
-fn mosquitto_clients_and_wills() {
+fn the_will_of_a_killed_mosquitto_client_is_published() {
     with_mosquitto(|broker, m| {
         let dying = [
             "-i",
@@ -140,7 +140,7 @@ fn mosquitto_clients_and_wills() {
             "--will-retain",
         ];
         let mut dying = m.subscribe(&dying);
-        connected(broker, "dying");
+        wait_connected(broker, "dying");
         dying.kill().unwrap();
         dying.wait().unwrap();
         assert_eq!(
@@ -182,12 +182,12 @@ fn paho_for_python() {
     for level in ["3", "4", "5"] {
         let broker = Broker::start();
         let mut command = Command::new(&python);
-        command.arg(folder().join("paho_flow.py")).args([&broker.port().to_string(), level]);
+        command.arg(interop_directory().join("paho_flow.py")).args([&broker.port().to_string(), level]);
         success(&format!("paho at level {level}"), command.output().unwrap());
     }
 }
 
-/// A Python with paho: Debian's with its package, or the one that `tests/setup.sh` has installed.
+/// Finds a Python interpreter with Paho: the one that `tests/setup.sh` installs, or the system's.
 fn python_with_paho() -> String {
     let own = "target/paho/bin/python";
     let has_paho = |python: &&str| works(Command::new(python).args(["-c", "import paho.mqtt.client"]));
@@ -196,7 +196,8 @@ fn python_with_paho() -> String {
 }
 
 fn need_mqttjs() {
-    let installed = works(Command::new("node").arg("--version")) && folder().join("node_modules/mqtt").exists();
+    let installed =
+        works(Command::new("node").arg("--version")) && interop_directory().join("node_modules/mqtt").exists();
     need("MQTT.js", installed);
 }
 
@@ -206,7 +207,9 @@ fn mqttjs() {
     for version in ["3", "4", "5"] {
         let broker = Broker::start();
         let mut command = Command::new("node");
-        command.arg(folder().join("mqttjs.mjs")).args([&format!("mqtt://127.0.0.1:{}", broker.port()), version]);
+        command
+            .arg(interop_directory().join("mqttjs.mjs"))
+            .args([&format!("mqtt://127.0.0.1:{}", broker.port()), version]);
         success(&format!("MQTT.js at level {version}"), command.output().unwrap());
     }
 }

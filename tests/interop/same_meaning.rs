@@ -1,64 +1,64 @@
-//! An import means what the configuration meant: a real mosquitto and Nightjar are asked the same.
+//! An imported configuration behaves like the original: a real mosquitto and Nightjar get the same requests.
 
-use super::{folder, success, works};
+use super::{interop_directory, success, works};
 use crate::support::need;
 use std::process::Command;
 
-/// Compares both brokers with one of the `configurations`. Returns how many facts they agree on, and all that was said.
+/// Compares both brokers with one of the `configurations`. Returns the number of matching results, and the output.
 fn compare(name: &str) -> (usize, String) {
     need("unshare", works(Command::new("unshare").args(["--map-root-user", "--net", "--pid", "--fork", "true"])));
     need("mosquitto and openssl", works(Command::new("sh").args(["-c", "command -v mosquitto && command -v openssl"])));
     let mut command = Command::new("python3");
     command.args(["-B", "tests/suites/compare_mosquitto.py", env!("CARGO_BIN_EXE_nightjar")]);
-    let said = success(name, command.arg(folder().join("configurations").join(name)).output().unwrap());
-    let facts = said.split_once("the same: ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
-    (facts.unwrap(), said)
+    let output = success(name, command.arg(interop_directory().join("configurations").join(name)).output().unwrap());
+    let facts = output.split_once("the same: ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+    (facts.unwrap(), output)
 }
 
 #[track_caller]
-fn means_the_same(name: &str) {
-    let (facts, said) = compare(name);
-    assert!(facts > 50 && !said.contains("less at"), "{said}");
+fn assert_equivalent(name: &str) {
+    let (facts, output) = compare(name);
+    assert!(facts > 50 && !output.contains("less at"), "{output}");
 }
 
 #[test]
-fn an_open_listener_without_rules_beside_one_with_passwords_and_rules() {
-    means_the_same("open_beside_passwords");
+fn import_preserves_an_open_listener_next_to_a_protected_one() {
+    assert_equivalent("open_beside_passwords");
 }
 
 #[test]
-fn patterns_for_names_with_slashes_and_wildcards() {
-    means_the_same("patterns");
+fn import_preserves_acl_patterns_for_names_with_slashes_and_wildcards() {
+    assert_equivalent("patterns");
 }
 
 #[test]
-fn names_from_certificates() {
-    means_the_same("certificates");
+fn import_preserves_user_names_from_certificates() {
+    assert_equivalent("certificates");
 }
 
 #[test]
-fn a_certificate_whose_chain_is_in_cafile() {
-    means_the_same("chain");
+fn import_preserves_a_certificate_chain_in_cafile() {
+    assert_equivalent("chain");
 }
 
 #[test]
-fn options_of_a_listener_without_one() {
-    means_the_same("no_listener");
+fn import_preserves_listener_options_without_a_listener_line() {
+    assert_equivalent("no_listener");
 }
 
 #[test]
-fn options_above_the_first_listener_that_open_no_other() {
-    means_the_same("above_the_first_listener");
+fn options_above_the_first_listener_open_no_additional_listener() {
+    assert_equivalent("above_the_first_listener");
 }
 
 #[test]
-fn rules_for_names_that_no_password_proves() {
-    means_the_same("names_without_passwords");
+fn import_preserves_acl_rules_for_unauthenticated_user_names() {
+    assert_equivalent("names_without_passwords");
 }
 
 #[test]
-fn user_names_as_client_ids() {
+fn import_preserves_user_names_as_client_ids() {
     // Any difference fails in `compare`. The count only shows that it ran, and this configuration has 31 facts.
-    let (facts, said) = compare("names_as_identifiers");
-    assert!(facts > 30 && !said.contains("less at"), "{said}");
+    let (facts, output) = compare("names_as_identifiers");
+    assert!(facts > 30 && !output.contains("less at"), "{output}");
 }

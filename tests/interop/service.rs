@@ -1,12 +1,12 @@
-//! `nightjar import mosquitto --service`, in a mount namespace with folders of its own and a `systemctl` that is a script.
+//! `nightjar import mosquitto --service`, in a mount namespace with private directories and a fake `systemctl`.
 
 use super::works;
 use crate::support::broker::free_port;
 use crate::support::need;
 use std::process::Command;
 
-/// What the machine has after the installation of both packages, with a mosquitto that runs and has not saved.
-const MACHINE: &str = r#"
+/// Sets up a machine with both packages installed, and a running mosquitto that has not saved its database.
+const MACHINE_SETUP: &str = r#"
 set -eu
 mkdir -p "$DIR/etc" "$DIR/lib/nightjar" "$DIR/bin"
 for file in passwd group hosts nsswitch.conf ld.so.cache ld.so.conf ld.so.conf.d; do
@@ -45,14 +45,16 @@ until mosquitto_pub -p "$PORT" -u ann -P secret -r -q 1 -t kept -m value 2>/dev/
 pidof mosquitto >"$DIR/mosquitto.pid"
 "#;
 
-/// Runs the script in a new namespace and returns everything that it said.
-fn on_a_machine(script: &str) -> String {
+/// Runs the script in a new namespace, and returns all of its output.
+fn run_in_namespace(script: &str) -> String {
     need("unshare -m, as root", works(Command::new("unshare").args(["-mp", "--fork", "--mount-proc", "true"])));
     need("mosquitto", works(Command::new("sh").args(["-c", "command -v mosquitto && command -v mosquitto_passwd"])));
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut command = Command::new("unshare");
-    command.args(["-mp", "--fork", "--mount-proc", "--kill-child", "sh", "-c"]).arg(format!("{MACHINE}\n{script}"));
-    command.env("DIR", folder.path()).env("PORT", free_port().to_string());
+    command
+        .args(["-mp", "--fork", "--mount-proc", "--kill-child", "sh", "-c"])
+        .arg(format!("{MACHINE_SETUP}\n{script}"));
+    command.env("DIR", directory.path()).env("PORT", free_port().to_string());
     command.env("NIGHTJAR", env!("CARGO_BIN_EXE_nightjar"));
     let done = command.output().unwrap();
     let text = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
@@ -61,8 +63,8 @@ fn on_a_machine(script: &str) -> String {
 }
 
 #[test]
-fn the_service_takes_the_place_of_mosquittos() {
-    let said = on_a_machine(
+fn service_import_replaces_the_mosquitto_service() {
+    let output = run_in_namespace(
         r#"
         ! "$NIGHTJAR" import mosquitto --service 2>&1 || exit 1
         [ "$(cat /etc/nightjar/nightjar.toml)" = '# of the package' ]
@@ -85,10 +87,10 @@ fn the_service_takes_the_place_of_mosquittos() {
         kill "$broker"; wait "$broker"
         "#,
     );
-    for told in [
+    for expected in [
         "mosquitto is running (process ",
         "systemctl stop nightjar",
-        // What starts at a boot changes last.
+        // The services are enabled and disabled last.
         "systemctl stop mosquitto\nsystemctl start nightjar\nsystemctl enable nightjar\nsystemctl disable mosquitto\n",
         "To go back: ",
         "unix:/run/nightjar/socket",
@@ -99,13 +101,13 @@ fn the_service_takes_the_place_of_mosquittos() {
         "/var/lib/mosquitto/socket becomes /run/nightjar/socket",
         "retained: value",
     ] {
-        assert!(said.contains(told), "{told}:\n{said}");
+        assert!(output.contains(expected), "{expected}:\n{output}");
     }
 }
 
 #[test]
-fn an_import_for_the_service_that_fails_leaves_everything_as_it_was() {
-    let said = on_a_machine(
+fn a_failed_service_import_is_rolled_back() {
+    let output = run_in_namespace(
         r#"
         touch "$DIR/fails"
         ! "$NIGHTJAR" import mosquitto --service --stop-mosquitto 2>&1 || exit 1
@@ -114,15 +116,15 @@ fn an_import_for_the_service_that_fails_leaves_everything_as_it_was() {
         echo "there is:" $(ls /etc/nightjar) "and" $(ls /var/lib/nightjar)
         "#,
     );
-    for told in ["journalctl -u nightjar", "rolled back: systemctl start mosquitto", "# of the package"] {
-        assert!(said.contains(told), "{told}:\n{said}");
+    for expected in ["journalctl -u nightjar", "rolled back: systemctl start mosquitto", "# of the package"] {
+        assert!(output.contains(expected), "{expected}:\n{output}");
     }
-    assert!(said.contains("there is: nightjar.toml and\n") && !said.contains("able "), "{said}");
+    assert!(output.contains("there is: nightjar.toml and\n") && !output.contains("able "), "{output}");
 }
 
 #[test]
-fn mistakes_and_losses_are_found_before_anything_is_stopped() {
-    let said = on_a_machine(
+fn errors_and_losses_are_reported_before_any_service_is_stopped() {
+    let output = run_in_namespace(
         r#"
         try() {
             for more in --dry-run ''; do "$NIGHTJAR" import mosquitto --service --stop-mosquitto $more 2>&1 || echo "exit $?"; done
@@ -137,8 +139,8 @@ fn mistakes_and_losses_are_found_before_anything_is_stopped() {
         "$NIGHTJAR" import mosquitto --service --stop-mosquitto --accept-losses
         "#,
     );
-    let exits: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("exit ")).collect();
-    assert_eq!(exits, ["2", "2", "1", "1"], "{said}");
-    let left = said.rsplit("Remaining steps:\n").next().unwrap();
-    assert!(said.contains("passwords:2") && left.lines().next().unwrap().contains("omitted"), "{said}");
+    let exits: Vec<&str> = output.lines().filter_map(|line| line.strip_prefix("exit ")).collect();
+    assert_eq!(exits, ["2", "2", "1", "1"], "{output}");
+    let left = output.rsplit("Remaining steps:\n").next().unwrap();
+    assert!(output.contains("passwords:2") && left.lines().next().unwrap().contains("omitted"), "{output}");
 }

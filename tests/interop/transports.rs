@@ -1,21 +1,21 @@
 //! The same clients over every transport: TLS, WebSocket, secure WebSocket, Unix socket.
 
-use super::{folder, need_mosquitto_clients, need_mqttjs, python_with_paho, success, works};
+use super::{interop_directory, need_mosquitto_clients, need_mqttjs, python_with_paho, success, works};
 use crate::support::{Broker, need};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-/// A broker with every kind of listener, and with a password file by mosquitto's tool.
+/// A broker with plain, TLS and Unix socket listeners.
 struct Listeners {
     broker: Broker,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Listeners {
     fn open() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name).display().to_string();
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name).display().to_string();
         let made = Command::new(env!("CARGO_BIN_EXE_nightjar")).args(["cert", "dev", &path("tls")]).output().unwrap();
         success("nightjar cert dev", made);
         let settings = [
@@ -25,11 +25,11 @@ impl Listeners {
             format!("listeners.unix.address=unix:{}", path("mqtt.sock")),
         ];
         let settings: Vec<&str> = settings.iter().map(String::as_str).collect();
-        Self { broker: Broker::with(&settings), folder }
+        Self { broker: Broker::with(&settings), directory }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn ca(&self) -> String {
@@ -48,29 +48,29 @@ impl Listeners {
 #[test]
 fn mqttjs_over_every_transport() {
     need_mqttjs();
-    let house = Listeners::open();
-    let (plain, tls) = (house.broker.port().to_string(), house.tls_port());
+    let listeners = Listeners::open();
+    let (plain, tls) = (listeners.broker.port().to_string(), listeners.tls_port());
     for scheme in ["tcp", "ws", "mqtts", "wss", "unix"] {
         let url = match scheme {
             "tcp" => format!("tcp://127.0.0.1:{plain}"),
             "ws" => format!("ws://127.0.0.1:{plain}/mqtt"),
-            "unix" => format!("mqtt+unix://{}", house.path("mqtt.sock").display()),
+            "unix" => format!("mqtt+unix://{}", listeners.path("mqtt.sock").display()),
             secure => format!("{secure}://localhost:{tls}"),
         };
         for version in ["4", "5"] {
             let mut command = Command::new("node");
-            command.arg(folder().join("mqttjs.mjs")).args([&url, version, &house.ca()]);
+            command.arg(interop_directory().join("mqttjs.mjs")).args([&url, version, &listeners.ca()]);
             success(&format!("MQTT.js by {url} at level {version}"), command.output().unwrap());
         }
     }
 }
 
 #[test]
-fn mqttjs_with_a_password_of_mosquitto() {
+fn mqttjs_authenticates_against_a_mosquitto_password_file() {
     need("mosquitto_passwd", works(Command::new("sh").args(["-c", "command -v mosquitto_passwd"])));
     need_mqttjs();
-    let folder_of = tempfile::tempdir().unwrap();
-    let file = folder_of.path().join("users").display().to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("users").display().to_string();
     success(
         "mosquitto_passwd",
         Command::new("mosquitto_passwd").args(["-b", "-c", &file, "ann", "secret"]).output().unwrap(),
@@ -80,7 +80,7 @@ fn mqttjs_with_a_password_of_mosquitto() {
         let url = format!("{scheme}://127.0.0.1:{}", broker.port());
         for version in ["4", "5"] {
             let mut command = Command::new("node");
-            command.arg(folder().join("mqttjs.mjs")).args([&url, version, "-", "ann", "secret"]);
+            command.arg(interop_directory().join("mqttjs.mjs")).args([&url, version, "-", "ann", "secret"]);
             success(&format!("MQTT.js by {url} at level {version}"), command.output().unwrap());
         }
     }
@@ -89,14 +89,14 @@ fn mqttjs_with_a_password_of_mosquitto() {
 #[test]
 fn paho_for_python_over_every_transport() {
     let python = python_with_paho();
-    let house = Listeners::open();
-    let (plain, tls, ca) = (house.broker.port().to_string(), house.tls_port(), house.ca());
+    let listeners = Listeners::open();
+    let (plain, tls, ca) = (listeners.broker.port().to_string(), listeners.tls_port(), listeners.ca());
     for (port, transport, ca) in
         [(&plain, "websockets", None), (&tls, "tcp", Some(&ca)), (&tls, "websockets", Some(&ca))]
     {
         for level in ["4", "5"] {
             let mut command = Command::new(&python);
-            command.arg(folder().join("paho_flow.py")).args([port, level, transport]).args(ca);
+            command.arg(interop_directory().join("paho_flow.py")).args([port, level, transport]).args(ca);
             success(&format!("paho by {transport} at level {level}, TLS {}", ca.is_some()), command.output().unwrap());
         }
     }
@@ -105,17 +105,17 @@ fn paho_for_python_over_every_transport() {
 #[test]
 fn mosquitto_clients_over_tls_and_a_unix_socket() {
     need_mosquitto_clients();
-    let house = Listeners::open();
-    let (tls, ca) = (house.tls_port(), house.ca());
-    let socket = house.path("mqtt.sock").display().to_string();
-    let doors = [vec!["-h", "localhost", "-p", &tls, "--cafile", &ca], vec!["--unix", &socket]];
-    for (number, door) in doors.iter().enumerate() {
+    let listeners = Listeners::open();
+    let (tls, ca) = (listeners.tls_port(), listeners.ca());
+    let socket = listeners.path("mqtt.sock").display().to_string();
+    let endpoints = [vec!["-h", "localhost", "-p", &tls, "--cafile", &ca], vec!["--unix", &socket]];
+    for (number, endpoint) in endpoints.iter().enumerate() {
         let (topic, message) = (format!("door/{number}"), format!("by door {number}"));
         let mut publish = Command::new("mosquitto_pub");
-        publish.args(door).args(["-V", "5", "-q", "2", "-r", "-t", &topic, "-m", &message]);
+        publish.args(endpoint).args(["-V", "5", "-q", "2", "-r", "-t", &topic, "-m", &message]);
         success("mosquitto_pub", publish.output().unwrap());
         let mut subscribe = Command::new("mosquitto_sub");
-        subscribe.args(door).args(["-V", "5", "-q", "2", "-C", "1", "-W", "20", "-t", &topic]);
+        subscribe.args(endpoint).args(["-V", "5", "-q", "2", "-C", "1", "-W", "20", "-t", &topic]);
         assert_eq!(success("mosquitto_sub", subscribe.output().unwrap()).trim(), message);
     }
 }
@@ -128,11 +128,11 @@ fn paho_for_c_over_every_transport() {
     let header = works(Command::new("sh").args(["-c", "echo '#include <MQTTClient.h>' | cc -E - >/dev/null 2>&1"]));
     need("paho for C", header);
     let mut compile = Command::new("cc");
-    compile.arg("-o").arg(&program).arg(folder().join("paho_flow.c")).arg("-lpaho-mqtt3cs");
+    compile.arg("-o").arg(&program).arg(interop_directory().join("paho_flow.c")).arg("-lpaho-mqtt3cs");
     success("cc", compile.output().unwrap());
     let flow = |scheme: &str, level: &str| {
-        let house = Listeners::open();
-        let (plain, tls, ca) = (house.broker.port(), house.tls_port(), house.ca());
+        let listeners = Listeners::open();
+        let (plain, tls, ca) = (listeners.broker.port(), listeners.tls_port(), listeners.ca());
         let (url, ca) = match scheme {
             "tcp" => (format!("tcp://127.0.0.1:{plain}"), None),
             "ws" => (format!("ws://127.0.0.1:{plain}/mqtt"), None),
@@ -142,7 +142,7 @@ fn paho_for_c_over_every_transport() {
         let output = Command::new(&program).args([url.as_str(), level]).args(ca).output().unwrap();
         success(&format!("paho for C by {url} at level {level}"), output);
     };
-    // The library waits for seconds in each of them, so they run side by side.
+    // The library waits for seconds in each run, so the runs are concurrent.
     std::thread::scope(|scope| {
         for scheme in ["tcp", "ws", "ssl", "wss"] {
             for level in ["4", "5"] {
@@ -156,12 +156,12 @@ fn paho_for_c_over_every_transport() {
 #[ignore = "builds another client: tests/long.sh build_clients"]
 fn rumqttc_over_every_transport() {
     let mut build = Command::new(env!("CARGO"));
-    build.args(["build", "--quiet", "--locked", "--manifest-path"]).arg(folder().join("rumqttc/Cargo.toml"));
+    build.args(["build", "--quiet", "--locked", "--manifest-path"]).arg(interop_directory().join("rumqttc/Cargo.toml"));
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("rumqttc");
     build.arg("--target-dir").arg(&target);
     success("the build of rumqttc's program", build.output().unwrap());
-    let house = Listeners::open();
-    let (plain, tls, ca) = (house.broker.port().to_string(), house.tls_port(), house.ca());
+    let listeners = Listeners::open();
+    let (plain, tls, ca) = (listeners.broker.port().to_string(), listeners.tls_port(), listeners.ca());
     for (scheme, port) in [("mqtt", &plain), ("ws", &plain), ("mqtts", &tls), ("wss", &tls)] {
         for level in ["4", "5"] {
             let mut command = Command::new(target.join("debug/rumqttc-flow"));
@@ -172,14 +172,14 @@ fn rumqttc_over_every_transport() {
 }
 
 #[test]
-fn small_devices_get_small_tls_records() {
+fn tls_records_respect_the_max_fragment_length() {
     need("openssl", works(Command::new("openssl").arg("version")));
-    let house = Listeners::open();
-    house.broker.v311("publisher").retain("config", "x".repeat(6_000), 1);
-    let address = format!("127.0.0.1:{}", house.tls_port());
+    let listeners = Listeners::open();
+    listeners.broker.v311("publisher").retain("config", "x".repeat(6_000), 1);
+    let address = format!("127.0.0.1:{}", listeners.tls_port());
     let mut device = Command::new("openssl")
         .args(["s_client", "-connect", &address, "-tls1_2", "-maxfraglen", "1024", "-msg", "-nocommands"])
-        .args(["-CAfile", &house.ca()])
+        .args(["-CAfile", &listeners.ca()])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -187,7 +187,7 @@ fn small_devices_get_small_tls_records() {
         .unwrap();
     let connect = b"\x10\x0e\0\x04MQTT\x04\x02\0\x3c\0\x02d1\x82\x0b\0\x01\0\x06config\0";
     device.stdin.as_mut().unwrap().write_all(connect).unwrap();
-    // Each header of a record is printed as `17 03 03 HIGH LOW`, behind what came before.
+    // openssl prints each record header as `17 03 03 HIGH LOW`, after a line that shows the direction.
     let (mut total, mut largest) = (0, 0);
     let mut after_incoming = false;
     for line in BufReader::new(device.stdout.take().unwrap()).split(b'\n').map(Result::unwrap) {

@@ -41,7 +41,7 @@ pub(crate) struct ControlPlane {
     /// The UID of each pod that the kubelet has started.
     started: BTreeMap<String, Value>,
     /// The highest number of brokers that were not ready at the same time.
-    pub(crate) most_unready: usize,
+    pub(crate) max_unready: usize,
 }
 
 impl ControlPlane {
@@ -54,7 +54,7 @@ impl ControlPlane {
         kubelet.shell.run(&format!("ln -s '{0}/deploy' '{0}/tests' .", root.display()));
         let servers = Process::start(&kubelet.shell, SERVERS);
         poll("the control plane starts", || servers.result()).unwrap();
-        Self { kubelet, started: BTreeMap::new(), most_unready: 0 }
+        Self { kubelet, started: BTreeMap::new(), max_unready: 0 }
     }
 
     /// Runs a command while the kubelet works.
@@ -101,7 +101,7 @@ impl ControlPlane {
         let is_broker = |pod: &&Value| pod["spec"]["restartPolicy"] == "Always";
         let ready: Vec<_> = objects.all("Pod").filter(|pod| self.sync_pod(pod, &objects)).collect();
         let unready = objects.all("Pod").filter(is_broker).count() - ready.len();
-        self.most_unready = self.most_unready.max(unready);
+        self.max_unready = self.max_unready.max(unready);
         objects
     }
 

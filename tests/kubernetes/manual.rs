@@ -148,7 +148,7 @@ fn settings_and_volumes_change_in_a_running_installation() {
 fn a_missing_image_does_not_block_the_next_rolling_upgrade() {
     let (mut plane, load) = install(3);
     let (upgrade, processes) = (example(UPGRADE).steps().remove(0).command, plane.kubelet.process_ids(3));
-    plane.most_unready = 0;
+    plane.max_unready = 0;
     let error = plane.try_run(&format!("{upgrade} --set image.tag={MISSING_TAG} --timeout 10s")).unwrap_err();
     assert!(error.contains("pre-upgrade"), "{error}");
     assert_eq!(plane.kubelet.process_ids(3), processes);
@@ -161,7 +161,7 @@ fn a_missing_image_does_not_block_the_next_rolling_upgrade() {
 
     plane.run(&format!("{upgrade} --set image.tag=next"));
     plane.wait_for_rollout(3);
-    assert_eq!(plane.most_unready, 1);
+    assert_eq!(plane.max_unready, 1);
     let created = "kubectl get pod nightjar-{2,1,0} -o jsonpath={..creationTimestamp} | xargs -n 1 date +%s -d";
     let created: Vec<u64> = plane.run(created).lines().map(|time| time.parse().unwrap()).collect();
     assert!(created[1] >= created[0] + 30 && created[2] >= created[1] + 30, "minReadySeconds is ignored: {created:?}");
@@ -206,13 +206,13 @@ fn the_released_manifests_are_upgraded_and_then_adopted_by_helm() {
     plane.wait_for_rollout(3);
     let (load, members) = (Load::start(&plane.kubelet.shell, 3), plane.kubelet.members());
 
-    plane.most_unready = 0;
+    plane.max_unready = 0;
     follow(&mut plane, APPLY);
     plane.wait_for_rollout(3);
     write_values(&plane, 3, "");
     follow(&mut plane, ADOPT);
     plane.wait_for_rollout(3);
-    assert_eq!((plane.most_unready, plane.kubelet.members()), (1, members));
+    assert_eq!((plane.max_unready, plane.kubelet.members()), (1, members));
     plane.kubelet.wait_for_queue_limit("nightjar-0", 50_000);
 
     follow(&mut plane, ADD_CERTIFICATES);

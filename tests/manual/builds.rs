@@ -1,4 +1,5 @@
-//! Commands of cargo and make. A test cannot run them, since they build it or start it: each has to select something.
+//! Checks the manual's cargo and make commands. A test cannot run them without building or starting itself, so it
+//! checks that each selects an existing target or test.
 
 use crate::commands::{all, arguments};
 use crate::support::need;
@@ -7,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-/// A test, by the name that cargo gives it.
+/// A test function, with its full name as cargo shows it.
 struct Test {
     name: String,
     is_ignored: bool,
 }
 
-/// The tests of a module and of those below it. Their files are in `folder`.
-fn tests_of(file: &Path, folder: &Path, path: &str) -> Vec<Test> {
+/// Lists the tests of a module and of its submodules, whose files are in `directory`.
+fn tests_of(file: &Path, directory: &Path, path: &str) -> Vec<Test> {
     let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
     let (mut tests, mut inside, mut is_test, mut is_ignored) = (Vec::new(), path.to_owned(), false, false);
     for line in text.lines() {
@@ -30,9 +31,9 @@ fn tests_of(file: &Path, folder: &Path, path: &str) -> Vec<Test> {
             ["}"] if line == "}" => path.clone_into(&mut inside),
             ["mod", name] | ["pub", .., "mod", name] => {
                 let name = name.trim_end_matches(';');
-                for file in [format!("{name}.rs"), format!("{name}/mod.rs")].map(|file| folder.join(file)) {
+                for file in [format!("{name}.rs"), format!("{name}/mod.rs")].map(|file| directory.join(file)) {
                     if file.exists() {
-                        tests.extend(tests_of(&file, &folder.join(name), &format!("{inside}{name}::")));
+                        tests.extend(tests_of(&file, &directory.join(name), &format!("{inside}{name}::")));
                     }
                 }
             }
@@ -42,8 +43,8 @@ fn tests_of(file: &Path, folder: &Path, path: &str) -> Vec<Test> {
     tests
 }
 
-/// What a command of cargo names and does not find, if anything.
-fn missing(words: &[&str]) -> Option<String> {
+/// Describes the target or test that a cargo command names but that does not exist, if any.
+fn missing_target(words: &[&str]) -> Option<String> {
     let (mut package, mut root, mut filters) = (PathBuf::from("."), None, Vec::new());
     let runs_tests = words.first() == Some(&"test");
     // What follows `--` in another command belongs to the program.
@@ -91,12 +92,12 @@ fn missing(words: &[&str]) -> Option<String> {
 
 #[track_caller]
 fn assert_selects(command: &str, place: &str) {
-    if let Some(what) = arguments(command, "cargo").and_then(|words| missing(&words)) {
+    if let Some(what) = arguments(command, "cargo").and_then(|words| missing_target(&words)) {
         panic!("{place}: `{command}` lacks {what}");
     }
 }
 
-/// The output of a command, without what cargo and make have put into the environment of this test.
+/// Runs a command without the environment variables that cargo and make set for this test, and returns its output.
 #[track_caller]
 fn output(program: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
@@ -107,7 +108,7 @@ fn output(program: &str, arguments: &[&str]) -> String {
 
 #[test]
 fn a_command_that_would_run_no_test_is_noticed() {
-    let selects = |command: &str| missing(&command.split(' ').collect::<Vec<_>>()).is_none();
+    let selects = |command: &str| missing_target(&command.split(' ').collect::<Vec<_>>()).is_none();
     assert!(selects("test --test manual builds::a_command_that -- --test-threads 1"));
     assert!(!selects("test --test manual builds::a_command_that -- --ignored"));
     assert!(!selects("test --test manual commands::a_command_that"), "it is in another module");
@@ -116,7 +117,7 @@ fn a_command_that_would_run_no_test_is_noticed() {
 }
 
 #[test]
-fn each_command_of_cargo_selects_something() {
+fn each_cargo_command_selects_an_existing_target() {
     let mut commands = all();
     commands.retain(|command, _| arguments(command, "cargo").is_some());
     assert!(commands.len() > 20, "{commands:?}");
@@ -124,7 +125,7 @@ fn each_command_of_cargo_selects_something() {
 }
 
 #[test]
-fn each_command_of_make_has_a_recipe() {
+fn each_make_command_has_a_recipe() {
     need("make", Command::new("make").arg("--version").output().is_ok());
     let mut seen = 0;
     for (command, page) in all().into_iter().filter(|(command, _)| arguments(command, "make").is_some()) {
@@ -135,9 +136,10 @@ fn each_command_of_make_has_a_recipe() {
             let script = line.split(' ').find(|word| word.ends_with(".sh"));
             assert!(script.is_none_or(|script| Path::new(script).exists()), "{page}: `{command}` runs {line}");
             if let Some(parts) = arguments(line, "tests/long.sh") {
-                // The script prints what it would ask of cargo, and builds no old release.
-                let said = output("env", &[&["CARGO=echo", "NIGHTJAR_OLD_BIN=.", "tests/long.sh"], &*parts].concat());
-                let runs = said.lines().filter(|line| !line.starts_with("---"));
+                // Make the script print its cargo commands instead of running them, and skip building old releases.
+                let script_output =
+                    output("env", &[&["CARGO=echo", "NIGHTJAR_OLD_BIN=.", "tests/long.sh"], &*parts].concat());
+                let runs = script_output.lines().filter(|line| !line.starts_with("---"));
                 runs.for_each(|run| assert_selects(&format!("cargo {run}"), "tests/long.sh"));
             }
         }
@@ -147,14 +149,14 @@ fn each_command_of_make_has_a_recipe() {
 }
 
 #[test]
-fn the_variables_of_these_commands_are_read() {
+fn environment_variables_in_build_commands_are_used_by_the_code() {
     let read = output("grep", &["-rhoE", "--include=*.rs", "\"NIGHTJAR_[A-Z_]+\"", "src", "tests"]);
     let read: BTreeSet<&str> = read.lines().map(|name| name.trim_matches('"')).collect();
     let mut seen = 0;
     for (command, page) in all() {
         if ["cargo", "make"].iter().any(|program| arguments(&command, program).is_some()) {
             let names = command.split(' ').filter_map(|word| Some(word.split_once('=')?.0));
-            // With two underscores it is a setting of the broker.
+            // A name with two consecutive underscores is a broker setting.
             for name in names.filter(|name| name.starts_with("NIGHTJAR_") && !name.contains("__")) {
                 assert!(read.contains(name), "{page}: no test reads {name}");
                 seen += 1;

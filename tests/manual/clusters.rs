@@ -14,8 +14,8 @@ fn start(reader: &Reader, number: usize, config: &str) -> Job {
         .start(&format!("nightjar serve --config node{number}.toml --data data{number} --set admin.address=off"))
 }
 
-/// Lets `nightjar ctl` ask this node.
-fn go_to(reader: &Reader, number: usize) {
+/// Points `nightjar ctl` at this node.
+fn select_node(reader: &Reader, number: usize) {
     reader.enter(&format!("ln -sfn data{number} nightjar-data"));
     reader.shell.until("nightjar ctl cluster status");
 }
@@ -52,7 +52,7 @@ pub(crate) fn cluster(reader: &Reader) {
     reader.enter("cp cluster-secret /etc/nightjar");
 
     let [one, two, three] = [1, 2, 3].map(|number| start(reader, number, &config(number, listed)));
-    go_to(reader, 1);
+    select_node(reader, 1);
     wait_for_voters(reader, ["node1", "node2", "node3"]);
     reader.follow("sh nightjar ctl cluster status")[0].prints("node3");
     reader.enter("mosquitto_pub -h node2 -q 1 -r -t kept -m hello");
@@ -82,10 +82,10 @@ pub(crate) fn cluster(reader: &Reader) {
     let _nodes = [1, 2, 3].map(|number| start(reader, number, &config(number, "")));
     let by_command = reader.take("sh nightjar ctl cluster form").steps();
     for (number, step) in [(1, &by_command[0]), (2, &by_command[1]), (3, &by_command[1])] {
-        go_to(reader, number);
+        select_node(reader, number);
         reader.step(step);
     }
-    go_to(reader, 1);
+    select_node(reader, 1);
     wait_for_voters(reader, ["node1", "node2", "node3"]);
     reader.follow("sh nightjar ctl cluster drain");
 }
@@ -111,7 +111,7 @@ fn from_the_environment(reader: &Reader) {
     reader.enter("rm -r data?");
 }
 
-/// The data of the first node was moved to `damaged`. It is put back, and becomes a cluster of its own.
+/// Follows the recovery procedure: restores the first node's data from `damaged`, and makes it a single-node cluster.
 fn recover(reader: &Reader) {
     reader.enter("mv data1 /var/lib/nightjar/damaged && cd /var/lib/nightjar && mkdir sled && touch cluster journal-1");
     reader.enter(&reader.take("sh cd /var/lib/nightjar").text);
@@ -138,7 +138,7 @@ pub(crate) fn alerts(reader: &Reader) {
         );
         start(reader, number, &config)
     });
-    go_to(reader, 1);
+    select_node(reader, 1);
     wait_for_voters(reader, ["n1", "n2", "n3"]);
     reader.enter("mosquitto_pub -h node1 -i press-1 -q 1 -t hall/temp -m 21 --repeat 71");
     reader.shell.stop(&third);

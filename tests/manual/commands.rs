@@ -1,4 +1,5 @@
-//! What the manual's commands name exists, also where they are not run: in running text, behind Docker, and in drawings.
+//! Checks that the commands, options and files that the manual mentions exist, also in prose, Docker commands and
+//! diagrams.
 
 use crate::pages;
 use crate::support::broker::program;
@@ -12,7 +13,7 @@ fn in_examples(page: &str) -> Vec<String> {
     pages::blocks(page).iter().flat_map(pages::Block::steps).map(|step| step.command).collect()
 }
 
-/// The commands of all pages, and all that their text has in backticks, each with a page.
+/// Every example command and inline code span in the manual, mapped to a page that contains it.
 pub(crate) fn all() -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     for page in pages::all() {
@@ -23,7 +24,7 @@ pub(crate) fn all() -> BTreeMap<String, String> {
     all
 }
 
-/// The arguments of `program` in a command, if that starts it.
+/// The arguments of `command`, if it runs `program`.
 pub(crate) fn arguments<'c>(command: &'c str, program: &str) -> Option<Vec<&'c str>> {
     let is_prefix = |word: &&str| word.contains('=') || ["sudo", "-E", "env"].contains(word);
     let mut words = command.split_whitespace().skip_while(is_prefix);
@@ -41,14 +42,14 @@ fn arguments_of_nightjar(command: &str) -> Option<Vec<&str>> {
 }
 
 #[test]
-fn the_commands_of_nightjar_exist() {
+fn documented_nightjar_commands_exist() {
     let mut seen = BTreeSet::new();
     for (command, page) in all() {
         let Some(words) = arguments_of_nightjar(&command) else { continue };
-        // What follows belongs to the shell, or has words in quotes, which `tests/config/examples.rs` reads.
+        // Stop at shell syntax and at quoted words. `tests/config/examples.rs` checks the latter.
         let is_plain = |word: &&str| !word.starts_with(['&', '|', '<', '>', '\'', '…']);
         let mut words: Vec<&str> = words.into_iter().take_while(is_plain).collect();
-        // Running text names an option without its value.
+        // Prose may mention an option without its value.
         let last_option = words.pop_if(|word| word.starts_with("--"));
         if seen.insert(format!("{words:?} {last_option:?}")) {
             let help = Command::new(program()).args(&words).arg("--help").output().unwrap();
@@ -60,10 +61,10 @@ fn the_commands_of_nightjar_exist() {
 }
 
 #[test]
-fn the_files_of_the_repository_exist() {
+fn documented_repository_paths_exist() {
     let mut seen = 0;
     for (command, page) in all() {
-        let is_ours = |word: &&str| ["deploy/", "tests/", "docs/"].iter().any(|folder| word.starts_with(folder));
+        let is_ours = |word: &&str| ["deploy/", "tests/", "docs/"].iter().any(|directory| word.starts_with(directory));
         // These files belong to the operator of a Compose deployment.
         let is_local = |word: &&str| word.ends_with(".local.toml") || word.split('/').any(|part| part == "secrets");
         for word in command.split(' ').filter(is_ours).filter(|word| !is_local(word)) {
@@ -75,15 +76,15 @@ fn the_files_of_the_repository_exist() {
 }
 
 #[test]
-fn the_folders_and_calls_in_the_drawings_of_the_architecture_exist() {
+fn architecture_diagrams_name_existing_directories_and_functions() {
     let drawings = pages::blocks("docs/dev/architecture.md");
     let drawing = |beginning: &str| &drawings.iter().find(|block| block.begins(beginning)).unwrap().text;
     let drawn: BTreeSet<&str> =
         drawing("text 8  src/").split([' ', ',', '\n']).filter(|word| word.starts_with("src/")).collect();
     assert!(drawn.iter().all(|path| Path::new(path).exists()), "{drawn:?}");
-    for folder in fs::read_dir("src").unwrap().map(|entry| entry.unwrap().path()) {
-        let is_drawn = drawn.contains(&*format!("{}/", folder.display()));
-        assert!(is_drawn || !folder.join("Cargo.toml").exists(), "{} is in no layer", folder.display());
+    for directory in fs::read_dir("src").unwrap().map(|entry| entry.unwrap().path()) {
+        let is_drawn = drawn.contains(&*format!("{}/", directory.display()));
+        assert!(is_drawn || !directory.join("Cargo.toml").exists(), "{} is in no layer", directory.display());
     }
 
     for line in drawing("text  1  broker/").lines() {
@@ -101,12 +102,12 @@ fn the_folders_and_calls_in_the_drawings_of_the_architecture_exist() {
 
 #[test]
 fn no_command_is_on_two_pages() {
-    /// Shorter ones, as `nightjar ctl reload`, are steps of many things.
-    const WORDS: usize = 4;
+    /// Shorter commands, such as `nightjar ctl reload`, are steps of many procedures and may be repeated.
+    const MIN_WORDS: usize = 4;
     let mut first_on = BTreeMap::new();
     // The README repeats the command that starts a cluster.
     for page in pages::all().into_iter().filter(|page| page != "README.md") {
-        for command in in_examples(&page).into_iter().filter(|command| command.split(' ').count() >= WORDS) {
+        for command in in_examples(&page).into_iter().filter(|command| command.split(' ').count() >= MIN_WORDS) {
             assert_eq!(*first_on.entry(command.clone()).or_insert(page.clone()), page, "{command}");
         }
     }

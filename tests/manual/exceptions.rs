@@ -1,4 +1,4 @@
-//! The examples that no walk takes, and why.
+//! The examples that no walkthrough runs, and how each is tested instead.
 
 use crate::pages::{self, Block};
 use std::fs;
@@ -6,21 +6,21 @@ use std::fs;
 /// How an example is tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tested {
-    /// The walk of its page runs it, loads it, or compares it with what the program prints.
-    ByWalk,
-    /// A configuration: `tests/config/examples.rs` has `nightjar check-config` check each one.
+    /// The walkthrough of its page runs the example, loads it, or compares it with the program's output.
+    ByWalkthrough,
+    /// A configuration file, which `tests/config/examples.rs` validates with `nightjar check-config`.
     ByCheckConfig,
-    /// Another test reads it from the page, and runs it.
+    /// Another test reads the example from the page, and runs it.
     Elsewhere,
-    /// It builds, or starts tests. `builds` checks that it selects a target, or tests that would run.
+    /// A build or test command. `builds` checks that it selects an existing target or test.
     BySelection,
-    /// Nothing runs it. `commands` checks that the files that it names exist.
-    Not,
-    /// It is no example.
-    Drawing,
+    /// No test runs the example. `commands` checks that the files that it names exist.
+    Untested,
+    /// A diagram rather than an example.
+    Diagram,
 }
 
-use Tested::{Drawing, Elsewhere, Not};
+use Tested::{Diagram, Elsewhere, Untested};
 
 const API: &str = "tests/interop/api.rs";
 /// Part of `make test-containers`.
@@ -29,7 +29,7 @@ const BROWSER: &str = "tests/interop/browser_example.rs";
 /// Part of `make test-packages`.
 const PACKAGE: &str = "tests/package/manual.py";
 
-/// The page, how the blocks begin, and the test that runs them or the reason why none does.
+/// Each entry has the page, the prefix of its blocks, how they are tested, and the test file or the reason for none.
 const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
     ("docs/api.md", "console ", Elsewhere, API),
     ("docs/backup-and-upgrade.md", "sh nightjar serve --data first", Elsewhere, "tests/backup/manual.rs"),
@@ -49,7 +49,7 @@ const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
     ("docs/deployment.md", "text published at", Elsewhere, DOCKER),
     ("docs/embedding.md", "rust ", Elsewhere, "tests/embed/manual.rs"),
     ("docs/https-and-sso.md", "text defaults", Elsewhere, "tests/page/team.mjs"),
-    ("docs/https-and-sso.md", "ini provider", Not, "needs oauth2-proxy and an identity provider"),
+    ("docs/https-and-sso.md", "ini provider", Untested, "needs oauth2-proxy and an identity provider"),
     ("docs/install.md", "console $ make packages", Elsewhere, PACKAGE),
     ("docs/install.md", "sh sudo nightjar passwd", Elsewhere, PACKAGE),
     ("docs/install.md", "console $ cargo install", Elsewhere, "tests/package/run.sh"),
@@ -63,14 +63,19 @@ const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
     (
         "docs/two-servers.md",
         "sh sudo apt",
-        Not,
+        Untested,
         "installs a service; tests/cluster/keepalived.rs runs its configuration",
     ),
-    ("docs/dev/architecture.md", "text ", Drawing, "of the code"),
-    ("docs/failover.md", "text ", Drawing, "of the serving states"),
-    ("docs/dev/releasing.md", "console $ sudo ", Not, "installs compilers on the machine"),
-    ("docs/dev/testing.md", "sh sudo apt", Not, "installs Docker on the machine"),
-    ("docs/dev/testing.md", "sh node tests/page/screens", Not, "replaces the pictures; tests/page.rs runs the scripts"),
+    ("docs/dev/architecture.md", "text ", Diagram, "of the code"),
+    ("docs/failover.md", "text ", Diagram, "of the serving states"),
+    ("docs/dev/releasing.md", "console $ sudo ", Untested, "installs compilers on the machine"),
+    ("docs/dev/testing.md", "sh sudo apt", Untested, "installs Docker on the machine"),
+    (
+        "docs/dev/testing.md",
+        "sh node tests/page/screens",
+        Untested,
+        "replaces the pictures; tests/page.rs runs the scripts",
+    ),
 ];
 
 /// Whether a command builds something or starts other tests.
@@ -86,7 +91,7 @@ pub(crate) fn tested(block: &Block) -> Tested {
         None if block.language == "sh" && block.steps().iter().all(|step| is_build(&step.command)) => {
             Tested::BySelection
         }
-        None => Tested::ByWalk,
+        None => Tested::ByWalkthrough,
     }
 }
 

@@ -1,6 +1,6 @@
-//! The sentences of a grammar as the manual writes it: `[…]` may be left out, and `a|b` is either.
+//! Expands the manual's syntax notation, in which `[…]` is optional and `a|b` is a choice.
 
-/// Every sentence, with these words in place of the grammar's names for them.
+/// Generates every sentence of a grammar, and replaces its placeholders with `words`.
 pub(crate) fn sentences(grammar: &str, words: &[(&str, &str)]) -> Vec<String> {
     let fill = |sentence: String| words.iter().fold(sentence, |sentence, (name, word)| sentence.replace(name, word));
     forms(grammar.trim()).into_iter().map(fill).collect()
@@ -11,7 +11,7 @@ fn forms(grammar: &str) -> Vec<String> {
         let (optional, back) = rest.split_once(']').unwrap();
         vec![format!("{front}{optional}{back}"), format!("{}{back}", front.trim_end())]
     } else if let Some(word) = grammar.split(' ').find(|word| word.contains('|')) {
-        // In `key=a|b` the values are the choice.
+        // In `key=a|b`, the alternatives are the values.
         let values = word.rsplit('=').next().unwrap();
         values.split('|').map(|value| grammar.replacen(values, value, 1)).collect()
     } else {
@@ -24,7 +24,7 @@ fn forms(grammar: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_grammar_has_each_choice_and_each_omission() {
+fn grammar_expansion_covers_all_choices_and_optional_parts() {
     let all = sentences("A [b|c [d]] [k=x|y]", &[("A", "a")]);
     let fronts = ["a", "a b", "a b d", "a c", "a c d"];
     let mut expected: Vec<String> =

@@ -1,6 +1,7 @@
-//! Each example of the manual is tested as it stands there.
+//! Tests the examples of the manual, which it reads from the pages.
 //!
-//! A walk does what a reader of one page does, in a sandbox. A block that no walk takes needs a line in `exceptions`.
+//! A walkthrough runs the examples of one page in a sandbox, as a reader would. A block that no walkthrough uses needs
+//! an entry in `exceptions`.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod bridges;
@@ -25,20 +26,20 @@ use nightjar_test_support as support;
 use reader::Reader;
 use std::collections::BTreeMap;
 
-/// Makes a test of each walk, and the list of the pages that have one.
-macro_rules! walks {
+/// Defines a test for each walkthrough, and the list of pages that have one.
+macro_rules! walkthroughs {
     ($($page:literal => $module:ident::$walk:ident,)*) => {
-        const WALKED: &[&str] = &[$($page),*];
+        const PAGES_WITH_WALKTHROUGH: &[&str] = &[$($page),*];
         $(#[test]
         fn $walk() {
             let reader = Reader::open($page);
             $module::$walk(&reader);
-            reader.assert_nothing_is_left();
+            reader.assert_all_blocks_used();
         })*
     };
 }
 
-walks! {
+walkthroughs! {
     "README.md" => first_steps::readme,
     "docs/access-rules.md" => security::access_rules,
     "docs/accounts.md" => security::accounts,
@@ -70,13 +71,16 @@ walks! {
     "docs/troubleshooting.md" => operation::troubleshooting,
 }
 
-/// With `--nocapture` it prints how many examples are tested in which way.
+/// With `--nocapture`, this prints the number of examples for each test method.
 #[test]
-fn each_example_has_a_walk_or_an_exception() {
+fn each_example_has_a_walkthrough_or_an_exception() {
     let mut counts: BTreeMap<Tested, usize> = BTreeMap::new();
     for block in pages::all().iter().flat_map(|page| pages::blocks(page)) {
         let how = tested(&block);
-        assert!(how != Tested::ByWalk || WALKED.contains(&&*block.page), "{block} needs a walk, or an exception");
+        assert!(
+            how != Tested::ByWalkthrough || PAGES_WITH_WALKTHROUGH.contains(&&*block.page),
+            "{block} needs a walkthrough or an exception"
+        );
         *counts.entry(how).or_default() += 1;
     }
     println!("{counts:?}");

@@ -1,4 +1,4 @@
-//! The pages about one node: setting it up, asking it, moving its data.
+//! The pages about installing, inspecting and backing up a single node.
 
 use crate::reader::Reader;
 use crate::support::need;
@@ -52,7 +52,7 @@ pub(crate) fn configuration(reader: &Reader) {
 }
 
 pub(crate) fn ctl(reader: &Reader) {
-    // One broker is in all three folders.
+    // Make all three data directories of the examples refer to the same broker.
     reader.enter("ln -s /var/lib/nightjar nightjar-data && ln -s /var/lib/nightjar /srv/nightjar");
     reader.enter("nightjar serve --data /var/lib/nightjar");
     reader.follow("sh nightjar ctl status");
@@ -90,7 +90,7 @@ pub(crate) fn metrics(reader: &Reader) {
 }
 
 pub(crate) fn import_report(reader: &Reader) {
-    // The options are in the lines that the report names.
+    // The blank lines put the options on the line numbers that the example report shows.
     let config = "\n\nlistener 8883 0.0.0.0\ncertfile tls/server.crt\nkeyfile tls/server.key\nallow_anonymous true\n\n\n\
                   max_queued_bytes 1048576\n\n\npid_file mosquitto.pid\n";
     reader.shell.write("/etc/mosquitto/mosquitto.conf", config);

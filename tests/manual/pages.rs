@@ -18,7 +18,8 @@ pub(crate) struct Step {
 }
 
 impl Block {
-    /// A block is named by how it begins: `sh nightjar serve` is one for the shell that begins with this command.
+    /// Whether the language and text start with this prefix. `sh nightjar serve` matches a shell block with this first
+    /// command.
     pub(crate) fn begins(&self, beginning: &str) -> bool {
         format!("{} {}", self.language, self.text).starts_with(beginning)
     }
@@ -33,7 +34,7 @@ impl Block {
         let mut steps: Vec<Step> = Vec::new();
         for line in self.text.replace("\\\n", " ").lines().filter(|line| !line.is_empty()) {
             if let Some(command) = line.strip_prefix(prompt) {
-                // A comment has two spaces before it, which a `#` in a topic rule has not.
+                // Two spaces precede a comment, which distinguishes it from the `#` in a topic rule.
                 let command = command.split("  # ").next().unwrap().trim().to_owned();
                 steps.push(Step { command, output: String::new() });
             } else {
@@ -53,7 +54,7 @@ impl fmt::Display for Block {
 
 /// The paths of all pages.
 pub(crate) fn all() -> Vec<String> {
-    let files = ["docs", "docs/dev"].into_iter().flat_map(|folder| fs::read_dir(folder).unwrap());
+    let files = ["docs", "docs/dev"].into_iter().flat_map(|directory| fs::read_dir(directory).unwrap());
     let paths = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"));
     paths.map(|path| path.display().to_string()).chain(["README.md", "CONTRIBUTING.md"].map(String::from)).collect()
 }

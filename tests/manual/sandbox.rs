@@ -1,5 +1,5 @@
-//! A shell with a network, processes and a folder of its own. Examples use the default ports there, reach nothing outside,
-//! and end with it.
+//! A shell with its own network, process and mount namespaces and its own directory. Examples can use the default
+//! ports, cannot reach the outside, and end with the shell.
 
 use crate::support::broker::program;
 use crate::support::{WAIT_TIMEOUT, ms, need, secs, wait_until};
@@ -19,17 +19,17 @@ const NAMESPACES: [&str; 7] =
 const HOSTS: &str = "127.0.0.1 localhost broker broker.example.org hub.example
 127.0.0.11 node1\n127.0.0.12 node2\n127.0.0.13 node3\n127.0.0.14 node4\n";
 
-/// The mounts are the sandbox's own. The second one hides the socket of an installed broker, which `ctl` would find.
+/// Sets up the namespaces. The second mount hides the socket of an installed broker, which `ctl` would find.
 const PREPARE: &str = "set -e; ip link set lo up; mount --bind .jobs/hosts /etc/hosts
 [ ! -d /var/lib/nightjar ] || mount -t tmpfs none /var/lib/nightjar; set +e";
 
-/// Folders of the machine that examples name. They are moved into the sandbox's folder.
-const FOLDERS: [&str; 6] =
+/// The system directories that examples use. They are redirected into the sandbox's directory.
+const SYSTEM_DIRECTORIES: [&str; 6] =
     ["/etc/nightjar", "/etc/mosquitto", "/etc/bash_completion.d", "/var/lib/nightjar", "/run/secrets", "/srv"];
 
 pub(crate) struct Sandbox {
     shell: Child,
-    folder: TempDir,
+    directory: TempDir,
     jobs: Cell<usize>,
 }
 
@@ -41,17 +41,17 @@ impl Sandbox {
         for tool in ["ip", "curl", "mosquitto_sub"] {
             need(tool, works(Command::new("sh").args(["-c", &format!("command -v {tool}")])));
         }
-        let folder = tempfile::tempdir().unwrap();
-        for name in FOLDERS.iter().chain(&["/.jobs"]) {
-            fs::create_dir_all(folder.path().join(&name[1..])).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        for name in SYSTEM_DIRECTORIES.iter().chain(&["/.jobs"]) {
+            fs::create_dir_all(directory.path().join(&name[1..])).unwrap();
         }
-        let jobs = folder.path().join(".jobs");
+        let jobs = directory.path().join(".jobs");
         symlink(fs::canonicalize(program()).unwrap(), jobs.join("nightjar")).unwrap();
         fs::write(jobs.join("hosts"), HOSTS).unwrap();
         let mut command = Command::new("unshare");
-        command.args(NAMESPACES).arg("bash").current_dir(&folder).stdin(Stdio::piped());
-        command.env_clear().env("PATH", format!("{}:{path}", jobs.display())).env("HOME", folder.path());
-        let sandbox = Self { shell: command.spawn().unwrap(), folder, jobs: Cell::new(0) };
+        command.args(NAMESPACES).arg("bash").current_dir(&directory).stdin(Stdio::piped());
+        command.env_clear().env("PATH", format!("{}:{path}", jobs.display())).env("HOME", directory.path());
+        let sandbox = Self { shell: command.spawn().unwrap(), directory, jobs: Cell::new(0) };
         sandbox.send(PREPARE);
         sandbox
     }
@@ -60,14 +60,16 @@ impl Sandbox {
         writeln!(self.shell.stdin.as_ref().unwrap(), "{line}").unwrap();
     }
 
-    /// The text with the sandbox's folders in place of the machine's.
-    fn inside(&self, text: &str) -> String {
-        let root = self.folder.path().display();
-        FOLDERS.iter().fold(text.to_owned(), |text, folder| text.replace(folder, &format!("{root}{folder}")))
+    /// Replaces the system directories in `text` with their counterparts in the sandbox.
+    fn sandbox_paths(&self, text: &str) -> String {
+        let root = self.directory.path().display();
+        SYSTEM_DIRECTORIES
+            .iter()
+            .fold(text.to_owned(), |text, directory| text.replace(directory, &format!("{root}{directory}")))
     }
 
     pub(crate) fn write(&self, file: &str, text: &str) {
-        fs::write(self.folder.path().join(file.trim_start_matches('/')), self.inside(text)).unwrap();
+        fs::write(self.directory.path().join(file.trim_start_matches('/')), self.sandbox_paths(text)).unwrap();
     }
 
     /// Starts a command, and does not wait for it.
@@ -77,7 +79,7 @@ impl Sandbox {
         self.write(&format!("{files}.sh"), command);
         let start = format!("bash -ec \"$(cat {files}.sh)\" </dev/null >{files}.out 2>&1 & echo $! >{files}.pid");
         self.send(&format!("({start}; wait $!; echo $? >{files}.code) 2>/dev/null &"));
-        Job { command: command.to_owned(), root: self.folder.path().to_owned(), number }
+        Job { command: command.to_owned(), root: self.directory.path().to_owned(), number }
     }
 
     /// Runs a command that has to succeed, and returns its output.
@@ -89,18 +91,18 @@ impl Sandbox {
     /// Repeats a command until it succeeds.
     #[track_caller]
     pub(crate) fn until(&self, command: &str) {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             let job = self.start(command);
             if job.wait() == 0 {
                 return;
             }
-            assert!(begun.elapsed() < secs(60), "`{command}` never succeeds:\n{}", job.output());
+            assert!(started_at.elapsed() < secs(60), "`{command}` never succeeds:\n{}", job.output());
             thread::sleep(ms(100));
         }
     }
 
-    /// Ends a job as a service manager does.
+    /// Stops a job with SIGTERM, as a service manager does.
     pub(crate) fn stop(&self, job: &Job) {
         self.run(&format!("kill $(cat .jobs/{}.pid)", job.number));
         job.wait();
@@ -114,7 +116,7 @@ impl Drop for Sandbox {
     }
 }
 
-/// A command that runs, or has run.
+/// A running or finished command.
 pub(crate) struct Job {
     command: String,
     root: PathBuf,
@@ -127,7 +129,7 @@ impl Job {
         fs::read_to_string(self.root.join(file)).unwrap_or_default()
     }
 
-    /// What it has printed so far, with the folders as the manual names them.
+    /// The output so far, with the sandbox's paths translated back to those in the manual.
     pub(crate) fn output(&self) -> String {
         self.read("out").replace(self.root.to_str().unwrap(), "")
     }
@@ -136,7 +138,7 @@ impl Job {
         self.read("code").strip_suffix('\n')?.parse().ok()
     }
 
-    /// Waits for its end, and returns its exit code.
+    /// Waits until the command exits, and returns its exit code.
     #[track_caller]
     pub(crate) fn wait(&self) -> i32 {
         wait_until(&format!("`{}` ends", self.command), secs(60), || self.code().is_some());
@@ -149,12 +151,12 @@ impl Job {
         self.output()
     }
 
-    /// Waits until its output is as `is_right` wants it.
+    /// Waits until the output satisfies `is_right`.
     #[track_caller]
     pub(crate) fn expect(&self, what: &str, is_right: impl Fn(&str) -> bool) {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let (is_over, output) = (self.code().is_some() || begun.elapsed() > WAIT_TIMEOUT, self.output());
+            let (is_over, output) = (self.code().is_some() || started_at.elapsed() > WAIT_TIMEOUT, self.output());
             if is_right(&output) {
                 return;
             }

@@ -1,4 +1,4 @@
-//! The pages about who may connect, and what each may do.
+//! The pages about authentication and authorization.
 
 use crate::grammar::sentences;
 use crate::reader::Reader;
@@ -62,7 +62,7 @@ pub(crate) fn authentication(reader: &Reader) {
 
     let mut shown: Value = serde_json::from_str(&reader.take("json").text).unwrap();
     shown["address"] = "127.0.0.1".into();
-    assert_eq!(request_to_the_service(), shown);
+    assert_eq!(capture_auth_request(), shown);
 }
 
 fn device_certificates(reader: &Reader) {
@@ -81,8 +81,8 @@ fn device_certificates(reader: &Reader) {
     assert_ne!(publish("pump-7"), 0, "the certificate is revoked");
 }
 
-/// What the broker asks an HTTP service about the client of the example.
-fn request_to_the_service() -> Value {
+/// Captures the request that the broker sends to an HTTP authentication service for the example's client.
+fn capture_auth_request() -> Value {
     let service = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/mqtt", service.local_addr().unwrap());
     let answering = std::thread::spawn(move || {
@@ -109,7 +109,7 @@ pub(crate) fn dynamic_security(reader: &Reader) {
     reader.follow("console $ nightjar ctl acl test");
     reader.follow("console $ curl");
 
-    // It would ask the terminal for the password.
+    // Pass the password as an option, because `mosquitto_ctrl` would prompt for it.
     let list = reader.take("sh mosquitto_ctrl").text.replace(" dynsec ", " -P secret dynsec ");
     reader.enter(&list).prints("pump");
 

@@ -9,7 +9,7 @@ const RULES: &str = "\
     allow address 127.0.0.1 to publish on plant/#\n\
     deny client device to publish on #\n";
 
-on_one_node_and_three!(the_address_behind_a_proxy_decides);
+on_one_node_and_three!(rules_use_the_client_address_from_the_proxy_header);
 
 fn through_proxy(site: &Site, node: usize, address: &str, connect: &Connect) -> Client {
     let header = match address.contains(':') {
@@ -21,7 +21,7 @@ fn through_proxy(site: &Site, node: usize, address: &str, connect: &Connect) -> 
     connect.open_over(Stream::tcp(site.second_port(node)).after_sending(header.as_bytes()))
 }
 
-fn the_address_behind_a_proxy_decides(nodes: usize) {
+fn rules_use_the_client_address_from_the_proxy_header(nodes: usize) {
     let lines =
         "anonymous = true\nproxy_protocol = true\ntrusted_proxies = ['127.0.0.1']\n[access]\nrules = '{folder}/rules'";
     let mut site = Site::with_listener(nodes, &[], lines, &[("rules", RULES)]);

@@ -40,7 +40,7 @@ fn deliver_once_despite_kills(nodes: usize) {
         for number in round * PER_ROUND..(round + 1) * PER_ROUND {
             publisher.publish(&format!("$delayed/{}/t/{}", random.below(2), number % 7), &number.to_string(), 2);
         }
-        // The kill falls among the deliveries of this round.
+        // Time the kill to happen while this round's messages are being delivered.
         std::thread::sleep(ms(random.below(1_000)));
         let node = random.below(nodes as u64) as usize;
         site.cluster.kill(node);
@@ -169,7 +169,7 @@ fn the_limit_is_exact_and_cancelling_makes_room() {
 }
 
 #[test]
-fn a_queue_that_refuses_stops_the_publisher_and_drops_no_due_message() {
+fn a_full_refusing_queue_rejects_new_messages_but_drops_no_due_message() {
     let site = Site::start(1, &[ENABLED, "session.queue_messages=2", "session.queue_overflow=refuse"]);
     let session = Connect::v5("subscriber").persistent();
     site.subscriber(0, &session, "t").disconnect();

@@ -1,4 +1,4 @@
-//! The conventions of other brokers, each on one node and on three, and through a kill.
+//! Compatibility with the conventions of other brokers, tested on one node and on three, and across kills.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 /// Runs each function on a standalone broker and on a cluster.

@@ -6,9 +6,9 @@ use crate::support::{Broker, Connect, Mosquitto, Publish, WAIT_TIMEOUT, Will, pr
 /// The subscription options for QoS 1 with Retain As Published.
 const AS_PUBLISHED: u8 = 0b1001;
 
-on_one_node_and_three!(the_last_value_is_kept_without_the_flag, mqtt_3_messages_get_a_default_expiry);
+on_one_node_and_three!(the_retain_policy_stores_messages_without_the_retain_flag, mqtt_3_messages_get_a_default_expiry);
 
-fn the_last_value_is_kept_without_the_flag(nodes: usize) {
+fn the_retain_policy_stores_messages_without_the_retain_flag(nodes: usize) {
     let mut site = Site::start(nodes, &["mqtt.topic_policies=sensors/# retain"]);
     let mut live = site.connect(1, &Connect::v5("live"));
     live.subscribe("sensors/a", AS_PUBLISHED);
@@ -59,7 +59,7 @@ fn a_limit_on_retained_messages_does_not_refuse_a_message_without_the_flag() {
 }
 
 #[test]
-fn a_bridge_mirrors_kept_values() {
+fn a_bridge_forwards_values_retained_by_policy() {
     let remote = Mosquitto::start();
     let config = format!(
         "[listeners.mqtt]\naddress = '127.0.0.1:{{port}}'\n[mqtt]\ntopic_policies = ['# retain']\n\

@@ -19,7 +19,7 @@ fn queue_subscribers_share_messages(nodes: usize) {
     assert!(received.iter().all(|(_, message)| message.topic == "jobs/print"));
     assert_eq!(site.ctl(0, &["explain", "$queue/jobs/#"])["answers"][0]["name"], "$share/$queue/jobs/#");
     for mut client in clients {
-        // The answer follows the last acknowledgement of the exchanges.
+        // The UNSUBACK shows that the broker has processed the client's earlier acknowledgements.
         client.unsubscribe("other");
         client.disconnect();
     }
@@ -44,7 +44,7 @@ fn client_events_have_the_format_of_emqx(nodes: usize) {
     while live.expect_publish().topic != format!("{prefix}/pump/disconnected") {}
     site.connect(2, &Connect::v5("a+b")).disconnect();
     assert_eq!(live.expect_publish().topic, format!("{prefix}/a%2Bb/disconnected"));
-    // Its acknowledgement follows the events into the store.
+    // The PUBACK for this message shows that the earlier events are stored.
     site.connect(2, &Connect::v5("sync")).retain("sync", "x", 1);
     site.crash();
     let mut backend = site.connect(0, &backend);

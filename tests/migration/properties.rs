@@ -6,7 +6,7 @@ use crate::support::{Broker, Client, Connect, Mosquitto, Packet, Publish, WAIT_T
 const ORIGINAL: &str = "{\n\"load\": 5\n}";
 const ESCAPED: &str = "{%0A\"load\": 5%0A}";
 
-on_one_node_and_three!(only_a_listener_that_opts_in_escapes_them);
+on_one_node_and_three!(only_a_listener_that_opts_in_escapes_properties);
 
 fn message(topic: &str, payload: &str) -> Publish {
     Publish::new(topic, payload).qos(1).prop(prop::user("json", ORIGINAL))
@@ -19,7 +19,7 @@ fn expect_property(client: &mut Client, payload: &str, value: &str) -> Publish {
     received
 }
 
-fn only_a_listener_that_opts_in_escapes_them(nodes: usize) {
+fn only_a_listener_that_opts_in_escapes_properties(nodes: usize) {
     let site = Site::with_listener(nodes, &[], "anonymous = true\nescape_properties = 'always'", &[]);
     let open = |connect: fn(&str) -> Connect| {
         [(site.connect(0, &connect("plain")), ORIGINAL), (site.connect_second(2, &connect("strict")), ESCAPED)]
@@ -54,7 +54,7 @@ fn only_a_listener_that_opts_in_escapes_them(nodes: usize) {
 }
 
 #[test]
-fn they_are_escaped_only_where_topics_are() {
+fn properties_are_escaped_only_where_topics_are_escaped() {
     let broker = Broker::with(&["mqtt.control_characters=allow", "mqtt.escape_properties=always"]);
     let mut client = broker.v5("client");
     client.subscribe("#", 1);
@@ -81,7 +81,7 @@ fn expect_forwarded(from: &Broker, mut subscriber: Client, topic: &str, value: &
 }
 
 #[test]
-fn a_bridge_between_nightjars_does_not_alter_them() {
+fn a_bridge_between_nightjar_brokers_preserves_line_feeds() {
     let hub = Broker::start();
     let edge = bridged_to(hub.port());
     expect_forwarded(&edge, hub.v5("reader"), "out/a", ORIGINAL);
@@ -90,7 +90,7 @@ fn a_bridge_between_nightjars_does_not_alter_them() {
 
 /// This is why bridges escape properties by default.
 #[test]
-fn mosquitto_disconnects_a_client_that_publishes_them() {
+fn mosquitto_disconnects_a_client_that_publishes_line_feeds() {
     let remote = Mosquitto::start();
     let mut writer = remote.client(5, "writer");
     writer.send_publish(message("a", "x"));
@@ -99,13 +99,13 @@ fn mosquitto_disconnects_a_client_that_publishes_them() {
 }
 
 #[test]
-fn they_do_not_block_a_bridge_to_mosquitto() {
+fn line_feeds_do_not_block_a_bridge_to_mosquitto() {
     let remote = Mosquitto::start();
     expect_forwarded(&bridged_to(remote.port()), remote.client(5, "reader"), "out/a", ESCAPED);
 }
 
 #[test]
-fn they_do_not_block_a_bridge_from_mosquitto() {
+fn line_feeds_do_not_block_a_bridge_from_mosquitto() {
     let site = Site::with_listener(1, &[], "anonymous = true\nmount_point = 't/'", &[]);
     for (port, topic, rule) in [(site.node(0).port(), "a", "a in 1"), (site.second_port(0), "t/a", "a in 1 t/ \"\"")] {
         let remote = Mosquitto::with(&format!(

@@ -17,8 +17,8 @@ impl Site {
         Self::with_listener(nodes, settings, "anonymous = true", &[])
     }
 
-    /// `lines` follow the address of the second listener, and may begin further tables. `{folder}` stands for the
-    /// directory that has `files`.
+    /// `lines` follow the address of the second listener, and may begin further tables. `{folder}` expands to the
+    /// directory that contains `files`.
     pub(crate) fn with_listener(nodes: usize, settings: &[&str], lines: &str, files: &[(&str, &str)]) -> Self {
         let shards = (nodes > 1).then_some("store.shards=3");
         let mut cluster = Cluster::prepare_with(nodes, &[settings, shards.as_slice()].concat());

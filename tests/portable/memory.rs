@@ -49,7 +49,7 @@ fn overload_ends_when_memory_is_released() {
 fn a_client_that_left_is_replaced_although_resident_memory_stays_high() {
     let (broker, mut subscriber, _) = nearly_full();
     let leaving = broker.v5("leaving");
-    // The broker measures its memory, and counts its clients, after each mebibyte that it is asked for.
+    // The broker measures its memory and counts its clients after each mebibyte of requested allocations.
     for _ in 0..=(1 << 20) / FILTER_BYTES {
         assert_eq!(subscriber.subscribe(&"y".repeat(FILTER_BYTES), 0), QUOTA_EXCEEDED);
     }

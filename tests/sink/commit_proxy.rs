@@ -13,16 +13,16 @@ use std::thread;
 pub(crate) enum Fault {
     /// The server commits. The proxy discards its response and closes the connection.
     LoseResponse,
-    /// The same, but the connection stays open.
+    /// Like `LoseResponse`, but the connection stays open.
     WithholdResponse,
-    /// The server never receives it, so the transaction stays open with its locks.
+    /// The server never receives the COMMIT, so the transaction stays open with its locks.
     WithholdCommit,
 }
 
 #[derive(Default)]
 struct State {
     fault: Mutex<Option<Fault>>,
-    has_happened: AtomicBool,
+    fault_triggered: AtomicBool,
 }
 
 pub(crate) struct CommitProxy {
@@ -49,7 +49,7 @@ impl CommitProxy {
     pub(crate) fn inject(&self, fault: Fault, publish: impl FnOnce()) {
         *self.state.fault.lock().unwrap() = Some(fault);
         publish();
-        wait_until("the sink commits", TIMEOUT, || self.state.has_happened.swap(false, SeqCst));
+        wait_until("the sink commits", TIMEOUT, || self.state.fault_triggered.swap(false, SeqCst));
     }
 }
 
@@ -57,12 +57,12 @@ fn relay(client: &TcpStream, server: &TcpStream, state: &State) {
     let applied = Mutex::new(None);
     thread::scope(|scope| {
         scope.spawn(|| {
-            // A response can arrive in several pieces. A second signal would be taken for the next fault.
+            // A response can arrive in several pieces. Signal only once, or the next `inject` would return early.
             let mut is_first = true;
             pump(server, client, |_| {
                 let Some(fault) = *applied.lock().unwrap() else { return true };
                 if fault != Fault::WithholdCommit && std::mem::take(&mut is_first) {
-                    state.has_happened.store(true, SeqCst);
+                    state.fault_triggered.store(true, SeqCst);
                 }
                 if fault == Fault::LoseResponse {
                     let _ = client.shutdown(Shutdown::Both);
@@ -78,7 +78,7 @@ fn relay(client: &TcpStream, server: &TcpStream, state: &State) {
             let mut applied = applied.lock().unwrap();
             if has_copied && applied.is_none() && contains(b"commit\0") {
                 *applied = state.fault.lock().unwrap().take();
-                state.has_happened.fetch_or(*applied == Some(Fault::WithholdCommit), SeqCst);
+                state.fault_triggered.fetch_or(*applied == Some(Fault::WithholdCommit), SeqCst);
             }
             *applied != Some(Fault::WithholdCommit)
         });

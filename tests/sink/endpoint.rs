@@ -10,17 +10,17 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Instant;
 
-/// A status with which the endpoint never responds.
+/// A pseudo-status that makes the endpoint send no response.
 pub(crate) const HANG: u16 = 0;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) target: String,
-    /// By lower-case name.
+    /// The headers, keyed by lower-case name.
     pub(crate) headers: HashMap<String, String>,
     pub(crate) body: Vec<u8>,
     pub(crate) at: Instant,
-    /// The number of its connection.
+    /// The index of the connection on which the request arrived.
     pub(crate) connection: usize,
     /// The status of the response.
     pub(crate) status: u16,

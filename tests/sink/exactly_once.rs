@@ -26,7 +26,7 @@ pub(crate) fn start_cluster(address: &str) -> Cluster {
     cluster.start_all()
 }
 
-/// The one of these nodes whose sink is connected.
+/// Waits until one of these nodes runs the sink, and returns that node.
 #[track_caller]
 pub(crate) fn owner(cluster: &Cluster, nodes: &[usize]) -> usize {
     let mut found = None;
@@ -39,7 +39,7 @@ pub(crate) fn owner(cluster: &Cluster, nodes: &[usize]) -> usize {
 }
 
 #[test]
-fn check_01_an_outage_of_the_database() {
+fn check_01_messages_are_stored_once_despite_a_database_outage() {
     let mut database = database();
     let broker = start(&database.url(), TABLE);
     wait_state(&broker, "connected");
@@ -53,7 +53,7 @@ fn check_01_an_outage_of_the_database() {
 }
 
 #[test]
-fn check_02_ten_kills_of_the_broker() {
+fn check_02_messages_are_stored_once_despite_broker_kills() {
     let (database, mut random) = (database(), Random(seed()));
     let mut broker = start(&database.url(), "table = 'mqtt'\nbatch_messages = 10");
     for round in 0..10 {
@@ -67,7 +67,7 @@ fn check_02_ten_kills_of_the_broker() {
 }
 
 #[test]
-fn check_03_the_response_to_commit_is_lost() {
+fn check_03_messages_are_stored_once_despite_a_lost_commit_response() {
     let database = database();
     let proxy = CommitProxy::to(database.port);
     let mut broker = start(&proxy.url, TABLE);
@@ -147,7 +147,7 @@ fn a_gap_behind_the_messages_in_flight_does_not_confuse_sequences() {
 }
 
 #[test]
-fn reused_sequences_are_not_taken_for_stored_messages() {
+fn reused_sequences_are_not_mistaken_for_stored_messages() {
     let database = database();
     let mut broker = start(&database.url(), TABLE);
     let publish_while_paused = |broker: &Broker, numbers| {

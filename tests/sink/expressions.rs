@@ -94,7 +94,7 @@ fn alerts(broker: &Broker) -> String {
 }
 
 #[test]
-fn an_oversized_result_costs_only_its_message() {
+fn an_oversized_result_fails_only_its_message() {
     let endpoint = Endpoint::start(200);
     let broker = start(&endpoint.url, "format = 'raw'\nbody = '[[topic] * payload] * payload'");
     publish(&broker, [10_000, 90_000_000, 1]);

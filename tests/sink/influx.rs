@@ -86,7 +86,7 @@ fn victoria_metrics_stores_the_numbers() {
 }
 
 #[test]
-fn a_report_of_rejected_lines_replaces_the_search() {
+fn reported_line_numbers_isolate_rejected_points_without_bisection() {
     let endpoint = Endpoint::start(200);
     endpoint.script(|request| {
         let bad = (1..).zip(request.text().lines()).filter(|(_, line)| line.contains("7 1"));

@@ -96,7 +96,7 @@ fn wait_error(broker: &Broker, part: &str) -> Value {
     wait_status(broker, part, |status| status["last_error"].as_str().is_some_and(|error| error.contains(part)))
 }
 
-/// Waits until the queue is empty, and returns what has become of its messages.
+/// Waits until the queue is empty, and returns the bridge's message counts by outcome.
 #[track_caller]
 fn account(broker: &Broker) -> Value {
     wait_status(broker, "the queue is empty", |status| status["account"]["queued"] == 0)["account"].take()

@@ -9,7 +9,7 @@ use crate::{TIMEOUT, bridge, config, ctl, publish, start, wait_empty, wait_error
 const TABLE: &str = "table = 'mqtt'";
 
 #[test]
-fn check_05_topics_and_payloads_are_data() {
+fn check_05_arbitrary_topics_and_payloads_are_stored_verbatim() {
     let (database, topic) = (Postgres::start(), "a'); drop table mqtt;--");
     let deep = "[".repeat(100_000) + &"]".repeat(100_000);
     let cases: [(&[u8], &str); 10] = [

@@ -29,7 +29,7 @@ fn points(name: &str, messages: &[(&str, &str)]) -> Vec<Vec<Value>> {
 }
 
 #[test]
-fn zigbee2mqtt() {
+fn zigbee2mqtt_recipe_stores_only_device_readings() {
     let found = points(
         "zigbee",
         &[
@@ -46,7 +46,7 @@ fn zigbee2mqtt() {
 }
 
 #[test]
-fn tasmota() {
+fn tasmota_recipe_stores_sensor_values() {
     let sensor = r#"{"Time":"2024-01-01T12:00:00","DS18B20-1":{"Temperature":21.5},"ENERGY":{"Power":[7,8]}}"#;
     let found =
         points("tasmota", &[("tele/plug/LWT", "Online"), ("tele/plug/SENSOR", sensor), ("tele/plug/SENSOR", "")]);
@@ -54,7 +54,7 @@ fn tasmota() {
 }
 
 #[test]
-fn cached_readings() {
+fn weather_recipe_stores_one_point_per_reading() {
     let found = points(
         "weather",
         &[("weather/roof", r#"{"readings":[{"ts":1700000000,"wind":3},{"ts":1700000900,"wind":4}]}"#)],
@@ -66,7 +66,7 @@ fn cached_readings() {
 }
 
 #[test]
-fn chat() {
+fn chat_recipe_posts_only_escaped_alarms() {
     let endpoint = Endpoint::start(200);
     let topic = r#"plant/","channel":"<!everyone>"#;
     let payloads = [r#"{"temperature":80}"#, r#"{"temperature":"unavailable"}"#, "on", r#"{"temperature":80.5}"#];

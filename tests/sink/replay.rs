@@ -9,13 +9,13 @@ use serde_json::Value;
 /// With the other topic, a period stays below 1,000 messages. More in one millisecond would carry over into the next.
 const MESSAGES_PER_PERIOD: usize = 450;
 
-/// Varies everything that a row or the way to it depends on.
+/// Builds test messages that vary in payload type, topic and RETAIN flag.
 fn message(period: usize, number: usize) -> Publish {
     let payload = match number % 4 {
         0 => format!(r#"{{"period":{period},"v":{number}.5}}"#).into_bytes(),
         1 => format!("text {number}").into_bytes(),
         2 => vec![0, 0xff, number as u8],
-        // Only the time tells these rows apart.
+        // These rows differ only in their time.
         _ => b"21.5".to_vec(),
     };
     Publish { retain: number.is_multiple_of(7), ..Publish::new(&format!("t/{period}/{}", number % 3), payload) }

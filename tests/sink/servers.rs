@@ -17,7 +17,7 @@ const UNPRIVILEGED: u32 = 65_534;
 
 /// A PostgreSQL server. The user `postgres` needs no password, and all others use SCRAM.
 pub(crate) struct Postgres {
-    folder: TempDir,
+    directory: TempDir,
     child: Option<Child>,
     pub(crate) port: u16,
 }
@@ -39,8 +39,8 @@ impl Postgres {
     }
 
     fn prepare() -> Self {
-        let server = Self { folder: tempfile::tempdir().unwrap(), child: None, port: free_port() };
-        give_away(server.folder.path());
+        let server = Self { directory: tempfile::tempdir().unwrap(), child: None, port: free_port() };
+        chown_to_unprivileged(server.directory.path());
         let made = server.command("initdb").args(["--no-sync", "-U", "postgres", "-E", "UTF8", "--locale=C"]).output();
         assert!(made.as_ref().is_ok_and(|made| made.status.success()), "{made:?}");
         server.write("pg_hba.conf", "host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n");
@@ -48,15 +48,15 @@ impl Postgres {
     }
 
     fn write(&self, name: &str, text: &str) {
-        let path = self.folder.path().join("data").join(name);
+        let path = self.directory.path().join("data").join(name);
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        give_away(&path);
+        chown_to_unprivileged(&path);
     }
 
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(postgres_program(program));
-        command.current_dir(self.folder.path()).arg("-D").arg(self.folder.path().join("data"));
+        command.current_dir(self.directory.path()).arg("-D").arg(self.directory.path().join("data"));
         if geteuid().is_root() {
             command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
         }
@@ -64,7 +64,7 @@ impl Postgres {
     }
 
     pub(crate) fn start_again(&mut self) {
-        let log = File::options().create(true).append(true).open(self.folder.path().join("log")).unwrap();
+        let log = File::options().create(true).append(true).open(self.directory.path().join("log")).unwrap();
         let mut command = self.command("postgres");
         command.args(["-h", "127.0.0.1", "-k", "", "-p", &self.port.to_string()]);
         command.args(["-c", "shared_buffers=32MB"]).stderr(log);
@@ -134,7 +134,7 @@ pub(crate) fn url(port: u16) -> String {
     format!("postgres://postgres@127.0.0.1:{port}/postgres?sslmode=disable")
 }
 
-fn give_away(path: &Path) {
+fn chown_to_unprivileged(path: &Path) {
     if geteuid().is_root() {
         chown(path, Some(UNPRIVILEGED), Some(UNPRIVILEGED)).unwrap();
     }
@@ -145,8 +145,8 @@ fn postgres_program(name: &str) -> PathBuf {
     let versions =
         fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten().map(|entry| entry.path().join("bin"));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folder = versions.chain(std::env::split_paths(&path)).find(|folder| folder.join("initdb").exists());
-    folder.unwrap_or_else(|| missing("postgresql")).join(name)
+    let directory = versions.chain(std::env::split_paths(&path)).find(|directory| directory.join("initdb").exists());
+    directory.unwrap_or_else(|| missing("postgresql")).join(name)
 }
 
 /// Runs a class of the servers that `make test-kafka` installs.
@@ -164,21 +164,21 @@ pub(crate) fn java(class: &str) -> Command {
 pub(crate) struct TimeSeries {
     child: Child,
     pub(crate) origin: String,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl TimeSeries {
     /// InfluxDB 1 with authentication, and with the database `plant` and the user `admin:secret`.
     pub(crate) fn influxdb() -> Self {
-        let (folder, port, rpc_port) = (tempfile::tempdir().unwrap(), free_port(), free_port());
-        // Debian and the upstream project have different names for the switch of usage reports.
+        let (directory, port, rpc_port) = (tempfile::tempdir().unwrap(), free_port(), free_port());
+        // Debian and upstream use different names for the setting that disables usage reports.
         let config = format!(
             "reporting-enabled = false\nreporting-disabled = true\nbind-address = '127.0.0.1:{rpc_port}'\n\
              [meta]\ndir = 'meta'\n[data]\ndir = 'data'\nwal-dir = 'wal'\n[monitor]\nstore-enabled = false\n\
              [http]\nbind-address = '127.0.0.1:{port}'\nauth-enabled = true\n"
         );
-        fs::write(folder.path().join("config"), config).unwrap();
-        let server = Self::start(Command::new("influxd").args(["-config", "config"]), folder, port);
+        fs::write(directory.path().join("config"), config).unwrap();
+        let server = Self::start(Command::new("influxd").args(["-config", "config"]), directory, port);
         server.influxql("create user admin with password 'secret' with all privileges");
         server.influxql("create database plant");
         server
@@ -200,11 +200,11 @@ impl TimeSeries {
         Self::start(&mut command, tempfile::tempdir().unwrap(), port)
     }
 
-    fn start(command: &mut Command, folder: TempDir, port: u16) -> Self {
+    fn start(command: &mut Command, directory: TempDir, port: u16) -> Self {
         let program = &command.get_program().display().to_string();
-        command.current_dir(&folder).stdout(Stdio::null()).stderr(Stdio::null());
+        command.current_dir(&directory).stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().unwrap_or_else(|_| missing(program));
-        let server = Self { child, origin: format!("http://127.0.0.1:{port}"), _folder: folder };
+        let server = Self { child, origin: format!("http://127.0.0.1:{port}"), _directory: directory };
         wait_until(program, TIMEOUT, || server.post("/ping", "").is_some());
         server
     }

@@ -71,7 +71,7 @@ fn the_effective_configuration_has_only_applicable_settings_and_no_secrets() {
 }
 
 #[test]
-fn a_changed_query_is_a_change() {
+fn a_reload_applies_a_changed_url_query() {
     let endpoint = Endpoint::start(200);
     let broker = start(&format!("{}?key=1", endpoint.url), "");
     broker.configure(&config(&bridge(&format!("{}?key=2", endpoint.url), "")));

@@ -1,9 +1,9 @@
 //! The dashboard and admin API behind HAProxy.
 
 use super::stack::Stack;
-use super::started;
+use super::started_stack;
+use crate::deployment::NODES;
 use crate::support::{secs, wait_until};
-use crate::up::NODES;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -45,7 +45,7 @@ pub(super) fn wait_until_served_by(stack: &Stack, nodes: &[&str]) {
 
 #[test]
 fn a_login_survives_the_loss_of_nodes() {
-    let stack = started();
+    let stack = started_stack();
     log_in(&stack);
     wait_until_served_by(&stack, &NODES);
 

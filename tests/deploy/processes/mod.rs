@@ -5,11 +5,11 @@ mod recipes;
 mod secrets;
 mod stack;
 
+use crate::deployment::{NODES, Running};
 use crate::engine::run;
 use crate::manual::{block, commands, recipe};
 use crate::support::{ms, secs, wait_until};
 use crate::traffic::{Brokers as _, create_session, expect_numbers, no_message_is_lost, publish_numbers};
-use crate::up::{NODES, Running};
 use serde_json::Value;
 use stack::Stack;
 use std::fs;
@@ -17,7 +17,7 @@ use std::fs;
 const SERVICES: [&str; 5] = ["node1", "node2", "node3", "mosquitto", "haproxy"];
 const ALL_FIVE: [&str; 5] = ["node1", "node2", "node3", "node4", "node5"];
 
-fn started() -> Stack {
+fn started_stack() -> Stack {
     let stack = Stack::new();
     stack.up(&SERVICES);
     stack.wait_for_nodes(&NODES);
@@ -26,7 +26,7 @@ fn started() -> Stack {
 
 #[test]
 fn a_fresh_clone_survives_the_loss_of_a_node() {
-    let stack = started();
+    let stack = started_stack();
     let config = stack.run("docker compose exec node1 nightjar check-config --effective");
     assert!(config.contains("\"/run/secrets/cluster_secret\""), "{config}");
     assert!(!stack.accepts("haproxy", "client", "wrong") && !stack.accepts("mosquitto", "client", "wrong"));
@@ -38,7 +38,7 @@ fn a_fresh_clone_survives_the_loss_of_a_node() {
     stack.wait_for_nodes(&NODES);
 
     let logs = stack.logs();
-    for name in secrets::RANDOM {
+    for name in secrets::GENERATED_SECRETS {
         assert!(!logs.contains(&stack.credential(name)), "{name} was logged");
     }
     assert!(!logs.contains("world-readable") && !logs.contains("world readable"), "{logs}");
@@ -61,7 +61,7 @@ fn add_a_user(stack: &Stack) {
 
 #[test]
 fn users_and_bridges_can_be_added_while_the_cluster_runs() {
-    let stack = started();
+    let stack = started_stack();
     add_a_user(&stack);
     stack.run("docker compose run secrets passwd remove ann && docker compose exec node1 nightjar ctl reload --all");
     assert!(!NODES.iter().any(|node| stack.accepts(node, "ann", "secret")));
@@ -81,7 +81,7 @@ fn users_and_bridges_can_be_added_while_the_cluster_runs() {
     wait_until("the bridge connects", secs(60), || {
         NODES.iter().any(|node| stack.ctl(node, "bridge show hub").is_some_and(|hub| hub["state"] == "connected"))
     });
-    publish_numbers(|| stack.here("mosquitto_pub"), "sensors/1", &[0, 1, 2], || ());
+    publish_numbers(|| stack.nightjar_client("mosquitto_pub"), "sensors/1", &[0, 1, 2], || ());
     expect_numbers(at_hub(), "reader", "sensors/#", 3);
 
     let password = stack.credential("nightjar_client_password");
@@ -111,7 +111,7 @@ fn grow_to_five_nodes(stack: &Stack) {
 
 #[test]
 fn five_nodes_survive_the_loss_of_two() {
-    let stack = started();
+    let stack = started_stack();
     grow_to_five_nodes(&stack);
     stack.run(commands("sh echo COMPOSE_FILE").last().unwrap());
     wait_until("every group has five voters", secs(120), || {
@@ -157,7 +157,7 @@ fn upgrade_from(commit: &str) -> Stack {
     });
     stack.up(&["mosquitto", "haproxy"]);
     stack.wait_for_nodes(&NODES);
-    run(stack.there("mosquitto_pub").args(["-q", "1", "-t", "login", "-n"]));
+    run(stack.mosquitto_client("mosquitto_pub").args(["-q", "1", "-t", "login", "-n"]));
     assert!(NODES.iter().all(|node| stack.accepts(node, "bob", "old")));
     stack.run(&format!("curl -f -H 'Authorization: Bearer {token}' http://node1:9883/api/v1/clients"));
     assert_eq!(stack.credential("grafana_password"), on_host("grafana_password"));
@@ -191,7 +191,7 @@ fn a_deployment_with_secrets_in_volumes_upgrades_and_keeps_its_network() {
     stack.run("echo old | docker compose run secrets passwd add --stdin bob");
     stack.up(&SERVICES);
     stack.wait_for_nodes(&NODES);
-    let (before, credentials) = (stack.project(), secrets::RANDOM.map(|name| stack.credential(name)));
+    let (before, credentials) = (stack.project(), secrets::GENERATED_SECRETS.map(|name| stack.credential(name)));
 
     no_message_is_lost(&stack, "upgrade", || {
         stack.pull();
@@ -201,7 +201,7 @@ fn a_deployment_with_secrets_in_volumes_upgrades_and_keeps_its_network() {
     });
     let after = stack.project();
     assert_eq!((&after.0["networks"], &after.0["volumes"]), (&before.0["networks"], &before.0["volumes"]));
-    assert_eq!(secrets::RANDOM.map(|name| stack.credential(name)), credentials);
+    assert_eq!(secrets::GENERATED_SECRETS.map(|name| stack.credential(name)), credentials);
     add_a_user(&stack);
     for node in NODES {
         assert!(stack.accepts(node, "bob", "old"));

@@ -1,14 +1,14 @@
 //! The recipes of the manual, read from their page.
 
-use super::secrets::{RANDOM, SETUP};
+use super::secrets::{GENERATED_SECRETS, SETUP};
 use super::stack::Stack;
-use super::{add_a_user, started, wait_on_all_nodes};
+use super::{add_a_user, started_stack, wait_on_all_nodes};
+use crate::deployment::{NODES, Running};
 use crate::engine::{run, works};
 use crate::manual::{block, recipe};
 use crate::read;
 use crate::support::{secs, wait_until};
 use crate::traffic::{Brokers as _, create_session, expect_numbers, no_message_is_lost, publish_numbers};
-use crate::up::{NODES, Running};
 use std::fs::{self, File};
 
 /// Prints the authorization header and the body of each request.
@@ -46,9 +46,19 @@ fn issue_certificate(stack: &Stack, directory: &str) {
 }
 
 fn wait_for_tls(stack: &Stack, ca: &str) {
-    // HAProxy takes the nodes in turn.
+    // HAProxy uses round-robin, so one attempt per node reaches all of them.
     wait_on_all_nodes("TLS works", |_| {
-        works(stack.here("mosquitto_pub").args(["-p", "8883", "--cafile", ca, "-q", "1", "-t", "site/client", "-n"]))
+        works(stack.nightjar_client("mosquitto_pub").args([
+            "-p",
+            "8883",
+            "--cafile",
+            ca,
+            "-q",
+            "1",
+            "-t",
+            "site/client",
+            "-n",
+        ]))
     });
 }
 
@@ -61,7 +71,7 @@ fn enable_tls(stack: &Stack) {
 
 #[test]
 fn access_rules_and_a_sink_take_effect_without_a_reload() {
-    let stack = started();
+    let stack = started_stack();
     let mut server = stack.program("python3");
     server.args(["-c", WEBHOOK]).stdout(File::create(stack.path("requests")).unwrap());
     let _server = Running(server.spawn().unwrap());
@@ -83,7 +93,7 @@ fn access_rules_and_a_sink_take_effect_without_a_reload() {
 
 #[test]
 fn tls_can_be_enabled_and_renewed() {
-    let stack = started();
+    let stack = started_stack();
     enable_tls(&stack);
     assert!(stack.project().ports("haproxy").contains(&(String::new(), "8883".to_owned())));
 
@@ -98,14 +108,14 @@ fn tls_can_be_enabled_and_renewed() {
 
 #[test]
 fn a_backup_restores_data_secrets_and_configuration_on_another_host() {
-    let (old, new) = (started(), Stack::new());
+    let (old, new) = (started_stack(), Stack::new());
     let (backup, restore) = (recipe("manage.sh backup"), recipe("manage.sh restore"));
     old.run(&format!("echo secret | {SETUP} passwd add --stdin ann"));
     restrict_topics(&old);
     enable_tls(&old);
-    create_session(old.here("mosquitto_sub"), "offline", "site/client/1");
-    publish_numbers(|| old.here("mosquitto_pub"), "site/client/1", &[0, 1, 2], || ());
-    let credentials = RANDOM.map(|name| old.credential(name));
+    create_session(old.nightjar_client("mosquitto_sub"), "offline", "site/client/1");
+    publish_numbers(|| old.nightjar_client("mosquitto_pub"), "site/client/1", &[0, 1, 2], || ());
+    let credentials = GENERATED_SECRETS.map(|name| old.credential(name));
     old.run(&format!("rm -r {}/*", old.volume("secrets").display()));
     old.operate(&backup).unwrap();
     assert_eq!(old.run("stat -c %a ../nightjar-backup"), "700");
@@ -120,15 +130,15 @@ fn a_backup_restores_data_secrets_and_configuration_on_another_host() {
     new.run(&format!("find {} -mindepth 2 -delete && rm -r .env deploy/compose/secrets", new.volume("").display()));
     new.operate(&restore).unwrap();
     new.wait_for_nodes(&NODES);
-    assert_eq!(RANDOM.map(|name| new.credential(name)), credentials);
-    expect_numbers(new.here("mosquitto_sub"), "offline", "site/client/1", 3);
+    assert_eq!(GENERATED_SECRETS.map(|name| new.credential(name)), credentials);
+    expect_numbers(new.nightjar_client("mosquitto_sub"), "offline", "site/client/1", 3);
     assert!(ann_may_publish(&new, "haproxy", "site/ann/1") && !ann_may_publish(&new, "haproxy", "site/bob/1"));
     wait_for_tls(&new, "../first/ca.crt");
 }
 
 #[test]
 fn a_volume_is_replaced_only_while_the_other_nodes_are_a_majority() {
-    let (stack, replace) = (started(), recipe("manage.sh replace"));
+    let (stack, replace) = (started_stack(), recipe("manage.sh replace"));
     let marker = stack.volume("node2-data/marker");
     no_message_is_lost(&stack, "replace", || {
         fs::write(&marker, "").unwrap();
@@ -152,8 +162,8 @@ fn a_volume_is_replaced_only_while_the_other_nodes_are_a_majority() {
 
 #[test]
 fn the_cluster_secret_is_rotated_while_clients_stay_connected() {
-    let (stack, rotate) = (started(), recipe("manage.sh rotate-secret"));
-    let mut client = stack.here("mosquitto_sub");
+    let (stack, rotate) = (started_stack(), recipe("manage.sh rotate-secret"));
+    let mut client = stack.nightjar_client("mosquitto_sub");
     client.args(["-d", "-q", "1", "-t", "done", "-C", "1"]).stdout(File::create(stack.path("client")).unwrap());
     let mut client = Running(client.spawn().unwrap());
     let first = stack.credential("cluster_secret");
@@ -165,7 +175,7 @@ fn the_cluster_secret_is_rotated_while_clients_stay_connected() {
     stack.operate(&rotate).unwrap();
     let third = stack.run("cat deploy/compose/secrets/cluster_secret");
     assert!(first != second && second != third && third.len() == first.len());
-    run(stack.here("mosquitto_pub").args(["-q", "1", "-t", "done", "-n"]));
+    run(stack.nightjar_client("mosquitto_pub").args(["-q", "1", "-t", "done", "-n"]));
     wait_until("the client has its message", secs(60), || client.0.try_wait().unwrap().is_some());
     assert_eq!(stack.run("grep -c 'sending CONNECT' client"), "1");
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-pub(super) const RANDOM: [&str; 6] = [
+pub(super) const GENERATED_SECRETS: [&str; 6] = [
     "nightjar_admin_token",
     "nightjar_client_password",
     "mosquitto_bridge_password",
@@ -32,7 +32,7 @@ fn names(stack: &Stack, service: &str) -> String {
     delivered(stack, service).into_keys().collect::<Vec<_>>().join(" ")
 }
 
-fn everything(stack: &Stack) -> [BTreeMap<String, String>; 5] {
+fn all_delivered_secrets(stack: &Stack) -> [BTreeMap<String, String>; 5] {
     ["node1", "node2", "node3", "mosquitto", "grafana"].map(|service| delivered(stack, service))
 }
 
@@ -43,7 +43,7 @@ fn assert_complete(stack: &Stack) {
     assert_eq!(names(stack, "node1"), of_node);
     assert_eq!(names(stack, "mosquitto"), "mosquitto_bridge_password mosquitto_passwords");
     assert_eq!(names(stack, "grafana"), "grafana_password");
-    let [node1, node2, node3, ..] = everything(stack);
+    let [node1, node2, node3, ..] = all_delivered_secrets(stack);
     assert!(node1 == node2 && node2 == node3);
     for (service, user, secret) in [
         ("node1-secrets/nightjar", "client", "nightjar_client_password"),
@@ -76,13 +76,14 @@ fn secrets_are_random_stable_and_delivered_only_where_needed() {
     other.run(&format!("{SETUP} & first=$!; {SETUP}; wait $first"));
     assert_complete(&stack);
     assert_complete(&other);
-    let values: BTreeSet<_> = RANDOM.iter().flat_map(|name| [stack.credential(name), other.credential(name)]).collect();
-    assert!(values.len() == 2 * RANDOM.len() && values.iter().all(|value| value.len() >= 48), "{values:?}");
+    let values: BTreeSet<_> =
+        GENERATED_SECRETS.iter().flat_map(|name| [stack.credential(name), other.credential(name)]).collect();
+    assert!(values.len() == 2 * GENERATED_SECRETS.len() && values.iter().all(|value| value.len() >= 48), "{values:?}");
     assert_eq!(fs::read_dir(stack.path("deploy/compose/secrets")).unwrap().count(), 0);
 
-    let first = everything(&stack);
+    let first = all_delivered_secrets(&stack);
     stack.run(SETUP);
-    assert_eq!(everything(&stack), first);
+    assert_eq!(all_delivered_secrets(&stack), first);
     let printed = stack.run(commands("sh docker compose up -d").last().unwrap());
     assert!(printed.contains(&stack.credential("nightjar_client_password")), "{printed}");
     assert!(printed.contains(&stack.credential("nightjar_admin_token")), "{printed}");
@@ -93,7 +94,7 @@ fn secrets_are_random_stable_and_delivered_only_where_needed() {
 #[test]
 fn interrupted_generation_is_completed_by_the_next_run() {
     let stack = Stack::new();
-    // The program is slow to start in this many runs.
+    // Stub the program, because starting the real one in this many runs is slow.
     stack.replace_program("nightjar", "echo cluster.secret_file");
     // Each run puts one file in place, and then stops with a truncated temporary file.
     stack.replace_program("mv", r#"[ ! -e /tmp/moved ] || { : >"$2"; exit 1; }; : >/tmp/moved; exec /bin/mv "$@""#);
@@ -102,7 +103,7 @@ fn interrupted_generation_is_completed_by_the_next_run() {
     assert_complete(&stack);
 }
 
-/// The files in it are readable by all users, so only the directory protects them.
+/// The secret files are readable by all users, so only their directory protects them.
 #[track_caller]
 fn assert_directory_is_private(stack: &Stack) {
     assert_eq!(stack.run("stat -c %a deploy/compose/secrets"), "700");
@@ -115,13 +116,13 @@ fn secrets_sh_copies_the_secrets_in_use() {
         let before = has_started.then(|| {
             stack.run(&format!("echo secret | {SETUP} passwd add --stdin ann"));
             assert_directory_is_private(&stack);
-            everything(&stack)
+            all_delivered_secrets(&stack)
         });
         stack.run(&format!("sh deploy/compose/secrets.sh && sh deploy/compose/secrets.sh && {SETUP}"));
         assert_complete(&stack);
         assert_directory_is_private(&stack);
-        assert!(before.is_none_or(|before| before == everything(&stack)));
-        for name in RANDOM {
+        assert!(before.is_none_or(|before| before == all_delivered_secrets(&stack)));
+        for name in GENERATED_SECRETS {
             assert_eq!(stack.run(&format!("cat deploy/compose/secrets/{name}")), stack.credential(name));
         }
     }
@@ -194,7 +195,7 @@ fn lost_volumes_and_files_are_refilled_from_the_other_copies() {
     for stack in [with_a_user(), with_certificates()] {
         // The list of users returns to a value that it had before.
         stack.run(&format!("echo secret | {SETUP} passwd add --stdin bob && {SETUP} passwd remove bob"));
-        let state = || (everything(&stack), stack.run("docker compose run credentials"));
+        let state = || (all_delivered_secrets(&stack), stack.run("docker compose run credentials"));
         let before = state();
         stack.run("rm -r deploy/compose/secrets");
         for loss in [
@@ -217,7 +218,7 @@ fn copies_that_differ_stop_the_setup_until_one_is_chosen() {
     let stack = with_a_user();
     in_volumes(&stack, "cp -a secrets snapshot");
     stack.run(&format!("echo secret | {SETUP} passwd add --stdin bob"));
-    let intact = everything(&stack);
+    let intact = all_delivered_secrets(&stack);
     for (damage, name, source) in [
         ("rm -r secrets; mv snapshot secrets", "nightjar_passwords", "node2"),
         ("truncate -s 40 secrets/generated/cluster_secret", "cluster_secret", "node1"),
@@ -225,14 +226,14 @@ fn copies_that_differ_stop_the_setup_until_one_is_chosen() {
         ("echo other > grafana-secrets/grafana_password", "grafana_password", "store"),
     ] {
         in_volumes(&stack, damage);
-        let damaged = everything(&stack);
+        let damaged = all_delivered_secrets(&stack);
         for arguments in ["", "regenerate", "adopt mosquitto"] {
             let error = stack.fails(&format!("{SETUP} {arguments}"));
             assert!(error.contains(&format!("copies of {name} differ")) && error.contains(source), "{error}");
-            assert_eq!(everything(&stack), damaged, "{damage}");
+            assert_eq!(all_delivered_secrets(&stack), damaged, "{damage}");
         }
         stack.run(&format!("{SETUP} adopt {source}"));
-        assert_eq!(everything(&stack), intact, "{damage}");
+        assert_eq!(all_delivered_secrets(&stack), intact, "{damage}");
     }
 }
 
@@ -262,11 +263,11 @@ fn a_secret_without_any_copy_is_regenerated_only_on_request() {
 fn a_volume_that_was_pruned_before_the_upgrade_loses_no_user() {
     let stack = Stack::of_commit("d1a37bf");
     stack.up(&[]);
-    let before = everything(&stack);
+    let before = all_delivered_secrets(&stack);
     in_volumes(&stack, "rm -r secrets/*");
     stack.pull();
     stack.run(SETUP);
-    let mut after = everything(&stack);
+    let mut after = all_delivered_secrets(&stack);
     after.iter_mut().for_each(|files| drop(files.remove("compose.toml")));
     assert_eq!(after, before);
     assert_eq!(stack.run("docker compose run credentials").matches("(unknown)").count(), 2);
@@ -280,9 +281,9 @@ fn a_lost_host_directory_is_recovered_from_the_nodes() {
         echo all >'mount-shared/a token' && echo one >mount-node2/own",
     );
     stack.run(SETUP);
-    let before = everything(&stack);
+    let before = all_delivered_secrets(&stack);
     stack.run(&format!("rm -r deploy/compose/secrets && sh deploy/compose/secrets.sh && {SETUP}"));
-    assert_eq!(everything(&stack), before);
+    assert_eq!(all_delivered_secrets(&stack), before);
     assert_eq!(stack.run("cat deploy/compose/secrets/{'mount-shared/a token',mount-node2/own}"), "all\none");
     assert_directory_is_private(&stack);
 }

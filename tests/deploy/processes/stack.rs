@@ -1,12 +1,12 @@
 //! Runs the services of a Compose file as processes in private namespaces.
 
+use crate::deployment::{Running, balanced_nodes, is_serving};
 use crate::engine::{run, success, works};
 use crate::project::{Project, check_out};
 use crate::support::broker::program;
 use crate::support::{ms, need, secs, wait_until};
 use crate::traffic::Brokers;
-use crate::up::{Running, balanced_nodes, is_serving};
-use crate::{at, keys, texts};
+use crate::{at, keys, strings};
 use serde_json::Value;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ impl Stack {
         let archive = at(&format!("tests/deploy/layouts/{commit}.tar.gz"));
         run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(stack.path("")));
         stack.adapt_haproxy();
-        stack.describe("plain", "0:0", &["/tmp\ttmpfs\trw".to_owned()], &[]);
+        stack.write_service_files("plain", "0:0", &["/tmp\ttmpfs\trw".to_owned()], &[]);
         stack
     }
 
@@ -134,7 +134,8 @@ impl Stack {
         for name in services {
             let service = project.service(name);
             self.definitions.borrow_mut().insert((*name).to_owned(), service.clone());
-            let mut mounts: Vec<_> = texts(&service["tmpfs"]).iter().map(|path| format!("{path}\ttmpfs\trw")).collect();
+            let mut mounts: Vec<_> =
+                strings(&service["tmpfs"]).iter().map(|path| format!("{path}\ttmpfs\trw")).collect();
             for mount in project.mounts(name) {
                 let is_volume = !Path::new(&mount.source).is_absolute();
                 let source = self.volume(&mount.source);
@@ -148,20 +149,21 @@ impl Stack {
             }
             let variable = |key: &str| format!("{key}={}", service["environment"][key].as_str().unwrap());
             let mut environment: Vec<_> = keys(&service["environment"]).into_iter().map(variable).collect();
-            let (mut entrypoint, mut command) = (texts(&service["entrypoint"]), texts(&service["command"]));
+            let (mut entrypoint, mut command) = (strings(&service["entrypoint"]), strings(&service["command"]));
             // The defaults of the Dockerfile.
             if name.starts_with("node") {
                 environment.push("NIGHTJAR_CONFIG=/etc/nightjar/nightjar.toml".to_owned());
                 (entrypoint, command) = (vec!["nightjar"], vec!["serve"]);
             }
-            let directory = self.describe(name, service["user"].as_str().unwrap_or("1883:1883"), &mounts, &environment);
+            let directory =
+                self.write_service_files(name, service["user"].as_str().unwrap_or("1883:1883"), &mounts, &environment);
             write_lines(&directory.join("entrypoint"), &entrypoint);
             write_lines(&directory.join("command"), &command);
         }
     }
 
-    /// Writes the files that `docker` in this directory reads.
-    fn describe(&self, name: &str, user: &str, mounts: &[String], environment: &[String]) -> PathBuf {
+    /// Writes the service definition that the fake `docker` script, next to this source file, reads.
+    fn write_service_files(&self, name: &str, user: &str, mounts: &[String], environment: &[String]) -> PathBuf {
         let directory = self.directory.path().join("services").join(name);
         fs::create_dir_all(&directory).unwrap();
         write_lines(&directory.join("user"), &[user]);
@@ -211,7 +213,7 @@ impl Stack {
         wait_until(&format!("`{lines}` ends"), secs(240), || {
             if let Ok(request) = fs::read_to_string(path("request")) {
                 fs::remove_file(path("request")).unwrap();
-                fs::write(path("response"), self.answer(&request)).unwrap();
+                fs::write(path("response"), self.handle_compose_request(&request)).unwrap();
             }
             shell.0.try_wait().unwrap().is_some()
         });
@@ -219,7 +221,7 @@ impl Stack {
         if shell.0.wait().unwrap().success() { Ok(output) } else { Err(output) }
     }
 
-    fn answer(&self, request: &str) -> String {
+    fn handle_compose_request(&self, request: &str) -> String {
         let is_running = |name: &str| self.running.borrow().contains_key(name);
         match request.split_whitespace().collect::<Vec<_>>()[..] {
             ["ps", "-q"] => return self.running.borrow().keys().flat_map(|name| [name, "\n"]).collect(),
@@ -327,7 +329,7 @@ impl Stack {
         self.run(&format!("docker compose run --rm -T credentials {name}"))
     }
 
-    /// Makes the clients use these passwords from now on.
+    /// Returns the clients' passwords. The first call reads them with `read`, and later calls reuse them.
     pub(super) fn use_passwords(&self, read: impl Fn(&str) -> String) -> &[String; 2] {
         self.passwords.get_or_init(|| ["nightjar_client_password", "mosquitto_client_password"].map(read))
     }
@@ -344,11 +346,11 @@ impl Stack {
 }
 
 impl Brokers for Stack {
-    fn here(&self, program: &str) -> Command {
+    fn nightjar_client(&self, program: &str) -> Command {
         self.client(program, "haproxy", "client", &self.use_passwords(|name| self.credential(name))[0])
     }
 
-    fn there(&self, program: &str) -> Command {
+    fn mosquitto_client(&self, program: &str) -> Command {
         self.client(program, "mosquitto", "client", &self.use_passwords(|name| self.credential(name))[1])
     }
 }

@@ -14,7 +14,7 @@ pub(super) struct Cluster {
 
 pub(super) struct Node {
     pub(super) name: String,
-    /// Its port is that of the direct listener.
+    /// The broker process. `Broker::port` returns the port of the direct listener.
     pub(super) broker: Broker,
     pub(super) balanced_port: u16,
     pub(super) admin_port: u16,

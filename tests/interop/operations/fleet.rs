@@ -6,7 +6,7 @@
 use super::TIMEOUT;
 use super::process::{Log, Process};
 use crate::support::{Broker, wait_until};
-use crate::{folder, need_mosquitto_clients, need_mqttjs, python_with_paho};
+use crate::{interop_directory, need_mosquitto_clients, need_mqttjs, python_with_paho};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
@@ -33,7 +33,7 @@ impl Fleet {
         let (mqttjs, paho, mosquitto) = (ids("mqttjs", 30), ids("paho", 6), ids("mosquitto", 6));
 
         let script = |interpreter: &str, name: &str, ids: &[String]| {
-            let path = folder().join("operations").join(name);
+            let path = interop_directory().join("operations").join(name);
             Process::start(Command::new(interpreter).arg(path).arg(&port).args(ids), log.path())
         };
         let mut processes = vec![script(&python_with_paho(), "fleet.py", &paho), script("node", "fleet.mjs", &mqttjs)];

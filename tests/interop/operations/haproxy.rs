@@ -14,7 +14,7 @@ pub(super) struct Haproxy {
     pub(super) port: u16,
     monitor_port: u16,
     process: Process,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Haproxy {
@@ -26,11 +26,12 @@ impl Haproxy {
     pub(super) fn with_backends(cluster: &Cluster, backends: [u16; 3]) -> Self {
         let program = ["haproxy", "/usr/sbin/haproxy"].into_iter().find(|name| works(Command::new(name).arg("-v")));
         let program = program.unwrap_or_else(|| missing("haproxy"));
-        let (port, monitor_port, folder) = (free_port(), free_port(), TempDir::new().unwrap());
-        let path = folder.path().join("haproxy.cfg");
+        let (port, monitor_port, directory) = (free_port(), free_port(), TempDir::new().unwrap());
+        let path = directory.path().join("haproxy.cfg");
         fs::write(&path, config(cluster, backends, port, monitor_port)).unwrap();
-        let process = Process::start(Command::new(program).args(["-db", "-f"]).arg(path), &folder.path().join("log"));
-        let mut haproxy = Self { port, monitor_port, process, folder };
+        let process =
+            Process::start(Command::new(program).args(["-db", "-f"]).arg(path), &directory.path().join("log"));
+        let mut haproxy = Self { port, monitor_port, process, directory };
         wait_until("HAProxy is ready", TIMEOUT, || {
             assert!(haproxy.process.is_running(), "HAProxy exited");
             haproxy.has_ready_node()
@@ -47,7 +48,7 @@ impl Drop for Haproxy {
     fn drop(&mut self) {
         if std::thread::panicking() {
             println!("--- HAProxy's alerts and warnings ---");
-            let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+            let log = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
             log.lines().filter(|line| line.starts_with('[')).for_each(|line| println!("{line}"));
         }
     }

@@ -77,7 +77,7 @@ struct Publisher {
     client: Client,
     acknowledged: BTreeSet<String>,
     longest_wait: Duration,
-    /// What it read instead of a successful PUBACK.
+    /// What the publisher received instead of a successful PUBACK.
     failure: Option<Read>,
 }
 

@@ -1,5 +1,5 @@
-//! rumqttc against a broker: `rumqttc-flow SCHEME PORT LEVEL CA`. One client publishes to itself at every QoS, retains,
-//! carries 200 KB, and finds what came while it was away.
+//! Tests a broker with rumqttc: `rumqttc-flow SCHEME PORT LEVEL CA`. It covers every QoS, retained messages, a 200 KB
+//! payload, and the queue of an offline session.
 
 use rumqttc::{TlsConfiguration, Transport};
 use std::time::Duration;
@@ -7,9 +7,9 @@ use std::time::Duration;
 /// The timeout for one answer.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The test at one protocol level. Both halves of the crate use the same names for different types.
+/// Defines the test for one protocol level. rumqttc's MQTT 3 and 5 modules use the same names for different types.
 macro_rules! flow {
-    ($level:ident, $($path:ident)::+, $keep:ident) => {
+    ($level:ident, $($path:ident)::+, $configure:ident) => {
         mod $level {
             use super::{WAIT_TIMEOUT, connection};
             use $($path)::+::mqttbytes::QoS;
@@ -21,11 +21,11 @@ macro_rules! flow {
             }
 
             impl Peer {
-                async fn connect(scheme: &str, port: u16, ca: &[u8], id: &str, fresh: bool) -> (Self, bool) {
+                async fn connect(scheme: &str, port: u16, ca: &[u8], id: &str, clean_start: bool) -> (Self, bool) {
                     let (host, transport) = connection(scheme, port, ca);
                     let mut options = MqttOptions::new(id, host, port);
                     options.set_transport(transport);
-                    super::$keep(&mut options, fresh);
+                    super::$configure(&mut options, clean_start);
                     let (client, events) = AsyncClient::new(options, 100);
                     let mut peer = Self { client, events };
                     let Incoming::ConnAck(answer) = peer.wait("CONNACK", |p| matches!(p, Incoming::ConnAck(_))).await
@@ -82,7 +82,7 @@ macro_rules! flow {
                 peer.wait("PUBACK", |packet| matches!(packet, Incoming::PubAck(_))).await;
                 peer.subscribe("rumqttc/kept").await;
                 peer.expect(QoS::AtLeastOnce, true, b"value").await;
-                // Its PUBACK must not be mistaken for one of those below.
+                // Delete at QoS 0, because a PUBACK could be mistaken for one of those below.
                 peer.publish("rumqttc/kept", QoS::AtMostOnce, true, b"").await;
                 peer.expect(QoS::AtMostOnce, false, b"").await;
 
@@ -107,19 +107,19 @@ macro_rules! flow {
     };
 }
 
-flow!(level4, rumqttc, keep4);
-flow!(level5, rumqttc::v5, keep5);
+flow!(level4, rumqttc, configure_v4);
+flow!(level5, rumqttc::v5, configure_v5);
 
-fn keep4(options: &mut rumqttc::MqttOptions, fresh: bool) {
-    options.set_clean_session(fresh).set_max_packet_size(1_000_000, 1_000_000);
+fn configure_v4(options: &mut rumqttc::MqttOptions, clean_start: bool) {
+    options.set_clean_session(clean_start).set_max_packet_size(1_000_000, 1_000_000);
 }
 
-fn keep5(options: &mut rumqttc::v5::MqttOptions, fresh: bool) {
-    options.set_clean_start(fresh).set_session_expiry_interval((!fresh).then_some(300));
+fn configure_v5(options: &mut rumqttc::v5::MqttOptions, clean_start: bool) {
+    options.set_clean_start(clean_start).set_session_expiry_interval((!clean_start).then_some(300));
     options.set_max_packet_size(Some(1_000_000));
 }
 
-/// The host as rumqttc wants it for a scheme, and its transport.
+/// The host string and the transport that rumqttc needs for a URL scheme.
 fn connection(scheme: &str, port: u16, ca: &[u8]) -> (String, Transport) {
     let tls = || TlsConfiguration::Simple { ca: ca.to_vec(), alpn: None, client_auth: None };
     match scheme {

@@ -1,7 +1,7 @@
-//! What `docker-compose.yml` has brought up, and what can be asked of it.
+//! A running Compose deployment, with helpers to query and control it.
 
 use crate::engine::{Engine, Ports, run};
-use crate::image::{self, BUILD, PREBUILT};
+use crate::image::{self, BUILD_IMAGE, PREBUILT_IMAGE};
 use crate::project::check_out;
 use crate::support::{secs, wait_until};
 use crate::traffic::Brokers;
@@ -15,28 +15,28 @@ use std::process::{Child, Command};
 
 /// The image for the binary has only `debian:bookworm-slim` and certificates. HAProxy and mosquitto use another image,
 /// so missing libraries of the binary would be noticed.
-pub(crate) const RUN: &str = "nightjar-test/run:1";
-pub(crate) const TOOLS: &str = "nightjar-test/tools:1";
-const PROMETHEUS: &str = "nightjar-test/prometheus:1";
-pub(crate) const NIGHTJAR: &str = "nightjar-test/nightjar:1";
+pub(crate) const RUN_IMAGE: &str = "nightjar-test/run:1";
+pub(crate) const TOOLS_IMAGE: &str = "nightjar-test/tools:1";
+const PROMETHEUS_IMAGE: &str = "nightjar-test/prometheus:1";
+pub(crate) const NIGHTJAR_IMAGE: &str = "nightjar-test/nightjar:1";
 
 pub(crate) const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
-/// Stopped and removed when dropped.
-pub(crate) struct Up {
+/// A Compose deployment in containers. It is stopped and removed on drop.
+pub(crate) struct ComposeDeployment {
     pub(crate) engine: Engine,
     pub(crate) ports: Ports,
     pub(crate) project: String,
     tree: PathBuf,
-    /// Each lookup starts a container.
+    /// A cache of the secrets, because each lookup starts a container.
     secrets: RefCell<BTreeMap<String, String>>,
 }
 
-impl Up {
+impl ComposeDeployment {
     /// An engine with all images but Nightjar's. No service is started yet.
     pub(crate) fn prepare() -> Self {
         let engine = Engine::find();
-        let tree = tree(engine.folder());
+        let tree = tree(engine.directory());
         images(&engine);
         let project = format!("nightjar-test-{}", std::process::id());
         Self { engine, ports: Ports::free(), project, tree, secrets: RefCell::default() }
@@ -47,12 +47,15 @@ impl Up {
         self.secrets.borrow_mut().entry(name.to_owned()).or_insert_with(print).clone()
     }
 
-    fn with_images(command: &mut Command) {
-        command.env("NIGHTJAR_IMAGE", NIGHTJAR).env("HAPROXY_IMAGE", TOOLS).env("MOSQUITTO_IMAGE", TOOLS);
-        command.env("PROMETHEUS_IMAGE", PROMETHEUS).env("NIGHTJAR_PROFILE", "quick");
+    fn set_image_variables(command: &mut Command) {
+        command
+            .env("NIGHTJAR_IMAGE", NIGHTJAR_IMAGE)
+            .env("HAPROXY_IMAGE", TOOLS_IMAGE)
+            .env("MOSQUITTO_IMAGE", TOOLS_IMAGE);
+        command.env("PROMETHEUS_IMAGE", PROMETHEUS_IMAGE).env("NIGHTJAR_PROFILE", "quick");
     }
 
-    /// A line for the shell, at the top of the tree, with the test's project, images and ports.
+    /// A shell command that runs in the root of the clone, with the test's project, images and ports.
     pub(crate) fn shell(&self, line: &str) -> Command {
         // A test has no terminal.
         let mut line = line.replace("docker compose exec ", "docker compose exec -T ");
@@ -61,12 +64,12 @@ impl Up {
         }
         let mut shell = self.engine.program("bash");
         shell.args(["-ec", &line]).current_dir(&self.tree).env("COMPOSE_PROJECT_NAME", &self.project);
-        Self::with_images(&mut shell);
-        self.ports.tell(&mut shell);
+        Self::set_image_variables(&mut shell);
+        self.ports.set_variables(&mut shell);
         shell
     }
 
-    /// With all profiles: Prometheus is only started by its own.
+    /// A Compose command with the `watch` profile, which Prometheus requires.
     pub(crate) fn compose(&self) -> Command {
         self.compose_with(&["--profile", "watch"])
     }
@@ -74,8 +77,8 @@ impl Up {
     fn compose_with(&self, arguments: &[&str]) -> Command {
         let mut command = self.engine.compose();
         command.args(arguments).arg("-p").arg(&self.project).current_dir(&self.tree);
-        Self::with_images(&mut command);
-        self.ports.tell(&mut command);
+        Self::set_image_variables(&mut command);
+        self.ports.set_variables(&mut command);
         command
     }
 
@@ -110,14 +113,14 @@ impl Up {
     pub(crate) fn wait_for_nodes(&self, nodes: &[&str]) {
         let serves = |node: &&str| self.try_ctl(node, &["cluster", "status"]).is_some_and(|of| is_serving(&of, nodes));
         wait_until(&format!("{nodes:?} serve"), secs(60), || nodes.iter().all(serves));
-        wait_until(&format!("HAProxy sends to {nodes:?}"), secs(60), || self.in_balance() == nodes);
+        wait_until(&format!("HAProxy sends to {nodes:?}"), secs(60), || self.backend_nodes() == nodes);
         wait_until(&format!("one of {nodes:?} runs the bridge"), secs(60), || {
             nodes.iter().filter(|node| self.runs_the_bridge(node)).count() == 1
         });
     }
 
     /// The nodes that HAProxy uses.
-    fn in_balance(&self) -> Vec<String> {
+    fn backend_nodes(&self) -> Vec<String> {
         let ask = "exec 3<>/dev/tcp/127.0.0.1/8404; printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3";
         balanced_nodes(&run(self.engine.docker().args(["exec", &self.container("haproxy"), "bash", "-c", ask])))
     }
@@ -126,7 +129,7 @@ impl Up {
         self.try_ctl(node, &["bridge", "show", "mosquitto"]).is_some_and(|bridge| bridge["state"] == "connected")
     }
 
-    /// The answer of a node; `None` if it does not run.
+    /// Runs `nightjar ctl --json` on a node. Returns `None` if the command fails.
     fn try_ctl(&self, node: &str, arguments: &[&str]) -> Option<Value> {
         let container = self.container(node);
         let mut command = self.engine.docker();
@@ -139,7 +142,7 @@ impl Up {
         self.try_ctl(node, arguments).unwrap_or_else(|| panic!("{node} does not answer {arguments:?}"))
     }
 
-    /// The answer of Prometheus.
+    /// Queries the Prometheus API, and returns the `data` of its response.
     #[track_caller]
     pub(crate) fn prometheus(&self, what: &str, arguments: &[&str]) -> Value {
         let mut curl = self.engine.program("curl");
@@ -160,12 +163,12 @@ impl Up {
     }
 }
 
-impl Brokers for Up {
-    fn here(&self, program: &str) -> Command {
+impl Brokers for ComposeDeployment {
+    fn nightjar_client(&self, program: &str) -> Command {
         self.client(program, self.ports.mqtt, &self.secret("nightjar_client_password"))
     }
 
-    fn there(&self, program: &str) -> Command {
+    fn mosquitto_client(&self, program: &str) -> Command {
         self.client(program, self.ports.mosquitto, &self.secret("mosquitto_client_password"))
     }
 }
@@ -186,7 +189,7 @@ pub(crate) fn balanced_nodes(metrics: &str) -> Vec<String> {
     metrics.lines().filter(is_up).filter_map(name).collect()
 }
 
-impl Drop for Up {
+impl Drop for ComposeDeployment {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for arguments in [&["ps"][..], &["logs", "--tail", "40"]] {
@@ -195,7 +198,7 @@ impl Drop for Up {
             }
         }
         let _ = self.compose().args(["down", "-v", "-t", "5"]).output();
-        let images = [NIGHTJAR, PREBUILT, BUILD, TOOLS, PROMETHEUS, RUN];
+        let images = [NIGHTJAR_IMAGE, PREBUILT_IMAGE, BUILD_IMAGE, TOOLS_IMAGE, PROMETHEUS_IMAGE, RUN_IMAGE];
         let _ = self.engine.docker().arg("rmi").args(images).output();
     }
 }
@@ -211,11 +214,13 @@ impl Drop for Running {
 }
 
 /// A fresh clone, with an override file that selects the test's base images.
-fn tree(folder: &Path) -> PathBuf {
-    let tree = folder.join("tree");
+fn tree(directory: &Path) -> PathBuf {
+    let tree = directory.join("tree");
     check_out(&tree);
     image::copy_inputs(&tree);
-    let images = format!("services: {{secrets: {{build: {{args: {{BUILD_IMAGE: '{BUILD}', RUN_IMAGE: '{RUN}'}}}}}}}}");
+    let images = format!(
+        "services: {{secrets: {{build: {{args: {{BUILD_IMAGE: '{BUILD_IMAGE}', RUN_IMAGE: '{RUN_IMAGE}'}}}}}}}}"
+    );
     fs::write(tree.join("docker-compose.override.yml"), images).unwrap();
     // The clone belongs to an ordinary user, so that a file created by root is noticed.
     run(Command::new("chown").args(["-R", "1000:1000"]).arg(&tree));
@@ -223,10 +228,10 @@ fn tree(folder: &Path) -> PathBuf {
 }
 
 fn images(engine: &Engine) {
-    engine.debian(RUN, "ca-certificates", None, |_| ());
+    engine.debian(RUN_IMAGE, "ca-certificates", None, |_| ());
     // The other images share one root file system, because each takes minutes to install.
     let packages = "ca-certificates,gcc,haproxy,libc6-dev,make,mosquitto,mosquitto-clients,prometheus,wget";
-    for (image, entry) in [(TOOLS, None), (PROMETHEUS, Some("prometheus"))] {
+    for (image, entry) in [(TOOLS_IMAGE, None), (PROMETHEUS_IMAGE, Some("prometheus"))] {
         engine.debian(image, packages, entry, |root| {
             // As in mosquitto's own image.
             let data = root.join("mosquitto/data");
@@ -235,5 +240,5 @@ fn images(engine: &Engine) {
             chown(&data, Some(1883), Some(1883)).unwrap();
         });
     }
-    image::make_the_build_image(engine);
+    image::create_build_image(engine);
 }
