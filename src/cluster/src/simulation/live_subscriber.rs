@@ -2,14 +2,12 @@
 //! were acknowledged when a node is lost, but gets none twice, and no older one behind a newer one.
 
 use super::client::parse;
-use super::scripted_client::{Client, without_session};
+use super::scripted_client::{Client, SUBACK_TIMEOUT, without_session};
 use super::world::World;
 use nightjar_platform::task;
 use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 use std::time::Duration;
-
-const SUBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects to one node after the other, until the world stops its clients. Each connection has a record of its own.
 pub(super) async fn run(world: Arc<World>, mut random: Random) {

@@ -1,6 +1,6 @@
 //! Publishers of large retained messages. The logs move on by more than their followers are given time for.
 
-use super::scripted_client::{Client, without_session};
+use super::scripted_client::{Client, WORKLOAD_RETRY_INTERVAL, without_session};
 use super::world::World;
 use nightjar_platform::task;
 use std::sync::Arc;
@@ -12,7 +12,6 @@ const TOPICS: usize = 100;
 const PAYLOAD_BYTES: usize = 10_000;
 /// The pause between two messages: together they are up to 0.8 MB a second.
 const INTERVAL: Duration = Duration::from_millis(50);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Publishes at the nodes in these slots, until the tasks are dropped.
 pub(super) fn start(world: &Arc<World>, slots: &[usize]) -> Vec<task::AbortOnDrop> {
@@ -38,6 +37,6 @@ async fn publish(world: Arc<World>, slots: Vec<usize>, publisher: usize) {
             }
             world.history.record(|| format!("publisher {publisher} is stopped after {number} large messages"));
         }
-        task::sleep(RETRY_INTERVAL).await;
+        task::sleep(WORKLOAD_RETRY_INTERVAL).await;
     }
 }

@@ -13,6 +13,10 @@ use std::time::Duration;
 
 /// The time for an answer, which a takeover may delay.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time that the random workloads wait for a SUBACK.
+pub(super) const SUBACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before a workload repeats a failed step.
+pub(super) const WORKLOAD_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The silence after which no more messages are expected.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -4,7 +4,7 @@ use super::client::parse;
 use super::history::text;
 use super::node::SimulatedNode;
 use super::quiescence;
-use super::scripted_client::{Client, with_session};
+use super::scripted_client::{Client, SUBACK_TIMEOUT, WORKLOAD_RETRY_INTERVAL, with_session};
 use super::world::World;
 use nightjar_base::ShardId;
 use nightjar_broker::Handle;
@@ -19,8 +19,6 @@ use std::time::Duration;
 const NAME: &str = "history";
 /// The age is unlimited, so that a wrong clock cannot trim what the checks expect.
 const SETTINGS: &str = r#"{"topics": ["common/+", "own/+", "shared", "will", "brief"], "max_age": "unlimited"}"#;
-const SUBACK_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The connections within which the reader must get the rest of the stream when all faults have ended.
 const FINAL_CONNECTIONS: usize = 10;
 
@@ -30,7 +28,7 @@ pub(super) async fn create(world: &World) -> Result<(), String> {
     let handle = Handle::new(Arc::clone(&node.broker));
     node.process.spawn(async move {
         while handle.set_stream(NAME, &SETTINGS.parse().unwrap()).await.is_err() {
-            task::sleep(RETRY_INTERVAL).await;
+            task::sleep(WORKLOAD_RETRY_INTERVAL).await;
         }
     });
     let lacks_it = |node: &Arc<SimulatedNode>| Handle::new(Arc::clone(&node.broker)).streams().is_empty();
