@@ -1,129 +1,95 @@
-//! This node and the control group: it commits operations there, and acts on those that are committed.
+//! Commits operations in the control group, from any node.
 
-use crate::cluster_time;
-use crate::forwarding;
 use crate::health::timeouts::{COMMIT_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL};
-use crate::member::{Member, RunningCluster};
-use crate::reconcile;
-use crate::reconcile::bridge_assignment;
-use crate::replication::replicator::ControlListener;
+use crate::local_node::LocalNode;
+use crate::raft::Groups;
+use crate::replication::barrier::Barriers;
+use crate::replication::replicator::ReplicatorState;
 use crate::requests::ClusterRequest;
-use crate::rpc::{CallError, ConnectionClass};
+use crate::rpc::{CallError, ConnectionClass, RpcClient};
 use crate::safeguard::Safeguard;
 use bytes::{Buf as _, Bytes};
-use nightjar_base::{IncarnationId, millis};
-use nightjar_control::{ControlEffect, ControlOp};
+use nightjar_base::millis;
+use nightjar_control::{Control, ControlOp};
 use nightjar_platform::task;
-use std::sync::{Arc, Weak};
+use parking_lot::MutexGuard;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// Commits `op` in the control group, and waits until it is applied on this node. Returns false if every attempt within
-/// `COMMIT_TIMEOUT` failed.
-///
-/// An entry in this node's own log is awaited without a timeout, because a retry would only append a duplicate behind it. A
-/// caller with a deadline applies its own timeout.
-pub(super) async fn commit(member: &Member, op: &ControlOp) -> bool {
-    let (Some(running), Ok(bytes)) = (member.running.get(), op.encode()) else { return false };
-    let (bytes, begin) = (Bytes::from(bytes), member.clock.tick());
-    let (control, mut timeout) = (running.groups.control(), REQUEST_TIMEOUT + running.groups.write_time());
-    while member.clock.tick().since(begin) < millis(COMMIT_TIMEOUT) {
+/// A client of the control group. It sends proposals to the current leader, and reads the local replica.
+pub(crate) struct ControlClient {
+    pub(crate) node: Arc<LocalNode>,
+    pub(crate) rpc_client: Arc<dyn RpcClient>,
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) barriers: Arc<Barriers>,
+    pub(crate) replicator_state: Arc<ReplicatorState>,
+}
+
+impl ControlClient {
+    /// Locks this node's replica of the control state.
+    pub(crate) fn state(&self) -> MutexGuard<'_, Control> {
+        self.node.control.lock()
+    }
+
+    /// Waits until this node has applied all committed control operations. Returns false if no leader answers in time.
+    pub(crate) async fn read_barrier(&self) -> bool {
+        self.barriers.read_barrier(self.groups.control().id()).await
+    }
+
+    /// Commits `op`, and waits until it is applied on this node. Returns false if every attempt within `COMMIT_TIMEOUT`
+    /// failed.
+    ///
+    /// An entry in this node's own log is awaited without a timeout, because a retry would only append a duplicate behind it. A
+    /// caller with a deadline applies its own timeout.
+    pub(crate) async fn commit(&self, op: &ControlOp) -> bool {
+        let Ok(bytes) = op.encode().map(Bytes::from) else { return false };
+        let begin = self.node.clock.tick();
+        let control = self.groups.control();
+        let mut timeout = REQUEST_TIMEOUT + self.groups.write_time();
+        while self.node.clock.tick().since(begin) < millis(COMMIT_TIMEOUT) {
+            let leadership = control.leadership();
+            if let Some(index) = self.propose(&bytes, &mut timeout).await {
+                self.wait_applied(index).await;
+                return true;
+            }
+            // Retry at once if the leader changes.
+            let _ = task::timeout(RETRY_INTERVAL, control.leadership_changed(leadership)).await;
+        }
+        false
+    }
+
+    /// Makes one attempt, and returns the index of the committed entry. If the leader does not answer in time, `timeout` is
+    /// doubled: on a slow link, the next attempt queues behind this one and all other traffic.
+    async fn propose(&self, bytes: &Bytes, timeout: &mut Duration) -> Option<u64> {
+        let control = self.groups.control();
         let leadership = control.leadership();
-        if let Some(index) = propose(member, running, &bytes, &mut timeout).await {
-            wait_applied(member, running, index).await;
-            return true;
+        let leader = leadership.leader?;
+        if leader == self.node.id {
+            return control.propose(bytes.clone()).await.ok().map(|point| point.index);
         }
-        // A new leader is asked at once.
-        let _ = task::timeout(RETRY_INTERVAL, control.leadership_changed(leadership)).await;
-    }
-    false
-}
-
-/// One attempt. If the leader does not answer within `timeout`, the next one has twice as long: it waits behind this one, and
-/// behind all else that a slow link has to carry.
-async fn propose(member: &Member, running: &RunningCluster, bytes: &Bytes, timeout: &mut Duration) -> Option<u64> {
-    let control = running.groups.control();
-    let leadership = control.leadership();
-    let leader = leadership.leader?;
-    if leader == member.node {
-        return control.propose(bytes.clone()).await.ok().map(|point| point.index);
-    }
-    let request = ClusterRequest::ProposeControl.to_group(control.id(), bytes.clone());
-    let is_replaced = async {
-        // One that has handed the group over may still answer.
-        task::sleep(REQUEST_TIMEOUT).await;
-        control.leadership_changed(leadership).await
-    };
-    let answer = tokio::select! {
-        answer = running.network.call(leader, ConnectionClass::Bulk, request, *timeout) => answer,
-        _ = is_replaced => return None,
-    };
-    if answer == Err(CallError::TimedOut) && Safeguard::WaitLongerForControl.is_on() {
-        *timeout *= 2;
-    }
-    answer.ok()?.try_get_u64_le().ok()
-}
-
-pub(super) async fn wait_applied(member: &Member, running: &RunningCluster, index: u64) {
-    let mut applied = running.replicator_state.applied_signal();
-    while member.store.visible_index(running.groups.control().id()) < index {
-        if applied.changed().await.is_err() {
-            return std::future::pending().await;
+        let request = ClusterRequest::ProposeControl.to_group(control.id(), bytes.clone());
+        let is_replaced = async {
+            // A leader that has transferred its leadership may still answer.
+            task::sleep(REQUEST_TIMEOUT).await;
+            control.leadership_changed(leadership).await
+        };
+        let answer = tokio::select! {
+            answer = self.rpc_client.call(leader, ConnectionClass::Bulk, request, *timeout) => answer,
+            _ = is_replaced => return None,
+        };
+        if answer == Err(CallError::TimedOut) && Safeguard::WaitLongerForControl.is_on() {
+            *timeout *= 2;
         }
+        answer.ok()?.try_get_u64_le().ok()
     }
-}
 
-fn on_control_effect(member: &Arc<Member>, effect: ControlEffect) {
-    match effect {
-        ControlEffect::RoutesChanged => {
-            if let Some(broker) = member.broker() {
-                broker.routes_changed();
+    /// Waits until this node has applied the control log up to `index`.
+    pub(crate) async fn wait_applied(&self, index: u64) {
+        let mut applied = self.replicator_state.applied_signal();
+        while self.node.store.visible_index(self.groups.control().id()) < index {
+            if applied.changed().await.is_err() {
+                return std::future::pending().await;
             }
         }
-        ControlEffect::IncarnationDown { incarnation, node } => {
-            let name = member.control.lock().node(node).map(|node| Arc::clone(node.name()));
-            tracing::info!(%node, name = name.as_deref(), home = %incarnation, %incarnation, "node process ended");
-            member.forwarding.forget(incarnation);
-            // A process that stops has ended its incarnation itself.
-            if let Some(running) = member.running.get().filter(|_| !*member.stopping.borrow()) {
-                running.replicator_state.replace_incarnation(incarnation);
-            }
-            member.nodes_changed.notify_one();
-        }
-        ControlEffect::NodesChanged => {
-            if !*member.stopping.borrow() {
-                forwarding::update_peers(member);
-            }
-            cluster_time::note_recorded_time(member);
-            reconcile::drain::follow_stage(member);
-            member.nodes_changed.notify_one();
-        }
-        ControlEffect::PlacementChanged => member.nodes_changed.notify_one(),
-        ControlEffect::Refused(refusal) => tracing::debug!(%refusal, "the control group rejected an operation"),
-        ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => bridge_assignment::apply(member),
-        ControlEffect::SettingsChanged => {}
-    }
-}
-
-/// Weak, because the listener is a part of the member.
-impl ControlListener for Weak<Member> {
-    fn on_control_effects(&self, effects: &mut Vec<ControlEffect>) {
-        if let Some(member) = self.upgrade() {
-            effects.drain(..).for_each(|effect| on_control_effect(&member, effect));
-        }
-    }
-
-    fn on_fenced(&self, _: IncarnationId) {
-        let Some(member) = self.upgrade() else { return };
-        member.routes.reset();
-        member.nodes_changed.notify_one();
-        if let Some(broker) = member.broker() {
-            broker.close_unacknowledged(true);
-        }
-        // What waits was published by connections that are over: their clients publish it again, at another node.
-        member.forwarding.clear();
-    }
-
-    fn client_count(&self) -> u32 {
-        self.upgrade().and_then(|member| Some(member.broker()?.client_count())).unwrap_or(0)
     }
 }

@@ -3,23 +3,29 @@
 //! Read first: [`Member`], this node as part of its cluster; [`raft`], the groups that replicate shards and control state; and
 //! [`replication`], which sends what the broker submits to the leaders and holds acknowledgements back until it is safe.
 //!
+//! The modules, lowest first. Each imports only modules that are listed before it, which `tests/layers.rs` checks. Only
+//! `member` knows all parts; every task gets just those that it uses.
+//!
 //! | module | what it does |
 //! | --- | --- |
-//! | `bootstrap` | forms, joins and rejoins a cluster; the identity in the data folder |
-//! | [`raft`] | openraft: one group for each shard, and the control group |
-//! | [`replication`] | the replicator, leases and barriers |
-//! | `cluster_time` | the time that all nodes share |
+//! | `safeguard` | the rules that the simulation switches off to prove its checks |
+//! | `rpc`, `requests` | gRPC between the nodes, and a simulated network for tests; the types of requests |
+//! | `raft` | openraft: one group for each shard, and the control group |
 //! | `health` | the pure health model: timeouts, the leader ranking and the serving state |
+//! | `replication` | the replicator, leases and barriers |
+//! | `settings`, `local_node` | the configuration; this node's IDs, clock and replicated state |
+//! | `identity`, `peer_addresses` | the cluster identity in the data directory; where the other nodes are |
+//! | `control_group` | commits control operations |
+//! | `cluster_time` | the time that all nodes share |
 //! | `failure_detector` | exchanges heartbeats, feeds the health model, and starts elections |
-//! | `reconcile` | corrects membership, leaders, bridge owners, and the sessions of dead processes |
-//! | `operator` | commands of operators, and the status that they see |
-//! | [`rpc`] | gRPC between the nodes, and a simulated network for tests |
-//! | `member`, `settings` | the parts of a node, and its interfaces for the broker and the program; its configuration |
-//! | `control_group` | commits control operations, and acts on their effects |
 //! | `local_routes`, `forwarding` | which live messages this node wants; live messages for the clients of other nodes |
-//! | `eviction` | closes a client's connection at another node |
-//! | `requests`, `request_handler` | the requests between nodes, and the `match` that answers them |
-//! | `simulation`, `safeguard` | whole nodes under random faults, in tests; the rules that it switches off to prove its checks |
+//! | `node_down`, `eviction` | marks silent nodes as down; closes a client's connection at another node |
+//! | `reconcile` | corrects membership, leaders, bridge owners, and the sessions of dead processes |
+//! | `operator` | the commands of operators, and the status that they see |
+//! | `bootstrap` | forms, joins and rejoins a cluster, and reports when this node is ready |
+//! | `member` | assembles the parts, and routes the calls of the broker, the program and other nodes to them |
+//! | `compat` | released API that the product no longer uses |
+//! | `simulation` | whole nodes under random faults, in tests |
 
 mod bootstrap;
 mod cluster_time;
@@ -29,13 +35,16 @@ mod eviction;
 mod failure_detector;
 mod forwarding;
 mod health;
+mod identity;
+mod local_node;
 mod local_routes;
 mod member;
+mod node_down;
 mod operator;
+mod peer_addresses;
 pub mod raft;
 mod reconcile;
 pub mod replication;
-mod request_handler;
 mod requests;
 pub mod rpc;
 mod safeguard;
@@ -47,7 +56,8 @@ mod tests;
 
 pub use crate::bootstrap::recover::{RecoverError, Recovered, recover};
 pub use crate::bootstrap::rejoin::{prepare_rejoin, shards_before};
-pub use crate::operator::commands::{ClusterCommand, CommandError};
+pub use crate::operator::commands::ClusterCommand;
+pub use crate::operator::error::CommandError;
 pub use crate::operator::queries::QueryHandler;
 pub use crate::operator::reload::NodeReload;
 pub use crate::operator::status::{NodeStatus, Status};

@@ -1,10 +1,9 @@
 //! Tells the other nodes which filters the transient subscribers of this one have.
 
-use crate::control_group;
+use crate::control_group::ControlClient;
 use crate::health::timeouts::RETRY_INTERVAL;
-use crate::member::Member;
+use crate::local_node::LocalNode;
 use crate::safeguard::Safeguard;
-use nightjar_broker::ClusterHandle as _;
 use nightjar_mqtt::topic::is_shared;
 use nightjar_platform::task;
 use nightjar_proposals::LocalRoutes;
@@ -72,35 +71,35 @@ impl RoutePublisher {
 }
 
 /// Publishes the filters of this node's transient subscribers, until the task is dropped.
-pub(super) async fn publish(member: Arc<Member>) {
+pub(super) async fn publish(routes: Arc<RoutePublisher>, node: Arc<LocalNode>, control: Arc<ControlClient>) {
     loop {
-        let incarnation = member.incarnation();
+        let incarnation = node.incarnation();
         let (op, now) = {
-            let local = member.routes.filters.lock();
+            let local = routes.filters.lock();
             (local.next_op(incarnation), local.version())
         };
         let Some((op, version)) = op else {
-            member.routes.published.send_replace(now);
-            member.routes.change_is_due().await;
+            routes.published.send_replace(now);
+            routes.change_is_due().await;
             continue;
         };
         // The control group refuses the routes of a process that it does not know. A fenced process registers its
         // new incarnation first.
-        if member.control.lock().node_of(incarnation).is_none() {
+        if control.state().node_of(incarnation).is_none() {
             task::sleep(RETRY_INTERVAL).await;
             continue;
         }
-        let is_current = || member.incarnation() == incarnation && member.control.lock().node_of(incarnation).is_some();
-        let mut is_committed = control_group::commit(&member, &op).await;
-        // It may still be committed, and the next one would not undo it.
+        let is_current = || node.incarnation() == incarnation && control.state().node_of(incarnation).is_some();
+        let mut is_committed = control.commit(&op).await;
+        // An operation that timed out may still be committed, and the next operation would not undo it.
         while !is_committed && is_current() && Safeguard::RepeatRoutes.is_on() {
             task::sleep(RETRY_INTERVAL).await;
-            is_committed = control_group::commit(&member, &op).await;
+            is_committed = control.commit(&op).await;
         }
         if is_committed && is_current() {
-            member.routes.filters.lock().committed(&op);
+            routes.filters.lock().committed(&op);
             if let Some(version) = version {
-                member.routes.published.send_replace(version);
+                routes.published.send_replace(version);
             }
         }
     }

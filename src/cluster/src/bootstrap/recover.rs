@@ -5,7 +5,7 @@
 //! The control group also gets operations that remove the other nodes. The new cluster has another id: if a removed node
 //! comes back, it is refused and cannot overrule this one.
 
-use crate::bootstrap::identity::ClusterIdentity;
+use crate::identity::ClusterIdentity;
 use crate::raft::{force_single_voter, is_members_entry};
 use bytes::Bytes;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
@@ -206,7 +206,7 @@ fn apply_or_fail(plan: &mut Control, op: &ControlOp) -> Result<(), RecoverError>
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::operator::status::tests::{apply as told, formed};
+    use crate::tests::fixtures::{apply as told, formed};
 
     #[test]
     fn recovery_removes_all_other_nodes() {

@@ -6,7 +6,7 @@
 //! A voter that has lost its log must not vote under its old id, since it could break its earlier promises. The identity
 //! that was set aside says which node to replace, until the new one has joined, whatever crashes.
 
-use crate::bootstrap::identity::ClusterIdentity;
+use crate::identity::{ClusterIdentity, former_identity};
 use nightjar_base::NodeId;
 use nightjar_control::{Control, NodeRegistration, Stage};
 use nightjar_store::{StoreConfig, StoreError};
@@ -34,19 +34,7 @@ pub fn prepare_rejoin(config: &StoreConfig, damage: StoreError) -> Result<(), St
     }
 }
 
-/// The identity of this node before its data was set aside, until it has joined again.
-///
-/// # Errors
-/// When it cannot be read.
-pub(crate) fn former_identity(folder: &Path) -> Result<Option<ClusterIdentity>, StoreError> {
-    let aside = nightjar_store::find_aside(folder)?;
-    match (aside, ClusterIdentity::read(folder)?) {
-        (Some(aside), None) => ClusterIdentity::read(&aside),
-        _ => Ok(None),
-    }
-}
-
-/// The number of shards for the new store of such a node: that of its cluster.
+/// The number of shards for the new store of a rejoining node: that of its cluster.
 ///
 /// # Errors
 /// When it cannot be read.
@@ -108,7 +96,7 @@ pub(crate) fn former_slots(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::operator::status::tests::{apply, formed};
+    use crate::tests::fixtures::{apply, formed};
     use nightjar_base::{IncarnationId, Wall};
     use nightjar_control::ControlOp;
     use std::fs;
@@ -201,7 +189,7 @@ mod tests {
             name: "n1".into(),
             address: at.into(),
             client_address: None,
-            version: crate::PROTOCOL,
+            version: crate::rpc::PROTOCOL,
         };
         let former_slots = |control: &Control, registration: &NodeRegistration, former| {
             former_slots(control, registration, former, |_| false, false)

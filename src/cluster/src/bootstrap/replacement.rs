@@ -1,20 +1,26 @@
 //! Decides whether a node with an empty data directory replaces the member at its address without an operator.
 
+use crate::control_group::ControlClient;
 use crate::health::timeouts::REQUEST_TIMEOUT;
-use crate::member::Member;
 use nightjar_base::{NodeId, Tick, Wall, millis};
 use nightjar_control::Node;
+use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use std::time::Duration;
 
-/// The member at `address`, if it has been down for `cluster.replace_after` and the cluster works without it.
-pub(super) async fn lost_member(member: &Member, address: &str) -> Option<NodeId> {
-    let (delay, running) = (member.options().replace_after?, member.running.get()?);
-    let (now, uptime) = (member.clock.now(), member.clock.tick());
+/// The member at `address`, if it has been down for `delay` and the cluster works without it.
+pub(super) async fn lost_member(
+    clock: &Clock,
+    control: &ControlClient,
+    delay: Duration,
+    address: &str,
+) -> Option<NodeId> {
+    let now = clock.now();
+    let uptime = clock.tick();
     let is_lost = |node: &&Node| **node.address() == *address && has_been_down(node, delay, now, uptime);
-    let id = member.control.lock().members().find(is_lost)?.id();
+    let id = control.state().members().find(is_lost)?.id();
     // The old disk may only be unmounted, and is rejected after a replacement. So every shard must have a majority without it.
-    let has_majorities = task::timeout(REQUEST_TIMEOUT, running.barriers.read_barrier_all()).await == Ok(true);
+    let has_majorities = task::timeout(REQUEST_TIMEOUT, control.barriers.read_barrier_all()).await == Ok(true);
     has_majorities.then_some(id)
 }
 
@@ -26,7 +32,7 @@ fn has_been_down(node: &Node, delay: Duration, now: Wall, uptime: Tick) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::operator::status::tests::{apply, formed};
+    use crate::tests::fixtures::{apply, formed};
     use nightjar_base::IncarnationId;
     use nightjar_control::ControlOp;
 

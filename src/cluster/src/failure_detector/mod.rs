@@ -1,55 +1,41 @@
-//! Exchanges heartbeats, feeds the [health model](crate::health), and starts the elections that it asks for. Shard groups send few
-//! heartbeats of their own, so this module detects their dead leaders.
+//! Exchanges heartbeats, feeds the [health model](crate::health), and starts the elections that the model asks for. Shard groups
+//! send few heartbeats of their own, so this module detects their dead leaders.
 //!
 //! | file | what it does |
 //! | --- | --- |
+//! | `monitor` | [`HealthMonitor`]: gathers the inputs of the model, for all other tasks |
 //! | `heartbeats`, `report_codec` | send and answer heartbeats |
-//! | `snapshot` | gathers the inputs of the model |
-//! | `checks` | acts on its decisions |
+//! | `checks` | acts on the decisions of the model |
 
 mod checks;
-pub(crate) mod heartbeats;
+mod heartbeats;
+pub(crate) mod monitor;
 mod report_codec;
-pub(crate) mod snapshot;
 
+use crate::cluster_time::ClusterTime;
+use crate::failure_detector::monitor::HealthMonitor;
 use crate::health::election_schedule::ElectionSchedule;
-use crate::health::peers::Peers;
-use crate::health::slow_leader::SlowLeader;
-use crate::health::stall::CheckpointLag;
-use crate::health::timeouts::{Timeouts, UNREADY_MS};
-use nightjar_base::{NodeId, Tick, millis};
+use crate::rpc::RpcClient;
 use parking_lot::Mutex;
-use std::time::Duration;
+use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// The state of the health model on one node.
-#[derive(Debug)]
+/// The heartbeat task. It is the only writer of the [`HealthMonitor`].
 pub(crate) struct FailureDetector {
-    pub(crate) peers: Mutex<Peers>,
+    health: Arc<HealthMonitor>,
+    time: Arc<ClusterTime>,
+    rpc_client: Arc<dyn RpcClient>,
     elections: Mutex<ElectionSchedule>,
-    slow_leader: Mutex<SlowLeader>,
-    checkpoint_lag: Mutex<CheckpointLag>,
-    /// Since when some shard has no leader that can commit.
-    leaderless_since: Mutex<Option<Tick>>,
     check: Notify,
 }
 
 impl FailureDetector {
-    /// For node `own`, which sends a heartbeat to every other node once in `heartbeat`.
-    pub(crate) fn new(own: NodeId, heartbeat: Duration) -> Self {
-        let timeouts = Timeouts { heartbeat: millis(heartbeat), ..Timeouts::default() };
-        let peers = Mutex::new(Peers::new(own, timeouts.suspect()));
-        let (elections, slow_leader, checkpoint_lag, leaderless_since, check) = Default::default();
-        Self { peers, elections, slow_leader, checkpoint_lag, leaderless_since, check }
+    pub(crate) fn new(health: Arc<HealthMonitor>, time: Arc<ClusterTime>, rpc_client: Arc<dyn RpcClient>) -> Self {
+        Self { health, time, rpc_client, elections: Mutex::default(), check: Notify::new() }
     }
 
     /// Starts a round of heartbeats at once.
     pub(crate) fn check_now(&self) {
         self.check.notify_one();
-    }
-
-    /// Whether some shard has had no working leader for a while.
-    pub(crate) fn has_leaderless_shard(&self, now: Tick) -> bool {
-        self.leaderless_since.lock().is_some_and(|since| now.since(since) >= UNREADY_MS)
     }
 }

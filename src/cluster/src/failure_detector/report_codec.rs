@@ -1,8 +1,6 @@
 //! Health reports as they are sent.
 
-use crate::cluster_time::SharedTime;
-use crate::health::report::HealthReport;
-use crate::health::report::Slowness;
+use crate::health::report::{HealthReport, SharedTime, Slowness};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;

@@ -131,7 +131,7 @@ impl GroupHealth<'_> {
 mod tests {
     use super::*;
     use crate::health::view::NodeHealth;
-    use crate::operator::status::tests::{apply, formed};
+    use crate::tests::fixtures::{apply, formed};
     use nightjar_control::ControlOp;
 
     const SHARD: ShardId = ShardId(0);

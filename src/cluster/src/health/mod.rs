@@ -11,6 +11,7 @@
 //! | --- | --- |
 //! | `timeouts` | every deadline of the model |
 //! | `report`, `peers`, `view` | what a heartbeat says; the record of heartbeats; a snapshot of all nodes |
+//! | `peer_clock` | the clocks in another node's report |
 //! | `leadership`, `election_schedule`, `slow_leader` | the ranking of leaders; whose turn it is to campaign; a leader's check of itself |
 //! | `serving`, `stall`, `pause_detector` | the serving state, and two of its inputs |
 //! | `absent_nodes` | the nodes whose votes move |
@@ -19,6 +20,7 @@ pub(crate) mod absent_nodes;
 pub(crate) mod election_schedule;
 pub(crate) mod leadership;
 pub(crate) mod pause_detector;
+pub(crate) mod peer_clock;
 pub(crate) mod peers;
 pub(crate) mod report;
 pub(crate) mod serving;

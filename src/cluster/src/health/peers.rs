@@ -1,6 +1,6 @@
 //! Records the heartbeats of the other nodes.
 
-use crate::cluster_time::PeerClock;
+use crate::health::peer_clock::PeerClock;
 use crate::health::report::HealthReport;
 use crate::health::timeouts::{LONG_ROUND_TRIP_MS, SUSTAINED_MS};
 use crate::health::view::{NodeHealth, View};

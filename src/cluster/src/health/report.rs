@@ -1,6 +1,5 @@
 //! The report that nodes exchange with every heartbeat.
 
-use crate::cluster_time::SharedTime;
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
 use std::collections::BTreeSet;
@@ -33,6 +32,14 @@ pub(crate) struct HealthReport {
     /// The additional time that others get for a large entry that it proposes, in milliseconds.
     pub(crate) large_entry_ms: u16,
     pub(crate) condition: Condition,
+}
+
+/// The cluster time, as reported by a node that has served clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SharedTime {
+    pub(crate) now: Wall,
+    /// The size of a recent forward jump, in milliseconds. Deadlines that the jump skipped have not expired yet.
+    pub(crate) untrusted_ms: u64,
 }
 
 /// What keeps a node from serving clients. Unlike the lease, none of it changes from one moment to the next.

@@ -1,14 +1,12 @@
 //! Implements the broker's [`ClusterHandle`] for [`Member`].
 
-use crate::bootstrap::identity::ClusterIdentity;
-use crate::eviction;
-use crate::failure_detector::snapshot;
 use crate::health::report::BLOCKING_REPORTED_SINCE_PROTOCOL;
-use crate::health::serving::{self, ServingState};
+use crate::health::serving;
 use crate::health::timeouts::{COMMIT_TIMEOUT, RETRY_INTERVAL};
+use crate::identity::ClusterIdentity;
 use crate::member::Member;
 use crate::operator::status;
-use crate::operator::user_connections;
+use crate::operator::user_connections::{self, RemoteUsers};
 use crate::replication::barrier::BarrierScope;
 use nightjar_base::{ClientId, IncarnationId, ShardId};
 use nightjar_broker::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
@@ -16,26 +14,32 @@ use nightjar_control::{Node, NodeSet};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Waits until the routes of this node are committed, and then for the barrier.
-fn barrier(member: &Member, scope: BarrierScope) -> BoxFuture<()> {
-    let Some(running) = member.running.get() else { return Box::pin(std::future::pending()) };
-    let (barriers, routes_committed) = (Arc::clone(&running.barriers), member.routes.committed());
-    Box::pin(async move {
-        routes_committed.await;
-        while barriers.subscription_barrier_for(scope.clone()).await.is_err() {
-            task::sleep(RETRY_INTERVAL).await;
-        }
-    })
+impl Member {
+    /// Waits until the routes of this node are committed, and then for the barrier.
+    fn barrier(&self, scope: BarrierScope) -> BoxFuture<()> {
+        let Some(running) = self.running.get() else { return Box::pin(std::future::pending()) };
+        let barriers = Arc::clone(&running.barriers);
+        let routes_committed = self.routes.committed();
+        Box::pin(async move {
+            routes_committed.await;
+            while barriers.subscription_barrier_for(scope.clone()).await.is_err() {
+                task::sleep(RETRY_INTERVAL).await;
+            }
+        })
+    }
+
+    fn remote_users(&self) -> Option<RemoteUsers> {
+        let running = self.running.get()?;
+        let rpc_client = Arc::clone(&running.network) as _;
+        Some(RemoteUsers { local: Arc::clone(&self.node), rpc_client, health: Arc::clone(&running.health) })
+    }
 }
 
 impl ClusterHandle for Member {
     fn incarnation(&self) -> IncarnationId {
-        self.running.get().map_or(IncarnationId(self.incarnation.load(Ordering::Relaxed)), |running| {
-            running.replicator_state.incarnation()
-        })
+        self.node.incarnation()
     }
 
     fn cluster(&self) -> u64 {
@@ -43,7 +47,7 @@ impl ClusterHandle for Member {
     }
 
     fn protocol(&self) -> u16 {
-        self.control.lock().protocol()
+        self.node.cluster_protocol()
     }
 
     fn may_acknowledge(&self) -> bool {
@@ -51,17 +55,17 @@ impl ClusterHandle for Member {
     }
 
     fn has_lost_quorum(&self) -> bool {
-        snapshot::serving_state(self) == ServingState::Redirecting
+        self.running.get().is_none_or(|running| running.health.has_lost_quorum())
     }
 
     fn others_have_more_room(&self) -> bool {
-        serving::lack_of_room(&snapshot::view(self), &self.control.lock()).is_some()
+        serving::lack_of_room(&self.view(), &self.node.control.lock()).is_some()
     }
 
     fn others_accept_publishers(&self) -> bool {
         // Before this protocol, nodes do not report backpressure. All of them could become unready at once.
         self.protocol() >= BLOCKING_REPORTED_SINCE_PROTOCOL
-            && serving::another_accepts_publishers(&snapshot::view(self), &self.control.lock())
+            && serving::another_accepts_publishers(&self.view(), &self.node.control.lock())
     }
 
     fn is_witness(&self) -> bool {
@@ -69,8 +73,7 @@ impl ClusterHandle for Member {
     }
 
     fn is_resuming(&self) -> bool {
-        let now = self.clock.tick();
-        self.running.get().is_some_and(|running| running.replicator_state.pause_detector.is_resuming(now))
+        self.running.get().is_some_and(|running| running.replicator_state.is_resuming())
     }
 
     fn leads(&self, shard: ShardId) -> bool {
@@ -86,18 +89,18 @@ impl ClusterHandle for Member {
     }
 
     fn subscription_barrier(&self) -> BoxFuture<()> {
-        barrier(self, BarrierScope::everything(self.store.shard_count()))
+        self.barrier(BarrierScope::everything(self.node.store.shard_count()))
     }
 
     fn subscription_barrier_for(&self, scope: SubscriptionScope) -> BoxFuture<()> {
-        barrier(self, BarrierScope::of(scope, self.store.shard_count()))
+        self.barrier(BarrierScope::of(scope, self.node.store.shard_count()))
     }
 
     fn read_barrier(&self, shard: ShardId) -> BoxFuture<bool> {
         let Some(running) = self.running.get() else { return Box::pin(std::future::ready(false)) };
         // A process that the control group does not know would never be fenced, so its sessions would stay attached for
         // ever.
-        if self.control.lock().node(self.node).and_then(Node::incarnation) != Some(self.incarnation()) {
+        if self.node.control.lock().node(self.node.id).and_then(Node::incarnation) != Some(self.incarnation()) {
             return Box::pin(std::future::ready(false));
         }
         let barriers = Arc::clone(&running.barriers);
@@ -105,9 +108,9 @@ impl ClusterHandle for Member {
     }
 
     fn cluster_routes(&self, topic: &str) -> ClusterRoutes {
-        let control = self.control.lock();
+        let control = self.node.control.lock();
         let incarnations = |set: NodeSet| {
-            let others = control.nodes_in(set).filter(|node| node.id() != self.node);
+            let others = control.nodes_in(set).filter(|node| node.id() != self.node.id);
             others.filter_map(Node::incarnation).collect::<Vec<_>>()
         };
         let mut groups = Vec::new();
@@ -125,8 +128,8 @@ impl ClusterHandle for Member {
     }
 
     fn suspected_processes(&self) -> Vec<IncarnationId> {
-        let suspected = self.failure_detector.peers.lock().suspected(self.clock.tick());
-        suspected.into_iter().filter_map(|node| self.control.lock().node(node)?.incarnation()).collect()
+        let suspected = self.running.get().map(|running| running.health.suspected()).unwrap_or_default();
+        suspected.into_iter().filter_map(|node| self.node.control.lock().node(node)?.incarnation()).collect()
     }
 
     fn forward(&self, to: IncarnationId, message: Forwarded) {
@@ -135,25 +138,25 @@ impl ClusterHandle for Member {
 
     fn forwarded(&self) -> Option<BoxFuture<()>> {
         let forwarded = self.forwarding.settled()?;
-        let timeout = Duration::from_millis(snapshot::timeouts(self, self.running.get()?).forwarded());
+        let timeout = Duration::from_millis(self.running.get()?.health.timeouts().forwarded());
         Some(Box::pin(async move { task::timeout(timeout, forwarded).await.unwrap_or_default() }))
     }
 
     fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
-        let control = self.control.lock();
-        control.nodes().find(|node| node.past_incarnations().contains(&incarnation)).map(|node| Arc::clone(node.name()))
+        self.node.former_node_name(incarnation)
     }
 
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
-        self.control.lock().node_of(incarnation).map(|node| Arc::clone(node.name()))
+        self.node.control.lock().node_of(incarnation).map(|node| Arc::clone(node.name()))
     }
 
     fn member_names(&self) -> Option<Vec<Arc<str>>> {
-        Some(self.control.lock().nodes().map(|node| Arc::clone(node.name())).collect())
+        Some(self.node.control.lock().nodes().map(|node| Arc::clone(node.name())).collect())
     }
 
     fn counts(&self) -> ClusterCounts {
-        status::counts(self)
+        let groups = self.running.get().map(|running| &*running.groups);
+        status::counts(&self.view(), &self.node.control.lock(), groups)
     }
 
     fn is_behind(&self) -> bool {
@@ -161,30 +164,24 @@ impl ClusterHandle for Member {
     }
 
     fn evict(&self, incarnation: IncarnationId, client_id: ClientId, epoch: u64) -> BoxFuture<bool> {
-        match self.myself.upgrade() {
-            Some(member) => Box::pin(eviction::evict(member, incarnation, client_id, epoch)),
+        match self.running.get() {
+            Some(running) => Box::pin(Arc::clone(&running.evictor).evict(incarnation, client_id, epoch)),
             None => Box::pin(std::future::ready(false)),
         }
     }
 
     fn user_connections(&self, users: UserRange) -> BoxFuture<Vec<(String, String)>> {
-        match self.myself.upgrade() {
-            Some(member) => Box::pin(async move { user_connections::connections_elsewhere(&member, users).await }),
-            None => Box::pin(std::future::ready(Vec::new())),
-        }
+        let Some(remote) = self.remote_users() else { return Box::pin(std::future::ready(Vec::new())) };
+        Box::pin(async move { remote.connections(users).await })
     }
 
     fn connected_users(&self) -> BoxFuture<Vec<String>> {
-        match self.myself.upgrade() {
-            Some(member) => Box::pin(async move { user_connections::users_elsewhere(&member).await }),
-            None => Box::pin(std::future::ready(Vec::new())),
-        }
+        let Some(member) = self.myself.upgrade() else { return Box::pin(std::future::ready(Vec::new())) };
+        Box::pin(async move { user_connections::users_elsewhere(&member.node, || member.rpc_client()).await })
     }
 
     fn others_follow_users(&self) -> BoxFuture<bool> {
-        match self.myself.upgrade() {
-            Some(member) => Box::pin(async move { user_connections::is_followed_elsewhere(&member).await }),
-            None => Box::pin(std::future::ready(false)),
-        }
+        let Some(remote) = self.remote_users() else { return Box::pin(std::future::ready(false)) };
+        Box::pin(async move { remote.is_updating_rights().await })
     }
 }

@@ -1,35 +1,40 @@
 //! What the program and its admin API ask of a [`Member`].
 
-use crate::bootstrap;
-use crate::failure_detector::snapshot;
-use crate::operator::{commands, queries, reload, status};
-use crate::reconcile::bridge_assignment;
-use crate::{BridgeAssignment, ClusterCommand, CommandError, Member, NodeReload, QueryHandler, Security, Status};
+use crate::control_group::ControlClient;
+use crate::identity::ClusterIdentity;
+use crate::member::Member;
+use crate::operator::commands::{self, ClusterCommand, NodeCommands};
+use crate::operator::error::CommandError;
+use crate::operator::queries::{self, QueryHandler};
+use crate::operator::reload::{self, NodeReload};
+use crate::operator::setup::SetupCommands;
+use crate::operator::status::{self, GroupView, Status, StatusInputs};
+use crate::reconcile::bridge_assignment::BridgeAssignment;
+use crate::rpc::Security;
 use bytes::Bytes;
-use nightjar_broker::BoxFuture;
+use nightjar_broker::{BoxFuture, ClusterHandle as _};
 use nightjar_control::BridgeOverrides;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 impl Member {
     /// Sets new certificates for the connections between nodes. Whether connections are encrypted does not change while
     /// a node runs.
     pub fn secure(&self, security: Security) {
-        bootstrap::secure(self, security);
+        self.port.secure(security);
     }
 
     /// The addresses of the members that cannot be reached because of the cluster secret, each with the cause and the fix.
     #[must_use]
     pub fn secret_mismatches(&self) -> BTreeMap<String, String> {
-        let network = self.security.lock().1.as_ref().and_then(Weak::upgrade);
-        network.map(|network| network.secret_mismatches()).unwrap_or_default()
+        self.port.secret_mismatches()
     }
 
     /// The address and the number of shards of a node that keeps asking to join, and is refused for that number.
     #[must_use]
     pub fn refused_for_shards(&self) -> Option<(String, u16)> {
-        commands::refused_for_shards(self)
+        self.operator_requests.refused_for_shards(self.node.clock.tick())
     }
 
     /// Executes a command, and returns the state of the cluster afterwards.
@@ -37,20 +42,47 @@ impl Member {
     /// # Errors
     /// The reason why it failed.
     pub async fn command(&self, command: ClusterCommand) -> Result<Status, CommandError> {
-        commands::execute(self, command).await
+        let setup = SetupCommands { node: &self.node, identity: &self.identity, requests: &self.operator_requests };
+        match command {
+            ClusterCommand::Join(address) => setup.join(address).await?,
+            ClusterCommand::Form => setup.form().await?,
+            ClusterCommand::Drain(node) => self.node_commands()?.drain(&node).await?,
+            ClusterCommand::Resume(node) => self.node_commands()?.resume(&node).await?,
+            ClusterCommand::Leave(node) => self.node_commands()?.leave(&node).await?,
+            ClusterCommand::Replace { old, new } => self.node_commands()?.replace(&old, new.as_deref()).await?,
+            ClusterCommand::Replicas(replicas) => commands::set_replicas(self.control_client()?, replicas).await?,
+        }
+        Ok(self.status())
+    }
+
+    fn node_commands(&self) -> Result<NodeCommands<'_>, CommandError> {
+        let running = self.running.get().ok_or(CommandError::NotFormed)?;
+        Ok(NodeCommands {
+            clock: &self.node.clock,
+            broker: &running.broker,
+            groups: &running.groups,
+            control: &running.control,
+            health: &running.health,
+            fencer: &running.fencer,
+            requests: &self.operator_requests,
+        })
+    }
+
+    fn control_client(&self) -> Result<&ControlClient, CommandError> {
+        Ok(&self.running.get().ok_or(CommandError::NotFormed)?.control)
     }
 
     /// Sets how this node answers the questions of others.
     pub fn on_query(&self, handler: QueryHandler) {
-        queries::on_query(self, handler);
+        self.queries.set_handler(handler);
     }
 
-    /// Asks another node, by its id as [`Status`](crate::Status) has it.
+    /// Asks another node, by its id as [`Status`] has it.
     ///
     /// # Errors
     /// Why there is no answer, as a part of a sentence about that node.
     pub async fn query(self: Arc<Self>, node: String, question: Bytes) -> Result<Bytes, String> {
-        queries::query(self, node, question).await
+        queries::query(&self.node, self.rpc_client(), &node, question).await
     }
 
     /// Sets how this node reloads when another node requests it. The handler returns warnings for the requesting node.
@@ -58,66 +90,81 @@ impl Member {
         &self,
         handler: impl Fn() -> BoxFuture<Result<Vec<String>, String>> + Send + Sync + 'static,
     ) {
-        reload::on_reload_with_warnings(self, handler)
+        self.reloader.set_handler(Box::new(handler));
     }
 
     /// Lists the other nodes of the cluster. With `ask`, each node reloads and reports its result and warnings.
     pub async fn reload_others_with_warnings(self: Arc<Self>, ask: bool) -> Vec<(NodeReload, Vec<String>)> {
-        reload::reload_others_with_warnings(self, ask).await
+        reload::reload_others(&self.node, self.rpc_client(), ask).await
     }
 
     /// How the cluster is, as this node sees it.
     #[must_use]
     pub fn status(&self) -> Status {
-        status::current(self)
+        let running = self.running.get();
+        let cluster = self.identity.lock().as_ref().map(ClusterIdentity::name);
+        status::build(&StatusInputs {
+            local: &self.node,
+            requests: &self.operator_requests,
+            broker: self.broker.get(),
+            barriers: running.map(|running| &*running.barriers),
+            groups: running.map(|running| GroupView::all(&running.groups)).unwrap_or_default(),
+            cluster,
+            view: self.view(),
+            has_leaderless_shard: running.is_some_and(|running| running.health.has_leaderless_shard()),
+            forward_waiting_bytes: self.forwarding.waiting_bytes(),
+        })
     }
 
     /// The IDs of the witnesses. A node learns the role of another one from its first heartbeat.
     #[must_use]
     pub fn witnesses(&self) -> Vec<String> {
-        snapshot::view(self).witnesses().iter().map(ToString::to_string).collect()
+        self.view().witnesses().iter().map(ToString::to_string).collect()
     }
 
     /// Sets the bridges that this node has in its configuration and can run.
     pub fn want_bridges(&self, names: BTreeSet<String>) {
-        bridge_assignment::want_bridges(self, names);
+        // The control group assigns a bridge only to nodes that ask for it.
+        if !self.options().is_witness {
+            self.bridges.set_configured(names);
+        }
     }
 
     /// The bridges that are assigned to this node, and their changes.
     #[must_use]
     pub fn bridge_assignment(&self) -> watch::Receiver<BridgeAssignment> {
-        bridge_assignment::subscribe(self)
+        self.bridges.watch_assignment()
     }
 
     /// Whether any node has this bridge in its configuration, or still runs it.
     #[doc(hidden)]
     #[must_use]
     pub fn has_bridge(&self, name: &str) -> bool {
-        self.control.lock().bridge(name).is_some()
+        self.node.control.lock().bridge(name).is_some()
     }
 
     /// Whether this process runs the bridge, or has not yet reported that it stopped. `None` without a lease: another
     /// node may run it by then.
     #[must_use]
     pub fn runs_bridge(&self, name: &str) -> Option<bool> {
-        bridge_assignment::runs_bridge(self, name)
+        self.may_acknowledge().then(|| self.bridges.owns(name))
     }
 
     /// Reports that this node has stopped a bridge that it was to release.
     pub fn bridge_stopped(&self, name: String) {
-        bridge_assignment::bridge_stopped(self, name);
+        self.bridges.record_stopped(name);
     }
 
     /// The bridge settings that were changed at run time.
     #[must_use]
     pub fn bridge_overrides(&self) -> BridgeOverrides {
-        bridge_assignment::bridge_overrides(self)
+        self.node.control.lock().overlay().clone()
     }
 
     /// Notifies of other overrides.
     #[must_use]
     pub fn bridge_override_changes(&self) -> watch::Receiver<u64> {
-        bridge_assignment::bridge_override_changes(self)
+        self.bridges.watch_overrides()
     }
 
     /// Replaces the overrides on all nodes by `text`, which was made from the overrides number `after`. Returns false,
@@ -126,6 +173,6 @@ impl Member {
     /// # Errors
     /// [`CommandError::NoAgreement`], or [`CommandError::Overtaken`] if later overrides hide whether this succeeded.
     pub async fn set_bridge_overrides(&self, after: u64, text: Arc<str>) -> Result<bool, CommandError> {
-        bridge_assignment::set_bridge_overrides(self, after, text).await
+        commands::set_bridge_overrides(self.control_client()?, after, text).await
     }
 }

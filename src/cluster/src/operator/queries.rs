@@ -3,13 +3,13 @@
 //! They go over the connection of snapshots, which is idle most of the time: no message, heartbeat or entry of a log waits
 //! behind an answer.
 
-use crate::member::Member;
+use crate::local_node::LocalNode;
 use crate::requests::{ClusterRequest, error_code};
-use crate::rpc::{CallError, ConnectionClass, RemoteError};
+use crate::rpc::{CallError, ConnectionClass, RemoteError, RpcClient};
 use bytes::Bytes;
 use nightjar_base::NodeId;
 use nightjar_broker::BoxFuture;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// How long a node may take to answer. The others are shown without it then.
@@ -18,29 +18,36 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Answers a question of another node, or says why it does not.
 pub type QueryHandler = Box<dyn Fn(Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync>;
 
-/// How this node answers; unset until it can.
+/// The handler for queries, which the program sets once it can answer them.
 #[derive(Default)]
 pub(crate) struct Queries(OnceLock<QueryHandler>);
 
-impl std::fmt::Debug for Queries {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Queries").finish_non_exhaustive()
+impl Queries {
+    /// Sets the handler. Later calls are ignored.
+    pub(crate) fn set_handler(&self, handler: QueryHandler) {
+        let _ = self.0.set(handler);
+    }
+
+    /// Answers a query from another node.
+    pub(crate) async fn handle(&self, question: Bytes) -> Result<Bytes, RemoteError> {
+        let answer = self.0.get();
+        let answer = answer.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is still starting"))?;
+        answer(question).await.map_err(|why| RemoteError::new(error_code::NOT_ANSWERED, why))
     }
 }
 
-/// See [`Member::on_query`].
-pub(crate) fn on_query(member: &Member, handler: QueryHandler) {
-    // Only the node sets it, once.
-    let _ = member.queries.0.set(handler);
-}
-
-/// See [`Member::query`].
-pub(crate) async fn query(member: Arc<Member>, node: String, question: Bytes) -> Result<Bytes, String> {
-    let found = member.control.lock().nodes().map(nightjar_control::Node::id).find(|id| id.to_string() == node);
+/// Sends a query to the node with the ID `node`. `rpc_client` is `None` until this node is in a cluster.
+pub(crate) async fn query(
+    local: &LocalNode,
+    rpc_client: Option<&dyn RpcClient>,
+    node: &str,
+    question: Bytes,
+) -> Result<Bytes, String> {
+    let found = local.control.lock().nodes().map(nightjar_control::Node::id).find(|id| id.to_string() == node);
     let id: NodeId = found.ok_or("is not in the cluster")?;
-    let running = member.running.get().ok_or("cannot be queried: this node is not in a cluster yet")?;
+    let rpc_client = rpc_client.ok_or("cannot be queried: this node is not in a cluster yet")?;
     let request = ClusterRequest::Query.to_node(question);
-    let answer = running.network.call(id, ConnectionClass::Snapshot, request, QUERY_TIMEOUT).await;
+    let answer = rpc_client.call(id, ConnectionClass::Snapshot, request, QUERY_TIMEOUT).await;
     answer.map_err(|error| match error {
         CallError::Unreachable => "does not answer".to_owned(),
         CallError::TimedOut => format!("has not answered within {} seconds", QUERY_TIMEOUT.as_secs()),
@@ -50,11 +57,4 @@ pub(crate) async fn query(member: Arc<Member>, node: String, question: Bytes) ->
         CallError::Refused(refusal) => format!("did not answer: {}", refusal.text),
         other => format!("did not answer: {other}"),
     })
-}
-
-/// Another node asks this one.
-pub(crate) async fn handle(member: &Member, question: Bytes) -> Result<Bytes, RemoteError> {
-    let answer = member.queries.0.get();
-    let answer = answer.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is still starting"))?;
-    answer(question).await.map_err(|why| RemoteError::new(error_code::NOT_ANSWERED, why))
 }

@@ -1,19 +1,20 @@
 //! The cluster as one of its nodes sees it, for operators.
 
-use crate::failure_detector::snapshot;
 use crate::health::report::REPORTED_SINCE_PROTOCOL;
 use crate::health::serving;
 use crate::health::stall::{self, Stall};
 use crate::health::view::View;
-use crate::member::{Member, RunningCluster};
-use crate::raft::Members;
+use crate::local_node::LocalNode;
+use crate::operator::advice::{HELD_BACK, advice, impaired_nodes, single_voter_advice, witness_advice};
+use crate::operator::pending::OperatorRequests;
+use crate::raft::{Group, Groups, Members};
+use crate::replication::barrier::Barriers;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
-use nightjar_broker::Handle;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::{ClusterCounts, ClusterHandle as _};
+use nightjar_broker::{Broker, ClusterCounts, Handle};
 use nightjar_control::{Control, Node, Stage};
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The cluster's status, as seen by one node.
@@ -112,13 +113,13 @@ pub(crate) struct GroupView {
 
 impl GroupView {
     /// All groups, that of control last.
-    pub(crate) fn all(running: &RunningCluster) -> Vec<Self> {
-        let of = |group: &std::sync::Arc<crate::raft::Group>| {
+    pub(crate) fn all(groups: &Groups) -> Vec<Self> {
+        let snapshot = |group: &Arc<Group>| {
             let (_, last, applied) = group.progress();
             let behind = last.saturating_sub(applied);
             Self { id: group.id(), leader: group.leader(), members: group.members(), behind }
         };
-        running.groups.all().map(of).collect()
+        groups.all().map(snapshot).collect()
     }
 
     /// Whether `node` has a say in it.
@@ -177,107 +178,6 @@ fn state(control: &Control, own: NodeId, incarnation: IncarnationId, has_cluster
     }
 }
 
-const HELD_BACK: &str = "this node is applying backpressure to publishers because its store or another node \
-     cannot keep up: check the sync latency (nightjar ctl status --figures)";
-
-/// How a node is impaired whose process runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Impairment {
-    /// This node does not reach it, and others do.
-    Unreached,
-    /// It reports that it does not reach a node which this one reaches.
-    MissesOthers,
-    DiskHangs,
-    /// It has no quorum, and this node has one.
-    Lags,
-    /// The same, and it reports that its submissions or its checkpoints are late.
-    IsStalled,
-}
-
-/// What an operator can do: one sentence for each thing, the most urgent first. `impaired` is by the ids of nodes.
-fn advice(
-    nodes: &[NodeStatus],
-    impaired: &BTreeMap<String, Impairment>,
-    cannot_acknowledge: Option<&str>,
-    shards_missing_replicas: usize,
-) -> Vec<String> {
-    // Commands accept a name only if it is unique.
-    let argument = |node: &NodeStatus| {
-        let is_unique = nodes.iter().filter(|other| other.name == node.name).count() == 1;
-        if is_unique && !node.name.contains(' ') { node.name.clone() } else { node.id.clone() }
-    };
-    let mut advice = Vec::new();
-    let down: Vec<&NodeStatus> = nodes.iter().filter(|node| !node.up && !impaired.contains_key(&node.id)).collect();
-    let are_all_well = down.is_empty() && impaired.values().all(|impairment| *impairment == Impairment::Lags);
-    let is_copying = cannot_acknowledge.is_none() && shards_missing_replicas > 0 && are_all_well;
-    if let Some(why) = cannot_acknowledge {
-        advice.push(format!("this node cannot acknowledge messages: {why}"));
-    }
-    for (name, impairment) in nodes.iter().filter_map(|node| Some((&node.name, impaired.get(&node.id)?))) {
-        advice.push(match impairment {
-            Impairment::Unreached => {
-                format!("{name} is running, but this node cannot reach it: check the network between them")
-            }
-            Impairment::MissesOthers => {
-                format!("{name} has no link to a node that this node can reach: check its network")
-            }
-            Impairment::DiskHangs => format!("the disk of {name} is unresponsive or full: check that host"),
-            Impairment::IsStalled => {
-                format!("{name} cannot acknowledge messages because its writes are delayed: check that node's status")
-            }
-            Impairment::Lags => format!(
-                "{name} is behind: it cannot serve clients or become a voter until it catches up; if \
-                 this continues, check its disk and network"
-            ),
-        });
-    }
-    // A replacement is a membership change, which needs a majority.
-    let can_replace = nodes.iter().filter(|node| node.up).count() * 2 > nodes.len();
-    for (name, id) in down.into_iter().map(|node| (&node.name, argument(node))) {
-        advice.push(if can_replace {
-            format!("{name} is down: start it, or replace it if permanently lost (nightjar ctl cluster replace {id})")
-        } else {
-            format!(
-                "{name} is down: start it, or repair the network; if most nodes are permanently lost, \
-                 use `nightjar store recover` (see docs/cluster.md)"
-            )
-        });
-    }
-    if is_copying {
-        advice.push("replicas are being copied: wait before you stop a node".to_owned());
-    }
-    for (name, id) in nodes.iter().filter(|node| node.drained && node.up).map(|node| (&node.name, argument(node))) {
-        advice.push(format!(
-            "{name} is drained: remove it (nightjar ctl cluster leave {id}), or cancel the drain \
-             (nightjar ctl cluster resume {id})"
-        ));
-    }
-    advice
-}
-
-/// What an operator has to know if drained nodes leave too few for three voters.
-fn single_voter_advice(control: &Control) -> Option<String> {
-    let count = |stage: Stage| control.members().filter(|node| node.stage() == stage).count();
-    let (active, replicas) = (count(Stage::Active), control.settings()?.replicas);
-    (replicas >= 3 && active < 3 && active + count(Stage::Draining) >= 3).then(|| {
-        "with fewer than three active nodes, each shard has one voter, so acknowledged messages \
-         may be on only one disk: add a node, or cancel the drain (nightjar ctl cluster resume)"
-            .to_owned()
-    })
-}
-
-/// A warning if the running nodes are witnesses and at most one server.
-fn witness_advice(up: &BTreeSet<NodeId>, witnesses: &BTreeSet<NodeId>) -> Option<String> {
-    let advice = match (up.difference(witnesses).count(), up.len()) {
-        (0, 1..) => "no server is up, and a witness accepts no clients: start a server",
-        (1, 2..) => {
-            "only one server is up beside the witness, so clients cannot fail over: start or add another server"
-        }
-        _ => return None,
-    };
-    Some(advice.to_owned())
-}
-
 impl Status {
     /// Why clients are not to be sent to this node, if they are not.
     #[must_use]
@@ -304,45 +204,61 @@ impl Status {
     }
 }
 
-/// See [`Member::status`].
-pub(crate) fn current(member: &Member) -> Status {
-    let groups = member.running.get().map(GroupView::all).unwrap_or_default();
-    let cluster = member.identity.lock().as_ref().map(crate::bootstrap::identity::ClusterIdentity::name);
-    let (view, forward_waiting_bytes) = (snapshot::view(member), member.forwarding.waiting_bytes());
-    let in_touch = !view.node(member.node).report.condition.lacks_quorum;
-    let is_held_back = member.broker().is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
-    let control = member.control.lock();
+/// The inputs of a [`Status`].
+pub(crate) struct StatusInputs<'a> {
+    pub(crate) local: &'a LocalNode,
+    pub(crate) requests: &'a OperatorRequests,
+    /// `None` until the member runs.
+    pub(crate) broker: Option<&'a Arc<Broker>>,
+    /// `None` until the Raft groups run.
+    pub(crate) barriers: Option<&'a Barriers>,
+    /// Empty until the Raft groups run.
+    pub(crate) groups: Vec<GroupView>,
+    /// The cluster ID, if this node belongs to a cluster.
+    pub(crate) cluster: Option<String>,
+    pub(crate) view: View,
+    /// Whether some shard has had no working leader for a while.
+    pub(crate) has_leaderless_shard: bool,
+    pub(crate) forward_waiting_bytes: u64,
+}
+
+pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
+    let StatusInputs { local, requests, broker, groups, cluster, view, .. } = inputs;
+    let in_touch = !view.node(local.id).report.condition.lacks_quorum;
+    let is_held_back = broker.is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
+    let control = local.control.lock();
     let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
-    let state = state(&control, member.node, member.incarnation(), cluster.is_some());
+    let state = state(&control, local.id, local.incarnation(), cluster.is_some());
     let waiting_for = match state {
-        "waiting" => member.operator_requests.waiting_for(),
+        "waiting" => requests.waiting_for(),
         "starting" => {
-            control.settings().and_then(|_| control.admits(member.settings.protocol).err()).map(|why| why.to_string())
+            control.settings().and_then(|_| control.admits(local.settings.protocol).err()).map(|why| why.to_string())
         }
         _ => None,
     };
-    let up: BTreeSet<NodeId> = control.nodes().filter(|node| is_up(&view, node)).map(Node::id).collect();
+    let up: BTreeSet<NodeId> = control.nodes().filter(|node| is_up(view, node)).map(Node::id).collect();
     let nodes: Vec<NodeStatus> = control
         .members()
         .map(|node| {
-            let replaceable = member.operator_requests.is_replaceable(node.id());
-            let status = node_status(node, member.node, &groups, replaceable);
-            let (up, drained) = (up.contains(&node.id()), status.drained && is_emptied(member, &view, node));
-            let last_seen = if up { None } else { Some(Time(last_seen(&view, node, member.clock.now()))) };
+            let replaceable = requests.is_replaceable(node.id());
+            let status = node_status(node, local.id, groups, replaceable);
+            let (up, drained) =
+                (up.contains(&node.id()), status.drained && is_emptied(broker.map(Arc::as_ref), view, node));
+            let last_seen = if up { None } else { Some(Time(last_seen(view, node, local.clock.now()))) };
             NodeStatus { up, drained, last_seen, ..status }
         })
         .collect();
     let voters = control.placement().shards.first().map_or(1, Vec::len);
-    let following = following_nodes(&view, &up);
+    let following = following_nodes(view, &up);
     let lacks_replica =
         |of: &&GroupView| of.members.voters.iter().filter(|id| following.contains(&NodeId(**id))).count() < voters;
     let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|of| of.id.0).collect();
-    let cannot_acknowledge = obstacle(member, &view, &control, in_touch);
-    let is_witness = member.options().is_witness;
-    let lack_of_room = serving::lack_of_room(&view, &control).filter(|_| !is_witness);
+    let cannot_acknowledge = obstacle(inputs, &control, in_touch);
+    let is_witness = view.node(local.id).report.is_witness;
+    let lack_of_room = serving::lack_of_room(view, &control).filter(|_| !is_witness);
     let mut advice = advice(
         &nodes,
-        &impaired_nodes(&view, &control, in_touch),
+        &impaired_nodes(view, &control, in_touch),
         cannot_acknowledge.as_deref(),
         shards_missing_replicas.len(),
     );
@@ -351,35 +267,34 @@ pub(crate) fn current(member: &Member) -> Status {
     advice.extend(lack_of_room.map(|why| format!("this node redirects clients to other nodes: {why}")));
     advice.extend(is_held_back.then(|| HELD_BACK.to_owned()));
     Status {
-        cluster,
-        node: member.node.to_string(),
-        name: member.settings.name.to_string(),
-        address: member.settings.address.to_string(),
+        cluster: cluster.clone(),
+        node: local.id.to_string(),
+        name: local.settings.name.to_string(),
+        address: local.settings.address.to_string(),
         state,
         waiting_for,
         in_touch,
         has_quorum: in_touch,
         control_leader: groups.last().and_then(|control| control.leader).map(|leader| leader.to_string()),
         replicas: u8::try_from(voters).unwrap_or(u8::MAX),
-        shards: member.store.shard_count(),
+        shards: local.store.shard_count(),
         protocol: control.protocol(),
         nodes,
-        shards_led: shards.iter().filter(|group| group.leader == Some(member.node)).count(),
-        shards_without_leader: shards_without_leader(member, &view, shards),
+        shards_led: shards.iter().filter(|group| group.leader == Some(local.id)).count(),
+        shards_without_leader: shards_without_leader(view, shards, inputs.has_leaderless_shard),
         shards_missing_replicas,
         advice,
         behind_entries: groups.iter().map(|group| group.behind).sum(),
-        forward_waiting_bytes,
+        forward_waiting_bytes: inputs.forward_waiting_bytes,
         cannot_acknowledge,
         lack_of_room: lack_of_room.or(is_witness.then_some("this node is a witness and accepts no clients")),
     }
 }
 
 /// Raft names a leader until another one is elected, even if it is dead or has lost its voters.
-fn shards_without_leader(member: &Member, view: &View, shards: &[GroupView]) -> Vec<u16> {
-    let has_lasted = member.failure_detector.has_leaderless_shard(member.clock.tick());
+fn shards_without_leader(view: &View, shards: &[GroupView], is_sustained: bool) -> Vec<u16> {
     let lacks_leader =
-        |shard: &&GroupView| shard.leader.is_none_or(|leader| has_lasted && !view.can_lead(leader, &shard.members));
+        |shard: &&GroupView| shard.leader.is_none_or(|leader| is_sustained && !view.can_lead(leader, &shard.members));
     shards.iter().filter(lacks_leader).map(|shard| shard.id.0).collect()
 }
 
@@ -391,36 +306,27 @@ fn following_nodes(view: &View, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     (if with_quorum.is_empty() { up } else { &with_quorum }) - &view.hung_nodes()
 }
 
-fn impaired_nodes(view: &View, control: &Control, has_quorum: bool) -> BTreeMap<String, Impairment> {
-    let impairment = |id: NodeId| match view.node(id).condition() {
-        None => view.reports().any(|(other, _)| !view.suspects(other, id)).then_some(Impairment::Unreached),
-        Some(_) if view.node(id).has_hung_disk() => Some(Impairment::DiskHangs),
-        Some(_) if view.missed_by(id).any(|other| !view.suspects(view.own, other)) => Some(Impairment::MissesOthers),
-        Some(condition) if !has_quorum || !condition.lacks_quorum => None,
-        Some(condition) if condition.is_late() || condition.checkpoints_lag => Some(Impairment::IsStalled),
-        Some(_) => Some(Impairment::Lags),
-    };
-    control.members().filter_map(|node| Some((node.id().to_string(), impairment(node.id())?))).collect()
-}
-
 /// Why this node cannot acknowledge.
-fn obstacle(member: &Member, view: &View, control: &Control, has_quorum: bool) -> Option<String> {
+fn obstacle(inputs: &StatusInputs<'_>, control: &Control, has_quorum: bool) -> Option<String> {
     const NO_MAJORITY: &str = "no majority of the nodes is reachable, or no leader is elected yet";
-    let Some(running) = member.running.get() else { return Some(NO_MAJORITY.to_owned()) };
-    if !has_quorum && let Some(denial) = running.barriers.denial() {
+    let view = &inputs.view;
+    let Some((barriers, (control_group, shards))) = inputs.barriers.zip(inputs.groups.split_last()) else {
+        return Some(NO_MAJORITY.to_owned());
+    };
+    if !has_quorum && let Some(denial) = barriers.denial() {
         return Some(denial);
     }
-    let why = if !has_quorum && running.groups.control().leader().is_none_or(|leader| !view.node(leader).is_reached) {
+    let why = if !has_quorum && control_group.leader.is_none_or(|leader| !view.node(leader).is_reached) {
         NO_MAJORITY
-    } else if member.failure_detector.has_leaderless_shard(member.clock.tick()) {
+    } else if inputs.has_leaderless_shard {
         "the leader of a shard is down and no other node has taken over yet, or most of its voters are down"
-    } else if running.groups.shards().any(|shard| stall::is_blocked_by_disks(view, &shard.members())) {
+    } else if shards.iter().any(|shard| stall::is_blocked_by_disks(view, &shard.members)) {
         "too many nodes have unresponsive or full disks"
     } else if has_quorum {
         return None;
     } else {
         let others_have_leases = view.reports().any(|(_, report)| !report.lacks_lease);
-        match running.barriers.stall() {
+        match barriers.stall() {
             Some(Stall::Submissions) => "its writes are not reaching the shard's leader or voters",
             Some(Stall::Checkpoints) => "its checkpoints lag behind those of other nodes",
             None if control.protocol() >= REPORTED_SINCE_PROTOCOL && others_have_leases => {
@@ -443,51 +349,29 @@ fn last_seen(view: &View, node: &Node, now: Wall) -> Wall {
 }
 
 /// Whether a draining node has no client left. Older versions do not report that.
-fn is_emptied(member: &Member, view: &View, node: &Node) -> bool {
-    match member.broker().filter(|_| node.id() == member.node) {
+pub(super) fn is_emptied(broker: Option<&Broker>, view: &View, node: &Node) -> bool {
+    match broker.filter(|_| node.id() == view.own) {
         Some(broker) => broker.is_emptied(),
         None => node.version() < 2 || node.incarnation().is_none() || view.node(node.id()).report.is_emptied,
     }
 }
 
 /// Statistics for `$SYS`.
-pub(crate) fn counts(member: &Member) -> ClusterCounts {
-    let leads = member.running.get().map_or(0, |running| running.groups.shards().filter(|shard| shard.leads()).count());
-    let (view, control) = (snapshot::view(member), member.control.lock());
-    let up = control.members().filter(|node| is_up(&view, node)).count();
+pub(crate) fn counts(view: &View, control: &Control, groups: Option<&Groups>) -> ClusterCounts {
+    let leads = groups.map_or(0, |groups| groups.shards().filter(|shard| shard.leads()).count());
+    let up = control.members().filter(|node| is_up(view, node)).count();
     ClusterCounts { nodes: control.members().count(), up, leads }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use nightjar_control::{ControlOp, NodeRegistration, Settings};
-
-    /// Nodes 1 to `count`, all active, each `n1` at `n1:1` and so on.
-    pub(crate) fn formed(count: u64) -> Control {
-        let start = |id: u64| NodeRegistration {
-            id: NodeId(id),
-            incarnation: IncarnationId(id),
-            name: format!("n{id}").into(),
-            address: format!("n{id}:1").into(),
-            client_address: None,
-            version: crate::PROTOCOL,
-        };
-        let mut control = Control::new(2);
-        let settings = Settings { cluster: 1, shards: 2, replicas: 3 };
-        let members = (1..=count).map(start).collect();
-        apply(&mut control, ControlOp::Form { settings, protocol: crate::PROTOCOL, members, now: Wall(0) });
-        control
-    }
+    use crate::tests::fixtures::{apply, formed};
+    use nightjar_control::ControlOp;
 
     /// The status of these nodes, all up.
     pub(crate) fn node_statuses(count: u64) -> Vec<NodeStatus> {
         formed(count).members().map(|node| node_status(node, NodeId(1), &[], false)).collect()
-    }
-
-    pub(crate) fn apply(control: &mut Control, op: ControlOp) {
-        let index = control.applied() + 1;
-        control.apply(index, op, &mut Vec::new());
     }
 
     /// A group with these voters, led by the first.
@@ -514,48 +398,5 @@ pub(crate) mod tests {
         let state = |id, incarnation, has_cluster| state(&control, NodeId(id), IncarnationId(incarnation), has_cluster);
         assert_eq!((state(3, 3, true), state(3, 4, true)), ("draining", "starting"));
         assert_eq!((state(9, 9, true), state(9, 9, false)), ("starting", "waiting"));
-    }
-
-    #[test]
-    fn a_drain_that_leaves_one_voter_is_told() {
-        for (nodes, is_told) in [(2, false), (3, true), (4, false)] {
-            let mut control = formed(nodes);
-            assert_eq!(single_voter_advice(&control), None);
-            let voters = control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len();
-            apply(&mut control, ControlOp::NodeDraining { id: NodeId(1), now: Wall(0) });
-            assert_eq!(voters > 1 && control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len() == 1, is_told);
-            assert_eq!(single_voter_advice(&control).is_some(), is_told, "of {nodes}");
-        }
-    }
-
-    #[test]
-    fn replacement_is_advised_only_while_a_majority_is_up() {
-        for (count, down, is_advised) in [(3, 1, true), (3, 2, false), (4, 2, false), (5, 2, true), (5, 3, false)] {
-            let mut nodes = node_statuses(count);
-            for node in &mut nodes[1..=down] {
-                node.up = false;
-            }
-            let given = advice(&nodes, &BTreeMap::new(), None, 0);
-            assert_eq!(given.len(), down, "{given:?}");
-            for line in given {
-                assert!(line.contains("is down: start it"), "{line}");
-                assert_eq!(line.contains("cluster replace"), is_advised, "{down} of {count} down: {line}");
-            }
-        }
-    }
-
-    #[test]
-    fn advice_names_the_node_and_the_command() {
-        let mut nodes = node_statuses(3);
-        let advice = |nodes: &[NodeStatus], why, missing| advice(nodes, &BTreeMap::new(), why, missing);
-        assert!(advice(&nodes, None, 0).is_empty());
-        assert!(advice(&nodes, None, 2)[0].contains("being copied"));
-        nodes[1].up = false;
-        let given = advice(&nodes, Some("it reaches no majority"), 2);
-        assert!(given.len() == 2 && given[0].contains("majority"), "{given:?}");
-        assert!(given[1].starts_with("n2 is down") && given[1].contains("replace n2"), "{given:?}");
-        (nodes[1].up, nodes[2].drained) = (true, true);
-        assert!(advice(&nodes, None, 0)[0].starts_with("n3 is drained"));
-        assert!(advice(&nodes, None, 1)[0].contains("being copied"));
     }
 }

@@ -1,18 +1,20 @@
 //! What each node knows of users by itself: where they are connected, and whether its sessions have their newest rights.
 
-use crate::failure_detector::snapshot;
+use crate::failure_detector::monitor::HealthMonitor;
 use crate::health::timeouts::ATTEMPT_TIMEOUT;
-use crate::member::Member;
+use crate::local_node::LocalNode;
 use crate::operator::status::is_up;
 use crate::requests::{ClusterRequest, error_code};
-use crate::rpc::{ConnectionClass, RemoteError};
+use crate::rpc::{ConnectionClass, RemoteError, RpcClient};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use nightjar_base::NodeId;
+use nightjar_broker::Broker;
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a node may take. Tools that ask give up after five seconds.
@@ -25,58 +27,75 @@ enum Question<'a> {
     IsFollowing,
 }
 
-/// The user and the address of each connection that these users have to other nodes.
-pub(crate) async fn connections_elsewhere(member: &Member, users: UserRange) -> Vec<(String, String)> {
-    let answers: Vec<Vec<_>> = ask_about_users(member, &Question::Connections(users.start(), users.end())).await;
-    answers.into_iter().flatten().collect()
+/// Asks the other nodes that are up about their users.
+pub(crate) struct RemoteUsers {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) rpc_client: Arc<dyn RpcClient>,
+    pub(crate) health: Arc<HealthMonitor>,
+}
+
+impl RemoteUsers {
+    /// The user and the address of each connection that these users have to other nodes.
+    pub(crate) async fn connections(&self, users: UserRange) -> Vec<(String, String)> {
+        let answers: Vec<Vec<_>> = self.ask_all(&Question::Connections(users.start(), users.end())).await;
+        answers.into_iter().flatten().collect()
+    }
+
+    /// Whether another node is still updating the rights of its sessions after a change of users.
+    pub(crate) async fn is_updating_rights(&self) -> bool {
+        self.ask_all(&Question::IsFollowing).await.contains(&true)
+    }
+
+    /// The answers that arrive within the timeout.
+    async fn ask_all<T: DeserializeOwned>(&self, question: &Question<'_>) -> Vec<T> {
+        let others: Vec<NodeId> = {
+            let view = self.health.view();
+            let control = self.local.control.lock();
+            let others = control.members().filter(|node| node.id() != self.local.id && is_up(&view, node));
+            others.map(|node| node.id()).collect()
+        };
+        let answers = join_all(others.into_iter().map(|node| ask_node_about_users(&*self.rpc_client, node, question)));
+        answers.await.into_iter().flatten().collect()
+    }
 }
 
 /// The users connected to other nodes. Nodes that seem to be down are asked too: one that has just started can have
 /// clients before its first heartbeat arrives.
-pub(crate) async fn users_elsewhere(member: &Member) -> Vec<String> {
+///
+/// `rpc_client` is called for each attempt, and returns `None` until this node is in a cluster.
+pub(crate) async fn users_elsewhere<'a>(
+    local: &LocalNode,
+    rpc_client: impl Fn() -> Option<&'a dyn RpcClient>,
+) -> Vec<String> {
     let last = char::MAX.to_string();
+    let question = Question::Connections("", &last);
     let ask = async |node| loop {
-        match ask_node_about_users::<Vec<(String, String)>>(member, node, &Question::Connections("", &last)).await {
-            Some(connections) => return connections,
-            None => task::sleep(member.settings.timing.heartbeat).await,
+        if let Some(rpc_client) = rpc_client()
+            && let Some(connections) = ask_node_about_users::<Vec<(String, String)>>(rpc_client, node, &question).await
+        {
+            return connections;
         }
+        task::sleep(local.settings.timing.heartbeat).await;
     };
     let others: Vec<NodeId> =
-        member.control.lock().members().map(|node| node.id()).filter(|id| *id != member.node).collect();
+        local.control.lock().members().map(|node| node.id()).filter(|id| *id != local.id).collect();
     let answers = join_all(others.into_iter().map(|node| task::timeout(ATTEMPT_TIMEOUT, ask(node)))).await;
     answers.into_iter().flatten().flatten().map(|(user, _)| user).collect()
 }
 
-/// Whether another node is still giving its sessions the rights that a change of users has brought.
-pub(crate) async fn is_followed_elsewhere(member: &Member) -> bool {
-    ask_about_users(member, &Question::IsFollowing).await.contains(&true)
-}
-
-/// The answers of the other nodes that give one soon.
-async fn ask_about_users<T: DeserializeOwned>(member: &Member, question: &Question<'_>) -> Vec<T> {
-    let others: Vec<NodeId> = {
-        let (view, control) = (snapshot::view(member), member.control.lock());
-        control.members().filter(|node| node.id() != member.node && is_up(&view, node)).map(|node| node.id()).collect()
-    };
-    let answers = join_all(others.into_iter().map(|node| ask_node_about_users(member, node, question)));
-    answers.await.into_iter().flatten().collect()
-}
-
 async fn ask_node_about_users<T: DeserializeOwned>(
-    member: &Member,
+    rpc_client: &dyn RpcClient,
     node: NodeId,
     question: &Question<'_>,
 ) -> Option<T> {
     let request = ClusterRequest::UserConnections.to_node(Bytes::from(bincode::serialize(question).ok()?));
-    let answer = member.running.get()?.network.call(node, ConnectionClass::Snapshot, request, TIMEOUT).await;
+    let answer = rpc_client.call(node, ConnectionClass::Snapshot, request, TIMEOUT).await;
     bincode::deserialize(&answer.ok()?).ok()
 }
 
-/// Another node asks this one.
-pub(crate) fn handle(member: &Member, question: &[u8]) -> Result<Bytes, RemoteError> {
+/// Answers a question from another node.
+pub(crate) fn handle(broker: &Broker, question: &[u8]) -> Result<Bytes, RemoteError> {
     let malformed = |error: bincode::Error| RemoteError::new(error_code::MALFORMED, error.to_string());
-    let broker =
-        member.broker().ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is still starting"))?;
     let answer = match bincode::deserialize(question).map_err(malformed)? {
         Question::Connections(first, last) => {
             bincode::serialize(&broker.user_connections_here(first.into()..=last.into()))

@@ -5,29 +5,13 @@
 //! configured here ─► BridgeWanted ─► control: owner ─► `assignment` ─► the node runs it ─► stopped here ─► BridgeReleased
 //! ```
 
-use crate::control_group;
-use crate::member::Member;
-use crate::operator::commands;
-use crate::operator::commands::CommandError;
-use nightjar_broker::ClusterHandle as _;
-use nightjar_control::{Bridge, BridgeOverrides, ControlOp};
+use crate::control_group::ControlClient;
+use crate::local_node::LocalNode;
+use nightjar_control::{Bridge, ControlOp};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tokio::sync::watch;
-
-/// The bridges of this node.
-#[derive(Debug, Default)]
-pub(crate) struct Bridges {
-    /// The bridges in its configuration.
-    configured: Mutex<BTreeSet<String>>,
-    /// The bridges that the control group has assigned to it.
-    assignment: watch::Sender<BridgeAssignment>,
-    /// The bridges that it has stopped, as it was asked to.
-    stopped: Mutex<BTreeSet<String>>,
-    /// The number of the current overrides.
-    overrides_number: watch::Sender<u64>,
-}
+use tokio::sync::{Notify, watch};
 
 /// The bridges that are assigned to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,100 +22,109 @@ pub struct BridgeAssignment {
     pub release: BTreeSet<String>,
 }
 
-/// See [`Member::want_bridges`].
-pub(crate) fn want_bridges(member: &Member, names: BTreeSet<String>) {
-    // The control group assigns a bridge only to nodes that ask for it.
-    if member.options().is_witness {
-        return;
+/// The bridges of this node.
+pub(crate) struct Bridges {
+    node: Arc<LocalNode>,
+    /// Wakes the reconcile loop, which calls [`Self::publish`].
+    wake_reconciler: Arc<Notify>,
+    /// The bridges in this node's configuration.
+    configured: Mutex<BTreeSet<String>>,
+    /// The bridges that the control group has assigned to this node.
+    assignment: watch::Sender<BridgeAssignment>,
+    /// The bridges that this node has stopped in order to release them.
+    stopped: Mutex<BTreeSet<String>>,
+    /// The version number of the current overrides.
+    overrides_number: watch::Sender<u64>,
+}
+
+impl Bridges {
+    pub(crate) fn new(node: Arc<LocalNode>, wake_reconciler: Arc<Notify>) -> Self {
+        Self {
+            node,
+            wake_reconciler,
+            configured: Mutex::default(),
+            assignment: watch::Sender::default(),
+            stopped: Mutex::default(),
+            overrides_number: watch::Sender::default(),
+        }
     }
-    *member.bridges.configured.lock() = names;
-    member.nodes_changed.notify_one();
-}
 
-/// See [`Member::bridge_assignment`].
-pub(crate) fn subscribe(member: &Member) -> watch::Receiver<BridgeAssignment> {
-    member.bridges.assignment.subscribe()
-}
+    pub(crate) fn set_configured(&self, names: BTreeSet<String>) {
+        *self.configured.lock() = names;
+        self.wake_reconciler.notify_one();
+    }
 
-/// See [`Member::runs_bridge`].
-pub(crate) fn runs_bridge(member: &Member, name: &str) -> Option<bool> {
-    let is_ours = |bridge: &Bridge| bridge.owner().is_some_and(|owner| owner.incarnation == member.incarnation());
-    member.may_acknowledge().then(|| member.control.lock().bridge(name).is_some_and(is_ours))
-}
+    pub(crate) fn record_stopped(&self, name: String) {
+        self.stopped.lock().insert(name);
+        self.wake_reconciler.notify_one();
+    }
 
-/// See [`Member::bridge_stopped`].
-pub(crate) fn bridge_stopped(member: &Member, name: String) {
-    member.bridges.stopped.lock().insert(name);
-    member.nodes_changed.notify_one();
-}
+    pub(crate) fn watch_assignment(&self) -> watch::Receiver<BridgeAssignment> {
+        self.assignment.subscribe()
+    }
 
-/// See [`Member::bridge_overrides`].
-pub(crate) fn bridge_overrides(member: &Member) -> BridgeOverrides {
-    member.control.lock().overlay().clone()
-}
+    pub(crate) fn watch_overrides(&self) -> watch::Receiver<u64> {
+        self.overrides_number.subscribe()
+    }
 
-/// See [`Member::bridge_override_changes`].
-pub(crate) fn bridge_override_changes(member: &Member) -> watch::Receiver<u64> {
-    member.bridges.overrides_number.subscribe()
-}
+    /// Whether the control state names this process as the owner of the bridge.
+    pub(crate) fn owns(&self, name: &str) -> bool {
+        let control = self.node.control.lock();
+        control.bridge(name).and_then(Bridge::owner).is_some_and(|owner| owner.incarnation == self.node.incarnation())
+    }
 
-/// See [`Member::set_bridge_overrides`].
-pub(crate) async fn set_bridge_overrides(member: &Member, after: u64, text: Arc<str>) -> Result<bool, CommandError> {
-    let op = ControlOp::OverlaySet { after, text: Arc::clone(&text) };
-    commands::commit(member, &op).await?;
-    let now = member.bridge_overrides();
-    if now.number > after + 1 { Err(CommandError::Overtaken) } else { Ok(now.text == text) }
-}
-
-/// Applies what the control group says about the owners and settings of bridges.
-pub(crate) fn apply(member: &Member) {
-    let incarnation = member.incarnation();
-    let mut assignment = BridgeAssignment::default();
-    {
-        let control = member.control.lock();
-        member.bridges.overrides_number.send_replace(control.overlay().number);
-        for (name, bridge) in
-            control.bridges().filter(|(_, bridge)| bridge.owner().is_some_and(|owner| owner.incarnation == incarnation))
+    /// Notifies watchers of the bridge owners and overrides in the control state.
+    pub(crate) fn apply(&self) {
+        let incarnation = self.node.incarnation();
+        let mut assignment = BridgeAssignment::default();
         {
-            let names = if bridge.release() { &mut assignment.release } else { &mut assignment.run };
-            names.insert(name.to_string());
+            let control = self.node.control.lock();
+            self.overrides_number.send_replace(control.overlay().number);
+            for (name, bridge) in control
+                .bridges()
+                .filter(|(_, bridge)| bridge.owner().is_some_and(|owner| owner.incarnation == incarnation))
+            {
+                let names = if bridge.release() { &mut assignment.release } else { &mut assignment.run };
+                names.insert(name.to_string());
+            }
         }
+        self.assignment.send_if_modified(|before| {
+            let changed = *before != assignment;
+            *before = assignment;
+            changed
+        });
+        self.wake_reconciler.notify_one();
     }
-    member.bridges.assignment.send_if_modified(|before| {
-        let changed = *before != assignment;
-        *before = assignment;
-        changed
-    });
-    member.nodes_changed.notify_one();
-}
 
-/// Reports the bridges in this node's configuration and those that it has stopped.
-pub(crate) async fn publish(member: &Member) {
-    for op in bridge_ops(member) {
-        control_group::commit(member, &op).await;
+    /// Reports the bridges in this node's configuration and those that it has stopped.
+    pub(crate) async fn publish(&self, control: &ControlClient) {
+        for op in self.bridge_ops() {
+            control.commit(&op).await;
+        }
     }
-}
 
-fn bridge_ops(member: &Member) -> Vec<ControlOp> {
-    let (incarnation, wanted) = (member.incarnation(), member.bridges.configured.lock().clone());
-    let control = member.control.lock();
-    let Some(slot) = control.node_of(incarnation).and_then(nightjar_control::Node::slot) else { return Vec::new() };
-    let is_known = |name: &str| control.bridge(name).is_some_and(|bridge| bridge.wanted().contains(slot));
-    let new = wanted.iter().filter(|name| !is_known(name)).map(|name| Arc::from(name.as_str()));
-    let mut ops: Vec<ControlOp> = new.map(|name| ControlOp::BridgeWanted { name, incarnation }).collect();
-    for (name, bridge) in control.bridges() {
-        if bridge.wanted().contains(slot) && !wanted.contains(&**name) {
-            ops.push(ControlOp::BridgeUnwanted { name: Arc::clone(name), incarnation });
+    fn bridge_ops(&self) -> Vec<ControlOp> {
+        let incarnation = self.node.incarnation();
+        let wanted = self.configured.lock().clone();
+        let control = self.node.control.lock();
+        let Some(slot) = control.node_of(incarnation).and_then(nightjar_control::Node::slot) else { return Vec::new() };
+        let is_known = |name: &str| control.bridge(name).is_some_and(|bridge| bridge.wanted().contains(slot));
+        let new = wanted.iter().filter(|name| !is_known(name)).map(|name| Arc::from(name.as_str()));
+        let mut ops: Vec<ControlOp> = new.map(|name| ControlOp::BridgeWanted { name, incarnation }).collect();
+        for (name, bridge) in control.bridges() {
+            if bridge.wanted().contains(slot) && !wanted.contains(&**name) {
+                ops.push(ControlOp::BridgeUnwanted { name: Arc::clone(name), incarnation });
+            }
         }
+        let mut stopped = self.stopped.lock();
+        stopped.retain(|name| {
+            let is_ours = |bridge: &Bridge| bridge.owner().is_some_and(|owner| owner.incarnation == incarnation);
+            let is_asked = control.bridge(name).is_some_and(|bridge| is_ours(bridge) && bridge.release());
+            if is_asked {
+                ops.push(ControlOp::BridgeReleased { name: name.as_str().into(), incarnation });
+            }
+            is_asked
+        });
+        ops
     }
-    let mut stopped = member.bridges.stopped.lock();
-    stopped.retain(|name| {
-        let is_ours = |bridge: &Bridge| bridge.owner().is_some_and(|owner| owner.incarnation == incarnation);
-        let is_asked = control.bridge(name).is_some_and(|bridge| is_ours(bridge) && bridge.release());
-        if is_asked {
-            ops.push(ControlOp::BridgeReleased { name: name.as_str().into(), incarnation });
-        }
-        is_asked
-    });
-    ops
 }

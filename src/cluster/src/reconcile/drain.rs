@@ -3,13 +3,14 @@
 //!
 //! Votes and leaderships need no step here: the placement and the ranking of leaders both avoid a draining node.
 
-use crate::failure_detector::snapshot;
+use crate::failure_detector::monitor::HealthMonitor;
 use crate::health::report::Condition;
 use crate::health::serving;
 use crate::health::timeouts::CHECK_INTERVAL;
 use crate::health::view::View;
-use crate::member::Member;
+use crate::local_node::LocalNode;
 use nightjar_base::{NodeId, Tick, millis};
+use nightjar_broker::Broker;
 use nightjar_control::{Control, Stage};
 use nightjar_platform::task;
 use parking_lot::Mutex;
@@ -20,53 +21,58 @@ use std::time::Duration;
 const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENTS_PER_INTERVAL: usize = 10;
 
-/// Since when this node is being drained.
-#[derive(Debug, Default)]
-pub(crate) struct Drain(Mutex<Option<Tick>>);
+/// Moves this node's clients to other nodes while it is draining.
+pub(crate) struct Drain {
+    local: Arc<LocalNode>,
+    broker: Arc<Broker>,
+    /// `cluster.drain_delay`.
+    delay: Duration,
+    /// When the drain began, if this node is draining.
+    since: Mutex<Option<Tick>>,
+}
 
 impl Drain {
-    /// Records whether the node is being drained. Returns for how many milliseconds it has been.
+    pub(crate) fn new(local: Arc<LocalNode>, broker: Arc<Broker>, delay: Duration) -> Self {
+        Self { local, broker, delay, since: Mutex::default() }
+    }
+
+    /// Disconnects clients in small batches during a drain, until the task is dropped.
+    pub(crate) async fn run(self: Arc<Self>, health: Arc<HealthMonitor>) {
+        loop {
+            if self.follow_stage(&health.view()) {
+                self.broker.disconnect_clients(CLIENTS_PER_INTERVAL);
+            }
+            let is_draining = self.since.lock().is_some();
+            task::sleep(if is_draining { MOVE_INTERVAL } else { CHECK_INTERVAL }).await;
+        }
+    }
+
+    /// Tells the broker whether to accept clients, and where to redirect them. Returns whether clients must move.
+    pub(crate) fn follow_stage(&self, view: &View) -> bool {
+        let (is_draining, others) = {
+            let control = self.local.control.lock();
+            let is_draining = control.node(self.local.id).is_some_and(|node| node.stage() == Stage::Draining);
+            let mut others = other_client_addresses(view, &control);
+            let roomier = serving::roomier_nodes(view, &control);
+            others.retain(|(node, _)| roomier.is_empty() || roomier.contains(node));
+            (is_draining, prefer_healthy(view, others))
+        };
+        let must_move = self.observe(is_draining, self.local.clock.tick()) >= Some(millis(self.delay));
+        if must_move {
+            self.broker.start_drain(others);
+        } else {
+            self.broker.set_other_nodes(others);
+            self.broker.end_drain();
+        }
+        must_move
+    }
+
+    /// Records whether this node is draining. Returns the duration of the drain so far, in milliseconds.
     fn observe(&self, is_draining: bool, now: Tick) -> Option<u64> {
-        let mut since = self.0.lock();
+        let mut since = self.since.lock();
         *since = is_draining.then(|| since.unwrap_or(now));
         since.map(|since| now.since(since))
     }
-}
-
-/// Moves clients to other nodes while this one is being drained, until the task is dropped.
-pub(crate) async fn run(member: Arc<Member>) {
-    loop {
-        if follow_stage(&member)
-            && let Some(broker) = member.broker()
-        {
-            broker.disconnect_clients(CLIENTS_PER_INTERVAL);
-        }
-        let is_draining = member.drain.0.lock().is_some();
-        task::sleep(if is_draining { MOVE_INTERVAL } else { CHECK_INTERVAL }).await;
-    }
-}
-
-/// Tells the broker whether to accept clients, and where else they can go. Returns whether they have to move.
-pub(crate) fn follow_stage(member: &Member) -> bool {
-    let view = snapshot::view(member);
-    let (is_draining, others) = {
-        let control = member.control.lock();
-        let is_draining = control.node(member.node).is_some_and(|node| node.stage() == Stage::Draining);
-        let (mut others, roomier) = (other_client_addresses(&view, &control), serving::roomier_nodes(&view, &control));
-        others.retain(|(node, _)| roomier.is_empty() || roomier.contains(node));
-        (is_draining, prefer_healthy(&view, others))
-    };
-    let must_move =
-        member.drain.observe(is_draining, member.clock.tick()) >= Some(millis(member.options().drain_delay));
-    if let Some(broker) = member.broker() {
-        if must_move {
-            broker.start_drain(others);
-        } else {
-            broker.set_other_nodes(others);
-            broker.end_drain();
-        }
-    }
-    must_move
 }
 
 /// The other nodes that accept clients, with their addresses for clients.

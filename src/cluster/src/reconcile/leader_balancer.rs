@@ -1,9 +1,9 @@
 //! Transfers the groups that this node leads to the voters that the [ranking](crate::health::leadership) prefers.
 
-use crate::failure_detector::snapshot;
+use crate::failure_detector::monitor::{HealthMonitor, group_health};
 use crate::health::leadership::Transfer;
-use crate::member::{Member, RunningCluster};
-use crate::raft::{Group, GroupError, Leadership};
+use crate::local_node::LocalNode;
+use crate::raft::{Group, GroupError, Groups, Leadership};
 use futures_util::future::join_all;
 use nightjar_base::{NodeId, ShardId, Tick};
 use nightjar_platform::task::{self, Task};
@@ -14,10 +14,10 @@ use std::sync::Arc;
 const MAX_LAG_ENTRIES: u64 = 256;
 
 /// Transfers all groups at once, because this node stops.
-pub(crate) async fn transfer_all(member: &Member, running: &RunningCluster) {
-    let view = snapshot::view(member);
-    let transfers = running.groups.all().filter(|group| group.leads()).filter_map(|group| {
-        let successor = snapshot::group_health(&view, &member.control.lock(), group).successor()?;
+pub(super) async fn transfer_all(local: &LocalNode, groups: &Groups, monitor: &HealthMonitor) {
+    let view = monitor.view();
+    let transfers = groups.all().filter(|group| group.leads()).filter_map(|group| {
+        let successor = group_health(&view, &local.control.lock(), group).successor()?;
         Some(group.transfer_leadership(successor))
     });
     // If a transfer fails, an election finds the next leader.
@@ -26,7 +26,7 @@ pub(crate) async fn transfer_all(member: &Member, running: &RunningCluster) {
 
 /// Starts a transfer when its reason has lasted long enough.
 #[derive(Debug, Default)]
-pub(crate) struct LeaderBalancer {
+pub(super) struct LeaderBalancer {
     /// Since when a transfer of each group is wanted, in which leadership, and whether urgently.
     wanted: BTreeMap<ShardId, (Tick, (Leadership, bool))>,
     running: BTreeMap<ShardId, Task<Result<(), GroupError>>>,
@@ -34,12 +34,16 @@ pub(crate) struct LeaderBalancer {
 
 impl LeaderBalancer {
     /// Starts the transfers that are due. Each interrupts its group, so those that are not urgent run one at a time.
-    pub(crate) fn rebalance(&mut self, member: &Member, running: &RunningCluster) {
-        let (view, timeouts, now) = (snapshot::view(member), snapshot::timeouts(member, running), member.clock.tick());
-        let (control, wanted_before) = (member.control.lock(), std::mem::take(&mut self.wanted));
+    pub(super) fn rebalance(&mut self, local: &LocalNode, groups: &Groups, monitor: &HealthMonitor) {
+        let view = monitor.view();
+        let timeouts = monitor.timeouts();
+        let now = local.clock.tick();
+        let control = local.control.lock();
+        let wanted_before = std::mem::take(&mut self.wanted);
         self.running.retain(|_, transfer| !transfer.is_finished());
-        for group in running.groups.all().filter(|group| group.leads()) {
-            let (id, health) = (group.id(), snapshot::group_health(&view, &control, group));
+        for group in groups.all().filter(|group| group.leads()) {
+            let id = group.id();
+            let health = group_health(&view, &control, group);
             let Some(transfer) = health.transfer(timeouts).filter(|_| !self.running.contains_key(&id)) else {
                 continue;
             };

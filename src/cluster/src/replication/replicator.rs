@@ -12,9 +12,9 @@
 use crate::health::pause_detector::PauseDetector;
 use crate::health::timeouts::{CHECK_INTERVAL, OPERATION_TIMEOUT, RETRY_INTERVAL, STABLE_MS};
 use crate::raft::{ApplyHandler, Group, GroupError, Groups};
-use crate::reconcile::stalled_followers::StalledFollowers;
 use crate::replication::large_entries::LargeEntries;
 use crate::replication::leader_proposals::LeaderProposals;
+use crate::replication::stalled_followers::StalledFollowers;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError, RpcClient};
 use crate::safeguard::Safeguard;
@@ -53,7 +53,7 @@ pub trait ControlListener: Send + Sync {
 /// The part of the replicator that the Raft groups call.
 pub struct ReplicatorState {
     shards: u16,
-    incarnation: AtomicU64,
+    incarnation: Arc<AtomicU64>,
     clock: Clock,
     proposal_queue: Mutex<ProposalQueue>,
     submissions: Mutex<SubmissionQueue>,
@@ -70,10 +70,10 @@ pub struct ReplicatorState {
 }
 
 impl ReplicatorState {
-    /// The state for the process `incarnation`. `wake` is notified when the broker has submitted operations.
-    #[must_use]
-    pub fn new(
-        incarnation: IncarnationId,
+    /// Creates the state. It replaces `incarnation` when this process is fenced. `wake` is notified when the broker has
+    /// submitted operations.
+    pub(crate) fn with_shared_incarnation(
+        incarnation: Arc<AtomicU64>,
         shards: u16,
         submissions: SubmissionQueue,
         control: Arc<Mutex<Control>>,
@@ -81,8 +81,8 @@ impl ReplicatorState {
         wake: Arc<Notify>,
         clock: Clock,
     ) -> Arc<Self> {
-        let proposal_queue = Mutex::new(ProposalQueue::new(incarnation.0, shards));
-        let (submissions, incarnation) = (Mutex::new(submissions), AtomicU64::new(incarnation.0));
+        let proposal_queue = Mutex::new(ProposalQueue::new(incarnation.load(Ordering::SeqCst), shards));
+        let submissions = Mutex::new(submissions);
         let (applied, pause_detector) = (watch::Sender::new(()), PauseDetector::new(clock.tick()));
         Arc::new(Self {
             shards,
@@ -136,6 +136,11 @@ impl ReplicatorState {
     #[must_use]
     pub fn applied_signal(&self) -> watch::Receiver<()> {
         self.applied.subscribe()
+    }
+
+    /// Whether this process has just resumed from a pause, so that it may have been fenced without knowing it.
+    pub(crate) fn is_resuming(&self) -> bool {
+        self.pause_detector.is_resuming(self.clock.tick())
     }
 
     fn is_control(&self, group: ShardId) -> bool {

@@ -207,7 +207,7 @@ pub(super) fn describe_state(node: &SimulatedNode) -> String {
             writeln!(out, "retained {} {text} {:?}", retained.message.topic(), retained.at).unwrap();
         }
     }
-    let control = node.member.control.lock();
+    let control = node.member.node.control.lock();
     writeln!(out, "control at {}", control.applied()).unwrap();
     for node in control.nodes() {
         writeln!(out, "{node:?}").unwrap();

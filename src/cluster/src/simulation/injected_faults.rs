@@ -3,7 +3,7 @@
 
 use super::lasting_faults::LastingFault;
 use crate::member::Member;
-use crate::request_handler::RequestHandler;
+use crate::member::request_handler::RequestHandler;
 use crate::requests::ClusterRequest;
 use crate::rpc::{
     BoxFuture, CallError, ConnectionClass, Network, Peer, RemoteError, Request, RpcClient, RpcHandler, Security,
@@ -254,7 +254,7 @@ impl ClusterHandle for FaultyClusterHandle {
             return self.with_member(refused, |member| member.evict(incarnation, client_id, epoch));
         }
         self.with_member(refused, |member| {
-            let (store, now) = (member.store.clone(), member.clock.now());
+            let (store, now) = (member.node.store.clone(), member.node.clock.now());
             let shard = store.shard_of(&client_id);
             let session = store.lock(shard).session_id_by_client(&client_id);
             Box::pin(async move {

@@ -4,10 +4,9 @@
 use super::client::{SHARED_SUBSCRIBERS, client_id};
 use super::history::text;
 use super::injected_faults::{FaultyClusterHandle, FaultyNetwork, FaultyRequestHandler, InjectedFault, LostRequests};
-use crate::bootstrap;
 use crate::member::Member;
+use crate::member::request_handler::RequestHandler;
 use crate::raft::{Groups, RaftTiming};
-use crate::request_handler::RequestHandler;
 use crate::rpc::{PROTOCOL, Security, SimNetwork};
 use crate::settings::{ClusterSettings, InitialMembers, MemberOptions};
 use nightjar_auth::Auth;
@@ -120,13 +119,17 @@ impl SimulatedNode {
             fault,
             proposed: Mutex::default(),
         };
-        let endpoint = network.join(member.own_peer(), Arc::new(handler));
-        let faulty_network =
-            Arc::new(FaultyNetwork { endpoint, node: member.node, lost_requests, is_stopped: AtomicBool::new(false) });
+        let endpoint = network.join(member.node.as_peer(), Arc::new(handler));
+        let faulty_network = Arc::new(FaultyNetwork {
+            endpoint,
+            node: member.node.id,
+            lost_requests,
+            is_stopped: AtomicBool::new(false),
+        });
         let worker = process.within(|| broker.start_thread(true, None));
         let (running_member, network, reason) = (Arc::clone(&member), Arc::clone(&faulty_network), Arc::clone(&ended));
         process.spawn(async move {
-            let task = bootstrap::run_with_network(Arc::clone(&running_member), network, opened);
+            let task = running_member.run_with_network(network, opened);
             if let Err(error) = running_member.run_until_stopped(task).await {
                 *reason.lock() = Some(error.to_string());
             }
@@ -135,7 +138,7 @@ impl SimulatedNode {
             process.spawn(async { panic!("injected panic") });
         }
         Arc::new(Self {
-            id: member.node,
+            id: member.node.id,
             member,
             store,
             broker,

@@ -47,7 +47,8 @@ pub(super) async fn wait_until_serving(world: &Arc<World>) -> Result<(), String>
 /// Ends the draining of nodes, which may have failed during the faults.
 async fn end_drains(world: &World) {
     for node in world.nodes() {
-        let drained = || node.member.control.lock().node(node.id).is_some_and(|node| node.stage() == Stage::Draining);
+        let drained =
+            || node.member.node.control.lock().node(node.id).is_some_and(|node| node.stage() == Stage::Draining);
         while !node.member.may_acknowledge() || drained() {
             // If this fails, the next round tries again.
             let _ = node.member.command(ClusterCommand::Resume(node.id.to_string())).await;
@@ -64,7 +65,7 @@ pub(super) fn describe_groups(node: &SimulatedNode) -> String {
             .map(|group| (group.leader().map(|leader| leader.to_string()), group.progress()))
             .collect::<Vec<_>>()
     });
-    let suspected = node.member.failure_detector.peers.lock().suspected(node.member.clock.tick());
+    let suspected = node.member.running.get().map(|running| running.health.suspected()).unwrap_or_default();
     format!(
         "{}, lease {}, suspects {suspected:?}, {:?} of {:?} applied: {:?}",
         node.id,
@@ -84,7 +85,7 @@ pub(super) fn not_serving(node: &SimulatedNode) -> Option<String> {
     if node.store.has_failed() {
         return Some(format!("the store of {id} has failed"));
     }
-    let known = node.member.control.lock().node(id).map(|node| (node.stage(), node.incarnation()));
+    let known = node.member.node.control.lock().node(id).map(|node| (node.stage(), node.incarnation()));
     if known != Some((Stage::Active, Some(node.incarnation()))) {
         return Some(format!("{id} is known as {known:?}, and is {:?}", node.incarnation()));
     }

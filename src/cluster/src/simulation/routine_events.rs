@@ -4,7 +4,7 @@ use super::injected_faults::InjectedFault;
 use super::scenarios::{TIMEOUT, is_replication, isolate, node, profile, run, until};
 use super::scripted_client::{Client, with_session, with_will, without_session};
 use super::world::{FaultProfile, World};
-use crate::ClusterCommand;
+use crate::operator::commands::ClusterCommand;
 use crate::settings::MemberOptions;
 use futures_util::future::join_all;
 use nightjar_base::ShardId;

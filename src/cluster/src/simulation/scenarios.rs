@@ -535,7 +535,7 @@ fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
     let one_shard = FaultProfile { shards: 1, ..profile() };
     check_in(one_shard, InjectedFault::Without(Safeguard::SyncLogForSnapshot), async |world| {
         // This leader stays, and its appends time out soon.
-        let preferred = node(world, 0).member.control.lock().placement().of(ShardId(0))[0];
+        let preferred = node(world, 0).member.node.control.lock().placement().of(ShardId(0))[0];
         let first = world.ids().iter().position(|id| *id == preferred).unwrap();
         transfer(world, ShardId(0), first).await;
         SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::FollowDisks));
@@ -568,7 +568,7 @@ fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
 /// Detaches a client's session at once, as [`InjectedFault::EarlyDetach`] does.
 fn detach(node: &SimulatedNode, client_id: &str) {
     let (session, epoch) = session(node, client_id, |it| (it.id(), it.epoch())).unwrap();
-    let now = node.member.clock.now();
+    let now = node.member.node.clock.now();
     let detach = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
     node.store.submit_ops(&mut vec![(node.store.shard_of(client_id), detach)], None);
 }

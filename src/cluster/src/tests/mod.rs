@@ -2,6 +2,7 @@
 // A test may wait by the clock.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+pub(crate) mod fixtures;
 mod node;
 mod versions;
 

@@ -46,7 +46,7 @@ async fn roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) {
 /// Submits a retained message of so many bytes, for which no client waits.
 fn submit_retained(node: &SimulatedNode, bytes: usize) {
     let message = Arc::new(Message::new("large", &[], &vec![0; bytes]));
-    let retain = Op::Retain { message, now: node.member.clock.now() };
+    let retain = Op::Retain { message, now: node.member.node.clock.now() };
     node.store.submit_ops(&mut vec![(node.store.shard_of("large"), retain)], None);
 }
 

@@ -3,11 +3,13 @@
 
 use nightjar_base::NodeId;
 use nightjar_broker::LASTING;
-use nightjar_platform::{atomic_file, entropy};
+use nightjar_platform::{atomic_file, entropy, task};
 use nightjar_store::{CLUSTER_NOTE, StoreError};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 const FIRST_LINE: &str = "nightjar cluster 1";
 
@@ -104,6 +106,58 @@ impl ClusterIdentity {
             }
         }
         (identity.cluster != 0).then_some(identity)
+    }
+}
+
+/// The identity that this node had before its data was quarantined. `None` once it has rejoined.
+///
+/// # Errors
+/// When it cannot be read.
+pub(crate) fn former_identity(folder: &Path) -> Result<Option<ClusterIdentity>, StoreError> {
+    let aside = nightjar_store::find_aside(folder)?;
+    match (aside, ClusterIdentity::read(folder)?) {
+        (Some(aside), None) => ClusterIdentity::read(&aside),
+        _ => Ok(None),
+    }
+}
+
+/// The identity file of a running node, and its contents in memory.
+pub(crate) struct IdentityFile {
+    directory: PathBuf,
+    current: Mutex<Option<ClusterIdentity>>,
+    /// Serializes background writes.
+    write_lock: Mutex<()>,
+}
+
+impl IdentityFile {
+    pub(crate) fn load(directory: &Path) -> Result<Self, StoreError> {
+        let current = Mutex::new(ClusterIdentity::read(directory)?);
+        Ok(Self { directory: directory.to_owned(), current, write_lock: Mutex::default() })
+    }
+
+    /// Locks the identity, which is `None` until this node belongs to a cluster. Call [`Self::save`] after a change.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Option<ClusterIdentity>> {
+        self.current.lock()
+    }
+
+    /// Writes the first identity, after this node has formed or joined a cluster.
+    pub(crate) fn create(&self, identity: ClusterIdentity) -> io::Result<ClusterIdentity> {
+        identity.write(&self.directory)?;
+        *self.lock() = Some(identity.clone());
+        Ok(identity)
+    }
+
+    /// Writes the current identity on a blocking thread, and logs a failure.
+    pub(crate) async fn save(self: Arc<Self>) {
+        let save = move || {
+            // Reading under this lock ensures that the last write has the newest identity.
+            let _writing = self.write_lock.lock();
+            let identity = self.lock().clone();
+            identity.map_or(Ok(()), |identity| identity.write(&self.directory))
+        };
+        if let Err(error) = task::blocking("identity", save).await.flatten() {
+            tracing::error!(%error, "cannot save the node list in the data directory");
+        }
     }
 }
 

@@ -15,11 +15,11 @@ const CHECKS_UNTIL_STALLED: u32 = 3;
 
 /// The followers that lag: the last index of each, and the number of checks since it changed.
 #[derive(Debug, Default)]
-pub(crate) struct StalledFollowers(BTreeMap<(ShardId, NodeId), (u64, u32)>);
+pub(super) struct StalledFollowers(BTreeMap<(ShardId, NodeId), (u64, u32)>);
 
 impl StalledFollowers {
     /// Checks the followers of all groups that this node leads. Appends an empty entry where one is stalled.
-    pub(crate) fn wake_stalled(&mut self, groups: &Groups, control: &Mutex<Control>) {
+    pub(super) fn wake_stalled(&mut self, groups: &Groups, control: &Mutex<Control>) {
         let mut now = BTreeMap::new();
         let down_or_gone = down_or_gone(&control.lock());
         for group in groups.all().filter(|group| group.leads()) {

@@ -1,0 +1,55 @@
+//! The probes that nodes exchange before they share a cluster.
+
+use crate::requests::error_code;
+use crate::rpc::RemoteError;
+use bincode::Options;
+use bytes::Bytes;
+use nightjar_base::NodeId;
+use nightjar_control::NodeRegistration;
+use serde::{Deserialize, Serialize};
+
+/// Asks for the state of a node and the nodes that it sees.
+pub(super) const PROBE: u8 = 1;
+/// Asks a member to admit this node to its cluster.
+pub(super) const JOIN: u8 = 2;
+
+/// The longest message of this module.
+const MAX_MESSAGE_BYTES: u64 = 64 << 10;
+
+/// The state of a node, for other nodes that look for their cluster.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ProbeReply {
+    pub(super) node: u64,
+    pub(super) has_state: bool,
+    pub(super) cluster: Option<u128>,
+    /// The first members, if the node sees all of them.
+    pub(super) visible_members: Vec<u64>,
+}
+
+/// The request of a node to join a cluster.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct JoinRequest {
+    pub(super) registration: NodeRegistration,
+    pub(super) shards: u16,
+    /// The id that the node had before its data was damaged.
+    pub(super) former: Option<NodeId>,
+}
+
+/// The cluster that a node has joined.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct JoinResponse {
+    pub(super) cluster: u128,
+    pub(super) nodes: Vec<(u64, String)>,
+}
+
+fn options() -> impl Options {
+    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_MESSAGE_BYTES)
+}
+
+pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
+    options().serialize(value).expect("a few names of bounded length are below the limit").into()
+}
+
+pub(super) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, RemoteError> {
+    options().deserialize(bytes).map_err(|error| RemoteError::new(error_code::JOIN_MALFORMED, error.to_string()))
+}

@@ -1,0 +1,71 @@
+//! Opens the cluster port, and keeps its certificates current.
+
+use crate::local_node::LocalNode;
+use crate::rpc::{GrpcNetwork, Network, RpcHandler, RpcSettings, Security};
+use nightjar_platform::net;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Weak};
+
+/// The number of connections from other nodes that may wait to be accepted.
+const BACKLOG: i32 = 128;
+
+/// The port for other nodes. Its certificates can change before and after it opens.
+pub(crate) struct ClusterPort(Mutex<PortState>);
+
+struct PortState {
+    security: Security,
+    /// Set once the port is open.
+    network: Option<Weak<dyn Network>>,
+}
+
+impl PortState {
+    fn network(&self) -> Option<Arc<dyn Network>> {
+        self.network.as_ref().and_then(Weak::upgrade)
+    }
+}
+
+impl ClusterPort {
+    pub(crate) fn new(security: Security) -> Self {
+        Self(Mutex::new(PortState { security, network: None }))
+    }
+
+    /// Starts to listen, and passes the requests of other nodes to `handler`.
+    pub(crate) fn open(&self, node: &LocalNode, handler: Arc<dyn RpcHandler>) -> io::Result<Arc<dyn Network>> {
+        let listener = net::bind(node.settings.listen, false, BACKLOG)?;
+        let own_peer = node.as_peer();
+        let network = {
+            let mut state = self.0.lock();
+            let network: Arc<dyn Network> = Arc::new(GrpcNetwork::start(
+                listener,
+                own_peer,
+                state.security.clone(),
+                RpcSettings::default(),
+                handler,
+            ));
+            state.network = Some(Arc::downgrade(&network));
+            network
+        };
+        tracing::info!(address = %node.settings.listen, node = %node.id, "cluster port is open");
+        Ok(network)
+    }
+
+    /// Replaces the certificates. A switch between TLS and plain connections is ignored.
+    pub(crate) fn secure(&self, security: Security) {
+        // A node that has not found its cluster yet may need the new certificate to join it.
+        let mut state = self.0.lock();
+        if let (Security::Tls(_), Security::Tls(_)) = (&state.security, &security) {
+            state.security = security.clone();
+            if let Some(network) = state.network() {
+                network.secure(security);
+            }
+        }
+    }
+
+    /// See [`Network::secret_mismatches`].
+    pub(crate) fn secret_mismatches(&self) -> BTreeMap<String, String> {
+        let network = self.0.lock().network();
+        network.map(|network| network.secret_mismatches()).unwrap_or_default()
+    }
+}

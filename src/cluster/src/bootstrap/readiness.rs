@@ -1,0 +1,70 @@
+//! The last stage of the start, which lasts until the node stops: tells the broker whether this node can serve clients.
+
+use crate::bootstrap::REMOVED;
+use crate::cluster_time::ClusterTime;
+use crate::failure_detector::monitor::HealthMonitor;
+use crate::health::stall::Stall;
+use crate::health::timeouts::{CHECK_INTERVAL, POLL_INTERVAL};
+use crate::local_node::LocalNode;
+use crate::replication::barrier::Barriers;
+use nightjar_broker::Broker;
+use nightjar_control::{Node, Stage};
+use nightjar_platform::task;
+use std::io;
+use tokio::sync::watch;
+
+/// The context of the readiness loop.
+pub(crate) struct Readiness<'a> {
+    pub(crate) node: &'a LocalNode,
+    pub(crate) is_witness: bool,
+    pub(crate) broker: &'a Broker,
+    pub(crate) barriers: &'a Barriers,
+    pub(crate) health: &'a HealthMonitor,
+    pub(crate) time: &'a ClusterTime,
+}
+
+impl Readiness<'_> {
+    /// Keeps `ready` up to date, and redirects clients after a long loss of quorum. Returns only when this node is removed.
+    pub(crate) async fn run(&self, ready: &watch::Sender<bool>) -> io::Result<()> {
+        let mut had_quorum = false;
+        let mut has_served = false;
+        loop {
+            let stage = self.stage();
+            let has_joined = stage.is_some_and(|stage| stage != Stage::Joining);
+            // Operations carry the cluster time, so it must be known first.
+            let has_quorum = has_joined
+                && self.time.is_known()
+                && if had_quorum { self.health.has_quorum() } else { self.barriers.may_acknowledge() };
+            if has_quorum && !had_quorum {
+                let activity = if self.is_witness { "acting as a witness" } else { "serving clients" };
+                tracing::info!("gained quorum: {activity}");
+                // A standalone node may have left sessions attached.
+                self.broker.recover_after_restart().await;
+            }
+            if had_quorum && !has_quorum {
+                tracing::warn!(
+                    "lost quorum: QoS 1 and 2 messages are delayed; if this continues, clients are redirected to other nodes"
+                );
+            }
+            had_quorum = has_quorum;
+            if has_quorum {
+                has_served = true;
+                self.time.record_served();
+            }
+            ready.send_replace(has_quorum && stage != Some(Stage::Draining));
+            if has_served && self.health.has_lost_quorum() {
+                let others_serve =
+                    self.barriers.denial().is_some() || self.barriers.stall() == Some(Stall::Checkpoints);
+                self.broker.send_elsewhere(others_serve);
+            }
+            if self.stage() == Some(Stage::Gone) {
+                return Err(io::Error::other(REMOVED));
+            }
+            task::sleep(if has_served { CHECK_INTERVAL } else { POLL_INTERVAL }).await;
+        }
+    }
+
+    fn stage(&self) -> Option<Stage> {
+        self.node.control.lock().node(self.node.id).map(Node::stage)
+    }
+}

@@ -1,0 +1,116 @@
+//! Registers this process with the control group after a start.
+
+use crate::bootstrap::REMOVED;
+use crate::cluster_time::ClusterTime;
+use crate::control_group::ControlClient;
+use crate::health::timeouts::{CHECK_INTERVAL, REQUEST_TIMEOUT};
+use crate::identity::ClusterIdentity;
+use crate::local_node::LocalNode;
+use crate::raft::Groups;
+use crate::requests::{ClusterRequest, error_code};
+use crate::rpc::{CallError, ConnectionClass, RpcClient, registered_version};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use nightjar_control::{ControlOp, Settings, Stage};
+use nightjar_platform::task;
+use std::io;
+
+/// The context for registering this process.
+pub(crate) struct Registration<'a> {
+    pub(crate) node: &'a LocalNode,
+    pub(crate) identity: &'a ClusterIdentity,
+    pub(crate) rpc_client: &'a dyn RpcClient,
+    pub(crate) groups: &'a Groups,
+    pub(crate) control: &'a ControlClient,
+    pub(crate) time: &'a ClusterTime,
+}
+
+impl Registration<'_> {
+    /// Forms the cluster if this node is the founder. Then registers this process with the control group.
+    pub(crate) async fn run(&self) -> io::Result<()> {
+        if self.identity.founder && self.control.state().settings().is_none() {
+            let alone = [self.node.id].into();
+            for group in self.groups.all() {
+                group.initialize(&alone).await.map_err(io::Error::other)?;
+            }
+        }
+        let version = self.node.settings.protocol;
+        let mut is_logged = false;
+        let mut caught_up = false;
+        loop {
+            let (is_formed, registered, cluster_protocol, admitted) = {
+                let control = self.control.state();
+                let registered = control.node(self.node.id).map(|node| (node.stage(), node.incarnation()));
+                (
+                    control.settings().is_some(),
+                    registered,
+                    control.protocol(),
+                    control.admits(registered_version(version, control.protocol())),
+                )
+            };
+            // The operations below carry the cluster time. No node reports that time to a removed node.
+            let is_member = registered.is_some_and(|(stage, _)| stage != Stage::Gone) && admitted.is_ok();
+            if (is_member || !is_formed && self.identity.founder) && !self.time.wait_until_known().await {
+                if self.was_removed().await {
+                    return Err(io::Error::other(REMOVED));
+                }
+                continue;
+            }
+            let registration = self.node.registration();
+            let now = self.node.clock.now();
+            let op = match registered {
+                Some((Stage::Gone, _)) => return Err(io::Error::other(REMOVED)),
+                Some((_, incarnation)) if incarnation == Some(registration.incarnation) => return Ok(()),
+                Some(_) => match admitted {
+                    Ok(()) => ControlOp::NodeStarted { start: registration, now },
+                    // A cluster never returns to an older protocol version, but it may have raised it while this node was
+                    // down.
+                    Err(why) if caught_up || cluster_protocol > version => {
+                        return Err(io::Error::other(format!("this binary is incompatible with the cluster: {why}")));
+                    }
+                    Err(_) => {
+                        caught_up = self.control.read_barrier().await;
+                        continue;
+                    }
+                },
+                None if is_formed || !self.identity.founder => {
+                    // This node's replica does not know yet that it has joined. If it was removed since, it receives no
+                    // more entries.
+                    if !std::mem::replace(&mut is_logged, true) {
+                        tracing::info!("waiting for the cluster's state");
+                    }
+                    if self.was_removed().await {
+                        return Err(io::Error::other(REMOVED));
+                    }
+                    task::sleep(CHECK_INTERVAL / 2).await;
+                    continue;
+                }
+                None => {
+                    let settings = Settings {
+                        cluster: self.identity.cluster,
+                        shards: self.node.store.shard_count(),
+                        replicas: self.node.settings.replicas,
+                    };
+                    ControlOp::Form { settings, protocol: version, members: vec![registration], now }
+                }
+            };
+            // This node's replica may not know yet that it was removed.
+            if !self.control.commit(&op).await && self.was_removed().await {
+                return Err(io::Error::other(REMOVED));
+            }
+        }
+    }
+
+    /// Whether another node knows that this one was removed, which shows in its answer to a lease request.
+    async fn was_removed(&self) -> bool {
+        let incarnation = Bytes::copy_from_slice(&self.node.incarnation().0.to_le_bytes());
+        let asked = self.identity.nodes.keys().filter(|node| **node != self.node.id).map(|&node| {
+            let request = ClusterRequest::RenewLease.to_group(self.groups.control().id(), incarnation.clone());
+            self.rpc_client.call(node, ConnectionClass::Bulk, request, REQUEST_TIMEOUT)
+        });
+        let answers = join_all(asked).await;
+        let is_removed =
+            |error: &CallError| matches!(error, CallError::Refused(why) if why.code == error_code::REMOVED);
+        answers.iter().any(|answer| answer.as_ref().is_err_and(is_removed))
+    }
+}

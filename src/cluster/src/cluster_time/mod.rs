@@ -1,0 +1,180 @@
+//! The time that all nodes of the cluster share, whatever the clocks of their machines say: sessions, messages and wills expire
+//! by it.
+//!
+//! ```text
+//! start ─► a node that has served says what time the cluster has ─► that counts
+//!     └──► all have answered, and none knows it ─► the clock in the middle counts; of two, the earlier one,
+//!                                                   unless the other is nearer to the last time that the cluster has recorded
+//!     └──► no other node answers the only voter ─► its clock counts, but nothing expires by it until most clocks agree
+//! later ─► the clocks of most nodes agree ─► theirs counts
+//!     └──► they do not ─► the time goes on
+//! ```
+//!
+//! So no clock of a single machine makes anything expire, neither while the node is up nor when it starts.
+
+mod choice;
+
+use crate::cluster_time::choice::{Clocks, are_close};
+use crate::health::peers::Peers;
+use crate::health::report::SharedTime;
+use crate::health::timeouts::{POLL_INTERVAL, REQUEST_TIMEOUT};
+use crate::identity::IdentityFile;
+use crate::local_node::LocalNode;
+use crate::raft::Group;
+use crate::safeguard::Safeguard;
+use nightjar_base::{Tick, Wall, millis};
+use nightjar_broker::Broker;
+use nightjar_control::{Control, Node};
+use nightjar_platform::task;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The time after which nodes that refuse connections count as down.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The latest time at which a node started, ended or changed its stage.
+///
+/// It is kept outside the control state, where the node's next start or end overwrites it.
+#[derive(Debug, Default)]
+pub(crate) struct RecordedTime(AtomicU64);
+
+impl RecordedTime {
+    /// Advances to the latest time in `control`, and returns the result.
+    pub(crate) fn update(&self, control: &Control) -> Wall {
+        let latest = control.nodes().map(Node::since).max();
+        let latest = latest.filter(|_| Safeguard::RecordedTime.is_on()).unwrap_or_default();
+        Wall(self.0.fetch_max(latest.0, Ordering::Relaxed)).max(latest)
+    }
+}
+
+/// Keeps the clock of this process at the cluster time.
+pub(crate) struct ClusterTime {
+    node: Arc<LocalNode>,
+    broker: Arc<Broker>,
+    identity: Arc<IdentityFile>,
+    control_group: Arc<Group>,
+    peers: Arc<Mutex<Peers>>,
+    recorded: Arc<RecordedTime>,
+    /// When this process first tried to synchronize.
+    first_attempt: Mutex<Option<Tick>>,
+    is_known: AtomicBool,
+    /// Whether this process has served clients by the cluster time. Only then does it report that time to other nodes.
+    has_served: AtomicBool,
+    /// The chosen start time, if it came from a clock that may be ahead, until a majority of the clocks agree.
+    unconfirmed: Mutex<Option<Wall>>,
+    /// Whether the system clock differs from the cluster time.
+    differs: AtomicBool,
+}
+
+impl ClusterTime {
+    pub(crate) fn new(
+        node: Arc<LocalNode>,
+        broker: Arc<Broker>,
+        identity: Arc<IdentityFile>,
+        control_group: Arc<Group>,
+        peers: Arc<Mutex<Peers>>,
+        recorded: Arc<RecordedTime>,
+    ) -> Self {
+        Self {
+            node,
+            broker,
+            identity,
+            control_group,
+            peers,
+            recorded,
+            first_attempt: Mutex::default(),
+            is_known: AtomicBool::default(),
+            has_served: AtomicBool::default(),
+            unconfirmed: Mutex::default(),
+            differs: AtomicBool::default(),
+        }
+    }
+
+    /// Whether this process knows the cluster time.
+    pub(crate) fn is_known(&self) -> bool {
+        self.is_known.load(Ordering::Relaxed)
+    }
+
+    /// Records that this process serves clients by the cluster time.
+    pub(crate) fn record_served(&self) {
+        self.has_served.store(true, Ordering::Relaxed);
+    }
+
+    /// The cluster time to report to other nodes, once this process has served clients.
+    pub(crate) fn shared_time(&self) -> Option<SharedTime> {
+        let untrusted_ms = self.broker.untrusted_time();
+        let has_served = self.has_served.load(Ordering::Relaxed);
+        has_served.then(|| SharedTime { now: self.node.clock.now(), untrusted_ms })
+    }
+
+    /// Sets the clock of this process to the cluster time, if that can be determined yet.
+    pub(crate) fn synchronize(&self) {
+        let clock = &self.node.clock;
+        let now = clock.tick();
+        let waited = now.since(*self.first_attempt.lock().get_or_insert(now));
+        let (peers, answered) = self.peers.lock().clocks(waited >= millis(CONNECT_TIMEOUT), now);
+        let machine = clock.machine_start_time();
+        let has_served = self.has_served.load(Ordering::Relaxed);
+        let in_use = || Wall(clock.now().0.saturating_sub(now.0));
+        let nodes = self.node.control.lock().members().count();
+        let recorded = Wall(self.recorded.update(&self.node.control.lock()).0.saturating_sub(now.0));
+        let clocks = Clocks { machine, shared: has_served.then(in_use), peers: &peers, nodes, recorded };
+        // A node that can commit has heard from a majority of the voters.
+        let voters = self.control_group.members().voters;
+        let known: BTreeSet<u64> = peers.iter().map(|peer| peer.node.0).chain([self.node.id.0]).collect();
+        let is_majority = voters.is_empty() || voters.intersection(&known).count() * 2 > voters.len();
+        let all_answered = answered + 1 >= nodes || waited >= millis(REQUEST_TIMEOUT);
+        let Some(start_time) = clocks.choose(is_majority && all_answered) else { return };
+        clock.set_start_time(start_time);
+        if !has_served {
+            // The control state is empty until the log is applied, and a sole voter has its lease at once. So the identity
+            // file also counts as evidence of other nodes.
+            let saved_nodes = self.identity.lock().as_ref().map_or(0, |identity| identity.nodes.len());
+            let is_alone = peers.is_empty() && nodes.max(saved_nodes) > 1 && Safeguard::DistrustLoneClock.is_on();
+            let earliest = if is_alone { Wall(0) } else { clocks.earliest(start_time) };
+            *self.unconfirmed.lock() = (earliest < start_time).then_some(start_time);
+            let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
+            self.broker.adopt_time(untrusted.unwrap_or(start_time.0 - earliest.0));
+        } else if let Some(before) = clocks.agreed().and_then(|_| self.unconfirmed.lock().take()) {
+            // Deadlines that were set by a slow clock get the usual hour of grace.
+            let jump_ms = if are_close(start_time, before) { 0 } else { start_time.0.saturating_sub(before.0) };
+            self.broker.adopt_time(jump_ms);
+        }
+        self.is_known.store(true, Ordering::Relaxed);
+        self.log_difference(machine, start_time);
+    }
+
+    fn log_difference(&self, machine: Wall, start_time: Wall) {
+        let differs = machine != start_time;
+        if self.differs.swap(differs, Ordering::Relaxed) != differs {
+            let seconds = machine.0.abs_diff(start_time.0) / 1000;
+            match differs {
+                true => {
+                    tracing::warn!(seconds, "the system clock differs from cluster time: using cluster time")
+                }
+                false => tracing::info!("the system clock matches cluster time"),
+            }
+        }
+    }
+
+    /// Discards the time that this process chose before serving clients, and waits a while for a new choice.
+    pub(crate) async fn choose_again(&self) {
+        self.is_known.store(false, Ordering::Relaxed);
+        self.synchronize();
+        self.wait_until_known().await;
+    }
+
+    /// Waits until this process knows the cluster time. Returns false after a timeout, for example without a majority.
+    pub(crate) async fn wait_until_known(&self) -> bool {
+        let known = async {
+            while !self.is_known() {
+                self.synchronize();
+                task::sleep(POLL_INTERVAL).await;
+            }
+        };
+        self.is_known() || task::timeout(REQUEST_TIMEOUT * 2, known).await.is_ok()
+    }
+}

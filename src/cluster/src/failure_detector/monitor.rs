@@ -1,0 +1,165 @@
+//! Gathers the inputs of the health model.
+
+use crate::health::leadership::GroupHealth;
+use crate::health::peers::Peers;
+use crate::health::report::{Condition, HealthReport, Slowness};
+use crate::health::serving::{LeaseLoss, ServingState};
+use crate::health::slow_leader::{self, SlowLeader};
+use crate::health::stall::CheckpointLag;
+use crate::health::timeouts::{Timeouts, UNREADY_MS};
+use crate::health::view::View;
+use crate::local_node::LocalNode;
+use crate::raft::{Group, Groups};
+use crate::replication::barrier::Barriers;
+use crate::replication::replicator::ReplicatorState;
+use crate::settings::MemberOptions;
+use nightjar_base::{NodeId, Tick, millis};
+use nightjar_broker::{Broker, Shortage};
+use nightjar_control::Control;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Provides snapshots of the health of all nodes, and the timeouts that follow from it.
+pub(crate) struct HealthMonitor {
+    pub(super) node: Arc<LocalNode>,
+    options: MemberOptions,
+    pub(super) broker: Arc<Broker>,
+    pub(super) groups: Arc<Groups>,
+    pub(super) barriers: Arc<Barriers>,
+    pub(super) replicator_state: Arc<ReplicatorState>,
+    pub(super) peers: Arc<Mutex<Peers>>,
+    pub(super) slow_leader: Mutex<SlowLeader>,
+    pub(super) checkpoint_lag: Mutex<CheckpointLag>,
+    /// Since when some shard has had no leader that can commit.
+    pub(super) leaderless_since: Mutex<Option<Tick>>,
+}
+
+impl HealthMonitor {
+    pub(crate) fn new(
+        node: Arc<LocalNode>,
+        options: MemberOptions,
+        broker: Arc<Broker>,
+        groups: Arc<Groups>,
+        barriers: Arc<Barriers>,
+        replicator_state: Arc<ReplicatorState>,
+    ) -> Self {
+        Self {
+            peers: Arc::new(Mutex::new(no_peers(&node))),
+            node,
+            options,
+            broker,
+            groups,
+            barriers,
+            replicator_state,
+            slow_leader: Mutex::default(),
+            checkpoint_lag: Mutex::default(),
+            leaderless_since: Mutex::default(),
+        }
+    }
+
+    /// The record of heartbeats, which includes the clocks of the other nodes.
+    pub(crate) fn shared_peers(&self) -> Arc<Mutex<Peers>> {
+        Arc::clone(&self.peers)
+    }
+
+    pub(crate) fn timeouts(&self) -> Timeouts {
+        Timeouts {
+            heartbeat: millis(self.node.settings.timing.heartbeat),
+            grace_period: millis(self.options.grace_period),
+            write: millis(self.groups.write_time()),
+            election: millis(self.groups.election_time()),
+            transfer: millis(self.groups.transfer_time()),
+            large_entry: self.replicator_state.large_entries.allowance_ms(self.node.clock.tick()),
+        }
+    }
+
+    fn serving_state(&self) -> ServingState {
+        let now = self.node.clock.tick();
+        let lost_at = match &*self.replicator_state.lease.lock() {
+            lease if lease.is_held(now) => return ServingState::Serving,
+            lease => lease.held_until(),
+        };
+        let loss = LeaseLoss {
+            elapsed_ms: lost_at.map(|lost_at| now.since(lost_at)),
+            is_denied: self.barriers.denial().is_some(),
+            running_ms: self.replicator_state.pause_detector.running_ms(now),
+        };
+        loss.state(self.timeouts())
+    }
+
+    /// Whether this node holds its lease, or lost it so recently that it still counts as ready.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.serving_state() < ServingState::Unready
+    }
+
+    /// Whether this node has been without a lease for so long that it redirects its clients.
+    pub(crate) fn has_lost_quorum(&self) -> bool {
+        self.serving_state() == ServingState::Redirecting
+    }
+
+    /// Whether some shard has had no working leader for a while.
+    pub(crate) fn has_leaderless_shard(&self) -> bool {
+        let now = self.node.clock.tick();
+        self.leaderless_since.lock().is_some_and(|since| now.since(since) >= UNREADY_MS)
+    }
+
+    /// The nodes that do not answer this node.
+    pub(crate) fn suspected(&self) -> BTreeSet<NodeId> {
+        self.peers.lock().suspected(self.node.clock.tick())
+    }
+
+    /// The milliseconds for which either direction between this node and `peer` has been silent.
+    pub(crate) fn missed_ms(&self, peer: NodeId) -> u64 {
+        self.peers.lock().missed_ms(peer, self.node.clock.tick())
+    }
+
+    /// The health of all nodes. The caller may hold the lock of the control state.
+    pub(crate) fn view(&self) -> View {
+        let now = self.node.clock.tick();
+        let mut own = local_report(&self.node, self.options, Some(&self.broker), self.serving_state());
+        own.slowness = self.slow_leader.lock().slowness(now);
+        own.condition.checkpoints_lag = self.checkpoint_lag.lock().is_recent(now);
+        let mut view = self.peers.lock().view(own, now);
+        if slow_leader::is_distant(&view, &self.groups.control().members()) {
+            view.node_mut(self.node.id).report.slowness = Some(Slowness::Distant);
+        }
+        view
+    }
+}
+
+/// The view of a node whose Raft groups do not run yet: it has no lease, and has heard from no other node.
+pub(crate) fn initial_view(node: &LocalNode, options: MemberOptions, broker: Option<&Broker>) -> View {
+    no_peers(node).view(local_report(node, options, broker, ServingState::Redirecting), node.clock.tick())
+}
+
+pub(crate) fn group_health<'a>(view: &'a View, control: &'a Control, group: &Group) -> GroupHealth<'a> {
+    GroupHealth { view, control, id: group.id(), leadership: group.leadership(), members: group.members() }
+}
+
+fn no_peers(node: &LocalNode) -> Peers {
+    let timeouts = Timeouts { heartbeat: millis(node.settings.timing.heartbeat), ..Timeouts::default() };
+    Peers::new(node.id, timeouts.suspect())
+}
+
+/// The fields of this node's report that do not depend on earlier checks.
+fn local_report(
+    node: &LocalNode,
+    options: MemberOptions,
+    broker: Option<&Broker>,
+    state: ServingState,
+) -> HealthReport {
+    // A store that cannot be written counts as a hung disk.
+    let sync_ms = u32::try_from(node.store.recent_sync_millis()).ok().filter(|_| node.store.is_writable());
+    HealthReport {
+        is_witness: options.is_witness,
+        lacks_lease: state != ServingState::Serving,
+        sync_ms: sync_ms.unwrap_or(u32::MAX),
+        condition: Condition {
+            lacks_quorum: state >= ServingState::Unready,
+            shortage: broker.map_or(Shortage::None, Broker::shortage),
+            ..Condition::default()
+        },
+        ..HealthReport::default()
+    }
+}

@@ -1,0 +1,132 @@
+//! The task that sends the forward queue of one remote process.
+
+use crate::failure_detector::monitor::HealthMonitor;
+use crate::health::report::REPORTED_SINCE_PROTOCOL;
+use crate::health::timeouts::RETRY_INTERVAL;
+use crate::local_node::LocalNode;
+use crate::replication::barrier::Barriers;
+use crate::replication::replicator::ReplicatorState;
+use crate::requests::ClusterRequest;
+use crate::rpc::{ConnectionClass, RpcClient};
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use nightjar_base::{IncarnationId, NodeId};
+use nightjar_platform::task;
+use nightjar_proposals::ForwardQueue;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// The time without an answer after which a batch is resent, in milliseconds.
+const RESEND_AFTER_MS: u64 = 1_000;
+/// The resend interval grows by a millisecond for this many bytes already sent, so that copies do not pile up on a slow link.
+const BYTES_PER_MS: u64 = 16;
+/// The number of resend intervals within which an answer still counts. A slow link must not be mistaken for a broken one.
+const ANSWER_WITHIN_RESENDS: u32 = 60;
+
+/// The forward queue for one process of another node.
+pub(super) struct ForwardPeer {
+    node: NodeId,
+    pub(super) queue: Mutex<ForwardQueue>,
+    pub(super) wake: Notify,
+    /// The number of messages that the process has confirmed, or that were dropped.
+    pub(super) settled: watch::Sender<u64>,
+}
+
+impl ForwardPeer {
+    pub(super) fn new(node: NodeId) -> Self {
+        Self { node, queue: Mutex::default(), wake: Notify::new(), settled: watch::Sender::default() }
+    }
+}
+
+impl Drop for ForwardPeer {
+    /// Counts the unconfirmed messages of a process that has ended or was fenced.
+    fn drop(&mut self) {
+        (*self.settled.borrow()..self.queue.get_mut().pushed()).for_each(|_| nightjar_broker::count_dropped());
+    }
+}
+
+/// The context that all sending tasks share.
+pub(crate) struct ForwardSender {
+    pub(crate) node: Arc<LocalNode>,
+    pub(crate) rpc_client: Arc<dyn RpcClient>,
+    pub(crate) barriers: Arc<Barriers>,
+    pub(crate) replicator_state: Arc<ReplicatorState>,
+    pub(crate) health: Arc<HealthMonitor>,
+}
+
+impl ForwardSender {
+    /// Sends the queue of the process `incarnation`, one batch at a time, until the task is dropped.
+    pub(super) async fn run(self: Arc<Self>, peer: Arc<ForwardPeer>, incarnation: IncarnationId) {
+        loop {
+            let batch = peer.queue.lock().next_batch(self.node.incarnation(), incarnation);
+            let Some(batch) = batch else {
+                peer.wake.notified().await;
+                continue;
+            };
+            let has_arrived = tokio::select! {
+                biased;
+                () = self.send_until_answered(peer.node, batch) => true,
+                () = self.wait_until_partitioned(peer.node) => false,
+            };
+            let mut queue = peer.queue.lock();
+            if has_arrived {
+                queue.acknowledge();
+            } else {
+                queue.clear();
+                (*peer.settled.borrow()..queue.sent()).for_each(|_| nightjar_broker::count_dropped());
+            }
+            peer.settled.send_replace(queue.sent());
+        }
+    }
+
+    /// Sends a batch, and resends it until one copy is answered.
+    async fn send_until_answered(&self, node: NodeId, batch: Bytes) {
+        let (mut calls, mut sent_bytes) = (FuturesUnordered::new(), 0);
+        loop {
+            while self.replicator_state.is_resuming() {
+                // If this process was fenced, its clients have published newer messages elsewhere.
+                task::sleep(RETRY_INTERVAL).await;
+            }
+            sent_bytes += batch.len() as u64;
+            let resend_after = Duration::from_millis(RESEND_AFTER_MS + sent_bytes / BYTES_PER_MS);
+            let request = ClusterRequest::Forward.to_node(batch.clone());
+            calls.push(self.rpc_client.call(
+                node,
+                ConnectionClass::Bulk,
+                request,
+                resend_after * ANSWER_WITHIN_RESENDS,
+            ));
+            match task::timeout(resend_after, calls.next()).await {
+                Ok(Some(Ok(_))) => return,
+                Ok(_) => {
+                    sent_bytes -= batch.len() as u64;
+                    task::sleep(RETRY_INTERVAL).await;
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns when `peer` has been unreachable for so long that one of the two nodes has disconnected its clients.
+    async fn wait_until_partitioned(&self, peer: NodeId) {
+        let remaining = || {
+            let timeout_ms = self.health.timeouts().partitioned();
+            Duration::from_millis(timeout_ms.saturating_sub(self.health.missed_ms(peer)))
+        };
+        loop {
+            // A timer that is due before all others costs a system call, which each batch would pay.
+            task::sleep(remaining().max(RETRY_INTERVAL)).await;
+            // A node that gets no answer to its lease requests is fenced instead. Older releases keep their clients.
+            let is_decided = || self.barriers.may_acknowledge() || self.barriers.denial().is_some();
+            if remaining().is_zero()
+                && self.node.cluster_protocol() >= REPORTED_SINCE_PROTOCOL
+                && is_decided()
+                && !self.replicator_state.is_resuming()
+            {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The basic facts about this node, which exist before it knows its cluster.
+
+use crate::rpc::{Peer, registered_version};
+use crate::settings::ClusterSettings;
+use nightjar_base::{IncarnationId, NodeId, Position, ShardId};
+use nightjar_control::{Control, NodeRegistration};
+use nightjar_platform::clock::Clock;
+use nightjar_platform::entropy;
+use nightjar_shard::internal::Op;
+use nightjar_store::Store;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// This node's IDs, settings, clock and replicated state. The state of a task belongs in that task's own part, not here.
+pub(crate) struct LocalNode {
+    pub(crate) id: NodeId,
+    pub(crate) settings: ClusterSettings,
+    pub(crate) clock: Clock,
+    pub(crate) store: Store,
+    /// The state of the control group, as far as this node has applied its log.
+    pub(crate) control: Arc<Mutex<Control>>,
+    /// Shared with the replicator, which replaces the incarnation when the cluster fences this process.
+    incarnation: Arc<AtomicU64>,
+}
+
+impl LocalNode {
+    /// Creates the node with a random incarnation.
+    pub(crate) fn new(settings: ClusterSettings, clock: Clock, store: Store, control: Control) -> Self {
+        Self {
+            id: NodeId(store.node()),
+            settings,
+            clock,
+            store,
+            control: Arc::new(Mutex::new(control)),
+            incarnation: Arc::new(AtomicU64::new(entropy::u64())),
+        }
+    }
+
+    pub(crate) fn incarnation(&self) -> IncarnationId {
+        IncarnationId(self.incarnation.load(Ordering::SeqCst))
+    }
+
+    pub(crate) fn shared_incarnation(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.incarnation)
+    }
+
+    /// The protocol version that the cluster uses. Locks the control state.
+    pub(crate) fn cluster_protocol(&self) -> u16 {
+        self.control.lock().protocol()
+    }
+
+    /// The name of the node on which `incarnation` ran, if that process has ended.
+    pub(crate) fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
+        let control = self.control.lock();
+        control.nodes().find(|node| node.past_incarnations().contains(&incarnation)).map(|node| Arc::clone(node.name()))
+    }
+
+    /// Describes this process to the control group.
+    pub(crate) fn registration(&self) -> NodeRegistration {
+        NodeRegistration {
+            id: self.id,
+            incarnation: self.incarnation(),
+            name: Arc::clone(&self.settings.name),
+            address: Arc::clone(&self.settings.address),
+            client_address: self.settings.client_address.clone(),
+            version: registered_version(self.settings.protocol, self.cluster_protocol()),
+        }
+    }
+
+    /// Describes this process in the handshake with other nodes.
+    pub(crate) fn as_peer(&self) -> Peer {
+        let NodeRegistration { id: node, incarnation, name, address, .. } = self.registration();
+        Peer { node, incarnation, name, address, version: self.settings.protocol }
+    }
+
+    /// Fences the dead process `incarnation` in `shards`: its sessions are detached, and its late batches are ignored.
+    pub(crate) fn fence(&self, incarnation: IncarnationId, shards: impl Iterator<Item = ShardId>) -> Position {
+        let now = self.clock.now();
+        let mut ops = shards.map(|shard| (shard, Op::DetachIncarnation { incarnation: incarnation.0, now })).collect();
+        self.store.submit_ops(&mut ops, None)
+    }
+}

@@ -1,0 +1,156 @@
+//! Passes each request of another node to the part that answers it.
+
+use crate::bootstrap::admission::Admission;
+use crate::health::report::REPORTED_SINCE_PROTOCOL;
+use crate::health::timeouts::ATTEMPT_TIMEOUT;
+use crate::local_node::LocalNode;
+use crate::member::Member;
+use crate::member::startup::RunningCluster;
+use crate::operator::user_connections;
+use crate::requests::{ClusterRequest, RaftRpc, error_code};
+use crate::rpc::{BoxFuture, ConnectionClass, Peer, RemoteError, Request, RpcHandler};
+use crate::{bootstrap, eviction};
+use bytes::Bytes;
+use nightjar_base::{NodeId, ShardId};
+use nightjar_control::{ControlOp, Stage};
+use nightjar_platform::task;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The time after which a request that waits for something is answered with "not yet".
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// The node as the RPC layer sees it.
+pub(crate) struct RequestHandler(pub(crate) Arc<Member>);
+
+impl RpcHandler for RequestHandler {
+    fn handle(
+        &self,
+        from: &Peer,
+        _: ConnectionClass,
+        request: Request,
+    ) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
+        Box::pin(Arc::clone(&self.0).answer(from.clone(), request))
+    }
+
+    fn probe(&self, kind: u8, payload: Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
+        let member = Arc::clone(&self.0);
+        Box::pin(async move {
+            let admission = Admission {
+                local: &member.node,
+                identity: &member.identity,
+                requests: &member.operator_requests,
+                replace_after: member.options().replace_after,
+                control: member.running.get().map(|running| &*running.control),
+            };
+            bootstrap::handle_probe(&member.discovery, &admission, kind, &payload).await
+        })
+    }
+
+    fn connection_lost(&self, _: &Peer, class: ConnectionClass) {
+        if class == ConnectionClass::Heartbeat
+            && let Some(running) = self.0.running.get()
+        {
+            running.failure_detector.check_now();
+        }
+    }
+}
+
+impl Member {
+    async fn answer(self: Arc<Self>, from: Peer, request: Request) -> Result<Bytes, RemoteError> {
+        let starting = || RemoteError::new(error_code::STARTING, "this node is still starting");
+        let running = self.running.get().ok_or_else(starting)?;
+        let Request { group, kind, payload } = request;
+        let unknown = || RemoteError::new(RemoteError::NOT_UNDERSTOOD, format!("unknown request type {kind}"));
+        let group = ShardId(group);
+        let request = ClusterRequest::from_number(kind).ok_or_else(unknown)?;
+        // A connection limits its concurrent requests. All but Raft's have a timeout, so that they cannot block Raft's.
+        if let ClusterRequest::Raft(rpc) = request {
+            return answer_raft(running, &from, rpc, group, payload).await;
+        }
+        // This future takes several kilobytes. It is boxed so that Raft's requests need not allocate them.
+        let answer = Box::pin(self.dispatch(running, &from, request, group, payload));
+        let not_yet = |_| RemoteError::new(error_code::NOT_YET, "the request has not completed yet: retry");
+        let limit = match request {
+            ClusterRequest::Propose | ClusterRequest::ProposeControl => ATTEMPT_TIMEOUT,
+            ClusterRequest::Reload | ClusterRequest::Query => ATTEMPT_TIMEOUT,
+            // An older release does not detect by itself that the connection has ended.
+            ClusterRequest::Evict if self.node.cluster_protocol() < REPORTED_SINCE_PROTOCOL => ATTEMPT_TIMEOUT,
+            _ => MAX_WAIT,
+        };
+        task::timeout(limit, answer).await.map_err(not_yet)?
+    }
+
+    async fn dispatch(
+        &self,
+        running: &RunningCluster,
+        from: &Peer,
+        request: ClusterRequest,
+        group: ShardId,
+        payload: Bytes,
+    ) -> Result<Bytes, RemoteError> {
+        match request {
+            ClusterRequest::Raft(rpc) => answer_raft(running, from, rpc, group, payload).await,
+            ClusterRequest::Propose => running.replicator.handle_proposal(from.node, group, &payload).await,
+            ClusterRequest::RenewLease => {
+                check_not_removed(&self.node, from.node)?;
+                running.barriers.handle_lease_request(from.node, request, &payload).await
+            }
+            ClusterRequest::LeaseEnded => running.barriers.handle_lease_request(from.node, request, &payload).await,
+            ClusterRequest::WaitApplied => running.barriers.handle_wait_applied(from.node, payload).await,
+            ClusterRequest::ReadIndex => running.barriers.handle_read_index(group).await,
+            ClusterRequest::GroupStates => running.barriers.handle_group_states(payload).await,
+            ClusterRequest::Forward => self.forwarding.handle_batch(
+                &self.node,
+                &running.broker,
+                running.replicator_state.is_resuming(),
+                payload,
+            ),
+            ClusterRequest::Evict => eviction::handle(&self.node, &running.broker, payload).await,
+            ClusterRequest::ProposeControl => {
+                check_not_removed(&self.node, from.node)?;
+                let entry = Bytes::copy_from_slice(&payload);
+                ControlOp::decode(&entry)
+                    .map_err(|error| RemoteError::new(error_code::MALFORMED, error.to_string()))?;
+                let committed = running.replicator.propose_control(entry).await;
+                let point =
+                    committed.map_err(|error| RemoteError::new(error_code::CONTROL_NOT_LEADER, error.to_string()))?;
+                Ok(Bytes::copy_from_slice(&point.index.to_le_bytes()))
+            }
+            ClusterRequest::Heartbeat => {
+                running.peer_addresses.record_announced(from);
+                running.failure_detector.handle_heartbeat(from.node, payload)
+            }
+            ClusterRequest::MarkDown => running.fencer.handle_request(payload).await,
+            ClusterRequest::LeaderContact => running.barriers.handle_leader_contact(from.node, payload),
+            ClusterRequest::ConfirmLeader => running.barriers.handle_confirm_leader(from.node, payload),
+            ClusterRequest::Reload => self.reloader.handle().await,
+            ClusterRequest::Query => self.queries.handle(payload).await,
+            ClusterRequest::UserConnections => user_connections::handle(&running.broker, &payload),
+        }
+    }
+}
+
+/// Refuses a node that has left the cluster. Otherwise it would go on as if it were a member, or wait for entries that
+/// no node sends it.
+fn check_not_removed(local: &LocalNode, node: NodeId) -> Result<(), RemoteError> {
+    match local.control.lock().node(node).map(nightjar_control::Node::stage) {
+        Some(Stage::Gone) => {
+            Err(RemoteError::new(error_code::REMOVED, "this node has left the cluster or was replaced"))
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn answer_raft(
+    running: &RunningCluster,
+    from: &Peer,
+    rpc: RaftRpc,
+    group: ShardId,
+    payload: Bytes,
+) -> Result<Bytes, RemoteError> {
+    if group == running.groups.control().id() {
+        running.barriers.record_leader_contact(from.node);
+    }
+    running.groups.handle(group, rpc, payload).await
+}

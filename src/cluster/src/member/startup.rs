@@ -1,0 +1,262 @@
+//! Starts a [`Member`]: builds the parts that need the Raft groups, lowest layer first, and starts their tasks.
+
+use crate::bootstrap::moved_nodes::MovedNodeSearch;
+use crate::bootstrap::readiness::Readiness;
+use crate::bootstrap::registration::Registration;
+use crate::bootstrap::rejoin;
+use crate::cluster_time::{ClusterTime, RecordedTime};
+use crate::control_group::ControlClient;
+use crate::eviction::Evictor;
+use crate::failure_detector::FailureDetector;
+use crate::failure_detector::monitor::HealthMonitor;
+use crate::forwarding::sender::ForwardSender;
+use crate::identity::ClusterIdentity;
+use crate::local_node::LocalNode;
+use crate::local_routes;
+use crate::member::Member;
+use crate::member::control_effects::ControlEffects;
+use crate::node_down::Fencer;
+use crate::peer_addresses::PeerAddresses;
+use crate::raft::{Groups, GroupsConfig, initial_state};
+use crate::reconcile::Reconciler;
+use crate::reconcile::drain::Drain;
+use crate::replication::barrier::Barriers;
+use crate::replication::replicator::{ControlListener, Replicator, ReplicatorState};
+use crate::rpc::{Network, RpcClient};
+use nightjar_broker::Broker;
+use nightjar_platform::task;
+use nightjar_store::{RecoveredStore, Replication};
+use parking_lot::Mutex;
+use std::io;
+use std::sync::{Arc, Weak};
+use tokio::sync::Notify;
+
+/// The parts that exist once the node knows its cluster. Only `member` uses this struct; tasks get single parts.
+pub(crate) struct RunningCluster {
+    pub(super) broker: Arc<Broker>,
+    pub(super) network: Arc<dyn Network>,
+    pub(crate) groups: Arc<Groups>,
+    pub(super) replicator_state: Arc<ReplicatorState>,
+    pub(super) replicator: Arc<Replicator>,
+    pub(super) barriers: Arc<Barriers>,
+    pub(super) control: Arc<ControlClient>,
+    pub(super) peer_addresses: Arc<PeerAddresses>,
+    pub(super) time: Arc<ClusterTime>,
+    pub(crate) health: Arc<HealthMonitor>,
+    pub(super) failure_detector: Arc<FailureDetector>,
+    pub(super) forward_sender: Arc<ForwardSender>,
+    pub(super) fencer: Arc<Fencer>,
+    pub(super) evictor: Arc<Evictor>,
+    pub(super) reconciler: Arc<Reconciler>,
+}
+
+impl Member {
+    /// Finds or forms the cluster, starts all tasks, and serves clients. Dropping the future stops the tasks.
+    pub(crate) async fn run_with_network(&self, network: Arc<dyn Network>, opened: RecoveredStore) -> io::Result<()> {
+        let identity = self.identity.lock().clone();
+        let identity = match identity {
+            Some(identity) => identity,
+            None => self.discovery.find_cluster(&*network).await?,
+        };
+        rejoin::log_set_aside(&self.node.settings.folder);
+
+        let broker = self.broker.get().ok_or_else(|| io::Error::other("the cluster member has no broker"))?;
+        let drain = Arc::new(Drain::new(Arc::clone(&self.node), Arc::clone(broker), self.options().drain_delay));
+        let recorded_time = Arc::default();
+        let listener = Arc::new(ControlEffects {
+            member: Weak::clone(&self.myself),
+            broker: Arc::clone(broker),
+            drain: Arc::clone(&drain),
+            recorded_time: Arc::clone(&recorded_time),
+        });
+        let (groups, replicator_state) =
+            start_groups(&self.node, broker, Arc::clone(&network) as _, opened, identity.founder, listener).await?;
+        let running = self.assemble(broker, network, groups, replicator_state, recorded_time);
+        let mut tasks = vec![
+            task::spawn_owned(Arc::clone(&running.replicator).run()),
+            task::spawn_owned(Arc::clone(&running.barriers).run()),
+        ];
+        running.network.set_cluster(identity.name().into());
+        running.network.set_peers(&identity.nodes);
+        let running = self.running.set(running).ok().and(self.running.get());
+        let running = running.ok_or_else(|| io::Error::other("the cluster member has already started"))?;
+        tasks.push(task::spawn_owned(Arc::clone(&running.failure_detector).run()));
+
+        let search = MovedNodeSearch {
+            node: Arc::clone(&self.node),
+            rpc_client: Arc::clone(&running.network) as _,
+            discovery: Arc::clone(&self.discovery),
+            health: Arc::clone(&running.health),
+            peer_addresses: Arc::clone(&running.peer_addresses),
+        };
+        let _search = task::spawn_owned(search.run(identity.cluster, self.readiness()));
+        self.register(running, &identity).await?;
+        self.serve(running, drain).await
+    }
+
+    /// Builds the parts above the Raft groups. Starts no task.
+    fn assemble(
+        &self,
+        broker: &Arc<Broker>,
+        network: Arc<dyn Network>,
+        groups: Arc<Groups>,
+        replicator_state: Arc<ReplicatorState>,
+        recorded_time: Arc<RecordedTime>,
+    ) -> RunningCluster {
+        let node = &self.node;
+        let rpc_client = Arc::clone(&network) as Arc<dyn RpcClient>;
+        let replicator =
+            Replicator::new(node.id, replicator_state.clone(), node.store.clone(), groups.clone(), rpc_client.clone());
+        let barriers = Barriers::new(
+            node.id,
+            node.store.clone(),
+            groups.clone(),
+            rpc_client.clone(),
+            node.clock.clone(),
+            replicator_state.clone(),
+        );
+        let control = Arc::new(ControlClient {
+            node: node.clone(),
+            rpc_client: rpc_client.clone(),
+            groups: groups.clone(),
+            barriers: barriers.clone(),
+            replicator_state: replicator_state.clone(),
+        });
+        let peer_addresses = Arc::new(PeerAddresses::new(node.clone(), self.identity.clone(), network.clone()));
+        let health = Arc::new(HealthMonitor::new(
+            node.clone(),
+            self.options(),
+            broker.clone(),
+            groups.clone(),
+            barriers.clone(),
+            replicator_state.clone(),
+        ));
+        let time = Arc::new(ClusterTime::new(
+            node.clone(),
+            broker.clone(),
+            self.identity.clone(),
+            groups.control().clone(),
+            health.shared_peers(),
+            recorded_time,
+        ));
+        let failure_detector = Arc::new(FailureDetector::new(health.clone(), time.clone(), rpc_client.clone()));
+        let forward_sender = Arc::new(ForwardSender {
+            node: node.clone(),
+            rpc_client: rpc_client.clone(),
+            barriers: barriers.clone(),
+            replicator_state: replicator_state.clone(),
+            health: health.clone(),
+        });
+        let fencer = Arc::new(Fencer::new(
+            node.clone(),
+            network.clone(),
+            groups.clone(),
+            barriers.clone(),
+            control.clone(),
+            health.clone(),
+        ));
+        let evictor = Arc::new(Evictor {
+            node: node.clone(),
+            rpc_client,
+            barriers: barriers.clone(),
+            replicator_state: replicator_state.clone(),
+            health: health.clone(),
+            fencer: fencer.clone(),
+        });
+        let reconciler = Arc::new(Reconciler {
+            node: node.clone(),
+            groups: groups.clone(),
+            barriers: barriers.clone(),
+            control: control.clone(),
+            health: health.clone(),
+            fencer: fencer.clone(),
+            peer_addresses: peer_addresses.clone(),
+            bridges: self.bridges.clone(),
+            wake: self.wake_reconciler.clone(),
+        });
+        RunningCluster {
+            broker: broker.clone(),
+            network,
+            groups,
+            replicator_state,
+            replicator,
+            barriers,
+            control,
+            peer_addresses,
+            time,
+            health,
+            failure_detector,
+            forward_sender,
+            fencer,
+            evictor,
+            reconciler,
+        }
+    }
+
+    async fn register(&self, running: &RunningCluster, identity: &ClusterIdentity) -> io::Result<()> {
+        let RunningCluster { network, groups, control, time, .. } = running;
+        Registration { node: &self.node, identity, rpc_client: &**network, groups, control, time }.run().await
+    }
+
+    /// Starts the tasks that need a registered process, and serves clients while this node holds its lease.
+    async fn serve(&self, running: &RunningCluster, drain: Arc<Drain>) -> io::Result<()> {
+        let RunningCluster { broker, barriers, control, time, health, reconciler, .. } = running;
+        // Only after its registration has this node applied all nodes and times that the cluster has recorded.
+        time.choose_again().await;
+        let _tasks = [
+            task::spawn_owned(local_routes::publish(
+                Arc::clone(&self.routes),
+                Arc::clone(&self.node),
+                Arc::clone(control),
+            )),
+            task::spawn_owned(Arc::clone(reconciler).run()),
+            task::spawn_owned(drain.run(Arc::clone(health))),
+        ];
+        let is_witness = self.options().is_witness;
+        Readiness { node: &self.node, is_witness, broker, barriers, health, time }.run(&self.ready).await
+    }
+}
+
+/// Starts the store as a replica, and the Raft groups on it.
+async fn start_groups(
+    node: &LocalNode,
+    broker: &Arc<Broker>,
+    rpc_client: Arc<dyn RpcClient>,
+    opened: RecoveredStore,
+    is_founder: bool,
+    listener: Arc<dyn ControlListener>,
+) -> io::Result<(Arc<Groups>, Arc<ReplicatorState>)> {
+    let wake = Arc::new(Notify::new());
+    let waker = Arc::clone(&wake);
+    let has_standalone_data = is_founder && opened.has_state();
+    let replication = Replication {
+        control: Arc::clone(&node.control) as _,
+        submitted: Box::new(move || waker.notify_one()),
+        most_held: node.settings.max_cached_log_bytes,
+        founding: has_standalone_data.then(|| initial_state(node.id)),
+    };
+    let started = opened.start_replica(broker.effect_applier(), replication);
+    let (store, applier, submissions) = started.map_err(io::Error::other)?;
+    let replicator_state = ReplicatorState::with_shared_incarnation(
+        node.shared_incarnation(),
+        store.shard_count(),
+        submissions,
+        Arc::clone(&node.control),
+        listener,
+        wake,
+        node.clock.clone(),
+    );
+    let config = GroupsConfig {
+        store,
+        applier: Arc::new(Mutex::new(applier)),
+        apply_handler: Arc::clone(&replicator_state) as _,
+        rpc_client,
+        control_timing: node.settings.timing,
+        shard_timing: node.settings.timing.for_shards(),
+    };
+    let groups = Arc::new(Groups::start(config).await.map_err(io::Error::other)?);
+    for group in groups.all() {
+        group.campaign_if_alone().await.map_err(io::Error::other)?;
+    }
+    Ok((groups, replicator_state))
+}

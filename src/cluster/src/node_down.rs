@@ -1,0 +1,162 @@
+//! Marks nodes as down, which fences them and publishes the wills of their clients.
+//!
+//! ```text
+//! silent for the grace period ────────────────────────────┐
+//! denied a lease for the grace period, and has clients ───┤
+//! its machine has closed or refuses connections ──────────┤
+//! silent, and one of its clients connects elsewhere ──────┴─► its lease has ended ─► NodeDown ─► fenced
+//! ```
+
+use crate::control_group::ControlClient;
+use crate::failure_detector::monitor::HealthMonitor;
+use crate::health::timeouts::{POLL_INTERVAL, READ_TIMEOUT, Timeouts};
+use crate::local_node::LocalNode;
+use crate::raft::Groups;
+use crate::replication::barrier::Barriers;
+use crate::requests::{ClusterRequest, error_code};
+use crate::rpc::{BoxFuture, ConnectionClass, Network, RemoteError};
+use bytes::{Buf as _, Bytes};
+use futures_util::future::{FutureExt as _, WeakShared};
+use nightjar_base::{IncarnationId, millis};
+use nightjar_control::{ControlOp, Node};
+use nightjar_platform::task;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// Marks processes as down while this node leads the control group, and otherwise asks the leader to do so.
+pub(crate) struct Fencer {
+    local: Arc<LocalNode>,
+    network: Arc<dyn Network>,
+    groups: Arc<Groups>,
+    barriers: Arc<Barriers>,
+    control: Arc<ControlClient>,
+    health: Arc<HealthMonitor>,
+    /// This node's pending requests to the leader. All waiters for one process share a request, which ends with the last
+    /// waiter.
+    requests: Mutex<HashMap<IncarnationId, WeakShared<BoxFuture<'static, ()>>>>,
+}
+
+impl Fencer {
+    pub(crate) fn new(
+        local: Arc<LocalNode>,
+        network: Arc<dyn Network>,
+        groups: Arc<Groups>,
+        barriers: Arc<Barriers>,
+        control: Arc<ControlClient>,
+        health: Arc<HealthMonitor>,
+    ) -> Self {
+        Self { local, network, groups, barriers, control, health, requests: Mutex::default() }
+    }
+
+    /// As the leader of the control group: marks a node as down if it has been silent for long, keeps clients that it cannot
+    /// serve, or had its lease revoked by a request that ended before `NodeDown` was committed.
+    pub(crate) async fn mark_silent_nodes(&self) {
+        let nodes: Vec<Node> = {
+            let view = self.health.view();
+            let is_silent = |node: &&Node| {
+                let is_reached = view.node(node.id()).is_reached;
+                let is_stranded = self.barriers.is_stranded(node);
+                node.id() != self.local.id && (!is_reached || is_stranded || self.barriers.is_revoked(node))
+            };
+            self.control.state().members().filter(is_silent).cloned().collect()
+        };
+        let timeouts = self.health.timeouts();
+        for node in nodes {
+            self.mark_down(&node, timeouts.fence(self.network.has_exited(node.id()))).await;
+        }
+    }
+
+    /// Marks a node as down if its lease has ended and it has been silent for `silence_ms`.
+    ///
+    /// The proposal is never forwarded to a new leader: an isolated leader finds all nodes silent, and must not have them
+    /// marked as down when it reconnects.
+    async fn mark_down(&self, node: &Node, silence_ms: u64) {
+        let id = node.id();
+        let Some(incarnation) = node.incarnation() else { return };
+        if !self.barriers.revoke(node, incarnation, silence_ms) {
+            return;
+        }
+        let op = ControlOp::NodeDown { id, incarnation, now: self.local.clock.now() };
+        if let Ok(bytes) = op.encode() {
+            // If the proposal fails, the next leader finds the node silent as well.
+            let timeout = 2 * READ_TIMEOUT + 2 * self.groups.write_time();
+            let proposed = task::timeout(timeout, self.groups.control().propose(bytes.into())).await;
+            // Rejections are not logged, because a leader rejects every attempt while it transfers its leadership.
+            if !matches!(proposed, Ok(Err(_))) {
+                tracing::warn!(node = %id, name = &**node.name(), "node is not responding: marked down");
+            }
+        }
+    }
+
+    /// As the leader of the control group: marks a process as down as soon as that is safe. Answers with a log index at which
+    /// the process is down.
+    pub(crate) async fn handle_request(&self, mut payload: Bytes) -> Result<Bytes, RemoteError> {
+        let malformed = |_| RemoteError::new(error_code::MALFORMED, "malformed request");
+        let incarnation = IncarnationId(payload.try_get_u64_le().map_err(malformed)?);
+        let starting = || RemoteError::new(error_code::STARTING, "this node is still starting");
+        let begin = self.local.clock.tick();
+        if !self.can_tell_whether_down(incarnation).await {
+            return Err(starting());
+        }
+        let is_other = incarnation != self.local.incarnation();
+        while is_other && self.groups.control().leads() && self.local.clock.tick().since(begin) < millis(READ_TIMEOUT) {
+            let node = {
+                let control = self.control.state();
+                match control.node_of(incarnation) {
+                    Some(node) => node.clone(),
+                    None => return Ok(Bytes::copy_from_slice(&control.applied().to_le_bytes())),
+                }
+            };
+            let silence_ms = Timeouts::takeover(self.health.view().node(node.id()).is_disconnected);
+            self.mark_down(&node, silence_ms).await;
+            if self.control.state().node_of(incarnation).is_some() {
+                task::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Err(RemoteError::new(error_code::NOT_DOWN, "the node still responds, or its lease has not expired yet"))
+    }
+
+    /// Whether this node can tell if a process is down. An unknown process may have started a moment ago, so this node first
+    /// applies all committed entries. A leader that has just started must do so too.
+    pub(crate) async fn can_tell_whether_down(&self, incarnation: IncarnationId) -> bool {
+        let is_known = self.control.state().node_of(incarnation).is_some();
+        is_known || self.control.read_barrier().await
+    }
+
+    /// Asks the leader to mark the unresponsive process `incarnation` as down, and waits until this node has applied that.
+    pub(crate) async fn wait_until_down(self: &Arc<Self>, incarnation: IncarnationId) {
+        let request = {
+            let mut requests = self.requests.lock();
+            requests.retain(|_, request| request.upgrade().is_some_and(|request| request.peek().is_none()));
+            requests.get(&incarnation).and_then(WeakShared::upgrade).unwrap_or_else(|| {
+                let request: BoxFuture<'static, ()> = Box::pin(Arc::clone(self).ask_until_down(incarnation));
+                let request = request.shared();
+                requests.extend(request.downgrade().map(|weak| (incarnation, weak)));
+                request
+            })
+        };
+        request.await;
+    }
+
+    async fn ask_until_down(self: Arc<Self>, incarnation: IncarnationId) {
+        let question = Bytes::copy_from_slice(&incarnation.0.to_le_bytes());
+        loop {
+            let answer = match self.groups.control().leader() {
+                Some(leader) if leader == self.local.id => self.handle_request(question.clone()).await.ok(),
+                Some(leader) => {
+                    let request = ClusterRequest::MarkDown.to_group(self.groups.control().id(), question.clone());
+                    self.network.call(leader, ConnectionClass::Heartbeat, request, 2 * READ_TIMEOUT).await.ok()
+                }
+                None => None,
+            };
+            if let Some(index) = answer.and_then(|mut answer| answer.try_get_u64_le().ok()) {
+                return self.control.wait_applied(index).await;
+            }
+            if self.control.state().node_of(incarnation).is_none() {
+                return;
+            }
+            task::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Operator requests that discovery carries out later, and the progress that it reports back.
+
+use nightjar_base::{NodeId, Tick};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+
+/// The requests of operators to this node since its start.
+#[derive(Debug, Default)]
+pub(crate) struct OperatorRequests(Mutex<PendingRequests>);
+
+#[derive(Debug, Default)]
+struct PendingRequests {
+    bootstrap: Option<BootstrapRequest>,
+    waiting_for: Option<String>,
+    /// The reason of the last refusal.
+    refused: Option<String>,
+    /// The nodes that a new node with the same address may replace.
+    replaceable: BTreeSet<NodeId>,
+    /// When a node with another number of shards last asked to join, its address, and that number.
+    other_shards: Option<(Tick, String, u16)>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum BootstrapRequest {
+    Join(String),
+    Form,
+}
+
+impl OperatorRequests {
+    /// For a node without configured members: the addresses to ask, and the number of first members.
+    pub(crate) fn first_members(&self) -> (Vec<String>, usize) {
+        match &self.0.lock().bootstrap {
+            None => (Vec::new(), 0),
+            Some(BootstrapRequest::Join(address)) => (vec![address.clone()], 0),
+            Some(BootstrapRequest::Form) => (Vec::new(), 1),
+        }
+    }
+
+    /// The reason why such a node waits.
+    pub(crate) fn waiting_reason(&self) -> String {
+        match &self.0.lock().bootstrap {
+            Some(BootstrapRequest::Join(address)) => format!("waiting for {address} to respond as a cluster node"),
+            _ => "waiting to be told which cluster to join (nightjar ctl cluster join, or form)".to_owned(),
+        }
+    }
+
+    /// Sets how this node finds its cluster, and forgets the refusal of an earlier attempt.
+    pub(super) fn set_bootstrap(&self, request: BootstrapRequest) {
+        let mut requests = self.0.lock();
+        requests.bootstrap = Some(request);
+        requests.refused = None;
+    }
+
+    pub(super) fn last_refusal(&self) -> Option<String> {
+        self.0.lock().refused.clone()
+    }
+
+    pub(crate) fn record_waiting(&self, what: &str) {
+        self.0.lock().waiting_for = Some(what.to_owned());
+    }
+
+    pub(crate) fn record_refused(&self, why: &str) {
+        self.0.lock().refused = Some(why.to_owned());
+    }
+
+    pub(crate) fn record_other_shards(&self, now: Tick, address: String, shards: u16) {
+        self.0.lock().other_shards = Some((now, address, shards));
+    }
+
+    /// The address and the shard count of a node that was recently refused because of that count.
+    pub(crate) fn refused_for_shards(&self, now: Tick) -> Option<(String, u16)> {
+        /// Far longer than the pause between the node's attempts.
+        const REMEMBERED_MS: u64 = 15_000;
+        let (refused_at, address, shards) = self.0.lock().other_shards.clone()?;
+        (now.since(refused_at) < REMEMBERED_MS).then_some((address, shards))
+    }
+
+    pub(super) fn allow_replacement(&self, node: NodeId) {
+        self.0.lock().replaceable.insert(node);
+    }
+
+    pub(crate) fn waiting_for(&self) -> Option<String> {
+        self.0.lock().waiting_for.clone()
+    }
+
+    /// Whether a new node may replace `node`.
+    pub(crate) fn is_replaceable(&self, node: NodeId) -> bool {
+        self.0.lock().replaceable.contains(&node)
+    }
+
+    pub(crate) fn record_replaced(&self, node: NodeId) {
+        self.0.lock().replaceable.remove(&node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_waiting_node_asks_the_given_address() {
+        let requests = OperatorRequests::default();
+        assert_eq!(requests.first_members(), (vec![], 0));
+        requests.set_bootstrap(BootstrapRequest::Join("a:1".to_owned()));
+        assert_eq!(requests.first_members(), (vec!["a:1".to_owned()], 0));
+        assert!(requests.waiting_reason().contains("a:1"));
+        requests.set_bootstrap(BootstrapRequest::Form);
+        assert_eq!(requests.first_members(), (vec![], 1));
+    }
+}

@@ -1,0 +1,33 @@
+//! Detaches the sessions that were connected to dead processes, which makes their wills due.
+
+use crate::local_node::LocalNode;
+use nightjar_base::{IncarnationId, ShardId};
+use std::collections::BTreeSet;
+
+/// Fences ended incarnations in `led_shards`. `led_before` has the shards that this node led in the previous pass.
+pub(super) fn detach(local: &LocalNode, led_shards: &BTreeSet<ShardId>, led_before: &BTreeSet<ShardId>) {
+    let (fenced, latest): (Vec<IncarnationId>, Vec<IncarnationId>) = {
+        let control = local.control.lock();
+        let fenced = control.nodes().flat_map(|node| node.past_incarnations().iter().copied()).collect();
+        (fenced, control.members().filter_map(|node| node.past_incarnations().last().copied()).collect())
+    };
+    for &shard in led_shards {
+        let is_new = !led_before.contains(&shard);
+        let incarnations: BTreeSet<IncarnationId> = {
+            let store = local.store.lock(shard);
+            let proposed = fenced.iter().filter(|incarnation| store.proposed(incarnation.0) > 0).copied();
+            let mut incarnations: BTreeSet<IncarnationId> = proposed.collect();
+            // These processes may still run, and send their first batch for this shard when they reconnect.
+            incarnations.extend(latest.iter().filter(|incarnation| !store.is_fenced(incarnation.0)));
+            if is_new {
+                // The previous leader may have stopped before it detached these sessions.
+                let attached = store.connected_sessions().map(|session| IncarnationId(session.incarnation()));
+                incarnations.extend(attached.filter(|incarnation| fenced.contains(incarnation)));
+            }
+            incarnations
+        };
+        for incarnation in incarnations {
+            local.fence(incarnation, std::iter::once(shard));
+        }
+    }
+}
