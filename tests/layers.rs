@@ -145,6 +145,44 @@ fn sources(directory: &str) -> Vec<(String, String)> {
     found
 }
 
+/// The first path segment of each item that `code` imports from the root of its crate, including those in `crate::{a, b::c}`.
+fn root_imports(code: &str) -> Vec<&str> {
+    let mut names = Vec::new();
+    for rest in code.split("crate::").skip(1) {
+        let paths = match rest.strip_prefix('{') {
+            Some(list) => list.split(';').next().unwrap_or_default().split(',').collect(),
+            None => vec![rest],
+        };
+        let first_segments =
+            paths.iter().filter_map(|path| path.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next());
+        names.extend(first_segments.filter(|name| !name.is_empty()));
+    }
+    names
+}
+
+#[test]
+fn cluster_modules_use_only_those_before_them() {
+    let root = fs::read_to_string("src/cluster/src/lib.rs").expect("the crate has a root");
+    let rows = root.lines().filter_map(|line| line.strip_prefix("//! | `")?.split("` |").next());
+    let order: Vec<&str> = rows.flat_map(|row| row.split("`, `")).collect();
+    for (file, text) in sources("src/cluster/src") {
+        let module = file.split(['/', '.']).nth(3).unwrap_or_default();
+        if ["lib", "tests"].contains(&module) {
+            continue;
+        }
+        let position = order.iter().position(|listed| *listed == module);
+        let position = position.unwrap_or_else(|| panic!("{file}: {module} is not listed in lib.rs"));
+        let code: String = text.split_inclusive('\n').filter(|line| !line.trim_start().starts_with("//")).collect();
+        // This also rejects the re-exports of lib.rs, which could hide a higher module. Only tests can import `tests`.
+        for used in root_imports(&code).into_iter().filter(|used| *used != "tests") {
+            assert!(order[..=position].contains(&used), "{file} uses {used}, which is not a module below it");
+        }
+        let is_top_level =
+            file.ends_with(&format!("src/{module}.rs")) || file.ends_with(&format!("src/{module}/mod.rs"));
+        assert!(!is_top_level || !code.contains("\nuse super::"), "{file}: import other modules with `crate::`");
+    }
+}
+
 #[test]
 fn admin_modules_import_only_earlier_modules() {
     let root = fs::read_to_string("src/admin/src/lib.rs").expect("the crate has a root");
