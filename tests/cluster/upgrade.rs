@@ -5,43 +5,67 @@
 
 use crate::Cluster;
 use crate::load::{Load, finish};
+use crate::support::burst::offline_subscriber;
+use std::process::Command;
 
 const OLD_PROGRAM_VARIABLE: &str = "NIGHTJAR_OLD_BIN";
 
-/// A node to restart, and its program; `None` is the one under test.
-type Restart<'a> = (usize, Option<&'a str>);
-
-const UPGRADE: &[Restart<'_>] = &[(0, None), (1, None), (2, None)];
-
 #[test]
 fn nothing_acknowledged_is_lost_while_each_node_is_restarted() {
-    rolling_restart(None, UPGRADE);
+    rolling_restart(&mut Cluster::start(3));
 }
 
 #[test]
 #[ignore = "NIGHTJAR_OLD_BIN must name an older program"]
 fn nothing_acknowledged_is_lost_while_each_node_gets_a_newer_program() {
-    rolling_restart(Some(&old_program()), UPGRADE);
+    rolling_restart(&mut Cluster::start_with_program(3, Some(&old_program())));
 }
 
+/// Follows "Roll back" in `docs/upgrade.md`.
 #[test]
-#[ignore = "NIGHTJAR_OLD_BIN must name an older program with the same data format"]
-fn an_unfinished_upgrade_can_be_rolled_back() {
-    let program = old_program();
-    let old = Some(program.as_str());
-    rolling_restart(old, &[&[(0, None), (1, None), (0, old), (1, old)], UPGRADE].concat());
+#[ignore = "NIGHTJAR_OLD_BIN must name an older program that has backups"]
+fn an_upgrade_is_rolled_back_with_the_backup_from_before_it() {
+    let old = old_program();
+    let mut cluster = Cluster::start_with_program(3, Some(&old));
+    let reader = offline_subscriber(&cluster[0], "reader", "rollback/#");
+    assert_eq!(cluster[1].v5("writer").publish("rollback/queued", "before the upgrade", 1), 0);
+    let backup = cluster[1].scratch().join("backup");
+    run(Command::new(&old).args(["ctl", "--data"]).arg(cluster[1].data()).arg("backup").arg(&backup));
+
+    rolling_restart(&mut cluster);
+    cluster.terminate_together(&[0, 1, 2]);
+
+    cluster.set_program(Some(&old));
+    let refusal = cluster[0].command().output().expect("run the old program");
+    let log = String::from_utf8_lossy(&[refusal.stdout, refusal.stderr].concat()).into_owned() + &cluster[0].log();
+    assert!(!refusal.status.success() && log.contains("newer"), "{log}");
+
+    for node in 0..3 {
+        run(Command::new(&old).args(["store", "quarantine", "--yes", "--data"]).arg(cluster[node].data()));
+    }
+    run(Command::new(&old).args(["store", "restore"]).arg(&backup).arg("--data").arg(cluster[0].data()));
+    let cluster = cluster.start_all();
+    let mut reader = cluster.connect_client(2, &reader);
+    assert!(reader.resumed());
+    reader.expect_payload("before the upgrade");
 }
 
 fn old_program() -> String {
     std::env::var(OLD_PROGRAM_VARIABLE).expect("NIGHTJAR_OLD_BIN names an older program")
 }
 
-fn rolling_restart(old: Option<&str>, restarts: &[Restart<'_>]) {
-    let mut cluster = Cluster::start_with_program(3, old);
+#[track_caller]
+fn run(command: &mut Command) {
+    let output = command.output().expect("run a command");
+    assert!(output.status.success(), "{command:?}: {output:?}");
+}
+
+/// Restarts each node with the program under test, and checks that no acknowledged message is lost.
+fn rolling_restart(cluster: &mut Cluster) {
     let load = Load::start(&cluster.ports(), 1);
     load.wait_more();
-    for &(node, program) in restarts {
-        cluster.set_program(program);
+    cluster.set_program(None);
+    for node in 0..cluster.count() {
         cluster.terminate(node);
         load.wait_more();
         cluster.start_again(node);
