@@ -404,14 +404,15 @@ mod tests {
             ("\"a b/#\" in 1 x/", r##""a b/#" in 1 "x/" """##),
             ("a out # why", r#""a" out 0 "" """#),
             ("a out 1 # why not", r#""a" out 1 "" """#),
+            ("a in 1 # # in", r#""a" in 1 "" """#),
             ("a out 1 b/ # why not", r#""a" out 1 "b/" """#),
             ("a out 1 b c too much", r#""a" out 1 "b" "c""#),
             ("a\\b out 0 \"", r#""a\\b" out 0 "\"" """#),
         ] {
             assert_eq!(parse_topic_line(line).unwrap().to_string(), expected, "{line}");
         }
-        for line in ["a sideways", "a out 3", "\"a b", "+/a# in", "a in 1 # # in", "\"\" out 1 a"] {
-            assert!(parse_topic_line(line).is_err() || line == "a in 1 # # in", "{line}");
+        for line in ["a sideways", "a out 3", "\"a b", "+/a# in", "\"\" out 1 a"] {
+            assert!(parse_topic_line(line).is_err(), "{line}");
         }
     }
 }
