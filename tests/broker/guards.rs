@@ -83,7 +83,7 @@ fn partial_connect_packets_share_a_memory_limit() {
 fn decoded_connects_awaiting_authentication_share_the_memory_limit() {
     use crate::support::prop;
     use crate::support::secrets::{scram_first, scram_line};
-    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{directory}/passwords\"\n\
+    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n\
         [limits]\nmemory_high_watermark = \"256MiB\"\n";
     let broker = Broker::configured(config, &[("passwords", &scram_line("ann", "pencil"))]);
     let start_login = |first: String, properties: usize| {
@@ -103,7 +103,7 @@ fn decoded_connects_awaiting_authentication_share_the_memory_limit() {
 
 #[test]
 fn a_refused_login_logs_the_client_id_but_not_the_token() {
-    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{directory}/passwords\"\n\
+    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n\
                   jwt_secret = \"a secret that signs tokens\"\njwt_from = \"username\"\n[log]\nlevel = \"trace\"\n";
     let broker = Broker::configured(config, &[("passwords", &password_line("ann", "right"))]);
     let claims = format!(r#"{{"sub":"dev","client_id":"meter-1","exp":{}}}"#, in_seconds(3_600));
@@ -182,7 +182,7 @@ fn the_admin_token_variable_is_not_parsed_as_a_setting() {
 
 #[test]
 fn user_rules_without_authentication_cause_a_warning() {
-    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[access]\nrules = \"{directory}/rules\"\n";
+    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[access]\nrules = \"{folder}/rules\"\n";
     let broker = Broker::configured(config, &[("rules", "allow user boss to all on #\n")]);
     broker.wait_log(&["WARN", "authentication is not configured"]);
     broker.write("rules", "allow everyone to all on #\n");

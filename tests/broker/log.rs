@@ -127,7 +127,7 @@ fn a_log_file_in_the_data_directory_is_private_and_records_a_startup_failure() {
 #[test]
 fn refused_messages_are_logged_with_the_responsible_setting() {
     let config =
-        "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\nrules = \"{directory}/rules\"\n";
+        "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\nrules = \"{folder}/rules\"\n";
     let broker = Broker::configured(config, &[("rules", "allow everyone to all on open/#\n")]);
     assert_eq!(broker.v5("sensor").publish("closed", "x", 1), 0x87);
     broker.wait_log(&["refused", "client=\"sensor\"", "listener=main", "PUBLISH", "topic=\"closed\"", "access.rules"]);

@@ -176,8 +176,8 @@ fn f67_a_world_readable_key_causes_a_warning() {
     let authority = Authority::new();
     let server = authority.sign("localhost", 1);
     let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
-        [listeners.tls]\naddress = \"unix:{directory}/tls\"\nanonymous = true\ncertificate = \"{directory}/server.crt\"\n\
-        key = \"{directory}/server.key\"\n";
+        [listeners.tls]\naddress = \"unix:{folder}/tls\"\nanonymous = true\ncertificate = \"{folder}/server.crt\"\n\
+        key = \"{folder}/server.key\"\n";
     let mut broker = Broker::configured(config, &[("server.crt", &server.certificate), ("server.key", &server.key)]);
     assert!(!broker.log().contains(" WARN "), "{}", broker.log());
     fs::set_permissions(broker.scratch().join("server.key"), fs::Permissions::from_mode(0o644)).unwrap();
