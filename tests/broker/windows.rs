@@ -162,9 +162,10 @@ fn a_publishers_quota_resets_with_each_connection() {
         publisher.send_publish(Publish::new("t", "x").qos(2).id(n).dup());
         publisher.expect_ack(PUBREC, n);
     }
-    for n in 11..=13 {
-        publisher.send_publish(Publish::new("t", "x").qos(2).id(n));
-    }
+    // The broker tolerates an eighth more than its Receive Maximum.
+    publisher.send_publish(Publish::new("t", "x").qos(2).id(11));
+    publisher.expect_ack(PUBREC, 11);
+    publisher.send_publish(Publish::new("t", "x").qos(2).id(12));
     publisher.expect_closed_by_broker(&[0x93]);
 }
 
