@@ -83,7 +83,7 @@ build_static() {
 # Everything that belongs to a release, in the folder $1.
 stage() {
     rm -rf "$1"
-    mkdir -p "$1/man" "$1/completions" "$1/docs"
+    mkdir -p "$1/man" "$1/completions" "$1/docs/dev"
     # The symbols lie beside the packages: a debugger finds them by the link that stays.
     "${objcopy[@]}" --only-keep-debug "$binary" "$out/$name.debug"
     "${objcopy[@]}" --strip-all --add-gnu-debuglink="$out/$name.debug" "$binary" "$1/nightjar"
@@ -91,6 +91,7 @@ stage() {
     for shell in bash zsh fish; do $run "$1/nightjar" completions "$shell" >"$1/completions/nightjar.$shell"; done
     cp README.md CHANGELOG.md LICENSE-APACHE LICENSE-MIT deploy/nightjar.toml deploy/nightjar.service "$1"
     cp docs/*.md "$1/docs"
+    cp docs/dev/*.md "$1/docs/dev"
     deploy/sbom.py "$target" "$features" >"$1/nightjar.cdx.json"
 }
 
@@ -110,10 +111,11 @@ debian() {
     install -D -m 644 "$1/completions/nightjar.bash" "$root/usr/share/bash-completion/completions/nightjar"
     install -D -m 644 "$1/completions/nightjar.zsh" "$root/usr/share/zsh/vendor-completions/_nightjar"
     install -D -m 644 "$1/completions/nightjar.fish" "$root/usr/share/fish/vendor_completions.d/nightjar.fish"
-    mkdir -p "$root/usr/share/man/man1" "$doc/docs"
+    mkdir -p "$root/usr/share/man/man1" "$doc/docs/dev"
     for page in "$1"/man/*; do gzip -9n <"$page" >"$root/usr/share/man/man1/$(basename "$page").gz"; done
     install -m 644 README.md deploy/nightjar.toml "$1/nightjar.cdx.json" "$doc"
     install -m 644 docs/*.md "$doc/docs"
+    install -m 644 docs/dev/*.md "$doc/docs/dev"
     cat LICENSE-MIT LICENSE-APACHE >"$doc/copyright"
     gzip -9n <CHANGELOG.md >"$doc/changelog.gz"
     # The newest version of the C library that the program asks for.

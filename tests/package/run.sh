@@ -40,7 +40,7 @@ unpack() {
     (cd "$packages" && sha256sum --check --quiet SHA256SUMS)
     tar -C "$work" -xzf "$packages/nightjar-$version-linux-$1.tar.gz"
     folder=$work/nightjar-$version-linux-$1
-    for file in nightjar.toml nightjar.service man/nightjar.1 completions/nightjar.bash docs/install.md; do
+    for file in nightjar.toml nightjar.service man/nightjar.1 completions/nightjar.bash docs/install.md docs/dev/storage.md; do
         test -s "$folder/$file"
     done
     tests/package/sbom.sh "$folder/nightjar.cdx.json"
