@@ -245,7 +245,7 @@ mod tests {
         answered
     }
 
-    /// docs/authentication.md states these numbers, rounded up.
+    /// docs/dev/authentication.md states these numbers, rounded up.
     #[test]
     fn guesses_per_hour_are_bounded() {
         let one_client = |_| ("client".to_owned(), "ann".to_owned());
