@@ -1,4 +1,4 @@
-//! Brings the effects of durable operations to connected clients.
+//! Passes the effects of durable operations on to connected clients.
 
 use crate::drop_reason::DropReason;
 use crate::dynsec::follow;
@@ -26,19 +26,19 @@ use std::sync::Arc;
 /// Handles the effects of applied operations. It runs on the journal's thread, or the cluster's, so it must never wait.
 pub(crate) struct EffectApplier {
     broker: Arc<Broker>,
-    /// The last session looked up: a batch often has many messages for one.
+    /// Caches the last session lookup, because a batch often has many messages for one session.
     last: Option<(ShardId, SessionId, Arc<Subscriber>)>,
     done: Vec<(ShardId, Op)>,
-    /// Shared subscriptions that have messages for members of this node.
+    /// The shared subscriptions that have messages for members on this node.
     waiting: BTreeMap<u64, Arc<LocalGroup>>,
     overflowed: HashSet<(ShardId, SessionId)>,
-    /// How many messages were dropped from each queue, and why: noted once a batch, since others may hold that lock.
+    /// The drop counts by queue and reason. They are reported once per batch, because reporting takes a contended lock.
     lost: HashMap<(ShardId, SessionId, DropReason), u64>,
     has_recorded: bool,
     entered: bool,
 }
 
-/// Sessions whose overflow was logged. Beyond this number the list starts again.
+/// The maximum number of sessions whose logged overflow is remembered. The set is cleared when it is full.
 const REMEMBERED_OVERFLOWS: usize = 10_000;
 
 impl EffectApplier {
@@ -101,7 +101,7 @@ impl EffectApplier {
         }
     }
 
-    /// In a cluster a client may have left another node, which cannot tell any more.
+    /// Schedules a presence check in a cluster, because the client's node may be unable to publish the change.
     fn presence_changed(&self, client_id: &ClientId) {
         if !self.broker.cluster.is_standalone() {
             self.broker.presence.check_later(client_id, &self.broker.clock);
@@ -122,7 +122,7 @@ impl EffectApplier {
         }
     }
 
-    /// A subscription of a persistent session, made by a connection of whichever node.
+    /// Adds the route for a persistent session's subscription, which may have been made on any node.
     fn subscribed(&mut self, shard: ShardId, session: SessionId, filter: &str, options: SubscriptionOptions) {
         let subscriber = self.broker.routes.subscriber(shard, session).or_else(|| {
             let store = self.broker.store.lock(shard);
@@ -137,12 +137,12 @@ impl EffectApplier {
             routes::add(&self.broker, &subscriber, filter, options);
         }
         if is_shared(filter) {
-            // What waits in memory here moves to the store, before other nodes put newer messages there.
+            // Move this node's in-memory queue to the store before other nodes add newer messages there.
             self.hand_out(self.broker.groups.get(filter));
         }
     }
 
-    /// The client or shared subscription whose queue this is.
+    /// The name of the client or shared subscription that owns a queue.
     fn queue_name(&self, shard: ShardId, session: SessionId) -> Option<String> {
         Some(self.broker.store.lock(shard).session(session)?.client_id().trim_start_matches('\0').to_owned())
     }
@@ -165,7 +165,7 @@ impl EffectApplier {
     }
 }
 
-/// Sends a message that has just been queued, if the connection is not behind.
+/// Sends a newly queued message, unless the connection is lagging.
 fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> OfferResult {
     let mut state = client.lock();
     if state.lagging || state.reading != Reading::Idle {
@@ -242,7 +242,7 @@ impl EffectHandler for EffectApplier {
                     if !self.broker.cluster.is_standalone() && self.broker.store.lock(shard).is_fenced(incarnation) {
                         takeover::fenced(&self.broker, &client_id, incarnation);
                         self.broker.cluster.recent_publications.record_process_loss();
-                        // A node that catches up cannot tell when it was.
+                        // A node that is catching up does not know when the loss happened.
                         if !self.broker.cluster.has_lost_quorum() {
                             let node = IncarnationId(incarnation);
                             report(&self.broker, ClientEvent::LostWithNode { client_id: &client_id, node });
@@ -265,7 +265,7 @@ impl EffectHandler for EffectApplier {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };
                     self.broker.cluster.recent_publications.record_release(id);
                 }
-                // Those who wait for it wait for the position.
+                // The PUBCOMP waits for the store position, so this effect needs no handling.
                 Effect::InboundReleased { .. } => {}
             }
         }

@@ -1,7 +1,8 @@
-//! The parts of a node, and what other crates call.
+//! The shared state of a node, and the entry points for other crates.
 //!
-//! State lives in a part, with its methods: `broker.routes.invalidate()`. What needs several parts is a function of its module:
-//! `wills::publish_due(broker, …)`. So no other file has methods of [`Broker`], and this crate calls none of them.
+//! Each field of [`Broker`] is a component with its own methods: `broker.routes.invalidate()`. Logic that needs several
+//! components is a free function in its module: `wills::publish(broker, …)`. Apart from `compat`, no other module
+//! defines methods of [`Broker`], and this crate calls none of them.
 
 use crate::access::Access;
 use crate::apply_effects::EffectApplier;
@@ -57,10 +58,10 @@ use nightjar_store::internal::EffectHandler;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What all connections of a node share.
+/// The state that all connections of a node share.
 ///
-/// Every event-loop thread holds an `Arc` of it. Nothing here is locked for longer than one step; the order of locks is in
-/// `docs/dev/architecture.md`.
+/// Every event-loop thread holds an `Arc` of it. Locks are held only briefly. `docs/dev/architecture.md` gives the lock
+/// order.
 pub struct Broker {
     pub(crate) store: Store,
     pub(crate) clock: Clock,
@@ -68,7 +69,7 @@ pub struct Broker {
     pub(crate) ids: Ids,
     pub(crate) cluster: Cluster,
 
-    // What is allowed, and how much of it is taken.
+    // Limits, permissions and resource usage.
     pub(crate) limits: ArcSwap<Limits>,
     pub(crate) access: ArcSwap<Access>,
     pub(crate) password_changes: PasswordChanges,
@@ -86,7 +87,7 @@ pub struct Broker {
     pub(crate) registry: Registry,
     pub(crate) drain: Drain,
 
-    // The way of messages.
+    // Message routing and delivery.
     pub(crate) routes: Routes,
     pub(crate) groups: LocalGroups,
     pub(crate) delayed: DelayedMessages,
@@ -99,7 +100,7 @@ pub struct Broker {
     pub(crate) replaced_shards: ReplacedShards,
     pub(crate) backlog_reader: Arc<BacklogReader>,
 
-    // What operators see.
+    // Monitoring.
     pub(crate) counters: CounterRegistry,
     pub(crate) incidents: Incidents,
     pub(crate) notices: Notices,
@@ -112,7 +113,7 @@ pub struct Broker {
 }
 
 impl Broker {
-    // The life of a node, and its threads.
+    // Startup, threads and shutdown.
 
     /// A broker over `store`, with the sessions and routes that are stored there. Nothing listens yet.
     #[must_use]
@@ -126,8 +127,8 @@ impl Broker {
         let (cluster, routes) = (Cluster::new(cluster), Routes::new(store.shard_count()));
         let dynsec = DynamicSecurity::new(&store, clock.now());
         access.auth.use_directory(dynsec.directory.clone());
-        // Epochs grow over restarts too, so that nothing of an earlier process can pass for the present connection.
-        // In a cluster nothing but chance keeps those of two processes apart.
+        // Epochs increase across restarts, so that an earlier process's connection is never mistaken for a current one.
+        // In a cluster, a random start makes collisions between processes unlikely.
         let first_epoch = if cluster.is_standalone() { clock.now().0 << 16 } else { entropy::u64() };
         let events = Events::default();
         events.select(EventKinds::from_names(&limits.client_events));
@@ -204,17 +205,17 @@ impl Broker {
         self.backlog_reader.stop();
     }
 
-    /// Has the presence of clients published, or not. Called before the first client is let in.
+    /// Enables or disables presence topics. Call it before accepting the first client.
     pub fn publish_presence(&self, is_on: bool) {
         self.presence.turn(is_on);
     }
 
-    /// The body of the thread that publishes presence. Returns when the broker has stopped, or if there is nothing to do.
+    /// The body of the presence thread. Returns when the broker has stopped, or if presence is disabled.
     pub fn run_presence(&self) {
         presence::run(self);
     }
 
-    /// Ends that thread, once it has told what has ended until now.
+    /// Stops the presence thread after it has published the pending changes.
     pub fn stop_presence(&self) {
         self.presence.stop();
     }
@@ -225,7 +226,7 @@ impl Broker {
         event_topics::publish_remaining(self);
     }
 
-    /// Tells every client that the broker stops, as [MQTT-3.1.4-2] does, and lets no new one in.
+    /// Starts a shutdown: disconnects every client, as in [MQTT-3.1.4-2], and refuses new connections.
     pub fn begin_stop(&self) {
         crate::session::bridge::synchronize(self);
         self.drain.stop();
@@ -234,17 +235,17 @@ impl Broker {
         }
     }
 
-    /// Connections now.
+    /// The current number of connections.
     #[must_use]
     pub fn connected(&self) -> usize {
         self.registry.connected()
     }
 
-    // A reload.
+    // Configuration reload.
 
-    /// Replaces the limits of the node; those of listeners are replaced with their settings.
+    /// Replaces the node's limits. The limits of a listener are replaced together with its settings.
     pub fn replace_limits(&self, limits: Limits) {
-        // Before the routes change, because a route records whether its topic is reserved.
+        // Update this before invalidating the routes, because a route records whether its topic is reserved.
         self.events.select(EventKinds::from_names(&limits.client_events));
         let before = self.limits.swap(Arc::new(limits));
         stream_catalog::reload(self);
@@ -258,7 +259,7 @@ impl Broker {
         }
     }
 
-    /// The present authentication and access rules.
+    /// The current authentication and access rules.
     #[must_use]
     pub fn access(&self) -> Arc<Access> {
         self.access.load_full()
@@ -294,13 +295,14 @@ impl Broker {
         self.routes.invalidate();
     }
 
-    /// Makes a listener known before a thread accepts for it, so that the clients of one that it replaces can stay.
+    /// Registers a listener before a thread accepts on it, so that the clients of the listener that it replaces can
+    /// stay connected.
     pub fn note_listener(&self, listener: &Arc<Listener>) {
         self.listeners.opened(listener);
     }
 
-    /// Disconnects clients whose certificates are no longer accepted, and those of closed listeners that no other would
-    /// let in.
+    /// Disconnects clients whose certificates are no longer accepted, and clients of closed listeners that no other
+    /// listener would accept.
     pub fn drop_revoked(&self) {
         rights::drop_revoked(self);
     }
@@ -310,46 +312,48 @@ impl Broker {
         self.registry.clients().iter().for_each(|client| rights::recheck_credentials(self, client));
     }
 
-    // What the cluster asks of this node.
+    // Calls from the cluster.
 
-    /// Invalidates cached routes after a change other than of subscriptions.
+    /// Invalidates cached routes after a change that is not a subscription change.
     pub fn routes_changed(&self) {
         self.routes.invalidate();
     }
 
-    /// Delivers a message that another node has forwarded to the connections of this one.
+    /// Delivers a message that another node has forwarded to this node's connections.
     pub fn deliver_forwarded(&self, forwarded: &Forwarded, now: Wall) {
         forwarded::deliver(self, forwarded, now);
     }
 
-    /// Closes the connection that a client has here since `epoch`, because it connects to another node.
+    /// Closes a client's local connection with this `epoch`, because the client is connecting to another node.
     pub async fn evict_client(&self, client_id: &str, epoch: u64) {
         takeover::evict_client(self, client_id, epoch).await;
     }
 
-    /// Ends the connections that wait for an acknowledgement which this node cannot give, or all of them.
+    /// Closes the connections that wait for an acknowledgement that this node cannot send. If `all`, closes every
+    /// connection.
     pub fn close_unacknowledged(&self, all: bool) {
         takeover::close_unacknowledged(self, all);
     }
 
-    /// Takes the present time of the clock as that of the cluster.
+    /// Accepts the clock's current time as the cluster's time.
     pub fn adopt_time(&self, untrusted_ms: u64) {
         self.time.adopt(untrusted_ms);
     }
 
-    /// By how many milliseconds the clock was set forward and is not trusted yet.
+    /// The size of the forward clock jump that is not trusted yet, in milliseconds.
     #[must_use]
     pub fn untrusted_time(&self) -> u64 {
         self.time.untrusted_ms()
     }
 
-    /// Whether this node has yet to follow a change of users. Another node asks that before it answers one.
+    /// Whether this node has yet to enforce a change of users. Another node checks this before it acknowledges the
+    /// change.
     #[must_use]
     pub fn is_following_users(&self) -> bool {
         self.dynsec.backlog.has_pending()
     }
 
-    /// The user and the address of each connection that these users have to this node, for another one.
+    /// The user and address of each of these users' connections to this node.
     #[must_use]
     pub fn user_connections_here(&self, users: UserRange) -> Vec<(String, String)> {
         self.dynsec.connections_of(&self.registry, users)
@@ -360,16 +364,16 @@ impl Broker {
         u32::try_from(self.registry.connected()).unwrap_or(u32::MAX)
     }
 
-    /// A fault that the simulation has to find: the routes to the sessions of a shard go as soon as a snapshot has
-    /// emptied it.
+    /// An injected fault that the simulation must detect: removes a shard's routes as soon as a snapshot has emptied
+    /// the shard.
     #[cfg(feature = "simulation")]
     pub fn drop_routes_too_early(&self) {
         crate::session::shard_replacement::drop_routes_too_early(self);
     }
 
-    // Clients that have to use another node.
+    // Moving clients to other nodes.
 
-    /// What this node refuses for want of memory or disk.
+    /// The kind of work that this node refuses for lack of memory or disk space.
     pub fn shortage(&self) -> Shortage {
         self.pressure.shortage()
     }
@@ -381,18 +385,17 @@ impl Broker {
         crate::limits::overload::has_prolonged_backpressure(self)
     }
 
-    /// Sets `host:port` of the other nodes for clients that have to go, as far as known.
+    /// Sets the known `host:port` addresses of the other nodes, to which clients are redirected.
     pub fn set_other_nodes(&self, other_nodes: Vec<Arc<str>>) {
         self.drain.set_other_nodes(other_nodes);
     }
 
-    /// Starts draining: no client is let in, and [`disconnect_clients`](Self::disconnect_clients) moves the present
-    /// ones.
+    /// Starts draining: refuses new clients. [`disconnect_clients`](Self::disconnect_clients) moves the connected ones.
     pub fn start_drain(&self, other_nodes: Vec<Arc<str>>) {
         self.drain.start(other_nodes);
     }
 
-    /// Clients are let in again, and stay.
+    /// Stops draining, and accepts clients again.
     pub fn end_drain(&self) {
         self.drain.end();
     }
@@ -402,7 +405,7 @@ impl Broker {
         self.drain.is_drained(&self.registry)
     }
 
-    /// Tells up to `most` clients to use another node.
+    /// Disconnects up to `most` clients, and redirects them to another node.
     pub fn disconnect_clients(&self, most: usize) {
         self.drain.disconnect_clients(&self.registry, most);
     }

@@ -67,7 +67,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// The number of the session.
+    /// The session's ID.
     #[must_use]
     pub fn session(&self) -> SessionId {
         self.queue.1
@@ -112,7 +112,7 @@ impl Consumer {
         Ok(page)
     }
 
-    /// Takes the expired and denied messages out of a page, and counts the others as sent.
+    /// Removes the expired and denied messages from a page and returns them. Counts the remaining messages as sent.
     fn take_undeliverable(&self, page: &mut Vec<StoredEntry>) -> Result<Vec<(StoredEntry, Reason, String)>, String> {
         let mut state = self.client.lock();
         if state.is_closed() || state.close.is_some() {
@@ -135,7 +135,7 @@ impl Consumer {
         Ok(undeliverable)
     }
 
-    /// Removes delivered messages. They are read again if the process dies before that is durable.
+    /// Removes delivered messages. They are read again if the process dies before the removal is durable.
     pub fn acknowledge(&self, sequences: Vec<u64>) {
         if !sequences.is_empty() {
             self.remove(vec![(self.queue.0, Op::RemoveEntries { session: self.queue.1, sequences })]);
@@ -157,7 +157,7 @@ impl Consumer {
 }
 
 impl Handle {
-    /// A consumer for the session of a sink, if that is connected to this node.
+    /// A consumer for the session of a sink, if the sink is connected to this node.
     #[doc(hidden)]
     #[must_use]
     pub fn consumer(&self, client_id: &str) -> Option<Consumer> {
@@ -212,7 +212,7 @@ impl Handle {
     }
 
     /// Reads a page of a session's queue without consuming it, and omits denied and expired messages. Also returns the
-    /// sequence behind the page. Returns `None` if nothing more can be read.
+    /// sequence after the page. Returns `None` if nothing more can be read.
     #[doc(hidden)]
     #[must_use]
     pub fn peek(&self, client_id: &str, from: u64) -> Option<(Vec<StoredEntry>, u64)> {

@@ -1,7 +1,7 @@
-//! Makes dead letters of what a removed user leaves behind, so that a new user of that name inherits nothing.
+//! Turns a removed user's messages into dead letters, so that a new user with that name inherits nothing.
 //!
 //! A line can disappear from the password file by mistake. Such a user's sessions are therefore only marked, and keep
-//! queueing. They end if the name returns with another entry.
+//! queueing. They end if the name is added again with a different entry.
 
 use crate::access::Access;
 use crate::consumer::QueueId;
@@ -46,7 +46,7 @@ impl PasswordChanges {
     }
 }
 
-/// Follows the changes of the password file.
+/// The task that applies changes of the password file to the stored sessions.
 pub(crate) async fn run(broker: Arc<Broker>) {
     // A cluster node may start with an outdated file, so its file proves no removal.
     let mut names = if broker.cluster.is_standalone() { changes_since_shutdown(&broker) } else { BTreeMap::new() };
@@ -146,17 +146,19 @@ pub(crate) async fn end_sessions(broker: &Broker, users: &Users, sessions: Vec<Q
     commit(broker, ops).await
 }
 
-/// A shared queue has no owner. It counts as a user's if the name selects its topics, as with `%u` in a rule or a mount point.
+/// Whether a shared queue belongs to one of `users`. Shared queues have no owner, so this looks for the user name in
+/// the filter, where `%u` in a rule or a mount point would put it.
 fn names_user(share: &str, users: &Users, mount_points: &[String]) -> bool {
     let name = Name::subscribed(share);
     let tenant = |template: &String| name.topic().strip_prefix(template.split_once("%u")?.0)?.split('/').next();
     let tenants: Vec<&str> = mount_points.iter().filter_map(tenant).collect();
-    // The levels below a tenant's mount point are that tenant's own.
+    // Ignore the levels below a tenant's mount point, because the tenant chooses them.
     let candidates = if tenants.is_empty() { topic::levels(name.topic()).collect() } else { tenants };
     candidates.into_iter().any(|level| users.contains(level))
 }
 
-/// The clean sessions of removed users do not count, because they are being disconnected.
+/// Whether a shared subscription has members. The clean sessions of removed users do not count, because they are being
+/// disconnected.
 fn has_members(broker: &Broker, share: &str, removed: &Users) -> bool {
     broker.routes.members_of(share).is_some_and(|group| {
         group.members.iter().any(|member| {

@@ -1,10 +1,10 @@
-//! `$SYS/broker/connection/client/ID/state`: whether a client is connected, as a retained `1` or `0`, and beside it
-//! `…/details` with since when and why. Only where `sys.presence` is set.
+//! Publishes whether each client is connected, if `sys.presence` is set. `$SYS/broker/connection/client/ID/state`
+//! retains `1` or `0`, and `…/details` retains the time and the reason.
 //!
-//! What is published follows from where the client is, not from what happened to it, and is checked again a moment later. So
-//! it is right whatever comes in between: a takeover, a node that dies, a message of another node that overtakes this
-//! one's. Both topics are ordinary retained messages: durable, the same at every node, and subject to the access rules. The
-//! limits of retained messages are for those of clients, so these are counted apart.
+//! The values are derived from the client's current location rather than from events, and are checked again after a
+//! short delay. They therefore converge after a takeover, a node failure, or reordered messages from different nodes.
+//! Both topics are ordinary retained messages: durable, replicated, and subject to the access rules. They are counted
+//! separately, because the limits on retained messages apply only to the messages of clients.
 
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload;
@@ -33,35 +33,35 @@ const STATE: &str = "/state";
 const DETAILS: &str = "/details";
 pub(crate) const ALL: &str = "$SYS/broker/connection/client/#";
 
-/// After so many milliseconds what was published is checked: every node has applied it by then.
+/// The delay before a published state is checked. Every node has applied it by then.
 const CHECK_AFTER_MS: u64 = 3_000;
 /// How often all topics are compared with all clients.
 const SWEEP_MS: u64 = 300_000;
-/// How often the topics are counted while the retained messages are at their limit with them: other nodes add some too.
+/// How often the topics are recounted while the retained messages approach their limit. Other nodes add topics too.
 const COUNT_MS: u64 = 5_000;
-/// How long a count waits for the store; then it is left to the next one.
+/// How long a recount waits for the store before it is skipped.
 const COUNT_WAIT_MS: u64 = 1_000;
-/// Changes that wait. If there are more, the next comparison finds what is missing.
+/// The maximum number of pending changes. Further changes are dropped, and the next sweep repairs their topics.
 const MAX_WAITING: usize = 1 << 18;
-/// The most offline clients with a record. Clients that use each identifier once must not fill the store.
+/// The maximum number of offline clients with a record. Single-use client IDs must not fill the store.
 const MAX_OFFLINE: u64 = 100_000;
 /// Each record needs this much of `limits.memory_high_watermark`, about ten times its size in memory.
 const WATERMARK_BYTES_PER_RECORD: u64 = 16 << 10;
-/// For so many seconds a client that is away has a topic.
+/// How long the topics of an offline client are kept.
 const KEPT_SECONDS: u64 = 30 * 86_400;
-/// Topics that are read at a time.
+/// The number of topics that are read at a time.
 const PAGE: usize = 1_024;
-/// How long to wait while the store is behind, and while this node has no lease.
+/// How long to wait while the store is congested, and while this node has no lease.
 const STORE_PAUSE: Duration = Duration::from_millis(5);
 const LEASE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Why a client is away whose connection nobody has seen end.
+/// The reason that is published when no node observed the end of a connection.
 const LOST: &str = "the broker or node failed";
 
-/// Something that may have changed where a client is.
+/// A possible change of a client's presence.
 struct Change {
     client_id: ClientId,
-    /// When and why its connection here has ended; `None` if that is not known here.
+    /// When and why the client's local connection ended, if known.
     end: Option<(Wall, String)>,
     due: Tick,
 }
@@ -69,24 +69,24 @@ struct Change {
 #[derive(Default)]
 struct Waiting {
     now: VecDeque<Change>,
-    /// In the order in which they are due.
+    /// The delayed checks, ordered by due time.
     later: VecDeque<Change>,
     sweep_at: Tick,
     count_at: Tick,
     stopped: bool,
 }
 
-/// The clients whose topics may be wrong.
+/// The work queue of the presence thread.
 #[derive(Default)]
 pub(crate) struct Presence {
     is_on: AtomicBool,
     waiting: Mutex<Waiting>,
     wake: Condvar,
-    /// Clients that are away and have a topic, as far as this node knows.
+    /// The number of offline clients that have topics, as far as this node knows.
     absent: AtomicUsize,
 }
 
-/// What to do next.
+/// The next task of the presence thread.
 enum Step {
     Tell(Change),
     Sweep,
@@ -115,27 +115,27 @@ impl Presence {
         self.wake.notify_one();
     }
 
-    /// A client has connected.
+    /// Queues an update for a client that has connected.
     pub(crate) fn connected(&self, client: &ClientHandle) {
         if self.is_on() && is_shown(client) {
             self.push(Change { client_id: Arc::clone(&client.client_id), end: None, due: Tick(0) }, false);
         }
     }
 
-    /// A connection has ended, and everything that follows from it is submitted.
+    /// Queues an update for a closed connection. Call it after the connection's last operations are submitted.
     pub(crate) fn ended(&self, client: &ClientHandle, end: &DisconnectCause, clock: &Clock) {
         if !self.is_on() || !is_shown(client) {
             return;
         }
         let client_id = Arc::clone(&client.client_id);
         if matches!(end, DisconnectCause::ClosedByBroker(CloseReason::TakenOver)) {
-            // The next connection tells that it is there. If it fails, the check does.
+            // The new connection publishes its own state. If its CONNECT fails, the delayed check corrects the topics.
             return self.check_later(&client_id, clock);
         }
         self.push(Change { client_id, end: Some((clock.now(), end.describe())), due: Tick(0) }, false);
     }
 
-    /// Has a client's topics checked in a moment.
+    /// Schedules a delayed check of a client's topics.
     pub(crate) fn check_later(&self, client_id: &ClientId, clock: &Clock) {
         if self.is_on() {
             let due = clock.tick().plus_millis(CHECK_AFTER_MS);
@@ -143,7 +143,7 @@ impl Presence {
         }
     }
 
-    /// What to do next; `None` when the broker has stopped.
+    /// Waits for the next task. Returns `None` when the broker has stopped.
     fn next(&self, clock: &Clock) -> Option<Step> {
         let mut waiting = self.waiting.lock();
         loop {
@@ -176,7 +176,7 @@ impl Presence {
         self.wake.notify_one();
     }
 
-    /// Waits, but not longer than the broker runs.
+    /// Sleeps for `time`, or until the broker stops.
     fn pause(&self, time: Duration) {
         let mut waiting = self.waiting.lock();
         if !waiting.stopped {
@@ -193,18 +193,18 @@ impl Presence {
     }
 }
 
-/// The body of the thread that publishes it. Returns when the broker has stopped, or if there is nothing to do.
+/// The body of the presence thread. Returns when the broker has stopped, or if presence is disabled.
 pub(crate) fn run(broker: &Broker) {
     crate::stats::set_thread_counters(broker.counters.register_thread());
     while !broker.cluster.may_acknowledge() {
-        // Without a lease this node may take clients for absent that others have.
+        // Without a lease, this node could treat clients of other nodes as offline.
         if broker.presence.is_stopped() {
             return;
         }
         broker.presence.pause(LEASE_PAUSE);
     }
     if !broker.presence.is_on() {
-        // In a cluster other nodes may still publish it: the admin API asks them.
+        // In a cluster, other nodes may still publish presence. The admin API checks that before it removes the topics.
         if broker.cluster.is_standalone() {
             remove_all(broker);
         }
@@ -246,7 +246,7 @@ fn tell(broker: &Broker, change: &Change) {
     match (whereabouts(broker, client_id), end) {
         (Whereabouts::Elsewhere, _) => return,
         (Whereabouts::Here(since), _) => {
-            // A check finds nothing to do, most often.
+            // A delayed check usually finds the state correct.
             if change.due != Tick(0) && told == Some(true) {
                 return;
             }
@@ -264,20 +264,20 @@ fn tell(broker: &Broker, change: &Change) {
     broker.presence.check_later(client_id, &broker.clock);
 }
 
-/// `was_absent` is what the topic tells until now.
+/// Publishes both topics of a client. `was_absent` is the previously published state.
 fn publish_state(broker: &Broker, client_id: &ClientId, (was_absent, is_absent): (bool, bool), since: Wall, why: &str) {
     let is_connected = !is_absent;
-    // Only this thread writes it.
+    // Only this thread writes the counter, so a separate load and store are safe.
     let others = broker.presence.absent.load(Ordering::Relaxed).saturating_sub(was_absent.into());
     broker.presence.absent.store(others + usize::from(is_absent), Ordering::Relaxed);
     let node = broker.cluster.own_name();
-    // The node that tells of a lost connection is not the one that had it.
+    // A lost connection is reported by another node than its own, so the node is unknown.
     let node = json!(node.as_deref().filter(|_| why != LOST));
     let (since, why) = (Time(since), json!(why));
     let details = format!(r#"{{"connected":{is_connected},"since":"{since}","why":{why},"node":{node}}}"#);
     let state = if is_connected { "1" } else { "0" };
     let expires = is_absent.then(|| broker.clock.now().plus_seconds(KEPT_SECONDS));
-    // The details come first: whoever acts on the state finds them.
+    // Publish the details first, so that they are current when a subscriber reacts to the state.
     for (part, payload) in [(DETAILS, details.as_str()), (STATE, state)] {
         let Some(topic) = topic_of(client_id, part) else { return };
         let mut message = Message::new(&topic, &[], payload.as_bytes());
@@ -302,13 +302,13 @@ fn limits_retained(broker: &Broker) -> bool {
     most.retained != u64::MAX || most.retained_bytes != u64::MAX
 }
 
-/// Counts the topics anew, if that may decide whether a client's message is retained.
+/// Recounts the presence topics, if their number could decide whether a client's message is retained.
 fn count(broker: &Broker) {
     let (stored, most) = (broker.store.stored(), broker.limits.load().total());
     if stored.retained < most.retained / 2 && stored.retained_bytes < most.retained_bytes / 2 {
         return;
     }
-    // What this thread has published last is not in the store yet, and would be counted as a client's.
+    // Wait for this thread's last messages to be applied. Otherwise they would count as a client's.
     let (published, until) = (broker.store.submitted(), broker.clock.tick().plus_millis(COUNT_WAIT_MS));
     while broker.store.applied() < published {
         if broker.clock.tick() >= until || broker.presence.is_stopped() {
@@ -321,7 +321,7 @@ fn count(broker: &Broker) {
     broker.presence_topics.set(topics, bytes);
 }
 
-/// Compares all topics with all clients: some may have left while nobody could tell.
+/// Compares all topics with all clients, to repair changes that no node has published.
 fn sweep(broker: &Broker) {
     let mut absent = 0;
     each(broker, &mut |message| {
@@ -382,7 +382,7 @@ fn remove_where(broker: &Broker, is_unwanted: impl Fn(&Message) -> bool) {
     }
 }
 
-/// Shows the message of every topic of this kind.
+/// Visits the retained message of every presence topic.
 fn each(broker: &Broker, look: &mut dyn FnMut(&Message)) {
     for shard in (0..broker.store.shard_count()).map(ShardId) {
         let mut after: Option<Arc<str>> = None;
@@ -412,34 +412,33 @@ impl Handle {
         self.broker.presence.is_on()
     }
 
-    /// Whether a topic tells the presence of a client, so that only the broker changes it.
+    /// Whether a topic is a presence topic, which only the broker may change.
     #[must_use]
     pub fn is_presence_topic(topic: &str) -> bool {
         is_presence(topic)
     }
 
-    /// Removes all such topics, for a cluster in which no node keeps them right any more. That may take seconds.
+    /// Removes all presence topics, for a cluster in which no node updates them any more. This may take seconds.
     pub fn remove_presence_topics(&self) {
         remove_all(&self.broker);
     }
 }
 
-/// Whether a client has such topics: not bridges, which have their own, consoles, and those that the broker has named,
-/// whom nobody could ask for.
+/// Whether a client gets presence topics. Bridges have their own topics. Consoles and clients with an assigned ID get
+/// none, because no subscriber could know their IDs.
 fn is_shown(client: &ClientHandle) -> bool {
     let id = &client.client_id;
     !is_bridge(id) && !is_assigned(id) && !client.info.identity.is_operator()
 }
 
-/// The topic of a client; `None` if its identifier is too long for one. What a topic cannot have is written as in an
-/// address.
+/// A client's presence topic, or `None` if its ID is too long. Wildcards and `%` are percent-encoded.
 fn topic_of(client_id: &str, part: &str) -> Option<String> {
     let id = client_id.replace('%', "%25").replace('+', "%2B").replace('#', "%23");
     let topic = format!("{PRESENCE_PREFIX}{id}{part}");
     (topic.len() <= usize::from(u16::MAX)).then_some(topic)
 }
 
-/// The client whose state a topic tells.
+/// The client ID in a `…/state` topic.
 fn client_of(topic: &str) -> Option<String> {
     let id = topic.strip_prefix(PRESENCE_PREFIX)?.strip_suffix(STATE)?;
     Some(id.replace("%23", "#").replace("%2B", "+").replace("%25", "%"))

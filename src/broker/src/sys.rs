@@ -1,7 +1,6 @@
-//! `$SYS`: the tree that mosquitto's users and exporters read.
+//! Publishes the `$SYS` topics, in a form that is compatible with mosquitto and its exporters.
 //!
-//! The values are retained but not durable: they live here, not in the store, and only filters that begin with `$SYS`
-//! get them [MQTT-4.7.2-1].
+//! The values are retained in memory, not in the store. Only filters that begin with `$SYS` match them [MQTT-4.7.2-1].
 
 use crate::cluster::api::ClusterCounts;
 use crate::message::MessageView;
@@ -42,7 +41,7 @@ pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
     }
 }
 
-/// What the store holds now.
+/// The current totals of the store.
 pub(crate) fn stored(broker: &Broker) -> Stored {
     let nightjar_shard::Stored { queued, queued_bytes, retained, retained_bytes } =
         crate::publish::delayed::stored_without_pending(broker);
@@ -74,7 +73,7 @@ fn publish_sys(broker: &Broker, loads: &Loads, started: Tick) {
     flush::flush();
 }
 
-/// Counted together, so that they never contradict each other.
+/// Publishes the client counts from one reading, so that they are consistent.
 fn publish_clients(broker: &Broker, totals: &Totals, stored: &Stored) {
     let connected = broker.registry.connected();
     let disconnected = stored.sessions.saturating_sub(stored.attached);
@@ -145,7 +144,7 @@ fn publish_value(broker: &Broker, name: &str, value: &str) {
     let route: Route = publish::route_for(broker, message.topic(), 0, None);
     let mut ops = Vec::new();
     publish::deliver(broker, &source, &route, &mut ops, now);
-    // At QoS 0 there is nothing durable, unless the operator wants QoS 0 kept for absent sessions.
+    // QoS 0 produces operations only if it is queued for offline sessions, or recorded in a stream.
     if !ops.is_empty() {
         broker.store.submit_ops(&mut ops, None);
     }

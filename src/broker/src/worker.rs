@@ -18,7 +18,7 @@ use std::time::Duration;
 /// How long to pause when the system has no file descriptors left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// One loop thread's part of the broker.
+/// The broker's state on one event-loop thread.
 pub struct Worker {
     broker: Arc<Broker>,
     event_loop: Arc<EventLoop>,
@@ -102,11 +102,11 @@ impl Worker {
 pub enum AdoptedSocket {
     /// A WebSocket.
     WebSocket {
-        /// Its socket.
+        /// The TCP socket.
         stream: std::net::TcpStream,
-        /// Where it comes from.
+        /// The client's address.
         address: SocketAddr,
-        /// The bytes that were read of it already.
+        /// The bytes that were already read from the socket.
         rest: Vec<u8>,
     },
     /// One end of a socket pair whose other end is in this process.
@@ -114,7 +114,7 @@ pub enum AdoptedSocket {
 }
 
 impl Worker {
-    /// Takes it in as a connection of `listener` on this thread.
+    /// Serves the socket on this thread as a connection of `listener`.
     pub fn adopt(&self, adopted: AdoptedSocket, listener: &Arc<Listener>) {
         let socket = match adopted {
             AdoptedSocket::WebSocket { stream, address, rest } => {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 /// Longer texts are truncated, which bounds the size of the log.
 const MAX_TEXT_BYTES: usize = 512;
-/// Ends the error of a command that was not committed in time.
+/// The suffix of the error text for a command that was not committed in time.
 const MAY_BE_APPLIED: &str = "may still be applied";
 /// One dynamic security request gets at most this many entries, so that a bulk load does not displace the log.
 const MAX_COMMAND_ENTRIES: usize = 100;
@@ -103,7 +103,7 @@ impl AuditResult {
 }
 
 impl AuditEntry {
-    /// Truncates the texts that callers choose.
+    /// Truncates the caller-supplied texts.
     #[must_use]
     pub fn bounded(mut self) -> Self {
         for text in [&mut self.account, &mut self.target].into_iter().chain(&mut self.detail) {
@@ -130,7 +130,7 @@ pub fn user_changes(request: &[Asked], response: &Response) -> Vec<(&'static str
     listed
 }
 
-/// A successful entry for the present time, without a role or target.
+/// A successful entry with the current time, and without a role or target.
 pub(crate) fn new_entry(broker: &Broker, account: &str, method: &str, address: &str, action: &str) -> AuditEntry {
     AuditEntry {
         id: format!("{:016x}", entropy::u64()),
@@ -160,7 +160,7 @@ pub(crate) async fn append(broker: &Broker, entries: &[(AuditLog, AuditEntry)]) 
 }
 
 impl Handle {
-    /// A successful audit entry for the present time, without a role or target.
+    /// A successful audit entry with the current time, and without a role or target.
     #[doc(hidden)]
     #[must_use]
     pub fn new_audit_entry(&self, account: &str, method: &str, address: &str, action: &str) -> AuditEntry {
@@ -176,7 +176,7 @@ impl Handle {
         append(&self.broker, entries).await
     }
 
-    /// The sequences of the entries that a part of the audit log has.
+    /// The range of sequences in one part of the audit log.
     #[doc(hidden)]
     #[must_use]
     pub fn audit_range(&self, log: AuditLog) -> Range<u64> {

@@ -1,4 +1,4 @@
-//! The replicated data of the admin API. It is in the shard of the users.
+//! The replicated data of the admin API. It is stored in the same shard as the users.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |

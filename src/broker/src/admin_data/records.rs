@@ -14,7 +14,7 @@ impl Handle {
         self.broker.store.lock(SHARD).record(key).filter(|record| record.expires.is_none_or(|at| at > now)).cloned()
     }
 
-    /// The same for all keys that begin with `prefix`, in key order.
+    /// Like [`Self::record`], for all keys that begin with `prefix`, in key order.
     #[doc(hidden)]
     #[must_use]
     pub fn records(&self, prefix: &str) -> Vec<(Arc<str>, Record)> {

@@ -1,9 +1,9 @@
-//! Reads queues and retained messages for connections that are behind.
+//! Reads queues and retained messages for lagging connections.
 //!
-//! Queues in memory are read on the connection's own thread ([`backlog`](crate::deliver::backlog)). The rest is left to the
-//! *backlog reader*, so that no event loop ever waits for a disk. That has a thread for each [`Lane`], so that what is in
-//! memory waits for no disk either. Only one of them all reads for a connection at a time: [`Reading`] is set under its
-//! lock meanwhile, and entries that are applied in between only mark the connection as lagging.
+//! A connection's own thread reads queues that are in memory ([`backlog`](crate::deliver::backlog)). The *backlog
+//! reader* does all other reads, so that no event loop waits for the disk. It has one thread per [`Lane`], so reads
+//! from memory never wait behind disk reads. At most one thread reads for a connection at a time: it sets [`Reading`]
+//! under the connection's lock, and entries that are applied during the read only mark the connection as lagging.
 
 mod pin_pieces;
 pub(crate) mod pins;
@@ -20,7 +20,7 @@ use crate::{Broker, groups};
 use nightjar_platform::task;
 use std::sync::Arc;
 
-/// The backlog reader's first thread, which starts the others.
+/// Starts a thread for each of the other lanes, and serves the memory lane on the calling thread.
 pub(crate) fn run(broker: &Broker) {
     let run_lane = |lane| {
         crate::stats::set_thread_counters(broker.counters.register_thread());
@@ -38,7 +38,7 @@ pub(crate) fn run(broker: &Broker) {
     });
 }
 
-/// Does the backlog reader's work once, where it has no threads. Returns whether more is waiting.
+/// Runs the backlog reader's pending tasks once, without threads. Returns whether tasks remain.
 #[cfg(feature = "simulation")]
 pub fn run_once(broker: &Broker) -> bool {
     for lane in [Lane::Memory, Lane::Disk, Lane::Store] {
@@ -72,8 +72,8 @@ fn serve_client(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) {
     }
 }
 
-/// One step for one connection: a page of its queue, or of its retained messages. Returns the lane that has to take it instead,
-/// for which it stays [`Reading::Busy`].
+/// Sends one page of a connection's queue or retained messages. If another lane must do the work, returns that lane and
+/// leaves the connection [`Reading::Busy`].
 fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane> {
     let mut state = client.lock();
     if state.is_closed() {

@@ -34,8 +34,8 @@ impl Upload {
         Self { shard, message, missing: (0..count).collect(), keys: vec![0; count], joined_at: None, is_idle: false }
     }
 
-    /// Submits the next operation, and returns the position to wait for. `None` when the upload is over. It has failed then if a
-    /// piece was lost or has expired.
+    /// Submits the next operation, and returns the position to wait for. Returns `None` when the upload has ended, even
+    /// if it failed because a piece was lost or expired.
     pub(super) fn step(&mut self, store: &Store, now: Wall) -> Option<Position> {
         self.is_idle = false;
         if let Some(position) = self.joined_at {

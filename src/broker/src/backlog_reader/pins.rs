@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A smaller message is not worth a row of its own.
+/// The minimum size of a pinned message. A smaller message does not justify a separate row.
 pub(super) const MIN_BYTES: usize = 4 << 10;
 /// Messages below this size may take only half of the pins, so that they cannot displace a firmware image.
 const LARGE_BYTES: usize = 64 << 10;
@@ -35,7 +35,7 @@ struct Submitted {
 #[derive(Default)]
 pub(crate) struct PendingPins {
     whole: Mutex<Vec<Submitted>>,
-    /// One at a time, which bounds the memory of the pieces.
+    /// The current upload. Only one runs at a time, which bounds the memory of the pieces.
     upload: Mutex<Option<Upload>>,
 }
 
@@ -77,7 +77,8 @@ fn look_up(broker: &Broker, pending: &mut Vec<Submitted>, shard: ShardId, messag
     Lookup::Missing
 }
 
-/// Takes one step towards pinning a message in pieces. Returns the position to wait for, or `None` when [`key_for`] may follow.
+/// Takes one step towards pinning a message in pieces. Returns the position to wait for, or `None` once the caller can
+/// use [`key_for`].
 pub(super) fn prepare(broker: &Broker, shard: ShardId, message: &Arc<Message>) -> Option<Position> {
     let mut slot = broker.pending_pins.upload.lock();
     loop {
@@ -98,7 +99,8 @@ pub(super) fn prepare(broker: &Broker, shard: ShardId, message: &Arc<Message>) -
     }
 }
 
-/// The key under which `shard` has or will have the message. `None` if the message must travel in its operation.
+/// Pins the message in `shard` if necessary, and returns its key. Returns `None` if the operation must embed the
+/// message.
 pub(super) fn key_for(broker: &Broker, shard: ShardId, message: &Arc<Message>) -> Option<u64> {
     let mut pending = broker.pending_pins.whole.lock();
     match look_up(broker, &mut pending, shard, message) {

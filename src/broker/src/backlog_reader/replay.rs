@@ -15,26 +15,27 @@ use nightjar_shard::internal::Op;
 use nightjar_shard::{RetainedDelivery, RetainedMessage};
 use std::sync::Arc;
 
-/// Topics examined in one step: some 50 us of work.
+/// The maximum number of topics that one step examines, which takes about 50 µs.
 const SCANNED: usize = 1024;
 
-/// Messages taken in one step.
+/// The maximum number of messages that one step sends.
 const FOUND: usize = 256;
 
-/// A page of so many bytes is put into a queue only while the store keeps up: the journal gets a copy for each session.
+/// A page of at least this size is queued only while the store is not congested, because the journal gets a copy per
+/// session.
 const LARGE_PAGE: usize = 64 * 1024;
 
-/// In a cluster, pages of so many bytes are paced: the acknowledgements of all nodes wait behind each of them.
+/// In a cluster, pages of at least this size are paced, because each one delays the acknowledgements of all nodes.
 const PACED_PAGE: usize = 2 << 20;
 
 /// The result of one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// There may be more.
+    /// More messages may remain.
     More,
     /// The client or the journal must make progress first.
     Wait,
-    /// It would have to wait for something that only this lane may wait for.
+    /// The step would block, so it must run on the given lane.
     Move(Lane),
     /// All retained messages were sent.
     Finished,
@@ -45,7 +46,8 @@ impl RetainedReplay {
         self.has_started = true;
         if self.ceilings.is_empty() {
             self.ceilings = Self::ceilings(broker);
-            // What is retained by now has reached its receivers after this, so that it is known what went to the client.
+            // Wait for retained messages that are being delivered, so that the live deliveries to this client are
+            // known.
             drop(broker.routes.retained_deliveries.write());
         }
         if let Some(after) = &self.after {
@@ -55,13 +57,13 @@ impl RetainedReplay {
         }
     }
 
-    /// Sends the next page to `client`. Called by the backlog reader, one at a time for each client.
+    /// Sends the next page to `client`. The backlog reader runs one step at a time per client.
     pub(crate) fn step(&mut self, broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Step {
         if !self.is_ready(broker.store.applied()) {
             return Step::Wait;
         }
         {
-            // The SUBACK of the same position may not be sent yet: it goes first.
+            // The SUBACK at the same position may still be pending, and must be sent first.
             let mut state = client.lock();
             if state.release_acks(broker.store.applied()) {
                 client.schedule(&mut state);
@@ -152,8 +154,8 @@ impl RetainedReplay {
         if has_queue { queued.map(|found| found.message.size()).sum() } else { 0 }
     }
 
-    /// Sends a page. Returns false if the client could not take all of it; the cursor then stands behind the last one
-    /// sent.
+    /// Sends a page. Returns false if the client had no room for all of it. The cursor then points after the last
+    /// message sent.
     fn send_page(&mut self, broker: &Broker, client: &Arc<ClientHandle>, page: &[RetainedMessage], now: Wall) -> bool {
         let of = |ceilings: &[u64]| ceilings.get(usize::from(self.shard)).copied().unwrap_or(u64::MAX);
         let (ceiling, request_indexes) = (of(&self.ceilings), of(&self.request_indexes));
@@ -177,7 +179,7 @@ impl RetainedReplay {
                 ReplayScope::Qos0 => qos > QoS::AtMostOnce,
                 ReplayScope::Qos1And2 => qos == QoS::AtMostOnce,
             };
-            // Messages of QoS 0 were not queued while the session was away.
+            // Newer messages were already queued for the session, except at QoS 0.
             let queued = qos > QoS::AtMostOnce && self.subscribed_at.is_some_and(|subscribed_at| *at > subscribed_at);
             let removed = message.payload().is_empty() || *at < self.not_before;
             let live =
@@ -187,7 +189,8 @@ impl RetainedReplay {
                 || queued
                 || removed
                 || message.is_expired(now)
-                // A client may have retained it before the topic was reserved. It would pass for the broker's message.
+                // A client may have retained the message before the topic was reserved. It would look like the broker's
+                // own.
                 || broker.dynsec.is_reserved(name)
                 || broker.events.reserves(name)
                 || !state.may_receive(message.topic_bytes())
@@ -204,7 +207,7 @@ impl RetainedReplay {
             } else if state.has_room() || (qos == QoS::AtMostOnce && !state.is_slow()) {
                 self.send(&mut state, message, qos, now);
             } else {
-                // A whole replay is split by its next step.
+                // A replay with `ReplayScope::All` does not wait, because its next step splits it by QoS.
                 self.waits_for_window = self.scope == ReplayScope::Qos1And2;
                 complete = false;
                 break;
@@ -218,7 +221,7 @@ impl RetainedReplay {
             client.schedule(&mut state);
         }
         let session = state.session.filter(|_| state.active_replay.is_some());
-        // Submitted under the lock: a message that is retained from here on is queued behind this page.
+        // Submit under the lock, so that any message retained later is queued after this page.
         if let (Some((shard, session)), false) = (session, entries.is_empty()) {
             let mut ops = self.queue_ops(session, entries, &pinned, now).into_iter().map(|op| (shard, op)).collect();
             self.position = broker.store.submit_ops(&mut ops, Some(Arc::clone(client) as _));
@@ -291,7 +294,8 @@ impl RetainedReplay {
     fn finish(&self, broker: &Broker, client: &Arc<ClientHandle>) {
         let session = {
             let state = client.lock();
-            // Not the cursor of another SUBSCRIBE that has replaced this replay.
+            // Keep the cursor if another SUBSCRIBE has replaced this replay, because the cursor then belongs to the new
+            // one.
             let has_cursor = self.durable && self.scope != ReplayScope::Qos0;
             state.session.filter(|_| has_cursor && state.active_replay.is_some())
         };

@@ -1,4 +1,4 @@
-//! Holds the [memory of all that waits](crate::outbound::waiting) to its limit.
+//! Enforces the limit on the [memory of all clients' backlogs](crate::outbound::waiting).
 
 use crate::Broker;
 use crate::limits::memory_budget::{Pool, eviction_headroom};
@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 /// While memory is above the watermark, the pool shrinks by this factor.
 const PRESSURE_DIVISOR: u64 = 4;
 
-/// Counts what waits for all clients, and takes from those who hold most until it is within its limit.
+/// Measures the backlogs of all clients, and shrinks the largest ones until the total is within the limit.
 pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
     account.begin_measurement();
     overload::check_memory(broker);
@@ -27,7 +27,7 @@ pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
             holders.push((held, client));
         }
     }
-    // One large message alone makes nobody slow: its receivers could never get it.
+    // Exclude the largest message being written. Otherwise a single large message could never be delivered.
     let total = holders.iter().map(|(held, _)| held.bytes()).sum::<usize>().saturating_sub(largest);
     let mut room = limit.saturating_sub(total).max(headroom);
     if total > limit {
@@ -41,7 +41,7 @@ pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
             let ends = client.lock().shed_memory(held, level);
             if ends {
                 client.close_now();
-                // Messages that it shared with others are not freed, so the next count must come soon.
+                // Messages shared with other clients are not freed, so measure again soon.
                 room = 0;
             }
             excess = excess.saturating_sub(held.bytes() - if ends { 0 } else { level });
@@ -50,7 +50,8 @@ pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
     account.end_measurement(room);
 }
 
-/// The size to which the largest of `sizes`, which descend, are cut so that `excess` is taken from them together.
+/// The size to which the largest of `sizes` must be cut to free `excess` bytes in total. `sizes` must be in descending
+/// order.
 fn level(sizes: impl Iterator<Item = usize>, excess: usize) -> usize {
     let (mut sum, mut level) = (0_usize, 0);
     for (count, size) in (1..).zip(sizes) {

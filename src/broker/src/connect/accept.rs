@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// So often it is logged that there are no files for more connections.
+/// Throttles the warning about the limit on open files.
 static NO_FILES: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
 /// Accepts a socket, or closes it if there are too many.
@@ -45,8 +45,7 @@ pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener:
     };
     match place {
         Ok(place) => {
-            // Boxed, since the handshake needs much memory for a short time, and the task lives as long as the
-            // connection.
+            // Box the handshake future: it is large and short-lived, but the task lives as long as the connection.
             task::spawn_isolated(serve(Box::pin(open(
                 Arc::clone(broker),
                 Arc::clone(event_loop),
@@ -62,7 +61,7 @@ pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener:
     }
 }
 
-/// The whole life of one socket.
+/// Runs one socket from its handshake until it is closed.
 async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: Pin<Box<F>>) {
     let Some((mut connection, places)) = opening.await else { return };
     let closing = {
@@ -70,7 +69,7 @@ async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: P
             Some(end) => end,
             None => poll_fn(|context| connection.poll_end(context)).await,
         };
-        // Boxed, as the opening is.
+        // Boxed for the same reason as the handshake.
         Box::pin(connection.close(end))
     };
     closing.await;
@@ -79,7 +78,7 @@ async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: P
     drop(connection);
 }
 
-/// From the new socket to a connection; `None` if it was refused.
+/// Performs the handshake. Reports a refusal, and returns `None` for it.
 async fn open(
     broker: Arc<Broker>,
     event_loop: Arc<EventLoop>,
@@ -103,7 +102,8 @@ async fn open(
     }
 }
 
-/// Sets `remote` and `claimed_user` as soon as they are known, so that the caller can report a refusal.
+/// Performs the transport and MQTT handshakes. Sets `remote` and `claimed_user` as soon as they are known, so that the
+/// caller can report a refusal.
 async fn enter(
     broker: &Arc<Broker>,
     event_loop: &Arc<EventLoop>,
@@ -118,7 +118,7 @@ async fn enter(
     let direct = *remote;
     // The listener may have moved since the socket was accepted.
     let is_from_network = !direct.is_local() && (!settings.address.is_local() || !socket.has_local_end());
-    // Counted before anything is waited for. The address of a proxy is not that of its clients.
+    // Count the address before the first wait. Behind a proxy, the client's address is known only after the handshake.
     let by_balancer = settings.transport.trusts_proxy(&direct);
     let counted = if by_balancer { None } else { places::count_address(broker, &direct)? };
     let memory = HandshakeMemory::new(broker);
@@ -126,7 +126,7 @@ async fn enter(
         let (may_hold, mut read) = (|bytes| memory.may_hold(bytes), Vec::new());
         let arrived = nightjar_transport::accept_within(socket, &settings.transport, &may_hold, Some(&mut read)).await;
         let arrived = arrived.map_err(|refused| match &refused {
-            // As with a wrong password, it is the name that the client claims.
+            // As with a wrong password, report the name that the client claims.
             AcceptError::Certificate { name, .. } => {
                 let (cause, reason) = (cause_of_transport(&refused), refused.to_string());
                 ConnectRefused::Denied { client_id: String::new(), user: name.clone(), cause, reason }
@@ -138,7 +138,8 @@ async fn enter(
         let request = receive_connect(&arrived.socket, read, &settings.limits, &memory).await?;
         Ok((arrived, counted, request))
     };
-    // One deadline for all of it: proxies, handshakes and CONNECT. Pinned here, it is not copied on its way.
+    // One deadline covers the proxy header, the transport handshakes and CONNECT. Pinning here avoids copying the
+    // future.
     let opened = task::timeout(settings.limits.connect_timeout, pin!(opening)).await;
     let (arrived, counted, request) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
     if broker.events.records(EventKind::Denied) {

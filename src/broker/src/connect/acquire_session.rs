@@ -27,12 +27,12 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The client has closed its connection while it waited.
+/// The client closed its connection while it was waiting for CONNACK.
 pub(super) const LEFT: ConnectError =
     ConnectError::new(ReasonCode::ServerUnavailable, Cause::Other, "the client disconnected before CONNACK");
 /// The sync time, in milliseconds, above which a client may time out and reconnect before its CONNACK.
 const SLOW_SYNC_MS: u64 = 200;
-/// The same for the time that a client has waited.
+/// The waiting time, in milliseconds, after which a client may have timed out and reconnected.
 const LONG_WAIT_MS: u64 = 1_000;
 /// How often the connection of a client that waits for the disk is checked.
 const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,39 +43,39 @@ pub(crate) struct SessionStart {
     pub(crate) present: bool,
     pub(crate) subscriber: Arc<Subscriber>,
     pub(crate) head: u64,
-    /// Everything before this in the queue was certainly sent before.
+    /// All queued messages before this sequence were certainly sent.
     pub(crate) certainly_sent: u64,
-    /// What earlier connections have not completed.
+    /// The QoS exchanges that earlier connections left incomplete.
     pub(crate) exchanges: Exchanges,
-    /// The QoS 2 messages of the client that are not released, with their digests.
+    /// The packet identifiers and digests of the client's QoS 2 messages that await PUBREL.
     pub(crate) inbound: Vec<(u16, u64)>,
-    /// Those of `inbound` that some shards may lack.
+    /// The identifiers in `inbound` whose messages some shards may lack.
     pub(crate) unconfirmed_ids: Vec<u16>,
     pub(crate) filters: Filters,
     pub(crate) replays: Vec<RetainedReplay>,
 }
 
 impl SessionStart {
-    /// Where the session's queue is, if it is persistent.
+    /// The shard and ID of the session's queue, if the session is persistent.
     pub(crate) fn queue(&self) -> Option<(ShardId, SessionId)> {
         self.binding.filter(|binding| binding.queue).map(|binding| (binding.shard, binding.session))
     }
 }
 
-/// The messages of a session's queue that its client may have, by sequence.
+/// The queued messages that the client may already have, by sequence.
 #[derive(Default)]
 pub(crate) struct Exchanges {
-    /// Everything before this was in flight when the last connection ended.
+    /// The messages before this sequence were in flight when the last connection ended.
     pub(crate) in_flight_before: u64,
-    /// Those that it was sent.
+    /// The messages that were sent.
     pub(crate) sent: Vec<u64>,
-    /// Those that it has received: PUBREL follows.
+    /// The messages for which the client sent PUBREC, and which need a PUBREL.
     pub(crate) received: Vec<u64>,
-    /// Those with another packet identifier than follows from their sequence.
+    /// The messages whose packet identifier is not derived from their sequence.
     pub(crate) packet_ids: Vec<(u64, u16)>,
 }
 
-/// An authenticated client: everything that its connection is made of.
+/// An authenticated client, with everything that is needed to create its connection.
 pub(crate) struct AuthenticatedClient {
     pub(crate) socket: Socket,
     pub(crate) ingress: Ingress,
@@ -86,17 +86,17 @@ pub(crate) struct AuthenticatedClient {
     pub(crate) limits: Arc<Limits>,
     pub(crate) access: Arc<Access>,
     pub(crate) authenticated: Authenticated,
-    /// Whether its CONNECT had an empty client ID.
+    /// Whether the CONNECT had an empty client ID.
     pub(crate) needs_assigned_id: bool,
-    /// What its session stores about this login.
+    /// The login data to store in the session.
     pub(crate) login: Login,
-    /// When it was authenticated.
+    /// When the client was authenticated.
     pub(crate) since: Tick,
 }
 
 impl AuthenticatedClient {
-    /// Whether it has closed its connection to a cluster that is slow, and nothing came with its CONNECT. Its next attempts wait
-    /// behind this one, which would cost them several commits, and a will.
+    /// Whether the client has closed its socket while the cluster is slow, without sending anything after CONNECT.
+    /// Completing this attempt would delay the client's next one by several commits, and publish its will.
     fn has_given_up(&self, broker: &Broker) -> bool {
         let is_slow = || {
             broker.store.recent_sync_millis() >= SLOW_SYNC_MS || broker.clock.tick().since(self.since) >= LONG_WAIT_MS
@@ -109,7 +109,7 @@ impl AuthenticatedClient {
     }
 }
 
-/// Finds or makes the session, durably where it may outlive the connection.
+/// Finds or creates the session, durably if it may outlive the connection.
 pub(super) async fn acquire(
     broker: &Arc<Broker>,
     client: &AuthenticatedClient,
@@ -139,7 +139,7 @@ async fn try_session(
     let shard = broker.store.shard_of(client_id);
     let is_kept = expiry > 0 || will.is_some();
     if !broker.store.is_writable() && (is_kept || broker.store.lock(shard).session_id_by_client(client_id).is_some()) {
-        // Submit nothing for it while the disk is full.
+        // Submit nothing for this client while the disk is full.
         unless_it_leaves(broker, &client.socket, disk_has_room(broker)).await?;
     }
     let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
@@ -158,7 +158,7 @@ async fn try_session(
         let owner = existing.and_then(|id| store.session(id)?.user().cloned());
         (existing, owner, existing.and_then(|id| why_not_resumable(store.session(id)?, &client.login)))
     };
-    // It may have been made since.
+    // Check again, because the session may have been created since the takeover.
     check_owner(client, owner.as_deref())?;
     let another = belongs_to_another(owner.as_deref(), client.owner().map(|user| &**user));
     if let Some((_, why)) = obstacle.filter(|_| !connect.clean_start && !another) {
@@ -181,13 +181,13 @@ async fn try_session(
         }
     }
     let has_ledger = (is_kept || existing.is_some()) && crate::dead_letters::enable(broker, shard, &mut ops);
-    // The owner of the old session has not asked for its end.
+    // The old session's owner did not ask to end it, so its messages become dead letters.
     if let Some(session) = existing.filter(|_| has_ledger && (another || obstacle.is_some())) {
         let epoch = broker.store.lock(shard).session(session).map(Session::epoch);
         let reason = obstacle.map_or(Reason::SessionReplaced, |(reason, _)| reason);
         ops.push((shard, Op::Retire { session, epoch, reason, now: broker.clock.now() }));
     }
-    // In a cluster every connection is attached, so that there is one of each client.
+    // In a cluster, even transient sessions are attached, to ensure one connection per client ID.
     if broker.cluster.is_standalone() && !is_kept && !resumes {
         if let Some(session) = existing {
             ops.push((shard, Op::End { session }));
@@ -196,7 +196,7 @@ async fn try_session(
         }
         return Ok(Some(transient(broker, client_id, None)));
     }
-    // Before this connection's own window is added to it.
+    // Read this before the new connection's window is added.
     let in_flight_before = {
         let store = broker.store.lock(shard);
         let session = existing.and_then(|id| store.session(id)).filter(|session| !session.attached());
@@ -239,25 +239,25 @@ async fn try_session(
         AttachOutcome::Unknown => None,
     };
     let store = broker.store.lock(shard);
-    // The client lock protects the session on this node only. Other nodes may have fenced this process in the
-    // meantime; its connections are then closed and their wills published. So the client must send CONNECT again:
-    // another attachment would have the same will published twice.
+    // The client lock protects the session on this node only. Other nodes may have fenced this process meanwhile, which
+    // closes its connections and publishes their wills. The client must then send CONNECT again, because another
+    // attachment would publish the same will twice.
     let lost = if seen.is_some() { IN_USE } else { NO_QUORUM };
     let session = store
         .session_by_client(client_id)
         .filter(|session| broker.cluster.is_attached_here(session, epoch))
         .ok_or(lost)?;
     let id = session.id();
-    // The log decides: this node's store may have been behind when it was read.
+    // Prefer the applied outcome, because this node's store may have been stale when `existing` was read.
     let present = seen.unwrap_or(existing == Some(id));
     let binding = SessionBinding { shard, session: id, epoch, queue: expiry > 0 || present };
     if !binding.queue {
-        // Its row exists for its will, and to be found; everything else ends with the connection.
+        // The session is stored only for its will and for takeovers. All other state ends with the connection.
         return Ok(Some(transient(broker, client_id, Some(binding))));
     }
     let subscriptions = || session.subscriptions();
     let subscriber = routes::add_subscriber(broker, shard, id, client_id, client.owner());
-    // Another node may have sent some of its queue.
+    // Another node may have sent part of the queue.
     subscriber.record_first_unsent(session.first_unsent());
     let start = SessionStart {
         present,
@@ -278,7 +278,7 @@ async fn try_session(
     };
     drop(store);
     if broker.cluster.has_group_queues() && !start.exchanges.received.is_empty() {
-        // These take no place in the window, but the store counts them.
+        // Messages that await PUBCOMP use no slot in the window, but the store counts them as in flight.
         let received = u16::try_from(start.exchanges.received.len()).unwrap_or(u16::MAX);
         let window = limits.window(connect).saturating_add(received);
         let op = Op::SetWindow { client_id: Arc::clone(client_id), epoch, window };
@@ -287,7 +287,7 @@ async fn try_session(
     Ok(Some(start))
 }
 
-/// Why a session would not work for this login, or is not meant for it.
+/// Why this login cannot or must not resume the session, if there is a reason.
 fn why_not_resumable(session: &Session, new: &Login) -> Option<(Reason, &'static str)> {
     const MOVED: (Reason, &str) = (Reason::SessionReplaced, "the client's mount point has changed");
     let Some(old) = session.login() else {
@@ -307,8 +307,8 @@ fn why_not_resumable(session: &Session, new: &Login) -> Option<(Reason, &'static
     }
 }
 
-/// Refuses a client whose login was withdrawn after it was checked, or before by a node that was behind. A node with a
-/// lease knows every change of users that was answered.
+/// Refuses a client whose credentials were revoked after authentication, or were accepted from stale data. A node with
+/// a lease knows every acknowledged change of users.
 pub(super) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Result<(), ConnectError> {
     let access = broker.access.load();
     if Arc::ptr_eq(&access, &client.access) && !broker.dynsec.directory.has_been_on() {
@@ -325,8 +325,7 @@ pub(super) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Resu
     })
 }
 
-/// Refuses a client whose client identifier has a session of another user, unless such sessions end
-/// (`auth.foreign_session`).
+/// Refuses a client whose client ID has another user's session, unless `auth.foreign_session` allows ending it.
 pub(super) fn check_owner(client: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
     let is_foreign = belongs_to_another(owner, client.owner().map(|user| &**user));
     if !is_foreign || client.access.other_user == ForeignSession::End {
@@ -337,8 +336,8 @@ pub(super) fn check_owner(client: &AuthenticatedClient, owner: Option<&str>) -> 
     Err(ConnectError::new(ReasonCode::NotAuthorized, Cause::ForeignSession, message))
 }
 
-/// Refuses a client that takes over a connection, the one at `connected`, if that happens to its client identifier
-/// again and again.
+/// Refuses a takeover if the client ID is taken over too often. `connected` describes the existing connection for the
+/// log.
 pub(super) fn check_takeover(
     broker: &Broker,
     client: &AuthenticatedClient,
@@ -356,21 +355,21 @@ pub(super) fn check_takeover(
     Err(ConnectError::new(ReasonCode::ServerBusy, Cause::DuplicateClientId, "the client ID was taken over too often"))
 }
 
-/// Waits until the disk takes something again.
+/// Waits until the store is writable again.
 async fn disk_has_room(broker: &Broker) {
     while !broker.store.is_writable() {
         task::sleep(FULL_DISK_POLL_INTERVAL).await;
     }
 }
 
-/// Waits for `done`, unless the client leaves while the disk is full: then its place is free for others.
+/// Waits for `done`. Fails if the client disconnects while the disk is full, which frees its connection slot.
 pub(super) async fn unless_it_leaves<T>(
     broker: &Broker,
     socket: &Socket,
     done: impl Future<Output = T>,
 ) -> Result<T, ConnectError> {
     let left = async {
-        // It does not count against the limit on half-open connections.
+        // While it waits for the disk, the client does not count against the limit on half-open connections.
         let mut waits = None;
         while broker.store.is_writable() || !socket.has_ended() {
             waits = (!broker.store.is_writable())
@@ -385,8 +384,8 @@ pub(super) async fn unless_it_leaves<T>(
     }
 }
 
-/// The QoS 2 messages that an earlier connection of the session brought in a cluster, so that some shards may lack
-/// them. A standalone node applies each as a whole and records no publication.
+/// The QoS 2 messages that an earlier connection published in a cluster, which some shards may lack. A standalone node
+/// applies each message atomically, and records no publication.
 fn unconfirmed_ids(shard: &Shard, session: &Session) -> Vec<u16> {
     let place = (shard.id(), session.id());
     let noted = |id: &&u16| shard.has_publication(PublicationId { session: place, number: u64::from(**id) });
@@ -415,7 +414,7 @@ fn transient(broker: &Broker, client_id: &ClientId, binding: Option<SessionBindi
     }
 }
 
-/// The replay of a subscription that an earlier connection did not finish.
+/// Resumes a retained-message replay that an earlier connection did not finish.
 fn resumed(filter: &Arc<str>, subscribed: &SubscriptionState) -> Option<RetainedReplay> {
     let after = subscribed.replay.as_ref()?.after().map(Arc::from);
     Some(RetainedReplay::resume(Arc::clone(filter), subscribed.options, after, subscribed.replay_requested_at))

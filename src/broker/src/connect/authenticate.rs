@@ -21,10 +21,10 @@ use std::sync::Arc;
 /// Why a client without credentials is refused by a listener that does not set `anonymous`.
 const NOT_LOCAL: &str = "no credentials: this listener accepts anonymous clients only from this host, and not through a \
     proxy or from a foreign web page (set listeners.NAME.anonymous = true to accept all)";
-/// The most steps of an exchange.
+/// The maximum number of steps in an AUTH exchange.
 const MOST_STEPS: usize = 16;
 
-/// An identity, and what CONNACK carries of the exchange that found it.
+/// A client's identity, and the authentication method and data for its CONNACK.
 pub(crate) struct Authenticated {
     pub(crate) identity: Arc<Identity>,
     pub(crate) method: Option<String>,
@@ -129,7 +129,7 @@ async fn by_credentials(
     Ok(Authenticated { identity: identity.shared(), method: None, data: None })
 }
 
-/// Enhanced authentication (v5 section 4.12): AUTH packets, until the method is content.
+/// Enhanced authentication (v5 section 4.12): exchanges AUTH packets until the method succeeds or fails.
 async fn by_exchange(
     broker: &Broker,
     access: &Access,
@@ -174,9 +174,9 @@ async fn by_exchange(
 /// Why authentication failed.
 enum Failed {
     Denied(Refusal),
-    /// It has no credentials, and only programs on this machine need none.
+    /// The client has no credentials, and only local clients may be anonymous.
     NotLocal,
-    /// The listener takes the client ID from the user name, and there is none.
+    /// The listener uses the user name as the client ID, but the client has no usable user name.
     NoUserName,
     Method,
     Socket(ConnectRefused),
@@ -204,9 +204,9 @@ fn refused_login(access: &Access, connect: &Connect, cause: Cause, why: String) 
 
 pub(super) fn reason_of(denied: &Denied, version: Version) -> ReasonCode {
     match denied {
-        // That is over in a moment.
+        // The removal finishes soon, so the client should retry.
         Denied::KeptOut(KeptOut::BeingRemoved) => ReasonCode::ServerBusy,
-        // Before v5 the code of that name is for credentials that are malformed (3.1.1 table 3.1).
+        // Before v5, "bad user name or password" means malformed credentials (3.1.1 table 3.1).
         Denied::BadCredentials | Denied::KeptOut(_) if version != Version::V5 => ReasonCode::NotAuthorized,
         Denied::BadCredentials | Denied::KeptOut(_) => ReasonCode::BadUserNameOrPassword,
         Denied::NoCredentials => ReasonCode::NotAuthorized,
@@ -216,7 +216,7 @@ pub(super) fn reason_of(denied: &Denied, version: Version) -> ReasonCode {
     }
 }
 
-/// The next AUTH of the client, which must go on with `method` [MQTT-4.12.0-5].
+/// Reads the client's next AUTH, which must continue with `method` [MQTT-4.12.0-5].
 async fn read_auth(
     socket: &Socket,
     rest: &mut Vec<u8>,

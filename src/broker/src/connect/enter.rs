@@ -1,4 +1,5 @@
-//! A client that has its session is let in: it gets a handle and CONNACK, others find it, and its queue resumes.
+//! Completes a CONNECT once the client has its session: creates its handle, sends CONNACK, registers it and resumes its
+//! queue.
 
 use crate::connect::acquire_session::{AuthenticatedClient, SessionStart};
 use crate::connect::authenticate::Authenticated;
@@ -90,7 +91,7 @@ pub(super) fn connect(
     Connection::new(broker, &connect, start)
 }
 
-/// The state of sending, which goes on where the session's last connection has ended.
+/// Creates the send state, which continues from the session's last connection.
 fn send_state(
     broker: &Broker,
     connect: &Connect,
@@ -124,7 +125,7 @@ fn new_handle(
     mut state: SendState,
 ) -> Arc<ClientHandle> {
     let subscriber = &start.subscriber;
-    // A persistent session's subscriber outlives connections, so each connection gets a number of its own.
+    // A persistent session's subscriber outlives connections, so each connection gets its own ID.
     let id = if start.queue().is_some() { broker.ids.new_id() } else { subscriber.id };
     let (client_id, backlog_reader) = (Arc::clone(&subscriber.client_id), Arc::clone(&broker.backlog_reader));
     Arc::new_cyclic(|client| {
@@ -133,7 +134,7 @@ fn new_handle(
     })
 }
 
-/// The CONNACK that accepts the client. Another Nightjar learns by it who this one is.
+/// The CONNACK that accepts the client. For another Nightjar broker, it includes this broker's ID and clock.
 fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &Limits, assigned: bool) -> ConnAck {
     let mut connack = limits.connack(
         connect,
@@ -150,13 +151,12 @@ fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &L
     connack
 }
 
-/// Puts CONNACK into the outbox, and behind it the PUBREL packets that the session owes.
+/// Queues CONNACK, followed by the session's pending PUBREL packets.
 fn queue_connack(client: &Arc<ClientHandle>, connack: ConnAck, start: &mut SessionStart) {
     let mut bytes = Vec::new();
     encode(&Packet::ConnAck(Box::new(connack)), client.version, &mut bytes);
     let mut state = client.lock();
-    // A CONNACK that is too large for the client cannot be sent [MQTT-3.1.2-24], and nothing can follow without
-    // it.
+    // A CONNACK that is too large for the client must not be sent [MQTT-3.1.2-24], and no other packet may precede it.
     if state.accepts_size(bytes.len()) {
         state.packet(&bytes);
     } else {
@@ -193,33 +193,33 @@ fn note_topics(broker: &Broker, client: &ClientHandle, connect: &Connect, limits
     }
 }
 
-/// Makes the connection that of its subscriber, with the session's subscriptions. Returns the shared ones.
+/// Connects the client to its subscriber, and restores the session's subscriptions. Returns the shared ones.
 fn subscribe_again(broker: &Broker, client: &Arc<ClientHandle>, start: &mut SessionStart) -> Vec<Arc<str>> {
     let session = start.queue();
-    // Those that are muted too: they have no route, and may get one again.
+    // Include muted subscriptions: they have no route now, but may regain one.
     let shares: Vec<Arc<str>> = start.filters.keys().filter(|filter| is_shared(filter)).cloned().collect();
     broker.presence.connected(client);
     *start.subscriber.filters() = std::mem::take(&mut start.filters);
     shares.iter().for_each(|share| groups::join(broker, share, client));
     if let Some(session) = session {
-        // Before any new message: the packet identifiers of these are in use.
+        // Resume these messages before any new one, because their packet identifiers are in use.
         groups::resume_held(broker, client, session);
     }
     start.subscriber.connected(Arc::clone(client));
     if session.is_some() && !client.lock().replays.is_empty() {
-        // Messages that are retained from here on arrive live, so a resumed replay may leave them out.
+        // Messages that are retained from now on arrive live, so a resumed replay can skip them.
         let ceilings = RetainedReplay::ceilings(broker);
         client.lock().replays.iter_mut().for_each(|replay| replay.set_request_indexes(&ceilings));
     }
     shares
 }
 
-/// Ends a connection at once that cannot be served, or that something has come before.
+/// Closes a new connection that cannot be served, or that has lost a race with a shutdown or a takeover.
 fn close_if_overtaken(broker: &Broker, client: &ClientHandle, start: &SessionStart) {
     let unusable = client.lock().close;
     // The broker may have begun to stop before this connection was registered.
     let stopping = broker.drain.is_stopping().then_some(CloseReason::ShuttingDown);
-    // So may a connection of another node.
+    // A connection on another node may have taken the session meanwhile.
     let ours = |of: &SessionBinding| takeover::still_owns(broker, of, &start.subscriber);
     let lost = start.binding.as_ref().is_some_and(|of| !ours(of)).then_some(CloseReason::TakenOver);
     if let Some(close) = unusable.or(stopping).or(lost) {
@@ -227,11 +227,11 @@ fn close_if_overtaken(broker: &Broker, client: &ClientHandle, start: &SessionSta
     }
 }
 
-/// Sends what waits for the client: in the queue of its session, and in those of its shared subscriptions.
+/// Sends the messages that are queued for the client's session and its shared subscriptions.
 fn resume_queues(broker: &Broker, client: &Arc<ClientHandle>, start: &SessionStart, shares: &[Arc<str>]) {
     let session = start.queue();
     if session.is_some() && !start.subscriber.rights().is_open() {
-        // While it was away its rights were not asked for.
+        // Cached routes were built without this connection's rights while the client was offline.
         broker.routes.invalidate();
     }
     if session.is_some() {

@@ -1,4 +1,4 @@
-//! From a new socket to an accepted CONNECT.
+//! Reads CONNECT from a new socket, and validates it.
 
 use crate::connect::handshake_memory::HandshakeMemory;
 use crate::delays::Delay;
@@ -18,30 +18,30 @@ use nightjar_policy::internal::Name;
 use nightjar_transport::Socket;
 use std::io;
 
-/// Roughly the memory of a connection that does little.
+/// The approximate memory of a mostly idle connection.
 const CONNECTION_BYTES: usize = 8 << 10;
-/// Roughly the memory of a decoded user property beside its text, which may be five bytes in the packet.
+/// The approximate memory of a decoded user property, excluding its text. In the packet, it may take only five bytes.
 const PROPERTY_BYTES: usize = 160;
-/// Bytes read at a time before CONNECT is complete: most are far smaller.
+/// The size of each read before CONNECT is complete. Most CONNECT packets are far smaller.
 const READ: usize = 2048;
 
-/// A CONNECT, and the bytes behind it in the same read.
+/// A CONNECT, and the bytes that followed it in the same read.
 pub(crate) struct ConnectRequest {
     pub(crate) connect: Box<Connect>,
     pub(crate) rest: Vec<u8>,
 }
 
 impl ConnectRequest {
-    /// Roughly the memory that it takes while its client is authenticated. The packet had `size` bytes.
+    /// The approximate memory that the request uses during authentication. `size` is the packet's length.
     fn held(&self, size: usize) -> usize {
         size + self.connect.properties.user_properties.len() * PROPERTY_BYTES + self.rest.capacity()
     }
 }
 
-/// Reads CONNECT, of which `buffer` has what was read already; the caller bounds the time.
+/// Reads CONNECT. `buffer` contains the bytes that were already read. The caller enforces the timeout.
 ///
-/// The buffer grows with the bytes that arrive, never with a length that a packet claims. A packet that is larger
-/// than a CONNECT may be is refused as soon as its header is there.
+/// The buffer grows only as bytes arrive, never to a length that a packet claims. An oversized packet is refused as
+/// soon as its header has arrived.
 pub(super) async fn receive_connect(
     socket: &Socket,
     mut buffer: Vec<u8>,
@@ -62,7 +62,7 @@ pub(super) async fn receive_connect(
         let connect = match decode_connect(&frame) {
             Ok(connect) => connect,
             Err(error) => {
-                // A client with a wrong fixed header speaks no version that could be answered.
+                // With an invalid fixed header, there is no protocol version in which to respond.
                 if frame.flags == 0 {
                     answer_bad_connect(socket, connect_version(&frame), &error).await;
                 }
@@ -75,11 +75,11 @@ pub(super) async fn receive_connect(
     }
 }
 
-/// Answers a malformed CONNECT, as far as the client's version has a code for it.
+/// Responds to a malformed CONNECT, if the client's version has a suitable reason code.
 async fn answer_bad_connect(stream: &Socket, version: Option<Version>, error: &DecodeError) {
     let version = match (version, error.kind) {
         (Some(version), _) => version,
-        // [MQTT-3.1.2-2]; 3.1.1 [MQTT-3.1.2-2]: the return code that every version before 5 understands.
+        // Use the 3.1.1 return code, which every version before 5 understands [MQTT-3.1.2-2].
         (None, ErrorKind::UnsupportedVersion) => Version::V311,
         _ => return,
     };
@@ -95,9 +95,9 @@ pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits)
         return Err(SHUTTING_DOWN);
     }
     let will = connect.will.as_ref().map_or(0, |will| will.topic.len() + will.properties.len() + will.payload.len());
-    // A large will may stay with its session, and must leave room for who would end that.
+    // A large will may outlive the connection, so it must leave memory for the connection that would remove it.
     let what = if will > CONNECTION_BYTES { AllocationKind::RetainedTopic } else { AllocationKind::Connection };
-    // A bridge has no such limit, since it takes messages away.
+    // Bridges are exempt, because they drain queues.
     if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, what, CONNECTION_BYTES + will) {
         return low_memory("memory use is above limits.memory_high_watermark");
     }
@@ -196,7 +196,7 @@ pub(super) async fn read_some(
 ) -> Result<(), ConnectRefused> {
     let mut rounds = 0_u32;
     loop {
-        // Yields to other connections while the layers of this one are busy without yielding data.
+        // Yield to other connections while the transport layers make progress without producing data.
         if rounds > 1 {
             task::yield_now().await;
         }

@@ -1,16 +1,16 @@
 //! From an accepted socket to a client with a session.
 //!
-//! | file | what it does |
+//! | Module | Responsibility |
 //! | --- | --- |
-//! | `accept` | counts a new socket, and runs it from its handshake to its end |
-//! | `handshake` | reads CONNECT, and checks it against the settings |
-//! | `authenticate` | finds out who the client is |
-//! | `session` | the steps from CONNECT to a connection, in their order |
-//! | `refuse` | refuses a CONNECT, with or without CONNACK |
-//! | `places` | limits on the number of clients |
-//! | `acquire_session` | finds or creates the session |
-//! | `negotiate` | keep alive, expiry and limits that the client is told |
-//! | `enter` | CONNACK, and what the session has for the client |
+//! | `accept` | Counts a new socket, and runs it until it is closed |
+//! | `handshake` | Reads CONNECT, and checks it against the settings |
+//! | `authenticate` | Determines the client's identity |
+//! | `session` | Runs the steps from CONNECT to a connection in order |
+//! | `refuse` | Refuses a CONNECT, with or without CONNACK |
+//! | `permits` | Limits the number of clients |
+//! | `acquire_session` | Finds or creates the session |
+//! | `negotiate` | Determines the keep alive, expiry and limits in CONNACK |
+//! | `establish` | Sends CONNACK, and resumes the session's subscriptions and queue |
 
 pub(crate) mod accept;
 pub(crate) mod acquire_session;

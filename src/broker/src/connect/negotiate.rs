@@ -1,4 +1,4 @@
-//! The answer to CONNECT: keep alive, session expiry, limits for sending, and the CONNACK.
+//! Negotiates the keep alive, session expiry and send limits, and builds the CONNACK.
 
 use crate::limits::Limits;
 use crate::limits::memory_budget::MemoryBudget;
@@ -22,7 +22,7 @@ impl Limits {
         asked.min(self.max_expiry)
     }
 
-    /// How many messages of QoS 1 and 2 the client takes at a time.
+    /// The maximum number of QoS 1 and 2 messages in flight to the client.
     pub(crate) fn window(&self, connect: &Connect) -> u16 {
         let receive_maximum = if connect.version == Version::V5 { connect.properties.receive_maximum } else { 65_535 };
         receive_maximum.min(self.max_inflight)
@@ -36,7 +36,7 @@ impl Limits {
         session: Option<(ShardId, SessionId)>,
     ) -> SendState {
         let max_packet = client_maximum(connect);
-        // No client before v5 has any.
+        // Clients before v5 have no topic aliases, so their maximum is 0.
         let aliases = connect.properties.topic_alias_maximum.min(self.topic_alias_maximum_out);
         let aliases = (aliases > 0).then(|| Aliases::new(aliases));
         let mut state = SendState::new(connect.version, out, aliases, Arc::clone(self), memory, max_packet, session);
@@ -44,7 +44,7 @@ impl Limits {
         state
     }
 
-    /// The keep alive that replaces the client's own [MQTT-3.2.2-21]; clients before v5 cannot be told.
+    /// The keep alive that overrides the client's own [MQTT-3.2.2-21]. Only v5 supports an override.
     pub(crate) fn keep_alive(&self, connect: &Connect) -> Option<u16> {
         if connect.version != Version::V5 {
             return None;
@@ -77,7 +77,7 @@ impl Limits {
             assigned_client_id: is_assigned.then(|| client_id.to_owned()),
             topic_alias_maximum: (limits.topic_alias_maximum > 0).then_some(limits.topic_alias_maximum),
             server_keep_alive: keep_alive,
-            // [MQTT-3.1.2-28]: only to a client that asks.
+            // Sent only if the client requests it [MQTT-3.1.2-28].
             response_information: limits
                 .response_information
                 .as_ref()
@@ -89,17 +89,17 @@ impl Limits {
     }
 }
 
-/// `client_id` as a part of a topic name, which has no wildcards [MQTT-3.3.2-14]. They are percent-encoded, and the percent
-/// sign too, so that no two clients are told the same topic.
+/// Percent-encodes the wildcards in `client_id`, which a topic name must not contain [MQTT-3.3.2-14]. Also encodes `%`,
+/// so that no two clients get the same topic.
 fn in_topic(client_id: &str) -> String {
     client_id.replace('%', "%25").replace('+', "%2B").replace('#', "%23")
 }
 
-/// A client identifier for a client that has none: `auto-` and a random UUID, as mosquitto makes them.
+/// Generates an ID for a client that sent none: `auto-` and a random UUID, as in mosquitto.
 pub(super) fn generated_id() -> String {
     let (high, low) = (entropy::u64(), entropy::u64());
     let bits = |value: u64, shift: u32| (value >> shift) & 0xffff;
-    // Version 4, variant 1: nothing but random bits (RFC 9562 section 5.4).
+    // A random UUID: version 4, variant 1 (RFC 9562 section 5.4).
     let (version, variant) = (bits(high, 0) & 0x0fff | 0x4000, bits(low, 48) & 0x3fff | 0x8000);
     let node = low & 0xffff_ffff_ffff;
     format!("auto-{:08x}-{:04x}-{version:04x}-{variant:04x}-{node:012x}", high >> 32, bits(high, 16))

@@ -1,7 +1,8 @@
-//! Limits on the number of clients at a listener, from an address, of a user, and on the node.
+//! Limits the number of clients per listener, address, user and node.
 //!
-//! Clients are counted, not sockets. A client that comes back while the broker still has its old connection takes over
-//! the place of that one, which is about to end [MQTT-3.1.4-3]. Half-open connections have as many places again.
+//! The limits count clients, not sockets. A client that reconnects while its old connection is still open takes over
+//! that connection's permits, because the old one is about to close [MQTT-3.1.4-3]. Half-open connections have a
+//! separate allowance of the same size.
 
 use crate::connect::acquire_session::AuthenticatedClient;
 use crate::limits::quotas::{QuotaExceeded, QuotaGuard, QuotaLimits, RateLimit, UserQuota};
@@ -34,16 +35,16 @@ const USER_LIMIT: ConnectError = ConnectError::new(
     "too many connections for this user (limits.connections_per_user)",
 );
 
-/// The place of a connection in the count of its address, if addresses are counted.
+/// Counts a connection against its address, if addresses are limited.
 pub(crate) type AddressPlace = Option<Box<QuotaGuard<IpAddr>>>;
 
-/// The places of one connection, which are free again when this is dropped.
+/// The permits of one connection. Dropping this value releases them.
 pub(crate) struct Places {
     _listener: ConnectionPermit,
     _address: AddressPlace,
 }
 
-/// Counts a socket for its address, where addresses are counted.
+/// Counts a socket against its address, if addresses are limited.
 pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<AddressPlace, ConnectRefused> {
     let limits = broker.limits.load();
     let bounds = QuotaLimits {
@@ -64,8 +65,8 @@ pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<A
     }
 }
 
-/// Counts a client at its listener, its address and its user. It takes over the places of `old`, its connection
-/// that is about to end.
+/// Counts a client against its listener, address and user. The client takes over the permits of `old`, its previous
+/// connection.
 pub(super) fn take(
     broker: &Broker,
     (listener, mut address): (HalfOpenPermit, AddressPlace),

@@ -1,7 +1,7 @@
 //! Refuses a CONNECT.
 //!
-//! Many clients retry after a closed connection, but give up after any CONNACK that refuses. So a temporary condition gets no
-//! CONNACK, unless that names another server or `mqtt.temporary_refusal` asks for one.
+//! Many clients retry after a closed connection, but give up after any negative CONNACK. A temporary condition
+//! therefore gets no CONNACK, unless the CONNACK names another server or `mqtt.temporary_refusal` requires one.
 
 use crate::connect::acquire_session::LEFT;
 use crate::connect::handshake::ConnectRequest;
@@ -16,10 +16,10 @@ use nightjar_platform::task;
 use nightjar_transport::Socket;
 use std::time::Duration;
 
-/// How long a CONNECT is held before it is closed for another node. Some clients retry without a delay.
+/// The delay before closing the socket of a client that should use another node. Some clients retry immediately.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
-/// The client that may be refused.
+/// A client that has sent CONNECT and may still be refused.
 #[derive(Clone, Copy)]
 pub(super) struct Applicant<'a> {
     pub(super) socket: &'a Socket,
@@ -28,13 +28,14 @@ pub(super) struct Applicant<'a> {
 }
 
 impl Applicant<'_> {
-    /// Bridges always retry, and may take a closed connection for an unsupported protocol version.
+    /// Whether temporary refusals get a CONNACK. Bridges always retry, and may mistake a closed connection for an
+    /// unsupported protocol version.
     fn gets_temporary_reasons(self) -> bool {
         let settings = self.ingress.listener.settings();
         settings.limits.sends_temporary_reasons || settings.bridge || connects_as_bridge(self.connect)
     }
 
-    /// Sends a CONNACK that refuses, unless the client is to retry.
+    /// Sends a negative CONNACK, unless it would stop the client from retrying after a temporary condition.
     pub(super) async fn answer(self, connack: &ConnAck) {
         use ReasonCode::{QuotaExceeded, ServerBusy, ServerUnavailable, UseAnotherServer};
         let is_temporary = matches!(connack.reason, QuotaExceeded | ServerBusy | ServerUnavailable | UseAnotherServer);
@@ -71,7 +72,8 @@ impl Applicant<'_> {
         self.refuse_with(&connack, error).await
     }
 
-    /// Refuses a client because this node has no lease. The other nodes may have none either, so by default it names none.
+    /// Refuses a client because this node has no lease. Other nodes may lack one too, so by default the client is not
+    /// redirected.
     pub(super) async fn refuse_without_lease(self, broker: &Broker) -> ConnectRefused {
         if self.gets_temporary_reasons() && !self.ingress.listener.settings().bridge {
             self.redirect(broker, NO_QUORUM).await
@@ -81,7 +83,7 @@ impl Applicant<'_> {
     }
 }
 
-/// Holds a CONNECT briefly while this node cannot serve it, and refuses it if that lasts.
+/// Delays a CONNECT briefly while this node cannot serve it, and refuses it if the condition persists.
 pub(super) async fn unless_serving(
     broker: &Broker,
     socket: &Socket,
@@ -101,7 +103,8 @@ pub(super) async fn unless_serving(
     if !broker.cluster.wait_for_lease().await {
         return Err(client.refuse_without_lease(broker).await);
     }
-    // The CONNECT may have waited through a pause. It must not take the session from the client's next connection.
+    // The client may have given up during the wait. Its stale CONNECT must not take the session from its next
+    // connection.
     if request.rest.is_empty() && socket.has_ended() {
         return Err(client.refuse(LEFT).await);
     }

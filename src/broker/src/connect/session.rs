@@ -172,15 +172,15 @@ fn authorize_will(
     Err(ConnectError::new(ReasonCode::NotAuthorized, Cause::NotAuthorized, "not authorized to publish the last will"))
 }
 
-/// Waits until this node knows every change of users that was answered: it does while it has a lease.
+/// Waits until this node knows every acknowledged change of users, which a lease guarantees.
 async fn has_newest_users(broker: &Broker) -> Result<(), ConnectError> {
     let is_behind = broker.dynsec.directory.has_been_on() && !broker.cluster.wait_for_lease().await;
     if is_behind { Err(NO_QUORUM) } else { Ok(()) }
 }
 
-/// Checks that the client may take what this node has of its client identifier: the connection here, which it would
-/// end, and on a standalone node the session. In a cluster this node may be behind, so there the session is checked
-/// when the newest state is known, by [`take_over`](crate::session::takeover::take_over).
+/// Checks that the client may take over the local connection with its client ID and, on a standalone node, the session.
+/// In a cluster, this node's state may be stale, so [`take_over`](crate::session::takeover::take_over) checks the
+/// session after a read barrier.
 fn may_take_over_here(
     broker: &Broker,
     connected: Option<&ClientHandle>,
@@ -198,7 +198,7 @@ fn may_take_over_here(
     acquire_session::check_takeover(broker, client, client_id, &connected.info.ingress.client_address)
 }
 
-/// The will as it is stored.
+/// Converts the will of a CONNECT to its stored form.
 fn will_of(will: &nightjar_mqtt::Will, name: &Name<'_>, client: &AuthenticatedClient) -> Will {
     let mut message = Message::new(name.stored(), &will.properties, &will.payload);
     message.qos = will.qos;

@@ -1,4 +1,4 @@
-//! Requests on `$CONTROL` are taken out of the path of messages, and handed to the task that serves them.
+//! Passes `$CONTROL` requests to the task that serves them, instead of routing them.
 
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
@@ -11,11 +11,11 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use tokio::sync::mpsc::channel;
 
-/// Requests of one connection that may wait for those before them.
+/// The maximum number of queued requests per connection.
 const MAX_WAITING: usize = 32;
 
 impl Connection {
-    /// A PUBLISH on a topic that is reserved for the control of the broker. The acknowledgement says that it was taken.
+    /// Handles a PUBLISH on a `$CONTROL` topic. The acknowledgement confirms only that the request was received.
     pub(crate) fn control_request(
         &mut self,
         publish: &PublishRef<'_>,
@@ -28,7 +28,7 @@ impl Connection {
             return Ok(self.denied()?.into());
         }
         let Some(endpoint) = Endpoint::of(topic) else {
-            // Tools ask on other topics too, and cannot read an answer that is none of theirs.
+            // Tools also try the control topics of other plugins, and cannot parse an unexpected response.
             return Ok(ReasonCode::Success.into());
         };
         let (broker, client) = (&self.broker, &self.client);
@@ -41,7 +41,7 @@ impl Connection {
             return Err(DisconnectCause::Violation(ReasonCode::QuotaExceeded, "too many pending $CONTROL requests"));
         }
         if requests.capacity() == 0 {
-            // The client is not read until one of them is done.
+            // Pause the client until a request has finished.
             let requests = requests.clone();
             self.pause = Some(Box::pin(async move { drop(requests.reserve().await) }));
         }

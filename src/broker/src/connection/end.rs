@@ -1,4 +1,4 @@
-//! The end of a connection: its will, its session, its routes.
+//! Connection teardown: handles the will, detaches the session and removes routes.
 
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
@@ -15,8 +15,8 @@ use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Session, Will};
 use std::sync::Arc;
 
 impl Connection {
-    /// Cleans up after the connection. Nothing here waits: on a standalone node the order of submissions is enough,
-    /// since the next connection submits after this one. For a cluster see [`submit_after_pending`].
+    /// Cleans up after the connection without waiting. On a standalone node the submission order suffices, because the
+    /// next connection submits later. For a cluster, see [`submit_after_pending`].
     pub(crate) fn finish(&mut self, end: &DisconnectCause) {
         self.cancel_deadline();
         stats::add(|s| &s.disconnections, 1);
@@ -31,14 +31,15 @@ impl Connection {
             let has_drops = !state.drops.is_empty();
             (state.finish(), sent, sent <= state.out.next().max(state.certainly_sent), has_drops)
         };
-        // Before its routes go: with the last of them, what waits behind these is passed on.
+        // Return these messages before removing the routes. Removing a group's last route forwards the messages queued
+        // after them.
         groups::return_to_groups(&self.broker, shared);
         if has_drops && !self.client.info.identity.is_operator() {
             report_client_drops(&self.broker, &self.client);
         }
         let filters = self.subscriber.disconnected(&self.client, sent);
-        // All nodes queue the same for it, and the others do not know what its credentials grant. One of them may even have let
-        // somebody in while this connection was here.
+        // All nodes must queue the same messages for an offline session, but other nodes do not know what this
+        // connection's credentials grant. Another node may also have accepted a new login for the session meanwhile.
         let may_differ = |of| {
             self.broker
                 .access
@@ -61,7 +62,8 @@ impl Connection {
         let mut last = Vec::new();
         let is_stateless = self.will.is_none() && self.binding.is_some_and(|binding| !binding.queue);
         if let Some(binding) = self.binding {
-            // Not if it has not reached everything that an earlier one may have sent.
+            // The position is inexact if this connection has not reached everything that an earlier connection may have
+            // sent.
             let certainty = if is_exact { FIRST_UNSENT_IS_EXACT } else { 0 };
             self.detach(binding, end, sent | certainty, &mut last, now);
         }
@@ -80,7 +82,7 @@ impl Connection {
         self.client.set_closed();
     }
 
-    /// Detaches the session. Its will is dropped, published now, or left to its delay.
+    /// Detaches the session. The will is discarded, published now, or kept until its delay has passed.
     fn detach(
         &mut self,
         binding: SessionBinding,
@@ -90,7 +92,7 @@ impl Connection {
         now: Wall,
     ) {
         let mut discard_will = self.loses_will(end);
-        // In a cluster the leader of the session's shard publishes it, as if this node had died.
+        // In a cluster, the leader of the session's shard publishes the will, as it does after a node failure.
         if let Some(will) = self.will.take()
             && self.broker.cluster.is_standalone()
             && !discard_will
@@ -122,12 +124,13 @@ impl Connection {
         ));
     }
 
-    /// Whether the will is never published. Whoever is put out by a change of users says no more, as with mosquitto.
+    /// Whether the will is discarded. As in mosquitto, a client that is disconnected by a change of users publishes no
+    /// will.
     fn loses_will(&self, end: &DisconnectCause) -> bool {
         let identity = &self.client.info.identity;
         match end {
             DisconnectCause::Disconnected | DisconnectCause::ClosedByBroker(CloseReason::RightsChanged) => true,
-            // It would be judged by the roles of a user that it has not proved to be.
+            // The will would be authorized with the roles of a user that the client has not authenticated as.
             DisconnectCause::ClosedByBroker(CloseReason::Revoked)
                 if self.broker.access.load().auth.has_borrowed_name(identity) =>
             {
@@ -137,17 +140,17 @@ impl Connection {
         }
     }
 
-    /// Whether the will is published with the end of the connection [MQTT-3.1.2-8].
+    /// Whether the will is published as soon as the connection ends [MQTT-3.1.2-8].
     fn publishes_now(&self, will: &Will, end: &DisconnectCause) -> bool {
         match end {
-            // The subscribers are disconnected too, so they get it after the restart.
+            // The subscribers are being disconnected too, so the will is published after the restart.
             DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown) => false,
             _ => will.due_after(self.expiry) == 0,
         }
     }
 }
 
-/// Removes the routes of a connection that has ended, unless its session keeps them, or a new one is about to come.
+/// Removes the routes of a closed connection, unless its session keeps them, or a snapshot is replacing the session.
 fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters) {
     let is_replaced = |(shard, _)| broker.replaced_shards.contains(shard);
     if (broker.cluster.is_standalone() || subscriber.session.is_some_and(is_replaced))
@@ -159,10 +162,10 @@ fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters)
     // The session may have ended, or its shard may have been replaced, in the meantime.
     let session =
         store.as_ref().filter(|_| broker.routes.is_current(subscriber)).and_then(|(store, id)| store.session(*id));
-    // In a cluster, a subscription that is not applied yet may never be. If it is, its route is added then.
+    // In a cluster, a pending subscription may never be applied. If it is applied later, its route is added then.
     let stays = |filter| session.is_some_and(|of| of.subscription(filter).is_some());
     filters.keys().filter(|filter| !stays(filter)).for_each(|filter| routes::remove(broker, subscriber, filter));
-    // The same holds for an UNSUBSCRIBE, and for other options.
+    // Likewise, restore the stored subscription if an UNSUBSCRIBE or a change of options is still pending.
     for (filter, stored) in session.into_iter().flat_map(Session::subscriptions) {
         if filters.get(filter) != Some(&stored.options) {
             routes::add(broker, subscriber, filter, stored.options);
@@ -170,12 +173,12 @@ fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters)
     }
 }
 
-/// Submits `ops`, and then `last`, which says that a connection has ended.
+/// Submits `ops`, followed by `last`, which detaches the session.
 ///
-/// In a cluster each shard has its own leader, and operations for one shard may be delayed while those for another
-/// are committed. A client whose session has no connection may connect to any node without asking this one. What it
-/// had published here would then come after what it publishes there, or be published twice. So the session keeps
-/// its connection until everything that was submitted here is applied.
+/// In a cluster, each shard has its own leader, so one shard may commit later than another. Once its session is
+/// detached, a client can connect to any node without involving this one. Its earlier messages could then be reordered
+/// after its new ones, or be published twice. The session therefore stays attached until all operations submitted here
+/// are applied.
 fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut last: Vec<(ShardId, Op)>) {
     if is_settled(broker, &ops) || last.is_empty() {
         ops.append(&mut last);
@@ -188,7 +191,7 @@ fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut last: 
     }
 }
 
-/// Whether an operation that is submitted behind `ops` cannot overtake anything.
+/// Whether an operation that is submitted after `ops` cannot overtake any earlier operation.
 fn is_settled(broker: &Broker, ops: &[(ShardId, Op)]) -> bool {
     broker.cluster.is_standalone() || (ops.is_empty() && broker.store.applied() >= broker.store.submitted())
 }

@@ -1,4 +1,4 @@
-//! The last bytes to a client, and from it.
+//! Drains both directions of a socket before it is closed.
 
 use crate::connection::read::BUFFER;
 use crate::outbound::client::ClientHandle;

@@ -1,8 +1,8 @@
 //! The task of one connection: reads ([`read`]), handles all packets of a read, and collects the [`results`].
 //!
-//! Everything between two waits is synchronous. Packets become operations, acknowledgements and deliveries. At the end
-//! of a read the operations are submitted together, and the acknowledgements are sent at once or when their operations
-//! are durable.
+//! The code between two waits is synchronous. It turns packets into operations, acknowledgements and deliveries. At the
+//! end of a read, the operations are submitted together. Each acknowledgement is sent immediately, or once its
+//! operations are durable.
 
 pub(crate) mod control;
 pub(crate) mod end;
@@ -49,84 +49,86 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// How long the last bytes to a client may take once its connection ends.
+/// How long a closing connection waits for its final writes.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The task of one client, from CONNACK to the end of its session's attachment.
+/// The task of one client, from CONNACK until its session is detached.
 ///
-/// It lives on the thread that accepted the socket, and no other thread touches it: they reach the client through its
-/// [`ClientHandle`]. [`poll_end`](Self::poll_end) reads, handles all packets of a read without waiting, submits their operations
-/// together, and queues the acknowledgements behind them.
+/// It stays on the thread that accepted the socket. Other threads reach the client only through its [`ClientHandle`].
+/// [`poll_end`](Self::poll_end) reads, handles all packets of a read without waiting, submits their operations
+/// together, and queues the acknowledgements after them.
 pub(crate) struct Connection {
     broker: Arc<Broker>,
     client: Arc<ClientHandle>,
     subscriber: Arc<Subscriber>,
     binding: Option<SessionBinding>,
-    /// The session expiry interval in force, in seconds.
+    /// The effective session expiry interval, in seconds.
     expiry: u32,
-    /// The one that a v5 client asked for at CONNECT.
+    /// The session expiry interval that a v5 client requested in CONNECT.
     connect_expiry: u32,
     inbound: Inbound,
     routes: RouteCache,
-    /// Shared subscriptions in whose queues its messages wait, which is not applied yet.
+    /// The shared-subscription queues for which this client has messages that are not applied yet.
     queued_jobs: QueuedJobs,
 
-    /// The client has published something for the store: its packets are held back while the store is behind.
+    /// Whether the client has added data to the store, and must therefore pause while the store is congested.
     store_backpressure: bool,
-    /// Something was submitted ahead of the ops of its reads; the next acknowledgements wait for that too.
+    /// Whether the next acknowledgements must also wait for operations that were submitted separately from this read's.
     waits_for_earlier: bool,
-    /// Some of its messages may have gone to other nodes as live messages.
+    /// Whether any of the client's messages may have been forwarded live to other nodes.
     may_have_forwarded: bool,
 
-    /// Bytes that were read and not handled: packets that are held back, and the beginning of the next one.
+    /// Unhandled input: the packets that are held back, followed by the start of an incomplete packet.
     partial: Vec<u8>,
-    /// What `partial` counts among the unfinished packets of all connections.
+    /// The charge for `input` against the memory limit for partial packets.
     unfinished: UnfinishedPacket,
-    /// The length of the packets that are held back.
+    /// The length of the held-back packets at the start of `input`.
     held: usize,
-    /// Bytes read on this connection, from 0 again after the largest number.
+    /// The number of bytes read on this connection. It wraps around.
     received: u32,
     liveness: Liveness,
     /// The slot of this connection's next check, see [`timers`](crate::outbound::timers).
     timer_slot: u64,
     will: Option<Will>,
-    /// The limits in force. What CONNACK has promised stays.
+    /// The effective limits. A reload does not change the values that CONNACK announced.
     limits: Arc<Limits>,
-    /// Its requests to change users, groups and roles. Hardly any client has some.
+    /// The queue of the client's `$CONTROL` requests, created on first use.
     control_requests: Option<crate::dynsec::control_topic::ControlRequests>,
     throttle: Option<Box<Throttle>>,
-    /// Its share of its user's connections.
+    /// Counts this connection against its user's quota.
     user_quota: Option<Box<QuotaGuard<Arc<str>>>>,
     credentials_expire: Option<Wall>,
     /// The state of an enhanced authentication, for re-authentication.
     renewal: Option<Box<Reauthentication>>,
     readers: Option<Box<crate::streams::readers::Readers>>,
 
-    /// QoS 2 messages of earlier connections that some shards may lack.
+    /// The packet identifiers of QoS 2 messages from earlier connections that some shards may lack.
     #[allow(clippy::box_collection, reason = "seldom there")]
     unconfirmed_ids: Option<Box<HashSet<u16>>>,
-    /// Whether it is a bridge, of our own or of another broker; and whether it set the bridge flag in CONNECT.
+    /// Whether the client is a bridge, of this broker or another one.
     is_bridge_connection: bool,
-    /// A bridge that may drop a refused message. Only the outgoing half of a Nightjar bridge is known to keep it.
+    /// Whether the client is a bridge that may drop a refused message. Only the outgoing half of a Nightjar bridge is
+    /// known to keep it.
     drops_refused: bool,
     has_bridge_flag: bool,
-    /// The last read brought so many packets that other connections go first.
+    /// Whether the last read contained so many packets that the task must yield.
     yield_next: bool,
-    /// It has yielded to other connections since its last read.
+    /// Whether the task has read since it last yielded, and so must yield before it reads again.
     yielded: bool,
-    /// The connection is about to end: packets that are held back are handled at once, and open no window.
+    /// Whether the connection is closing. Held-back packets are then handled immediately, and acknowledgements trigger
+    /// no sends.
     ending: bool,
-    /// There is no room for its last messages.
+    /// Whether the closing connection's remaining messages are dropped for lack of disk space or memory.
     is_shedding: bool,
-    /// All that follows from its end is done.
+    /// Whether teardown is complete.
     finished: bool,
     /// Whether [`ClientEvent::Disconnecting`] was reported.
     is_end_reported: bool,
-    /// A wait during which the client's packets are held back: it has published too much, or the store is behind.
+    /// Holds the client's packets back until it completes, for example because of a rate limit or a congested store.
     pause: Option<std::pin::Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
-/// Whatever ends the task, a panic or the end of its thread: the connection leaves as it should.
+/// Completes teardown even if the task panics or its thread stops.
 impl Drop for Connection {
     fn drop(&mut self) {
         if !self.finished {
@@ -148,10 +150,10 @@ impl Drop for Connection {
     }
 }
 
-/// When a connection ends, and why.
+/// When and why a connection ends.
 pub(crate) enum End {
     Now(DisconnectCause),
-    /// Somebody else has closed it: what its client has sent may still count.
+    /// Another task has closed the connection. The client's remaining input may still have to be handled.
     AfterRest(DisconnectCause),
 }
 
@@ -164,7 +166,7 @@ enum Event {
 }
 
 impl Connection {
-    /// Does all that follows from the end of the connection.
+    /// Closes the connection and completes its teardown.
     pub(crate) async fn close(&mut self, end: End) {
         let end = match end {
             End::Now(end) => end,
@@ -188,26 +190,26 @@ impl Connection {
         self.release_client_id(&end);
         self.finished = true;
         if self.lingers(&end) {
-            // A timeout means that the client does not close, and it had its time.
+            // A timeout means that the client has not closed its side in time.
             let _ = task::timeout(DISCONNECT_TIMEOUT, discard(Arc::clone(&self.client))).await;
         }
     }
 
-    /// Returns when the client's live messages have reached the other nodes. It keeps its session until then: what it publishes at
-    /// another node next, and its will, would overtake them.
+    /// A future that completes when the client's live messages have reached the other nodes. The session stays attached
+    /// until then. Otherwise the client's will, or its next messages through another node, could overtake them.
     fn forwarded(&self) -> Option<BoxFuture<()>> {
         if self.may_have_forwarded { self.broker.cluster.forwarded() } else { None }
     }
 
-    /// Whether to leave the client time to read the reason. A socket that is closed with bytes unread, or that gets
-    /// more afterwards, is reset, and the client may then lose the DISCONNECT.
+    /// Whether to give the client time to read the DISCONNECT. Closing a socket with unread input, or receiving more
+    /// input afterwards, resets the connection, and the client may then lose the packet.
     fn lingers(&self, end: &DisconnectCause) -> bool {
         matches!(end, DisconnectCause::Violation(..) | DisconnectCause::Decode(_)) && self.client.version == Version::V5
     }
 
     /// Handles the packets that followed CONNECT in the same read.
     pub(crate) fn begin(&mut self) -> Result<(), End> {
-        // A reload during the handshake may have ended it already.
+        // A reload during the handshake may already have closed the connection.
         let told = self.client.lock().close;
         if let Some(close) = told.filter(|close| !matches!(close, CloseReason::TakenOver | CloseReason::ShuttingDown)) {
             return Err(End::Now(DisconnectCause::ClosedByBroker(close)));
@@ -217,7 +219,7 @@ impl Connection {
         result.map_err(|end| End::Now(self.finish_held(end)))
     }
 
-    /// Handles what happens, until the connection ends.
+    /// Handles events until the connection ends.
     pub(crate) fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<End> {
         loop {
             let result = match ready!(self.poll_event(context)) {
@@ -248,7 +250,7 @@ impl Connection {
             && self.client.poll_unblock(context).is_pending()
             && self.client.lock().has_too_many_responses()
         {
-            // The client continues to send requests, and reads no answers.
+            // Stop reading from a client that sends requests but does not read the responses.
             return Poll::Pending;
         }
         if self.poll_pause(context).is_pending() {
@@ -264,14 +266,14 @@ impl Connection {
             return Poll::Ready(Event::Readable);
         }
         if ready {
-            // A client that sends faster than we read is always readable. It waits behind all tasks that are ready now.
+            // A client that sends faster than the broker reads is always readable, so yield to the other ready tasks.
             context.waker().wake_by_ref();
         }
         self.yielded = false;
         Poll::Pending
     }
 
-    /// Submits the ops of this read together, lines up its acknowledgements, and uses the room that it made.
+    /// Submits this read's operations, queues its acknowledgements, and sends more messages if the window has opened.
     fn finish_read(&mut self, results: &mut ReadResults) {
         self.routes.enforce_budget(&self.broker.memory, self.limits.memory_mark);
         if !results.is_empty() {
@@ -280,7 +282,8 @@ impl Connection {
                 self.queued_jobs.submitted(position);
             }
         }
-        // Nothing more is sent to a client that leaves: a job of QoS 2 could go to no other member then.
+        // Send nothing more to a closing client, because a sent QoS 2 message cannot be reassigned to another group
+        // member.
         if std::mem::take(&mut results.window_opened) && !self.ending {
             self.window_opened();
         }
@@ -304,7 +307,7 @@ impl Connection {
         }
     }
 
-    /// Tells a v5 client why, and gives the last bytes a chance to leave.
+    /// Sends DISCONNECT with a reason to a v5 client, and waits briefly for the outbox to drain.
     async fn send_disconnect(&mut self, end: &DisconnectCause) {
         let moves = matches!(end, DisconnectCause::ClosedByBroker(CloseReason::Draining | CloseReason::NoQuorum));
         let moved = moves.then(|| self.broker.drain.referral()).flatten();
@@ -325,7 +328,7 @@ impl Connection {
             state.close_with(packet);
         }
         if !matches!(end, DisconnectCause::Io(_) | DisconnectCause::WriteTimeout) {
-            // A timeout means that the client does not read, and it is not owed more.
+            // A timeout means that the client is not reading, so the remaining bytes are dropped.
             let _ = task::timeout(DISCONNECT_TIMEOUT, drain(Arc::clone(&self.client))).await;
         }
         if self.lingers(end) {

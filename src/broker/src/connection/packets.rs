@@ -25,7 +25,7 @@ use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
 impl Connection {
-    /// Handles one packet. Its results are collected and leave at the end of the read.
+    /// Handles one packet. Its results are collected, and submitted at the end of the read.
     pub(super) fn handle(&mut self, results: &mut ReadResults, frame: &Frame<'_>) -> Result<(), DisconnectCause> {
         if trace::is_enabled() {
             trace::received(results.now, self.client.trace_info(), frame);
@@ -34,7 +34,7 @@ impl Connection {
             let publish = decode_publish(frame, self.client.version)?;
             return self.publish(results, &publish);
         }
-        // The usual form of PUBACK, which is every second packet at QoS 1.
+        // Fast path for the usual form of PUBACK, which is every second packet at QoS 1.
         if let (PacketType::PubAck, 0, &[high, low]) = (frame.kind, frame.flags, frame.body)
             && let packet_id @ 1.. = u16::from_be_bytes([high, low])
         {
@@ -43,7 +43,7 @@ impl Connection {
         if frame.kind == PacketType::PingReq && frame.body.is_empty() {
             return self.pong();
         }
-        // Whether the rest of them is well-formed is no question: by their type they are a protocol error.
+        // These packet types are protocol errors even if they are well-formed, so they are not decoded.
         match frame.kind {
             PacketType::Connect => return Err(protocol("a second CONNECT [MQTT-3.1.0-2]")),
             PacketType::ConnAck | PacketType::SubAck | PacketType::UnsubAck | PacketType::PingResp => {
@@ -63,12 +63,12 @@ impl Connection {
             Packet::Unsubscribe(unsubscribe) => self.unsubscribe(results, &unsubscribe),
             Packet::Disconnect(disconnect) => Err(self.disconnect(&disconnect)),
             Packet::Auth(auth) => self.auth(&auth),
-            // Answered or refused above; PINGREQ with a body, and whatever else is malformed, by the decoder.
+            // The remaining types were handled above, or are rejected by the decoder, like a PINGREQ with a body.
             _ => Err(protocol("unexpected packet")),
         }
     }
 
-    /// PINGRESP, which waits for nothing.
+    /// Sends PINGRESP without waiting for pending acknowledgements.
     fn pong(&self) -> Result<(), DisconnectCause> {
         let mut state = self.client.lock();
         state.packet(&[0xd0, 0]);
@@ -87,7 +87,7 @@ impl Connection {
         let route = self.resolve(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
         let (mut digest, mut is_reused, mut arrival) = (0, false, Arrival::New);
         if publish.qos == QoS::ExactlyOnce {
-            // Without the retain flag: some bridges repeat a message with another one.
+            // The digest omits the retain flag, because some bridges change it when they retransmit a message.
             let properties = publish.properties.forwarded(&mut results.scratch);
             digest = nightjar_flow::digest(&[route.sent_topic.as_bytes(), properties, publish.payload]);
             is_reused = self.inbound.holds(publish.packet_id);
@@ -95,7 +95,7 @@ impl Connection {
             self.check_receive_maximum(results, 0)?;
             let is_unconfirmed = self.repeats_publication(publish.packet_id);
             if arrival == Arrival::Repeat && !is_unconfirmed {
-                // Behind whatever still waits for the first one's durability.
+                // This PUBREC is queued after the original one, which may still be waiting for durability.
                 return acknowledge(results, PacketType::PubRec, publish.packet_id, ReasonCode::Success, false);
             }
         }
@@ -104,7 +104,7 @@ impl Connection {
         let cut_off = publish.qos > QoS::AtMostOnce
             && (self.broker.cluster.has_lost_quorum() || (self.ending && self.broker.cluster.is_lease_suspended()));
         if cut_off {
-            // Any answer would make the client throw the message away, which another node can store.
+            // Any acknowledgement would make the client discard the message, although another node could store it.
             return Err(DisconnectCause::ClosedByBroker(CloseReason::NoQuorum));
         }
         if let Some(prefix) = &route.foreign_prefix {
@@ -117,7 +117,7 @@ impl Connection {
         } else if route.is_reserved_topic || !route.may_publish.allows(publish.qos, publish.retain) {
             let denied = self.denied();
             if denied.is_err() {
-                // Its connection ends, and nothing below is done.
+                // Report the refusal here, because the early return skips the report below.
                 self.report_refusal(Action::Publish, &route.topic, ReasonCode::NotAuthorized.into());
             }
             denied?.into()
@@ -171,7 +171,7 @@ impl Connection {
             // Without an acknowledgement, the sender keeps the message. Before MQTT 5 there is no other way to refuse it.
             return Err(DisconnectCause::LimitReached(limit));
         }
-        // A message that arrived here before is acknowledged when it is durable, as it was then.
+        // A duplicate is acknowledged only once the original is durable.
         let durable = results.ops.len() > before || self.waits_for_earlier || matches!(verdict, LoopVerdict::Duplicate);
         match publish.qos {
             QoS::AtMostOnce => Ok(()),
@@ -182,7 +182,7 @@ impl Connection {
             QoS::ExactlyOnce => {
                 let digest = if route.has_digests { digest } else { 0 };
                 if is_reused && reason.code.is_error() {
-                    // Nor does the message count any more that had the identifier before.
+                    // The refusal also ends the exchange of the earlier message with this packet identifier.
                     self.end_exchange(results, publish.packet_id, true);
                 }
                 self.received(results, (publish.packet_id, digest), reason, durable)
@@ -190,7 +190,7 @@ impl Connection {
         }
     }
 
-    /// Remembers who published last on the topic, and shows the message to those who look.
+    /// Records the topic's last publisher, and samples the message while topic tracking is on.
     #[inline]
     fn note_published(&self, route: &Route, publish: &PublishRef<'_>, now: Wall) {
         let topics = &self.broker.topics;
@@ -206,7 +206,7 @@ impl Connection {
         }
     }
 
-    /// The client has no right to publish this.
+    /// Counts an unauthorized PUBLISH. Returns its reason code, or an error if the client must be disconnected.
     pub(crate) fn denied(&self) -> Result<ReasonCode, DisconnectCause> {
         stats::add(|s| &s.denied_publish, 1);
         let disconnects = self.broker.access.load().denied_publish == DeniedPublish::Disconnect;
@@ -248,9 +248,9 @@ impl Connection {
         if frame.kind != PacketType::Publish {
             return false;
         }
-        // What is wrong with it shows when it is handled.
+        // A malformed packet is reported when it is handled.
         let Ok(publish) = decode_publish(frame, self.client.version) else { return false };
-        // A deletion makes room. Below the disk's mark, what would be queued is refused.
+        // A deletion frees space. Below the disk watermark, messages for queues are refused instead of stored.
         let is_retained = publish.retain && !publish.payload.is_empty();
         let is_refused = publish.qos > QoS::AtMostOnce && self.broker.pressure.disk();
         let broker = Arc::clone(&self.broker);
@@ -278,7 +278,7 @@ impl Connection {
         Ok(Some(ReasonCode::PayloadFormatInvalid.into()))
     }
 
-    /// The message that a PUBLISH brings. A default expiry interval counts from `published`.
+    /// Builds the message of a PUBLISH. A default expiry interval counts from `published`.
     #[inline(always)]
     fn view<'m>(
         &self,
@@ -298,7 +298,7 @@ impl Connection {
         source
     }
 
-    /// What is needed to authorize a request again after this connection has ended.
+    /// The login data that is needed to authorize a request again after this connection has ended.
     pub(super) fn publisher(&self, request: Request, name: &Name<'_>) -> Box<Publisher> {
         let is_granted = self.subscriber.rights().credentials_allow(request, name);
         self.broker.access.load().publisher(&self.client.info.ingress, &self.client.info.identity, is_granted)
@@ -360,7 +360,7 @@ impl Connection {
             };
             let mut source = self.view(publish, route, properties, (now, now));
             (source.is_outdated, source.is_retained_by_policy) = (is_outdated, is_kept);
-            // Not an assignment of `None` over `None`: copying its bytes stalls the processor at every message.
+            // Assign only `Some`: copying the bytes of `None` stalls the processor on every message.
             if let Some(publication) = self.publication(publish, arrival, &source) {
                 source.publication = Some(publication);
             }
@@ -374,7 +374,7 @@ impl Connection {
                         (self.waits_for_earlier, self.store_backpressure) = (true, true);
                         outcome
                     }
-                    // The publisher has not asked for the message to be retained.
+                    // Only a topic policy asked to retain the message, so deliver it without retaining it.
                     Err(_) if is_kept => {
                         source.is_retained_by_policy = false;
                         publish::deliver_admitted(broker, &source, route, admitted, &mut results.ops, now)
@@ -400,7 +400,8 @@ impl Connection {
         })
     }
 
-    /// A new QoS 2 message was accepted or refused: PUBREC, when it and its packet identifier are durable.
+    /// Queues the PUBREC for a new QoS 2 message. If the message was accepted, the PUBREC waits until it and its packet
+    /// identifier are durable.
     fn received(
         &mut self,
         results: &mut ReadResults,
@@ -409,7 +410,7 @@ impl Connection {
         mut durable: bool,
     ) -> Result<(), DisconnectCause> {
         if reason.code.is_error() {
-            // [MQTT-4.3.3-9]: refused, so the exchange is over.
+            // A refusal ends the exchange [MQTT-4.3.3-9].
             self.inbound.release(packet_id);
             return acknowledge(results, PacketType::PubRec, packet_id, reason, false);
         }
@@ -430,7 +431,8 @@ impl Connection {
 
     fn pubrel(&mut self, results: &mut ReadResults, packet_id: u16) -> Result<(), DisconnectCause> {
         let known = self.inbound.release(packet_id);
-        // The PUBCOMP of an unknown identifier was lost. Not 0x92: clients would take the message for undelivered.
+        // An unknown identifier means that the PUBCOMP was lost. With 0x92, clients would treat the message as
+        // undelivered.
         let reason = ReasonCode::Success;
         if self.end_exchange(results, packet_id, known) {
             return acknowledge(results, PacketType::PubComp, packet_id, reason, true);
@@ -439,7 +441,7 @@ impl Connection {
         acknowledge(results, PacketType::PubComp, packet_id, reason, durable)
     }
 
-    /// Frees the identifier of a QoS 2 message in the store, if it is `known`. Returns whether the store has it.
+    /// Frees the packet identifier of a QoS 2 message in the store, if it is `known`. Returns whether it was stored.
     fn end_exchange(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) -> bool {
         self.forget_publication(results, packet_id, known);
         let Some(binding) = self.binding.filter(|binding| binding.queue && known) else { return false };
@@ -455,7 +457,7 @@ impl Connection {
         }
         let in_this_read = results.answers();
         if self.inbound.held() + in_this_read < usize::from(self.limits.receive_maximum) {
-            // Most reads bring fewer messages than the maximum, so those of earlier reads need not be counted.
+            // Most reads contain fewer messages than the maximum, so the messages of earlier reads need not be counted.
             if self.limits.receive_maximum > 256 {
                 return Ok(());
             }
@@ -475,7 +477,8 @@ impl Connection {
         self.record_ack(results, acked)
     }
 
-    /// Handles a PUBACK or PUBREC with an error. Our bridges store their dead letters before they send one.
+    /// Handles a PUBACK or PUBREC with an error. This broker's bridges store their own dead letters before they send
+    /// one.
     #[cold]
     fn rejected(
         &mut self,
@@ -494,7 +497,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Frees a message's place in the window.
+    /// Frees a message's slot in the in-flight window.
     #[inline]
     fn complete(&self, ack: impl FnOnce(&mut SendState) -> Acked) -> Acked {
         let (acked, was_full) = {
@@ -527,7 +530,7 @@ impl Connection {
             }
             Acked::Again(_) => state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success),
             Acked::Unknown => {
-                // [MQTT-4.3.3-4] asks for PUBREL; with v5 the client also learns that the identifier is unknown.
+                // [MQTT-4.3.3-4] requires a PUBREL. A v5 client also learns that the identifier is unknown.
                 let reason = ReasonCode::PacketIdentifierNotFound;
                 state.acknowledge(PacketType::PubRel, packet_id, reason);
             }
@@ -539,14 +542,14 @@ impl Connection {
         if let (Some(window), Some(binding)) = (window, self.binding)
             && self.broker.cluster.has_group_queues()
         {
-            // Else what is sent in its place would seem to wait, and a full queue could drop it.
+            // Otherwise the store would count the next message sent as waiting, and a full queue could drop it.
             let (client_id, epoch) = (Arc::clone(&self.client.client_id), binding.epoch);
             results.ops.push((binding.shard, Op::SetWindow { client_id, epoch, window }));
         }
         self.record_ack(results, acked)
     }
 
-    /// Submits the operation for a client's acknowledgement, and uses the room in the window.
+    /// Appends the operation for a client's acknowledgement, and records whether the window has opened.
     fn record_ack(&mut self, results: &mut ReadResults, acked: Acked) -> Result<(), DisconnectCause> {
         match (acked, self.binding.filter(|binding| binding.queue)) {
             (Acked::Complete(sequence), Some(binding)) => {
@@ -597,7 +600,7 @@ fn acknowledge(
     Ok(())
 }
 
-/// Any DISCONNECT but 0x00 leaves the will in force [MQTT-3.1.2-10].
+/// A DISCONNECT with any reason other than 0x00 keeps the will [MQTT-3.1.2-10].
 fn disconnected(disconnect: &Disconnect) -> DisconnectCause {
     if disconnect.reason == ReasonCode::Success { DisconnectCause::Disconnected } else { DisconnectCause::WithWill }
 }

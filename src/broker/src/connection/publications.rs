@@ -1,6 +1,8 @@
-//! QoS 2 messages of a client in a cluster. Each is remembered as a publication until its PUBREL, since the client may send it
-//! again through another node when only some shards have it. A standalone node that was restored from a cluster's backup ends
-//! the open ones in the same way.
+//! Deduplicates a client's QoS 2 messages in a cluster.
+//!
+//! Each message is recorded as a *publication* until its PUBREL, because the client may retransmit it through another
+//! node when only some shards have it. A standalone node that was restored from a cluster's backup completes the open
+//! exchanges in the same way.
 
 use crate::connection::Connection;
 use crate::connection::results::ReadResults;
@@ -16,18 +18,18 @@ use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 impl Connection {
-    /// Whether its QoS 2 messages are remembered as publications.
+    /// Whether this connection's QoS 2 messages are recorded as publications.
     fn has_publications(&self) -> bool {
         !self.broker.cluster.is_standalone() || self.unconfirmed_ids.is_some()
     }
 
-    /// Whether a QoS 2 message that an earlier connection brought is published once more: of several shards only some may
-    /// have it, and those that do know it again.
+    /// Whether a QoS 2 message from an earlier connection must be published again, because some shards may lack it. The
+    /// other shards ignore the duplicate. Returns true at most once per message.
     pub(super) fn repeats_publication(&mut self, packet_id: u16) -> bool {
         self.unconfirmed_ids.as_mut().is_some_and(|ids| ids.remove(&packet_id))
     }
 
-    /// The id of this publication, if the client may repeat it through another node.
+    /// The message's publication, if the client may retransmit it through another node.
     #[inline(always)]
     pub(super) fn publication(
         &self,
@@ -49,13 +51,14 @@ impl Connection {
     ) -> Option<Publication> {
         let binding = self.binding.filter(|binding| binding.queue)?;
         let id = PublicationId { session: (binding.shard, binding.session), number: publish.packet_id.into() };
-        // The session knows its open exchanges. Only a process that was lost may have passed one on that it does not know.
+        // The session knows its open exchanges. Only a failed process can have forwarded a message that the session
+        // lacks.
         let again =
             arrival == Arrival::Repeat || (publish.dup && !self.broker.cluster.recent_publications.is_released(id));
         if !has_new_stamp(source.message()) {
             return Some(Publication::new(id.session, id.number, source.message(), again));
         }
-        // A repetition gets another stamp, so it is known only by what the client has sent.
+        // A retransmission gets a new stamp, so compute the digest from the message as the client sent it.
         let mut scratch = Vec::new();
         let mut sent =
             Message::new(source.message().topic(), publish.properties.forwarded(&mut scratch), publish.payload);
@@ -63,8 +66,8 @@ impl Connection {
         Some(Publication::new(id.session, id.number, &sent, again))
     }
 
-    /// Records the publication in the session's own shard, even without recipients there. So the node that resumes the
-    /// session knows that the message was published in a cluster.
+    /// Records the publication in the session's own shard, even without recipients there. The node that resumes the
+    /// session then knows that the message was published in a cluster.
     pub(super) fn record_publication(&mut self, results: &mut ReadResults, of: SessionBinding, packet_id: u16) {
         let id = PublicationId { session: (of.shard, of.session), number: packet_id.into() };
         let noted = |op: &(ShardId, Op)| {
@@ -78,18 +81,18 @@ impl Connection {
         if self.has_publications() && !results.ops.iter().rev().any(noted) {
             let message = Arc::new(Message::new("", &[], &[]));
             let (targets, variants) = (Vec::new(), Box::default());
-            // Of no message: one that does have receivers here is another one.
+            // Digest 0 matches no real message, so it does not suppress a message that has recipients in this shard.
             let note = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: results.now };
             results.ops.push((of.shard, note));
         }
     }
 
-    /// A QoS 2 message is complete: its identifier stands for another one from now on.
+    /// Forgets a completed QoS 2 message, so that its packet identifier can be reused.
     pub(super) fn forget_publication(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) {
         let Some(binding) = self.binding.filter(|binding| binding.queue && self.has_publications()) else {
             return;
         };
-        // Of one that this connection brought, all that was made is in this node's store.
+        // If this connection received the message, this node's store has all its publication records.
         let may_be_elsewhere = self.repeats_publication(packet_id) || !known;
         let session = (binding.shard, binding.session);
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {

@@ -1,8 +1,8 @@
-//! Keeps what one publisher sends to a shared subscription in its order.
+//! Preserves the order of one publisher's messages to a shared subscription.
 //!
-//! Nobody knows of a message for a group's queue in the store before that is applied. Until then all that follow go through
-//! the store as well, even if their route says that the queue is in memory; and if it waits there they do too, even if a
-//! member has room again.
+//! A message for a group's stored queue is invisible until its operation is applied. Until then, the publisher's later
+//! messages also go through the store, even if their route uses the queue in memory. If the message is queued without a
+//! member, the later ones are too, even if a member has room again.
 
 use crate::message::QueuedJob;
 use nightjar_base::Position;
@@ -11,18 +11,18 @@ use nightjar_shard::GroupTarget;
 use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
-/// The queues of shared subscriptions to which messages of one connection are on their way.
+/// The shared-subscription queues for which one connection has messages that are not applied yet.
 #[derive(Default)]
 #[allow(clippy::box_collection, reason = "most clients have none")]
 pub(crate) struct QueuedJobs(Option<Box<Vec<QueuedJob>>>);
 
 impl QueuedJobs {
-    /// In the order of their names.
+    /// The queues, sorted by name.
     pub(super) fn all(&self) -> &[QueuedJob] {
         self.0.as_ref().map_or(&[], |jobs| jobs)
     }
 
-    /// Everything up to `applied` is known.
+    /// Removes the queues whose messages are all applied.
     #[inline]
     pub(super) fn forget(&mut self, applied: impl FnOnce() -> Position) {
         let Some(jobs) = &mut self.0 else { return };
@@ -31,7 +31,7 @@ impl QueuedJobs {
         self.0.take_if(|jobs| jobs.is_empty());
     }
 
-    /// An operation is about to be submitted.
+    /// Records the queues of an operation that is about to be submitted.
     #[inline]
     pub(super) fn note(&mut self, op: &Op) {
         if let Op::Publish { details, .. } = op {
@@ -47,7 +47,7 @@ impl QueuedJobs {
         }
     }
 
-    /// All messages so far were submitted at `position` or before.
+    /// Records that all messages so far were submitted at or before `position`.
     #[inline]
     pub(super) fn submitted(&mut self, position: Position) {
         for job in self.0.iter_mut().flat_map(|jobs| jobs.iter_mut()) {

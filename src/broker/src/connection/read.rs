@@ -1,8 +1,8 @@
-//! Reading. A client is read while messages wait to be sent to it, so two clients that write to each other never wait
-//! for each other.
+//! Reads from a client. Reading continues while output is pending, so two clients that publish to each other cannot
+//! deadlock.
 //!
-//! A publisher that is too fast is slowed in one way: its packets are held back, in order and up to a bound, until the
-//! store or its rate allows them. Its acknowledgements and pings overtake them.
+//! There is one backpressure mechanism: a publisher's packets are *held back*, in order and up to a limit, until the
+//! store or its rate limit allows them. Its acknowledgements and pings overtake the held packets.
 
 use crate::connection::results::ReadResults;
 use crate::connection::{Connection, unfinished};
@@ -23,23 +23,23 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// Bytes read at a time, into a buffer that all connections of a thread share.
+/// The size of the read buffer that all connections of a thread share.
 const READ_BUFFER: usize = 64 * 1024;
-/// Reads before other connections go first.
+/// The number of reads after which the task yields.
 const READS_PER_PASS: usize = 4;
-/// Packets of one read after which other connections go first: a read can hold very many small ones.
+/// The number of packets in one read above which the task yields. A read can contain very many small packets.
 const PACKETS_PER_PASS: u64 = 1000;
-/// Bytes of operations that are submitted before the rest of their read is handled: a short message can be for many
-/// thousand queues.
+/// The size of operations above which they are submitted in the middle of a read. A short message can fan out to
+/// thousands of queues.
 const OP_BYTES_PER_PASS: usize = 1 << 20;
-/// How long a publisher of durable messages is held back while the store is behind.
+/// How long a publisher of durable messages is held back while the store is congested.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
-/// Bytes held back from which on a client is not read.
+/// The number of held-back bytes at which the broker stops reading from a client.
 const MAX_HELD: usize = 64 * 1024;
-/// How long to wait for the rest of a client's packets when its connection is taken over, after each part and in all.
+/// How long a closing connection waits for remaining input: between two reads, and in total.
 const REST_GAP: Duration = Duration::from_millis(20);
 const REST_MILLIS: u64 = 500;
-/// How often a client that waits for a quorum looks for one.
+/// How often a client that is held back for lack of a quorum checks again.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
@@ -64,7 +64,7 @@ impl Connection {
         }
     }
 
-    /// Whether a client that is held back is read all the same.
+    /// Whether a paused client may still be read, which lets its acknowledgements and pings through.
     pub(super) fn may_read_ahead(&self) -> bool {
         self.partial.len() < MAX_HELD
     }
@@ -118,16 +118,16 @@ impl Connection {
         })
     }
 
-    /// The packets of all clients that have arrived in part have a limit together.
+    /// Charges the unhandled input against the memory limit for the partial packets of all clients.
     fn note_unfinished(&mut self) {
-        // What a bridge brings is no client's.
+        // Bridges have no memory watermark, and are exempt.
         if self.limits.memory_mark != u64::MAX {
             let bytes = self.partial.len() + self.client.stream.unfinished();
             unfinished::note(&self.broker, &mut self.unfinished, &self.client, bytes);
         }
     }
 
-    /// A packet that is on its way, be it within a layer, is judged by its progress.
+    /// Tracks the progress of a partial packet for its timeout, including bytes buffered in a transport layer.
     fn note_progress(&mut self) {
         let unfinished = self.client.stream.unfinished();
         if self.partial.len() > self.held || unfinished > 0 {
@@ -158,13 +158,13 @@ impl Connection {
         self.held = self.held.saturating_sub(taken);
         let rest = &input[taken..];
         if !rest.is_empty() {
-            // The memory of a large packet that was handled is not kept for the next one.
+            // Copy the remainder, to free the buffer of a large packet that was handled.
             self.partial = if taken == 0 && buffered { whole } else { rest.to_vec() };
         }
         if result.is_ok() && self.pause.is_some() { self.hold_back() } else { result }
     }
 
-    /// Handles the packets that were held back, as far as that is allowed now.
+    /// Handles held-back packets until the client is paused again.
     pub(super) fn handle_held(&mut self) -> Result<(), DisconnectCause> {
         if !self.partial.is_empty() {
             self.process_input(&[])?;
@@ -174,7 +174,8 @@ impl Connection {
         Ok(())
     }
 
-    /// The connection ends by `end`. The packets that are held back were sent before, and how it ends may be among them.
+    /// Handles the held-back packets of a lost connection, and returns the final cause. A DISCONNECT among them
+    /// replaces `end`.
     pub(super) fn finish_held(&mut self, end: DisconnectCause) -> DisconnectCause {
         use DisconnectCause::{Closed, Disconnected, Io, KeepAlive, PacketTimeout, WithWill, WriteTimeout};
         if self.held == 0 || !matches!(end, Closed | Io(_) | KeepAlive | PacketTimeout | WriteTimeout) {
@@ -187,18 +188,19 @@ impl Connection {
         }
     }
 
-    /// Examines the packets that arrive while the client is held back. Those that depend on nothing before them are
-    /// handled at once.
+    /// Holds back the packets that arrive while the client is paused. Packets that depend on no earlier packet are
+    /// handled immediately.
     fn hold_back(&mut self) -> Result<(), DisconnectCause> {
         if !self.with_results(Self::handle_overtaking)? {
             return Ok(());
         }
-        // Packets after DISCONNECT do not count, and those before it no longer wait.
+        // After a DISCONNECT, the earlier packets are handled at once, and any later ones are ignored.
         self.pause = None;
         self.process_input(&[])
     }
 
-    /// Returns whether it has come to a DISCONNECT.
+    /// Handles the new acknowledgements and pings, and holds back the other packets. Returns whether it found a
+    /// DISCONNECT.
     fn handle_overtaking(&mut self, results: &mut ReadResults) -> Result<bool, DisconnectCause> {
         let version = self.client.version;
         let new = self.partial.split_off(self.held);
@@ -223,7 +225,7 @@ impl Connection {
         Ok(false)
     }
 
-    /// Has `handle` handle packets, and submits what they lead to.
+    /// Runs `handle` to handle packets, and submits the results.
     #[inline]
     fn with_results<T>(&mut self, handle: impl FnOnce(&mut Self, &mut ReadResults) -> T) -> T {
         ReadResults::lend(self.broker.clock.now(), |results| {
@@ -289,14 +291,14 @@ impl Connection {
         (taken, result)
     }
 
-    /// Reads the rest before the connection ends, because its client has connected again or the broker stops. The
-    /// client expects what it sent to be handled, and its DISCONNECT decides about the will.
+    /// Reads the remaining input before a takeover, drain or shutdown closes the connection. The client expects its
+    /// packets to be handled, and a DISCONNECT among them decides whether the will is published.
     pub(super) async fn read_rest(&mut self, told: DisconnectCause) -> DisconnectCause {
         if !matches!(
             told,
             DisconnectCause::ClosedByBroker(CloseReason::TakenOver | CloseReason::ShuttingDown | CloseReason::Draining)
         ) {
-            // The last bytes to the client may take a while, and its own are of no use any more.
+            // Free the input now, because the final writes may take a while.
             (self.partial, self.held) = (Vec::new(), 0);
             self.note_unfinished();
             return told;
@@ -307,7 +309,7 @@ impl Connection {
         loop {
             match read {
                 Err(end @ (DisconnectCause::Disconnected | DisconnectCause::WithWill)) => return end,
-                // Any other end does not matter: the connection ends in any case.
+                // The connection is closing anyway, so keep the original cause.
                 Err(_) => return told,
                 Ok(()) => {}
             }
@@ -351,7 +353,7 @@ impl Connection {
         self.throttle = Throttle::new(limits.rate, user);
     }
 
-    /// Holds a client back that publishes too much, or ends its connection.
+    /// Pauses or disconnects a client that exceeds its rate limit.
     #[inline]
     fn throttle(&mut self) -> Result<(), DisconnectCause> {
         let Some(throttle) = &mut self.throttle else { return Ok(()) };
@@ -370,9 +372,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Holds a message back that would add to a full store, be it the first of its connection. Returns true if it has to wait.
-    /// A connection that ends cannot wait: where disk or memory are short, it loses its last messages, none of which was
-    /// acknowledged.
+    /// Holds back a message that would add to a full store, even the first of a connection. Returns true if the message
+    /// must wait. A closing connection cannot wait: if disk space or memory is short, its remaining unacknowledged
+    /// messages are dropped.
     #[cold]
     fn waits_for_store(&mut self) -> bool {
         if self.ending {
@@ -386,13 +388,13 @@ impl Connection {
         true
     }
 
-    /// Holds a client back while this node may not acknowledge, which mostly lasts until the cluster has a new leader.
-    /// A refused client would discard its message. Returns true if `frame` has to wait.
+    /// Holds back a client while this node may not acknowledge, usually until the cluster has a new leader. A refusal
+    /// would make the client discard its message. Returns true if `frame` must wait.
     #[inline]
     fn waits_for_quorum(&mut self, frame: &Frame<'_>, is_resuming: bool) -> bool {
         let is_promise =
             frame.kind == PacketType::Subscribe || (frame.kind == PacketType::Publish && frame.flags & 6 != 0);
-        // After a pause of the process even a message of QoS 0 could reach clients that have moved.
+        // After the process was suspended, even a QoS 0 message could reach clients that have moved to other nodes.
         let waits = (is_resuming && frame.kind == PacketType::Publish)
             || (is_promise && self.broker.cluster.is_lease_suspended());
         if !waits || self.ending {

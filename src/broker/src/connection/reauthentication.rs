@@ -1,4 +1,4 @@
-//! AUTH on a connection that is open: the client proves again who it is (v5 section 4.12.1).
+//! Re-authenticates an open connection with AUTH packets (v5 section 4.12.1).
 
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
@@ -7,7 +7,7 @@ use nightjar_base::Wall;
 use nightjar_mqtt::property::AuthProperties;
 use nightjar_mqtt::{Auth, Packet, ReasonCode, Version, encode};
 
-/// The state of a re-authentication, or the method of a connection that could begin one.
+/// A connection's authentication method, and its re-authentication exchange if one is in progress.
 pub(crate) struct Reauthentication {
     pub(crate) method: String,
     exchange: Option<Exchange>,
@@ -20,7 +20,7 @@ impl Reauthentication {
 }
 
 impl Connection {
-    /// AUTH on a connection that was authenticated by an exchange [MQTT-4.12.1-1].
+    /// Handles AUTH, which is valid only if the connection used enhanced authentication [MQTT-4.12.1-1].
     pub(crate) fn auth(&mut self, auth: &Auth) -> Result<(), DisconnectCause> {
         let violation = |what| DisconnectCause::Violation(ReasonCode::ProtocolError, what);
         let Some(renewal) = &mut self.renewal else { return Err(violation("AUTH without enhanced authentication")) };
@@ -52,7 +52,7 @@ impl Connection {
                 self.credentials_expire = self.client.info.auth_expiry(identity.expires);
                 auth_packet(ReasonCode::Success, &renewal.method, data)
             }
-            // [MQTT-4.12.1-2]: a client that fails, or proves to be another user, is disconnected.
+            // A client that fails, or authenticates as another user, is disconnected [MQTT-4.12.1-2].
             _ => return Err(DisconnectCause::Violation(ReasonCode::NotAuthorized, "re-authentication failed")),
         };
         let mut state = self.client.lock();

@@ -1,4 +1,4 @@
-//! What a connection does when the broker refuses one of its requests.
+//! Reports and handles the requests of a connection that the broker refuses.
 
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;

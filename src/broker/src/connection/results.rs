@@ -1,5 +1,5 @@
-//! What the packets of one read lead to. It leaves at the end of the read: the operations in one submission, and the
-//! answers behind them.
+//! Collects the results of one read. At its end, the operations are submitted together, and the responses are queued
+//! after them.
 
 use crate::Broker;
 use crate::connection::subscribe::wait_for_barrier;
@@ -16,7 +16,7 @@ use nightjar_store::Waiter;
 use std::cell::Cell;
 use std::sync::Arc;
 
-/// An acknowledgement of this read, and whether it must wait for the ops of this read.
+/// An acknowledgement, and whether it must wait for this read's operations to be durable.
 struct Ack {
     durable: bool,
     pending: PendingAck,
@@ -33,58 +33,59 @@ pub(super) struct ReadResults {
     pub(super) new_replays: Vec<RetainedReplay>,
     /// This read contained a SUBSCRIBE. Hold the SUBACK back until all nodes route to the new subscription.
     pub(super) needs_barrier: bool,
-    /// The client has acknowledged something in this read.
+    /// Whether the in-flight window may have room for more messages.
     pub(super) window_opened: bool,
-    /// Room for the properties of one message.
+    /// A buffer for the properties of one message.
     pub(super) scratch: Vec<u8>,
 }
 
 thread_local! {
-    /// The reads of all connections of a thread use the same lists, so that idle ones hold none.
+    /// All connections of a thread share one set of buffers, so that idle connections hold none.
     static SPARE: Cell<Option<Box<ReadResults>>> = const { Cell::new(None) };
 }
 
 impl ReadResults {
-    /// Lends empty results to a read at `now`, which has to submit them. Those of a read that panics reach no other.
+    /// Lends empty results to `read`, which must submit them. If `read` panics, its results are dropped instead of
+    /// reused.
     #[inline]
     pub(super) fn lend<T>(now: Wall, read: impl FnOnce(&mut Self) -> T) -> T {
         let mut results = SPARE.take().unwrap_or_default();
         results.now = now;
         let result = read(&mut results);
         debug_assert!(results.is_empty(), "a read submits its results");
-        // A read without operations and answers submits nothing.
+        // Reset these here, because a read without operations or responses skips `submit`.
         results.needs_barrier = false;
         results.new_replays.clear();
         SPARE.set(Some(results));
         result
     }
 
-    /// Whether there is nothing to submit or to answer.
+    /// Whether there are no operations and no responses.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.ops.is_empty() && self.acks.is_empty()
     }
 
-    /// Adds an answer behind the others. If `durable`, it is sent when the ops of this read are.
+    /// Appends a response. If `durable`, it is sent once this read's operations are durable.
     #[inline]
     pub(super) fn answer(&mut self, pending: PendingAck, durable: bool) {
         self.acks.push(Ack { durable, pending });
     }
 
-    /// How many answers there are.
+    /// The number of responses.
     #[inline]
     pub(super) fn answers(&self) -> usize {
         self.acks.len()
     }
 
-    /// How many of them are a PUBACK that waits for the store.
+    /// The number of PUBACKs that wait for the store.
     pub(super) fn durable_pubacks(&self) -> usize {
         let is_durable_puback =
             |ack: &&Ack| ack.durable && matches!(ack.pending, PendingAck::Ack { kind: PacketType::PubAck, .. });
         self.acks.iter().filter(is_durable_puback).count()
     }
 
-    /// Adds `sequence` to the last op, if that is of the same kind: one op for all acknowledgements in a row.
+    /// Records an acknowledged sequence. Consecutive acknowledgements of the same kind share one operation.
     #[inline]
     pub(super) fn record_sequence(&mut self, (shard, session): (ShardId, SessionId), sequence: u64, received: bool) {
         match self.ops.last_mut() {
@@ -106,7 +107,7 @@ impl ReadResults {
         }
     }
 
-    /// Submits the ops together, and lines up the answers behind them. Returns their position, if there is one to wait for.
+    /// Submits the operations together, and queues the responses after them. Returns the position to wait for, if any.
     pub(super) fn submit(
         &mut self,
         broker: &Arc<Broker>,
@@ -117,7 +118,7 @@ impl ReadResults {
         let needs_barrier = std::mem::take(&mut self.needs_barrier);
         let waits = needs_barrier || self.acks.iter().any(|ack| ack.durable) || !self.new_replays.is_empty();
         let waiter = waits.then(|| Arc::clone(client) as Arc<dyn Waiter>);
-        // Held over the submission, so that it cannot become durable before its acknowledgements are lined up.
+        // Hold the lock across the submission, so that it cannot complete before its acknowledgements are queued.
         let mut state = client.lock();
         let position = match waiter {
             // No response depends on these operations: after a power cut, the client gets its messages again, and a stream

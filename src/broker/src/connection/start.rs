@@ -1,4 +1,4 @@
-//! The beginning of a connection, when its client has a session and CONNACK is on its way.
+//! Creates a [`Connection`] once its client has a session and CONNACK is queued.
 
 use crate::Broker;
 use crate::connection::Connection;
@@ -19,14 +19,14 @@ use nightjar_mqtt::{Connect, Version};
 use nightjar_shard::Will;
 use std::sync::Arc;
 
-/// What a connection begins with.
+/// The initial state of a connection.
 pub(crate) struct Start {
     pub(crate) client: Arc<ClientHandle>,
     pub(crate) subscriber: Arc<Subscriber>,
     pub(crate) binding: Option<SessionBinding>,
-    /// The QoS 2 messages of the client that are not released, with their digests.
+    /// The packet identifiers and digests of the client's QoS 2 messages that await PUBREL.
     pub(crate) inbound: Vec<(u16, u64)>,
-    /// Those of `inbound` that some shards may lack.
+    /// The identifiers in `inbound` whose messages some shards may lack.
     pub(crate) unconfirmed_ids: Vec<u16>,
     pub(crate) will: Option<Will>,
     pub(crate) limits: Arc<Limits>,
@@ -34,12 +34,12 @@ pub(crate) struct Start {
     pub(crate) credentials_expire: Option<Wall>,
     /// The method of an enhanced authentication.
     pub(crate) method: Option<String>,
-    /// The bytes that came behind CONNECT.
+    /// The bytes that were received after CONNECT.
     pub(crate) rest: Vec<u8>,
 }
 
 impl Connection {
-    /// The connection that `connect` has opened. A bridge counts as one from here on, until [`Self::finish`].
+    /// Creates the connection for `connect`. A bridge counts as connected from here until [`Self::finish`].
     pub(crate) fn new(broker: &Arc<Broker>, connect: &Connect, start: Start) -> Self {
         let Start {
             client,

@@ -63,7 +63,7 @@ impl Connection {
         readers.add(Arc::clone(filter), start);
     }
 
-    /// Stores the starts behind their subscriptions, so that the SUBACK covers both.
+    /// Stores the start positions after their subscriptions, so that the SUBACK covers both.
     pub(super) fn store_starts(&self, results: &mut ReadResults, starts: Vec<(Arc<str>, StreamPosition)>) {
         let Some(binding) = self.binding.filter(|binding| binding.queue) else { return };
         let op = |(filter, to)| Op::QueueFromStream {

@@ -29,11 +29,11 @@ use nightjar_shard::internal::Op;
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// Roughly the memory of a subscription beside its filter.
+/// The approximate memory of a subscription, excluding its filter.
 const SUBSCRIPTION_BYTES: usize = 512;
 
-/// Waits until all nodes route to the subscriptions at `position`, which the shard `session` stores if any does. Then SUBACK is
-/// sent, and the retained messages.
+/// Waits until all nodes route to the subscriptions at `position`, then sends SUBACK and the retained messages.
+/// `session` is the shard that stores the subscriptions, if any.
 pub(super) async fn wait_for_barrier(
     broker: Arc<Broker>,
     client: Arc<ClientHandle>,
@@ -44,7 +44,7 @@ pub(super) async fn wait_for_barrier(
     broker.store.wait(position).await;
     let retained = replays.iter().flat_map(|replay| replay.shards(&broker)).collect();
     broker.cluster.subscription_barrier_for(SubscriptionScope { session, retained }).await;
-    // Messages that were retained before any node knew the subscription are here by now. Newer ones arrive live.
+    // This node now has every message that was retained before all nodes knew the subscription. Newer ones arrive live.
     let ceilings = RetainedReplay::ceilings(&broker);
     if let Some(subscriber) = client.subscriber.upgrade() {
         let filters = subscriber.filters();
@@ -75,18 +75,18 @@ struct Granted {
     filter: Arc<str>,
     options: SubscriptionOptions,
     replay: bool,
-    /// The session had it already, so a replay of it may be under way.
+    /// Whether the session already had this subscription, so that a replay may be in progress.
     is_known: bool,
 }
 
 impl Connection {
-    /// SUBSCRIBE: each filter gets its own answer, in order [MQTT-3.9.3-1].
+    /// Handles SUBSCRIBE. Each filter gets its own reason code, in order [MQTT-3.9.3-1].
     pub(super) fn subscribe(
         &mut self,
         results: &mut ReadResults,
         subscribe: &Subscribe,
     ) -> Result<(), DisconnectCause> {
-        // All are checked before the first is routed, so an error leaves nothing behind.
+        // Check all filters before adding any route, so that an error leaves no partial state.
         let mut answers = Vec::with_capacity(subscribe.filters.len());
         for (sent, options) in &subscribe.filters {
             answers.push(match self.resolver().filter(sent) {
@@ -98,8 +98,8 @@ impl Connection {
         let mut granted = Vec::with_capacity(answers.len());
         let (mut refusals, mut starts) = (Vec::new(), Vec::new());
         let broker = Arc::clone(&self.broker);
-        // Meanwhile no message is retained and not delivered yet. So each reaches the client once: live, or among the
-        // retained ones.
+        // While this lock is held, no message is between being retained and being delivered. Each message therefore
+        // reaches the client once: live, or in the replay.
         let between_deliveries = broker.routes.retained_deliveries.write();
         self.client.lock().awaits_replays = true;
         let retained_until = RetainedReplay::ceilings(&broker);
@@ -131,7 +131,7 @@ impl Connection {
         drop(between_deliveries);
         self.subscribed(results, granted, self.wanted_since(subscribe), &retained_until);
         self.store_starts(results, starts);
-        // Messages behind it in the same read are routed to it too.
+        // Later messages in the same read must see the new subscriptions.
         self.refresh_routes();
         refusals.into_iter().try_for_each(|reason| self.leave_to_other_node(reason))?;
         let packet = SubAck { packet_id: subscribe.packet_id, properties: AckProperties::default(), codes };
@@ -148,7 +148,7 @@ impl Connection {
         }
     }
 
-    /// Checks one filter: its options as they are granted, or the reason why not.
+    /// Checks one filter. Returns the granted options, or the reason for refusing it.
     fn check(
         &self,
         name: &Name<'_>,
@@ -186,7 +186,7 @@ impl Connection {
         Ok(Ok(options))
     }
 
-    /// Routes to one filter.
+    /// Adds the route for one filter, unless a limit is reached.
     fn grant(
         &mut self,
         results: &mut ReadResults,
@@ -215,7 +215,7 @@ impl Connection {
         self.subscriber.filters().insert(Arc::clone(&filter), options);
         if topic::is_shared(&filter) {
             groups::join(&self.broker, &filter, &self.client);
-            // Messages that wait for the group may be for this member.
+            // The new member may be able to take messages from the group's queue.
             results.window_opened = true;
         }
         Ok(Granted { filter, options, replay, is_known })
@@ -236,7 +236,7 @@ impl Connection {
             .then_some(LimitReached::Memory)
     }
 
-    /// The time since when a bridge wants retained messages: it has the older ones.
+    /// The earliest time of the retained messages that a bridge requests. It already has the older ones.
     fn wanted_since(&self, subscribe: &Subscribe) -> Wall {
         let properties = subscribe.properties.user_properties.iter().filter(|_| self.is_bridge_connection);
         let within =
@@ -246,8 +246,8 @@ impl Connection {
         })
     }
 
-    /// Records the granted subscriptions, and queues their replays of messages that were retained `since` then. The
-    /// routes were added at index `retained_until` of each shard.
+    /// Records the granted subscriptions, and queues replays of the messages retained at or after `since`.
+    /// `retained_until` has each shard's index at the time the routes were added.
     fn subscribed(
         &mut self,
         results: &mut ReadResults,
@@ -262,7 +262,7 @@ impl Connection {
                 grant.replay = !retained::is_empty_for(&self.broker, &grant.filter);
             }
         }
-        // A replay in progress for the same filter is replaced, also one of this packet.
+        // A new replay replaces any earlier one for the same filter, even one from this packet.
         let replays = || granted.iter().filter(|grant| grant.replay);
         let renewed: HashSet<&str> = replays().filter(|grant| grant.is_known).map(|grant| &*grant.filter).collect();
         self.drop_replays(results, &renewed);
@@ -282,13 +282,13 @@ impl Connection {
                 .collect();
             results.ops.push((binding.shard, Op::Subscribe { session: binding.session, subscriptions, now }));
         } else if !results.new_replays.is_empty() && self.broker.store.is_writable() {
-            // Messages that were retained before the route was added must be among the retained ones, and those after
-            // SUBACK must not be sent twice. On a full disk that wait could last for ever.
+            // Wait for pending operations: the replay must include messages retained before the route was added, and
+            // must not repeat those after SUBACK. On a full disk, this wait might never end.
             self.waits_for_earlier = self.broker.store.submitted() > self.broker.store.applied();
         }
     }
 
-    /// Makes the replays of `filters` void, in one pass: a packet may have ten thousand of them.
+    /// Cancels the replays of `filters` in one pass, because a packet may have ten thousand filters.
     fn drop_replays(&mut self, results: &mut ReadResults, filters: &HashSet<&str>) {
         if !filters.is_empty() {
             results.new_replays.retain(|replay| !filters.contains(&**replay.filter()));
@@ -296,7 +296,7 @@ impl Connection {
         }
     }
 
-    /// UNSUBSCRIBE: removes the routes at once, and answers when that is durable.
+    /// Handles UNSUBSCRIBE. Removes the routes immediately, and sends UNSUBACK once the change is durable.
     pub(super) fn unsubscribe(
         &mut self,
         results: &mut ReadResults,
@@ -349,14 +349,14 @@ impl Connection {
         self.answer(results, &Packet::UnsubAck(packet))
     }
 
-    /// Queues an answer behind the operations of this read.
+    /// Queues a response after the operations of this read.
     fn answer(&mut self, results: &mut ReadResults, packet: &Packet) -> Result<(), DisconnectCause> {
-        // While the store is behind, the client is held back: its requests must not gather in memory.
+        // Hold the client back while the store is congested, so that its requests do not accumulate in memory.
         self.store_backpressure |= !results.ops.is_empty();
         let mut bytes = Vec::new();
         encode(packet, self.client.version, &mut bytes);
         if !self.client.lock().accepts_size(bytes.len()) {
-            // An answer that is too large for the client [MQTT-3.1.2-24], and without which it cannot continue.
+            // The response must not be sent [MQTT-3.1.2-24], and the client cannot continue without it.
             return Err(DisconnectCause::Violation(
                 ReasonCode::PacketTooLarge,
                 "the response exceeds the client's Maximum Packet Size",

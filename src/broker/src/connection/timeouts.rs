@@ -30,8 +30,8 @@ impl Connection {
         self.client.event_loop.timers.cancel(&self.client, self.timer_slot);
     }
 
-    /// Ends the connection if its client is late, after reading everything that it has sent. Time in which the broker
-    /// did not read, or did not run, does not count.
+    /// Reads all available input, then closes the connection if a deadline has passed. Time during which the broker was
+    /// not reading, or was suspended, does not count.
     pub(crate) fn check_deadlines(&mut self) -> Result<(), DisconnectCause> {
         self.liveness.excuse(self.client.event_loop.timers.resumed_at());
         if self.liveness.deadline(&self.limits.transfer).is_some_and(|deadline| deadline <= self.broker.clock.tick()) {
@@ -50,8 +50,8 @@ impl Connection {
     fn is_late(&mut self) -> Option<Overdue> {
         let now = self.broker.clock.tick();
         if self.pause.is_some() && !self.may_read_ahead() {
-            // A client that is stuck writing to us may not read meanwhile. But one that leaves this many answers unread
-            // never reads.
+            // A client that is blocked in a write may be unable to read, so its write timeout is extended too. The
+            // exception is a client with so many unread responses that it evidently never reads.
             if self.client.lock().has_too_many_responses() {
                 self.liveness.excuse_sender(now);
             } else {

@@ -15,7 +15,8 @@ use nightjar_platform::task;
 use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
-/// No client may use this name, and a replay of the bridge's outgoing messages does not select it.
+/// The destination name for a bridge's incoming dead letters. No client may use it, and a replay of the bridge's
+/// outgoing messages does not select it.
 fn destination(client_id: &str) -> String {
     format!("{client_id}/in")
 }
@@ -46,7 +47,7 @@ impl Handle {
         commit(broker, ops).await
     }
 
-    /// `None` if the bridge has none, which saves a scan of all dead letters.
+    /// Selects a bridge's incoming dead letters. Returns `None` if it has none, which saves a scan of all dead letters.
     fn select_unmatched(&self, client_id: &str) -> Option<Selection> {
         let (store, destination) = (&self.broker.store, destination(client_id));
         store
@@ -56,7 +57,7 @@ impl Handle {
         Some(Selection { destination: Some(destination), reason: Some(Reason::Unmatched), ..Selection::default() })
     }
 
-    /// Passes them to a renamed bridge.
+    /// Moves a bridge's incoming dead letters to its new name.
     ///
     /// # Errors
     /// When the disk is full, the messages cannot be read, or this node has lost contact with its cluster.
@@ -73,7 +74,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Publishes those that `local_topic` maps, as the connected bridge. Refused ones remain dead letters.
+    /// Publishes the incoming dead letters that `local_topic` maps, as the connected bridge. Refused messages remain
+    /// dead letters.
     ///
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
@@ -89,7 +91,7 @@ impl Handle {
         while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, PAGE_ENTRIES).await? {
             while broker.store.congested() {
                 if broker.store.lacks_space() {
-                    // The bridge must go on, because its outgoing queue may be what fills the disk.
+                    // The bridge must keep running, because its outgoing queue may be filling the disk.
                     return Ok(());
                 }
                 task::sleep(BACKPRESSURE_INTERVAL).await;
@@ -121,7 +123,7 @@ impl Handle {
         Ok(())
     }
 
-    /// `None` if the message has expired, or the bridge may not publish it.
+    /// Publishes a message as the bridge. Returns `None` if the message has expired, or the bridge may not publish it.
     fn publish_as(
         &self,
         client_id: &str,

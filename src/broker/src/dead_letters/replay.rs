@@ -30,7 +30,7 @@ pub struct Replay {
     pub to: Option<String>,
 }
 
-/// What a replay has done so far.
+/// The progress of a replay.
 #[derive(Clone, Debug, Default)]
 pub struct ReplayOutcome {
     /// The number of queued messages.
@@ -103,7 +103,8 @@ impl Target {
         Ok(Self { shard, key: QueueKey::Session(id), receivers, subscriptions, limits, used })
     }
 
-    /// Authorizes an entry and applies the subscription's options. Returns since when a session is subscribed to its topic.
+    /// Authorizes an entry and applies the subscription's options. For a session, returns the time of its earliest
+    /// matching subscription.
     pub(crate) fn authorize(&self, stored: &mut StoredEntry) -> Result<Option<Wall>, &'static str> {
         let mut matching: Vec<_> = self.subscriptions.iter().filter(|(filter, _)| matches(filter, stored)).collect();
         let is_for_group = matches!(&self.key, QueueKey::Group(share) if matches(share, stored));
@@ -138,7 +139,7 @@ impl Target {
         !self.subscriptions.is_empty()
     }
 
-    /// Whether the queue has less than a quarter of its limits, and less than this number and size of messages.
+    /// Whether the queue is below a quarter of its limits, and below the given message count and size.
     pub(crate) fn is_below_share(&self, (messages, bytes): (u64, u64)) -> bool {
         self.used.0 < self.limits.messages.div_ceil(4).min(messages)
             && self.used.1 < self.limits.bytes.div_ceil(4).min(bytes)
@@ -156,7 +157,7 @@ impl Target {
         has_room
     }
 
-    /// Moves the entries. Returns false if the session has ended meanwhile.
+    /// Moves the entries into this queue. Returns false if the session has ended meanwhile.
     async fn take(self, broker: &Broker, from: &Source, entries: Vec<StoredEntry>) -> Result<bool, String> {
         let (shard, queue) = from.queue;
         let sequences = entries.iter().map(|entry| entry.sequence).collect();
@@ -201,7 +202,7 @@ impl Handle {
             cursor.finish_queue();
             return Ok(true);
         }
-        // The name may belong to someone else now, so a replay of everything must not include these.
+        // The user name may have been reassigned, so these messages are replayed only when explicitly selected.
         let is_selected = replay.selection.id.is_some() || replay.selection.reason.is_some() || replay.to.is_some();
         if source.info.reason == Reason::UserRemoved && !is_selected {
             *outcome.kept.entry("user_removed").or_default() += page.len() as u64;
@@ -239,7 +240,7 @@ impl Handle {
         self.move_page(&source, page, to, outcome).await.map(|()| has_more)
     }
 
-    /// Whether an entry sets or deletes a retained value as this broker has it now.
+    /// Whether an entry matches the topic's current retained value. An empty entry matches a topic without one.
     fn is_current_value(&self, entry: &StoredEntry) -> bool {
         self.retained_payload(entry.message.topic()).unwrap_or_default().0 == entry.message.payload()
     }
@@ -257,7 +258,7 @@ impl Handle {
             let target = target.as_mut().map_err(|cause| *cause)?;
             let mut stored = stored.leaving(source.queue.1, "");
             let times = target.authorize(&mut stored)?.zip(stored.arrived);
-            // A renamed bridge has queued these under both names.
+            // A renamed bridge has queued such messages under both names.
             if !source.has_dead_letters
                 && times.is_some_and(|(subscribed, arrived)| arrived.wall().0 > subscribed.0 + delay)
             {
@@ -284,7 +285,7 @@ impl Handle {
             }
         }
         if !duplicates.is_empty() {
-            // They are kept, because a clock may have been wrong.
+            // Duplicates become dead letters, because a clock may have been wrong.
             let mut ops = Vec::new();
             super::set_aside::remove(&self.broker, source.queue, duplicates, Reason::Duplicate, "", &mut ops);
             commit(&self.broker, ops).await?;

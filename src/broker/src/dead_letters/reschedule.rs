@@ -32,7 +32,7 @@ pub(super) async fn reschedule(
     if sequences.is_empty() {
         return Ok(());
     }
-    // Only an import puts a dead letter into another shard than its topic's.
+    // Only an imported dead letter can be in a different shard from its topic.
     if ops.iter().any(|(shard, _)| *shard != source.id.shard) {
         commit(broker, std::mem::take(&mut ops)).await?;
     }
@@ -54,7 +54,8 @@ fn schedule(
     let exists = |user| {
         access.auth.is_empty() || access.manages(user) || access.possible_logins(&client_id, name).next().is_some()
     };
-    // The original login is unknown. It may have allowed what no rule mentions, but it is not assumed to override a deny.
+    // The original login is unknown. It may have allowed topics without a rule, but is not assumed to override a deny
+    // rule.
     let request = Request::Publish { qos: message.qos, retain: message.retain };
     let verdict = access.offline_rights(&client_id, name).verdict(request, &Name::routed(message.topic()));
     let has_deny = !verdict.allowed && verdict.rule.is_some();

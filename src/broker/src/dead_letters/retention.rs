@@ -11,21 +11,21 @@ use std::sync::Arc;
 
 /// Each queue counts this much towards the budget, because it also needs rows and memory.
 const QUEUE_BYTES: u64 = 16 << 10;
-/// The queues of each shard and class, and the messages, that one commit evicts at most.
+/// The eviction limits of one commit: queues per shard and class, and messages in total.
 const QUEUES_PER_STEP: usize = 256;
 const MESSAGES_PER_STEP: u64 = 65_536;
 
 /// A lowered age limit applies to existing dead letters after this time, so that a wrong unit can be corrected.
 const GRACE_MS: u64 = 3_600_000;
 
-/// What one check of the limits remembers for the next.
+/// The state that is kept between checks of the limits.
 #[derive(Default)]
 struct Retention {
     /// The size after the last check. A lowered budget only stops growth beyond it.
     bytes: u64,
-    /// The lack of disk space for which dead letters have been evicted.
+    /// The disk space shortfall that earlier evictions already account for.
     shortfall: u64,
-    /// The age limit in effect, and since when a lower one has been configured.
+    /// The age limit in effect. `lowered_at` is the time at which a lower limit was configured.
     age_ms: u64,
     lowered_at: Option<Tick>,
 }
@@ -40,7 +40,7 @@ impl Retention {
 
     /// How many of the `used` bytes to evict so that `free` stays `margin` above the `watermark`.
     fn excess_on_disk(&mut self, used: u64, free: u64, watermark: u64, margin: u64) -> u64 {
-        // Publishers would still be refused, as with a watermark in the wrong unit.
+        // Evicting everything would not end the refusals, for example if the watermark has the wrong unit.
         if free.saturating_add(used) < watermark {
             return 0;
         }
@@ -76,7 +76,8 @@ fn used_bytes(broker: &Broker) -> u64 {
     totals.bytes + totals.queues * QUEUE_BYTES
 }
 
-/// Returns the size that remains. One node applies the budget and the age limit, but each node guards its own disk.
+/// Evicts dead letters that exceed a limit, and returns the remaining size. One node applies the budget and the age
+/// limit, but each node guards its own disk.
 async fn enforce_limits(broker: &Broker, retention: &mut Retention) -> u64 {
     let limits = broker.limits.load().dead_letters;
     let age_ms = retention.age_limit(limits.age_ms.unwrap_or(u64::MAX), broker.clock.tick());

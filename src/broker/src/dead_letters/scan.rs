@@ -98,7 +98,7 @@ pub struct DeadLetterQueue {
     pub info: DeadLetterInfo,
     /// The number of messages.
     pub messages: u64,
-    /// Their size.
+    /// The total size of the messages.
     pub bytes: u64,
     end: u64,
 }
@@ -132,7 +132,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Moves the cursor to the next selected queue, unless it is in one. The topic filter is ignored.
+    /// Moves the cursor to the next selected queue, unless it already points into one. The topic filter is ignored.
     #[doc(hidden)]
     pub fn seek_dead_letters(&self, selection: &Selection, cursor: &mut Cursor) -> Option<DeadLetterQueue> {
         while cursor.shard < self.broker.store.shard_count() {

@@ -26,7 +26,7 @@ const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 type Reports = BTreeMap<u64, Reason>;
 
-/// The entries that are waiting to be taken out. There is at most one report for each queued message.
+/// The undeliverable entries that await removal from their queues. There is at most one report per queued message.
 #[derive(Default)]
 pub(crate) struct Undelivered {
     queues: Mutex<BTreeMap<QueueId, Reports>>,
@@ -45,8 +45,8 @@ impl Undelivered {
         self.queues.lock().get(&queue).map_or(0, |reports| reports.len() as u64)
     }
 
-    /// Waits for the reports of a queue, so that a new connection does not get those messages. After a timeout the
-    /// remaining reports are withdrawn, and that connection decides again.
+    /// Waits until a queue's reported entries are removed, so that a new connection does not get them. After a timeout,
+    /// discards the remaining reports, and the new connection checks those entries again.
     pub(crate) async fn settle(&self, queue: QueueId) {
         let is_pending = || self.queues.lock().contains_key(&queue);
         if is_pending() {

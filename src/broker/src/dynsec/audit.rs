@@ -1,5 +1,5 @@
-//! The log of changes: who, from where, what. Every node that applies a change writes its line, at every level of the log.
-//! Passwords are in none of these.
+//! Logs who changed what, and from which address. Every node that applies a change logs it, regardless of the log
+//! level. Passwords are never logged.
 
 use super::requests::Origin;
 use nightjar_base::Tick;
@@ -7,7 +7,7 @@ use nightjar_dynsec::{Applied, Audit};
 use nightjar_telemetry::{AUDIT, LogThrottle, escape, escape_whole};
 use std::time::Duration;
 
-/// Anybody who is let in can cause these.
+/// Throttles the log of denied requests, because any connected client can cause them.
 static DENIED: LogThrottle = LogThrottle::new(Duration::from_secs(1));
 
 /// Writes a line for each command of a request.
@@ -15,7 +15,7 @@ pub(super) fn log(applied: &Applied) {
     let Some(Audit { asker, commands }) = &applied.audit else { return };
     let (who, address, at) = (escape(&asker.who), escape(&asker.address), asker.at.to_date_time());
     let request = format!("{:016x}", applied.request);
-    // The first command only says who asks.
+    // The first outcome belongs to `Command::AskedBy`, which only identifies the requester.
     for ((command, subject), outcome) in commands.iter().zip(applied.outcomes.iter().skip(1)) {
         let subject = escape_whole(subject);
         match outcome {
@@ -27,7 +27,7 @@ pub(super) fn log(applied: &Applied) {
     }
 }
 
-/// A request came from a client that may not send any.
+/// Logs a request from an unauthorized client.
 pub(crate) fn log_denied(origin: &Origin, now: Tick) {
     if let Some(held_back) = DENIED.admit(now) {
         let (who, address) = (escape(&origin.who), escape(&origin.address));
@@ -35,7 +35,7 @@ pub(crate) fn log_denied(origin: &Origin, now: Tick) {
     }
 }
 
-/// The log has not taken a request in time. If it does later, that has its lines.
+/// Logs a request that was not committed in time. If it is committed later, its commands are logged then.
 pub(super) fn log_undecided(origin: &Origin, request: u64) {
     let (who, address, request) = (escape(&origin.who), escape(&origin.address), format!("{request:016x}"));
     tracing::info!(

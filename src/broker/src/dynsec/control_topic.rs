@@ -1,4 +1,4 @@
-//! Requests on `$CONTROL`: they are taken out of the path of messages, and never reach a subscriber, a queue, a bridge or the
+//! Serves requests on `$CONTROL`. They bypass routing, so they never reach a subscriber, a queue, a bridge or the
 //! retained messages.
 
 use crate::Broker;
@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::{Receiver, Sender};
 
-/// Bytes of a PUBLISH beside its payload, for an answer.
+/// The allowance for the headers of a response's PUBLISH packet.
 const HEAD_BYTES: usize = 256;
-/// What an asker gets in place of an answer that is larger than it takes.
+/// Replaces a response that exceeds the client's maximum packet size.
 const TOO_LARGE: &str = r#"{"responses":[{"command":"Unknown command","error":"Response exceeds the client's maximum packet size: use count and offset"}]}"#;
 
 /// How long a response waits for its audit entries. They are still stored after a timeout.
@@ -32,7 +32,7 @@ const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The requests of one connection, which are served in order.
 pub(crate) type ControlRequests = Sender<(Endpoint, Box<[u8]>)>;
 
-/// Serves the requests of a connection, and those that it leaves behind.
+/// Serves the requests of a connection, including those still pending when it closes.
 pub(crate) async fn serve(
     broker: Arc<Broker>,
     client: Arc<ClientHandle>,
@@ -40,11 +40,11 @@ pub(crate) async fn serve(
 ) {
     let origin = origin_of(&client);
     while let Some((endpoint, request)) = requests.recv().await {
-        // Somebody may have taken its rights while the request waited.
+        // The client's rights may have been revoked while the request was queued.
         if !may_control(&broker, &client, endpoint) {
             return audit::log_denied(&origin, broker.clock.tick());
         }
-        // Before the request, which may take the asker's own rights.
+        // Look up the subscription first, because the request may revoke the requester's own rights.
         let own = listeners_of(&broker, endpoint).into_iter().find(|receiver| is_of(receiver, &client));
         let response = match endpoint {
             Endpoint::Users => {
@@ -89,7 +89,7 @@ fn is_of(receiver: &Recipient<Arc<Subscriber>>, client: &ClientHandle) -> bool {
     receiver.handle.client().as_ref().is_some_and(|of| of.id == client.id)
 }
 
-/// A listener as mosquitto tells about it, where each has one protocol.
+/// Describes a listener in mosquitto's format, which has one entry per protocol.
 fn entries_of(listener: &Listener) -> Vec<OpenListener> {
     let settings = listener.settings();
     let (port, bind_address, socket_path) = match &settings.address {
@@ -108,17 +108,17 @@ fn entries_of(listener: &Listener) -> Vec<OpenListener> {
     protocols.into_iter().filter(|(_, is_served)| *is_served).map(|(protocol, _)| entry(protocol)).collect()
 }
 
-/// Whether whoever sent a request may do so now.
+/// Whether the client is currently authorized to send requests to `endpoint`.
 fn may_control(broker: &Broker, client: &ClientHandle, endpoint: Endpoint) -> bool {
     let (access, identity) = (broker.access.load(), &client.info.identity);
     access.recheck_login(identity, &client.client_id, &client.info.ingress).is_ok()
         && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
 }
 
-/// A client as the log is to know it, which decides whether it may change users.
+/// Identifies the client in the replicated request, so that the shard can check its authorization when applying it.
 pub(super) fn asking_client(broker: &Broker, client: &ClientHandle, origin: &Origin) -> Result<AskingClient, Refusal> {
     let user = client.info.identity.owner().cloned();
-    // Read first: if the client may after that, this is the login that has let it in.
+    // Read the login before the check, so that a successful check refers to this login.
     let login = user.as_ref().and_then(|user| broker.dynsec.directory.read().login(user));
     if !may_control(broker, client, Endpoint::Users) {
         audit::log_denied(origin, broker.clock.tick());
@@ -127,7 +127,7 @@ pub(super) fn asking_client(broker: &Broker, client: &ClientHandle, origin: &Ori
     Ok(AskingClient { user, client_id: nightjar_policy::internal::sent_client_id(&client.client_id).into(), login })
 }
 
-/// Those at this node who have subscribed to the answers of `endpoint`, and may have them.
+/// The local subscribers that are authorized to receive the responses of `endpoint`.
 fn listeners_of(broker: &Broker, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscriber>>> {
     let topic = endpoint.response_topic();
     let mut receivers = broker.routes.router().plan(topic, 0).receivers;
@@ -137,8 +137,8 @@ fn listeners_of(broker: &Broker, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscr
     receivers
 }
 
-/// Sends the answer to the connection that asked, if it has subscribed to answers, and otherwise to all that have: a tool
-/// in one window may ask, and one in another listen. `own` is its subscription at the time of the request.
+/// Sends the response to the requester if it has subscribed to responses, and otherwise to all subscribers: one tool
+/// may send requests while another listens. `own` is the requester's subscription at the time of the request.
 fn answer(
     broker: &Broker,
     asker: &ClientHandle,
@@ -146,7 +146,7 @@ fn answer(
     endpoint: Endpoint,
     response: Response,
 ) {
-    // Others would take it for the answer to a request of theirs.
+    // Other subscribers would mistake the response for their own.
     let is_private = own.is_some() || response.is_denied();
     let mut receivers = own.map_or_else(|| listeners_of(broker, endpoint), |own| vec![own]);
     if is_private || receivers.iter().any(|receiver| is_of(receiver, asker)) {

@@ -1,4 +1,4 @@
-//! Adds what only the broker knows to the explanation of a command: other login methods, listeners and access rules.
+//! Adds broker-level warnings to the explanation of a command: other login methods, listeners and access rules.
 
 use crate::{Broker, rule_warnings};
 use nightjar_dynsec::{Command, Effect, LoginMethod, Refusal, RefusalKind};
@@ -133,7 +133,7 @@ pub(super) fn remaining_logins(broker: &Broker, user: &str) -> Vec<String> {
     access.possible_logins("", Some(user)).map(describe).collect()
 }
 
-/// Says how many messages of a removed user are dead letters.
+/// Describes how many messages of a removed user are dead letters.
 fn kept_messages(broker: &Broker, user: &str) -> Option<String> {
     let count = |shard| -> u64 {
         let state = broker.store.lock(shard);

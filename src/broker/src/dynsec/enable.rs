@@ -10,7 +10,7 @@ use nightjar_telemetry::escape_whole;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-/// Users or clients that one message names.
+/// The maximum number of users or clients that one message lists.
 const MAX_NAMED: usize = 10;
 /// The methods whose clients cannot be listed in advance.
 const OPEN_ENDED: [LoginMethod; 3] = [LoginMethod::Jwt, LoginMethod::Http, LoginMethod::Certificate];
@@ -28,11 +28,11 @@ pub enum Enabling {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Impact {
-    /// Who keeps unrestricted access, one sentence each.
+    /// The clients that keep unrestricted access, one sentence per group of clients.
     pub keeps_access: Vec<String>,
-    /// Who loses access, one sentence each.
+    /// The clients that lose access, one sentence per group of clients.
     pub loses_access: Vec<String>,
-    /// What an import skips or interprets differently.
+    /// The parts that an import skips or interprets differently.
     pub notes: Vec<String>,
 }
 
@@ -66,7 +66,7 @@ impl Handle {
         let alone = if let Enabling::Change(change) = &how { Some(change.command.clone()) } else { None };
         let is_import = alone.is_none();
         let (commands, mut impact) = match (plan(&self.broker, how, keep).await, alone) {
-            // The log has the last word, and audits the refusal.
+            // Submit the command anyway: the shard makes the final decision, and audits the refusal.
             (Err(_), Some(command)) => (vec![command], Impact::default()),
             (planned, _) => planned?,
         };

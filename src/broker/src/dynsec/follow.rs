@@ -1,9 +1,10 @@
-//! What a change does to those who are connected, and to those who are away.
+//! Applies changes of users, groups and roles to connected and offline sessions.
 //!
-//! A connection ends if its user, or a role or group of the user, has changed: devices rely on that, since one that was refused
-//! a SUBSCRIBE tries again when it reconnects. All other rights hold at once.
+//! A connection is closed if its user, or a role or group of that user, has changed. Devices rely on this, because they
+//! retry a refused SUBSCRIBE only when they reconnect. All other rights take effect immediately.
 //!
-//! A change that concerns few sessions is followed as a part of being applied. For many the log cannot wait: a task does it.
+//! A change that affects few sessions is enforced while its log entry is applied. A background task enforces larger
+//! changes, so that they do not stall the log.
 
 use crate::dynsec::{removed, requests};
 use crate::outbound::client::CloseReason;
@@ -16,16 +17,16 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// So many sessions are seen to while the log waits.
+/// The maximum number of sessions that are updated while a log entry is applied.
 const MAX_AT_ONCE: usize = 256;
-/// Up to so many users are looked up one by one; for more it is quicker to look at every session.
+/// The maximum number of users that are looked up individually. For more, scanning all sessions is faster.
 const MAX_LISTED: usize = 10_000;
-/// Sessions that are looked at before others have their turn.
+/// The number of sessions that are updated before the task yields.
 const AT_A_TIME: usize = 64;
-/// How often to look for users whose end has come.
+/// How often to check for expired users.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// The task that sees to those whom large changes concern, and to what time brings about.
+/// The task that enforces large changes and time-based changes.
 pub(crate) async fn run(broker: Arc<Broker>) {
     let (backlog, directory) = (&broker.dynsec.backlog, &broker.dynsec.directory);
     let (mut before, mut removal, mut has_warned) = (backlog.since, None, false);
@@ -53,7 +54,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     }
 }
 
-/// Gives those whom a change concerns at this node their new rights, now or soon.
+/// Updates the rights of the affected sessions on this node, immediately or in the background.
 pub(super) fn change(broker: &Broker, concerned: Concerned) {
     match few_concerned(broker, &concerned) {
         Some(few) => {
@@ -63,12 +64,12 @@ pub(super) fn change(broker: &Broker, concerned: Concerned) {
         }
         None => broker.dynsec.backlog.add(concerned),
     }
-    // The routes of publishers that are not concerned may lack the check of rights.
+    // The cached routes of unaffected publishers may have been built without an authorization check.
     broker.routes.invalidate();
     broker.dynsec.backlog.changed.notify_one();
 }
 
-/// A snapshot of another node has replaced a shard. Its sessions may have other owners and logins now.
+/// Updates rights after a snapshot has replaced a shard, whose sessions may then have other owners and logins.
 pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId) {
     let all: Vec<_> = broker.routes.in_shard(shard).values().cloned().collect();
     all.iter().for_each(|subscriber| rights::on_login(broker, subscriber, false));
@@ -77,7 +78,7 @@ pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId) {
     }
 }
 
-/// The sessions that a change may concern, if they are few.
+/// The sessions that a change may affect, or `None` if there are too many to update inline.
 fn few_concerned(broker: &Broker, concerned: &Concerned) -> Option<Vec<Arc<Subscriber>>> {
     let users = concerned.users(&broker.dynsec.directory.read(), MAX_AT_ONCE);
     let Some(users) = users else {
@@ -103,14 +104,14 @@ async fn in_turns(broker: &Broker, concerned: &Concerned) {
     rights::invalidate_decisions(broker);
 }
 
-/// Gives a session the rights of its owner, and ends its connection if that is due. Returns whether it is concerned.
+/// Updates a session's rights, and closes its connection if necessary. Returns whether the change affects the session.
 fn hold_to_roles(broker: &Broker, subscriber: &Arc<Subscriber>, concerned: &Concerned) -> bool {
     let (user, client) = (subscriber.user(), subscriber.client().clone());
     let has_changed = concerned.ends(&broker.dynsec.directory.read(), user.as_deref());
     if !has_changed && !concerned.renews(user.as_deref()) {
         return false;
     }
-    // Operators have no user name either, and a bridge of our own goes on with its new rights.
+    // Operators have no user name, but are not anonymous clients. This broker's bridges continue with their new rights.
     let is_ours = |method| matches!(method, "admin" | "bridge");
     if let Some(client) = client.filter(|client| has_changed && !is_ours(client.info.identity.method)) {
         broker.dynsec.close_after_response(&client, CloseReason::RightsChanged);

@@ -1,15 +1,16 @@
-//! Users, groups and roles that change while the broker runs.
+//! Dynamic security: users, groups and roles that change at run time.
 //!
 //! ```text
 //! $CONTROL/… ─┐
 //! admin API  ─┴─► requests ─► passwords are hashed ─► Op::ChangeUsers in shard 0 ─► every node: applied
 //!                    ▲                                                                 │
-//!                    │                       audit; follow: rights, routes, connections to end
-//!                    └── answer ◄─ all nodes with a lease have followed ◄──────────────┘
+//!                    │                       audit; enforce: update rights and routes, close connections
+//!                    └── response ◄─ all nodes with a lease enforce it ◄───────────────┘
 //! ```
 //!
-//! Shard 0 holds them, for a standalone node and for a cluster alike: its log makes a request durable, gives it the same outcome
-//! everywhere, applies it once whatever fails meanwhile, and founds or joins a cluster with all that it has.
+//! Shard 0 stores this data, both on a standalone node and in a cluster. Its log makes each request durable, and
+//! applies it exactly once with the same outcome on every node. The data stays with the shard when a node founds or
+//! joins a cluster.
 
 pub(crate) mod audit;
 pub(crate) mod control_topic;
@@ -23,7 +24,7 @@ pub(crate) mod user_connections;
 use crate::Broker;
 use nightjar_dynsec::Applied;
 
-/// A request was applied, of whichever node. Runs on the journal's thread.
+/// Handles an applied request from any node. Runs on the journal's thread.
 pub(crate) fn users_changed(broker: &Broker, mut applied: Applied) {
     audit::log(&applied);
     let waiter = {
@@ -34,7 +35,7 @@ pub(crate) fn users_changed(broker: &Broker, mut applied: Applied) {
     };
     follow::change(broker, std::mem::take(&mut applied.concerned));
     if let Some(waiter) = waiter {
-        // Whoever has asked may have given up.
+        // The requester may have timed out.
         let _ = waiter.send(applied);
     }
 }

@@ -1,7 +1,8 @@
-//! The sessions of removed users end, with their queues and wills: the next user of such a name is somebody else.
+//! Ends the sessions of removed users, including their queues and wills, so that a new user with that name inherits
+//! nothing.
 //!
-//! They are in other shards than the users. So the log keeps the name, and keeps everybody of that name out, until the leader of
-//! its shard has ended them all. After a crash the next leader goes on.
+//! The sessions may be in other shards than the users. The users' shard therefore keeps a removed name, and refuses its
+//! logins, until the shard's leader has ended all its sessions. After a crash, the next leader continues.
 
 use crate::users::SHARD;
 use crate::{Broker, former_users};
@@ -14,19 +15,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// After this time an attempt is given up, and the next one begins.
+/// The time after which an attempt is abandoned and the next one begins.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a request that has removed users looks whether their sessions have ended.
+/// How often a request that has removed users checks whether their sessions have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The name and number of a removed user.
+/// The name and ID of a removed user.
 type Removed = (Arc<str>, Id);
 
 fn removed_users(broker: &Broker) -> Vec<Removed> {
     broker.dynsec.directory.read().removed().cloned().collect()
 }
 
-/// Begins to end the sessions of removed users, if that is up to this node and no `attempt` is under way.
+/// Starts ending the sessions of removed users, if this node leads the users' shard and no `attempt` is running.
 pub(super) fn see_to_removed(broker: &Arc<Broker>, attempt: &mut Option<JoinHandle<()>>) {
     let has_any = broker.dynsec.directory.read().removed().next().is_some();
     let leads = || broker.cluster.leads(SHARD) && broker.cluster.may_acknowledge();
@@ -37,17 +38,17 @@ pub(super) fn see_to_removed(broker: &Arc<Broker>, attempt: &mut Option<JoinHand
     }
 }
 
-/// Returns whether it has done so for any.
+/// Ends the sessions of all removed users. Returns false if there were no such users, or the attempt failed.
 async fn end_sessions_of_removed(broker: &Broker) -> bool {
     let mut removed = removed_users(broker);
     if removed.is_empty() {
         return false;
     }
-    // Then no node lets them in, and this one knows the sessions that they have made before.
+    // After the barrier, no node accepts these users, and this node knows all their sessions.
     broker.cluster.subscription_barrier(&broker.store).await;
     broker.dynsec.backlog.wait_applied().await;
     let mut sessions: Vec<_> = removed.iter().map(|user| (user.clone(), sessions_of(broker, &user.0))).collect();
-    // Another leader may have been quicker, and a new user may have made one of these.
+    // Another leader may have finished first, so one of these sessions may belong to a new user with the same name.
     if !broker.cluster.read_barrier(SHARD).await {
         return false;
     }
@@ -66,7 +67,7 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
     true
 }
 
-/// The stored sessions of a user. Those of our bridges belong to the configuration.
+/// The stored sessions of a user, except those of this broker's bridges, which the configuration owns.
 fn sessions_of(broker: &Broker, user: &Arc<str>) -> Vec<(ShardId, SessionId)> {
     let all = broker.dynsec.owners.in_range(Arc::clone(user)..=Arc::clone(user), usize::MAX);
     let stored = all.iter().filter(|of| !is_bridge(&of.client_id)).filter_map(|of| of.session);
@@ -76,7 +77,7 @@ fn sessions_of(broker: &Broker, user: &Arc<str>) -> Vec<(ShardId, SessionId)> {
     stored.filter(is_its).collect()
 }
 
-/// Waits until the sessions of those have ended who are removed by now.
+/// Waits until the sessions of all currently removed users have ended.
 pub(super) async fn removed_are_gone(broker: &Broker) {
     let all = removed_users(broker);
     while broker.dynsec.directory.read().removed().any(|user| all.binary_search(user).is_ok()) {

@@ -1,4 +1,4 @@
-//! Serves requests to change or to tell about users, groups and roles, wherever they come from.
+//! Serves requests that change or query users, groups and roles, from `$CONTROL` and from the admin API.
 
 use crate::dynsec::enable::Enabling;
 use crate::dynsec::{audit, control_topic, effects, removed, user_connections};
@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long the log may take. Tools wait for five seconds or more.
+/// How long to wait for a commit. Client tools wait for at least five seconds.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// So much longer for each command.
+/// The additional time allowed per command.
 const COMMAND_TIME: Duration = Duration::from_micros(500);
 const NOT_AGREED: Refusal = Refusal::invalid(
     "the change could not be committed in time (no quorum, or the disk is full); it may still be applied",
@@ -28,40 +28,40 @@ const OLD_NODES: Refusal =
 const BUSY: Refusal = Refusal::invalid("cannot hash the new password: too many logins are in progress; try again");
 const FAILED: Refusal = Refusal::invalid("internal error; see the broker's log");
 
-/// How long to wait before the log is asked again, when a node starts.
+/// The delay between attempts to commit while a node starts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often other nodes are asked whether they have followed a large change.
+/// How often other nodes are asked whether they have enforced a large change.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Changes of one request that are explained. Each explanation may examine thousands of users.
+/// The maximum number of explained changes per request. Each explanation may examine thousands of users.
 const MAX_EXPLAINED: usize = 16;
 
-/// Who asks, for the log of changes.
+/// The source of a request, for the audit log.
 #[derive(Clone, Debug)]
 pub struct Origin {
-    /// The user and the client, or how an operator has shown who it is.
+    /// The user and client ID, or the credential of an operator.
     pub who: String,
-    /// Where it comes from.
+    /// The requester's address.
     pub address: String,
 }
 
-/// Who asks, with its connection unless it is an operator.
+/// The sender of a request. An operator has no `client`.
 #[derive(Clone, Copy)]
 pub(super) struct Asking<'a> {
     pub(super) origin: &'a Origin,
     pub(super) client: Option<&'a ClientHandle>,
 }
 
-/// The questions of a request, each with the number of changes before it.
+/// The queries of a request, each with the number of changes before it.
 type Questions = Vec<(usize, Query)>;
 
-/// What became of each change and each question of a request.
+/// The results of a request's changes and queries.
 struct Outcomes {
     changes: Vec<Result<(), Refusal>>,
     questions: Vec<Result<Told, Refusal>>,
 }
 
-/// Serves a request: its changes are one entry of the log, and a question sees those before it.
+/// Serves a request. Its changes form one log entry, and each query sees the changes before it.
 pub(super) async fn serve(broker: &Broker, all: &mut [Asked], asking: Asking<'_>, explain: bool) -> Response {
     let (mut commands, mut questions, mut fallbacks) = (Vec::new(), Questions::new(), Vec::new());
     for asked in all.iter_mut() {
@@ -105,7 +105,7 @@ pub(super) async fn serve(broker: &Broker, all: &mut [Asked], asking: Asking<'_>
     Response { responses: replies.collect() }
 }
 
-/// The command with the hash of its password, which is made here and never by the replicas.
+/// Adds the password hash to the command. The receiving node computes the hash, so replicas never do.
 pub(super) async fn with_hash(broker: &Broker, change: Change) -> Result<Command, Refusal> {
     let Change { mut command, password } = change;
     if let Some(password) = password {
@@ -115,7 +115,7 @@ pub(super) async fn with_hash(broker: &Broker, change: Change) -> Result<Command
     Ok(command)
 }
 
-/// Has the log apply commands, and waits until they hold at every node.
+/// Commits commands, and waits until every node enforces them.
 async fn change_users(broker: &Broker, commands: Vec<Command>, questions: Questions, asking: Asking<'_>) -> Outcomes {
     let ask_now = || broker.dynsec.directory.ask(questions.iter().map(|(_, query)| query));
     let count = commands.len();
@@ -130,7 +130,7 @@ async fn change_users(broker: &Broker, commands: Vec<Command>, questions: Questi
     let deleted: Vec<_> = deleted.collect();
     let outcomes = match commit(broker, commands, &questions, asking).await {
         Ok(Applied { mut outcomes, told, .. }) => {
-            // If that takes too long, nodes have no majority and serve nobody.
+            // After a timeout, the remaining nodes have no quorum and serve no clients.
             let _ = task::timeout(time_for(count), holds_everywhere(broker)).await;
             nightjar_telemetry::written().await;
             Outcomes { changes: outcomes.split_off(1), questions: told }
@@ -151,7 +151,7 @@ async fn change_users(broker: &Broker, commands: Vec<Command>, questions: Questi
     outcomes
 }
 
-/// Puts commands into the log, behind one that says who asks. Waits until this node has applied them.
+/// Commits commands after an `AskedBy` command that identifies the requester. Waits until this node has applied them.
 async fn commit(
     broker: &Broker,
     mut commands: Vec<Command>,
@@ -175,7 +175,7 @@ async fn commit(
     })
 }
 
-/// Submits a request, and waits for a while until this node has applied it.
+/// Submits a request, and waits until this node has applied it. Returns `None` after a timeout.
 async fn apply_users(broker: &Broker, request: u64, commands: Vec<Command>, client: Option<u64>) -> Option<Applied> {
     let ((waiter, mut applied), limit) = (oneshot::channel(), time_for(commands.len()));
     broker.dynsec.requests.lock().pending.insert(request, (client, waiter));
@@ -183,19 +183,19 @@ async fn apply_users(broker: &Broker, request: u64, commands: Vec<Command>, clie
     if let Ok(applied) = task::timeout(limit, &mut applied).await {
         return applied.ok();
     }
-    // If it is not there any more, it is being applied.
+    // If the entry is already gone, the request is being applied, and its result still arrives.
     broker.dynsec.requests.lock().pending.remove(&request);
     applied.await.ok()
 }
 
-/// Whether this node has applied all changes that were answered before, wherever that was.
+/// Waits until this node has applied every change that any node has acknowledged. Returns false if that fails.
 async fn knows_all_users(broker: &Broker) -> bool {
-    // When this has been applied here, so has all that there was before it.
+    // Once this empty request is applied here, so is every earlier request.
     broker.cluster.supports_users() && apply_users(broker, entropy::u64(), Vec::new(), None).await.is_some()
 }
 
-/// Waits until all that this node has applied holds at every node that may acknowledge, as SUBACK does: a right that was
-/// given loses no message there, and one that was taken lets nobody in.
+/// Waits until every node with a lease enforces the changes that this node has applied, using the same barrier as
+/// SUBACK. Afterwards, a granted right loses no message and a revoked right admits no client.
 async fn holds_everywhere(broker: &Broker) {
     removed::removed_are_gone(broker).await;
     broker.dynsec.backlog.wait_applied().await;
@@ -206,7 +206,7 @@ async fn holds_everywhere(broker: &Broker) {
     }
 }
 
-/// Why no user can log in by its password although users are on.
+/// A warning if dynamic security is on, but no listener checks its passwords.
 pub(super) fn why_nobody_logs_in(broker: &Broker) -> Option<&'static str> {
     let (access, listeners) = (broker.access.load(), broker.listeners.all());
     let is_asked = listeners.iter().any(|listener| access.auth.asks_users(listener.settings().methods.as_deref()));
@@ -221,7 +221,7 @@ fn time_for(commands: usize) -> Duration {
 }
 
 impl Handle {
-    /// Does `work` to its end, even if whoever has asked for it leaves.
+    /// Runs `work` to completion, even if the caller is cancelled.
     async fn to_the_end<T, F>(&self, work: impl FnOnce(Arc<Broker>) -> F) -> Result<T, Refusal>
     where
         T: Send + 'static,
@@ -240,7 +240,7 @@ impl Handle {
     /// Serves a request of an operator in the format of `$CONTROL/dynamic-security/v1`.
     ///
     /// # Errors
-    /// When the code that serves it has failed.
+    /// When the task that serves the request has failed.
     pub async fn serve_users_request(&self, payload: Vec<u8>, origin: Origin) -> Result<Response, Refusal> {
         self.serve_operator(payload, origin, false).await
     }
@@ -267,7 +267,7 @@ impl Handle {
         &self.broker.dynsec.directory
     }
 
-    /// Why users, groups and roles do not do what an operator who changes them may expect.
+    /// A warning if changes to users, groups and roles would not have the expected effect.
     #[must_use]
     pub fn users_note(&self) -> Option<&'static str> {
         match self.directory() {
@@ -279,10 +279,10 @@ impl Handle {
         }
     }
 
-    /// Applies a change, and waits until it holds everywhere.
+    /// Applies a change, and waits until every node enforces it.
     ///
     /// # Errors
-    /// When it is refused, or cannot be made durable now.
+    /// When the change is refused, or cannot be made durable now.
     pub async fn change_users(&self, change: Change, origin: Origin) -> Result<(), Refusal> {
         if matches!(change.command, Command::Initialize { .. } | Command::Switch(true)) {
             return self.enable_users(Enabling::Change(change), None, origin).await.map(drop);
@@ -291,10 +291,10 @@ impl Handle {
         self.change_all_users(vec![command], origin).await
     }
 
-    /// Puts the content of mosquitto's `dynamic-security.json` in the place of all users, groups and roles, at once.
+    /// Atomically replaces all users, groups and roles with the content of mosquitto's `dynamic-security.json`.
     ///
     /// # Errors
-    /// When it is no such file, or the change cannot be made durable now.
+    /// When the text is not such a file, or the change cannot be made durable now.
     pub async fn import_users(&self, text: String, origin: Origin) -> Result<FileNotes, Refusal> {
         self.enable_users(Enabling::Import(text), None, origin).await.map(|impact| FileNotes { notes: impact.notes })
     }
@@ -307,8 +307,8 @@ impl Handle {
         outcomes.await?.changes.into_iter().collect()
     }
 
-    /// Waits until this node has all changes that were answered before, wherever that was: who was shut out while it was away
-    /// is not to come in here. Returns false if the log cannot tell in time.
+    /// Waits until this node has every change that any node has acknowledged, so that it refuses users who were removed
+    /// while it was down. Returns false after a timeout.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
         let has_caught_up = async {
             while self.broker.cluster.supports_users() && !knows_all_users(&self.broker).await {
@@ -319,11 +319,11 @@ impl Handle {
         task::timeout(limit, has_caught_up).await.is_ok()
     }
 
-    /// Makes the first administrator if users have never been on, or there are none. Waits until the log can tell, so in a
-    /// cluster for a majority.
+    /// Creates the first administrator if dynamic security has never been on, or has no users. In a cluster, waits for
+    /// a quorum.
     ///
     /// # Errors
-    /// When it can never be made.
+    /// When the administrator is refused for a permanent reason.
     pub async fn ensure_administrator(&self, name: &str, password: &str) -> Result<(), Refusal> {
         let origin = Origin { who: "auth.admin_password".to_owned(), address: String::new() };
         let directory = self.directory();
@@ -340,7 +340,7 @@ impl Handle {
                 }
                 match self.change_users(Change::initialize(name, password)?, origin.clone()).await {
                     Err(refusal) if [NOT_AGREED, BUSY].contains(&refusal) => {}
-                    // Another node was quicker.
+                    // Another node has created the administrator first.
                     Err(_) if directory.is_on() && directory.read().counts().0 > 0 => return Ok(()),
                     done => return done,
                 }

@@ -1,9 +1,9 @@
-//! Where users are connected, at all nodes.
+//! Lists the connections of users on all nodes.
 
 use crate::{Broker, Handle};
 use nightjar_dynsec::{UserConnections, UserRange};
 
-/// Where these users are connected.
+/// The addresses from which these users are connected to any node.
 pub(super) async fn everywhere(broker: &Broker, users: UserRange) -> UserConnections {
     let elsewhere = broker.cluster.user_connections(users.clone()).await;
     let mut connections = UserConnections::default();
@@ -14,7 +14,7 @@ pub(super) async fn everywhere(broker: &Broker, users: UserRange) -> UserConnect
 }
 
 impl Handle {
-    /// Where these users are connected, at all nodes that answer soon.
+    /// The addresses from which these users are connected, on all nodes that respond in time.
     pub async fn user_connections(&self, users: UserRange) -> UserConnections {
         everywhere(&self.broker, users).await
     }

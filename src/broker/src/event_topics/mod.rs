@@ -1,8 +1,8 @@
 //! Publishes the collected client events under `$events`, or under `$SYS/brokers` in the format of EMQX.
 //!
 //! An event is an ordinary QoS 1 message, so access rules, queues, bridges and cluster routing need no special case. Each
-//! node publishes only the events that it has recorded. Events wait in their bounded queue while the node cannot take
-//! them, so clients never wait for the store on their behalf.
+//! node publishes only the events that it has recorded. Events wait in a bounded queue while the node cannot publish
+//! them, so they never make a client wait for the store.
 
 mod emqx;
 mod format;
@@ -67,7 +67,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             Backlog::Ready => task::yield_now().await,
             Backlog::Blocked => task::sleep(RETRY_INTERVAL).await,
             Backlog::Empty if broker.events.is_enabled() => {
-                // A timeout is the end of the window.
+                // A timeout means that the window has ended.
                 let _ = task::timeout(Duration::from_millis(window_end.since(now)), broker.events.changed()).await;
             }
             Backlog::Empty => broker.events.changed().await,

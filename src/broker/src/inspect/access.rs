@@ -1,4 +1,4 @@
-//! `acl test`: takes a request through the same steps as a connection does.
+//! `acl test`: authorizes a request with the same steps as a connection.
 
 use crate::delays::Delay;
 use crate::outbound::client::ClientHandle;
@@ -20,11 +20,11 @@ pub struct AccessTest<'a> {
     pub user: Option<&'a str>,
     /// The client ID.
     pub client_id: &'a str,
-    /// The groups in its credentials.
+    /// The groups in the client's credentials.
     pub groups: &'a [Arc<str>],
     /// The client's address.
     pub address: Option<IpAddr>,
-    /// The name of its listener.
+    /// The name of the client's listener.
     pub listener: Option<&'a str>,
     /// The action.
     pub request: Request,
@@ -37,8 +37,8 @@ fn denied(why: impl Into<String>) -> Verdict {
 }
 
 impl Handle {
-    /// Decides a request, and also returns its mounted topic. If the client is connected to this node, its connection
-    /// supplies what `test` leaves out.
+    /// Authorizes a request, and also returns its mounted topic. If the client is connected to this node, its
+    /// connection supplies the values that `test` omits.
     ///
     /// # Errors
     /// If the topic is invalid, or the listener is unknown.

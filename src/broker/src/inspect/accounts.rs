@@ -1,4 +1,4 @@
-//! What has become of queued messages, and the queues that are nearly full.
+//! Delivery accounting for queued messages, and the queues that are nearly full.
 
 use crate::Handle;
 use crate::consumer::{Start, queue_by_name};
@@ -9,7 +9,7 @@ use nightjar_shard::Session;
 use nightjar_shard::internal::{Account, DeadLetterTotals, ReasonCounts};
 use std::sync::Arc;
 
-/// A queue is reported from this fraction of its limit on.
+/// The fraction of its limit at which a queue is reported as nearly full.
 const NEARLY_FULL: f64 = 0.8;
 
 /// The dead letters of the whole broker.
@@ -39,7 +39,7 @@ pub struct FillingQueue {
 }
 
 impl Handle {
-    /// What has become of the messages of a client, bridge or shared subscription.
+    /// The delivery accounting of a client, bridge or shared subscription.
     #[doc(hidden)]
     #[must_use]
     pub fn account(&self, name: &str) -> Option<Account> {

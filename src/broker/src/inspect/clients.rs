@@ -1,4 +1,4 @@
-//! Who is connected.
+//! Lists, inspects and disconnects connected clients.
 
 use crate::Handle;
 use crate::incidents::host;
@@ -15,7 +15,7 @@ use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Which clients are asked for; every part that is given must fit.
+/// Selects clients. Every field that is set must match.
 #[derive(Clone, Debug, Default)]
 pub struct ClientFilter {
     /// The user's name.
@@ -24,7 +24,7 @@ pub struct ClientFilter {
     pub address: Option<String>,
     /// The listener's name.
     pub listener: Option<String>,
-    /// A part of the client identifier.
+    /// A substring of the client ID.
     pub part: Option<String>,
 }
 
@@ -196,7 +196,7 @@ struct Stored {
     limits: Option<(u64, u64)>,
 }
 
-// What the list is sorted by. The OpenAPI document lists these.
+// The sortable columns. The OpenAPI document lists them.
 columns! {
     ClientId = "client_id",
     User = "user",
@@ -255,7 +255,7 @@ impl Handle {
         count
     }
 
-    /// What a client is sorted by: the field of its summary, without the others.
+    /// A client's value in one column, computed without building its whole summary.
     fn sort_value(&self, client: &Arc<ClientHandle>, column: Column, node: Option<&str>, now: Wall) -> SortValue {
         let info = &client.info;
         let text = |text: &str| SortValue::Text(text.to_owned());
@@ -275,7 +275,7 @@ impl Handle {
         }
     }
 
-    /// The figures of a summary that change all the time.
+    /// A client's value in a column that counts subscriptions or messages.
     fn count_of(&self, client: &Arc<ClientHandle>, column: Column) -> u64 {
         let (session, send_stats) = {
             let state = client.lock();
@@ -366,7 +366,7 @@ impl Handle {
         Some(WithActivity::new(detail, &client, self.broker.clock.now()))
     }
 
-    /// The other node of the cluster at which a client is connected, if it is.
+    /// The name of the other cluster node that a client is connected to, if any.
     #[must_use]
     pub fn node_of(&self, client_id: &str) -> Option<Arc<str>> {
         let (cluster, store) = (&self.broker.cluster, &self.broker.store);
@@ -378,8 +378,8 @@ impl Handle {
         cluster.node_name(incarnation)
     }
 
-    /// Disconnects a client; a v5 client gets 0x98 (administrative action). Its session stays, its will is published.
-    /// Returns false if it is not connected. Its cached login is dropped in either case.
+    /// Disconnects a client, keeps its session and publishes its will. A v5 client gets 0x98 (administrative action).
+    /// Returns false if the client is not connected. Its cached login is dropped in either case.
     #[must_use]
     pub fn kick(&self, client_id: &str) -> bool {
         self.forget_login(client_id);
@@ -390,7 +390,7 @@ impl Handle {
         client.is_some()
     }
 
-    /// Drops what this node has cached of a client's login. Returns false if no method with such a cache is configured.
+    /// Drops this node's cached login for a client. Returns false if no method with such a cache is configured.
     pub fn forget_login(&self, client_id: &str) -> bool {
         let auth = &self.broker.access.load().auth;
         auth.forget_login(client_id);
@@ -448,7 +448,7 @@ impl Handle {
     fn stored_of(&self, client: &Arc<ClientHandle>, session: Option<(ShardId, SessionId)>) -> Stored {
         let store = self.broker.store.lock(self.broker.store.shard_of(&client.client_id));
         let Some(found) = store.session_by_client(&client.client_id) else { return Stored::default() };
-        // A transient session has a row for its will alone.
+        // A transient session stores only its will.
         let will = found.will().map(WillSummary::new);
         if session.is_none() {
             return Stored { will, ..Stored::default() };

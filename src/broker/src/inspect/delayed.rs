@@ -37,7 +37,7 @@ pub struct DelayedSummary {
     pub payload_preview: Option<String>,
 }
 
-/// The position of a message among those of all shards.
+/// The sort key of a message across all shards.
 type Position = (DelayedId, ShardId);
 
 fn id_text((id, shard): Position) -> String {

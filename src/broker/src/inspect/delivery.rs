@@ -28,7 +28,8 @@ impl Handle {
         self.broker.access.load().policy.names_addresses()
     }
 
-    /// The checks between the topic `name` and a client; `None` if the client has neither a connection nor a session.
+    /// Checks each step of delivering the topic `name` to a client. Returns `None` if the client has neither a
+    /// connection nor a session.
     #[must_use]
     pub fn delivery(&self, client_id: &str, name: &str) -> Option<Delivery> {
         Some(self.delivery_to(&self.subscriber_of(client_id)?, name))

@@ -33,7 +33,7 @@ pub struct DisconnectedClient {
     pub node: Option<String>,
 }
 
-// What the list is sorted by. The OpenAPI document lists these.
+// The sortable columns. The OpenAPI document lists them.
 columns! {
     DisconnectedAt = "disconnected_at",
     ClientId = "client_id",

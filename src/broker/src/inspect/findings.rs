@@ -1,4 +1,4 @@
-//! What this node knows about a client, user, address, topic or shared subscription.
+//! Collects this node's findings about a client, user, address, topic or shared subscription.
 //!
 //! One node reports a client's current state: the node that it is connected to, or else the node that received the query.
 //! Each node reports its own events.
@@ -41,7 +41,7 @@ pub enum Subject<'a> {
 }
 
 impl Handle {
-    /// What this node knows about `subject`. All nodes know the offline sessions, so only one should `include_offline`.
+    /// This node's findings about `subject`. All nodes know the offline sessions, so only one should `include_offline`.
     #[must_use]
     pub fn findings(&self, subject: Subject<'_>, include_offline: bool) -> Findings {
         match subject {
@@ -93,7 +93,7 @@ impl Handle {
         let last_message = client.map_or_else(offline, |client| client.activity.last_message());
         found.events.extend(last_message.map(|at| Finding::new(Fact::LastMessage, Some(at), None)));
         self.add_events(&mut found, |name, _| keys.iter().any(|key| key == name));
-        // A link to the client that was asked about would be of no use.
+        // Remove the links, which would only point back to the queried client.
         found.events.iter_mut().chain(&mut found.replicated).for_each(|event| event.client_id = None);
         found
     }
@@ -251,7 +251,7 @@ fn permission(subscriber: &Subscriber, subscription: &SubscriptionOfClient, deni
         rights.verdict(Request::Receive, &Name::routed(filter))
     };
     match rights.withheld(filter, denied) {
-        // An existing subscription delivers its allowed topics, even if it could not be made again.
+        // An existing subscription delivers its allowed topics, even if a new SUBSCRIBE would be refused.
         Some((name, why)) if !rights.mutes(whole) && rights.withholds_all(filter).is_none() => {
             Permission::PartlyDenied(name, why)
         }

@@ -16,7 +16,7 @@
 //! | `findings` | facts about a client, user, address or topic |
 //! | `events`, `receivers` | parts of `findings`: past incidents; the publishers and subscribers of a topic |
 //! | `queues` | queue lengths, and queues and limits that are full |
-//! | `accounts` | what has become of queued messages, and queues that are nearly full |
+//! | `accounts` | delivery accounting, and queues that are nearly full |
 //! | `troubles` | clients that are repeatedly refused or lose messages |
 //! | `compat` | released API that the product no longer uses |
 //! | `topics` | topics with current traffic |

@@ -1,4 +1,4 @@
-//! Lists in the order of any of their columns, a page at a time.
+//! Sorts and paginates lists by any column.
 
 use super::Page;
 use nightjar_base::Wall;
@@ -6,19 +6,19 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Separates the parts of a cursor. No text of MQTT contains it [MQTT-1.5.4-2].
+/// Separates the parts of a cursor. No MQTT string contains it [MQTT-1.5.4-2].
 const SEPARATOR: char = '\0';
 
 /// The order of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
-    /// The field of its items.
+    /// The column to sort by.
     pub column: String,
-    /// The largest come first.
+    /// Whether the largest values come first.
     pub descending: bool,
 }
 
-/// Makes the enum of a list's columns. A `match` on it says what each sorts by, so none can be left out.
+/// Defines the enum of a list's columns. An exhaustive `match` then ensures that every column has a sort value.
 macro_rules! columns {
     ($($variant:ident = $name:literal,)+) => {
         #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,12 +36,12 @@ macro_rules! columns {
 }
 pub(super) use columns;
 
-/// What an item is sorted by.
+/// An item's value in the sorted column.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SortValue {
     /// A number or a time.
     Number(u64),
-    /// A text; empty where there is none.
+    /// A text. A missing value is empty.
     Text(String),
 }
 
@@ -60,12 +60,12 @@ impl SortValue {
     }
 }
 
-/// The place of an item in a list.
+/// The position of an item in a sorted list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Place {
     /// The value of the column.
     pub value: SortValue,
-    /// What tells the item from others.
+    /// The item's unique key, which breaks ties.
     pub key: String,
     /// Whether the largest values come first.
     pub descending: bool,
@@ -85,7 +85,7 @@ impl PartialOrd for Place {
     }
 }
 
-/// The cursor behind this place.
+/// Formats the cursor for the items after this position.
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let order = if self.descending { 'd' } else { 'a' };
@@ -97,7 +97,7 @@ impl fmt::Display for Place {
 }
 
 impl Place {
-    /// Reads a cursor; `None` if it is none, or of a list in the other direction.
+    /// Parses a cursor. Returns `None` if it is invalid, or was created for the opposite direction.
     #[must_use]
     fn parse(cursor: &str, descending: bool) -> Option<Self> {
         let rest = cursor.strip_prefix(if descending { 'd' } else { 'a' })?;
@@ -110,7 +110,7 @@ impl Place {
     }
 }
 
-/// Collects the page behind a place from items in any order, in the memory of one page.
+/// Collects the page after a cursor from unordered items, using memory for only one page.
 pub struct Sorting<T> {
     after: Option<Place>,
     descending: bool,
@@ -119,14 +119,14 @@ pub struct Sorting<T> {
 }
 
 impl<T> Sorting<T> {
-    /// Begins the page behind `cursor`. One that was made for another order begins anew.
+    /// Starts the page after `cursor`. A cursor that is invalid or for the opposite direction selects the first page.
     #[must_use]
     pub fn new(order: &Order, cursor: Option<&str>, limit: usize) -> Self {
         let after = cursor.and_then(|cursor| Place::parse(cursor, order.descending));
         Self { after, descending: order.descending, limit: limit.max(1), found: BTreeMap::new() }
     }
 
-    /// Takes an item if it may be on the page.
+    /// Keeps an item if it may belong on the page.
     pub fn offer(&mut self, value: SortValue, key: String, item: impl FnOnce() -> T) {
         let place = Place { value, key, descending: self.descending };
         let is_full = self.found.len() > self.limit;
@@ -141,13 +141,13 @@ impl<T> Sorting<T> {
         }
     }
 
-    /// The page. Its cursor is the place of its last item.
+    /// Returns the page. Its cursor is the position of its last item.
     #[must_use]
     pub fn page(self) -> Page<T> {
         self.page_of_parts(false)
     }
 
-    /// The same; `has_more` if there are items behind those that were offered.
+    /// Like [`Self::page`]. `has_more` says that further items follow the offered ones.
     #[must_use]
     pub fn page_of_parts(mut self, has_more: bool) -> Page<T> {
         let more = self.found.len() > self.limit;

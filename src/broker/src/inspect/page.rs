@@ -15,13 +15,13 @@ pub struct Page<T> {
 }
 
 impl<T> Page<T> {
-    /// The same page of other items.
+    /// Converts the items, and keeps the cursor.
     pub(super) fn map<U>(self, to: impl FnMut(T) -> U) -> Page<U> {
         Page { items: self.items.into_iter().map(to).collect(), next: self.next }
     }
 }
 
-/// Collects the page behind a key from unordered items, in the memory of one page.
+/// Collects the page after a key from unordered items, using memory for only one page.
 pub(super) struct Paging<T> {
     after: Option<String>,
     limit: usize,

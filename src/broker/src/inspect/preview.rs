@@ -24,7 +24,7 @@ pub struct Candidate {
     pub limits: Limits,
     /// The listeners.
     pub listeners: Vec<Arc<Listener>>,
-    /// The bridges that this node has now, by client ID, each with its new rules and limits unless it is gone.
+    /// This node's current bridges by client ID, each with its new rules and limits, or `None` if it would be removed.
     pub bridges: HashMap<String, Option<(Arc<TopicRules>, QueueLimits)>>,
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-/// Sessions that are looked at under one lock.
+/// The number of sessions that are visited per lock acquisition.
 const AT_A_TIME: usize = 512;
 /// The maximum number of full stored queues that are reported.
 const ENOUGH: usize = 4_096;
@@ -21,24 +21,24 @@ const ENOUGH: usize = 4_096;
 /// A queue that is at its limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FullQueue {
-    /// Whose it is: a client identifier, or the filter of a shared subscription.
+    /// The queue's owner: a client ID, or the filter of a shared subscription.
     pub name: String,
-    /// Messages that wait.
+    /// The number of waiting messages.
     pub messages: u64,
-    /// What becomes of new messages.
+    /// What happens to new messages.
     pub consequence: String,
-    /// Whether it is in the store, and not in the memory of one node.
+    /// Whether the queue is in the store, rather than in the memory of one node.
     pub is_stored: bool,
 }
 
-/// A limit of the whole broker that refuses now.
+/// A broker-wide limit that is currently reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FullLimit {
-    /// Its setting.
+    /// The name of the setting.
     pub setting: &'static str,
-    /// What is refused.
+    /// What the broker refuses as a result.
     pub consequence: &'static str,
-    /// Whether it is about what each node of a cluster has alike.
+    /// Whether the limit applies to replicated data, so that all nodes of a cluster reach it together.
     pub is_of_cluster: bool,
 }
 
@@ -111,7 +111,7 @@ impl Handle {
         queues.iter().take(limit).map(|(Reverse(queued), share)| (shorten(share).into_owned(), *queued)).collect()
     }
 
-    /// The queues in the store that are at their limit, and those in memory that are and have lost something.
+    /// The full stored queues, and the full in-memory queues that have dropped messages.
     #[must_use]
     pub fn full_queues(&self) -> Vec<FullQueue> {
         let mut found = Vec::new();
@@ -153,7 +153,7 @@ impl Handle {
         }
     }
 
-    /// The limits of the whole broker that refuse now.
+    /// The broker-wide limits that are currently reached.
     #[must_use]
     pub fn full_limits(&self) -> Vec<FullLimit> {
         let (broker, limits) = (&*self.broker, self.broker.limits.load());

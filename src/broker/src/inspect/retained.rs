@@ -15,13 +15,13 @@ use nightjar_shard::{RetainedMessage, RetainedTopic, TablesError};
 use serde::Serialize;
 use std::ops::Bound;
 
-/// Topics examined under one lock.
+/// The number of topics that are examined per lock acquisition.
 const SCANNED: usize = 1024;
-/// Topics examined for one page. A page may be short of items, and still not the last.
+/// The maximum number of topics examined for one page. A page can therefore be short without being the last.
 const SCANNED_A_PAGE: usize = 64 * SCANNED;
-/// The most messages that are sorted for one page.
+/// The maximum number of messages that are sorted for one page.
 const MAX_SORTED: usize = SCANNED_A_PAGE;
-/// Bytes of a payload that a list shows.
+/// The number of payload bytes that a list shows.
 const PREVIEW: usize = 120;
 
 /// A retained message.
@@ -78,7 +78,7 @@ pub struct UserProperty {
     pub value: String,
 }
 
-// What the list is sorted by. The OpenAPI document lists these.
+// The sortable columns. The OpenAPI document lists them.
 columns! {
     Topic = "topic",
     PayloadPreview = "payload_preview",
@@ -89,7 +89,7 @@ columns! {
 }
 
 impl Handle {
-    /// Retained messages whose topics match `filter`, shard by shard, each in the order of its topics.
+    /// Retained messages whose topics match `filter`, ordered by shard and then by topic.
     ///
     /// # Errors
     /// When the tables cannot be read.
@@ -205,8 +205,8 @@ impl Handle {
         Ok(None)
     }
 
-    /// Replaces the payload of a topic's retained message, and sends it to the subscribers. Everything else of the message
-    /// stays. Returns `None` if there is none; otherwise the reason code that PUBACK would have.
+    /// Replaces only the payload of a topic's retained message, and publishes the result. Returns the reason code that
+    /// a PUBACK would have, or `None` if the topic has no retained message.
     ///
     /// # Errors
     /// When the tables cannot be read.
@@ -252,8 +252,7 @@ impl Handle {
         }))
     }
 
-    /// Removes the retained message of a topic, without telling subscribers. Returns false if there is none. Returns
-    /// when that is durable.
+    /// Durably removes a topic's retained message without notifying subscribers. Returns false if there is none.
     ///
     /// # Errors
     /// When the tables cannot be read.
@@ -267,8 +266,8 @@ impl Handle {
         Ok(true)
     }
 
-    /// The same; with `notify` subscribers get an empty message, unless their queues are full. Returns `None` if there is
-    /// none; otherwise the reason code that PUBACK would have.
+    /// Like [`Self::forget_retained`]. With `notify`, subscribers get an empty message unless their queues are full.
+    /// Returns the reason code that a PUBACK would have, or `None` if the topic has no retained message.
     ///
     /// # Errors
     /// When the tables cannot be read.
@@ -293,7 +292,7 @@ impl Handle {
         ))
     }
 
-    /// Whether there may be topics that tell the presence of clients.
+    /// Whether any presence topics may exist.
     #[must_use]
     pub fn has_presence_topics(&self) -> bool {
         self.retained(crate::presence::ALL, None, 1).is_ok_and(|page| !page.items.is_empty() || page.next.is_some())

@@ -90,7 +90,7 @@ impl WillSummary {
     }
 }
 
-// What the list is sorted by. The OpenAPI document lists these.
+// The sortable columns. The OpenAPI document lists them.
 columns! {
     ClientId = "client_id",
     User = "user",
@@ -113,7 +113,7 @@ impl Handle {
             }
         }
         let page = paging.page();
-        // One that has ended since is left out.
+        // Sessions that have ended meanwhile are omitted.
         let next = page.next;
         let items = page.items.iter().filter_map(|of| self.session_detail(of)).map(|detail| detail.summary);
         Page { items: items.collect(), next }
@@ -160,7 +160,7 @@ impl Handle {
     }
 
     fn session_sort_value(&self, subscriber: &Subscriber, column: Column) -> Option<SortValue> {
-        // Before the lock of the shard is taken.
+        // Look up the node before locking the shard.
         let node = if column == Column::Node { self.node_of_subscriber(subscriber) } else { None };
         let (shard, id) = subscriber.session?;
         let store = self.broker.store.lock(shard);

@@ -1,4 +1,4 @@
-//! Figures of the whole broker.
+//! Statistics of the whole broker.
 
 use crate::ids::LASTING;
 use crate::inspect::Time;
@@ -9,28 +9,28 @@ use nightjar_store::{DiskUsage, Durability, Health, Stats};
 use serde::Serialize;
 use std::sync::atomic::Ordering;
 
-/// Everything of one moment.
+/// The broker's statistics at one point in time.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// When.
+    /// The wall-clock time of the snapshot.
     pub now: Wall,
-    /// The same by the clock that never jumps.
+    /// The monotonic time of the snapshot.
     pub tick: Tick,
     /// Connections and sessions.
     pub clients: Clients,
-    /// Subscriptions, shared ones included.
+    /// The number of subscriptions, including shared ones.
     pub subscriptions: usize,
-    /// Those of them that are shared.
+    /// The number of shared subscriptions.
     pub shared_subscriptions: usize,
     /// Retained messages.
     pub retained: Retained,
     /// Messages in the queues of persistent sessions.
     pub queued: Queued,
-    /// The store's figures.
+    /// The store's statistics.
     pub store: Stats,
-    /// Whether acknowledgements can be given.
+    /// Whether the store can make messages durable.
     pub health: Health,
-    /// Free bytes of the disk that the data folder is on, where the system tells.
+    /// The free space on the data directory's file system, in bytes, if known.
     pub disk_free: Option<u64>,
     /// Memory of the process.
     pub memory: Memory,
@@ -108,7 +108,7 @@ pub struct Memory {
 }
 
 impl Snapshot {
-    /// The journal's figures.
+    /// The journal's statistics.
     #[must_use]
     pub fn journal(&self) -> Journal {
         Journal {
@@ -124,7 +124,7 @@ impl Snapshot {
 }
 
 impl Handle {
-    /// The figures of this moment.
+    /// The current statistics.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         let broker = &*self.broker;
@@ -167,7 +167,7 @@ impl Handle {
         self.broker.store.compact();
     }
 
-    /// The counters alone, and when they were read.
+    /// The current monotonic time and the counters, without the rest of a snapshot.
     #[must_use]
     pub fn totals(&self) -> (Tick, Totals) {
         (self.broker.clock.tick(), self.broker.counters.totals())
@@ -180,13 +180,13 @@ impl Handle {
         self.broker.clock.tick()
     }
 
-    /// The present moment.
+    /// The current wall-clock time.
     #[must_use]
     pub fn now(&self) -> Time {
         Time(self.broker.clock.now())
     }
 
-    /// Whether acknowledgements can be given.
+    /// Whether the store can make messages durable.
     #[must_use]
     pub fn health(&self) -> Health {
         self.broker.store.health()
@@ -217,19 +217,19 @@ impl Handle {
         ids::broker_id_hex(&self.broker)
     }
 
-    /// The part of it that stays when the node becomes a cluster, see [`LASTING`].
+    /// The part of the broker ID that does not change when the node becomes a cluster. See [`LASTING`].
     #[must_use]
     pub fn lasting_id(&self) -> String {
         format!("{:08x}", (ids::broker_id(&self.broker) & LASTING) >> LASTING.trailing_zeros())
     }
 
-    /// The data folder.
+    /// The path of the data directory.
     #[must_use]
     pub fn data_folder(&self) -> String {
         self.broker.store.folder().display().to_string()
     }
 
-    /// When an acknowledgement is given: `sync`, `interval` or `memory`.
+    /// The durability mode: `sync`, `interval` or `memory`.
     #[must_use]
     pub fn durability(&self) -> &'static str {
         match self.broker.store.durability() {

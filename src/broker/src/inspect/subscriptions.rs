@@ -34,8 +34,8 @@ pub struct SubscriptionOfClient {
     pub identifier: Option<u32>,
 }
 
-/// The schema of a summary inside its details. There `subscriptions` is written twice, as the count and then as the list,
-/// and readers of JSON keep the last.
+/// The schema of a summary that is flattened into its details. There, `subscriptions` is serialized twice, as a count
+/// and then as a list, and JSON parsers keep the last value.
 #[cfg(feature = "openapi")]
 pub(super) struct Uncounted<T>(std::marker::PhantomData<T>);
 
@@ -72,7 +72,7 @@ pub struct SubscriptionSummary {
 }
 
 impl SubscriptionOfClient {
-    /// Whether the filter matches the topic, if there is one.
+    /// Whether the filter matches the topic `name`. `None` matches every filter.
     fn matches(&self, name: Option<&str>) -> bool {
         name.is_none_or(|name| {
             topic::parse_filter(&self.filter).is_ok_and(|parsed| topic::matches(parsed.filter, name))
@@ -97,7 +97,7 @@ impl SubscriptionOfClient {
     }
 }
 
-// What the list is sorted by. The OpenAPI document lists these.
+// The sortable columns. The OpenAPI document lists them.
 columns! {
     ClientId = "client_id",
     Filter = "filter",
@@ -116,7 +116,7 @@ impl Handle {
         limit: usize,
     ) -> Page<SubscriptionSummary> {
         let mut paging = Paging::new(cursor, limit);
-        // Whole clients that lie before the cursor need not be looked into.
+        // Skip the clients that sort before the cursor.
         let begun = cursor.and_then(|cursor| cursor.split(SEPARATOR).next()).unwrap_or_default();
         for subscriber in self.subscribers(client, topic) {
             let client_id = &subscriber.client_id;
@@ -141,7 +141,7 @@ impl Handle {
     /// The columns that [`Self::subscriptions_by`] sorts by.
     pub const SUBSCRIPTION_COLUMNS: &[&str] = Column::NAMES;
 
-    /// The same subscriptions, sorted by a column.
+    /// Like [`Self::subscriptions`], but sorted by a column.
     #[must_use]
     pub fn subscriptions_by(
         &self,
@@ -165,7 +165,7 @@ impl Handle {
                     Column::Node => SortValue::Text(node.clone().unwrap_or_default()),
                     Column::ClientId => SortValue::Text(client_id.to_string()),
                 };
-                // A cursor has one separator of its own.
+                // The key must not contain NUL, which the cursor uses as its own separator.
                 let key = format!("{client_id}\n{}", subscription.filter);
                 sorting.offer(value, key, || (Arc::clone(&subscriber), subscription));
             }
@@ -177,7 +177,8 @@ impl Handle {
         })
     }
 
-    /// The number of listed subscriptions that belong to persistent sessions, or to this node's other clients.
+    /// The number of listed subscriptions of persistent sessions or, unless `persistent`, of this node's transient
+    /// sessions.
     #[must_use]
     pub fn count_subscriptions(&self, client: Option<&str>, topic: Option<&str>, persistent: bool) -> usize {
         let count = |subscriber: &Arc<Subscriber>| match (topic, subscriber.session) {

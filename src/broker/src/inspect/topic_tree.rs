@@ -49,9 +49,9 @@ impl<'a> TreeSelection<'a> {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RetainedLevel {
-    /// Their number.
+    /// The number of retained messages.
     pub topics: usize,
-    /// When the newest of them was stored.
+    /// When the newest message was stored.
     pub last: Wall,
     /// Whether the level itself has a retained message.
     pub is_retained: bool,

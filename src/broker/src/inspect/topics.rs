@@ -1,4 +1,4 @@
-//! What moves at the moment, level by level.
+//! Live traffic by topic level.
 
 use super::{Time, TreeSelection};
 use crate::Handle;
@@ -49,19 +49,19 @@ pub struct TopicLevel {
     pub message: Option<MovingTopic>,
 }
 
-/// Levels as one or several nodes have seen them.
+/// The topic levels with live traffic on one or more nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SeenLevels {
-    /// By topic. Each has the digests of the topics in it: several nodes may have seen the same.
+    /// The levels by topic. Each has the digests of its topics, so that a topic seen by several nodes counts once.
     levels: BTreeMap<String, (TopicLevel, BTreeSet<u64>)>,
-    /// Whether there are more levels behind these.
+    /// Whether more levels follow.
     pub has_more: bool,
-    /// Whether more topics move than a node follows, so that those are left out which were quiet longest.
+    /// Whether a node has evicted the least recently active topics, because there are more than it can track.
     pub has_forgotten: bool,
 }
 
 impl SeenLevels {
-    /// Adds what another node has seen, and keeps the first `limit` levels.
+    /// Merges another node's levels, and keeps the first `limit`.
     pub fn merge(&mut self, other: Self, limit: usize) {
         self.has_more |= other.has_more;
         self.has_forgotten |= other.has_forgotten;
@@ -103,8 +103,8 @@ impl TopicLevel {
 }
 
 impl Handle {
-    /// The levels below the topic `under` on which something moves, or the first levels, and has them followed for the next
-    /// seconds. At most `limit`, behind the topic `after`.
+    /// Up to `limit` levels with live traffic that sort after `after`, directly below `under` or at the root. Also
+    /// enables topic tracking for the next few seconds.
     #[must_use]
     pub fn moving_topics(&self, under: Option<&str>, after: Option<&str>, limit: usize) -> SeenLevels {
         self.seen_levels(&TreeSelection::new(under, "", after, limit), |_| true)
@@ -137,7 +137,7 @@ impl Handle {
         seen
     }
 
-    /// Stops following topics once nobody looks any more. Called every few seconds.
+    /// Stops topic tracking if no request has used it recently. Called every few seconds.
     pub fn rest_from_topics(&self) {
         self.broker.topics.discard_idle(self.broker.clock.tick());
     }

@@ -12,19 +12,20 @@ use serde::{Deserialize, Serialize};
 /// How often one kind of trouble has happened to one client at one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Troubled {
-    /// What happens.
+    /// The kind of trouble.
     pub trouble: Trouble,
-    /// Its client identifier, perhaps only claimed, or the filter of a shared subscription; `None` if there is none, or many.
+    /// The client ID, which may be unauthenticated, or the filter of a shared subscription. `None` if there is none, or
+    /// several.
     pub name: Option<String>,
-    /// Its user, if it has one.
+    /// The client's user, if any.
     pub user: Option<String>,
-    /// Its address, without the port.
+    /// The client's address, without the port.
     pub address: Option<String>,
-    /// The topic or filter of the last time, if there was one.
+    /// The topic or filter of the last occurrence, if any.
     pub topic: Option<String>,
-    /// Why, the last time.
+    /// The reason for the last occurrence.
     pub reason: String,
-    /// How often, and when.
+    /// The number and times of the occurrences.
     pub streak: Streak,
 }
 
@@ -65,7 +66,7 @@ impl Handle {
         notices::control_characters_in_use(&self.broker)
     }
 
-    /// How many of the dropped messages were in queues of the store, so that each node of a cluster has counted them.
+    /// The number of messages dropped from stored queues. Every node of a cluster counts these same drops.
     #[must_use]
     pub fn stored_drops(&self) -> u64 {
         self.broker.incidents.stored_drops()

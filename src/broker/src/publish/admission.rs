@@ -1,7 +1,7 @@
-//! Admission: checks that there is room for a message in every queue before anything else is done with it.
+//! Admission: checks that every queue has room for a message before the message is delivered.
 //!
-//! So a refused message has changed nothing. An accepted one holds its places from then on, however many messages
-//! arrive at once ([`nightjar_shard::Shard::reserve`]).
+//! A refused message therefore changes nothing. An admitted message keeps its reservations, however many messages
+//! arrive concurrently ([`nightjar_shard::Shard::reserve`]).
 
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::{ENTRY_BYTES, size_in_queue, stays_in_memory};
@@ -23,30 +23,30 @@ use nightjar_shard::{GroupTarget, Overflow, QueueKey, QueueLimits, QueueOwner};
 use nightjar_store::{Durability, Full};
 use std::sync::Arc;
 
-/// The places that were reserved for a message.
+/// The reservations of an admitted message.
 #[derive(Default)]
 pub(crate) struct Admitted {
     /// The shared subscriptions with a queue, each with the member that has room for the message.
     pub(crate) groups: Vec<(ShardId, GroupTarget)>,
-    /// The members among them that are connected here, with the packet identifiers reserved for it.
+    /// The chosen members that are connected to this node, each with the packet identifier reserved for the message.
     members: Vec<(Arc<ClientHandle>, u16)>,
     places: Vec<(ShardId, QueueKey, u64)>,
 }
 
 impl Admitted {
-    /// Whether places in queues were reserved.
+    /// Whether queue space was reserved.
     pub(crate) fn is_reserved(&self) -> bool {
         !self.places.is_empty()
     }
 }
 
-/// Reserves a place for a message of QoS 1 or 2 in every queue that must take it.
+/// Reserves space for a QoS 1 or 2 message in every queue that must store it.
 ///
 /// # Errors
-/// When a limit leaves no room, and the publisher must be told. Nothing has changed then.
+/// When a limit leaves no room. Nothing is reserved then, and the caller must refuse the message.
 #[inline(always)]
 pub(crate) fn admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
-    // Most messages need neither a place nor a member.
+    // Most messages need neither a reservation nor a group member.
     let is_plain = || {
         route.group_queues.iter().all(Option::is_none)
             && source.queued_jobs.is_empty()
@@ -60,8 +60,9 @@ pub(crate) fn admit(broker: &Broker, source: &MessageView<'_>, route: &Route) ->
     try_admit(broker, source, route).inspect_err(|limit| limit.count_message())
 }
 
-/// Whether a client repeats a QoS 2 message that some shard of the cluster has taken. No limit refuses it any more: that would
-/// end its exchange, and if the client did not hear of it, the next repetition would be delivered as a new message.
+/// Whether the message is a QoS 2 retransmission that a shard has already accepted. Limits must not refuse it: a
+/// refusal ends the exchange, and if the client missed the refusal, its next retransmission would be delivered as a new
+/// message.
 pub(super) fn was_accepted(broker: &Broker, source: &MessageView<'_>) -> bool {
     source.publication.filter(|publication| publication.again).is_some_and(|publication| {
         (0..broker.store.shard_count()).any(|shard| broker.store.lock(ShardId(shard)).has_publication(publication.id))
@@ -94,7 +95,7 @@ fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result
     Ok(admitted)
 }
 
-/// Finds a member with room in each shared subscription, for a message of QoS 1 or 2 that is accepted in any case.
+/// Finds a member with room in each shared subscription, for a QoS 1 or 2 message that cannot be refused.
 pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Admitted {
     let mut admitted = Admitted::default();
     if source.qos == QoS::AtMostOnce {
@@ -111,8 +112,9 @@ pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Ro
     admitted
 }
 
-/// The shared subscriptions of a route, each with the room in its queue if the message goes to the store. It does where older
-/// ones of its publisher are on their way there: their route may be older or newer than this one.
+/// The shared subscriptions of a route, each with its queue limits if the message goes through the store. A message
+/// must also use the store while earlier messages of its publisher are pending there, because they may have used
+/// another route.
 fn groups_of<'a>(
     broker: &'a Broker,
     source: &'a MessageView<'_>,
@@ -164,7 +166,7 @@ fn reserve_all(
     Ok(())
 }
 
-/// The limit that has left no room in the queue of this client or shared subscription.
+/// Returns the exceeded limit. If it is a per-queue limit, also reports the client or shared subscription `name`.
 #[cold]
 fn refused_by(broker: &Broker, name: &str, full: Full) -> LimitReached {
     let limit = LimitReached::from(full);
@@ -174,7 +176,7 @@ fn refused_by(broker: &Broker, name: &str, full: Full) -> LimitReached {
     limit
 }
 
-/// Releases what was reserved for a message that will not be published.
+/// Releases the reservations of a message that will not be published.
 pub(crate) fn withdraw(broker: &Broker, admitted: Admitted) {
     for (shard, place, bytes) in admitted.places {
         broker.store.cancel(shard, &place, bytes);
@@ -184,10 +186,10 @@ pub(crate) fn withdraw(broker: &Broker, admitted: Admitted) {
     }
 }
 
-/// Reserves room for a message that will be its topic's retained one. The caller must submit it then.
+/// Reserves room for a retained message. On success, the caller must submit the message.
 ///
 /// # Errors
-/// When a limit forbids it. A message that removes the retained one is always accepted.
+/// When a limit is reached. Deleting a retained message always succeeds.
 pub(crate) fn admit_retained(broker: &Broker, source: &MessageView<'_>) -> Result<(), LimitReached> {
     if was_accepted(broker, source) {
         return Ok(());
@@ -201,7 +203,7 @@ fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitRea
         (!overload::has_memory_for(broker, AllocationKind::RetainedTopic, message.size()), broker.pressure.disk());
     if (memory || disk) && !message.payload().is_empty() {
         let shard = broker.store.lock(broker.store.shard_of(message.topic()));
-        // Then the rows are in memory too.
+        // With memory durability, the table rows use memory too.
         let is_in_memory = broker.store.durability() == Durability::Memory;
         if memory && (shard.grows_retained(message) || (is_in_memory && shard.enlarges_retained(message))) {
             return Err(LimitReached::Memory);
@@ -212,7 +214,7 @@ fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitRea
     }
     let is_limited = most.retained != u64::MAX || most.retained_bytes != u64::MAX;
     if is_limited && broker.store.reserve_retained(message, &most).is_err() && !is_presence(message.topic()) {
-        // The limits are for what clients retain.
+        // The limits apply to the messages of clients, so presence topics do not count.
         broker.store.reserve_retained(message, &broker.presence_topics.extend_limits(most))?;
     }
     Ok(())

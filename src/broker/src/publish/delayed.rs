@@ -2,7 +2,7 @@
 //!
 //! The shard of the target topic stores the message, and its leader publishes it when it is due. On a standalone node, the
 //! deliveries and the removal are one submission. In a cluster the removal follows the deliveries, which have a publication
-//! ID. If a new leader repeats them, the shards that have them ignore them.
+//! ID. If a new leader repeats the deliveries, the shards ignore the duplicates.
 
 use crate::delays::DelayError;
 use crate::drop_reason::DropReason;
@@ -34,7 +34,7 @@ use std::time::Duration;
 
 /// The number of due messages that share a sync.
 const BATCH: usize = 256;
-/// The approximate memory that a pending message keeps.
+/// The approximate memory that a pending message uses.
 const INDEX_BYTES: usize = 64;
 
 static UNREADABLE: LogThrottle = LogThrottle::new(Duration::from_secs(60));
@@ -46,10 +46,10 @@ pub(crate) struct DelayedMessages {
     publishing: Mutex<BTreeSet<ShardId>>,
 }
 
-/// Accepted messages that no shard counts yet. An entry dies when its operation is applied or dropped.
+/// Accepted messages that no shard counts yet. An entry becomes stale when its operation is applied or dropped.
 #[derive(Default)]
 struct InTransit {
-    /// Each with its size.
+    /// The messages and their sizes.
     messages: VecDeque<(Weak<DelayedMessage>, u64)>,
     bytes: u64,
 }
@@ -58,7 +58,7 @@ struct InTransit {
 #[derive(Clone, Copy)]
 pub(crate) struct Author<'a> {
     pub(crate) client_id: &'a Arc<str>,
-    /// Its login, if that is known.
+    /// The client's login, if known.
     pub(crate) publisher: Option<&'a Publisher>,
 }
 
@@ -82,7 +82,8 @@ pub(crate) fn is_reserved(broker: &Broker, target: &str) -> bool {
     is_reserved_topic(target) || broker.events.reserves(target) || broker.dynsec.is_reserved(target)
 }
 
-/// Appends the operation that stores a message until `due`, unless it is refused. `route` is that of its target topic.
+/// Appends the operation that stores a message until `due`, unless the message is refused. `route` is the route of the
+/// target topic.
 pub(crate) fn accept(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -184,7 +185,7 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     }
     let mut due = read_due(broker, shard).await;
     {
-        // Some may have been cancelled while the disk was read.
+        // Messages may have been cancelled during the disk read.
         let state = broker.store.lock(shard);
         due.retain(|(id, _)| state.has_delayed(*id));
     }

@@ -22,13 +22,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// How often a message of a shared subscription may be passed on however few nodes have members: those come and go.
+/// The minimum hop limit for a message of a shared subscription. It applies even with few nodes, because members join
+/// and leave.
 const MIN_HOPS: usize = 3;
 
-/// Delivers a message that another node has forwarded to the connections of this one.
+/// Delivers a message that another node has forwarded to this node's connections.
 pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
     let Forwarded { message, plain, groups, hops, publication } = forwarded;
-    // The node that has passed a message on has decided that it is no repetition.
+    // After the first hop, an earlier node has already checked for duplicates.
     if message.is_expired(broker.time.now_for(message.expires, now))
         || (*hops == 0 && !broker.cluster.recent_publications.admit(*publication))
     {
@@ -53,8 +54,8 @@ pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
     }
 }
 
-/// Gives a forwarded message to a member here, or to the group's queue. If no member here may have it and can take it, it
-/// goes on to the next node, until all have had it.
+/// Delivers a forwarded message to a local member, or to the group's queue. If no local member is authorized and has
+/// room, forwards the message to the next node, until every node has been tried.
 fn deliver_to_group_here(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -89,8 +90,8 @@ fn deliver_to_group_here(
                     &mut queued,
                 )
             };
-            // The sender has chosen a connection of this node. Other sessions get the message only if that is gone.
-            // Only `next_node` passes the message on, so that it comes to an end.
+            // The sender chose a connection on this node. Other sessions get the message only if that connection has
+            // closed. Only `next_node` forwards the message, which bounds the number of hops.
             deliver_without(&|member| member.handle.client().is_none())
                 || deliver_without(&|member| forwarded_to(member, source.qos).is_some())
         });

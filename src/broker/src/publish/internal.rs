@@ -1,4 +1,4 @@
-//! Messages that no client has sent: those of the broker itself, of bridges, and of operators.
+//! Publishes messages that do not come from a connection: from the broker itself, bridges and operators.
 
 use crate::delays::Delay;
 use crate::message::MessageView;
@@ -110,8 +110,8 @@ impl Handle {
         self.broker.limits.load().check_topic(topic)
     }
 
-    /// Publishes `message` and waits until that is as durable as a PUBACK would say. The reason code is PUBACK's, or
-    /// *Server unavailable* where a client would be sent to another node.
+    /// Publishes `message` and waits for the durability that a PUBACK guarantees. Returns the PUBACK's reason code, or
+    /// *Server unavailable* if a client would be redirected to another node.
     pub async fn publish(&self, message: Message) -> ReasonCode {
         self.publish_with(message, InternalPublish::default()).await
     }
@@ -141,7 +141,7 @@ impl Handle {
         if message.retain || code == ReasonCode::Success || !self.broker.limits.load().topic_policies.is_empty() {
             self.broker.store.wait(position).await;
         }
-        // Otherwise the cluster has fenced this process meanwhile, and dropped what was not committed.
+        // If the incarnation has changed, the cluster has fenced this process and dropped its uncommitted operations.
         if incarnation == cluster.incarnation() { code } else { ReasonCode::UnspecifiedError }
     }
 }

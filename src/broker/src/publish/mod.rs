@@ -1,8 +1,9 @@
 //! Delivers a message to all recipients.
 //!
-//! Each recipient gets it once: *live* (QoS 0, and transient sessions: straight into their outboxes) or *queued* (one
-//! `Enqueue` operation per shard, naming all its matched sessions). A retained message is also stored (one `Retain`
-//! operation). The caller submits the operations, together with others that must become durable with them.
+//! Each recipient gets the message once: *live* (QoS 0, and transient sessions: straight into their outboxes) or
+//! *queued* (one `Enqueue` operation per shard, naming all its matched sessions). A retained message is also stored
+//! (one `Retain` operation). The caller submits the operations, together with any others that must become durable with
+//! them.
 
 pub(crate) mod admission;
 pub(crate) mod delayed;
@@ -37,16 +38,16 @@ use std::sync::atomic::Ordering;
 /// The result of routing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// It is on its way to at least one subscriber.
+    /// The message has at least one recipient.
     Matched,
     /// There are no subscribers.
     NoSubscribers,
-    /// A limit leaves no room for it, and its publisher must be told.
+    /// A limit was reached, so the publisher gets a refusal.
     Refused(LimitReached),
 }
 
 impl Outcome {
-    /// The reason of PUBACK and PUBREC.
+    /// The reason for the PUBACK or PUBREC.
     pub(crate) fn reason(self) -> AckReason {
         match self {
             Self::Matched => ReasonCode::Success.into(),
@@ -65,9 +66,9 @@ pub(crate) fn route_for(broker: &Broker, topic: &str, publisher: u64, publisher_
     route
 }
 
-/// Like [`route_for`], but all shared subscriptions are still groups.
+/// Like [`route_for`], but does not yet assign members to shared subscriptions with a hash strategy.
 pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route {
-    // Before the plan is drawn: it may be newer than that, never older.
+    // Read the version first: the plan may be newer than the version, but never older.
     let version = broker.routes.version();
     let mut plan = broker.routes.router().plan(topic, publisher);
     if !matches!(broker.access.load().policy, Policy::Open)
@@ -100,7 +101,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         source: crate::topics::Publisher::default(),
         plan,
         streams: stream_catalog::recording(broker, topic),
-        // The subscriptions to streams have routes like any others, on which nothing must arrive.
+        // Stream subscriptions have ordinary routes, which must not receive publications.
         is_reserved_topic: is_reserved_topic(topic) || (topic.starts_with(STREAM_PREFIX) && !broker.streams.is_empty()),
         is_birth: crate::births::is_birth(topic),
         may_publish: MayPublish::ALL,
@@ -115,7 +116,8 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
     }
 }
 
-/// Reads the policy from the session, because this node's configuration may lack the bridge.
+/// Whether the subscriber is a bridge whose full queue refuses publishers. The policy comes from the session, because
+/// this node's configuration may lack the bridge.
 fn is_refusing_bridge(broker: &Broker, subscriber: &Subscriber) -> bool {
     subscriber.session.filter(|_| is_bridge(&subscriber.client_id)).is_some_and(|(shard, id)| {
         broker.store.lock(shard).session(id).is_some_and(|session| session.limits().policy == Overflow::Refuse)
@@ -136,7 +138,7 @@ pub(crate) fn deliver(
     }
 }
 
-/// The same for an admitted message.
+/// Like [`deliver()`], for a message that is already admitted.
 pub(crate) fn deliver_admitted(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -151,7 +153,8 @@ pub(crate) fn deliver_admitted(
     let mut queued = QueuedDeliveries::at(now);
     (queued.queue_qos0, queued.skip_live) = (route.queue_qos0, !is_live_only(broker, source));
     queued.was_admitted = route.may_refuse && source.qos > QoS::AtMostOnce && !source.skip_full_queues;
-    // A copy of QoS 0 is never refused. If it is queued it needs a place all the same, and later ones must follow it.
+    // A QoS 0 copy is never refused. If it is queued, it still needs a reservation, and later messages must not
+    // overtake it.
     let may_queue_qos0 = route.may_reserve
         && (route.queue_qos0 || route.may_refuse)
         && (source.qos == QoS::AtMostOnce || route.has_session_at_qos0());
@@ -168,7 +171,7 @@ pub(crate) fn deliver_admitted(
         affinity::deliver(broker, source, member, by_reference, &mut queued);
     }
     let mut taken = !route.plan.receivers.is_empty() || !admitted.groups.is_empty();
-    // They are in the order of the plan.
+    // `admitted.groups` has the same order as `route.plan.groups`.
     let mut with_queues = admitted.groups.iter().peekable();
     for group in &route.plan.groups {
         if with_queues.next_if(|(_, target)| target.share == group.share).is_some() {
@@ -201,7 +204,7 @@ pub(crate) fn deliver_admitted(
     if taken { Outcome::Matched } else { Outcome::NoSubscribers }
 }
 
-/// Appends the op that makes this the topic's retained message, or removes it [MQTT-3.3.1-5], [MQTT-3.3.1-6].
+/// Appends the operation that sets or deletes the topic's retained message [MQTT-3.3.1-5], [MQTT-3.3.1-6].
 fn retain(broker: &Broker, source: &MessageView<'_>, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
     let message = Arc::clone(source.message());
     let shard = broker.store.shard_of(message.topic());
@@ -212,8 +215,8 @@ fn retain(broker: &Broker, source: &MessageView<'_>, ops: &mut Vec<(ShardId, Op)
     ops.push((shard, op));
 }
 
-/// Makes this the topic's retained message and delivers it. Submitted first and routed after, so that a subscriber
-/// that comes in between finds it among the retained messages.
+/// Retains a message and delivers it. The message is submitted before it is routed, so a client that subscribes in
+/// between finds it among the retained messages.
 pub(crate) fn deliver_retained(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -225,12 +228,12 @@ pub(crate) fn deliver_retained(
     let _delivering = broker.routes.retained_deliveries.read();
     let mut retained = Vec::with_capacity(1);
     retain(broker, source, &mut retained, now);
-    // Whoever waits for it submits more behind it, so the messages of one read share a sync.
+    // A caller that waits for durability submits further operations, so the messages of one read share a sync.
     broker.store.submit_ops_deferred(&mut retained);
     deliver_on_newest_route(broker, source, route, admitted, ops, now)
 }
 
-/// Delivers a retained message. A client that has subscribed since `route` was drawn gets it too.
+/// Delivers a retained message, including to clients that have subscribed since `route` was computed.
 fn deliver_on_newest_route(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -244,13 +247,13 @@ fn deliver_on_newest_route(
     }
     admission::withdraw(broker, admitted);
     let route = route_for(broker, &route.topic, route.publisher, route.publisher_key);
-    // It was accepted, even if a queue has become full since.
+    // The message is already accepted, even if a queue has filled up since.
     let admitted =
         admission::admit(broker, source, &route).unwrap_or_else(|_| admission::find_members(broker, source, &route));
     deliver_admitted(broker, source, &route, admitted, ops, now)
 }
 
-/// Whether live subscribers of this node should get a message that may be a repetition.
+/// Whether this node's live subscribers should get the message. Returns false for a recent duplicate.
 #[inline]
 fn is_live_only(broker: &Broker, source: &MessageView<'_>) -> bool {
     source.publication.is_none() || broker.cluster.recent_publications.admit(source.publication)

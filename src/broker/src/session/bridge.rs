@@ -20,23 +20,23 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The user property of a SUBSCRIBE by which a bridge asks for retained messages of the last given seconds only.
+/// The SUBSCRIBE user property with which a bridge requests only the messages retained in the last N seconds.
 pub const RETAINED_WITHIN_PROPERTY: &str = "nightjar-retained-within";
 
-/// The session that a bridge wants.
+/// The desired state of a bridge's session.
 #[derive(Clone, Debug)]
 pub struct BridgeSession {
-    /// Its client identifier.
+    /// The client ID.
     pub client_id: String,
-    /// The identity that decides about its rights.
+    /// The identity that determines the session's rights.
     pub identity: Arc<Identity>,
-    /// Its subscriptions.
+    /// The subscriptions.
     pub filters: Vec<(String, SubscriptionOptions)>,
-    /// The bounds of its queue.
+    /// The queue limits.
     pub limits: QueueLimits,
     /// Milliseconds after which a queued message is dropped; 0 for never.
     pub max_age: u64,
-    /// Whether QoS 0 waits too.
+    /// Whether QoS 0 messages are queued too.
     pub queue_qos0: bool,
     /// Whether to remove an existing session first.
     pub clean: bool,
@@ -45,7 +45,7 @@ pub struct BridgeSession {
 /// The state of a bridge's session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BridgeSessionState {
-    /// The sequence of the oldest message in its queue, or of the next.
+    /// The sequence of the oldest queued message, or the next sequence if the queue is empty.
     pub head: u64,
     /// The first sequence that was certainly never sent.
     pub first_unsent: u64,
@@ -54,15 +54,15 @@ pub struct BridgeSessionState {
 /// The queue of a bridge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BridgeQueue {
-    /// The number of messages, those in flight included.
+    /// The number of messages, including those in flight.
     pub messages: u64,
-    /// Their bytes.
+    /// The total size of the messages, in bytes.
     pub bytes: u64,
-    /// The sequence of the oldest.
+    /// The sequence of the oldest message.
     pub head: u64,
-    /// The sequence that the next one gets.
+    /// The sequence that the next message will get.
     pub next: u64,
-    /// Messages that were dropped because it was full, in this process.
+    /// The number of messages that this process has dropped because the queue was full.
     pub overflowed: u64,
 }
 
@@ -71,20 +71,20 @@ pub struct BridgeQueue {
 pub struct RetainedValue {
     /// The message.
     pub message: Arc<Message>,
-    /// Since when it is retained here.
+    /// When this broker retained the message.
     pub at: Wall,
-    /// When it was published, here or at another broker.
+    /// When the message was published, here or at another broker.
     pub published: Option<Published>,
 }
 
 impl Handle {
-    /// The id in the stamps of this broker's messages.
+    /// The broker ID in the stamps of this broker's messages.
     #[must_use]
     pub fn broker_id(&self) -> u64 {
         ids::broker_id(&self.broker)
     }
 
-    /// Creates or updates the session as `wanted`, durably, before any connection has it. Closes a present connection.
+    /// Durably creates or updates a bridge's session before the bridge connects. Closes any existing connection.
     pub async fn prepare_bridge(&self, wanted: &BridgeSession) -> BridgeSessionState {
         let broker = &*self.broker;
         let client_id: ClientId = wanted.client_id.as_str().into();
@@ -108,7 +108,7 @@ impl Handle {
             epoch,
             will: None,
             limits: wanted.limits,
-            // The configuration says whose it is.
+            // The configuration determines the owner.
             takes_foreign: true,
         };
         let mut ops = Vec::new();
@@ -140,7 +140,7 @@ impl Handle {
         }
     }
 
-    /// Announces a bridge of this broker, which may run on another node. Its session gets the queue policy of `wanted`.
+    /// Registers a bridge of this broker, which may run on another node. Its session gets the queue policy of `wanted`.
     #[doc(hidden)]
     pub fn expect_session(&self, wanted: &BridgeSession, is_sink: bool) {
         let client_id: ClientId = wanted.client_id.as_str().into();
@@ -171,13 +171,13 @@ impl Handle {
         self.of_session(client_id, |_| true)
     }
 
-    /// Sets the number of our own bridges, for how many milliseconds messages are recognized by their content (0: not
-    /// at all), and how many bridges a message may pass.
+    /// Configures loop detection: the number of this broker's bridges, the window in milliseconds for detecting
+    /// duplicates by content (0 disables it), and the maximum number of bridges that a message may cross.
     pub fn guard_loops(&self, bridges: usize, window: u64, hops: u8) {
         self.broker.loops.set(bridges, window, hops);
     }
 
-    /// The queue of a bridge's session; nothing if there is none.
+    /// The queue of a bridge's session. All fields are zero if there is no such session.
     #[must_use]
     pub fn bridge_queue(&self, client_id: &str) -> BridgeQueue {
         let (id, mut queue) = self.of_session(client_id, |session| {
@@ -197,8 +197,8 @@ impl Handle {
         queue
     }
 
-    /// The message in a bridge's queue with this packet identifier, if it is there and can be read. It may have to be
-    /// read from disk.
+    /// The message with this packet identifier in a bridge's queue, if it exists and can be read. This may read from
+    /// disk.
     #[must_use]
     pub fn bridge_message(&self, client_id: &str, packet_id: u16) -> Option<Message> {
         self.bridge_entry(client_id, packet_id).ok()?.as_ref().map(as_queued)
@@ -211,7 +211,7 @@ impl Handle {
         self.broker.expected_bridges.with_sessions().into_iter().filter(|id| self.has_session(id)).collect()
     }
 
-    /// Removes a message from [`Self::peek`] that was delivered, durably.
+    /// Durably removes a delivered message that [`Self::peek`] returned.
     ///
     /// # Errors
     /// When this node has lost contact with its cluster.
@@ -229,7 +229,7 @@ impl Handle {
         }
     }
 
-    /// Ends the subscriptions of a renamed bridge that its successor has too, so that the old queue stops growing.
+    /// Removes the subscriptions that a renamed bridge shares with its successor, so that the old queue stops growing.
     ///
     /// # Errors
     /// When this node has lost contact with its cluster.
@@ -268,13 +268,13 @@ impl Handle {
                 renamed.get(sequence).copied().unwrap_or_else(|| nightjar_flow::packet_id(*sequence)) == packet_id
             };
             let is_queued = |sequence: &u64| session.entries_from(*sequence).next() == Some(*sequence);
-            // An overflow can leave a gap of any size behind the head, which only a search can cross.
+            // An overflow can leave a gap of any size after the head, so fall back to a search.
             let search = || session.entries_from(head).take(u16::MAX.into()).find(has_id);
             sequence_of(packet_id, head).filter(is_queued).filter(has_id).or_else(search)
         })
     }
 
-    /// The number of a bridge's session. A session that is deleted and created again gets another number.
+    /// The ID of a bridge's session. A session that is deleted and created again gets a new ID.
     #[must_use]
     pub fn bridge_session_id(&self, client_id: &str) -> Option<SessionId> {
         self.of_session(client_id, |session| Some(session.id()))
@@ -289,13 +289,13 @@ impl Handle {
         Ok(self.browse(client_id, Start::Sequence(sequence), 1)?.pop().filter(|entry| entry.sequence == sequence))
     }
 
-    /// The payload that is retained on `topic`, and since when.
+    /// The retained payload of `topic`, and when it was retained.
     #[must_use]
     pub fn retained_payload(&self, topic: &str) -> Option<(Vec<u8>, Wall)> {
         retained::message(&self.broker, topic).map(|(message, at)| (message.payload().to_vec(), at))
     }
 
-    /// What is retained on `topic`.
+    /// The retained message of `topic`.
     #[must_use]
     pub fn retained_value(&self, topic: &str) -> Option<RetainedValue> {
         let (message, at) = retained::message(&self.broker, topic)?;
@@ -303,8 +303,8 @@ impl Handle {
         Some(RetainedValue { message, at, published })
     }
 
-    /// Queues what is retained on `topic` for the bridge `client_id` once more, at `qos`; a deletion if there is nothing.
-    /// `older`: the stamp of what the remote has.
+    /// Queues the retained message of `topic` again for the bridge `client_id`, at `qos`. Queues a deletion if there is
+    /// no retained message. `older` is the stamp of the remote's value.
     pub fn send_retained_again(&self, client_id: &str, topic: &str, qos: QoS, older: Option<Stamp>) {
         let (store, now) = (&self.broker.store, self.broker.clock.now());
         let message = match retained::message(&self.broker, topic) {
@@ -328,7 +328,7 @@ impl Handle {
         }
     }
 
-    /// Retains what a bridge notes about itself on a topic of its own, without waiting until that is durable.
+    /// Retains a bridge's bookkeeping data on one of its own topics, without waiting for durability.
     pub fn note(&self, topic: &str, payload: &[u8]) {
         let mut message = Message::new(topic, &[], payload);
         (message.qos, message.retain) = (QoS::AtLeastOnce, true);
@@ -337,7 +337,7 @@ impl Handle {
         flush::flush();
     }
 
-    /// The filters of a bridge's session whose retained messages have still to be sent.
+    /// The filters of a bridge's session whose retained messages have not been sent yet.
     #[must_use]
     pub fn bridge_replays(&self, client_id: &str) -> Vec<String> {
         self.of_session(client_id, |session| {
@@ -352,7 +352,7 @@ impl Handle {
         self.of_session(client_id, |session| session.inbound().to_vec())
     }
 
-    /// Applies `look` to the session of `client_id`; the default if there is none.
+    /// Applies `read` to the session of `client_id`. Returns the default value if there is no such session.
     pub(crate) fn of_session<T: Default>(&self, client_id: &str, look: impl FnOnce(&Session) -> T) -> T {
         let store = &self.broker.store;
         store.lock(store.shard_of(client_id)).session_by_client(client_id).map(look).unwrap_or_default()
@@ -365,7 +365,7 @@ fn subscriber_of(broker: &Broker, client_id: &str) -> Option<Arc<Subscriber>> {
     broker.routes.subscriber(shard, session)
 }
 
-/// Queues messages for a bridge as the node that runs it does.
+/// Applies a bridge's stored options, so that this node queues the same messages as the node that runs the bridge.
 pub(crate) fn follow_stored_options(broker: &Broker, subscriber: &Subscriber) {
     let Some((shard, id)) = subscriber.session.filter(|_| is_bridge(&subscriber.client_id)) else { return };
     let stored = broker.store.lock(shard).session(id).and_then(Session::bridge_options);
@@ -374,7 +374,7 @@ pub(crate) fn follow_stored_options(broker: &Broker, subscriber: &Subscriber) {
     }
 }
 
-/// Follows the stored options of all bridges, and stores their counts of missed QoS 0 messages without a sync.
+/// Applies the stored options of all bridges, and stores their counts of missed QoS 0 messages without a sync.
 pub(crate) fn synchronize(broker: &Broker) {
     for subscriber in broker.expected_bridges.with_sessions().iter().filter_map(|id| subscriber_of(broker, id)) {
         follow_stored_options(broker, &subscriber);
@@ -388,8 +388,8 @@ pub(crate) fn synchronize(broker: &Broker) {
     }
 }
 
-/// Changes the subscriptions of a session without a connection to `wanted`, and returns the operations. The
-/// retained messages of a new filter are sent when a connection comes.
+/// Changes the subscriptions of an offline session to `wanted`, and returns the operations. The retained messages of a
+/// new filter are sent when the bridge connects.
 fn resubscribe(
     broker: &Broker,
     shard: ShardId,
@@ -406,8 +406,7 @@ fn resubscribe(
     for (filter, options) in wanted {
         let options = SubscriptionOptions { retain_handling: RetainHandling::Never, ..*options };
         let before = known.remove(filter.as_str());
-        // The route may be missing even if the subscription exists: the session may have been removed and made
-        // again.
+        // Add the route even for an existing subscription, because the session may have been removed and recreated.
         let filter: Arc<str> = filter.as_str().into();
         routes::add(broker, subscriber, &filter, options);
         let same = |known: SubscriptionOptions| {

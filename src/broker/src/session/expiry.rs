@@ -24,15 +24,15 @@ const TICKS_PER_OVERLOAD_CHECK: u64 = 5;
 /// Every 50 ticks (10 s), old deduplication entries and unused shared-subscription queues are removed. Not more often,
 /// because another node may still be publishing the will of an ended session.
 const TICKS_PER_SWEEP: u64 = 50;
-/// For how many milliseconds after it was due a will is known again: by then no process that may still bring it is one of the
+/// How long a will is deduplicated after it was due. By then, every process that could still publish it has left the
 /// cluster.
 const WILL_DEDUP_MS: u64 = 300_000;
-/// Wills and expiries that are seen to at a time.
+/// The maximum number of wills and expiries that are processed concurrently.
 const MAX_DUE_PER_TICK: usize = 256;
-/// Entries of queues that are looked through for expired ones at a time: each that is dropped takes memory for a moment.
+/// The maximum number of queue entries that are checked for expiry at a time. Each dropped entry briefly uses memory.
 pub(super) const MAX_EXPIRING: u64 = 16_384;
 
-/// The task that handles passed deadlines.
+/// The task that handles deadlines that have passed.
 pub(crate) async fn run(broker: Arc<Broker>) {
     let mut interval = task::interval(PERIOD);
     let (mut due, mut ended) = (Vec::new(), Ended::default());
@@ -60,7 +60,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             }
             take_due(&broker, shard, &steps, &mut due);
             for due in due.drain(..) {
-                // Many run at a time, so that they share syncs. The next ones wait here.
+                // Deadlines are handled concurrently, so that they share syncs. The semaphore bounds their number.
                 let Ok(permit) = Arc::clone(&permits).acquire_many_owned(weight(&broker, shard, &due)).await else {
                     return;
                 };
@@ -71,10 +71,10 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     }
 }
 
-/// By shard: ended sessions that still had deduplication entries at the last sweep.
+/// The ended sessions that still had deduplication entries at the last sweep, each with the shard of those entries.
 type Ended = HashSet<(ShardId, (ShardId, SessionId))>;
 
-/// As how many of [`MAX_DUE_PER_TICK`] something counts.
+/// The number of the [`MAX_DUE_PER_TICK`] permits that a deadline takes.
 fn weight(broker: &Broker, shard: ShardId, due: &Due) -> u32 {
     let Due::Messages { session } = due else { return 1 };
     let queued = broker.store.lock(shard).session(*session).map_or(0, Session::queued);
@@ -87,15 +87,14 @@ fn is_due(broker: &Broker, shard: ShardId, steps: &ClockSteps) -> bool {
     next.is_some_and(|deadline| deadline <= steps.expired_before() || steps.untrusted_range().is_some())
 }
 
-/// Whether this node leads the shard, and has applied everything that was committed there. Otherwise clients may
-/// have come back that this node still takes for absent.
+/// Whether this node leads the shard and has applied all its committed entries. Otherwise this node could treat a
+/// reconnected client as offline.
 async fn is_current_leader(broker: &Broker, shard: ShardId) -> bool {
     let cluster = &broker.cluster;
     cluster.leads(shard) && cluster.may_acknowledge() && cluster.read_barrier(shard).await
 }
 
-/// Collects the deadlines that have passed. Nothing is deleted because the clock was set forward, and no will is
-/// late because of it.
+/// Collects the deadlines that have passed. A forward jump of the clock neither deletes anything nor delays a will.
 fn take_due(broker: &Broker, shard: ShardId, steps: &ClockSteps, due: &mut Vec<Due>) {
     let mut store = broker.store.lock(shard);
     if store.next_deadline().is_some_and(|deadline| deadline <= steps.expired_before()) {
@@ -106,8 +105,8 @@ fn take_due(broker: &Broker, shard: ShardId, steps: &ClockSteps, due: &mut Vec<D
     }
 }
 
-/// Removes deduplication entries of sessions that had already ended at the last sweep, and of wills and delayed
-/// messages due more than five minutes ago. The leader of such a session's shard does it.
+/// Removes the deduplication entries of sessions that had already ended at the last sweep, and of wills and delayed
+/// messages due more than five minutes ago. Only the leader of the session's shard removes them.
 fn expire_deduplication(broker: &Broker, ended: &mut Ended) {
     if !broker.cluster.may_acknowledge() {
         return;
@@ -135,7 +134,7 @@ fn expire_deduplication(broker: &Broker, ended: &mut Ended) {
             if is_over && !ended.contains(&(of, session)) {
                 now.insert((of, session));
             } else if is_over {
-                // All that there are.
+                // An empty list removes all entries of the session.
                 ops.push((of, Op::ForgetPublications { session, numbers: Vec::new() }));
             } else if !numbers.is_empty() {
                 ops.push((of, Op::ForgetPublications { session, numbers }));
@@ -169,8 +168,8 @@ async fn run_due(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<O
     }
 }
 
-/// Returns false unless the session is a bridge's. Its expired messages must be read, because those that have exceeded
-/// `queue_age` become dead letters.
+/// Reports the expired messages of a bridge's session, or returns false for any other session. A bridge's expired
+/// messages must be read, because those older than `queue_age` become dead letters.
 fn report_expired_of_bridge(broker: &Broker, shard: ShardId, id: SessionId, now: Wall) -> bool {
     let state = broker.store.lock(shard);
     let Some(session) = state.session(id).filter(|session| is_bridge(session.client_id())) else { return false };
@@ -186,8 +185,8 @@ fn report_expired_of_bridge(broker: &Broker, shard: ShardId, id: SessionId, now:
     true
 }
 
-/// Ends a session that has expired, unless its client has come back. Messages of shared subscriptions in its queue
-/// go to other members first.
+/// Ends an expired session, unless its client has reconnected. First redistributes its shared-subscription messages to
+/// other members.
 async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: &ClientId, expires: Wall) {
     let _client_lock = broker.registry.lock_client(client_id).await;
     if !broker.store.lock(shard).session(session).is_some_and(|session| session.is_expired(expires)) {
@@ -202,7 +201,7 @@ async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: 
     tracing::info!(client = %nightjar_telemetry::escape(client_id), "session expired");
 }
 
-/// Checks memory, disk and store, and logs when memory or disk passes its mark. Called once a second.
+/// Checks memory, disk and store, and logs when memory or disk crosses its watermark. Called once a second.
 fn check_watermarks(broker: &Broker) {
     overload::applies_backpressure(broker);
     overload::check_memory(broker);
@@ -260,7 +259,7 @@ pub(crate) mod tests {
         assert!(broker.store.wait_blocking(position, PATIENCE));
     }
 
-    /// The passed deadlines, as text.
+    /// Describes the deadlines that have passed.
     fn due(broker: &Broker) -> Vec<String> {
         let mut due = Vec::new();
         take_due(broker, ShardId(0), &broker.time.steps(), &mut due);

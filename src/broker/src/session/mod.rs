@@ -1,13 +1,13 @@
-//! Sessions, wills, and expiry: what outlives a connection.
+//! The state that outlives a connection: sessions, wills and their expiry.
 //!
-//! | file | what it does |
+//! | Module | Responsibility |
 //! | --- | --- |
-//! | `stored` | makes subscribers and routes of the sessions in the store, and keeps their limits in force |
-//! | `takeover` | sees to it that a session has one connection in the whole cluster |
-//! | `previous` | finishes what an earlier connection has left |
-//! | `wills`, `expiry` | publish wills, and end what has expired |
-//! | `startup`, `shard_replacement` | repair after a restart, and after a snapshot of another node |
-//! | `bridge` | the session of a bridge of our own |
+//! | `stored` | Creates subscribers and routes for stored sessions, and updates their queue limits |
+//! | `takeover` | Ensures that a session has at most one connection in the cluster |
+//! | `previous` | Cleans up after a session's previous connection |
+//! | `wills`, `expiry` | Publish wills; remove expired sessions and messages |
+//! | `startup`, `shard_replacement` | Recover after a restart; recover after installing a snapshot |
+//! | `bridge` | Manages the sessions of this broker's bridges |
 
 pub(crate) mod bridge;
 pub(crate) mod expiry;
@@ -20,12 +20,12 @@ pub(crate) mod wills;
 
 use nightjar_base::{SessionId, ShardId};
 
-/// The connection's durable side.
+/// Links a connection to its stored session.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionBinding {
     pub(crate) shard: ShardId,
     pub(crate) session: SessionId,
     pub(crate) epoch: u64,
-    /// Whether subscriptions and queue are durable; if not, only the will is.
+    /// Whether the subscriptions and the queue are stored. Otherwise only the will is stored.
     pub(crate) queue: bool,
 }

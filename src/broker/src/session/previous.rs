@@ -1,4 +1,4 @@
-//! What an earlier connection has left behind in its session.
+//! Cleans up after a session's previous connection.
 
 use crate::session::wills;
 use crate::{Broker, groups};
@@ -6,9 +6,9 @@ use nightjar_base::{SessionId, ShardId};
 use nightjar_shard::Session;
 use nightjar_shard::internal::Op;
 
-/// Finishes what an earlier connection left behind, before its session is resumed or ended. Publishes its will if
-/// that is due, or if the session ends now [MQTT-3.1.3-9]. Gives the messages of shared subscriptions in the queue
-/// of an ending session to other members. False if this node cannot publish the will at present.
+/// Cleans up after the previous connection, before its session is resumed or ended. Publishes the will if it is due, or
+/// if the session ends now [MQTT-3.1.3-9]. Redistributes the shared-subscription messages of an ending session to other
+/// members. Returns false if this node cannot currently publish the will.
 pub(crate) async fn finish(
     broker: &Broker,
     shard: ShardId,

@@ -1,7 +1,7 @@
-//! What happens to sessions and routes while a snapshot replaces a shard, because this node was too far behind.
+//! Maintains sessions and routes while a snapshot replaces a shard on a node that has fallen too far behind.
 //!
 //! ```text
-//! replacing: its clients are sent elsewhere, its routes stay ─► the store is empty, then new ─► replaced: new routes, then the old ones go
+//! disconnect clients, keep routes ─► clear and refill the shard ─► add new routes ─► remove stale routes
 //! ```
 //! A message that is routed in between still reaches every session that had subscribed before.
 
@@ -15,18 +15,18 @@ use std::sync::Arc;
 /// The sessions of a shard with their filters.
 type SessionFilters = Vec<(SessionId, Vec<Arc<str>>)>;
 
-/// The shards that are being replaced, with the sessions that they had.
+/// The shards that are being replaced, each with its previous sessions.
 #[derive(Default)]
 pub(crate) struct ReplacedShards(Mutex<BTreeMap<ShardId, SessionFilters>>);
 
 impl ReplacedShards {
-    /// Whether a snapshot is about to replace this shard, so that the store does not know its sessions for now.
+    /// Whether a snapshot is replacing this shard, so that its sessions may be temporarily missing from the store.
     pub(crate) fn contains(&self, shard: ShardId) -> bool {
         self.0.lock().contains_key(&shard)
     }
 }
 
-/// Sends the clients whose sessions are in this shard elsewhere. The routes to the sessions stay.
+/// Disconnects the clients whose sessions are in this shard, and keeps the routes to those sessions.
 pub(crate) fn begin(broker: &Broker, shard: ShardId) {
     let mut sessions: SessionFilters = {
         let store = broker.store.lock(shard);
@@ -35,7 +35,7 @@ pub(crate) fn begin(broker: &Broker, shard: ShardId) {
     };
     for (session, filters) in &mut sessions {
         let Some(subscriber) = broker.routes.subscriber(shard, *session) else { continue };
-        // The newest subscriptions of its connection may not be in the store yet.
+        // The connection's newest subscriptions may not be in the store yet.
         filters.extend(subscriber.filters().keys().cloned());
         if let Some(client) = &*subscriber.client() {
             client.fence();
@@ -44,7 +44,8 @@ pub(crate) fn begin(broker: &Broker, shard: ShardId) {
     broker.replaced_shards.0.lock().insert(shard, sessions);
 }
 
-/// A fault that the simulation has to find: the routes to the sessions of a shard go as soon as a snapshot has emptied it.
+/// An injected fault that the simulation must detect: removes a shard's routes as soon as a snapshot has emptied the
+/// shard.
 #[cfg(feature = "simulation")]
 pub(crate) fn drop_routes_too_early(broker: &Broker) {
     let shards: Vec<ShardId> = broker.replaced_shards.0.lock().keys().copied().collect();
@@ -53,7 +54,7 @@ pub(crate) fn drop_routes_too_early(broker: &Broker) {
     }
 }
 
-/// Adds the routes of the new sessions, and removes those that are not there any more.
+/// Adds the routes of the snapshot's sessions, and removes stale routes.
 pub(crate) fn end(broker: &Broker, shard: ShardId) {
     stored::load(broker, shard);
     let sessions = broker.replaced_shards.0.lock().remove(&shard).unwrap_or_default();

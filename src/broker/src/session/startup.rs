@@ -1,4 +1,4 @@
-//! Recovery before the first client is let in: repairs what a crash, a stop or an older version left behind.
+//! Recovers from a crash, a shutdown or an upgrade before the broker accepts clients.
 
 use crate::session::expiry::MAX_EXPIRING;
 use crate::session::stored;
@@ -8,8 +8,8 @@ use nightjar_policy::is_bridge;
 use nightjar_shard::internal::Op;
 use nightjar_shard::{STANDALONE, Session};
 
-/// Detaches the sessions of connections that no longer exist, so that their wills become due. Messages of shared
-/// subscriptions that they held wait for other members, and queues get the present limits.
+/// Detaches the sessions of connections that no longer exist, so that their wills become due. Releases their
+/// shared-subscription messages to other members, and applies the current limits to the queues.
 pub(crate) async fn recover(broker: &Broker) {
     let mut last = None;
     for shard in (0..broker.store.shard_count()).map(ShardId) {
@@ -19,11 +19,11 @@ pub(crate) async fn recover(broker: &Broker) {
             let (session, epoch) = (session.id(), session.epoch());
             (shard, Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: sent, now })
         };
-        // In a cluster others may have connections.
+        // In a cluster, other attached sessions may have live connections on other nodes.
         let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
         let mut ops = Vec::new();
         if broker.cluster.is_standalone() && crate::dead_letters::enable(broker, shard, &mut ops) && !ops.is_empty() {
-            // Later operations follow it in the journal, so the start need not wait.
+            // Later operations follow this one in the journal, so startup need not wait for it.
             broker.store.submit_ops(&mut ops, None);
         }
         let mut ops: Vec<_> = {
@@ -77,8 +77,8 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
     }
 }
 
-/// Drops the waiting messages that have expired while the broker was down. A client that came before the first tick
-/// would get those of QoS 2 that it may have been sent.
+/// Drops the queued messages that expired while the broker was down. Otherwise a client that connects before the first
+/// expiry tick would get the expired QoS 2 messages that may have been sent to it.
 async fn drop_expired(broker: &Broker, shard: ShardId) {
     let now = broker.time.steps().expired_before();
     let has_some = |session: &&Session| session.may_have_expired_messages(now) && !is_bridge(session.client_id());

@@ -1,4 +1,4 @@
-//! The sessions in the store: their subscribers and routes, what they were sent, and the limits of their queues.
+//! Stored sessions: their subscribers and routes, their send positions, and their queue limits.
 
 use crate::{Broker, routes};
 use nightjar_base::{SessionId, ShardId};
@@ -6,7 +6,7 @@ use nightjar_policy::is_bridge;
 use nightjar_shard::Session;
 use nightjar_shard::internal::Op;
 
-/// Sessions whose limits one operation changes.
+/// The maximum number of sessions whose limits one operation changes.
 const SESSIONS_PER_OP: usize = 10_000;
 
 /// Creates the subscribers and routes of a shard's sessions.
@@ -23,9 +23,9 @@ pub(crate) fn load(broker: &Broker, shard: ShardId) {
     }
 }
 
-/// The first sequence of a session's queue that was certainly never sent. After a crash that is unknown: the client may
-/// have acknowledged any number of messages, and been sent others, whose acknowledgements were not on disk yet. So all
-/// carry DUP, which says that they may have been sent [MQTT-3.3.1-1]. A bridge wants a bound.
+/// The first sequence of a session's queue that was certainly never sent. After a crash, the send position is unknown,
+/// because acknowledgements may not have reached the disk. All queued messages then carry DUP, which means that they
+/// may have been sent [MQTT-3.3.1-1]. For a bridge, the uncertain range is limited to one further window.
 pub(super) fn first_certainly_unsent(broker: &Broker, session: &nightjar_shard::Session) -> u64 {
     let next = session.next_sequence();
     let sent = match session.attached() {
@@ -39,7 +39,7 @@ pub(super) fn first_certainly_unsent(broker: &Broker, session: &nightjar_shard::
     session.first_unsent().max(sent)
 }
 
-/// Gives the queues of a shard's sessions the limits that are in force, whenever their clients were here last.
+/// Applies the current queue limits to all of a shard's sessions except bridges, including offline sessions.
 pub(crate) fn update_limits(broker: &Broker, shard: ShardId) {
     let limits = broker.limits.load().queue;
     let others = |session: &&Session| *session.limits() != limits && !is_bridge(session.client_id());
@@ -51,8 +51,8 @@ pub(crate) fn update_limits(broker: &Broker, shard: ShardId) {
     }
 }
 
-/// Whether a session may outlive its connection. The others are stored only so that a client has one connection in the
-/// whole cluster.
+/// Whether a session may outlive its connection. Other sessions are stored only to ensure one connection per client ID
+/// in the cluster.
 pub(super) fn is_persistent(session: &Session) -> bool {
     session.expiry() > 0 || session.subscription_count() > 0
 }

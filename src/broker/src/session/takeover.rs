@@ -1,11 +1,11 @@
 //! Session takeover between nodes: a session has one connection in the whole cluster.
 //!
 //! ```text
-//! CONNECT ─► read the shard ─► another process has the session: evict ─► attach ─► another came in between: try again
-//!                                                                           └────► CONNACK
+//! CONNECT ─► read the shard ─► evict any other process's connection ─► attach ─► lost a race: try again
+//!                                                                        └─────► CONNACK
 //! ```
-//! No operation takes a session from another process. So the process that has it knows that nothing of earlier
-//! connections is in flight, even if its own operation was applied late.
+//! No operation takes a session away from another process. The owning process therefore knows that no operation of an
+//! earlier connection is in flight, even if its own attach was applied late.
 
 use crate::cluster::pending_attaches::AttachOutcome;
 use crate::outbound::client::CloseReason;
@@ -23,19 +23,19 @@ use nightjar_shard::{QueueLimits, Session, Will};
 use nightjar_store::Store;
 use std::sync::Arc;
 
-/// How often to try again if another connection takes the session in between.
+/// The maximum number of attempts when other connections keep taking the session.
 pub(crate) const MAX_TAKEOVER_TRIES: usize = 4;
 
-/// Recently fenced processes, whose operations may still be in flight.
+/// How many recently fenced processes are checked, because their operations may still be in flight.
 const MAX_FENCED: usize = 32;
 
-/// The answer to a client that cannot be accepted without a quorum.
+/// The refusal for a client that cannot be accepted without a quorum.
 pub(crate) const NO_QUORUM: ConnectError =
     ConnectError::new(ReasonCode::ServerUnavailable, Cause::NoQuorum, "this node has no quorum");
 pub(crate) const IN_USE: ConnectError =
     ConnectError::new(ReasonCode::ServerBusy, Cause::DuplicateClientId, "another connection is using the client ID");
 
-/// A connection of this node that is about to have its session.
+/// A request to attach a local connection to its session.
 pub(crate) struct AttachRequest {
     pub(crate) client_id: ClientId,
     pub(crate) user: Option<Arc<str>>,
@@ -59,8 +59,8 @@ pub(crate) struct AttachedSession<'a> {
 }
 
 /// Fences dead processes on every shard. A process that one shard has fenced may not be fenced on another yet, which
-/// would still apply what it had proposed for a client. So this node proposes that first, before anything of the
-/// client's own.
+/// would still apply that process's proposals for a client. This node therefore proposes the fence before any of the
+/// client's operations.
 fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
     let known: Vec<u64> = store.lock(shard).fenced().take(MAX_FENCED).collect();
     if known.is_empty() {
@@ -77,16 +77,16 @@ fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
     }
 }
 
-/// The op for it.
+/// Builds the operation for an attach request.
 pub(crate) fn attach_op(broker: &Broker, attaching: AttachRequest) -> Op {
     let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits, takes_foreign } = attaching;
-    // For whether there is a session to resume.
+    // This time decides whether an existing session has expired or can be resumed.
     let now = broker.time.steps().expired_before();
     if broker.cluster.is_standalone() {
         return Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now };
     }
     let (incarnation, will) = (broker.cluster.incarnation(), will.map(Box::new));
-    // Older nodes cannot compare the owner where the log decides.
+    // Older nodes cannot check the owner while applying the operation.
     if takes_foreign || !broker.cluster.supports_users() {
         Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
     } else {
@@ -94,8 +94,8 @@ pub(crate) fn attach_op(broker: &Broker, attaching: AttachRequest) -> Op {
     }
 }
 
-/// Waits until the last operations of an old connection at this node are applied, so that its session can be
-/// finished. Returns false after a timeout. On a standalone node a session that is resumed needs no wait.
+/// Waits until the last operations of a previous local connection are applied, so that its session can be cleaned up.
+/// Returns false after a timeout. Resuming a session on a standalone node needs no wait.
 pub(crate) async fn previous_connection_ended(broker: &Broker, resumes: bool) -> bool {
     (resumes && broker.cluster.is_standalone()) || broker.cluster.is_applied_in_time(broker.store.wait_idle()).await
 }
@@ -124,12 +124,12 @@ pub(crate) fn detach_when_attached(
     });
 }
 
-/// Closes the connection that another node may have of this client. `may_take` decides before anything is done to
-/// the session, and again whenever another connection came in between. It gets the session's owner and the node
-/// that has a connection of it, as all that is committed has them.
+/// Closes any connection that this client has on another node. `may_take` authorizes the takeover before the session is
+/// changed, and again after each lost race. Its arguments are the session's owner and the connected process, according
+/// to the latest committed state.
 ///
-/// If `is_optimistic`, a client ID that this node does not know is assumed to have no session, which saves a round trip. The
-/// shard refuses the attachment if that was wrong and matters.
+/// If `is_optimistic`, a client ID that this node does not know is assumed to have no session, which saves a round
+/// trip. The shard refuses the attachment if it finds a conflicting session.
 pub(crate) async fn take_over(
     broker: &Broker,
     client_id: &ClientId,
@@ -176,10 +176,10 @@ pub(crate) async fn take_over(
     Err(IN_USE)
 }
 
-/// Applies the detach of the client's last connection, if its node has deferred that. The session would otherwise count as taken
-/// over, or as that of another user. Returns false after a timeout.
+/// Applies the detach of the client's last connection, if its node has deferred it. Otherwise the new connection would
+/// count as a takeover, or be refused as another user. Returns false after a timeout.
 async fn apply_deferred_detach(broker: &Broker, shard: ShardId, client_id: &ClientId) -> bool {
-    /// The epoch of no connection: an eviction with it only submits the deferred detaches.
+    /// An epoch that matches no connection. An eviction with it only submits the deferred detaches.
     const NO_EPOCH: u64 = 0;
     let cluster = &broker.cluster;
     let may_be_deferred =
@@ -196,9 +196,8 @@ async fn apply_deferred_detach(broker: &Broker, shard: ShardId, client_id: &Clie
     }
 }
 
-/// Whether this connection still has its session. Another connection may have taken it, the shard may have been
-/// replaced by a snapshot, or this process may have been fenced, which is known here before its sessions are
-/// detached.
+/// Whether this connection still owns its session. Another connection may have taken it, a snapshot may have replaced
+/// the shard, or this process may have been fenced. The process learns of a fence before its sessions are detached.
 pub(crate) fn still_owns(broker: &Broker, of: &SessionBinding, subscriber: &Subscriber) -> bool {
     let is_at = |session: &Session| broker.cluster.is_attached_here(session, of.epoch);
     broker.cluster.is_standalone()
@@ -206,7 +205,7 @@ pub(crate) fn still_owns(broker: &Broker, of: &SessionBinding, subscriber: &Subs
             && (subscriber.session.is_none() || broker.routes.is_current(subscriber)))
 }
 
-/// A connection, of any node, was attached to its session.
+/// Handles the attachment of a connection on any node to its session.
 pub(crate) fn attached(broker: &Broker, attached: &AttachedSession<'_>) {
     let AttachedSession { shard, session, client_id, incarnation, epoch, present } = *attached;
     let is_here = incarnation == broker.cluster.incarnation();
@@ -224,14 +223,14 @@ pub(crate) fn attached(broker: &Broker, attached: &AttachedSession<'_>) {
     }
 }
 
-/// An attachment, of any node, was ignored.
+/// Handles an attachment, from any node, that the shard has refused.
 pub(crate) fn not_attached(broker: &Broker, incarnation: u64, epoch: u64) {
     if incarnation == broker.cluster.incarnation() {
         broker.cluster.pending_attaches.set_outcome(epoch, AttachOutcome::Refused);
     }
 }
 
-/// A session's connection at `incarnation` is over.
+/// Handles the end of a session's connection to the process `incarnation`.
 pub(crate) fn detached(broker: &Broker, shard: ShardId, session: SessionId, incarnation: u64) {
     if let Some(subscriber) = broker.routes.subscriber(shard, session)
         && subscriber.remote_incarnation() == Some(IncarnationId(incarnation))
@@ -240,8 +239,9 @@ pub(crate) fn detached(broker: &Broker, shard: ShardId, session: SessionId, inca
     }
 }
 
-/// A shard has detached the session of `client_id`, because `incarnation` was fenced. If that is this process, the next entries
-/// are for another connection. The control group reports the fence too, but may be applied later.
+/// Handles a session that was detached because `incarnation` was fenced. If that is this process, closes the client at
+/// once, because later entries belong to another connection. The control group reports the fence too, but possibly
+/// later.
 pub(crate) fn fenced(broker: &Broker, client_id: &str, incarnation: u64) {
     if incarnation == broker.cluster.incarnation()
         && let Some(client) = broker.registry.find(client_id)
@@ -250,8 +250,8 @@ pub(crate) fn fenced(broker: &Broker, client_id: &str, incarnation: u64) {
     }
 }
 
-/// Closes the connection that a client has here since `epoch`, because it connects to another node. Returns when
-/// all its operations are in the store, the end of the connection included.
+/// Closes a client's local connection with this `epoch`, because the client is connecting to another node. Returns once
+/// all operations of the connection are applied, including its detach.
 pub(crate) async fn evict_client(broker: &Broker, client_id: &str, epoch: u64) {
     if let Some(client) = broker.registry.find(client_id).filter(|client| client.info.epoch == epoch) {
         broker.registry.count_takeover(client_id, broker.limits.load().takeovers_per_minute, broker.clock.tick());
@@ -262,10 +262,11 @@ pub(crate) async fn evict_client(broker: &Broker, client_id: &str, epoch: u64) {
     broker.store.wait_idle().await;
 }
 
-/// Ends the connections that wait for an acknowledgement which this node cannot give, or all of them.
+/// Closes the connections that wait for an acknowledgement that this node cannot send. If `all`, closes every
+/// connection.
 pub(crate) fn close_unacknowledged(broker: &Broker, all: bool) {
     if all {
-        // This process was fenced: what it had submitted is dropped.
+        // This process was fenced, so its pending operations are dropped.
         broker.groups.abandon_rounds();
     }
     for client in broker.registry.clients() {

@@ -1,10 +1,12 @@
 //! Wills, from CONNECT to publication.
 //!
-//! A will is stored with the attachment of its session ([`Op::Attach`]). When the connection ends, it is published at
-//! once or waits, as [`Will::due_after`](nightjar_shard::Will::due_after) says; after a crash it waits too. The leader of
-//! the shard publishes it when it is due, with `Detach` or `WillDone` (in a cluster: before), and under a publication number of
-//! its own, so it is published once. In a cluster, `cluster/reconcile` detaches the sessions of a dead node, which makes
-//! their wills due.
+//! A will is stored when its session is attached ([`Op::Attach`]). When the connection ends, the will is published
+//! immediately or after a delay ([`Will::due_after`](nightjar_shard::Will::due_after)). The delay also applies after a
+//! crash.
+//!
+//! The shard's leader publishes a due will together with `Detach` or `WillDone`, or before that operation in a cluster.
+//! A unique publication number prevents duplicates. In a cluster, `cluster/reconcile` detaches the sessions of a dead
+//! node, which makes their wills due.
 
 use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
@@ -26,7 +28,7 @@ use tokio::sync::OwnedSemaphorePermit;
 /// A will that must be published now.
 struct DueWill {
     epoch: u64,
-    /// When it was due.
+    /// When the will became due.
     due: Wall,
     client_id: ClientId,
     user: Option<Arc<str>>,
@@ -44,31 +46,32 @@ impl DueWill {
     }
 }
 
-/// Among the numbers of a session's publications, wills have this bit.
+/// The bit that marks a session's publication number as that of a will.
 const WILL_NUMBER: u64 = 1 << 63;
 
-/// Bits of the epoch in the number of a will: connections that follow each other at a node have epochs that do.
+/// The number of low epoch bits in a will's number. They suffice because successive connections on a node have
+/// consecutive epochs.
 const EPOCH_BITS: u32 = 28;
 
-/// A will's expiry interval, as a time since 0. `Message::expires` holds it until the will is published;
-/// [`as_published`] then adds the time.
+/// Encodes a will's expiry interval as a time since 0. `Message::expires` holds this value until [`as_published`] adds
+/// the publication time.
 pub(crate) fn interval_as_expiry(seconds: u32) -> Wall {
     Wall::default().plus_seconds(seconds.into())
 }
 
-/// The publication number of a will: the same on whichever node publishes it, and no other will's. It contains the time
-/// when the will was due, so that its deduplication entry can be removed later.
+/// The publication number of a will. It is unique, and every node computes the same value. It contains the due time, so
+/// that the deduplication entry can be removed later.
 fn will_number(epoch: u64, due: Wall) -> u64 {
     let seconds = (due.0 / 1_000) << EPOCH_BITS;
     WILL_NUMBER | seconds | (epoch & ((1 << EPOCH_BITS) - 1))
 }
 
-/// Whether it is the number of a will that was due before `time`.
+/// Whether `number` belongs to a will that was due before `time`.
 pub(super) fn is_will_before(number: u64, time: Wall) -> bool {
     number & WILL_NUMBER != 0 && number < will_number(0, time)
 }
 
-/// The will's message as it is published at `now`: its expiry interval begins.
+/// The will's message with its expiry interval starting at `now`.
 fn as_published(will: &Arc<Message>, now: Wall) -> Arc<Message> {
     let Some(interval) = will.expires else { return Arc::clone(will) };
     let mut message = Message::clone(will);
@@ -76,7 +79,8 @@ fn as_published(will: &Arc<Message>, now: Wall) -> Arc<Message> {
     Arc::new(message)
 }
 
-/// Publishes a will. Full queues are skipped. If no more messages may be retained, only the subscribers get it.
+/// Publishes a will. Full queues are skipped. If a retained-message limit is reached, the will is delivered but not
+/// retained.
 pub(crate) fn publish(
     broker: &Broker,
     author: Author<'_>,
@@ -98,12 +102,12 @@ pub(crate) fn publish(
     }
 }
 
-/// Publishes the will of a connection that has ended, if its session `owes` it, and appends the operation that records that. In a
-/// cluster all shards have the will by then, and a repeated will is ignored. False if this node has no lease, or was fenced
-/// meanwhile: the will may still be owed.
+/// Publishes the will of a closed connection if `owes` is true for its session, and appends `WillDone`. In a cluster,
+/// all shards have stored the will on return, and ignore a repetition. Returns false if this node has no lease or was
+/// fenced meanwhile, in which case the will may still be pending.
 ///
-/// The will has also reached the other nodes, or what its client publishes next could overtake it. `permit` is given back before
-/// that wait, so that a slow link holds up no other will.
+/// Also waits until the will has reached the other nodes, because the client's next messages could overtake it.
+/// `permit` is released before that wait, so that a slow link delays no other will.
 pub(super) async fn publish_owed(
     broker: &Broker,
     (shard, session): (ShardId, SessionId),
@@ -116,7 +120,7 @@ pub(super) async fn publish_owed(
         return true;
     }
     let Some(incarnation) = broker.cluster.leased_incarnation().await else { return false };
-    // With its lease this node knows whether another one has published it.
+    // Check again: with a lease, this node knows whether another node has published the will.
     let Some(DueWill { epoch, due, client_id, user, publisher, message }) = owed() else { return true };
     let name = broker.limits.load().resolver(None).topic(message.topic());
     let author = Author { client_id: &client_id, publisher: publisher.as_deref() };
@@ -148,8 +152,8 @@ pub(super) async fn publish_owed(
     true
 }
 
-/// Publishes a delayed will, unless its client has come back. The will and the operation that records it become
-/// durable together, so it is published once even after a crash.
+/// Publishes a delayed will, unless its client has reconnected. The will and its `WillDone` become durable together, so
+/// it is published exactly once even after a crash.
 pub(super) async fn publish_delayed(
     broker: &Broker,
     shard: ShardId,
@@ -160,7 +164,7 @@ pub(super) async fn publish_delayed(
 ) {
     let _client_lock = broker.registry.lock_client(client_id).await;
     let mut ops = Vec::new();
-    // The deadline does not come again at this node, which may stay the leader.
+    // Retry here, because the deadline fires only once on this node, which may remain the leader.
     while !publish_owed(broker, (shard, session), |of| of.epoch() == epoch, &mut ops, permit).await {}
     if !ops.is_empty() {
         let position = broker.store.submit_ops(&mut ops, None);

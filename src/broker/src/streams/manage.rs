@@ -13,9 +13,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The messages that one operation trims. Applying it takes about a millisecond.
+/// The maximum number of messages that one operation trims. Applying it takes about a millisecond.
 pub(super) const TRIM_STEP: u64 = 65_536;
-/// How often a change is repeated when other nodes change the same definition.
+/// The number of attempts at a change that conflicts with other nodes' changes to the same definition.
 const ATTEMPTS: usize = 5;
 
 /// The state of one stream on this node.
@@ -23,7 +23,7 @@ const ATTEMPTS: usize = 5;
 pub struct StreamStatus {
     /// The stream's name.
     pub name: String,
-    /// Its definition.
+    /// The stream's definition.
     pub definition: Definition,
     /// The offsets of its messages.
     pub offsets: Range<u64>,
@@ -31,7 +31,7 @@ pub struct StreamStatus {
     pub bytes: u64,
 }
 
-/// What has gone wrong with streams on this node.
+/// The actual and impending data losses of streams on this node.
 #[derive(Clone, Debug, Default)]
 pub struct StreamLosses {
     /// The QoS 0 messages that were not recorded for lack of space.
@@ -52,7 +52,7 @@ pub(super) fn unknown_stream(broker: &Broker) -> StreamError {
     StreamError::NotFound(format!("no such stream; {known}"))
 }
 
-/// Changes a definition, or removes it for `None`. Returns when this node has the result.
+/// Changes a definition, or removes it if `change` returns `None`. Returns once this node has applied the change.
 pub(super) async fn update(
     broker: &Broker,
     name: &str,
@@ -97,7 +97,7 @@ impl Handle {
         let status = |(name, KnownStream { definition, configured }): (&String, &KnownStream)| {
             let mut definition = definition.clone().unwrap_or_default();
             if let Some(own) = configured {
-                // The definition follows the configuration within a second, and recording does so at once.
+                // The stored definition lags the configuration by up to a second, but recording follows it immediately.
                 let node = self.broker.cluster.own_name().unwrap_or_default();
                 definition.configure(&node, Some(own), |_| true, self.broker.clock.now());
             }
@@ -117,7 +117,7 @@ impl Handle {
         Some((oldest, scan::time_at(&self.broker, id, stream.offsets.end - 1).await.ok()??))
     }
 
-    /// What has gone wrong with streams on this node.
+    /// The actual and impending data losses of streams on this node.
     #[doc(hidden)]
     #[must_use]
     pub fn stream_losses(&self) -> StreamLosses {
@@ -131,7 +131,7 @@ impl Handle {
         }
     }
 
-    /// Changes a stream that is in no configuration. Returns when every node records accordingly.
+    /// Changes a stream that no configuration file defines. Returns once every node has applied the change.
     async fn change_managed_stream(
         &self,
         name: &str,

@@ -38,7 +38,7 @@ const SKIPPED_PROPERTY: &str = "stream-skipped";
 pub enum StreamError {
     /// The object does not exist.
     NotFound(String),
-    /// The request is wrong.
+    /// The request is invalid.
     Invalid(String),
     /// The current state forbids the request.
     Conflict(String),
@@ -58,7 +58,7 @@ fn arrival(entry: &StoredEntry) -> Wall {
 /// A copy of a recorded message for a reader, with its offset and time. It does not expire, because that would leave a gap.
 fn labeled(entry: &StoredEntry, skipped: u64) -> Message {
     let (source, mut properties) = (&entry.message, Vec::new());
-    // A publisher must not be able to forge them.
+    // Remove existing labels, so that a publisher cannot forge them.
     let is_label = |property: &Forwarded<'_>| {
         matches!(property, Forwarded::User(OFFSET_PROPERTY | TIME_PROPERTY | SKIPPED_PROPERTY, _))
     };

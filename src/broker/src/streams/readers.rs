@@ -1,7 +1,7 @@
 //! Sends streams to the MQTT clients that subscribe to `$stream/NAME`.
 //!
-//! Old and new messages take the same path, so nothing can fall between them. A persistent session gets a page at a time into
-//! its queue, and the same operation moves its stored position. A transient session's position is in memory.
+//! Old and new messages take the same path, so none is missed at the transition. For a persistent session, one
+//! operation queues a page and advances the stored position. A transient session's position is in memory.
 
 use super::{labeled, scan};
 use crate::Broker;
@@ -27,12 +27,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The subscriptions to streams of one connection. Each buffers a page.
+/// The maximum number of stream subscriptions per connection. Each buffers a page.
 pub(crate) const MAX_READERS: usize = 16;
 /// A reader that waits for its socket or its queue polls at intervals that double within this range.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// How often a position is stored that has only passed messages for other readers.
+/// How often the position is stored while the reader only skips messages that do not match.
 const SAVE_INTERVAL_MS: u64 = 5_000;
 
 #[derive(Default)]
@@ -42,7 +42,7 @@ struct Shared {
     wake: Notify,
 }
 
-/// The readers of one connection. Dropping it ends them.
+/// The readers of one connection. Dropping this value stops them.
 pub(crate) struct Readers {
     shared: Arc<Shared>,
     task: tokio::task::JoinHandle<()>,
@@ -63,7 +63,7 @@ impl Readers {
         Box::new(Self { shared, task })
     }
 
-    /// Continues the subscriptions of a resumed session, if it has any to streams.
+    /// Resumes the stream subscriptions of a session, if it has any.
     pub(crate) fn resume(
         broker: &Arc<Broker>,
         client: &Arc<ClientHandle>,
@@ -110,12 +110,12 @@ struct Context {
     shared: Arc<Shared>,
 }
 
-/// The result of one step. The greatest of a connection's readers decides how long its task sleeps.
+/// The result of one step. The maximum over a connection's readers decides how long their task sleeps.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
-    /// It has sent everything.
+    /// The reader has sent every message.
     CaughtUp,
-    /// It waits for something that may not wake it.
+    /// The reader waits for a condition that may send no wakeup, so it must poll.
     Blocked,
     Advanced,
 }
@@ -180,9 +180,9 @@ struct Reader {
     next: Option<u64>,
     /// The messages before `next` that match the filter and were not sent yet.
     buffer: VecDeque<StoredEntry>,
-    /// The trimmed messages that the next message reports.
+    /// The number of trimmed messages to report with the next message.
     skipped: u64,
-    /// The position that a persistent session has stored, and since when.
+    /// The stored position of a persistent session, and when it was saved.
     saved: (StreamPosition, Tick),
 }
 
@@ -275,8 +275,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Returns the next message for the client without taking it, and drops the denied ones before it. A client gets what a
-    /// subscription to the filter, or to the message's topic, would have given it.
+    /// Returns the next authorized message without removing it, and drops the denied messages before it. A message is
+    /// authorized if a subscription to the filter, or to the message's topic, would have delivered it.
     fn peek(&mut self, rights: &Rights) -> Option<Arc<Message>> {
         let may_subscribe = |filter: &str| rights.granted_qos(&Name::routed(filter), QoS::ExactlyOnce).is_some();
         while let Some(entry) = self.buffer.front() {
@@ -337,7 +337,7 @@ impl Reader {
             return Step::Blocked;
         };
         if saved != self.saved.0 {
-            // The last operation was dropped, or one of an earlier connection came first.
+            // The last operation was dropped, or an earlier connection's operation was applied first.
             (self.saved.0, self.next, self.skipped) = (saved, None, 0);
             self.buffer.clear();
             return Step::Advanced;

@@ -28,7 +28,7 @@ const MAX_KEPT: usize = 100;
 /// wait long.
 const MAX_QUEUED: (u64, u64) = (4_096, 16 << 20);
 const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
-/// The pages that one step reads while none of their messages is selected.
+/// The maximum number of pages that one step reads without finding a selected message.
 const PAGES_PER_STEP: usize = 128;
 
 /// How a replay has ended.
@@ -37,9 +37,9 @@ const PAGES_PER_STEP: usize = 128;
 pub enum ReplayEnd {
     /// Every message was queued.
     Finished,
-    /// An operator has cancelled it.
+    /// An operator has cancelled the replay.
     Cancelled,
-    /// It cannot continue, for this reason.
+    /// The replay failed for this reason.
     Failed(String),
 }
 
@@ -52,17 +52,17 @@ pub struct StreamReplay {
     pub bridge: String,
     /// The selected messages.
     pub scan: Scan,
-    /// The offset at which it began.
+    /// The offset at which the replay began.
     pub first: u64,
-    /// The messages that were queued.
+    /// The number of queued messages.
     pub queued: u64,
-    /// The selected messages that the bridge's rules, permissions or queue size exclude.
+    /// The number of selected messages that the bridge's rules, permissions or queue size exclude.
     pub excluded: u64,
-    /// When it was requested.
+    /// When the replay was requested.
     pub started_at: Wall,
-    /// Who requested it.
+    /// The account that requested the replay.
     pub started_by: String,
-    /// `None` while it runs.
+    /// How the replay ended. `None` while it runs.
     pub end: Option<ReplayEnd>,
 }
 
@@ -136,7 +136,8 @@ fn copy_for(broker: &Broker, target: &Target, mut stored: StoredEntry) -> Stored
         message.expires = None;
         Arc::new(message)
     } else {
-        // With the flag, the message could replace a newer retained value. With its old stamp, it would count as a loop.
+        // With the retain flag, the message could replace a newer retained value. With its old stamp, it would count as
+        // a loop.
         stored.entry.retain = false;
         loops::with_new_stamp(broker, &labeled(&stored, 0))
     };
@@ -269,7 +270,7 @@ impl Handle {
         let mut replay = find()?;
         if replay.end.is_none() {
             replay.end = Some(ReplayEnd::Cancelled);
-            // A running replay changes its record all the time, so a condition might never hold.
+            // A running replay updates its record constantly, so a conditional change might never succeed.
             let change = RecordChange { expected: Expected::Any, ..replay.replacing(None, broker.clock.now()) };
             change_record(broker, replay.shard(broker), change).await?;
         }

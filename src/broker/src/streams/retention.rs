@@ -43,7 +43,7 @@ impl DiskGuard {
         let is_repeated = free < watermark && now.since(self.lowered_at) >= REPEAT_MS;
         let step = if is_repeated { shortfall } else { shortfall.saturating_sub(self.shortfall) };
         if step > 0 {
-            // One step takes at most half, so that a disk which others have filled does not cost all history at once.
+            // One step removes at most half, so that a disk filled by other data does not erase all history at once.
             let cap = self.cap.unwrap_or(used);
             *self =
                 Self { cap: Some(cap - step.min(cap / 2)), shortfall: shortfall.max(self.shortfall), lowered_at: now };

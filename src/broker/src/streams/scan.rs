@@ -10,7 +10,7 @@ use nightjar_shard::internal::StoredEntry;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// One read decodes its entries with the shard locked, which delays acknowledgements.
+/// Pages are small because a read decodes its entries under the shard lock, which delays acknowledgements.
 pub(super) const PAGE_ENTRIES: usize = 512;
 pub(super) const PAGE_BYTES: usize = 256 << 10;
 /// How far the times in a cluster can be out of order: each node batches QoS 0 messages for up to a second.
@@ -33,7 +33,7 @@ pub(super) async fn read(
         Ok(page)
     });
     let page = read.await.map_err(|error| format!("cannot read the stream: {error}"));
-    // A read from memory does not wait, and a scan must not occupy its thread.
+    // A read from memory never suspends, so yield to keep a scan from monopolizing the thread.
     tokio::task::yield_now().await;
     page
 }
@@ -43,7 +43,7 @@ pub(super) async fn time_at(broker: &Broker, stream: StreamId, offset: u64) -> R
     Ok(read(broker, stream, offset, 1).await?.first().map(arrival))
 }
 
-/// The offset at which the messages from `time` on begin, as far as their times increase.
+/// Finds the first offset at or after `time` by binary search, assuming that arrival times increase.
 pub(super) async fn bisect(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
     let Range { start: mut low, end: mut high } = offsets(broker, stream);
     while low < high {
@@ -75,7 +75,7 @@ pub(super) async fn seek(broker: &Broker, stream: StreamId, time: Wall) -> Resul
     Ok(offset)
 }
 
-/// The messages that a query or replay selects, and how far it has come. This is a stored format.
+/// The messages that a query or replay selects, and its progress. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scan {
     /// The stream's name.
@@ -90,7 +90,7 @@ pub struct Scan {
     pub next: u64,
     /// The offset at which the scan ends.
     pub end: u64,
-    /// The messages that were trimmed before the scan reached them, whatever their topics.
+    /// The number of messages, on any topic, that were trimmed before the scan reached them.
     pub skipped: u64,
 }
 
@@ -101,7 +101,7 @@ impl Scan {
         self.next >= self.end
     }
 
-    /// Returns the selected messages among the next ones, which may be none.
+    /// Reads the next page, and returns its selected messages. The result may be empty.
     pub(super) async fn read_page(&mut self, broker: &Broker) -> Result<Vec<StoredEntry>, String> {
         let stream = stream_catalog::id_of(broker, &self.stream);
         let mut page = read(broker, stream, self.next, PAGE_ENTRIES).await?;
@@ -121,7 +121,7 @@ impl Scan {
     }
 }
 
-/// The stream for a filter: the only one that may have such messages, or the only one that has all of them.
+/// Chooses the only stream that overlaps `filter`, or else the only stream that covers it completely.
 fn choose_stream(broker: &Broker, filter: &str) -> Result<String, StreamError> {
     let known = broker.streams.all();
     let recorded = |name: &str, relates: fn(&str, &str) -> bool| {

@@ -1,11 +1,11 @@
-//! Parses times, and the place at which a reader starts. This module is pure.
+//! Parses times and the start position of a reader. This module does no I/O.
 
 use crate::stream_refusal::StreamRefusal;
 use nightjar_base::Wall;
 use nightjar_shard::internal::StreamPosition;
 use std::ops::Range;
 
-/// From here on, a number is a Unix time in microseconds, as in EMQX. This one is in the year 2001.
+/// Numbers from this value up are Unix times in microseconds, as in EMQX. The value is in the year 2001.
 const FIRST_MICROSECONDS: u64 = 1_000_000_000_000_000;
 const UNITS: [(&str, u64); 6] =
     [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000), ("w", 604_800_000)];
@@ -38,7 +38,8 @@ pub fn parse_time(text: &str, now: Wall) -> Option<Wall> {
     }
 }
 
-/// The position for a reader's start. `offsets` are the stream's, and a replica may lack up to `lag` further ones.
+/// Parses a reader's start position. `offsets` is the stream's range on this node, which may be up to `lag` offsets
+/// behind.
 pub(crate) fn parse_start(
     text: &str,
     offsets: Range<u64>,
