@@ -1,7 +1,7 @@
 //! Passes the effects of durable operations on to connected clients.
 
 use crate::drop_reason::DropReason;
-use crate::dynsec::follow;
+use crate::dynsec::enforce;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
 use crate::outbound::local_group::LocalGroup;
@@ -27,35 +27,44 @@ use std::sync::Arc;
 pub(crate) struct EffectApplier {
     broker: Arc<Broker>,
     /// Caches the last session lookup, because a batch often has many messages for one session.
-    last: Option<(ShardId, SessionId, Arc<Subscriber>)>,
-    done: Vec<(ShardId, Op)>,
+    last_subscriber: Option<(ShardId, SessionId, Arc<Subscriber>)>,
+    pending_ops: Vec<(ShardId, Op)>,
     /// The shared subscriptions that have messages for members on this node.
-    waiting: BTreeMap<u64, Arc<LocalGroup>>,
-    overflowed: HashSet<(ShardId, SessionId)>,
+    groups_to_dispatch: BTreeMap<u64, Arc<LocalGroup>>,
+    logged_overflows: HashSet<(ShardId, SessionId)>,
     /// The drop counts by queue and reason. They are reported once per batch, because reporting takes a contended lock.
-    lost: HashMap<(ShardId, SessionId, DropReason), u64>,
+    drop_counts: HashMap<(ShardId, SessionId, DropReason), u64>,
     has_recorded: bool,
-    entered: bool,
+    has_thread_counters: bool,
 }
 
 /// The maximum number of sessions whose logged overflow is remembered. The set is cleared when it is full.
-const REMEMBERED_OVERFLOWS: usize = 10_000;
+const MAX_LOGGED_OVERFLOWS: usize = 10_000;
 
 impl EffectApplier {
     pub(crate) fn new(broker: Arc<Broker>) -> Self {
-        let (last, done, waiting, overflowed, lost) = Default::default();
-        Self { broker, last, done, waiting, overflowed, lost, has_recorded: false, entered: false }
+        let (last_subscriber, pending_ops, groups_to_dispatch, logged_overflows, drop_counts) = Default::default();
+        Self {
+            broker,
+            last_subscriber,
+            pending_ops,
+            groups_to_dispatch,
+            logged_overflows,
+            drop_counts,
+            has_recorded: false,
+            has_thread_counters: false,
+        }
     }
 
     fn subscriber(&mut self, shard: ShardId, session: SessionId) -> Option<&Arc<Subscriber>> {
-        if !matches!(&self.last, Some((s, id, _)) if (*s, *id) == (shard, session)) {
+        if !matches!(&self.last_subscriber, Some((s, id, _)) if (*s, *id) == (shard, session)) {
             let subscriber = self.broker.routes.subscriber(shard, session)?;
-            self.last = Some((shard, session, subscriber));
+            self.last_subscriber = Some((shard, session, subscriber));
         }
-        self.last.as_ref().map(|(_, _, subscriber)| subscriber)
+        self.last_subscriber.as_ref().map(|(_, _, subscriber)| subscriber)
     }
 
-    fn queued(&mut self, shard: ShardId, session: SessionId, entry: &Entry, now: Wall) {
+    fn on_queued(&mut self, shard: ShardId, session: SessionId, entry: &Entry, now: Wall) {
         let now = self.broker.time.now_for(entry.message.expires, now);
         let Some(subscriber) = self.subscriber(shard, session) else { return };
         if let Some(policy) = subscriber.bridge_queue_policy() {
@@ -68,7 +77,7 @@ impl EffectApplier {
         }
         if offered == Some(OfferResult::Done) {
             let sequences = vec![entry.sequence];
-            self.done.push((shard, Op::RemoveEntries { session, sequences }));
+            self.pending_ops.push((shard, Op::RemoveEntries { session, sequences }));
         }
         if let Some(client) = client {
             queue_entries::reassign_packet_id(&self.broker, &client, &mut client.lock());
@@ -76,11 +85,11 @@ impl EffectApplier {
     }
 
     fn hand_out(&mut self, group: Option<Arc<LocalGroup>>) {
-        self.waiting.extend(group.map(|group| (group.number, group)));
+        self.groups_to_dispatch.extend(group.map(|group| (group.number, group)));
     }
 
     /// Sends PUBREL to the member that holds the message of a shared subscription.
-    fn received_by_member(&self, holder: &Holder) {
+    fn on_member_pubrec(&self, holder: &Holder) {
         let client = self.broker.groups.member(holder.connection);
         let Some(client) = client.filter(|_| holder.incarnation == self.broker.cluster.incarnation()) else { return };
         let mut state = client.lock();
@@ -90,7 +99,7 @@ impl EffectApplier {
         }
     }
 
-    fn received(&mut self, shard: ShardId, session: SessionId, sequence: u64) {
+    fn on_pubrec(&mut self, shard: ShardId, session: SessionId, sequence: u64) {
         let Some(subscriber) = self.subscriber(shard, session) else { return };
         let client = subscriber.client();
         let Some(client) = &*client else { return };
@@ -109,12 +118,12 @@ impl EffectApplier {
     }
 
     /// Counts a dropped message, and records it among the client's drops, for `explain`.
-    fn note_overflow(&mut self, shard: ShardId, session: SessionId) {
+    fn record_overflow(&mut self, shard: ShardId, session: SessionId) {
         let subscriber = self.subscriber(shard, session).map(Arc::clone);
         if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
             policy.count_overflow();
         }
-        *self.lost.entry((shard, session, DropReason::QueueFull)).or_default() += 1;
+        *self.drop_counts.entry((shard, session, DropReason::QueueFull)).or_default() += 1;
         let client = subscriber.and_then(|subscriber| subscriber.client().clone());
         match client {
             Some(client) => client.lock().drops.record(DropReason::QueueFull, b""),
@@ -123,7 +132,7 @@ impl EffectApplier {
     }
 
     /// Adds the route for a persistent session's subscription, which may have been made on any node.
-    fn subscribed(&mut self, shard: ShardId, session: SessionId, filter: &str, options: SubscriptionOptions) {
+    fn on_subscribed(&mut self, shard: ShardId, session: SessionId, filter: &str, options: SubscriptionOptions) {
         let subscriber = self.broker.routes.subscriber(shard, session).or_else(|| {
             let store = self.broker.store.lock(shard);
             let session = store.session(session)?;
@@ -133,7 +142,7 @@ impl EffectApplier {
             Some(subscriber)
         });
         if let Some(subscriber) = subscriber {
-            crate::session::bridge::follow_stored_options(&self.broker, &subscriber);
+            crate::session::bridge::apply_stored_options(&self.broker, &subscriber);
             routes::add(&self.broker, &subscriber, filter, options);
         }
         if is_shared(filter) {
@@ -147,12 +156,12 @@ impl EffectApplier {
         Some(self.broker.store.lock(shard).session(session)?.client_id().trim_start_matches('\0').to_owned())
     }
 
-    fn overflowed(&mut self, shard: ShardId, session: SessionId, reason: StoreDrop) {
-        self.note_overflow(shard, session);
-        if self.overflowed.len() >= REMEMBERED_OVERFLOWS {
-            self.overflowed.clear();
+    fn on_overflow(&mut self, shard: ShardId, session: SessionId, reason: StoreDrop) {
+        self.record_overflow(shard, session);
+        if self.logged_overflows.len() >= MAX_LOGGED_OVERFLOWS {
+            self.logged_overflows.clear();
         }
-        if !self.overflowed.insert((shard, session)) {
+        if !self.logged_overflows.insert((shard, session)) {
             return;
         }
         let Some(name) = self.queue_name(shard, session) else { return };
@@ -182,27 +191,27 @@ fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> OfferResu
 
 impl EffectHandler for EffectApplier {
     fn effects(&mut self, shard: ShardId, effects: &mut Vec<Effect>) {
-        if !self.entered {
-            self.entered = true;
+        if !self.has_thread_counters {
+            self.has_thread_counters = true;
             stats::set_thread_counters(self.broker.counters.register_thread());
         }
         let now = self.broker.clock.now();
         for effect in effects.drain(..) {
             match effect {
-                Effect::Queued { session, entry } => self.queued(shard, session, &entry, now),
-                Effect::PubrecReceived { holder: Some(holder), .. } => self.received_by_member(&holder),
-                Effect::PubrecReceived { session, sequence, .. } => self.received(shard, session, sequence),
+                Effect::Queued { session, entry } => self.on_queued(shard, session, &entry, now),
+                Effect::PubrecReceived { holder: Some(holder), .. } => self.on_member_pubrec(&holder),
+                Effect::PubrecReceived { session, sequence, .. } => self.on_pubrec(shard, session, sequence),
                 Effect::Dropped { session, reason: StoreDrop::Expired, .. } => {
                     stats::dropped(DropReason::Expired);
-                    *self.lost.entry((shard, session, DropReason::Expired)).or_default() += 1;
+                    *self.drop_counts.entry((shard, session, DropReason::Expired)).or_default() += 1;
                 }
-                Effect::Dropped { session, reason, .. } => self.overflowed(shard, session, reason),
+                Effect::Dropped { session, reason, .. } => self.on_overflow(shard, session, reason),
                 Effect::QueuedForGroup(queued) => {
-                    let group = groups::on_queued(&self.broker, shard, *queued, &mut self.done);
+                    let group = groups::on_queued(&self.broker, shard, *queued, &mut self.pending_ops);
                     self.hand_out(group);
                 }
                 Effect::Taken(taken) => {
-                    let group = groups::on_take_result(&self.broker, shard, &taken, &mut self.done);
+                    let group = groups::on_take_result(&self.broker, shard, &taken, &mut self.pending_ops);
                     self.hand_out(group);
                 }
                 Effect::Returned { share, sequence } => {
@@ -215,10 +224,10 @@ impl EffectHandler for EffectApplier {
                 }
                 Effect::Ended { session, client_id, subscriptions } => {
                     self.presence_changed(&client_id);
-                    self.last = None;
-                    self.overflowed.remove(&(shard, session));
+                    self.last_subscriber = None;
+                    self.logged_overflows.remove(&(shard, session));
                     let shares = subscriptions.iter().filter(|filter| is_shared(filter));
-                    groups::session_ended(&self.broker, (shard, session), shares, &mut self.done);
+                    groups::session_ended(&self.broker, (shard, session), shares, &mut self.pending_ops);
                     routes::remove_subscriber(&self.broker, shard, session, &subscriptions);
                 }
                 Effect::Attached { session, client_id, incarnation, epoch, present } => {
@@ -249,14 +258,14 @@ impl EffectHandler for EffectApplier {
                         }
                     }
                 }
-                Effect::Subscribed { session, filter, options } => self.subscribed(shard, session, &filter, options),
+                Effect::Subscribed { session, filter, options } => self.on_subscribed(shard, session, &filter, options),
                 Effect::Unsubscribed { session, filter } => {
                     if let Some(subscriber) = self.broker.routes.subscriber(shard, session) {
                         routes::remove(&self.broker, &subscriber, &filter);
                     }
                 }
                 Effect::Orphaned { session, entry } => {
-                    groups::redistribute_orphan(&self.broker, (shard, session), *entry, &mut self.done);
+                    groups::redistribute_orphan(&self.broker, (shard, session), *entry, &mut self.pending_ops);
                 }
                 Effect::Recorded => self.has_recorded = true,
                 Effect::RecordsChanged => stream_catalog::reload(&self.broker),
@@ -272,33 +281,33 @@ impl EffectHandler for EffectApplier {
     }
 
     fn replacing(&mut self, shard: ShardId) {
-        self.last = None;
+        self.last_subscriber = None;
         self.broker.cluster.recent_publications.record_process_loss();
         shard_replacement::begin(&self.broker, shard);
     }
 
     fn replaced(&mut self, shard: ShardId) {
         shard_replacement::end(&self.broker, shard);
-        follow::shard_replaced(&self.broker, shard);
-        groups::shard_replaced(&self.broker, shard, &mut self.done);
+        enforce::shard_replaced(&self.broker, shard);
+        groups::shard_replaced(&self.broker, shard, &mut self.pending_ops);
         stream_catalog::reload(&self.broker);
         self.broker.streams.recorded.send_replace(());
     }
 
     fn applied(&mut self, _position: Position) {
-        self.last = None;
+        self.last_subscriber = None;
         if std::mem::take(&mut self.has_recorded) {
             self.broker.streams.recorded.send_replace(());
         }
-        std::mem::take(&mut self.waiting).values().for_each(|group| groups::hand_out(&self.broker, group));
-        for ((shard, session, reason), count) in std::mem::take(&mut self.lost) {
+        std::mem::take(&mut self.groups_to_dispatch).values().for_each(|group| groups::hand_out(&self.broker, group));
+        for ((shard, session, reason), count) in std::mem::take(&mut self.drop_counts) {
             if let Some(name) = self.queue_name(shard, session) {
                 let session = (shard, session);
                 report(&self.broker, ClientEvent::DroppedFromStore { queue: &name, session, reason, count });
             }
         }
-        if !self.done.is_empty() {
-            self.broker.store.submit_ops(&mut self.done, None);
+        if !self.pending_ops.is_empty() {
+            self.broker.store.submit_ops(&mut self.pending_ops, None);
         }
         flush::flush();
     }

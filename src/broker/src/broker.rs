@@ -207,7 +207,7 @@ impl Broker {
 
     /// Enables or disables presence topics. Call it before accepting the first client.
     pub fn publish_presence(&self, is_on: bool) {
-        self.presence.turn(is_on);
+        self.presence.set_enabled(is_on);
     }
 
     /// The body of the presence thread. Returns when the broker has stopped, or if presence is disabled.

@@ -75,7 +75,7 @@ impl Handle {
     /// leave a gap of any size behind the messages in flight.
     #[must_use]
     pub fn bridge_sequences(&self, client_id: &str, mut from: u64, packet_ids: &[u16]) -> Vec<Option<u64>> {
-        self.of_session(client_id, |session| {
+        self.with_session(client_id, |session| {
             let renamed: HashMap<u64, u16> = session.packet_ids().collect();
             let sequence = |&packet_id: &u16| {
                 let next = session.entries_from(from).next()?;

@@ -121,10 +121,10 @@ impl Consumer {
         let now = self.broker.clock.now();
         let mut undeliverable = Vec::new();
         page.retain(|entry| {
-            let obstacle =
+            let skip_reason =
                 state.undeliverable_reason(entry, false, self.broker.time.now_for(entry.message.expires, now));
-            undeliverable.extend(obstacle.map(|reason| (entry.clone(), reason, String::new())));
-            obstacle.is_none()
+            undeliverable.extend(skip_reason.map(|reason| (entry.clone(), reason, String::new())));
+            skip_reason.is_none()
         });
         state.sent += page.len() as u64;
         crate::stats::add(|stats| &stats.publish_sent, page.len() as u64);

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// The number of delayed messages that are read together.
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 
 pub(crate) type Users = BTreeSet<Arc<str>>;
 
@@ -51,7 +51,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     // A cluster node may start with an outdated file, so its file proves no removal.
     let mut names = if broker.cluster.is_standalone() { changes_since_shutdown(&broker) } else { BTreeMap::new() };
     loop {
-        while !names.is_empty() && follow(&broker, &names).await.is_err() {
+        while !names.is_empty() && apply_password_changes(&broker, &names).await.is_err() {
             task::sleep(dead_letters::CHECK_INTERVAL).await;
         }
         broker.password_changes.wake.notified().await;
@@ -86,7 +86,7 @@ fn changes_since_shutdown(broker: &Broker) -> BTreeMap<Arc<str>, Option<u64>> {
     names
 }
 
-async fn follow(broker: &Broker, names: &BTreeMap<Arc<str>, Option<u64>>) -> Result<(), String> {
+async fn apply_password_changes(broker: &Broker, names: &BTreeMap<Arc<str>, Option<u64>>) -> Result<(), String> {
     let access = broker.access.load_full();
     let mut marks = Vec::new();
     let mut replaced = Users::new();
@@ -111,11 +111,11 @@ async fn follow(broker: &Broker, names: &BTreeMap<Arc<str>, Option<u64>>) -> Res
         marks.push((shard, Op::SetLogin { client_id: Arc::clone(session.client_id()), epoch: session.epoch(), login }));
     });
     commit(broker, marks).await?;
-    let gone =
+    let removed_users =
         names.iter().filter(|(user, removed)| removed.is_some() && **removed != access.auth.password_entry(user));
-    let gone: Users = gone.map(|(user, _)| Arc::clone(user)).collect();
-    end_sessions(broker, &(&replaced | &gone), sessions).await?;
-    cancel_delayed(broker, &gone, |method| {
+    let removed_users: Users = removed_users.map(|(user, _)| Arc::clone(user)).collect();
+    end_sessions(broker, &(&replaced | &removed_users), sessions).await?;
+    cancel_delayed(broker, &removed_users, |method| {
         method.is_empty() || LoginMethod::from_name(method) == Some(LoginMethod::Password)
     })
     .await
@@ -135,7 +135,7 @@ pub(crate) async fn end_sessions(broker: &Broker, users: &Users, sessions: Vec<Q
         let queues: Vec<_> =
             broker.store.lock(shard).groups().map(|(share, queue)| (Arc::clone(share), queue.id())).collect();
         for (share, queue) in queues {
-            if names_user(&share, users, &templates)
+            if belongs_to_users(&share, users, &templates)
                 && !has_members(broker, &share, users)
                 && dead_letters::enable(broker, shard, &mut ops)
             {
@@ -148,7 +148,7 @@ pub(crate) async fn end_sessions(broker: &Broker, users: &Users, sessions: Vec<Q
 
 /// Whether a shared queue belongs to one of `users`. Shared queues have no owner, so this looks for the user name in
 /// the filter, where `%u` in a rule or a mount point would put it.
-fn names_user(share: &str, users: &Users, mount_points: &[String]) -> bool {
+fn belongs_to_users(share: &str, users: &Users, mount_points: &[String]) -> bool {
     let name = Name::subscribed(share);
     let tenant = |template: &String| name.topic().strip_prefix(template.split_once("%u")?.0)?.split('/').next();
     let tenants: Vec<&str> = mount_points.iter().filter_map(tenant).collect();
@@ -174,7 +174,7 @@ pub(crate) async fn cancel_delayed(
     is_selected: fn(&str) -> bool,
 ) -> Result<(), String> {
     let hashes: BTreeSet<u64> = users.iter().map(|user| fnv1a(user.as_bytes())).collect();
-    let is_theirs = |message: &DelayedMessage| {
+    let is_affected = |message: &DelayedMessage| {
         message.user().is_some_and(|user| users.contains(user))
             && message.publisher.as_ref().is_some_and(|publisher| is_selected(&publisher.method))
     };
@@ -187,15 +187,15 @@ pub(crate) async fn cancel_delayed(
             .map(|(id, _)| id)
             .collect();
         while !ids.is_empty() {
-            let batch: Vec<_> = ids.iter().take(BATCH).copied().collect();
+            let batch: Vec<_> = ids.iter().take(BATCH_SIZE).copied().collect();
             let end = batch.last().copied();
             let read = broker.store.read_in_task(shard, move |state, tables| state.read_delayed(tables, batch.clone()));
             let page = read.await.map_err(|error| error.to_string())?;
             let end = page.last().map(|(id, _)| *id).or(end);
             ids.drain(..ids.partition_point(|id| Some(*id) <= end));
             let now = broker.clock.now();
-            let theirs = page.iter().filter(|(_, message)| is_theirs(message));
-            let ops = theirs
+            let affected = page.iter().filter(|(_, message)| is_affected(message));
+            let ops = affected
                 .map(|(id, message)| (shard, delayed::set_aside(*id, message, Reason::UserRemoved, now)))
                 .collect();
             commit(broker, ops).await?;
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_name_within_another_tenants_topics_does_not_count() {
-        let is_dans = |share| names_user(share, &["dan".into()].into(), &["t/x-%u/".to_owned()]);
+        let is_dans = |share| belongs_to_users(share, &["dan".into()].into(), &["t/x-%u/".to_owned()]);
         assert_eq!(
             ["$share/g/t/x-dan/j", "$share/g/t/x-ann/dan", "$share/g/dan/j", "$share/dan/j"].map(is_dans),
             [true, false, true, false]

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// Sums over all shards.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Stored {
+pub(crate) struct StoreTotals {
     pub(crate) sessions: usize,
     pub(crate) attached: usize,
     pub(crate) retained: usize,
@@ -27,7 +27,7 @@ pub(crate) struct Stored {
 /// The task that publishes the tree every `interval`.
 pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
     let started = broker.clock.tick();
-    let mut loads = Loads::default();
+    let mut loads = LoadAverages::default();
     let mut last = (started, Totals::default());
     publish_sys(&broker, &loads, started);
     let mut ticks = task::interval(interval);
@@ -42,11 +42,11 @@ pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
 }
 
 /// The current totals of the store.
-pub(crate) fn stored(broker: &Broker) -> Stored {
+pub(crate) fn stored(broker: &Broker) -> StoreTotals {
     let nightjar_shard::Stored { queued, queued_bytes, retained, retained_bytes } =
         crate::publish::delayed::stored_without_pending(broker);
     let retained = usize::try_from(retained).unwrap_or(usize::MAX);
-    let mut sum = Stored { queued, queued_bytes, retained, retained_bytes, ..Stored::default() };
+    let mut sum = StoreTotals { queued, queued_bytes, retained, retained_bytes, ..StoreTotals::default() };
     for shard in 0..broker.store.shard_count() {
         let shard = broker.store.lock(ShardId(shard));
         sum.sessions += shard.session_count();
@@ -55,7 +55,7 @@ pub(crate) fn stored(broker: &Broker) -> Stored {
     sum
 }
 
-fn publish_sys(broker: &Broker, loads: &Loads, started: Tick) {
+fn publish_sys(broker: &Broker, loads: &LoadAverages, started: Tick) {
     let totals = broker.counters.totals();
     let stored = stored(broker);
     let uptime = broker.clock.tick().since(started) / 1000;
@@ -74,7 +74,7 @@ fn publish_sys(broker: &Broker, loads: &Loads, started: Tick) {
 }
 
 /// Publishes the client counts from one reading, so that they are consistent.
-fn publish_clients(broker: &Broker, totals: &Totals, stored: &Stored) {
+fn publish_clients(broker: &Broker, totals: &Totals, stored: &StoreTotals) {
     let connected = broker.registry.connected();
     let disconnected = stored.sessions.saturating_sub(stored.attached);
     for name in ["clients/connected", "clients/active"] {
@@ -114,7 +114,7 @@ fn publish_traffic(broker: &Broker, totals: &Totals) {
     }
 }
 
-fn publish_store(broker: &Broker, stored: &Stored) {
+fn publish_store(broker: &Broker, stored: &StoreTotals) {
     let (subscriptions, shared) = {
         let router = broker.routes.router();
         (router.len(), router.shared_len())
@@ -152,9 +152,9 @@ fn publish_value(broker: &Broker, name: &str, value: &str) {
 
 /// Moving averages of rates, per minute, over 1, 5 and 15 minutes.
 #[derive(Default)]
-struct Loads([[f64; 3]; 9]);
+struct LoadAverages([[f64; 3]; 9]);
 
-impl Loads {
+impl LoadAverages {
     const NAMES: [&str; 9] = [
         "messages/received",
         "messages/sent",
@@ -168,7 +168,7 @@ impl Loads {
     ];
 
     fn update(&mut self, before: &Totals, now: &Totals, millis: u64) {
-        let dropped = |t: &Totals| t.dropped().map(|(_, count)| count).sum::<u64>();
+        let dropped = |totals: &Totals| totals.dropped().map(|(_, count)| count).sum::<u64>();
         let counts = [
             now.packets_received - before.packets_received,
             now.packets_sent - before.packets_sent,
@@ -202,8 +202,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_steady_rate_is_approached() {
-        let mut loads = Loads::default();
+    fn load_averages_converge_to_a_steady_rate() {
+        let mut loads = LoadAverages::default();
         let mut totals = Totals::default();
         for _ in 0..600 {
             let before = totals;

@@ -54,7 +54,7 @@ impl Worker {
             crate::streams::spawn_tasks(broker);
             task::spawn(crate::backlog_reader::pins::remove_idle(Arc::clone(broker)));
             task::spawn(crate::former_users::run(Arc::clone(broker)));
-            task::spawn(crate::dynsec::follow::run(Arc::clone(broker)));
+            task::spawn(crate::dynsec::enforce::run(Arc::clone(broker)));
             task::spawn(event_topics::run(Arc::clone(broker)));
             if let Some(interval) = sys_interval {
                 task::spawn(sys::run(Arc::clone(broker), interval));
@@ -74,7 +74,7 @@ impl Worker {
         let (broker, event_loop) = (Arc::clone(&self.broker), Arc::clone(&self.event_loop));
         broker.listeners.opened(&listener);
         task::spawn(async move {
-            let take = |socket| {
+            let serve_socket = |socket| {
                 stats::add(|s| &s.sockets_opened, 1);
                 admit(&broker, &event_loop, &listener, socket);
             };
@@ -83,11 +83,11 @@ impl Worker {
                 let accepted = tokio::select! {
                     biased;
                     () = &mut closed => return,
-                    () = &mut moved => return acceptor.close().into_iter().for_each(take),
+                    () = &mut moved => return acceptor.close().into_iter().for_each(serve_socket),
                     accepted = acceptor.accept() => accepted,
                 };
                 match accepted {
-                    Ok(socket) => take(socket),
+                    Ok(socket) => serve_socket(socket),
                     Err(error) => {
                         tracing::warn!(%error, listener = %listener.name, "cannot accept a connection");
                         task::sleep(ACCEPT_RETRY_DELAY).await;

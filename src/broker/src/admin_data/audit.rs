@@ -119,14 +119,14 @@ impl AuditEntry {
 /// The action, the description and any error of each change in a dynamic security request. It contains no password.
 #[must_use]
 pub fn user_changes(request: &[Asked], response: &Response) -> Vec<(&'static str, String, Option<String>)> {
-    let mut changes = request.iter().zip(&response.responses).filter_map(|(asked, reply)| {
-        let Ok(Task::Change(change)) = &asked.task else { return None };
+    let mut changes = request.iter().zip(&response.responses).filter_map(|(command, reply)| {
+        let Ok(Task::Change(change)) = &command.task else { return None };
         let (action, target) = change.command.describe();
         Some((action, target, reply.error_text().map(str::to_owned)))
     });
     let mut listed: Vec<_> = changes.by_ref().take(MAX_COMMAND_ENTRIES).collect();
-    let further = changes.count();
-    listed.extend((further > 0).then(|| ("change users", format!("{further} further commands"), None)));
+    let omitted = changes.count();
+    listed.extend((omitted > 0).then(|| ("change users", format!("{omitted} further commands"), None)));
     listed
 }
 

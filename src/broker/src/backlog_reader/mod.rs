@@ -24,8 +24,8 @@ use std::sync::Arc;
 pub(crate) fn run(broker: &Broker) {
     let run_lane = |lane| {
         crate::stats::set_thread_counters(broker.counters.register_thread());
-        while let Some(waiting) = broker.backlog_reader.next(lane, &broker.store) {
-            serve(broker, &waiting, lane);
+        while let Some(backlog_task) = broker.backlog_reader.next(lane, &broker.store) {
+            serve(broker, &backlog_task, lane);
         }
     };
     std::thread::scope(|scope| {
@@ -42,14 +42,14 @@ pub(crate) fn run(broker: &Broker) {
 #[cfg(feature = "simulation")]
 pub fn run_once(broker: &Broker) -> bool {
     for lane in [Lane::Memory, Lane::Disk, Lane::Store] {
-        let waiting = broker.backlog_reader.take_all(lane);
-        waiting.iter().for_each(|waiting| serve(broker, waiting, lane));
+        let backlog_task = broker.backlog_reader.take_all(lane);
+        backlog_task.iter().for_each(|backlog_task| serve(broker, backlog_task, lane));
     }
     !broker.backlog_reader.is_empty()
 }
 
-fn serve(broker: &Broker, waiting: &BacklogTask, lane: Lane) {
-    match waiting {
+fn serve(broker: &Broker, backlog_task: &BacklogTask, lane: Lane) {
+    match backlog_task {
         BacklogTask::Client(client) => serve_client(broker, client, lane),
         BacklogTask::Group(group) => groups::hand_out_from_disk(broker, group),
         BacklogTask::Returned(group) => {
@@ -61,9 +61,9 @@ fn serve(broker: &Broker, waiting: &BacklogTask, lane: Lane) {
 }
 
 fn serve_client(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) {
-    let moves_to = step(broker, client, lane);
+    let next_lane = step(broker, client, lane);
     flush::flush();
-    if let Some(lane) = moves_to {
+    if let Some(lane) = next_lane {
         return broker.backlog_reader.push(lane, BacklogTask::Client(Arc::clone(client)));
     }
     let mut state = client.lock();
@@ -84,14 +84,14 @@ fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane>
     if state.has_transient_backlog() && state.send_queued(&broker.time) {
         client.schedule(&mut state);
     }
-    if let Some(left) = state.next_resend() {
+    if let Some(resend) = state.next_resend() {
         drop(state);
-        return (!resend_shared(broker, client, &left, lane)).then_some(Lane::Disk);
+        return (!resend_shared(broker, client, &resend, lane)).then_some(Lane::Disk);
     }
     if let Some(session) = state.session.filter(|_| state.lagging && state.may_read_queue()) {
-        let (from, most) = begin_page(&mut state);
+        let (from, limit) = begin_page(&mut state);
         drop(state);
-        return (!read_page(broker, client, lane, session, from, most)).then_some(Lane::Disk);
+        return (!read_page(broker, client, lane, session, from, limit)).then_some(Lane::Disk);
     }
     let next = state.next_replay(Some(broker.store.applied()));
     let Some(mut replay) = next.and_then(|next| state.replays.remove(next)) else {
@@ -102,16 +102,16 @@ fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane>
     drop(state);
     let step = replay.step(broker, client, lane);
     let mut state = client.lock();
-    let moves_to = if let Step::Move(lane) = step { Some(lane) } else { None };
-    state.reading = if moves_to.is_some() { Reading::Busy } else { Reading::Idle };
+    let next_lane = if let Step::SwitchLane(lane) = step { Some(lane) } else { None };
+    state.reading = if next_lane.is_some() { Reading::Busy } else { Reading::Idle };
     let replaced = state.active_replay.take().is_none();
     match step {
         _ if state.is_closed() || replaced => {}
         Step::Finished => {}
-        Step::More | Step::Move(_) => state.replays.push_front(replay),
+        Step::More | Step::SwitchLane(_) => state.replays.push_front(replay),
         // Other replays of the client continue while this one waits.
         Step::Wait => state.replays.push_back(replay),
     }
     state.end_replays();
-    moves_to
+    next_lane
 }

@@ -23,7 +23,7 @@ const MAX_BYTES: u64 = 128 << 20;
 const IDLE_MS: u64 = 30_000;
 
 /// A pin that this node has submitted.
-struct Submitted {
+struct SubmittedPin {
     shard: ShardId,
     key: u64,
     message: Arc<Message>,
@@ -34,12 +34,12 @@ struct Submitted {
 /// The pins that are not applied yet. Later operations of this node for the same shard follow them in the log.
 #[derive(Default)]
 pub(crate) struct PendingPins {
-    whole: Mutex<Vec<Submitted>>,
+    submitted: Mutex<Vec<SubmittedPin>>,
     /// The current upload. Only one runs at a time, which bounds the memory of the pieces.
     upload: Mutex<Option<Upload>>,
 }
 
-fn forget_finished(broker: &Broker, pending: &mut Vec<Submitted>) {
+fn remove_finished(broker: &Broker, pending: &mut Vec<SubmittedPin>) {
     pending.retain(|pin| pin.position > broker.store.applied() && pin.incarnation == broker.cluster.incarnation());
 }
 
@@ -49,21 +49,21 @@ enum Lookup {
     Unavailable,
 }
 
-fn look_up(broker: &Broker, pending: &mut Vec<Submitted>, shard: ShardId, message: &Arc<Message>) -> Lookup {
+fn look_up(broker: &Broker, pending: &mut Vec<SubmittedPin>, shard: ShardId, message: &Arc<Message>) -> Lookup {
     if !broker.store.lock(shard).has_ledger() {
         return Lookup::Unavailable;
     }
-    forget_finished(broker, pending);
+    remove_finished(broker, pending);
     let mut known: Vec<_> = pending.iter().map(|pin| (pin.shard, pin.key, Arc::clone(&pin.message))).collect();
     for other in (0..broker.store.shard_count()).map(ShardId) {
         known.extend(broker.store.lock(other).pinned().map(|(key, message)| (other, key, Arc::clone(message))));
     }
     known.retain(|(.., pinned)| !is_piece(pinned));
-    let own = || known.iter().filter(|(other, ..)| *other == shard);
-    if let Some((_, key, _)) = own().find(|(.., pinned)| pinned == message) {
+    let in_shard = || known.iter().filter(|(other, ..)| *other == shard);
+    if let Some((_, key, _)) = in_shard().find(|(.., pinned)| pinned == message) {
         return Lookup::Pinned(*key);
     }
-    if own().count() >= if message.size() < LARGE_BYTES { MAX_PINS / 2 } else { MAX_PINS } {
+    if in_shard().count() >= if message.size() < LARGE_BYTES { MAX_PINS / 2 } else { MAX_PINS } {
         return Lookup::Unavailable;
     }
     // Shards share the memory of equal messages.
@@ -83,7 +83,7 @@ pub(super) fn prepare(broker: &Broker, shard: ShardId, message: &Arc<Message>) -
     let mut slot = broker.pending_pins.upload.lock();
     loop {
         let is_missing =
-            matches!(look_up(broker, &mut broker.pending_pins.whole.lock(), shard, message), Lookup::Missing);
+            matches!(look_up(broker, &mut broker.pending_pins.submitted.lock(), shard, message), Lookup::Missing);
         if !is_missing {
             slot.take_if(|upload| upload.shard == shard && upload.message == *message);
             return None;
@@ -102,7 +102,7 @@ pub(super) fn prepare(broker: &Broker, shard: ShardId, message: &Arc<Message>) -
 /// Pins the message in `shard` if necessary, and returns its key. Returns `None` if the operation must embed the
 /// message.
 pub(super) fn key_for(broker: &Broker, shard: ShardId, message: &Arc<Message>) -> Option<u64> {
-    let mut pending = broker.pending_pins.whole.lock();
+    let mut pending = broker.pending_pins.submitted.lock();
     match look_up(broker, &mut pending, shard, message) {
         Lookup::Pinned(key) => return Some(key),
         Lookup::Unavailable => return None,
@@ -112,7 +112,7 @@ pub(super) fn key_for(broker: &Broker, shard: ShardId, message: &Arc<Message>) -
     let incarnation = broker.cluster.incarnation();
     let pin = Op::Pin { key, message: Arc::clone(message), now: broker.clock.now() };
     let position = broker.store.submit_ops(&mut vec![(shard, pin)], None);
-    pending.push(Submitted { shard, key, message: Arc::clone(message), position, incarnation });
+    pending.push(SubmittedPin { shard, key, message: Arc::clone(message), position, incarnation });
     Some(key)
 }
 
@@ -121,7 +121,7 @@ pub(crate) async fn remove_idle(broker: Arc<Broker>) {
     loop {
         task::sleep(Duration::from_millis(IDLE_MS)).await;
         broker.pending_pins.upload.lock().take_if(|upload| std::mem::replace(&mut upload.is_idle, true));
-        forget_finished(&broker, &mut broker.pending_pins.whole.lock());
+        remove_finished(&broker, &mut broker.pending_pins.submitted.lock());
         for shard in (0..broker.store.shard_count()).map(ShardId).filter(|shard| broker.cluster.leads(*shard)) {
             let now = broker.clock.now();
             let keys = broker.store.lock(shard).idle_pins(now, IDLE_MS);

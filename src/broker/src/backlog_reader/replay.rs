@@ -16,17 +16,17 @@ use nightjar_shard::{RetainedDelivery, RetainedMessage};
 use std::sync::Arc;
 
 /// The maximum number of topics that one step examines, which takes about 50 µs.
-const SCANNED: usize = 1024;
+const MAX_TOPICS_PER_STEP: usize = 1024;
 
 /// The maximum number of messages that one step sends.
-const FOUND: usize = 256;
+const MAX_MESSAGES_PER_STEP: usize = 256;
 
 /// A page of at least this size is queued only while the store is not congested, because the journal gets a copy per
 /// session.
-const LARGE_PAGE: usize = 64 * 1024;
+const LARGE_PAGE_BYTES: usize = 64 * 1024;
 
 /// In a cluster, pages of at least this size are paced, because each one delays the acknowledgements of all nodes.
-const PACED_PAGE: usize = 2 << 20;
+const PACED_PAGE_BYTES: usize = 2 << 20;
 
 /// The result of one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(crate) enum Step {
     /// The client or the journal must make progress first.
     Wait,
     /// The step would block, so it must run on the given lane.
-    Move(Lane),
+    SwitchLane(Lane),
     /// All retained messages were sent.
     Finished,
 }
@@ -86,23 +86,27 @@ impl RetainedReplay {
             }
             let is_blocked = !state.has_room() || (self.durable && state.lagging);
             if is_blocked && self.scope == ReplayScope::All {
-                let rest = Self { scope: ReplayScope::Qos1And2, waits_for_window: true, ..self.clone() };
-                state.replays.push_back(rest);
+                let qos1_and_2 = Self { scope: ReplayScope::Qos1And2, waits_for_window: true, ..self.clone() };
+                state.replays.push_back(qos1_and_2);
                 self.scope = ReplayScope::Qos0;
             }
             self.waits_for_window = is_blocked && self.scope != ReplayScope::Qos0;
             if self.waits_for_window {
                 return Step::Wait;
             }
-            if self.scope == ReplayScope::Qos0 { FOUND } else { state.out.room().min(FOUND) }
+            if self.scope == ReplayScope::Qos0 {
+                MAX_MESSAGES_PER_STEP
+            } else {
+                state.out.room().min(MAX_MESSAGES_PER_STEP)
+            }
         };
         let mut page = Vec::new();
-        let looked = lane.read(&broker.store, ShardId(self.shard), |shard, tables| {
+        let read_result = lane.read(&broker.store, ShardId(self.shard), |shard, tables| {
             page.clear();
-            shard.retained_page(tables, &self.filter, self.after.as_deref(), SCANNED, room, &mut page)
+            shard.retained_page(tables, &self.filter, self.after.as_deref(), MAX_TOPICS_PER_STEP, room, &mut page)
         });
-        let Some(looked) = looked else { return Step::Move(Lane::Disk) };
-        let next = match looked {
+        let Some(read_result) = read_result else { return Step::SwitchLane(Lane::Disk) };
+        let next = match read_result {
             Ok(next) => next,
             Err(error) => {
                 tracing::error!(
@@ -114,15 +118,16 @@ impl RetainedReplay {
             }
         };
         let bytes = self.queued_bytes(&page);
-        let is_paced = bytes >= PACED_PAGE && !broker.cluster.is_standalone();
-        if lane != Lane::Store && (is_paced || bytes >= LARGE_PAGE && broker.store.congested()) {
-            return Step::Move(Lane::Store);
+        let is_paced = bytes >= PACED_PAGE_BYTES && !broker.cluster.is_standalone();
+        if lane != Lane::Store && (is_paced || bytes >= LARGE_PAGE_BYTES && broker.store.congested()) {
+            return Step::SwitchLane(Lane::Store);
         }
         if is_paced && let Some(subscriber) = client.subscriber.upgrade() {
-            let mut very_large = self.pinnable(&subscriber, &page).filter(|(_, message)| message.size() >= PACED_PAGE);
+            let mut very_large =
+                self.pinnable(&subscriber, &page).filter(|(_, message)| message.size() >= PACED_PAGE_BYTES);
             if let Some(position) = very_large.find_map(|(shard, message)| pins::prepare(broker, shard, message)) {
                 broker.backlog_reader.pace_by(position);
-                return Step::Move(Lane::Store);
+                return Step::SwitchLane(Lane::Store);
             }
         }
         let complete = self.send_page(broker, client, &page, now);
@@ -149,20 +154,21 @@ impl RetainedReplay {
 
     /// The bytes of `page` that go through the session's queue.
     fn queued_bytes(&self, page: &[RetainedMessage]) -> usize {
-        let queued = page.iter().filter(|found| found.message.qos.min(self.options.qos) > QoS::AtMostOnce);
+        let queued = page.iter().filter(|retained| retained.message.qos.min(self.options.qos) > QoS::AtMostOnce);
         let has_queue = self.durable && self.scope != ReplayScope::Qos0;
-        if has_queue { queued.map(|found| found.message.size()).sum() } else { 0 }
+        if has_queue { queued.map(|retained| retained.message.size()).sum() } else { 0 }
     }
 
     /// Sends a page. Returns false if the client had no room for all of it. The cursor then points after the last
     /// message sent.
     fn send_page(&mut self, broker: &Broker, client: &Arc<ClientHandle>, page: &[RetainedMessage], now: Wall) -> bool {
-        let of = |ceilings: &[u64]| ceilings.get(usize::from(self.shard)).copied().unwrap_or(u64::MAX);
-        let (ceiling, request_indexes) = (of(&self.ceilings), of(&self.request_indexes));
+        let for_shard = |ceilings: &[u64]| ceilings.get(usize::from(self.shard)).copied().unwrap_or(u64::MAX);
+        let (ceiling, request_indexes) = (for_shard(&self.ceilings), for_shard(&self.request_indexes));
         let mut entries = Vec::new();
         let subscriber = client.subscriber.upgrade();
         let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
-        let overlaps = subscriber.as_ref().map(|of| of.overlapping_rules(&self.filter)).unwrap_or_default();
+        let overlaps =
+            subscriber.as_ref().map(|subscriber| subscriber.overlapping_rules(&self.filter)).unwrap_or_default();
         let pinnable = subscriber.iter().flat_map(|subscriber| self.pinnable(subscriber, page));
         let pinned: Vec<_> =
             pinnable.filter_map(|(shard, message)| Some((message, pins::key_for(broker, shard, message)?))).collect();
@@ -174,7 +180,7 @@ impl RetainedReplay {
             let options = overlaps.options(self.options, name);
             let qos = message.qos.min(options.qos);
             let qos = subscriber.as_ref().map_or(qos, |subscriber| subscriber.copy_qos(qos, true));
-            let is_other_part = match self.scope {
+            let is_out_of_scope = match self.scope {
                 ReplayScope::All => false,
                 ReplayScope::Qos0 => qos > QoS::AtMostOnce,
                 ReplayScope::Qos1And2 => qos == QoS::AtMostOnce,
@@ -184,7 +190,7 @@ impl RetainedReplay {
             let removed = message.payload().is_empty() || *at < self.not_before;
             let live =
                 *present_since_index > ceiling || (*present_since_index > request_indexes && state.was_sent_live(name));
-            if is_other_part
+            if is_out_of_scope
                 || live
                 || queued
                 || removed
@@ -237,7 +243,7 @@ impl RetainedReplay {
     ) -> impl Iterator<Item = (ShardId, &'p Arc<Message>)> + use<'p> {
         // A bridge gets each message with its own stamp.
         let session = subscriber.session.filter(|_| self.queued_bytes(page) > 0 && !subscriber.is_bridge_connection());
-        page.iter().filter_map(move |found| Some((session?.0, &found.message))).filter(|(_, message)| {
+        page.iter().filter_map(move |retained| Some((session?.0, &retained.message))).filter(|(_, message)| {
             message.qos > QoS::AtMostOnce
                 && message.size() >= pins::MIN_BYTES
                 && subscriber.may_receive(message.topic())

@@ -38,13 +38,13 @@ pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
             if excess == 0 || held.bytes() <= level {
                 break;
             }
-            let ends = client.lock().shed_memory(held, level);
-            if ends {
+            let must_close = client.lock().shed_memory(held, level);
+            if must_close {
                 client.close_now();
                 // Messages shared with other clients are not freed, so measure again soon.
                 room = 0;
             }
-            excess = excess.saturating_sub(held.bytes() - if ends { 0 } else { level });
+            excess = excess.saturating_sub(held.bytes() - if must_close { 0 } else { level });
         }
     }
     account.end_measurement(room);
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_give_until_they_are_level_with_the_next() {
+    fn the_largest_backlogs_shrink_to_a_common_level() {
         let level = |excess| level([100, 60, 10].into_iter(), excess);
         assert_eq!([level(30), level(40), level(60), level(155), level(500)], [70, 60, 50, 5, 0]);
     }

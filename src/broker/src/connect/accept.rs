@@ -2,8 +2,8 @@
 
 use crate::connect::handshake::receive_connect;
 use crate::connect::handshake_memory::HandshakeMemory;
-use crate::connect::places::Places;
-use crate::connect::{places, session};
+use crate::connect::permits::ConnectionPermits;
+use crate::connect::{permits, session};
 use crate::connection::Connection;
 use crate::events::event::EventKind;
 use crate::limits::quotas::CountGuard;
@@ -22,17 +22,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Throttles the warning about the limit on open files.
-static NO_FILES: LogThrottle = LogThrottle::new(Duration::from_secs(60));
+static FILE_LIMIT_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
 /// Accepts a socket, or closes it if there are too many.
 pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener: &Arc<Listener>, socket: NewSocket) {
     let (limits, now) = (broker.limits.load(), broker.clock.tick());
     let half_open = broker.counts.half_open.load(Ordering::Relaxed);
-    let place = if half_open.saturating_sub(broker.counts.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open
+    let permit = if half_open.saturating_sub(broker.counts.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open
     {
         Err("too many connections are waiting to send CONNECT")
     } else if broker.registry.connected().saturating_add(half_open) >= limits.max_sockets {
-        if let Some(held_back) = NO_FILES.admit(now) {
+        if let Some(held_back) = FILE_LIMIT_LOG.admit(now) {
             tracing::warn!(
                 connections = limits.max_sockets,
                 held_back,
@@ -43,14 +43,14 @@ pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener:
     } else {
         listener.admit(now)
     };
-    match place {
-        Ok(place) => {
+    match permit {
+        Ok(permit) => {
             // Box the handshake future: it is large and short-lived, but the task lives as long as the connection.
             task::spawn_isolated(serve(Box::pin(open(
                 Arc::clone(broker),
                 Arc::clone(event_loop),
                 Arc::clone(listener),
-                place,
+                permit,
                 socket,
             ))));
         }
@@ -62,8 +62,8 @@ pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener:
 }
 
 /// Runs one socket from its handshake until it is closed.
-async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: Pin<Box<F>>) {
-    let Some((mut connection, places)) = opening.await else { return };
+async fn serve<F: Future<Output = Option<(Box<Connection>, ConnectionPermits)>>>(opening: Pin<Box<F>>) {
+    let Some((mut connection, permits)) = opening.await else { return };
     let closing = {
         let end = match connection.begin().err() {
             Some(end) => end,
@@ -74,7 +74,7 @@ async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: P
     };
     closing.await;
     // A client that sees its socket close may reconnect at once, and must not count twice against a limit.
-    drop(places);
+    drop(permits);
     drop(connection);
 }
 
@@ -83,14 +83,14 @@ async fn open(
     broker: Arc<Broker>,
     event_loop: Arc<EventLoop>,
     listener: Arc<Listener>,
-    place: HalfOpenPermit,
+    permit: HalfOpenPermit,
     socket: NewSocket,
-) -> Option<(Box<Connection>, Places)> {
+) -> Option<(Box<Connection>, ConnectionPermits)> {
     let (mut remote, name) = (socket.remote(), Arc::clone(&listener.name));
     let mut claimed_user = None;
-    let result = enter(&broker, &event_loop, listener, place, socket, &mut remote, &mut claimed_user).await;
+    let result = handshake(&broker, &event_loop, listener, permit, socket, &mut remote, &mut claimed_user).await;
     match result {
-        Ok((connection, places)) => Some((Box::new(connection), places)),
+        Ok((connection, permits)) => Some((Box::new(connection), permits)),
         Err(refusal) => {
             let claimed_user = claimed_user.as_deref();
             report(
@@ -104,28 +104,28 @@ async fn open(
 
 /// Performs the transport and MQTT handshakes. Sets `remote` and `claimed_user` as soon as they are known, so that the
 /// caller can report a refusal.
-async fn enter(
+async fn handshake(
     broker: &Arc<Broker>,
     event_loop: &Arc<EventLoop>,
     listener: Arc<Listener>,
-    place: HalfOpenPermit,
+    permit: HalfOpenPermit,
     socket: NewSocket,
     remote: &mut ClientAddress,
     claimed_user: &mut Option<String>,
-) -> Result<(Connection, Places), ConnectRefused> {
+) -> Result<(Connection, ConnectionPermits), ConnectRefused> {
     let settings = listener.settings().clone();
     let half_open = CountGuard::new(&broker.counts.half_open);
-    let direct = *remote;
+    let peer_address = *remote;
     // The listener may have moved since the socket was accepted.
-    let is_from_network = !direct.is_local() && (!settings.address.is_local() || !socket.has_local_end());
+    let is_from_network = !peer_address.is_local() && (!settings.address.is_local() || !socket.has_local_end());
     // Count the address before the first wait. Behind a proxy, the client's address is known only after the handshake.
-    let by_balancer = settings.transport.trusts_proxy(&direct);
-    let counted = if by_balancer { None } else { places::count_address(broker, &direct)? };
+    let is_proxied = settings.transport.trusts_proxy(&peer_address);
+    let address_permit = if is_proxied { None } else { permits::count_address(broker, &peer_address)? };
     let memory = HandshakeMemory::new(broker);
     let opening = async {
         let (may_hold, mut read) = (|bytes| memory.may_hold(bytes), Vec::new());
-        let arrived = nightjar_transport::accept_within(socket, &settings.transport, &may_hold, Some(&mut read)).await;
-        let arrived = arrived.map_err(|refused| match &refused {
+        let accepted = nightjar_transport::accept_within(socket, &settings.transport, &may_hold, Some(&mut read)).await;
+        let accepted = accepted.map_err(|refused| match &refused {
             // As with a wrong password, report the name that the client claims.
             AcceptError::Certificate { name, .. } => {
                 let (cause, reason) = (cause_of_transport(&refused), refused.to_string());
@@ -133,15 +133,15 @@ async fn enter(
             }
             _ => refused.into(),
         })?;
-        *remote = arrived.remote;
-        let counted = if by_balancer { places::count_address(broker, remote)? } else { counted };
-        let request = receive_connect(&arrived.socket, read, &settings.limits, &memory).await?;
-        Ok((arrived, counted, request))
+        *remote = accepted.remote;
+        let address_permit = if is_proxied { permits::count_address(broker, remote)? } else { address_permit };
+        let request = receive_connect(&accepted.socket, read, &settings.limits, &memory).await?;
+        Ok((accepted, address_permit, request))
     };
     // One deadline covers the proxy header, the transport handshakes and CONNECT. Pinning here avoids copying the
     // future.
     let opened = task::timeout(settings.limits.connect_timeout, pin!(opening)).await;
-    let (arrived, counted, request) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
+    let (accepted, address_permit, request) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
     if broker.events.records(EventKind::Denied) {
         let user = request.connect.username.as_deref();
         *claimed_user = user.map(|user| broker.access.load().auth.shown_refused(user).to_owned());
@@ -149,22 +149,23 @@ async fn enter(
     let ingress = Ingress {
         listener,
         strict: settings.strict,
-        client_address: arrived.remote,
-        transport: arrived.kind,
-        is_local: arrived.is_local,
+        client_address: accepted.remote,
+        transport: accepted.kind,
+        is_local: accepted.is_local,
         is_from_network,
     };
-    let entered =
-        session::attach(broker, arrived.socket, ingress, arrived.tls, event_loop, request, (place, counted)).await?;
+    let established =
+        session::attach(broker, accepted.socket, ingress, accepted.tls, event_loop, request, (permit, address_permit))
+            .await?;
     drop((half_open, memory));
-    Ok(entered)
+    Ok(established)
 }
 
 #[cfg(test)]
 pub(crate) fn task_size() -> usize {
-    fn of<A, F: Future>(_: impl Fn(A) -> F) -> usize {
+    fn future_size<A, F: Future>(_: impl Fn(A) -> F) -> usize {
         size_of::<F>()
     }
-    type Opening = std::future::Ready<Option<(Box<Connection>, Places)>>;
-    of(serve::<Opening>)
+    type Opening = std::future::Ready<Option<(Box<Connection>, ConnectionPermits)>>;
+    future_size(serve::<Opening>)
 }

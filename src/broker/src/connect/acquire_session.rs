@@ -2,7 +2,7 @@
 
 use crate::access::{Access, ForeignSession, belongs_to_another};
 use crate::cluster::pending_attaches::AttachOutcome;
-use crate::connect::authenticate::{Authenticated, reason_of};
+use crate::connect::authenticate::{Authenticated, denial_reason_code};
 use crate::limits::Limits;
 use crate::limits::quotas::CountGuard;
 use crate::listener::Ingress;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The client closed its connection while it was waiting for CONNACK.
-pub(super) const LEFT: ConnectError =
+pub(super) const CLIENT_DISCONNECTED: ConnectError =
     ConnectError::new(ReasonCode::ServerUnavailable, Cause::Other, "the client disconnected before CONNACK");
 /// The sync time, in milliseconds, above which a client may time out and reconnect before its CONNACK.
 const SLOW_SYNC_MS: u64 = 200;
@@ -58,7 +58,7 @@ pub(crate) struct SessionStart {
 impl SessionStart {
     /// The shard and ID of the session's queue, if the session is persistent.
     pub(crate) fn queue(&self) -> Option<(ShardId, SessionId)> {
-        self.binding.filter(|binding| binding.queue).map(|binding| (binding.shard, binding.session))
+        self.binding.filter(|binding| binding.has_queue).map(|binding| (binding.shard, binding.session))
     }
 }
 
@@ -91,15 +91,16 @@ pub(crate) struct AuthenticatedClient {
     /// The login data to store in the session.
     pub(crate) login: Login,
     /// When the client was authenticated.
-    pub(crate) since: Tick,
+    pub(crate) authenticated_at: Tick,
 }
 
 impl AuthenticatedClient {
     /// Whether the client has closed its socket while the cluster is slow, without sending anything after CONNECT.
     /// Completing this attempt would delay the client's next one by several commits, and publish its will.
-    fn has_given_up(&self, broker: &Broker) -> bool {
+    fn has_abandoned_connect(&self, broker: &Broker) -> bool {
         let is_slow = || {
-            broker.store.recent_sync_millis() >= SLOW_SYNC_MS || broker.clock.tick().since(self.since) >= LONG_WAIT_MS
+            broker.store.recent_sync_millis() >= SLOW_SYNC_MS
+                || broker.clock.tick().since(self.authenticated_at) >= LONG_WAIT_MS
         };
         !broker.cluster.is_standalone() && is_slow() && self.rest.is_empty() && self.socket.has_ended()
     }
@@ -118,8 +119,8 @@ pub(super) async fn acquire(
 ) -> Result<SessionStart, ConnectError> {
     for attempt in 0..MAX_TAKEOVER_TRIES {
         let is_optimistic = attempt == 0 && client.connect.clean_start;
-        if let Some(taken) = try_session(broker, client, client_id, will.clone(), is_optimistic).await? {
-            return Ok(taken);
+        if let Some(start) = try_acquire(broker, client, client_id, will.clone(), is_optimistic).await? {
+            return Ok(start);
         }
     }
     Err(IN_USE)
@@ -127,7 +128,7 @@ pub(super) async fn acquire(
 
 /// One attempt of [`acquire`]. Returns `None` to try again: the client has connected elsewhere in
 /// between, or the will of its last connection must be published first.
-async fn try_session(
+async fn try_acquire(
     broker: &Arc<Broker>,
     client: &AuthenticatedClient,
     client_id: &ClientId,
@@ -137,14 +138,15 @@ async fn try_session(
     let (connect, limits) = (&client.connect, &client.limits);
     let expiry = limits.expiry(connect);
     let shard = broker.store.shard_of(client_id);
-    let is_kept = expiry > 0 || will.is_some();
-    if !broker.store.is_writable() && (is_kept || broker.store.lock(shard).session_id_by_client(client_id).is_some()) {
+    let must_store = expiry > 0 || will.is_some();
+    if !broker.store.is_writable() && (must_store || broker.store.lock(shard).session_id_by_client(client_id).is_some())
+    {
         // Submit nothing for this client while the disk is full.
-        unless_it_leaves(broker, &client.socket, disk_has_room(broker)).await?;
+        unless_disconnected(broker, &client.socket, wait_for_disk_space(broker)).await?;
     }
     let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
-        if client.has_given_up(broker) {
-            return Err(LEFT);
+        if client.has_abandoned_connect(broker) {
+            return Err(CLIENT_DISCONNECTED);
         }
         check_login(broker, client)?;
         check_owner(client, owner)?;
@@ -152,7 +154,7 @@ async fn try_session(
         holder.map_or(Ok(()), |holder| check_takeover(broker, client, client_id, &holder))
     };
     takeover::take_over(broker, client_id, is_optimistic, may_take).await?;
-    let (existing, owner, obstacle) = {
+    let (existing, owner, resume_blocker) = {
         let store = broker.store.lock(shard);
         let existing = store.session_id_by_client(client_id);
         let owner = existing.and_then(|id| store.session(id)?.user().cloned());
@@ -160,41 +162,42 @@ async fn try_session(
     };
     // Check again, because the session may have been created since the takeover.
     check_owner(client, owner.as_deref())?;
-    let another = belongs_to_another(owner.as_deref(), client.owner().map(|user| &**user));
-    if let Some((_, why)) = obstacle.filter(|_| !connect.clean_start && !another) {
+    let is_foreign = belongs_to_another(owner.as_deref(), client.owner().map(|user| &**user));
+    if let Some((_, why)) = resume_blocker.filter(|_| !connect.clean_start && !is_foreign) {
         tracing::warn!(client = %escape(client_id), why, "replacing a session; its queued messages become dead letters");
     }
     // A client that may take over another user's client ID never inherits that user's session.
-    let clean_start = connect.clean_start || another || obstacle.is_some();
+    let clean_start = connect.clean_start || is_foreign || resume_blocker.is_some();
     let resumes = existing.is_some() && !clean_start;
     let mut ops = Vec::new();
     if let Some(session) = existing {
-        if !unless_it_leaves(broker, &client.socket, takeover::previous_connection_ended(broker, resumes)).await? {
+        if !unless_disconnected(broker, &client.socket, takeover::wait_for_previous_connection(broker, resumes)).await?
+        {
             return Err(NO_QUORUM);
         }
         if !previous::finish(broker, shard, session, resumes, &mut ops).await {
             return Err(NO_QUORUM);
         }
-        if !ops.is_empty() && client.has_given_up(broker) {
+        if !ops.is_empty() && client.has_abandoned_connect(broker) {
             broker.store.submit_ops(&mut ops, None);
-            return Err(LEFT);
+            return Err(CLIENT_DISCONNECTED);
         }
     }
-    let has_ledger = (is_kept || existing.is_some()) && crate::dead_letters::enable(broker, shard, &mut ops);
+    let has_ledger = (must_store || existing.is_some()) && crate::dead_letters::enable(broker, shard, &mut ops);
     // The old session's owner did not ask to end it, so its messages become dead letters.
-    if let Some(session) = existing.filter(|_| has_ledger && (another || obstacle.is_some())) {
+    if let Some(session) = existing.filter(|_| has_ledger && (is_foreign || resume_blocker.is_some())) {
         let epoch = broker.store.lock(shard).session(session).map(Session::epoch);
-        let reason = obstacle.map_or(Reason::SessionReplaced, |(reason, _)| reason);
+        let reason = resume_blocker.map_or(Reason::SessionReplaced, |(reason, _)| reason);
         ops.push((shard, Op::Retire { session, epoch, reason, now: broker.clock.now() }));
     }
     // In a cluster, even transient sessions are attached, to ensure one connection per client ID.
-    if broker.cluster.is_standalone() && !is_kept && !resumes {
+    if broker.cluster.is_standalone() && !must_store && !resumes {
         if let Some(session) = existing {
             ops.push((shard, Op::End { session }));
             let position = broker.store.submit_ops(&mut ops, None);
-            unless_it_leaves(broker, &client.socket, broker.store.wait(position)).await?;
+            unless_disconnected(broker, &client.socket, broker.store.wait(position)).await?;
         }
-        return Ok(Some(transient(broker, client_id, None)));
+        return Ok(Some(transient_session(broker, client_id, None)));
     }
     // Read this before the new connection's window is added.
     let in_flight_before = {
@@ -211,7 +214,7 @@ async fn try_session(
         epoch,
         will,
         limits: limits.queue,
-        takes_foreign: another,
+        may_take_foreign_session: is_foreign,
     };
     ops.append(&mut broker.cluster.deferred_detaches.take(shard));
     ops.push((shard, takeover::attach_op(broker, attach)));
@@ -219,21 +222,21 @@ async fn try_session(
         let (client_id, window) = (Arc::clone(client_id), limits.window(connect));
         ops.push((shard, Op::SetWindow { client_id, epoch, window }));
     }
-    if has_ledger && (is_kept || resumes) {
+    if has_ledger && (must_store || resumes) {
         ops.push((shard, Op::SetLogin { client_id: Arc::clone(client_id), epoch, login: client.login.clone() }));
     }
     if has_ledger && expiry > 0 && expiry == connect.properties.session_expiry {
         ops.push((shard, Op::SetOwnExpiry { client_id: Arc::clone(client_id), epoch }));
     }
-    let expected = broker.cluster.pending_attaches.register(epoch);
+    let attach_guard = broker.cluster.pending_attaches.register(epoch);
     let position = broker.store.submit_ops(&mut ops, None);
     let applied = broker.cluster.is_applied_in_time(broker.store.wait(position));
-    let attached = unless_it_leaves(broker, &client.socket, applied).await;
+    let attached = unless_disconnected(broker, &client.socket, applied).await;
     if attached != Ok(true) {
         takeover::detach_when_attached(broker, client_id, shard, epoch, position);
         return Err(attached.err().unwrap_or(NO_QUORUM));
     }
-    let seen = match expected.outcome() {
+    let applied_present = match attach_guard.outcome() {
         AttachOutcome::Refused => return Ok(None),
         AttachOutcome::Attached { present } => Some(present),
         AttachOutcome::Unknown => None,
@@ -242,18 +245,18 @@ async fn try_session(
     // The client lock protects the session on this node only. Other nodes may have fenced this process meanwhile, which
     // closes its connections and publishes their wills. The client must then send CONNECT again, because another
     // attachment would publish the same will twice.
-    let lost = if seen.is_some() { IN_USE } else { NO_QUORUM };
+    let refusal = if applied_present.is_some() { IN_USE } else { NO_QUORUM };
     let session = store
         .session_by_client(client_id)
         .filter(|session| broker.cluster.is_attached_here(session, epoch))
-        .ok_or(lost)?;
+        .ok_or(refusal)?;
     let id = session.id();
     // Prefer the applied outcome, because this node's store may have been stale when `existing` was read.
-    let present = seen.unwrap_or(existing == Some(id));
-    let binding = SessionBinding { shard, session: id, epoch, queue: expiry > 0 || present };
-    if !binding.queue {
+    let present = applied_present.unwrap_or(existing == Some(id));
+    let binding = SessionBinding { shard, session: id, epoch, has_queue: expiry > 0 || present };
+    if !binding.has_queue {
         // The session is stored only for its will and for takeovers. All other state ends with the connection.
-        return Ok(Some(transient(broker, client_id, Some(binding))));
+        return Ok(Some(transient_session(broker, client_id, Some(binding))));
     }
     let subscriptions = || session.subscriptions();
     let subscriber = routes::add_subscriber(broker, shard, id, client_id, client.owner());
@@ -272,8 +275,8 @@ async fn try_session(
         },
         inbound: session.inbound().iter().copied().zip(session.inbound_digests().iter().copied()).collect(),
         unconfirmed_ids: unconfirmed_ids(&store, session),
-        filters: subscriptions().map(|(filter, of)| (Arc::clone(filter), of.options)).collect(),
-        replays: subscriptions().filter_map(|(filter, of)| resumed(filter, of)).collect(),
+        filters: subscriptions().map(|(filter, state)| (Arc::clone(filter), state.options)).collect(),
+        replays: subscriptions().filter_map(|(filter, state)| resume_replay(filter, state)).collect(),
         binding: Some(binding),
     };
     drop(store);
@@ -289,21 +292,21 @@ async fn try_session(
 
 /// Why this login cannot or must not resume the session, if there is a reason.
 fn why_not_resumable(session: &Session, new: &Login) -> Option<(Reason, &'static str)> {
-    const MOVED: (Reason, &str) = (Reason::SessionReplaced, "the client's mount point has changed");
+    const MOUNT_POINT_CHANGED: (Reason, &str) = (Reason::SessionReplaced, "the client's mount point has changed");
     let Some(old) = session.login() else {
         // An older release has not stored the mount point.
         let prefix = new.mount_point.as_deref()?;
         return session
             .subscriptions()
             .any(|(filter, _)| !Name::subscribed(filter).topic().starts_with(prefix))
-            .then_some(MOVED);
+            .then_some(MOUNT_POINT_CHANGED);
     };
     match (old.password_entry, new.password_entry) {
         (Some(PasswordEntry::Removed(removed)), used) if used != Some(PasswordEntry::Used(removed)) => Some((
             Reason::UserRemoved,
             "its user was removed from the password file, and the name now has other credentials",
         )),
-        _ => (old.mount_point != new.mount_point).then_some(MOVED),
+        _ => (old.mount_point != new.mount_point).then_some(MOUNT_POINT_CHANGED),
     }
 }
 
@@ -318,7 +321,7 @@ pub(super) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Resu
     access.recheck_login(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
         stats::add(|s| &s.refused_credentials, 1);
         ConnectError::new(
-            reason_of(&denied, connect.version),
+            denial_reason_code(&denied, connect.version),
             Cause::Credentials,
             "the credentials were revoked during the login",
         )
@@ -356,43 +359,44 @@ pub(super) fn check_takeover(
 }
 
 /// Waits until the store is writable again.
-async fn disk_has_room(broker: &Broker) {
+async fn wait_for_disk_space(broker: &Broker) {
     while !broker.store.is_writable() {
         task::sleep(FULL_DISK_POLL_INTERVAL).await;
     }
 }
 
 /// Waits for `done`. Fails if the client disconnects while the disk is full, which frees its connection slot.
-pub(super) async fn unless_it_leaves<T>(
+pub(super) async fn unless_disconnected<T>(
     broker: &Broker,
     socket: &Socket,
     done: impl Future<Output = T>,
 ) -> Result<T, ConnectError> {
-    let left = async {
+    let disconnected = async {
         // While it waits for the disk, the client does not count against the limit on half-open connections.
-        let mut waits = None;
+        let mut waiting_guard = None;
         while broker.store.is_writable() || !socket.has_ended() {
-            waits = (!broker.store.is_writable())
-                .then(|| waits.take().unwrap_or_else(|| CountGuard::new(&broker.counts.waiting_for_disk)));
+            waiting_guard = (!broker.store.is_writable())
+                .then(|| waiting_guard.take().unwrap_or_else(|| CountGuard::new(&broker.counts.waiting_for_disk)));
             task::sleep(FULL_DISK_POLL_INTERVAL).await;
         }
     };
     tokio::select! {
         biased;
         done = done => Ok(done),
-        () = left => Err(LEFT),
+        () = disconnected => Err(CLIENT_DISCONNECTED),
     }
 }
 
 /// The QoS 2 messages that an earlier connection published in a cluster, which some shards may lack. A standalone node
 /// applies each message atomically, and records no publication.
 fn unconfirmed_ids(shard: &Shard, session: &Session) -> Vec<u16> {
-    let place = (shard.id(), session.id());
-    let noted = |id: &&u16| shard.has_publication(PublicationId { session: place, number: u64::from(**id) });
-    session.inbound().iter().filter(noted).copied().collect()
+    let session_key = (shard.id(), session.id());
+    let is_recorded =
+        |id: &&u16| shard.has_publication(PublicationId { session: session_key, number: u64::from(**id) });
+    session.inbound().iter().filter(is_recorded).copied().collect()
 }
 
-fn transient(broker: &Broker, client_id: &ClientId, binding: Option<SessionBinding>) -> SessionStart {
+fn transient_session(broker: &Broker, client_id: &ClientId, binding: Option<SessionBinding>) -> SessionStart {
     SessionStart {
         binding,
         present: false,
@@ -415,7 +419,7 @@ fn transient(broker: &Broker, client_id: &ClientId, binding: Option<SessionBindi
 }
 
 /// Resumes a retained-message replay that an earlier connection did not finish.
-fn resumed(filter: &Arc<str>, subscribed: &SubscriptionState) -> Option<RetainedReplay> {
+fn resume_replay(filter: &Arc<str>, subscribed: &SubscriptionState) -> Option<RetainedReplay> {
     let after = subscribed.replay.as_ref()?.after().map(Arc::from);
     Some(RetainedReplay::resume(Arc::clone(filter), subscribed.options, after, subscribed.replay_requested_at))
 }

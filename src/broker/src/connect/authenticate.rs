@@ -3,7 +3,7 @@
 use crate::access::Access;
 use crate::connect::handshake::{ConnectRequest, read_some};
 use crate::connect::handshake_memory::HandshakeMemory;
-use crate::connect::refuse::Applicant;
+use crate::connect::refuse::ConnectingClient;
 use crate::connection::reauthentication::auth_packet;
 use crate::listener::Ingress;
 use crate::refusal::{ConnectRefused, cause_of_denial};
@@ -22,7 +22,7 @@ use std::sync::Arc;
 const NOT_LOCAL: &str = "no credentials: this listener accepts anonymous clients only from this host, and not through a \
     proxy or from a foreign web page (set listeners.NAME.anonymous = true to accept all)";
 /// The maximum number of steps in an AUTH exchange.
-const MOST_STEPS: usize = 16;
+const MAX_AUTH_STEPS: usize = 16;
 
 /// A client's identity, and the authentication method and data for its CONNACK.
 pub(crate) struct Authenticated {
@@ -45,8 +45,10 @@ pub(super) async fn client(
         Some(method) => by_exchange(broker, access, socket, ingress, method.clone(), request).await,
         None => by_credentials(access, socket, ingress, tls, connect).await,
     };
-    let result = result.and_then(|found| {
-        if let Some(assigned) = found.identity.assignment().and_then(|assignment| assignment.client_id.as_deref()) {
+    let result = result.and_then(|authenticated| {
+        if let Some(assigned) =
+            authenticated.identity.assignment().and_then(|assignment| assignment.client_id.as_deref())
+        {
             if is_bridge(assigned) || assigned.contains('\0') {
                 return Err(Failed::Denied(
                     Denied::Unavailable("the assigned client ID is not valid".to_owned()).into(),
@@ -55,34 +57,35 @@ pub(super) async fn client(
             assigned.clone_into(&mut request.connect.client_id);
         }
         if ingress.listener.settings().limits.uses_user_as_client_id {
-            let user = found.identity.user.as_deref().filter(|user| !user.is_empty() && !is_bridge(user));
+            let user = authenticated.identity.user.as_deref().filter(|user| !user.is_empty() && !is_bridge(user));
             user.ok_or(Failed::NoUserName)?.clone_into(&mut request.connect.client_id);
         }
-        Ok(found)
+        Ok(authenticated)
     });
     let connect = &request.connect;
     // A user that is disabled or bound to another client ID is refused with every authentication method.
-    let result = result.and_then(|found| match access.auth.keeps_out(&found.identity, &connect.client_id) {
-        None => Ok(found),
-        Some(why) => Err(Failed::Denied(Denied::KeptOut(why).into())),
-    });
-    let applicant = Applicant { socket, ingress, connect };
+    let result =
+        result.and_then(|authenticated| match access.auth.keeps_out(&authenticated.identity, &connect.client_id) {
+            None => Ok(authenticated),
+            Some(why) => Err(Failed::Denied(Denied::KeptOut(why).into())),
+        });
+    let connecting = ConnectingClient { socket, ingress, connect };
     match result {
         Ok(authenticated) => Ok(authenticated),
         Err(Failed::Denied(refusal)) => {
-            let code = reason_of(&refusal.denied, connect.version);
-            Err(deny(access, applicant, code, cause_of_denial(&refusal.denied), refusal.reason).await)
+            let code = denial_reason_code(&refusal.denied, connect.version);
+            Err(deny(access, connecting, code, cause_of_denial(&refusal.denied), refusal.reason).await)
         }
         Err(Failed::NotLocal) => {
-            Err(deny(access, applicant, ReasonCode::NotAuthorized, Cause::Credentials, NOT_LOCAL.to_owned()).await)
+            Err(deny(access, connecting, ReasonCode::NotAuthorized, Cause::Credentials, NOT_LOCAL.to_owned()).await)
         }
         Err(Failed::NoUserName) => {
             let why = "no usable user name: this listener has use_username_as_clientid".to_owned();
-            Err(deny(access, applicant, ReasonCode::NotAuthorized, Cause::Credentials, why).await)
+            Err(deny(access, connecting, ReasonCode::NotAuthorized, Cause::Credentials, why).await)
         }
         Err(Failed::Method) => {
             let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
-            applicant.answer(&refused).await;
+            connecting.send_refusal(&refused).await;
             Err(refused_login(access, connect, Cause::Credentials, "unsupported authentication method".to_owned()))
         }
         Err(Failed::Socket(refusal)) => Err(refusal),
@@ -101,9 +104,10 @@ async fn by_credentials(
         return Ok(Authenticated { identity: Arc::clone(known), method: None, data: None });
     }
     let certificate_user = tls.and_then(|tls| tls.certificate_user.as_deref());
-    let future_id = certificate_user.or(connect.username.as_deref()).filter(|_| settings.limits.uses_user_as_client_id);
+    let effective_client_id =
+        certificate_user.or(connect.username.as_deref()).filter(|_| settings.limits.uses_user_as_client_id);
     let attempt = Credentials {
-        client_id: future_id.unwrap_or(&connect.client_id),
+        client_id: effective_client_id.unwrap_or(&connect.client_id),
         user: connect.username.as_deref(),
         password: connect.password.as_deref(),
         address: ingress.client_address.ip(),
@@ -143,7 +147,7 @@ async fn by_exchange(
     let mut exchange = exchange.ok_or(Failed::Method)?.for_client(&connect.client_id);
     let limits = ingress.listener.limits();
     let deadline = broker.clock.tick().plus_millis(millis(limits.connect_timeout));
-    for _ in 0..MOST_STEPS {
+    for _ in 0..MAX_AUTH_STEPS {
         match access
             .auth
             .continue_exchange(&mut exchange, ingress.client_address.ip(), &data)
@@ -160,10 +164,10 @@ async fn by_exchange(
                 let sent = socket.try_write(&packet).and_then(|_| socket.try_flush());
                 sent.map_err(|error| Failed::Socket(error.into()))?;
                 stats::add(|s| &s.packets_sent, 1);
-                let left = deadline.since(broker.clock.tick());
+                let remaining_ms = deadline.since(broker.clock.tick());
                 let memory = HandshakeMemory::new(broker);
                 let answer = read_auth(socket, rest, &method, limits.max_connect, &memory);
-                let answer = task::timeout(std::time::Duration::from_millis(left), answer).await;
+                let answer = task::timeout(std::time::Duration::from_millis(remaining_ms), answer).await;
                 data = answer.unwrap_or(Err(ConnectRefused::Timeout)).map_err(Failed::Socket)?;
             }
         }
@@ -185,14 +189,14 @@ enum Failed {
 /// Refuses a client for its credentials.
 async fn deny(
     access: &Access,
-    applicant: Applicant<'_>,
+    connecting: ConnectingClient<'_>,
     reason: ReasonCode,
     cause: Cause,
     why: String,
 ) -> ConnectRefused {
     stats::add(|s| &s.refused_credentials, 1);
-    applicant.answer(&ConnAck::new(false, reason)).await;
-    refused_login(access, applicant.connect, cause, why)
+    connecting.send_refusal(&ConnAck::new(false, reason)).await;
+    refused_login(access, connecting.connect, cause, why)
 }
 
 /// A refusal that names the client and the user, unless the user name may be a token.
@@ -202,7 +206,7 @@ fn refused_login(access: &Access, connect: &Connect, cause: Cause, why: String) 
     ConnectRefused::Denied { client_id, user: user.unwrap_or_default().to_owned(), cause, reason: why }
 }
 
-pub(super) fn reason_of(denied: &Denied, version: Version) -> ReasonCode {
+pub(super) fn denial_reason_code(denied: &Denied, version: Version) -> ReasonCode {
     match denied {
         // The removal finishes soon, so the client should retry.
         Denied::KeptOut(KeptOut::BeingRemoved) => ReasonCode::ServerBusy,
@@ -221,18 +225,18 @@ async fn read_auth(
     socket: &Socket,
     rest: &mut Vec<u8>,
     method: &str,
-    most: usize,
+    max_packet: usize,
     memory: &HandshakeMemory<'_>,
 ) -> Result<Vec<u8>, ConnectRefused> {
     loop {
-        if let Some(frame) = frame::peek(rest, most, Version::V5)? {
+        if let Some(frame) = frame::peek(rest, max_packet, Version::V5)? {
             let size = frame.size;
             stats::add(|s| &s.packets_received, 1);
             let Packet::Auth(auth) = decode(&frame, Version::V5)? else {
                 return Err(ConnectRefused::Protocol("expected AUTH before CONNACK [MQTT-3.1.2-30]"));
             };
-            let same = auth.properties.authentication_method.as_deref() == Some(method);
-            if auth.reason != ReasonCode::ContinueAuthentication || !same {
+            let is_same_method = auth.properties.authentication_method.as_deref() == Some(method);
+            if auth.reason != ReasonCode::ContinueAuthentication || !is_same_method {
                 return Err(ConnectRefused::Protocol("AUTH does not continue the method of CONNECT [MQTT-4.12.0-5]"));
             }
             rest.drain(..size);

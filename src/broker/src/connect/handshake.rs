@@ -23,7 +23,7 @@ const CONNECTION_BYTES: usize = 8 << 10;
 /// The approximate memory of a decoded user property, excluding its text. In the packet, it may take only five bytes.
 const PROPERTY_BYTES: usize = 160;
 /// The size of each read before CONNECT is complete. Most CONNECT packets are far smaller.
-const READ: usize = 2048;
+const READ_BYTES: usize = 2048;
 
 /// A CONNECT, and the bytes that followed it in the same read.
 pub(crate) struct ConnectRequest {
@@ -33,7 +33,7 @@ pub(crate) struct ConnectRequest {
 
 impl ConnectRequest {
     /// The approximate memory that the request uses during authentication. `size` is the packet's length.
-    fn held(&self, size: usize) -> usize {
+    fn memory_size(&self, size: usize) -> usize {
         size + self.connect.properties.user_properties.len() * PROPERTY_BYTES + self.rest.capacity()
     }
 }
@@ -70,7 +70,7 @@ pub(super) async fn receive_connect(
             }
         };
         let request = ConnectRequest { connect: Box::new(connect), rest: buffer.split_off(size) };
-        let has_room = memory.may_hold(request.held(size) + socket.held());
+        let has_room = memory.may_hold(request.memory_size(size) + socket.held());
         return if has_room { Ok(request) } else { Err(ConnectRefused::Full) };
     }
 }
@@ -96,9 +96,9 @@ pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits)
     }
     let will = connect.will.as_ref().map_or(0, |will| will.topic.len() + will.properties.len() + will.payload.len());
     // A large will may outlive the connection, so it must leave memory for the connection that would remove it.
-    let what = if will > CONNECTION_BYTES { AllocationKind::RetainedTopic } else { AllocationKind::Connection };
+    let kind = if will > CONNECTION_BYTES { AllocationKind::RetainedTopic } else { AllocationKind::Connection };
     // Bridges are exempt, because they drain queues.
-    if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, what, CONNECTION_BYTES + will) {
+    if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, kind, CONNECTION_BYTES + will) {
         return low_memory("memory use is above limits.memory_high_watermark");
     }
     Ok(())
@@ -113,8 +113,8 @@ pub(super) fn check_new_session(
     client_id: &str,
 ) -> Result<(), ConnectError> {
     let is_new = || broker.store.lock(broker.store.shard_of(client_id)).session_by_client(client_id).is_none();
-    let stays = limits.memory_mark != u64::MAX && limits.expiry(connect) > 0;
-    if stays && !overload::has_memory_for(broker, AllocationKind::Subscription, 0) && is_new() {
+    let is_persistent = limits.memory_mark != u64::MAX && limits.expiry(connect) > 0;
+    if is_persistent && !overload::has_memory_for(broker, AllocationKind::Subscription, 0) && is_new() {
         return low_memory("new sessions are refused: memory use is near limits.memory_high_watermark");
     }
     Ok(())
@@ -202,10 +202,10 @@ pub(super) async fn read_some(
         }
         rounds = rounds.saturating_add(1);
         let length = buffer.len();
-        buffer.resize(length + READ, 0);
+        buffer.resize(length + READ_BYTES, 0);
         let result = socket.try_read(&mut buffer[length..]);
         buffer.truncate(length + *result.as_ref().unwrap_or(&0));
-        if !memory.may_hold(buffer.capacity().saturating_sub(READ) + socket.held()) {
+        if !memory.may_hold(buffer.capacity().saturating_sub(READ_BYTES) + socket.held()) {
             return Err(ConnectRefused::Full);
         }
         match result {

@@ -4,7 +4,7 @@ use crate::Broker;
 use crate::limits::memory_budget::{Charge, Pool};
 
 /// The bytes of each connection that are not charged. Nearly every CONNECT fits into them.
-const FREE_BYTES: usize = 4 * 1024;
+const UNCHARGED_BYTES: usize = 4 * 1024;
 
 /// The buffers of one connection that the broker has not accepted yet.
 pub(super) struct HandshakeMemory<'b> {
@@ -19,7 +19,7 @@ impl<'b> HandshakeMemory<'b> {
 
     /// Records the size of the buffers. Returns false if they have grown although the node or the pool is out of memory.
     pub(super) fn may_hold(&self, bytes: usize) -> bool {
-        if !self.charge.set(bytes.saturating_sub(FREE_BYTES) as u64) {
+        if !self.charge.set(bytes.saturating_sub(UNCHARGED_BYTES) as u64) {
             return true;
         }
         let watermark = self.broker.limits.load().memory_mark;

@@ -15,10 +15,10 @@
 pub(crate) mod accept;
 pub(crate) mod acquire_session;
 pub(crate) mod authenticate;
-pub(crate) mod enter;
+pub(crate) mod establish;
 pub(crate) mod handshake;
 mod handshake_memory;
 pub(crate) mod negotiate;
-pub(crate) mod places;
+pub(crate) mod permits;
 mod refuse;
 pub(crate) mod session;

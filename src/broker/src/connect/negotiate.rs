@@ -14,12 +14,12 @@ use std::sync::Arc;
 impl Limits {
     /// The session expiry interval that the connection gets, in seconds.
     pub(crate) fn expiry(&self, connect: &Connect) -> u32 {
-        let asked = match connect.version {
+        let requested = match connect.version {
             Version::V5 => connect.properties.session_expiry,
             _ if connect.clean_start => 0,
             _ => self.expiry_v3,
         };
-        asked.min(self.max_expiry)
+        requested.min(self.max_expiry)
     }
 
     /// The maximum number of QoS 1 and 2 messages in flight to the client.
@@ -82,7 +82,7 @@ impl Limits {
                 .response_information
                 .as_ref()
                 .filter(|_| connect.properties.request_response_information)
-                .map(|prefix| prefix.replace("%c", &in_topic(client_id))),
+                .map(|prefix| prefix.replace("%c", &escape_for_topic(client_id))),
             ..ConnAckProperties::default()
         };
         connack
@@ -91,12 +91,12 @@ impl Limits {
 
 /// Percent-encodes the wildcards in `client_id`, which a topic name must not contain [MQTT-3.3.2-14]. Also encodes `%`,
 /// so that no two clients get the same topic.
-fn in_topic(client_id: &str) -> String {
+fn escape_for_topic(client_id: &str) -> String {
     client_id.replace('%', "%25").replace('+', "%2B").replace('#', "%23")
 }
 
 /// Generates an ID for a client that sent none: `auto-` and a random UUID, as in mosquitto.
-pub(super) fn generated_id() -> String {
+pub(super) fn generate_client_id() -> String {
     let (high, low) = (entropy::u64(), entropy::u64());
     let bits = |value: u64, shift: u32| (value >> shift) & 0xffff;
     // A random UUID: version 4, variant 1 (RFC 9562 section 5.4).

@@ -3,7 +3,7 @@
 //! Many clients retry after a closed connection, but give up after any negative CONNACK. A temporary condition
 //! therefore gets no CONNACK, unless the CONNACK names another server or `mqtt.temporary_refusal` requires one.
 
-use crate::connect::acquire_session::LEFT;
+use crate::connect::acquire_session::CLIENT_DISCONNECTED;
 use crate::connect::handshake::ConnectRequest;
 use crate::listener::Ingress;
 use crate::loops::connects_as_bridge;
@@ -21,13 +21,13 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 
 /// A client that has sent CONNECT and may still be refused.
 #[derive(Clone, Copy)]
-pub(super) struct Applicant<'a> {
+pub(super) struct ConnectingClient<'a> {
     pub(super) socket: &'a Socket,
     pub(super) ingress: &'a Ingress,
     pub(super) connect: &'a Connect,
 }
 
-impl Applicant<'_> {
+impl ConnectingClient<'_> {
     /// Whether temporary refusals get a CONNACK. Bridges always retry, and may mistake a closed connection for an
     /// unsupported protocol version.
     fn gets_temporary_reasons(self) -> bool {
@@ -36,7 +36,7 @@ impl Applicant<'_> {
     }
 
     /// Sends a negative CONNACK, unless it would stop the client from retrying after a temporary condition.
-    pub(super) async fn answer(self, connack: &ConnAck) {
+    pub(super) async fn send_refusal(self, connack: &ConnAck) {
         use ReasonCode::{QuotaExceeded, ServerBusy, ServerUnavailable, UseAnotherServer};
         let is_temporary = matches!(connack.reason, QuotaExceeded | ServerBusy | ServerUnavailable | UseAnotherServer);
         if !is_temporary || connack.properties.server_reference.is_some() || self.gets_temporary_reasons() {
@@ -53,7 +53,7 @@ impl Applicant<'_> {
 
     async fn refuse_with(self, connack: &ConnAck, error: ConnectError) -> ConnectRefused {
         stats::add(|s| &s.refused_connect, 1);
-        self.answer(connack).await;
+        self.send_refusal(connack).await;
         ConnectRefused::ForClient { client_id: self.connect.client_id.clone(), error }
     }
 
@@ -84,13 +84,13 @@ impl Applicant<'_> {
 }
 
 /// Delays a CONNECT briefly while this node cannot serve it, and refuses it if the condition persists.
-pub(super) async fn unless_serving(
+pub(super) async fn ensure_serving(
     broker: &Broker,
     socket: &Socket,
     ingress: &Ingress,
     request: &ConnectRequest,
 ) -> Result<(), ConnectRefused> {
-    let client = Applicant { socket, ingress, connect: &request.connect };
+    let client = ConnectingClient { socket, ingress, connect: &request.connect };
     if ingress.listener.settings().bridge {
         return Ok(());
     }
@@ -106,7 +106,7 @@ pub(super) async fn unless_serving(
     // The client may have given up during the wait. Its stale CONNECT must not take the session from its next
     // connection.
     if request.rest.is_empty() && socket.has_ended() {
-        return Err(client.refuse(LEFT).await);
+        return Err(client.refuse(CLIENT_DISCONNECTED).await);
     }
     Ok(())
 }

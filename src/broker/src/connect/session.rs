@@ -7,10 +7,10 @@
 
 use crate::connect::acquire_session::AuthenticatedClient;
 use crate::connect::handshake::ConnectRequest;
-use crate::connect::negotiate::generated_id;
-use crate::connect::places::{AddressPlace, Places};
-use crate::connect::refuse::{self, Applicant};
-use crate::connect::{acquire_session, authenticate, enter, handshake, places};
+use crate::connect::negotiate::generate_client_id;
+use crate::connect::permits::{AddressPermit, ConnectionPermits};
+use crate::connect::refuse::{self, ConnectingClient};
+use crate::connect::{acquire_session, authenticate, establish, handshake, permits};
 use crate::connection::Connection;
 use crate::listener::{HalfOpenPermit, Ingress};
 use crate::outbound::client::{ClientHandle, CloseReason};
@@ -39,9 +39,9 @@ pub(super) async fn attach(
     tls: Option<TlsInfo>,
     event_loop: &Arc<EventLoop>,
     mut request: ConnectRequest,
-    arrival: (HalfOpenPermit, AddressPlace),
-) -> Result<(Connection, Places), ConnectRefused> {
-    refuse::unless_serving(broker, &socket, &ingress, &request).await?;
+    half_open: (HalfOpenPermit, AddressPermit),
+) -> Result<(Connection, ConnectionPermits), ConnectRefused> {
+    refuse::ensure_serving(broker, &socket, &ingress, &request).await?;
     let (limits, access) = (ingress.listener.limits(), broker.access.load_full());
     let checked = handshake::check_connect(broker, &request.connect, &limits);
     let reserved = is_bridge(&request.connect.client_id) && !ingress.listener.settings().bridge;
@@ -54,18 +54,20 @@ pub(super) async fn attach(
         false => checked,
     };
     let checked = match checked {
-        Ok(()) => has_newest_users(broker).await,
+        Ok(()) => wait_for_current_users(broker).await,
         refused => refused,
     };
     if let Err(refused) = checked {
-        return Err(Applicant { socket: &socket, ingress: &ingress, connect: &request.connect }.refuse(refused).await);
+        return Err(ConnectingClient { socket: &socket, ingress: &ingress, connect: &request.connect }
+            .refuse(refused)
+            .await);
     }
     let needs_assigned_id = request.connect.client_id.is_empty();
     let authenticated = authenticate::client(broker, &access, &socket, &ingress, tls.as_ref(), &mut request).await?;
     let ConnectRequest { connect, rest } = request;
     socket.allow_frames(limits.max_packet);
     let client = AuthenticatedClient {
-        since: broker.clock.tick(),
+        authenticated_at: broker.clock.tick(),
         socket,
         ingress,
         tls,
@@ -78,53 +80,51 @@ pub(super) async fn attach(
         needs_assigned_id,
         login: Login::default(),
     };
-    start_session(broker, client, arrival).await
+    start_session(broker, client, half_open).await
 }
 
 /// Binds an authenticated client to its session.
 async fn start_session(
     broker: &Arc<Broker>,
     mut client: AuthenticatedClient,
-    arrival: (HalfOpenPermit, AddressPlace),
-) -> Result<(Connection, Places), ConnectRefused> {
+    half_open: (HalfOpenPermit, AddressPermit),
+) -> Result<(Connection, ConnectionPermits), ConnectRefused> {
     let authorized = authorize(broker, &mut client);
-    let applicant = Applicant { socket: &client.socket, ingress: &client.ingress, connect: &client.connect };
+    let connecting = ConnectingClient { socket: &client.socket, ingress: &client.ingress, connect: &client.connect };
     let (client_id, rights, will) = match authorized {
         Ok(authorized) => authorized,
-        Err(refused) => return Err(applicant.refuse(refused).await),
+        Err(refused) => return Err(connecting.refuse(refused).await),
     };
-    let client_lock = match acquire_session::unless_it_leaves(
-        broker,
-        &client.socket,
-        broker.registry.lock_client(&client_id),
-    )
-    .await
-    {
-        Ok(client_lock) => client_lock,
-        Err(refused) => return Err(applicant.refuse(refused).await),
-    };
-    let allowed = has_newest_users(broker).await.and_then(|()| acquire_session::check_login(broker, &client));
+    let client_lock =
+        match acquire_session::unless_disconnected(broker, &client.socket, broker.registry.lock_client(&client_id))
+            .await
+        {
+            Ok(client_lock) => client_lock,
+            Err(refused) => return Err(connecting.refuse(refused).await),
+        };
+    let allowed = wait_for_current_users(broker).await.and_then(|()| acquire_session::check_login(broker, &client));
     let old = client_lock.current();
-    let allowed = allowed.and_then(|()| may_take_over_here(broker, old.as_deref(), &client_id, &client));
-    let (places, user_quota) = match allowed.and_then(|()| places::take(broker, arrival, &client, old.as_deref())) {
-        Ok(start) => start,
-        Err(refused) => return Err(applicant.refuse(refused).await),
-    };
+    let allowed = allowed.and_then(|()| check_local_takeover(broker, old.as_deref(), &client_id, &client));
+    let (permits, user_quota) =
+        match allowed.and_then(|()| permits::acquire(broker, half_open, &client, old.as_deref())) {
+            Ok(start) => start,
+            Err(refused) => return Err(connecting.refuse(refused).await),
+        };
     if let Some(old) = old {
         old.close(CloseReason::TakenOver);
         old.wait_closed().await;
     }
     if broker.drain.is_stopping() {
-        return Err(applicant.refuse(SHUTTING_DOWN).await);
+        return Err(connecting.refuse(SHUTTING_DOWN).await);
     }
     let start = match acquire_session::acquire(broker, &client, &client_id, will.clone()).await {
         Ok(start) => start,
         Err(NO_QUORUM) if !broker.cluster.may_acknowledge() => {
-            return Err(applicant.refuse_without_lease(broker).await);
+            return Err(connecting.refuse_without_lease(broker).await);
         }
-        Err(refused) => return Err(applicant.refuse(refused).await),
+        Err(refused) => return Err(connecting.refuse(refused).await),
     };
-    Ok((enter::connect(broker, client, &client_lock, rights, will, start, user_quota), places))
+    Ok((establish::connect(broker, client, &client_lock, rights, will, start, user_quota), permits))
 }
 
 /// Fills in the client's login. Returns its client ID including any namespace, its rights and its will.
@@ -133,7 +133,7 @@ fn authorize(
     client: &mut AuthenticatedClient,
 ) -> Result<(ClientId, Rights, Option<Will>), ConnectError> {
     let identity = &client.authenticated.identity;
-    let generated = client.connect.client_id.is_empty().then(generated_id);
+    let generated = client.connect.client_id.is_empty().then(generate_client_id);
     let sent_id = generated.as_deref().unwrap_or(&client.connect.client_id);
     let tenant::Placement { mount_point, client_id } = tenant::place(&client.access, &client.limits, identity, sent_id)
         .map_err(|why| ConnectError::new(ReasonCode::NotAuthorized, Cause::Setting, why))?;
@@ -162,7 +162,7 @@ fn authorize_will(
     if rights.allows(request, &name) {
         let is_granted = rights.credentials_allow(request, &name);
         client.login.will = Some(client.access.publisher(&client.ingress, &client.authenticated.identity, is_granted));
-        return Ok(Some(will_of(will, &name, client)));
+        return Ok(Some(stored_will(will, &name, client)));
     }
     stats::add(|s| &s.denied_publish, 1);
     // With roles or its ACL file, mosquitto accepts the client and does not publish the will.
@@ -173,7 +173,7 @@ fn authorize_will(
 }
 
 /// Waits until this node knows every acknowledged change of users, which a lease guarantees.
-async fn has_newest_users(broker: &Broker) -> Result<(), ConnectError> {
+async fn wait_for_current_users(broker: &Broker) -> Result<(), ConnectError> {
     let is_behind = broker.dynsec.directory.has_been_on() && !broker.cluster.wait_for_lease().await;
     if is_behind { Err(NO_QUORUM) } else { Ok(()) }
 }
@@ -181,7 +181,7 @@ async fn has_newest_users(broker: &Broker) -> Result<(), ConnectError> {
 /// Checks that the client may take over the local connection with its client ID and, on a standalone node, the session.
 /// In a cluster, this node's state may be stale, so [`take_over`](crate::session::takeover::take_over) checks the
 /// session after a read barrier.
-fn may_take_over_here(
+fn check_local_takeover(
     broker: &Broker,
     connected: Option<&ClientHandle>,
     client_id: &ClientId,
@@ -199,7 +199,7 @@ fn may_take_over_here(
 }
 
 /// Converts the will of a CONNECT to its stored form.
-fn will_of(will: &nightjar_mqtt::Will, name: &Name<'_>, client: &AuthenticatedClient) -> Will {
+fn stored_will(will: &nightjar_mqtt::Will, name: &Name<'_>, client: &AuthenticatedClient) -> Will {
     let mut message = Message::new(name.stored(), &will.properties, &will.payload);
     message.qos = will.qos;
     message.retain = will.retain;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc::channel;
 
 /// The maximum number of queued requests per connection.
-const MAX_WAITING: usize = 32;
+const MAX_PENDING_REQUESTS: usize = 32;
 
 impl Connection {
     /// Handles a PUBLISH on a `$CONTROL` topic. The acknowledgement confirms only that the request was received.
@@ -25,7 +25,7 @@ impl Connection {
             if Endpoint::of(topic) == Some(Endpoint::Users) {
                 audit::log_denied(&origin_of(&self.client), self.broker.clock.tick());
             }
-            return Ok(self.denied()?.into());
+            return Ok(self.deny_publish()?.into());
         }
         let Some(endpoint) = Endpoint::of(topic) else {
             // Tools also try the control topics of other plugins, and cannot parse an unexpected response.
@@ -33,8 +33,8 @@ impl Connection {
         };
         let (broker, client) = (&self.broker, &self.client);
         let requests = self.control_requests.get_or_insert_with(|| {
-            let (requests, waiting) = channel(MAX_WAITING);
-            task::spawn_isolated(serve(Arc::clone(broker), Arc::clone(client), waiting));
+            let (requests, receiver) = channel(MAX_PENDING_REQUESTS);
+            task::spawn_isolated(serve(Arc::clone(broker), Arc::clone(client), receiver));
             requests
         });
         if requests.try_send((endpoint, publish.payload.into())).is_err() {

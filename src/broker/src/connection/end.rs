@@ -21,8 +21,8 @@ impl Connection {
         self.cancel_deadline();
         stats::add(|s| &s.disconnections, 1);
         if self.is_bridge_connection {
-            let own = self.client.info.ingress.listener.settings().bridge;
-            self.broker.loops.bridge_disconnected(&self.client.client_id, self.subscriber.id, own);
+            let is_own_bridge = self.client.info.ingress.listener.settings().bridge;
+            self.broker.loops.bridge_disconnected(&self.client.client_id, self.subscriber.id, is_own_bridge);
             self.broker.routes.invalidate();
         }
         let (shared, sent, is_exact, has_drops) = {
@@ -40,15 +40,17 @@ impl Connection {
         let filters = self.subscriber.disconnected(&self.client, sent);
         // All nodes must queue the same messages for an offline session, but other nodes do not know what this
         // connection's credentials grant. Another node may also have accepted a new login for the session meanwhile.
-        let may_differ = |of| {
+        let must_reset_rights = |binding| {
             self.broker
                 .access
                 .load()
                 .possible_rights(&self.client.client_id, self.subscriber.user().as_deref(), true)
                 .is_some()
-                || !takeover::still_owns(&self.broker, &of, &self.subscriber)
+                || !takeover::still_owns(&self.broker, &binding, &self.subscriber)
         };
-        if !self.broker.cluster.is_standalone() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
+        if !self.broker.cluster.is_standalone()
+            && self.binding.filter(|binding| binding.has_queue).is_some_and(must_reset_rights)
+        {
             rights::on_login(&self.broker, &self.subscriber, false);
         }
         if self.subscriber.session.is_some() && !self.subscriber.rights().is_open() {
@@ -57,22 +59,22 @@ impl Connection {
         drop_routes(&self.broker, &self.subscriber, &filters);
         let now = self.broker.clock.now();
         let mut ops = Vec::new();
-        let goes_on = self.expiry > 0 && self.binding.is_some_and(|binding| binding.queue);
-        groups::leave_all(&self.broker, &self.client, goes_on, &mut ops);
-        let mut last = Vec::new();
-        let is_stateless = self.will.is_none() && self.binding.is_some_and(|binding| !binding.queue);
+        let session_continues = self.expiry > 0 && self.binding.is_some_and(|binding| binding.has_queue);
+        groups::leave_all(&self.broker, &self.client, session_continues, &mut ops);
+        let mut detach_ops = Vec::new();
+        let is_stateless = self.will.is_none() && self.binding.is_some_and(|binding| !binding.has_queue);
         if let Some(binding) = self.binding {
             // The position is inexact if this connection has not reached everything that an earlier connection may have
             // sent.
             let certainty = if is_exact { FIRST_UNSENT_IS_EXACT } else { 0 };
-            self.detach(binding, end, sent | certainty, &mut last, now);
+            self.detach(binding, end, sent | certainty, &mut detach_ops, now);
         }
         let may_defer =
             is_stateless && matches!(end, DisconnectCause::Disconnected) && !self.broker.cluster.is_standalone();
-        if let Some(detach) = last.pop_if(|_| may_defer && is_settled(&self.broker, &ops)) {
+        if let Some(detach) = detach_ops.pop_if(|_| may_defer && is_settled(&self.broker, &ops)) {
             self.broker.cluster.deferred_detaches.push(&self.broker.store, detach);
         }
-        submit_after_pending(&self.broker, ops, last);
+        submit_after_pending(&self.broker, ops, detach_ops);
     }
 
     /// Allows the next connection with this client ID to proceed. Call it after [`Self::finish`].
@@ -91,7 +93,7 @@ impl Connection {
         ops: &mut Vec<(ShardId, Op)>,
         now: Wall,
     ) {
-        let mut discard_will = self.loses_will(end);
+        let mut discard_will = self.discards_will(end);
         // In a cluster, the leader of the session's shard publishes the will, as it does after a node failure.
         if let Some(will) = self.will.take()
             && self.broker.cluster.is_standalone()
@@ -126,7 +128,7 @@ impl Connection {
 
     /// Whether the will is discarded. As in mosquitto, a client that is disconnected by a change of users publishes no
     /// will.
-    fn loses_will(&self, end: &DisconnectCause) -> bool {
+    fn discards_will(&self, end: &DisconnectCause) -> bool {
         let identity = &self.client.info.identity;
         match end {
             DisconnectCause::Disconnected | DisconnectCause::ClosedByBroker(CloseReason::RightsChanged) => true,
@@ -163,8 +165,8 @@ fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters)
     let session =
         store.as_ref().filter(|_| broker.routes.is_current(subscriber)).and_then(|(store, id)| store.session(*id));
     // In a cluster, a pending subscription may never be applied. If it is applied later, its route is added then.
-    let stays = |filter| session.is_some_and(|of| of.subscription(filter).is_some());
-    filters.keys().filter(|filter| !stays(filter)).for_each(|filter| routes::remove(broker, subscriber, filter));
+    let is_stored = |filter| session.is_some_and(|session| session.subscription(filter).is_some());
+    filters.keys().filter(|filter| !is_stored(filter)).for_each(|filter| routes::remove(broker, subscriber, filter));
     // Likewise, restore the stored subscription if an UNSUBSCRIBE or a change of options is still pending.
     for (filter, stored) in session.into_iter().flat_map(Session::subscriptions) {
         if filters.get(filter) != Some(&stored.options) {
@@ -173,21 +175,21 @@ fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters)
     }
 }
 
-/// Submits `ops`, followed by `last`, which detaches the session.
+/// Submits `ops`, followed by `detach_ops`, which detaches the session.
 ///
 /// In a cluster, each shard has its own leader, so one shard may commit later than another. Once its session is
 /// detached, a client can connect to any node without involving this one. Its earlier messages could then be reordered
 /// after its new ones, or be published twice. The session therefore stays attached until all operations submitted here
 /// are applied.
-fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut last: Vec<(ShardId, Op)>) {
-    if is_settled(broker, &ops) || last.is_empty() {
-        ops.append(&mut last);
+fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut detach_ops: Vec<(ShardId, Op)>) {
+    if is_settled(broker, &ops) || detach_ops.is_empty() {
+        ops.append(&mut detach_ops);
     }
     if !ops.is_empty() {
         broker.store.submit_ops(&mut ops, None);
     }
-    if !last.is_empty() {
-        broker.store.submit_ops_after_pending(last);
+    if !detach_ops.is_empty() {
+        broker.store.submit_ops_after_pending(detach_ops);
     }
 }
 

@@ -28,12 +28,12 @@ pub(super) async fn discard(client: Arc<ClientHandle>) {
 pub(super) async fn drain(client: Arc<ClientHandle>) {
     loop {
         client.flush();
-        let (over, blocked) = {
+        let (is_done, blocked) = {
             let state = client.lock();
             let written = state.outbox.is_empty() && !state.socket.is_writing() && !client.stream.holds_back();
             (state.socket == SocketState::Broken || written, state.socket.is_full())
         };
-        if over {
+        if is_done {
             return;
         }
         if blocked {

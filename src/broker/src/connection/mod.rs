@@ -74,18 +74,18 @@ pub(crate) struct Connection {
     /// Whether the client has added data to the store, and must therefore pause while the store is congested.
     store_backpressure: bool,
     /// Whether the next acknowledgements must also wait for operations that were submitted separately from this read's.
-    waits_for_earlier: bool,
+    waits_for_earlier_ops: bool,
     /// Whether any of the client's messages may have been forwarded live to other nodes.
     may_have_forwarded: bool,
 
     /// Unhandled input: the packets that are held back, followed by the start of an incomplete packet.
-    partial: Vec<u8>,
-    /// The charge for `input` against the memory limit for partial packets.
+    input_buffer: Vec<u8>,
+    /// The charge for `input_buffer` against the memory limit for partial packets.
     unfinished: UnfinishedPacket,
-    /// The length of the held-back packets at the start of `input`.
-    held: usize,
+    /// The length of the held-back packets at the start of `input_buffer`.
+    held_bytes: usize,
     /// The number of bytes read on this connection. It wraps around.
-    received: u32,
+    received_bytes: u32,
     liveness: Liveness,
     /// The slot of this connection's next check, see [`timers`](crate::outbound::timers).
     timer_slot: u64,
@@ -99,7 +99,7 @@ pub(crate) struct Connection {
     user_quota: Option<Box<QuotaGuard<Arc<str>>>>,
     credentials_expire: Option<Wall>,
     /// The state of an enhanced authentication, for re-authentication.
-    renewal: Option<Box<Reauthentication>>,
+    reauthentication: Option<Box<Reauthentication>>,
     readers: Option<Box<crate::streams::readers::Readers>>,
 
     /// The packet identifiers of QoS 2 messages from earlier connections that some shards may lack.
@@ -154,7 +154,7 @@ impl Drop for Connection {
 pub(crate) enum End {
     Now(DisconnectCause),
     /// Another task has closed the connection. The client's remaining input may still have to be handled.
-    AfterRest(DisconnectCause),
+    AfterRemainingInput(DisconnectCause),
 }
 
 enum Event {
@@ -170,7 +170,7 @@ impl Connection {
     pub(crate) async fn close(&mut self, end: End) {
         let end = match end {
             End::Now(end) => end,
-            End::AfterRest(told) => self.read_rest(told).await,
+            End::AfterRemainingInput(cause) => self.read_remaining_input(cause).await,
         };
         self.send_disconnect(&end).await;
         report(&self.broker, ClientEvent::Disconnecting { client: &self.client, cause: &end });
@@ -189,7 +189,7 @@ impl Connection {
         // Released after the log line, so that a successor's `connected` follows it.
         self.release_client_id(&end);
         self.finished = true;
-        if self.lingers(&end) {
+        if self.should_linger(&end) {
             // A timeout means that the client has not closed its side in time.
             let _ = task::timeout(DISCONNECT_TIMEOUT, discard(Arc::clone(&self.client))).await;
         }
@@ -203,15 +203,16 @@ impl Connection {
 
     /// Whether to give the client time to read the DISCONNECT. Closing a socket with unread input, or receiving more
     /// input afterwards, resets the connection, and the client may then lose the packet.
-    fn lingers(&self, end: &DisconnectCause) -> bool {
+    fn should_linger(&self, end: &DisconnectCause) -> bool {
         matches!(end, DisconnectCause::Violation(..) | DisconnectCause::Decode(_)) && self.client.version == Version::V5
     }
 
     /// Handles the packets that followed CONNECT in the same read.
     pub(crate) fn begin(&mut self) -> Result<(), End> {
         // A reload during the handshake may already have closed the connection.
-        let told = self.client.lock().close;
-        if let Some(close) = told.filter(|close| !matches!(close, CloseReason::TakenOver | CloseReason::ShuttingDown)) {
+        let cause = self.client.lock().close;
+        if let Some(close) = cause.filter(|close| !matches!(close, CloseReason::TakenOver | CloseReason::ShuttingDown))
+        {
             return Err(End::Now(DisconnectCause::ClosedByBroker(close)));
         }
         let result = self.handle_held();
@@ -227,9 +228,9 @@ impl Connection {
                 Event::Resumed => self.handle_held(),
                 Event::Timer => self.check_deadlines(),
                 Event::Closed => {
-                    let told =
+                    let cause =
                         self.client.lock().close.map_or(DisconnectCause::Closed, DisconnectCause::ClosedByBroker);
-                    return Poll::Ready(End::AfterRest(told));
+                    return Poll::Ready(End::AfterRemainingInput(cause));
                 }
             };
             if let Err(end) = result {
@@ -257,7 +258,7 @@ impl Connection {
             if !self.may_read_ahead() {
                 return Poll::Pending;
             }
-        } else if self.held > 0 {
+        } else if self.held_bytes > 0 {
             return Poll::Ready(Event::Resumed);
         }
         let ready = self.client.stream.poll_read_ready(context).is_ready();
@@ -277,7 +278,7 @@ impl Connection {
     fn finish_read(&mut self, results: &mut ReadResults) {
         self.routes.enforce_budget(&self.broker.memory, self.limits.memory_mark);
         if !results.is_empty() {
-            self.waits_for_earlier = false;
+            self.waits_for_earlier_ops = false;
             if let Some(position) = results.submit(&self.broker, &self.client, self.binding.as_ref()) {
                 self.queued_jobs.submitted(position);
             }
@@ -309,21 +310,23 @@ impl Connection {
 
     /// Sends DISCONNECT with a reason to a v5 client, and waits briefly for the outbox to drain.
     async fn send_disconnect(&mut self, end: &DisconnectCause) {
-        let moves = matches!(end, DisconnectCause::ClosedByBroker(CloseReason::Draining | CloseReason::NoQuorum));
-        let moved = moves.then(|| self.broker.drain.referral()).flatten();
+        let is_redirected =
+            matches!(end, DisconnectCause::ClosedByBroker(CloseReason::Draining | CloseReason::NoQuorum));
+        let referral = is_redirected.then(|| self.broker.drain.referral()).flatten();
         // libmosquitto never reconnects after a DISCONNECT, although other nodes would serve it.
         let node_stops = matches!(end, DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown));
-        let is_temporary = (moves || node_stops) && !self.broker.cluster.is_standalone();
+        let is_temporary = (is_redirected || node_stops) && !self.broker.cluster.is_standalone();
         let gets_reason = !is_temporary
             || self.is_bridge_connection
             || self.client.info.ingress.listener.limits().sends_temporary_reasons;
-        let plain = end.reason().filter(|_| gets_reason).map(|reason| [0xe0, 1, reason.as_u8()]);
+        let plain_disconnect = end.reason().filter(|_| gets_reason).map(|reason| [0xe0, 1, reason.as_u8()]);
         {
             let mut state = self.client.lock();
             if self.broker.cluster.is_resuming() {
                 state.abandon();
             }
-            let mut packets = moved.as_deref().into_iter().chain(plain.as_ref().map(|packet| &packet[..]));
+            let mut packets =
+                referral.as_deref().into_iter().chain(plain_disconnect.as_ref().map(|packet| &packet[..]));
             let packet = packets.find(|packet| self.client.version == Version::V5 && state.accepts_size(packet.len()));
             state.close_with(packet);
         }
@@ -331,7 +334,7 @@ impl Connection {
             // A timeout means that the client is not reading, so the remaining bytes are dropped.
             let _ = task::timeout(DISCONNECT_TIMEOUT, drain(Arc::clone(&self.client))).await;
         }
-        if self.lingers(end) {
+        if self.should_linger(end) {
             self.client.stream.finish();
         }
     }

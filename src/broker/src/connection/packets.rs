@@ -38,38 +38,38 @@ impl Connection {
         if let (PacketType::PubAck, 0, &[high, low]) = (frame.kind, frame.flags, frame.body)
             && let packet_id @ 1.. = u16::from_be_bytes([high, low])
         {
-            return self.acked(results, |state| state.out.puback(packet_id));
+            return self.handle_ack(results, |state| state.out.puback(packet_id));
         }
         if frame.kind == PacketType::PingReq && frame.body.is_empty() {
-            return self.pong();
+            return self.send_pingresp();
         }
         // These packet types are protocol errors even if they are well-formed, so they are not decoded.
         match frame.kind {
-            PacketType::Connect => return Err(protocol("a second CONNECT [MQTT-3.1.0-2]")),
+            PacketType::Connect => return Err(protocol_error("a second CONNECT [MQTT-3.1.0-2]")),
             PacketType::ConnAck | PacketType::SubAck | PacketType::UnsubAck | PacketType::PingResp => {
-                return Err(protocol("the client sent a packet type that only servers may send"));
+                return Err(protocol_error("the client sent a packet type that only servers may send"));
             }
             _ => {}
         }
         match decode(frame, self.client.version)? {
             Packet::PubAck(ack) if ack.reason.is_error() => {
-                self.rejected(results, |state| state.out.puback(ack.packet_id))
+                self.handle_negative_ack(results, |state| state.out.puback(ack.packet_id))
             }
-            Packet::PubAck(ack) => self.acked(results, |state| state.out.puback(ack.packet_id)),
+            Packet::PubAck(ack) => self.handle_ack(results, |state| state.out.puback(ack.packet_id)),
             Packet::PubRec(ack) => self.pubrec(results, ack.packet_id, ack.reason),
             Packet::PubRel(ack) => self.pubrel(results, ack.packet_id),
-            Packet::PubComp(ack) => self.acked(results, |state| state.out.pubcomp(ack.packet_id)),
+            Packet::PubComp(ack) => self.handle_ack(results, |state| state.out.pubcomp(ack.packet_id)),
             Packet::Subscribe(subscribe) => self.subscribe(results, &subscribe),
             Packet::Unsubscribe(unsubscribe) => self.unsubscribe(results, &unsubscribe),
             Packet::Disconnect(disconnect) => Err(self.disconnect(&disconnect)),
             Packet::Auth(auth) => self.auth(&auth),
             // The remaining types were handled above, or are rejected by the decoder, like a PINGREQ with a body.
-            _ => Err(protocol("unexpected packet")),
+            _ => Err(protocol_error("unexpected packet")),
         }
     }
 
     /// Sends PINGRESP without waiting for pending acknowledgements.
-    fn pong(&self) -> Result<(), DisconnectCause> {
+    fn send_pingresp(&self) -> Result<(), DisconnectCause> {
         let mut state = self.client.lock();
         state.packet(&[0xd0, 0]);
         self.client.schedule(&mut state);
@@ -101,9 +101,9 @@ impl Connection {
         }
         let before = results.ops.len();
         let mut verdict = LoopVerdict::Unchanged;
-        let cut_off = publish.qos > QoS::AtMostOnce
+        let lacks_quorum = publish.qos > QoS::AtMostOnce
             && (self.broker.cluster.has_lost_quorum() || (self.ending && self.broker.cluster.is_lease_suspended()));
-        if cut_off {
+        if lacks_quorum {
             // Any acknowledgement would make the client discard the message, although another node could store it.
             return Err(DisconnectCause::ClosedByBroker(CloseReason::NoQuorum));
         }
@@ -115,7 +115,7 @@ impl Connection {
         } else if route.delay.is_none() && self.broker.dynsec.is_reserved(&route.topic) {
             self.control_request(publish, &route.topic)?
         } else if route.is_reserved_topic || !route.may_publish.allows(publish.qos, publish.retain) {
-            let denied = self.denied();
+            let denied = self.deny_publish();
             if denied.is_err() {
                 // Report the refusal here, because the early return skips the report below.
                 self.report_refusal(Action::Publish, &route.topic, ReasonCode::NotAuthorized.into());
@@ -155,7 +155,7 @@ impl Connection {
             if self.is_bridge_connection && reason.limit.is_some() {
                 loops::forget_refused(&self.broker, publish, &route.topic);
             }
-            self.leave_to_other_node(reason)?;
+            self.close_if_other_node_has_room(reason)?;
             if let Some(error) = reason.delay_error
                 && self.client.version != Version::V5
                 && publish.qos > QoS::AtMostOnce
@@ -163,7 +163,7 @@ impl Connection {
                 return Err(DisconnectCause::Violation(error.code(), error.text()));
             }
         } else if route.delay.is_none() {
-            self.note_published(&route, publish, results.now);
+            self.record_published(&route, publish, results.now);
         }
         if let Some(limit) = reason.limit
             && (self.client.version != Version::V5 || (self.drops_refused && limit.is_per_queue()))
@@ -172,7 +172,8 @@ impl Connection {
             return Err(DisconnectCause::LimitReached(limit));
         }
         // A duplicate is acknowledged only once the original is durable.
-        let durable = results.ops.len() > before || self.waits_for_earlier || matches!(verdict, LoopVerdict::Duplicate);
+        let durable =
+            results.ops.len() > before || self.waits_for_earlier_ops || matches!(verdict, LoopVerdict::Duplicate);
         match publish.qos {
             QoS::AtMostOnce => Ok(()),
             QoS::AtLeastOnce => {
@@ -185,14 +186,14 @@ impl Connection {
                     // The refusal also ends the exchange of the earlier message with this packet identifier.
                     self.end_exchange(results, publish.packet_id, true);
                 }
-                self.received(results, (publish.packet_id, digest), reason, durable)
+                self.acknowledge_qos2(results, (publish.packet_id, digest), reason, durable)
             }
         }
     }
 
     /// Records the topic's last publisher, and samples the message while topic tracking is on.
     #[inline]
-    fn note_published(&self, route: &Route, publish: &PublishRef<'_>, now: Wall) {
+    fn record_published(&self, route: &Route, publish: &PublishRef<'_>, now: Wall) {
         let topics = &self.broker.topics;
         topics.record_publisher(route.source, now);
         if route.is_birth {
@@ -201,13 +202,13 @@ impl Connection {
         // A request to change users may hold a password.
         if topics.is_tracking() && !self.broker.dynsec.is_reserved(&route.topic) {
             let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload);
-            let seen = MessageSample { qos, retain, payload };
-            topics.record_traffic((&route.topic, &self.client.client_id), &seen, now);
+            let sample = MessageSample { qos, retain, payload };
+            topics.record_traffic((&route.topic, &self.client.client_id), &sample, now);
         }
     }
 
     /// Counts an unauthorized PUBLISH. Returns its reason code, or an error if the client must be disconnected.
-    pub(crate) fn denied(&self) -> Result<ReasonCode, DisconnectCause> {
+    pub(crate) fn deny_publish(&self) -> Result<ReasonCode, DisconnectCause> {
         stats::add(|s| &s.denied_publish, 1);
         let disconnects = self.broker.access.load().denied_publish == DeniedPublish::Disconnect;
         if self.client.version != Version::V5 && disconnects {
@@ -244,7 +245,7 @@ impl Connection {
     }
 
     /// Whether the packet is a message that would add to the store.
-    pub(super) fn is_for_store(&mut self, frame: &Frame<'_>) -> bool {
+    pub(super) fn adds_to_store(&mut self, frame: &Frame<'_>) -> bool {
         if frame.kind != PacketType::Publish {
             return false;
         }
@@ -280,7 +281,7 @@ impl Connection {
 
     /// Builds the message of a PUBLISH. A default expiry interval counts from `published`.
     #[inline(always)]
-    fn view<'m>(
+    fn message_view<'m>(
         &self,
         publish: &PublishRef<'m>,
         route: &'m Route,
@@ -293,7 +294,7 @@ impl Connection {
             MessageView::from_parts(&route.topic, properties, publish.payload, publish.qos, publish.retain, expiry);
         if route.has_control_characters || disallowed::in_properties(properties) {
             source.has_control_characters = true;
-            self.note_control_character(&route.sent_topic);
+            self.report_control_character(&route.sent_topic);
         }
         source
     }
@@ -319,7 +320,7 @@ impl Connection {
         }
         let store = |due: Wall| {
             let properties = publish.properties.forwarded(&mut results.scratch);
-            let mut source = self.view(publish, route, properties, (results.now, due));
+            let mut source = self.message_view(publish, route, properties, (results.now, due));
             source.publication = self.publication(publish, arrival, &source);
             source.skip_full_queues = self.is_bridge_connection;
             let publisher = self
@@ -352,14 +353,14 @@ impl Connection {
         let now = results.now;
         let before = results.ops.len();
         let is_outdated = matches!(verdict, LoopVerdict::Outdated(_));
-        let is_kept = route.options.forces_retain(publish.retain, publish.payload);
+        let is_retained_by_policy = route.options.forces_retain(publish.retain, publish.payload);
         let outcome = {
             let properties = match verdict {
                 LoopVerdict::Stamped(properties) | LoopVerdict::Outdated(properties) => properties,
                 _ => publish.properties.forwarded(&mut results.scratch),
             };
-            let mut source = self.view(publish, route, properties, (now, now));
-            (source.is_outdated, source.is_retained_by_policy) = (is_outdated, is_kept);
+            let mut source = self.message_view(publish, route, properties, (now, now));
+            (source.is_outdated, source.is_retained_by_policy) = (is_outdated, is_retained_by_policy);
             // Assign only `Some`: copying the bytes of `None` stalls the processor on every message.
             if let Some(publication) = self.publication(publish, arrival, &source) {
                 source.publication = Some(publication);
@@ -371,11 +372,11 @@ impl Connection {
                     Ok(()) => {
                         let outcome =
                             publish::deliver_retained(broker, &source, route, admitted, &mut results.ops, now);
-                        (self.waits_for_earlier, self.store_backpressure) = (true, true);
+                        (self.waits_for_earlier_ops, self.store_backpressure) = (true, true);
                         outcome
                     }
                     // Only a topic policy asked to retain the message, so deliver it without retaining it.
-                    Err(_) if is_kept => {
+                    Err(_) if is_retained_by_policy => {
                         source.is_retained_by_policy = false;
                         publish::deliver_admitted(broker, &source, route, admitted, &mut results.ops, now)
                     }
@@ -391,18 +392,18 @@ impl Connection {
             stats::add(|s| &s.unmatched, 1);
         }
         for (_, op) in results.ops.get(before..).unwrap_or_default() {
-            self.queued_jobs.note(op);
+            self.queued_jobs.record(op);
         }
         self.store_backpressure |= results.ops.len() > before || route.remote_routes.is_some();
         Ok(match outcome {
-            Outcome::NoSubscribers if publish.retain || is_kept => ReasonCode::Success.into(),
+            Outcome::NoSubscribers if publish.retain || is_retained_by_policy => ReasonCode::Success.into(),
             _ => outcome.reason(),
         })
     }
 
     /// Queues the PUBREC for a new QoS 2 message. If the message was accepted, the PUBREC waits until it and its packet
     /// identifier are durable.
-    fn received(
+    fn acknowledge_qos2(
         &mut self,
         results: &mut ReadResults,
         (packet_id, digest): (u16, u64),
@@ -414,11 +415,11 @@ impl Connection {
             self.inbound.release(packet_id);
             return acknowledge(results, PacketType::PubRec, packet_id, reason, false);
         }
-        if let Some(of) = self.binding.filter(|of| of.queue) {
-            self.record_publication(results, of, packet_id);
-            let session = of.session;
+        if let Some(binding) = self.binding.filter(|binding| binding.has_queue) {
+            self.record_publication(results, binding, packet_id);
+            let session = binding.session;
             results.ops.push((
-                of.shard,
+                binding.shard,
                 match digest {
                     0 => Op::InboundReceived { session, packet_id },
                     digest => Op::InboundAccepted { session, packet_id, digest },
@@ -444,7 +445,7 @@ impl Connection {
     /// Frees the packet identifier of a QoS 2 message in the store, if it is `known`. Returns whether it was stored.
     fn end_exchange(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) -> bool {
         self.forget_publication(results, packet_id, known);
-        let Some(binding) = self.binding.filter(|binding| binding.queue && known) else { return false };
+        let Some(binding) = self.binding.filter(|binding| binding.has_queue && known) else { return false };
         results.ops.push((binding.shard, Op::InboundReleased { session: binding.session, packet_id }));
         true
     }
@@ -455,7 +456,7 @@ impl Connection {
         if self.client.version != Version::V5 {
             return Ok(());
         }
-        let in_this_read = results.answers();
+        let in_this_read = results.response_count();
         if self.inbound.held() + in_this_read < usize::from(self.limits.receive_maximum) {
             // Most reads contain fewer messages than the maximum, so the messages of earlier reads need not be counted.
             if self.limits.receive_maximum > 256 {
@@ -463,31 +464,31 @@ impl Connection {
             }
         }
         let pending = self.client.lock().pending_pubacks();
-        let here = if more == 0 { 0 } else { results.durable_pubacks() };
-        Ok(self.inbound.check_quota(pending + here, self.client.info.ingress.strict)?)
+        let durable_in_read = if more == 0 { 0 } else { results.durable_pubacks() };
+        Ok(self.inbound.check_quota(pending + durable_in_read, self.client.info.ingress.strict)?)
     }
 
     /// Handles PUBACK or PUBCOMP.
-    fn acked(
+    fn handle_ack(
         &mut self,
         results: &mut ReadResults,
         ack: impl FnOnce(&mut SendState) -> Acked,
     ) -> Result<(), DisconnectCause> {
-        let acked = self.complete(ack);
+        let acked = self.complete_exchange(ack);
         self.record_ack(results, acked)
     }
 
     /// Handles a PUBACK or PUBREC with an error. This broker's bridges store their own dead letters before they send
     /// one.
     #[cold]
-    fn rejected(
+    fn handle_negative_ack(
         &mut self,
         results: &mut ReadResults,
         ack: impl FnOnce(&mut SendState) -> Acked,
     ) -> Result<(), DisconnectCause> {
         let session =
-            self.binding.filter(|binding| binding.queue && !nightjar_policy::is_bridge(&self.client.client_id));
-        let (queue, sequence) = match (self.complete(ack), session) {
+            self.binding.filter(|binding| binding.has_queue && !nightjar_policy::is_bridge(&self.client.client_id));
+        let (queue, sequence) = match (self.complete_exchange(ack), session) {
             (Acked::Complete(sequence), Some(binding)) => ((binding.shard, binding.session), sequence),
             (Acked::CompleteShared(SharedMessage { queue, sequence }), _) => (queue, sequence),
             (acked, _) => return self.record_ack(results, acked),
@@ -499,7 +500,7 @@ impl Connection {
 
     /// Frees a message's slot in the in-flight window.
     #[inline]
-    fn complete(&self, ack: impl FnOnce(&mut SendState) -> Acked) -> Acked {
+    fn complete_exchange(&self, ack: impl FnOnce(&mut SendState) -> Acked) -> Acked {
         let (acked, was_full) = {
             let mut state = self.client.lock();
             let acked = ack(&mut state);
@@ -516,7 +517,7 @@ impl Connection {
 
     fn pubrec(&mut self, results: &mut ReadResults, packet_id: u16, reason: ReasonCode) -> Result<(), DisconnectCause> {
         if reason.is_error() {
-            return self.rejected(results, |state| state.out.pubrec_refused(packet_id));
+            return self.handle_negative_ack(results, |state| state.out.pubrec_refused(packet_id));
         }
         let mut state = self.client.lock();
         let acked = state.out.pubrec(packet_id);
@@ -551,7 +552,7 @@ impl Connection {
 
     /// Appends the operation for a client's acknowledgement, and records whether the window has opened.
     fn record_ack(&mut self, results: &mut ReadResults, acked: Acked) -> Result<(), DisconnectCause> {
-        match (acked, self.binding.filter(|binding| binding.queue)) {
+        match (acked, self.binding.filter(|binding| binding.has_queue)) {
             (Acked::Complete(sequence), Some(binding)) => {
                 results.record_sequence((binding.shard, binding.session), sequence, false);
                 results.window_opened = true;
@@ -567,7 +568,9 @@ impl Connection {
             (Acked::Received(sequence), Some(binding)) => {
                 results.record_sequence((binding.shard, binding.session), sequence, true);
             }
-            (Acked::Misplaced, _) => return Err(protocol("the acknowledgement does not match the message's QoS")),
+            (Acked::Misplaced, _) => {
+                return Err(protocol_error("the acknowledgement does not match the message's QoS"));
+            }
             _ => {}
         }
         Ok(())
@@ -577,14 +580,14 @@ impl Connection {
         if let Some(expiry) = disconnect.properties.session_expiry {
             // [MQTT-3.14.2-2]
             if self.connect_expiry == 0 && expiry > 0 {
-                return protocol("DISCONNECT sets a session expiry interval, but CONNECT had none");
+                return protocol_error("DISCONNECT sets a session expiry interval, but CONNECT had none");
             }
             self.expiry = expiry.min(self.limits.max_expiry);
         }
         if disconnect.reason == ReasonCode::DisconnectWithWill {
             DisconnectCause::WithWill
         } else {
-            disconnected(disconnect)
+            disconnect_cause(disconnect)
         }
     }
 }
@@ -596,15 +599,15 @@ fn acknowledge(
     reason: impl Into<AckReason>,
     durable: bool,
 ) -> Result<(), DisconnectCause> {
-    results.answer(PendingAck::Ack { kind, packet_id, reason: reason.into() }, durable);
+    results.queue_response(PendingAck::Ack { kind, packet_id, reason: reason.into() }, durable);
     Ok(())
 }
 
 /// A DISCONNECT with any reason other than 0x00 keeps the will [MQTT-3.1.2-10].
-fn disconnected(disconnect: &Disconnect) -> DisconnectCause {
+fn disconnect_cause(disconnect: &Disconnect) -> DisconnectCause {
     if disconnect.reason == ReasonCode::Success { DisconnectCause::Disconnected } else { DisconnectCause::WithWill }
 }
 
-fn protocol(what: &'static str) -> DisconnectCause {
-    DisconnectCause::Violation(ReasonCode::ProtocolError, what)
+fn protocol_error(message: &'static str) -> DisconnectCause {
+    DisconnectCause::Violation(ReasonCode::ProtocolError, message)
 }

@@ -49,7 +49,7 @@ impl Connection {
         arrival: Arrival,
         source: &MessageView<'_>,
     ) -> Option<Publication> {
-        let binding = self.binding.filter(|binding| binding.queue)?;
+        let binding = self.binding.filter(|binding| binding.has_queue)?;
         let id = PublicationId { session: (binding.shard, binding.session), number: publish.packet_id.into() };
         // The session knows its open exchanges. Only a failed process can have forwarded a message that the session
         // lacks.
@@ -68,28 +68,28 @@ impl Connection {
 
     /// Records the publication in the session's own shard, even without recipients there. The node that resumes the
     /// session then knows that the message was published in a cluster.
-    pub(super) fn record_publication(&mut self, results: &mut ReadResults, of: SessionBinding, packet_id: u16) {
-        let id = PublicationId { session: (of.shard, of.session), number: packet_id.into() };
-        let noted = |op: &(ShardId, Op)| {
-            op.0 == of.shard
+    pub(super) fn record_publication(&mut self, results: &mut ReadResults, binding: SessionBinding, packet_id: u16) {
+        let id = PublicationId { session: (binding.shard, binding.session), number: packet_id.into() };
+        let is_record = |op: &(ShardId, Op)| {
+            op.0 == binding.shard
                 && match &op.1 {
-                    Op::EnqueueOnce { id: noted, .. } => *noted == id,
-                    Op::Publish { details, .. } => details.publication.is_some_and(|(noted, _)| noted == id),
+                    Op::EnqueueOnce { id: recorded, .. } => *recorded == id,
+                    Op::Publish { details, .. } => details.publication.is_some_and(|(recorded, _)| recorded == id),
                     _ => false,
                 }
         };
-        if self.has_publications() && !results.ops.iter().rev().any(noted) {
+        if self.has_publications() && !results.ops.iter().rev().any(is_record) {
             let message = Arc::new(Message::new("", &[], &[]));
             let (targets, variants) = (Vec::new(), Box::default());
-            // Digest 0 matches no real message, so it does not suppress a message that has recipients in this shard.
-            let note = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: results.now };
-            results.ops.push((of.shard, note));
+            // The record has digest 0, so it does not suppress a message that has recipients in this shard.
+            let record = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: results.now };
+            results.ops.push((binding.shard, record));
         }
     }
 
     /// Forgets a completed QoS 2 message, so that its packet identifier can be reused.
     pub(super) fn forget_publication(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) {
-        let Some(binding) = self.binding.filter(|binding| binding.queue && self.has_publications()) else {
+        let Some(binding) = self.binding.filter(|binding| binding.has_queue && self.has_publications()) else {
             return;
         };
         // If this connection received the message, this node's store has all its publication records.

@@ -24,7 +24,7 @@ impl QueuedJobs {
 
     /// Removes the queues whose messages are all applied.
     #[inline]
-    pub(super) fn forget(&mut self, applied: impl FnOnce() -> Position) {
+    pub(super) fn remove_applied(&mut self, applied: impl FnOnce() -> Position) {
         let Some(jobs) = &mut self.0 else { return };
         let applied = applied();
         jobs.retain(|job| job.submitted.is_none_or(|at| at > applied));
@@ -33,7 +33,7 @@ impl QueuedJobs {
 
     /// Records the queues of an operation that is about to be submitted.
     #[inline]
-    pub(super) fn note(&mut self, op: &Op) {
+    pub(super) fn record(&mut self, op: &Op) {
         if let Op::Publish { details, .. } = op {
             details.groups.iter().filter(|group| group.qos > QoS::AtMostOnce).for_each(|group| self.add(group));
         }
@@ -66,8 +66,8 @@ mod tests {
         GroupTarget { share: share.into(), qos, limits, holder: None, incarnation: 0 }
     }
 
-    fn left_at(jobs: &mut QueuedJobs, applied: u64) -> Vec<&str> {
-        jobs.forget(|| Position(applied));
+    fn remaining_after(jobs: &mut QueuedJobs, applied: u64) -> Vec<&str> {
+        jobs.remove_applied(|| Position(applied));
         jobs.all().iter().map(|job| &*job.share).collect()
     }
 
@@ -75,13 +75,13 @@ mod tests {
     fn a_queue_is_remembered_until_its_last_message_is_applied() {
         let mut jobs = QueuedJobs::default();
         ["b", "a"].into_iter().for_each(|share| jobs.add(&target(share)));
-        assert_eq!(left_at(&mut jobs, 9), ["a", "b"], "nothing was submitted");
+        assert_eq!(remaining_after(&mut jobs, 9), ["a", "b"], "nothing was submitted");
         jobs.submitted(Position(10));
         jobs.add(&target("a"));
-        assert_eq!(left_at(&mut jobs, 10), ["a"]);
+        assert_eq!(remaining_after(&mut jobs, 10), ["a"]);
         jobs.submitted(Position(12));
         jobs.submitted(Position(13));
-        assert_eq!(left_at(&mut jobs, 11), ["a"]);
-        assert!(left_at(&mut jobs, 12).is_empty());
+        assert_eq!(remaining_after(&mut jobs, 11), ["a"]);
+        assert!(remaining_after(&mut jobs, 12).is_empty());
     }
 }

@@ -24,7 +24,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// The size of the read buffer that all connections of a thread share.
-const READ_BUFFER: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// The number of reads after which the task yields.
 const READS_PER_PASS: usize = 4;
 /// The number of packets in one read above which the task yields. A read can contain very many small packets.
@@ -35,15 +35,15 @@ const OP_BYTES_PER_PASS: usize = 1 << 20;
 /// How long a publisher of durable messages is held back while the store is congested.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 /// The number of held-back bytes at which the broker stops reading from a client.
-const MAX_HELD: usize = 64 * 1024;
+const MAX_HELD_BYTES: usize = 64 * 1024;
 /// How long a closing connection waits for remaining input: between two reads, and in total.
-const REST_GAP: Duration = Duration::from_millis(20);
-const REST_MILLIS: u64 = 500;
+const REMAINING_INPUT_GAP: Duration = Duration::from_millis(20);
+const REMAINING_INPUT_TIMEOUT_MS: u64 = 500;
 /// How often a client that is held back for lack of a quorum checks again.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
-    pub(super) static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BUFFER]);
+    pub(super) static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BUFFER_BYTES]);
 }
 
 impl Connection {
@@ -66,25 +66,25 @@ impl Connection {
 
     /// Whether a paused client may still be read, which lets its acknowledgements and pings through.
     pub(super) fn may_read_ahead(&self) -> bool {
-        self.partial.len() < MAX_HELD
+        self.input_buffer.len() < MAX_HELD_BYTES
     }
 
     pub(super) fn read(&mut self) -> Result<(), DisconnectCause> {
-        self.read_by(|connection, buffer| connection.client.read(buffer))
+        self.read_with(|connection, buffer| connection.client.read(buffer))
     }
 
     /// Reads the bytes that have arrived, even if the runtime has not reported them yet.
     pub(super) fn read_available(&mut self) -> Result<(), DisconnectCause> {
-        self.read_by(|connection, buffer| connection.client.stream.try_read_unannounced(buffer))
+        self.read_with(|connection, buffer| connection.client.stream.try_read_unannounced(buffer))
     }
 
-    fn read_by(&mut self, receive: impl Fn(&Self, &mut [u8]) -> io::Result<usize>) -> Result<(), DisconnectCause> {
+    fn read_with(&mut self, receive: impl Fn(&Self, &mut [u8]) -> io::Result<usize>) -> Result<(), DisconnectCause> {
         for _ in 0..READS_PER_PASS {
             if self.pause.is_some() && !self.may_read_ahead() {
                 break;
             }
             let count = self.read_once(&receive)?;
-            if count < READ_BUFFER || self.yield_next {
+            if count < READ_BUFFER_BYTES || self.yield_next {
                 break;
             }
         }
@@ -105,33 +105,36 @@ impl Connection {
                 Err(error) => return Err(DisconnectCause::Io(error)),
             };
             stats::add(|s| &s.bytes_received, count as u64);
-            self.received = self.received.wrapping_add(count as u32);
+            self.received_bytes = self.received_bytes.wrapping_add(count as u32);
             if count > 0 {
                 self.process_input(&buffer[..count])?;
-                self.note_unfinished();
+                self.charge_partial_input();
                 if let Some(route) = self.routes.last() {
                     self.client.activity.set_last_topic(&route.topic);
                 }
             }
-            self.note_progress();
+            self.track_partial_packet();
             Ok(count)
         })
     }
 
     /// Charges the unhandled input against the memory limit for the partial packets of all clients.
-    fn note_unfinished(&mut self) {
+    fn charge_partial_input(&mut self) {
         // Bridges have no memory watermark, and are exempt.
         if self.limits.memory_mark != u64::MAX {
-            let bytes = self.partial.len() + self.client.stream.unfinished();
-            unfinished::note(&self.broker, &mut self.unfinished, &self.client, bytes);
+            let bytes = self.input_buffer.len() + self.client.stream.unfinished();
+            unfinished::record(&self.broker, &mut self.unfinished, &self.client, bytes);
         }
     }
 
     /// Tracks the progress of a partial packet for its timeout, including bytes buffered in a transport layer.
-    fn note_progress(&mut self) {
+    fn track_partial_packet(&mut self) {
         let unfinished = self.client.stream.unfinished();
-        if self.partial.len() > self.held || unfinished > 0 {
-            if self.liveness.partial_packet(self.received.wrapping_add(unfinished as u32), self.broker.clock.tick()) {
+        if self.input_buffer.len() > self.held_bytes || unfinished > 0 {
+            if self
+                .liveness
+                .partial_packet(self.received_bytes.wrapping_add(unfinished as u32), self.broker.clock.tick())
+            {
                 self.schedule_deadline();
             }
         } else if self.liveness.has_partial_packet() {
@@ -142,35 +145,35 @@ impl Connection {
     /// Handles the bytes of one read: whole packets are handled or held back, the rest is stored.
     pub(super) fn process_input(&mut self, bytes: &[u8]) -> Result<(), DisconnectCause> {
         if self.pause.is_some() {
-            self.partial.extend_from_slice(bytes);
+            self.input_buffer.extend_from_slice(bytes);
             return self.hold_back();
         }
-        let mut whole = std::mem::take(&mut self.partial);
-        let buffered = !whole.is_empty();
+        let mut combined = std::mem::take(&mut self.input_buffer);
+        let buffered = !combined.is_empty();
         if buffered {
-            whole.extend_from_slice(bytes);
+            combined.extend_from_slice(bytes);
         }
-        let input = if buffered { &whole[..] } else { bytes };
-        let (taken, result) = self.with_results(|this, results| this.handle_all(results, input));
-        if taken > 0 {
+        let input = if buffered { &combined[..] } else { bytes };
+        let (consumed, result) = self.with_results(|this, results| this.handle_all(results, input));
+        if consumed > 0 {
             self.liveness.packet(self.broker.clock.tick());
         }
-        self.held = self.held.saturating_sub(taken);
-        let rest = &input[taken..];
+        self.held_bytes = self.held_bytes.saturating_sub(consumed);
+        let rest = &input[consumed..];
         if !rest.is_empty() {
             // Copy the remainder, to free the buffer of a large packet that was handled.
-            self.partial = if taken == 0 && buffered { whole } else { rest.to_vec() };
+            self.input_buffer = if consumed == 0 && buffered { combined } else { rest.to_vec() };
         }
         if result.is_ok() && self.pause.is_some() { self.hold_back() } else { result }
     }
 
     /// Handles held-back packets until the client is paused again.
     pub(super) fn handle_held(&mut self) -> Result<(), DisconnectCause> {
-        if !self.partial.is_empty() {
+        if !self.input_buffer.is_empty() {
             self.process_input(&[])?;
         }
-        self.note_unfinished();
-        self.note_progress();
+        self.charge_partial_input();
+        self.track_partial_packet();
         Ok(())
     }
 
@@ -178,12 +181,12 @@ impl Connection {
     /// replaces `end`.
     pub(super) fn finish_held(&mut self, end: DisconnectCause) -> DisconnectCause {
         use DisconnectCause::{Closed, Disconnected, Io, KeepAlive, PacketTimeout, WithWill, WriteTimeout};
-        if self.held == 0 || !matches!(end, Closed | Io(_) | KeepAlive | PacketTimeout | WriteTimeout) {
+        if self.held_bytes == 0 || !matches!(end, Closed | Io(_) | KeepAlive | PacketTimeout | WriteTimeout) {
             return end;
         }
         (self.pause, self.ending) = (None, true);
         match self.process_input(&[]) {
-            Err(own @ (Disconnected | WithWill)) => own,
+            Err(client_cause @ (Disconnected | WithWill)) => client_cause,
             _ => end,
         }
     }
@@ -203,25 +206,27 @@ impl Connection {
     /// DISCONNECT.
     fn handle_overtaking(&mut self, results: &mut ReadResults) -> Result<bool, DisconnectCause> {
         let version = self.client.version;
-        let new = self.partial.split_off(self.held);
-        let mut at = 0;
-        while let Ok(Some(found)) = frame::peek(&new[at..], self.limits.max_packet, version) {
-            let packet = &new[at..at + found.size];
-            at += found.size;
-            if matches!(found.kind, PacketType::PingReq | PacketType::PubAck | PacketType::PubRec | PacketType::PubComp)
-            {
+        let new = self.input_buffer.split_off(self.held_bytes);
+        let mut offset = 0;
+        while let Ok(Some(header)) = frame::peek(&new[offset..], self.limits.max_packet, version) {
+            let packet = &new[offset..offset + header.size];
+            offset += header.size;
+            if matches!(
+                header.kind,
+                PacketType::PingReq | PacketType::PubAck | PacketType::PubRec | PacketType::PubComp
+            ) {
                 self.handle_all(results, packet).1?;
             } else {
-                self.partial.extend_from_slice(packet);
+                self.input_buffer.extend_from_slice(packet);
             }
-            if found.kind == PacketType::Disconnect {
+            if header.kind == PacketType::Disconnect {
                 self.ending = true;
                 return Ok(true);
             }
             self.liveness.packet(self.broker.clock.tick());
         }
-        self.held = self.partial.len();
-        self.partial.extend_from_slice(&new[at..]);
+        self.held_bytes = self.input_buffer.len();
+        self.input_buffer.extend_from_slice(&new[offset..]);
         Ok(false)
     }
 
@@ -245,25 +250,25 @@ impl Connection {
 
     fn handle_all(&mut self, results: &mut ReadResults, input: &[u8]) -> (usize, Result<(), DisconnectCause>) {
         self.refresh_routes();
-        self.queued_jobs.forget(|| self.broker.store.applied());
+        self.queued_jobs.remove_applied(|| self.broker.store.applied());
         let (version, max_packet) = (self.client.version, self.limits.max_packet);
         let is_resuming = self.broker.cluster.is_resuming();
-        let (mut taken, mut packets, mut op_bytes) = (0, 0, 0);
+        let (mut consumed, mut packets, mut op_bytes) = (0, 0, 0);
         let mut is_store_full = self.broker.store.is_full();
         let result = loop {
-            match frame::peek(&input[taken..], max_packet, version) {
+            match frame::peek(&input[consumed..], max_packet, version) {
                 Ok(None) => break Ok(()),
                 Ok(Some(frame)) => {
                     if self.waits_for_quorum(&frame, is_resuming) {
                         break Ok(());
                     }
-                    if is_store_full && self.is_for_store(&frame) {
+                    if is_store_full && self.adds_to_store(&frame) {
                         if self.waits_for_store() {
                             break Ok(());
                         }
                         is_store_full = false;
                     }
-                    taken += frame.size;
+                    consumed += frame.size;
                     packets += 1;
                     if self.is_shedding && frame.kind == PacketType::Publish {
                         LimitReached::Memory.count_message();
@@ -288,37 +293,37 @@ impl Connection {
         self.ending |= result.is_err();
         stats::add(|s| &s.packets_received, packets);
         self.yield_next = packets > PACKETS_PER_PASS;
-        (taken, result)
+        (consumed, result)
     }
 
     /// Reads the remaining input before a takeover, drain or shutdown closes the connection. The client expects its
     /// packets to be handled, and a DISCONNECT among them decides whether the will is published.
-    pub(super) async fn read_rest(&mut self, told: DisconnectCause) -> DisconnectCause {
+    pub(super) async fn read_remaining_input(&mut self, cause: DisconnectCause) -> DisconnectCause {
         if !matches!(
-            told,
+            cause,
             DisconnectCause::ClosedByBroker(CloseReason::TakenOver | CloseReason::ShuttingDown | CloseReason::Draining)
         ) {
             // Free the input now, because the final writes may take a while.
-            (self.partial, self.held) = (Vec::new(), 0);
-            self.note_unfinished();
-            return told;
+            (self.input_buffer, self.held_bytes) = (Vec::new(), 0);
+            self.charge_partial_input();
+            return cause;
         }
-        let begun = self.broker.clock.tick();
+        let started_at = self.broker.clock.tick();
         (self.pause, self.ending) = (None, true);
         let mut read = self.handle_held().and_then(|()| self.read_available());
         loop {
             match read {
                 Err(end @ (DisconnectCause::Disconnected | DisconnectCause::WithWill)) => return end,
                 // The connection is closing anyway, so keep the original cause.
-                Err(_) => return told,
+                Err(_) => return cause,
                 Ok(()) => {}
             }
             let stream = &self.client.stream;
-            let more = task::timeout(REST_GAP, poll_fn(|context| stream.poll_read_ready(context))).await;
+            let more = task::timeout(REMAINING_INPUT_GAP, poll_fn(|context| stream.poll_read_ready(context))).await;
             // Yields, so that a client that never stops sending does not block others.
             task::yield_now().await;
-            if more.is_err() || self.broker.clock.tick().since(begun) > REST_MILLIS {
-                return told;
+            if more.is_err() || self.broker.clock.tick().since(started_at) > REMAINING_INPUT_TIMEOUT_MS {
+                return cause;
             }
             read = self.read();
         }
@@ -392,11 +397,11 @@ impl Connection {
     /// would make the client discard its message. Returns true if `frame` must wait.
     #[inline]
     fn waits_for_quorum(&mut self, frame: &Frame<'_>, is_resuming: bool) -> bool {
-        let is_promise =
+        let needs_lease =
             frame.kind == PacketType::Subscribe || (frame.kind == PacketType::Publish && frame.flags & 6 != 0);
         // After the process was suspended, even a QoS 0 message could reach clients that have moved to other nodes.
         let waits = (is_resuming && frame.kind == PacketType::Publish)
-            || (is_promise && self.broker.cluster.is_lease_suspended());
+            || (needs_lease && self.broker.cluster.is_lease_suspended());
         if !waits || self.ending {
             return false;
         }

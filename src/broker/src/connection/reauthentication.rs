@@ -22,23 +22,29 @@ impl Reauthentication {
 impl Connection {
     /// Handles AUTH, which is valid only if the connection used enhanced authentication [MQTT-4.12.1-1].
     pub(crate) fn auth(&mut self, auth: &Auth) -> Result<(), DisconnectCause> {
-        let violation = |what| DisconnectCause::Violation(ReasonCode::ProtocolError, what);
-        let Some(renewal) = &mut self.renewal else { return Err(violation("AUTH without enhanced authentication")) };
-        if auth.properties.authentication_method.as_deref() != Some(&renewal.method) {
+        let violation = |message| DisconnectCause::Violation(ReasonCode::ProtocolError, message);
+        let Some(reauthentication) = &mut self.reauthentication else {
+            return Err(violation("AUTH without enhanced authentication"));
+        };
+        if auth.properties.authentication_method.as_deref() != Some(&reauthentication.method) {
             return Err(violation("AUTH uses a different method than CONNECT [MQTT-4.12.1-1]"));
         }
         match auth.reason {
             ReasonCode::ReAuthenticate => {
                 let settings = self.client.info.ingress.listener.settings().clone();
-                let exchange =
-                    self.broker.access.load().auth.start_exchange(&renewal.method, settings.methods.as_deref());
-                renewal.exchange = exchange.map(|exchange| exchange.for_client(&self.client.client_id));
+                let exchange = self
+                    .broker
+                    .access
+                    .load()
+                    .auth
+                    .start_exchange(&reauthentication.method, settings.methods.as_deref());
+                reauthentication.exchange = exchange.map(|exchange| exchange.for_client(&self.client.client_id));
             }
-            ReasonCode::ContinueAuthentication if renewal.exchange.is_some() => {}
+            ReasonCode::ContinueAuthentication if reauthentication.exchange.is_some() => {}
             _ => return Err(violation("unexpected AUTH")),
         }
         let data = auth.properties.authentication_data.as_deref().unwrap_or_default();
-        let step = match &mut renewal.exchange {
+        let step = match &mut reauthentication.exchange {
             Some(exchange) => {
                 let address = self.client.info.ingress.client_address.ip();
                 self.broker.access.load().auth.continue_exchange(exchange, address, data).unwrap_or(Step::Failed)
@@ -46,11 +52,13 @@ impl Connection {
             None => Step::Failed,
         };
         let packet = match step {
-            Step::Continue(data) => auth_packet(ReasonCode::ContinueAuthentication, &renewal.method, Some(data)),
+            Step::Continue(data) => {
+                auth_packet(ReasonCode::ContinueAuthentication, &reauthentication.method, Some(data))
+            }
             Step::Done(identity, data) if identity.user == self.client.info.identity.user => {
-                renewal.exchange = None;
+                reauthentication.exchange = None;
                 self.credentials_expire = self.client.info.auth_expiry(identity.expires);
-                auth_packet(ReasonCode::Success, &renewal.method, data)
+                auth_packet(ReasonCode::Success, &reauthentication.method, data)
             }
             // A client that fails, or authenticates as another user, is disconnected [MQTT-4.12.1-2].
             _ => return Err(DisconnectCause::Violation(ReasonCode::NotAuthorized, "re-authentication failed")),

@@ -21,7 +21,7 @@ impl Connection {
 
     /// Closes the connection instead of refusing a request, if another node has room for it. The client would discard a
     /// refused message, but sends an unanswered one again. The broker's own bridges stay on their node.
-    pub(super) fn leave_to_other_node(&self, reason: AckReason) -> Result<(), DisconnectCause> {
+    pub(super) fn close_if_other_node_has_room(&self, reason: AckReason) -> Result<(), DisconnectCause> {
         let has_room_elsewhere = reason.limit.is_some_and(LimitReached::is_machine_resource)
             && !self.client.info.ingress.listener.settings().bridge
             && self.broker.cluster.others_have_more_room();

@@ -18,7 +18,7 @@ use nightjar_policy::internal::Resolver;
 use std::sync::Arc;
 
 /// The memory watermark does not apply to the alias of a topic up to this length.
-const SHORT_TOPIC: usize = 256;
+const SHORT_TOPIC_BYTES: usize = 256;
 
 impl Connection {
     pub(super) fn resolver(&self) -> Resolver<'_> {
@@ -30,19 +30,19 @@ impl Connection {
     #[inline(always)]
     pub(super) fn resolve(&mut self, publish: &PublishRef<'_>) -> Result<Arc<Route>, DisconnectCause> {
         match publish.properties.topic_alias {
-            None => self.route_of(publish.topic),
-            Some(alias) => self.route_of_alias(publish, alias),
+            None => self.route_for_topic(publish.topic),
+            Some(alias) => self.route_for_alias(publish, alias),
         }
     }
 
-    fn route_of_alias(&mut self, publish: &PublishRef<'_>, alias: u16) -> Result<Arc<Route>, DisconnectCause> {
+    fn route_for_alias(&mut self, publish: &PublishRef<'_>, alias: u16) -> Result<Arc<Route>, DisconnectCause> {
         if publish.topic.is_empty() {
             let topic = self.inbound.alias(alias).map_err(|violation| alias_error(violation, publish.dup))?;
-            return self.route_of(topic.as_bytes());
+            return self.route_for_topic(topic.as_bytes());
         }
-        let route = self.route_of(publish.topic)?;
+        let route = self.route_for_topic(publish.topic)?;
         let bytes = publish.topic.len();
-        if bytes > SHORT_TOPIC && !overload::has_memory_for(&self.broker, AllocationKind::Subscription, bytes) {
+        if bytes > SHORT_TOPIC_BYTES && !overload::has_memory_for(&self.broker, AllocationKind::Subscription, bytes) {
             return Err(DisconnectCause::LimitReached(LimitReached::Memory));
         }
         self.inbound.set_alias(alias, &route.sent_topic)?;
@@ -50,7 +50,7 @@ impl Connection {
     }
 
     #[inline(always)]
-    fn route_of(&mut self, sent: &[u8]) -> Result<Arc<Route>, DisconnectCause> {
+    fn route_for_topic(&mut self, sent: &[u8]) -> Result<Arc<Route>, DisconnectCause> {
         self.routes.get(sent).map_or_else(|| self.add_route(sent), Ok)
     }
 
@@ -72,7 +72,7 @@ impl Connection {
         }
         let has_control_characters = disallowed::in_text(sent.as_bytes());
         if has_control_characters && self.limits.control_characters == ControlCharacters::Reject {
-            self.note_control_character(sent);
+            self.report_control_character(sent);
             return invalid("the topic contains a control character (mqtt.control_characters)");
         }
         let mut route = publish::route_for(broker, name, self.subscriber.id, Some(fnv1a(client_id.as_bytes())));
@@ -90,7 +90,7 @@ impl Connection {
 
     /// Reports the client in an alert, unless its listener allows control characters.
     #[cold]
-    pub(super) fn note_control_character(&self, topic: &str) {
+    pub(super) fn report_control_character(&self, topic: &str) {
         if self.limits.control_characters != ControlCharacters::Allow {
             notices::control_character_used(&self.broker, &self.client, topic);
         }

@@ -41,7 +41,7 @@ pub(super) struct ReadResults {
 
 thread_local! {
     /// All connections of a thread share one set of buffers, so that idle connections hold none.
-    static SPARE: Cell<Option<Box<ReadResults>>> = const { Cell::new(None) };
+    static SPARE_RESULTS: Cell<Option<Box<ReadResults>>> = const { Cell::new(None) };
 }
 
 impl ReadResults {
@@ -49,14 +49,14 @@ impl ReadResults {
     /// reused.
     #[inline]
     pub(super) fn lend<T>(now: Wall, read: impl FnOnce(&mut Self) -> T) -> T {
-        let mut results = SPARE.take().unwrap_or_default();
+        let mut results = SPARE_RESULTS.take().unwrap_or_default();
         results.now = now;
         let result = read(&mut results);
         debug_assert!(results.is_empty(), "a read submits its results");
         // Reset these here, because a read without operations or responses skips `submit`.
         results.needs_barrier = false;
         results.new_replays.clear();
-        SPARE.set(Some(results));
+        SPARE_RESULTS.set(Some(results));
         result
     }
 
@@ -68,13 +68,13 @@ impl ReadResults {
 
     /// Appends a response. If `durable`, it is sent once this read's operations are durable.
     #[inline]
-    pub(super) fn answer(&mut self, pending: PendingAck, durable: bool) {
+    pub(super) fn queue_response(&mut self, pending: PendingAck, durable: bool) {
         self.acks.push(Ack { durable, pending });
     }
 
     /// The number of responses.
     #[inline]
-    pub(super) fn answers(&self) -> usize {
+    pub(super) fn response_count(&self) -> usize {
         self.acks.len()
     }
 
@@ -89,10 +89,14 @@ impl ReadResults {
     #[inline]
     pub(super) fn record_sequence(&mut self, (shard, session): (ShardId, SessionId), sequence: u64, received: bool) {
         match self.ops.last_mut() {
-            Some((at, Op::RemoveEntries { sequences, session: of })) if !received && (*at, *of) == (shard, session) => {
+            Some((op_shard, Op::RemoveEntries { sequences, session: op_session }))
+                if !received && (*op_shard, *op_session) == (shard, session) =>
+            {
                 sequences.push(sequence);
             }
-            Some((at, Op::PubrecReceived { sequences, session: of })) if received && (*at, *of) == (shard, session) => {
+            Some((op_shard, Op::PubrecReceived { sequences, session: op_session }))
+                if received && (*op_shard, *op_session) == (shard, session) =>
+            {
                 sequences.push(sequence);
             }
             _ => {
@@ -135,16 +139,16 @@ impl ReadResults {
             None => None,
         };
         for ack in self.acks.drain(..) {
-            let held = needs_barrier && matches!(ack.pending, PendingAck::Packet(_));
-            let position = position.filter(|_| ack.durable || held);
+            let awaits_barrier = needs_barrier && matches!(ack.pending, PendingAck::Packet(_));
+            let position = position.filter(|_| ack.durable || awaits_barrier);
             state.queue_ack(
-                position.map(|position| if held { send_state::before_barrier(position) } else { position }),
+                position.map(|position| if awaits_barrier { send_state::before_barrier(position) } else { position }),
                 ack.pending,
             );
         }
         if let (true, Some(position)) = (needs_barrier, position) {
             let replays = std::mem::take(&mut self.new_replays);
-            let session = binding.filter(|binding| binding.queue).map(|binding| binding.shard);
+            let session = binding.filter(|binding| binding.has_queue).map(|binding| binding.shard);
             state.replays_at_barrier += 1;
             task::spawn_isolated(wait_for_barrier(Arc::clone(broker), Arc::clone(client), session, position, replays));
         }
@@ -174,11 +178,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn acknowledgements_in_a_row_share_an_operation() {
+    fn consecutive_acknowledgements_share_an_operation() {
         let (mut results, shard, session, other) = (ReadResults::default(), ShardId(0), SessionId(1), SessionId(2));
-        for (of, sequence, received) in [(session, 1, false), (session, 2, false), (session, 3, true), (other, 1, true)]
+        for (op_session, sequence, received) in
+            [(session, 1, false), (session, 2, false), (session, 3, true), (other, 1, true)]
         {
-            results.record_sequence((shard, of), sequence, received);
+            results.record_sequence((shard, op_session), sequence, received);
         }
         let expected = [
             Op::RemoveEntries { session, sequences: vec![1, 2] },

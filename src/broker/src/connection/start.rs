@@ -58,10 +58,10 @@ impl Connection {
         let announced = if is_v5 { limits.receive_maximum.into() } else { 65_535 };
         let alias_maximum = if is_v5 { limits.topic_alias_maximum } else { 0 };
         let throttle = Throttle::new(limits.rate, user_quota.as_ref().map(|quota| (limits.user_rate, &quota.rates)));
-        let own = client.info.ingress.listener.settings().bridge;
-        let is_bridge_connection = own || connects_as_bridge(connect);
+        let is_own_bridge = client.info.ingress.listener.settings().bridge;
+        let is_bridge_connection = is_own_bridge || connects_as_bridge(connect);
         if is_bridge_connection {
-            broker.loops.bridge_connected(&client.client_id, subscriber.id, own);
+            broker.loops.bridge_connected(&client.client_id, subscriber.id, is_own_bridge);
         }
         if subscriber.set_bridge_connection(is_bridge_connection) {
             broker.routes.invalidate();
@@ -69,7 +69,7 @@ impl Connection {
         Self {
             broker: Arc::clone(broker),
             is_bridge_connection,
-            drops_refused: own || (is_bridge_connection && !crate::loops::is_nightjar(connect)),
+            drops_refused: is_own_bridge || (is_bridge_connection && !crate::loops::is_nightjar(connect)),
             has_bridge_flag: connect.bridge,
             readers: Readers::resume(broker, &client, &subscriber),
             subscriber,
@@ -81,7 +81,7 @@ impl Connection {
             routes: RouteCache::default(),
             queued_jobs: QueuedJobs::default(),
             store_backpressure: false,
-            waits_for_earlier: false,
+            waits_for_earlier_ops: false,
             may_have_forwarded: false,
             yield_next: false,
             yielded: false,
@@ -89,10 +89,10 @@ impl Connection {
             is_shedding: false,
             finished: false,
             is_end_reported: false,
-            partial: rest,
+            input_buffer: rest,
             unfinished: UnfinishedPacket::default(),
-            held: 0,
-            received: 0,
+            held_bytes: 0,
+            received_bytes: 0,
             liveness: Liveness::new(client.info.keep_alive, now),
             timer_slot: 0,
             will,
@@ -103,7 +103,7 @@ impl Connection {
             throttle,
             user_quota: user_quota.map(Box::new),
             credentials_expire,
-            renewal: method.map(|method| Box::new(Reauthentication::new(method))),
+            reauthentication: method.map(|method| Box::new(Reauthentication::new(method))),
         }
     }
 }

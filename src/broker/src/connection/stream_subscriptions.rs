@@ -65,7 +65,7 @@ impl Connection {
 
     /// Stores the start positions after their subscriptions, so that the SUBACK covers both.
     pub(super) fn store_starts(&self, results: &mut ReadResults, starts: Vec<(Arc<str>, StreamPosition)>) {
-        let Some(binding) = self.binding.filter(|binding| binding.queue) else { return };
+        let Some(binding) = self.binding.filter(|binding| binding.has_queue) else { return };
         let op = |(filter, to)| Op::QueueFromStream {
             session: binding.session,
             filter,

@@ -71,12 +71,12 @@ pub(super) async fn wait_for_barrier(
 }
 
 /// One filter of a SUBSCRIBE that was granted.
-struct Granted {
+struct GrantedSubscription {
     filter: Arc<str>,
     options: SubscriptionOptions,
     replay: bool,
     /// Whether the session already had this subscription, so that a replay may be in progress.
-    is_known: bool,
+    existed: bool,
 }
 
 impl Connection {
@@ -87,15 +87,15 @@ impl Connection {
         subscribe: &Subscribe,
     ) -> Result<(), DisconnectCause> {
         // Check all filters before adding any route, so that an error leaves no partial state.
-        let mut answers = Vec::with_capacity(subscribe.filters.len());
+        let mut checked = Vec::with_capacity(subscribe.filters.len());
         for (sent, options) in &subscribe.filters {
-            answers.push(match self.resolver().filter(sent) {
-                Ok(name) => (self.check(&name, *options)?, name),
+            checked.push(match self.resolver().filter(sent) {
+                Ok(name) => (self.check_filter(&name, *options)?, name),
                 Err(_) => (Err(ReasonCode::TopicFilterInvalid), Name::routed(sent)),
             });
         }
-        let mut codes = Vec::with_capacity(answers.len());
-        let mut granted = Vec::with_capacity(answers.len());
+        let mut codes = Vec::with_capacity(checked.len());
+        let mut granted = Vec::with_capacity(checked.len());
         let (mut refusals, mut starts) = (Vec::new(), Vec::new());
         let broker = Arc::clone(&self.broker);
         // While this lock is held, no message is between being retained and being delivered. Each message therefore
@@ -103,9 +103,9 @@ impl Connection {
         let between_deliveries = broker.routes.retained_deliveries.write();
         self.client.lock().awaits_replays = true;
         let retained_until = RetainedReplay::ceilings(&broker);
-        for (answer, name) in answers {
+        for (result, name) in checked {
             let filter = name.stored();
-            let grant = answer.map_err(AckReason::from).and_then(|options| {
+            let grant = result.map_err(AckReason::from).and_then(|options| {
                 let start = self.stream_start(&name, subscribe)?;
                 Ok((self.grant(results, filter, options)?, start))
             });
@@ -118,7 +118,7 @@ impl Connection {
                     }
                     codes.push(ReasonCode::granted(grant.options.qos));
                     report(&broker, ClientEvent::Subscribed { client: &self.client, filter, options: grant.options });
-                    self.note_subscription(&name);
+                    self.report_foreign_prefix(&name);
                     granted.push(grant);
                 }
                 Err(reason) => {
@@ -129,17 +129,17 @@ impl Connection {
             }
         }
         drop(between_deliveries);
-        self.subscribed(results, granted, self.wanted_since(subscribe), &retained_until);
+        self.record_subscriptions(results, granted, self.retained_since(subscribe), &retained_until);
         self.store_starts(results, starts);
         // Later messages in the same read must see the new subscriptions.
         self.refresh_routes();
-        refusals.into_iter().try_for_each(|reason| self.leave_to_other_node(reason))?;
+        refusals.into_iter().try_for_each(|reason| self.close_if_other_node_has_room(reason))?;
         let packet = SubAck { packet_id: subscribe.packet_id, properties: AckProperties::default(), codes };
-        self.answer(results, &Packet::SubAck(packet))
+        self.queue_response(results, &Packet::SubAck(packet))
     }
 
     /// Reports a prefix of another broker. A bridge may only forward such topics.
-    fn note_subscription(&self, name: &Name<'_>) {
+    fn report_foreign_prefix(&self, name: &Name<'_>) {
         if !matches!(name.prefix(), Prefix::Queue | Prefix::Stream)
             && let Some(prefix) = prefixes::find(&self.broker, &self.limits, Usage::Subscribe, name.sent())
             && !self.is_bridge_connection
@@ -149,7 +149,7 @@ impl Connection {
     }
 
     /// Checks one filter. Returns the granted options, or the reason for refusing it.
-    fn check(
+    fn check_filter(
         &self,
         name: &Name<'_>,
         mut options: SubscriptionOptions,
@@ -192,9 +192,9 @@ impl Connection {
         results: &mut ReadResults,
         filter: &str,
         options: SubscriptionOptions,
-    ) -> Result<Granted, AckReason> {
-        let known = self.subscriber.filters().get_key_value(filter).map(|(filter, _)| Arc::clone(filter));
-        if known.is_none()
+    ) -> Result<GrantedSubscription, AckReason> {
+        let existing = self.subscriber.filters().get_key_value(filter).map(|(filter, _)| Arc::clone(filter));
+        if existing.is_none()
             && let Some(limit) = self.subscription_limit_reached(filter)
         {
             stats::add(|s| &s.refused_subscriptions, 1);
@@ -204,11 +204,11 @@ impl Connection {
         let replay = !topic::is_shared(filter)
             && match options.retain_handling {
                 RetainHandling::Always => true,
-                RetainHandling::IfNew => known.is_none(),
+                RetainHandling::IfNew => existing.is_none(),
                 RetainHandling::Never => false,
             };
-        let is_known = known.is_some();
-        let filter: Arc<str> = known.unwrap_or_else(|| filter.into());
+        let existed = existing.is_some();
+        let filter: Arc<str> = existing.unwrap_or_else(|| filter.into());
         self.client.lock().observe_filter(&filter);
         routes::add(&self.broker, &self.subscriber, &filter, options);
         results.needs_barrier |= !self.broker.cluster.is_standalone();
@@ -218,7 +218,7 @@ impl Connection {
             // The new member may be able to take messages from the group's queue.
             results.window_opened = true;
         }
-        Ok(Granted { filter, options, replay, is_known })
+        Ok(GrantedSubscription { filter, options, replay, existed })
     }
 
     /// The limit that forbids one more subscription.
@@ -226,8 +226,8 @@ impl Connection {
         let node = self.broker.limits.load();
         let total = node.max_subscriptions_total;
         if self.subscriber.filters().len() >= self.limits.max_subscriptions {
-            let is_of_node = self.limits.max_subscriptions == node.max_subscriptions;
-            return Some(if is_of_node { LimitReached::Subscriptions } else { LimitReached::ListenerSubscriptions });
+            let is_node_limit = self.limits.max_subscriptions == node.max_subscriptions;
+            return Some(if is_node_limit { LimitReached::Subscriptions } else { LimitReached::ListenerSubscriptions });
         }
         if total != usize::MAX && self.broker.routes.router().len() >= total {
             return Some(LimitReached::SubscriptionsTotal);
@@ -237,7 +237,7 @@ impl Connection {
     }
 
     /// The earliest time of the retained messages that a bridge requests. It already has the older ones.
-    fn wanted_since(&self, subscribe: &Subscribe) -> Wall {
+    fn retained_since(&self, subscribe: &Subscribe) -> Wall {
         let properties = subscribe.properties.user_properties.iter().filter(|_| self.is_bridge_connection);
         let within =
             properties.filter(|(name, _)| name == RETAINED_WITHIN_PROPERTY).find_map(|(_, value)| value.parse().ok());
@@ -248,14 +248,14 @@ impl Connection {
 
     /// Records the granted subscriptions, and queues replays of the messages retained at or after `since`.
     /// `retained_until` has each shard's index at the time the routes were added.
-    fn subscribed(
+    fn record_subscriptions(
         &mut self,
         results: &mut ReadResults,
-        mut granted: Vec<Granted>,
+        mut granted: Vec<GrantedSubscription>,
         since: Wall,
         retained_until: &[u64],
     ) {
-        let binding = self.binding.filter(|binding| binding.queue);
+        let binding = self.binding.filter(|binding| binding.has_queue);
         // In a cluster, other nodes may have acknowledged messages that are not here yet.
         if self.broker.cluster.is_standalone() {
             for grant in granted.iter_mut().filter(|grant| grant.replay) {
@@ -264,10 +264,12 @@ impl Connection {
         }
         // A new replay replaces any earlier one for the same filter, even one from this packet.
         let replays = || granted.iter().filter(|grant| grant.replay);
-        let renewed: HashSet<&str> = replays().filter(|grant| grant.is_known).map(|grant| &*grant.filter).collect();
-        self.drop_replays(results, &renewed);
+        let resubscribed: HashSet<&str> = replays().filter(|grant| grant.existed).map(|grant| &*grant.filter).collect();
+        self.drop_replays(results, &resubscribed);
         let (first, mut seen) = (results.new_replays.len(), HashSet::new());
-        for grant in replays().rev().filter(|grant| !renewed.contains(&*grant.filter) || seen.insert(&*grant.filter)) {
+        for grant in
+            replays().rev().filter(|grant| !resubscribed.contains(&*grant.filter) || seen.insert(&*grant.filter))
+        {
             let mut replay = RetainedReplay::new(Arc::clone(&grant.filter), grant.options, binding.is_some());
             replay.begin_at(since);
             replay.set_request_indexes(retained_until);
@@ -284,7 +286,7 @@ impl Connection {
         } else if !results.new_replays.is_empty() && self.broker.store.is_writable() {
             // Wait for pending operations: the replay must include messages retained before the route was added, and
             // must not repeat those after SUBACK. On a full disk, this wait might never end.
-            self.waits_for_earlier = self.broker.store.submitted() > self.broker.store.applied();
+            self.waits_for_earlier_ops = self.broker.store.submitted() > self.broker.store.applied();
         }
     }
 
@@ -324,8 +326,8 @@ impl Connection {
                 codes.push(code);
                 continue;
             }
-            let known = self.subscriber.filters().remove_entry(filter);
-            if let Some((filter, _)) = known {
+            let existing = self.subscriber.filters().remove_entry(filter);
+            if let Some((filter, _)) = existing {
                 routes::remove(&self.broker, &self.subscriber, &filter);
                 self.readers.iter().for_each(|readers| readers.remove(&filter));
                 if topic::is_shared(&filter) {
@@ -342,15 +344,15 @@ impl Connection {
             self.refresh_routes();
             self.drop_replays(results, &removed.iter().map(|filter| &**filter).collect());
         }
-        if let Some(binding) = self.binding.filter(|binding| binding.queue && !removed.is_empty()) {
+        if let Some(binding) = self.binding.filter(|binding| binding.has_queue && !removed.is_empty()) {
             results.ops.push((binding.shard, Op::Unsubscribe { session: binding.session, filters: removed }));
         }
         let packet = UnsubAck { packet_id: unsubscribe.packet_id, properties: AckProperties::default(), codes };
-        self.answer(results, &Packet::UnsubAck(packet))
+        self.queue_response(results, &Packet::UnsubAck(packet))
     }
 
     /// Queues a response after the operations of this read.
-    fn answer(&mut self, results: &mut ReadResults, packet: &Packet) -> Result<(), DisconnectCause> {
+    fn queue_response(&mut self, results: &mut ReadResults, packet: &Packet) -> Result<(), DisconnectCause> {
         // Hold the client back while the store is congested, so that its requests do not accumulate in memory.
         self.store_backpressure |= !results.ops.is_empty();
         let mut bytes = Vec::new();
@@ -362,8 +364,8 @@ impl Connection {
                 "the response exceeds the client's Maximum Packet Size",
             ));
         }
-        let durable = !results.ops.is_empty() || self.waits_for_earlier;
-        results.answer(PendingAck::Packet(bytes.into_boxed_slice()), durable);
+        let durable = !results.ops.is_empty() || self.waits_for_earlier_ops;
+        results.queue_response(PendingAck::Packet(bytes.into_boxed_slice()), durable);
         Ok(())
     }
 }

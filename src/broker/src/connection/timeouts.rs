@@ -9,8 +9,8 @@ use nightjar_flow::Overdue;
 impl Connection {
     fn deadline(&self) -> Option<Tick> {
         let credentials = self.credentials_expire.map(|at| {
-            let left = at.0.saturating_sub(self.broker.clock.now().0);
-            self.broker.clock.tick().plus_millis(left)
+            let remaining_ms = at.0.saturating_sub(self.broker.clock.now().0);
+            self.broker.clock.tick().plus_millis(remaining_ms)
         });
         self.liveness.deadline(&self.limits.transfer).into_iter().chain(credentials).min()
     }
@@ -37,7 +37,7 @@ impl Connection {
         if self.liveness.deadline(&self.limits.transfer).is_some_and(|deadline| deadline <= self.broker.clock.tick()) {
             self.read_available()?;
         }
-        if let Some(overdue) = self.is_late() {
+        if let Some(overdue) = self.overdue_deadline() {
             return Err(overdue.into());
         }
         if self.credentials_expired(self.broker.clock.now()) {
@@ -47,7 +47,7 @@ impl Connection {
         Ok(())
     }
 
-    fn is_late(&mut self) -> Option<Overdue> {
+    fn overdue_deadline(&mut self) -> Option<Overdue> {
         let now = self.broker.clock.tick();
         if self.pause.is_some() && !self.may_read_ahead() {
             // A client that is blocked in a write may be unable to read, so its write timeout is extended too. The
@@ -60,7 +60,7 @@ impl Connection {
         }
         let written = self.client.write_blocked();
         self.liveness.waits_for_reader(written, now);
-        let received = self.received.wrapping_add(self.client.stream.unfinished() as u32);
+        let received = self.received_bytes.wrapping_add(self.client.stream.unfinished() as u32);
         self.liveness.overdue(received, written.unwrap_or(0), now, &self.limits.transfer)
     }
 }

@@ -49,7 +49,7 @@ impl Drop for UnfinishedPacket {
 /// Records that `client` holds `bytes` of an incomplete packet. If the pool is full, this closes connections, possibly
 /// including this one.
 #[inline]
-pub(super) fn note(broker: &Broker, packet: &mut UnfinishedPacket, client: &Arc<ClientHandle>, bytes: usize) {
+pub(super) fn record(broker: &Broker, packet: &mut UnfinishedPacket, client: &Arc<ClientHandle>, bytes: usize) {
     let bytes = if bytes < SMALL_PACKET { 0 } else { bytes as u64 };
     let previous = packet.0.as_ref().map_or(0, |upload| upload.charge.bytes());
     if bytes == previous {

@@ -7,7 +7,7 @@ use crate::{Broker, Handle};
 use nightjar_base::ShardId;
 use nightjar_shard::internal::{Op, Reason};
 
-fn discarding(broker: &Broker, (shard, queue): QueueId, reason: Reason, sequences: Vec<u64>) -> Vec<(ShardId, Op)> {
+fn discard_ops(broker: &Broker, (shard, queue): QueueId, reason: Reason, sequences: Vec<u64>) -> Vec<(ShardId, Op)> {
     let mut ops = Vec::new();
     let op = match enable(broker, shard, &mut ops) {
         true => Op::Discard { queue, reason, sequences },
@@ -21,7 +21,7 @@ impl Consumer {
     /// Like [`Self::acknowledge`], for messages that are counted as discarded.
     pub fn discard(&self, reason: Reason, sequences: Vec<u64>) {
         if !sequences.is_empty() {
-            self.remove(discarding(&self.broker, self.queue, reason, sequences));
+            self.remove(discard_ops(&self.broker, self.queue, reason, sequences));
         }
     }
 }
@@ -31,7 +31,7 @@ impl Handle {
     #[doc(hidden)]
     pub fn discard_filtered(&self, client_id: &str, sequences: Vec<u64>) {
         if let Some(queue) = self.queue_id(client_id).filter(|_| !sequences.is_empty()) {
-            self.broker.store.submit_ops_unsynced(&mut discarding(&self.broker, queue, Reason::Filtered, sequences));
+            self.broker.store.submit_ops_unsynced(&mut discard_ops(&self.broker, queue, Reason::Filtered, sequences));
             flush::flush();
         }
     }

@@ -43,9 +43,9 @@ pub(crate) fn enable(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op
     if broker.store.lock(shard).has_ledger() {
         return true;
     }
-    let is_known = broker.cluster.supports_dead_letters();
-    ops.extend(is_known.then_some((shard, Op::EnableLedger)));
-    is_known
+    let is_supported = broker.cluster.supports_dead_letters();
+    ops.extend(is_supported.then_some((shard, Op::EnableLedger)));
+    is_supported
 }
 
 /// Appends the operations that end a session and keep its messages.
@@ -69,7 +69,7 @@ pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Resu
     }
     // Moved messages stay in memory until a checkpoint, so they get a publisher's backpressure. A full disk is exempt,
     // because a bridge must pass its dead letters to free any space.
-    let copies = ops.iter().any(|(_, op)| {
+    let copies_messages = ops.iter().any(|(_, op)| {
         matches!(
             op,
             Op::SetAside { .. }
@@ -81,7 +81,7 @@ pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Resu
                 | Op::RequeueIf { .. }
         )
     });
-    while copies && broker.store.congested() && !broker.store.lacks_space() {
+    while copies_messages && broker.store.congested() && !broker.store.lacks_space() {
         task::sleep(BACKPRESSURE_INTERVAL).await;
     }
     let incarnation = broker.cluster.leased_incarnation().await.ok_or(NO_QUORUM)?;

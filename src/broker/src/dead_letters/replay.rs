@@ -61,7 +61,7 @@ pub(crate) struct Target {
     used: (u64, u64),
 }
 
-fn matches(filter: &str, entry: &StoredEntry) -> bool {
+fn filter_matches(filter: &str, entry: &StoredEntry) -> bool {
     topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, entry.message.topic()))
 }
 
@@ -106,8 +106,9 @@ impl Target {
     /// Authorizes an entry and applies the subscription's options. For a session, returns the time of its earliest
     /// matching subscription.
     pub(crate) fn authorize(&self, stored: &mut StoredEntry) -> Result<Option<Wall>, &'static str> {
-        let mut matching: Vec<_> = self.subscriptions.iter().filter(|(filter, _)| matches(filter, stored)).collect();
-        let is_for_group = matches!(&self.key, QueueKey::Group(share) if matches(share, stored));
+        let mut matching: Vec<_> =
+            self.subscriptions.iter().filter(|(filter, _)| filter_matches(filter, stored)).collect();
+        let is_for_group = matches!(&self.key, QueueKey::Group(share) if filter_matches(share, stored));
         if matching.is_empty() && !is_for_group {
             return Err("not_subscribed");
         }
@@ -140,13 +141,13 @@ impl Target {
     }
 
     /// Whether the queue is below a quarter of its limits, and below the given message count and size.
-    pub(crate) fn is_below_share(&self, (messages, bytes): (u64, u64)) -> bool {
+    pub(crate) fn is_below_fill_limit(&self, (messages, bytes): (u64, u64)) -> bool {
         self.used.0 < self.limits.messages.div_ceil(4).min(messages)
             && self.used.1 < self.limits.bytes.div_ceil(4).min(bytes)
     }
 
     /// Whether the entry fits into the empty queue.
-    pub(crate) fn can_ever_take(&self, entry: &StoredEntry) -> bool {
+    pub(crate) fn fits_when_empty(&self, entry: &StoredEntry) -> bool {
         self.limits.reached(0, 0, size_of_entry(entry)).is_none()
     }
 
@@ -158,7 +159,7 @@ impl Target {
     }
 
     /// Moves the entries into this queue. Returns false if the session has ended meanwhile.
-    async fn take(self, broker: &Broker, from: &Source, entries: Vec<StoredEntry>) -> Result<bool, String> {
+    async fn move_entries(self, broker: &Broker, from: &Source, entries: Vec<StoredEntry>) -> Result<bool, String> {
         let (shard, queue) = from.queue;
         let sequences = entries.iter().map(|entry| entry.sequence).collect();
         let source = (self.shard == shard && from.has_dead_letters).then_some(queue);
@@ -294,7 +295,7 @@ impl Handle {
         if let Ok(target) = target
             && count > 0
         {
-            match target.take(&self.broker, source, entries).await? {
+            match target.move_entries(&self.broker, source, entries).await? {
                 true => outcome.replayed += count,
                 false => *outcome.kept.entry(NO_DESTINATION).or_default() += count,
             }

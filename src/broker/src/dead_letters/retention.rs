@@ -20,7 +20,7 @@ const GRACE_MS: u64 = 3_600_000;
 
 /// The state that is kept between checks of the limits.
 #[derive(Default)]
-struct Retention {
+struct RetentionState {
     /// The size after the last check. A lowered budget only stops growth beyond it.
     bytes: u64,
     /// The disk space shortfall that earlier evictions already account for.
@@ -30,7 +30,7 @@ struct Retention {
     lowered_at: Option<Tick>,
 }
 
-impl Retention {
+impl RetentionState {
     fn age_limit(&mut self, configured: u64, now: Tick) -> u64 {
         if configured >= self.age_ms || self.bytes == 0 || now.since(*self.lowered_at.get_or_insert(now)) >= GRACE_MS {
             (self.age_ms, self.lowered_at) = (configured, None);
@@ -54,7 +54,7 @@ impl Retention {
 
 pub(super) async fn run(broker: Arc<Broker>) {
     let age_ms = broker.limits.load().dead_letters.age_ms.unwrap_or(u64::MAX);
-    let mut retention = Retention { bytes: used_bytes(&broker), age_ms, ..Retention::default() };
+    let mut retention = RetentionState { bytes: used_bytes(&broker), age_ms, ..RetentionState::default() };
     loop {
         task::sleep(CHECK_INTERVAL).await;
         if !broker.cluster.may_acknowledge() {
@@ -78,7 +78,7 @@ fn used_bytes(broker: &Broker) -> u64 {
 
 /// Evicts dead letters that exceed a limit, and returns the remaining size. One node applies the budget and the age
 /// limit, but each node guards its own disk.
-async fn enforce_limits(broker: &Broker, retention: &mut Retention) -> u64 {
+async fn enforce_limits(broker: &Broker, retention: &mut RetentionState) -> u64 {
     let limits = broker.limits.load().dead_letters;
     let age_ms = retention.age_limit(limits.age_ms.unwrap_or(u64::MAX), broker.clock.tick());
     let used = used_bytes(broker);
@@ -169,14 +169,14 @@ mod tests {
 
     #[test]
     fn eviction_precedes_the_watermark_unless_it_cannot_help() {
-        let mut retention = Retention::default();
+        let mut retention = RetentionState::default();
         let excess = [1_100, 1_090, 1_090, 1_040, 900, 400].map(|free| retention.excess_on_disk(500, free, 1_000, 100));
         assert_eq!(excess, [0, 10, 0, 60, 200, 0]);
     }
 
     #[test]
     fn a_lowered_age_limit_can_be_corrected_for_an_hour() {
-        let mut retention = Retention { bytes: 1, age_ms: 70, ..Retention::default() };
+        let mut retention = RetentionState { bytes: 1, age_ms: 70, ..RetentionState::default() };
         let checks = [(7, 0), (70, 1), (7, GRACE_MS), (7, 2 * GRACE_MS)];
         assert_eq!(checks.map(|(age, now)| retention.age_limit(age, Tick(now))), [70, 70, 70, 7]);
     }

@@ -90,7 +90,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
             broker.undelivered.wake.notified().await;
         }
         for queues in queues.chunks(QUEUES_PER_COMMIT) {
-            let mut plan = Plan::default();
+            let mut plan = RemovalPlan::default();
             for &queue in queues {
                 plan.add_page(&broker, queue).await;
             }
@@ -106,13 +106,13 @@ pub(super) async fn run(broker: Arc<Broker>) {
 }
 
 #[derive(Default)]
-struct Plan {
+struct RemovalPlan {
     copies: Vec<(ShardId, Op)>,
     removals: Vec<(ShardId, Op)>,
     handled: Vec<(QueueId, Reports)>,
 }
 
-impl Plan {
+impl RemovalPlan {
     async fn add_page(&mut self, broker: &Broker, queue: QueueId) {
         let mut reports = broker.undelivered.oldest(queue);
         let (Some(&first), Some(&last)) = (reports.keys().next(), reports.keys().next_back()) else { return };

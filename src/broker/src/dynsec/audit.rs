@@ -8,7 +8,7 @@ use nightjar_telemetry::{AUDIT, LogThrottle, escape, escape_whole};
 use std::time::Duration;
 
 /// Throttles the log of denied requests, because any connected client can cause them.
-static DENIED: LogThrottle = LogThrottle::new(Duration::from_secs(1));
+static DENIED_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(1));
 
 /// Writes a line for each command of a request.
 pub(super) fn log(applied: &Applied) {
@@ -29,14 +29,14 @@ pub(super) fn log(applied: &Applied) {
 
 /// Logs a request from an unauthorized client.
 pub(crate) fn log_denied(origin: &Origin, now: Tick) {
-    if let Some(held_back) = DENIED.admit(now) {
+    if let Some(held_back) = DENIED_LOG.admit(now) {
         let (who, address) = (escape(&origin.who), escape(&origin.address));
         tracing::info!(target: AUDIT, %who, %address, held_back, "dynamic security request denied");
     }
 }
 
 /// Logs a request that was not committed in time. If it is committed later, its commands are logged then.
-pub(super) fn log_undecided(origin: &Origin, request: u64) {
+pub(super) fn log_timeout(origin: &Origin, request: u64) {
     let (who, address, request) = (escape(&origin.who), escape(&origin.address), format!("{request:016x}"));
     tracing::info!(
         target: AUDIT, %who, %address, %request,

@@ -3,7 +3,7 @@
 
 use crate::Broker;
 use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, append, new_entry, user_changes};
-use crate::dynsec::requests::{Asking, Origin};
+use crate::dynsec::requests::{Origin, Requester};
 use crate::dynsec::{audit, requests};
 use crate::listener::Listener;
 use crate::message::MessageView;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 /// The allowance for the headers of a response's PUBLISH packet.
-const HEAD_BYTES: usize = 256;
+const HEADER_BYTES: usize = 256;
 /// Replaces a response that exceeds the client's maximum packet size.
 const TOO_LARGE: &str = r#"{"responses":[{"command":"Unknown command","error":"Response exceeds the client's maximum packet size: use count and offset"}]}"#;
 
@@ -45,21 +45,23 @@ pub(crate) async fn serve(
             return audit::log_denied(&origin, broker.clock.tick());
         }
         // Look up the subscription first, because the request may revoke the requester's own rights.
-        let own = listeners_of(&broker, endpoint).into_iter().find(|receiver| is_of(receiver, &client));
+        let own_subscription =
+            response_subscribers(&broker, endpoint).into_iter().find(|receiver| is_same_connection(receiver, &client));
         let response = match endpoint {
             Endpoint::Users => {
-                let asking = Asking { origin: &origin, client: Some(&client) };
+                let requester = Requester { origin: &origin, client: Some(&client) };
                 let mut commands = read_request(&request);
-                let response = requests::serve(&broker, &mut commands, asking, false).await;
+                let response = requests::serve(&broker, &mut commands, requester, false).await;
                 record_changes(&broker, &client, &commands, &response).await;
                 response
             }
             Endpoint::Broker => {
-                let listeners: Vec<_> = broker.listeners.all().iter().flat_map(|one| entries_of(one)).collect();
+                let listeners: Vec<_> =
+                    broker.listeners.all().iter().flat_map(|listener| describe_listener(listener)).collect();
                 answer_about_broker(&request, &listeners)
             }
         };
-        answer(&broker, &client, own, endpoint, response);
+        send_response(&broker, &client, own_subscription, endpoint, response);
         broker.dynsec.on_response_sent(&client);
     }
 }
@@ -85,12 +87,12 @@ pub(crate) fn origin_of(client: &ClientHandle) -> Origin {
     Origin { who, address: client.info.ingress.client_address.to_string() }
 }
 
-fn is_of(receiver: &Recipient<Arc<Subscriber>>, client: &ClientHandle) -> bool {
-    receiver.handle.client().as_ref().is_some_and(|of| of.id == client.id)
+fn is_same_connection(receiver: &Recipient<Arc<Subscriber>>, client: &ClientHandle) -> bool {
+    receiver.handle.client().as_ref().is_some_and(|connected| connected.id == client.id)
 }
 
 /// Describes a listener in mosquitto's format, which has one entry per protocol.
-fn entries_of(listener: &Listener) -> Vec<OpenListener> {
+fn describe_listener(listener: &Listener) -> Vec<OpenListener> {
     let settings = listener.settings();
     let (port, bind_address, socket_path) = match &settings.address {
         ListenAddress::Ip(address) => (address.port(), Some(address.ip().to_string()), None),
@@ -128,7 +130,7 @@ pub(super) fn asking_client(broker: &Broker, client: &ClientHandle, origin: &Ori
 }
 
 /// The local subscribers that are authorized to receive the responses of `endpoint`.
-fn listeners_of(broker: &Broker, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscriber>>> {
+fn response_subscribers(broker: &Broker, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscriber>>> {
     let topic = endpoint.response_topic();
     let mut receivers = broker.routes.router().plan(topic, 0).receivers;
     receivers.retain(|receiver| {
@@ -139,26 +141,27 @@ fn listeners_of(broker: &Broker, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscr
 
 /// Sends the response to the requester if it has subscribed to responses, and otherwise to all subscribers: one tool
 /// may send requests while another listens. `own` is the requester's subscription at the time of the request.
-fn answer(
+fn send_response(
     broker: &Broker,
-    asker: &ClientHandle,
-    own: Option<Recipient<Arc<Subscriber>>>,
+    requester: &ClientHandle,
+    own_subscription: Option<Recipient<Arc<Subscriber>>>,
     endpoint: Endpoint,
     response: Response,
 ) {
     // Other subscribers would mistake the response for their own.
-    let is_private = own.is_some() || response.is_denied();
-    let mut receivers = own.map_or_else(|| listeners_of(broker, endpoint), |own| vec![own]);
-    if is_private || receivers.iter().any(|receiver| is_of(receiver, asker)) {
-        receivers.retain(|receiver| is_of(receiver, asker));
+    let is_private = own_subscription.is_some() || response.is_denied();
+    let mut receivers = own_subscription
+        .map_or_else(|| response_subscribers(broker, endpoint), |own_subscription| vec![own_subscription]);
+    if is_private || receivers.iter().any(|receiver| is_same_connection(receiver, requester)) {
+        receivers.retain(|receiver| is_same_connection(receiver, requester));
     }
     let message = |text: &str| Arc::new(Message::new(endpoint.response_topic(), &[], text.as_bytes()));
-    let (whole, too_large) = (message(&response.to_text()), message(TOO_LARGE));
+    let (complete, too_large) = (message(&response.to_text()), message(TOO_LARGE));
     drop(response);
     for receiver in &receivers {
         let Some(client) = receiver.handle.client().clone() else { continue };
         let mut state = client.lock();
-        let message = if state.accepts_size(whole.payload().len() + HEAD_BYTES) { &whole } else { &too_large };
+        let message = if state.accepts_size(complete.payload().len() + HEADER_BYTES) { &complete } else { &too_large };
         let identifiers = receiver.identifiers.as_slice();
         let options = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
         if state.deliver_response(&MessageView::from_message(message, broker.clock.now()), &options) {

@@ -14,13 +14,15 @@ pub(super) fn explain(broker: &Broker, command: &Command, outcome: Result<bool, 
                 rule_warnings::denied_bridges(broker).iter().map(|(name, problem)| format!("bridge {name}: {problem}")),
             );
         }
-        Err(refusal) if refusal.kind == RefusalKind::Missing => effect.warnings.extend(only_in_file(broker, command)),
+        Err(refusal) if refusal.kind == RefusalKind::Missing => {
+            effect.warnings.extend(password_file_hint(broker, command))
+        }
         Err(_) => {}
     }
     effect
 }
 
-fn only_in_file(broker: &Broker, command: &Command) -> Option<String> {
+fn password_file_hint(broker: &Broker, command: &Command) -> Option<String> {
     let (Command::ModifyUser(user, _)
     | Command::DeleteUser(user)
     | Command::AddUserRole { user, .. }
@@ -46,7 +48,7 @@ fn warnings(broker: &Broker, command: &Command) -> Vec<String> {
     };
     match command {
         Command::DeleteUser(user) => {
-            remaining_logins(broker, user).into_iter().chain(kept_messages(broker, user)).collect()
+            remaining_logins(broker, user).into_iter().chain(dead_letter_note(broker, user)).collect()
         }
         Command::DeleteGroup(group) => {
             let lost = |method: LoginMethod| format!("{} no longer have unrestricted access", method.clients());
@@ -134,7 +136,7 @@ pub(super) fn remaining_logins(broker: &Broker, user: &str) -> Vec<String> {
 }
 
 /// Describes how many messages of a removed user are dead letters.
-fn kept_messages(broker: &Broker, user: &str) -> Option<String> {
+fn dead_letter_note(broker: &Broker, user: &str) -> Option<String> {
     let count = |shard| -> u64 {
         let state = broker.store.lock(shard);
         let owned = state.dead_letters_by_age(true).filter(|queue| queue.user().is_some_and(|owner| **owner == *user));

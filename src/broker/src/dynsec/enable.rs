@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 /// The maximum number of users or clients that one message lists.
-const MAX_NAMED: usize = 10;
+const MAX_LISTED_NAMES: usize = 10;
 /// The methods whose clients cannot be listed in advance.
-const OPEN_ENDED: [LoginMethod; 3] = [LoginMethod::Jwt, LoginMethod::Http, LoginMethod::Certificate];
+const OPEN_ENDED_METHODS: [LoginMethod; 3] = [LoginMethod::Jwt, LoginMethod::Http, LoginMethod::Certificate];
 
 /// A change that enables dynamic security.
 #[non_exhaustive]
@@ -63,9 +63,9 @@ impl Handle {
             }
             import => import,
         };
-        let alone = if let Enabling::Change(change) = &how { Some(change.command.clone()) } else { None };
-        let is_import = alone.is_none();
-        let (commands, mut impact) = match (plan(&self.broker, how, keep).await, alone) {
+        let single_command = if let Enabling::Change(change) = &how { Some(change.command.clone()) } else { None };
+        let is_import = single_command.is_none();
+        let (commands, mut impact) = match (plan(&self.broker, how, keep).await, single_command) {
             // Submit the command anyway: the shard makes the final decision, and audits the refusal.
             (Err(_), Some(command)) => (vec![command], Impact::default()),
             (planned, _) => planned?,
@@ -100,10 +100,11 @@ async fn plan(broker: &Broker, how: Enabling, keep: Option<&[LoginMethod]>) -> R
             commands
         }
     };
-    let (after, before) = (Planned::new(broker, &commands), directory.read().kept_methods());
+    let (after, before) = (PlannedState::new(broker, &commands), directory.read().kept_methods());
     let clients = unrestricted_clients(broker, &access, &after, &remote);
     // Anonymous access is never kept implicitly: anyone could bypass the roles by omitting credentials.
-    let is_in_use = |method| method != LoginMethod::Anonymous && clients.get(&method).is_some_and(|of| !of.is_empty());
+    let is_in_use =
+        |method| method != LoginMethod::Anonymous && clients.get(&method).is_some_and(|names| !names.is_empty());
     let is_kept = |method: LoginMethod| match keep {
         Some(keep) => keep.contains(&method),
         None => {
@@ -111,7 +112,7 @@ async fn plan(broker: &Broker, how: Enabling, keep: Option<&[LoginMethod]>) -> R
         }
     };
     for (&method, names) in &clients {
-        let who = format!("{}{}", method.clients(), listed(names.iter()));
+        let who = format!("{}{}", method.clients(), format_names(names.iter()));
         if is_kept(method) {
             let fix = format!("`nightjar ctl group remove {}` revokes it", method.group());
             impact.keeps_access.push(format!("{who} keep unrestricted access; {fix}"));
@@ -136,12 +137,12 @@ async fn plan(broker: &Broker, how: Enabling, keep: Option<&[LoginMethod]>) -> R
 
 /// The users and reserved groups that exist once the commands are applied.
 #[derive(Default)]
-struct Planned {
+struct PlannedState {
     users: HashSet<Arc<str>>,
     kept: Vec<LoginMethod>,
 }
 
-impl Planned {
+impl PlannedState {
     fn new(broker: &Broker, commands: &[Command]) -> Self {
         let mut planned = Self::default();
         if commands.first() != Some(&Command::Clear) {
@@ -166,7 +167,7 @@ impl Planned {
 fn unrestricted_clients(
     broker: &Broker,
     access: &Access,
-    after: &Planned,
+    after: &PlannedState,
     remote: &[String],
 ) -> BTreeMap<LoginMethod, BTreeSet<String>> {
     let mut clients: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -174,7 +175,7 @@ fn unrestricted_clients(
         return clients;
     }
     let anonymous = (!anonymous_listeners(broker).is_empty()).then_some(LoginMethod::Anonymous);
-    for method in OPEN_ENDED.into_iter().filter(|method| access.offers(*method)).chain(anonymous) {
+    for method in OPEN_ENDED_METHODS.into_iter().filter(|method| access.offers(*method)).chain(anonymous) {
         clients.entry(method).or_default();
     }
     if access.offers(LoginMethod::Password) {
@@ -213,7 +214,7 @@ fn likely_logins(access: &Access, client_id: &str, user: Option<&str>) -> Vec<Lo
 async fn remote_users(broker: &Broker) -> Vec<String> {
     let access = broker.access.load_full();
     let may_lose_access =
-        access.has_listener_without_rules() && OPEN_ENDED.into_iter().any(|method| access.offers(method));
+        access.has_listener_without_rules() && OPEN_ENDED_METHODS.into_iter().any(|method| access.offers(method));
     if broker.dynsec.directory.has_been_on() || !may_lose_access {
         return Vec::new();
     }
@@ -229,7 +230,7 @@ fn anonymous_listeners(broker: &Broker) -> Vec<Arc<str>> {
 }
 
 /// Describes the clients that can log in now, but not with the same credentials afterwards.
-fn lost_logins(broker: &Broker, access: &Access, after: &Planned) -> Vec<String> {
+fn lost_logins(broker: &Broker, access: &Access, after: &PlannedState) -> Vec<String> {
     let (directory, mut lost) = (&broker.dynsec.directory, Vec::new());
     if access.auth.is_empty() {
         lost.push(
@@ -248,23 +249,26 @@ fn lost_logins(broker: &Broker, access: &Access, after: &Planned) -> Vec<String>
         lost.push(format!(
             "dynamic security takes over existing users{}: they must log in with their dynamic security password or \
              a certificate, and their roles apply",
-            listed(replaced.iter())
+            format_names(replaced.iter())
         ));
     }
     let removed: Vec<_> = current.iter().filter(|user| !after.users.contains(*user)).collect();
     if !removed.is_empty() {
-        lost.push(format!("users missing from the file{} are removed with their sessions", listed(removed.iter())));
+        lost.push(format!(
+            "users missing from the file{} are removed with their sessions",
+            format_names(removed.iter())
+        ));
     }
     lost
 }
 
 /// ` (a, b and 3 more)`, or nothing for an empty list.
-fn listed(names: impl ExactSizeIterator<Item = impl ToString>) -> String {
+fn format_names(names: impl ExactSizeIterator<Item = impl ToString>) -> String {
     let count = names.len();
-    let first = names.take(MAX_NAMED).map(|name| name.to_string()).collect::<Vec<_>>().join(", ");
+    let first = names.take(MAX_LISTED_NAMES).map(|name| name.to_string()).collect::<Vec<_>>().join(", ");
     match count {
         0 => String::new(),
-        1..=MAX_NAMED => format!(" ({first})"),
-        _ => format!(" ({first} and {} more)", count - MAX_NAMED),
+        1..=MAX_LISTED_NAMES => format!(" ({first})"),
+        _ => format!(" ({first} and {} more)", count - MAX_LISTED_NAMES),
     }
 }

@@ -16,7 +16,7 @@ pub(crate) mod audit;
 pub(crate) mod control_topic;
 mod effects;
 pub(crate) mod enable;
-pub(crate) mod follow;
+pub(crate) mod enforce;
 mod removed;
 pub(crate) mod requests;
 pub(crate) mod user_connections;
@@ -33,7 +33,7 @@ pub(crate) fn users_changed(broker: &Broker, mut applied: Applied) {
         requests.answering.extend(client.flatten().map(|client| (client, None)));
         waiter
     };
-    follow::change(broker, std::mem::take(&mut applied.concerned));
+    enforce::enforce_change(broker, std::mem::take(&mut applied.concerned));
     if let Some(waiter) = waiter {
         // The requester may have timed out.
         let _ = waiter.send(applied);

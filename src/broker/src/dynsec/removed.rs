@@ -21,14 +21,14 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The name and ID of a removed user.
-type Removed = (Arc<str>, Id);
+type RemovedUser = (Arc<str>, Id);
 
-fn removed_users(broker: &Broker) -> Vec<Removed> {
+fn removed_users(broker: &Broker) -> Vec<RemovedUser> {
     broker.dynsec.directory.read().removed().cloned().collect()
 }
 
 /// Starts ending the sessions of removed users, if this node leads the users' shard and no `attempt` is running.
-pub(super) fn see_to_removed(broker: &Arc<Broker>, attempt: &mut Option<JoinHandle<()>>) {
+pub(super) fn start_cleanup(broker: &Arc<Broker>, attempt: &mut Option<JoinHandle<()>>) {
     let has_any = broker.dynsec.directory.read().removed().next().is_some();
     let leads = || broker.cluster.leads(SHARD) && broker.cluster.may_acknowledge();
     if has_any && attempt.as_ref().is_none_or(JoinHandle::is_finished) && leads() {
@@ -47,14 +47,14 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
     // After the barrier, no node accepts these users, and this node knows all their sessions.
     broker.cluster.subscription_barrier(&broker.store).await;
     broker.dynsec.backlog.wait_applied().await;
-    let mut sessions: Vec<_> = removed.iter().map(|user| (user.clone(), sessions_of(broker, &user.0))).collect();
+    let mut sessions: Vec<_> = removed.iter().map(|user| (user.clone(), stored_sessions_of(broker, &user.0))).collect();
     // Another leader may have finished first, so one of these sessions may belong to a new user with the same name.
     if !broker.cluster.read_barrier(SHARD).await {
         return false;
     }
-    let still = removed_users(broker);
-    sessions.retain(|(user, _)| still.binary_search(user).is_ok());
-    removed.retain(|user| still.binary_search(user).is_ok());
+    let still_removed = removed_users(broker);
+    sessions.retain(|(user, _)| still_removed.binary_search(user).is_ok());
+    removed.retain(|user| still_removed.binary_search(user).is_ok());
     let users = removed.iter().map(|(name, _)| Arc::clone(name)).collect();
     let sessions = sessions.into_iter().flat_map(|(_, sessions)| sessions).collect();
     if former_users::end_sessions(broker, &users, sessions).await.is_err()
@@ -68,17 +68,18 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
 }
 
 /// The stored sessions of a user, except those of this broker's bridges, which the configuration owns.
-fn sessions_of(broker: &Broker, user: &Arc<str>) -> Vec<(ShardId, SessionId)> {
+fn stored_sessions_of(broker: &Broker, user: &Arc<str>) -> Vec<(ShardId, SessionId)> {
     let all = broker.dynsec.owners.in_range(Arc::clone(user)..=Arc::clone(user), usize::MAX);
-    let stored = all.iter().filter(|of| !is_bridge(&of.client_id)).filter_map(|of| of.session);
-    let is_its = |&(shard, id): &(ShardId, SessionId)| {
+    let stored =
+        all.iter().filter(|subscriber| !is_bridge(&subscriber.client_id)).filter_map(|subscriber| subscriber.session);
+    let belongs_to_user = |&(shard, id): &(ShardId, SessionId)| {
         broker.store.lock(shard).session(id).is_some_and(|session| session.user() == Some(user))
     };
-    stored.filter(is_its).collect()
+    stored.filter(belongs_to_user).collect()
 }
 
 /// Waits until the sessions of all currently removed users have ended.
-pub(super) async fn removed_are_gone(broker: &Broker) {
+pub(super) async fn wait_for_cleanup(broker: &Broker) {
     let all = removed_users(broker);
     while broker.dynsec.directory.read().removed().any(|user| all.binary_search(user).is_ok()) {
         task::sleep(POLL_INTERVAL).await;

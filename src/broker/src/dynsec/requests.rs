@@ -19,19 +19,19 @@ use tokio::sync::oneshot;
 /// How long to wait for a commit. Client tools wait for at least five seconds.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The additional time allowed per command.
-const COMMAND_TIME: Duration = Duration::from_micros(500);
-const NOT_AGREED: Refusal = Refusal::invalid(
+const TIMEOUT_PER_COMMAND: Duration = Duration::from_micros(500);
+const NOT_COMMITTED: Refusal = Refusal::invalid(
     "the change could not be committed in time (no quorum, or the disk is full); it may still be applied",
 );
 const OLD_NODES: Refusal =
     Refusal::invalid("a cluster node's version does not support this change; upgrade all nodes and try again");
 const BUSY: Refusal = Refusal::invalid("cannot hash the new password: too many logins are in progress; try again");
-const FAILED: Refusal = Refusal::invalid("internal error; see the broker's log");
+const INTERNAL_ERROR: Refusal = Refusal::invalid("internal error; see the broker's log");
 
 /// The delay between attempts to commit while a node starts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often other nodes are asked whether they have enforced a large change.
-const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const ENFORCEMENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The maximum number of explained changes per request. Each explanation may examine thousands of users.
 const MAX_EXPLAINED: usize = 16;
@@ -47,60 +47,59 @@ pub struct Origin {
 
 /// The sender of a request. An operator has no `client`.
 #[derive(Clone, Copy)]
-pub(super) struct Asking<'a> {
+pub(super) struct Requester<'a> {
     pub(super) origin: &'a Origin,
     pub(super) client: Option<&'a ClientHandle>,
 }
 
 /// The queries of a request, each with the number of changes before it.
-type Questions = Vec<(usize, Query)>;
+type Queries = Vec<(usize, Query)>;
 
 /// The results of a request's changes and queries.
 struct Outcomes {
     changes: Vec<Result<(), Refusal>>,
-    questions: Vec<Result<Told, Refusal>>,
+    queries: Vec<Result<Told, Refusal>>,
 }
 
 /// Serves a request. Its changes form one log entry, and each query sees the changes before it.
-pub(super) async fn serve(broker: &Broker, all: &mut [Asked], asking: Asking<'_>, explain: bool) -> Response {
-    let (mut commands, mut questions, mut fallbacks) = (Vec::new(), Questions::new(), Vec::new());
-    for asked in all.iter_mut() {
-        match asked.task.clone() {
-            Ok(Task::Query(query)) => questions.push((commands.len(), query)),
+pub(super) async fn serve(broker: &Broker, items: &mut [Asked], requester: Requester<'_>, explain: bool) -> Response {
+    let (mut commands, mut queries, mut fallbacks) = (Vec::new(), Queries::new(), Vec::new());
+    for item in items.iter_mut() {
+        match item.task.clone() {
+            Ok(Task::Query(query)) => queries.push((commands.len(), query)),
             Ok(Task::Change(change)) => match with_hash(broker, change).await {
                 Ok(command) => {
                     if explain && commands.len() < MAX_EXPLAINED {
                         fallbacks.push(broker.dynsec.directory.read().fallback_of(&command));
                         // The change counter before and after the command shows whether it changed anything.
-                        questions.extend([(commands.len(), Query::Details), (commands.len() + 1, Query::Details)]);
+                        queries.extend([(commands.len(), Query::Details), (commands.len() + 1, Query::Details)]);
                     }
                     commands.push(command);
                 }
-                Err(refusal) => asked.task = Err(refusal),
+                Err(refusal) => item.task = Err(refusal),
             },
             Err(_) => {}
         }
     }
-    let Outcomes { changes, mut questions } = change_users(broker, commands, questions, asking).await;
-    for told in questions.iter_mut().flatten() {
-        if let Some(users) = told.users() {
-            told.set_connections(user_connections::everywhere(broker, users).await);
+    let Outcomes { changes, mut queries } = change_users(broker, commands, queries, requester).await;
+    for result in queries.iter_mut().flatten() {
+        if let Some(users) = result.users() {
+            result.set_connections(user_connections::on_all_nodes(broker, users).await);
         }
     }
-    let (mut changes, mut questions, mut fallbacks) =
-        (changes.into_iter(), questions.into_iter(), fallbacks.into_iter());
-    let replies = all.iter().map(|asked| match &asked.task {
-        Err(refusal) => Reply::changed(asked, Err(refusal.clone())),
+    let (mut changes, mut queries, mut fallbacks) = (changes.into_iter(), queries.into_iter(), fallbacks.into_iter());
+    let replies = items.iter().map(|item| match &item.task {
+        Err(refusal) => Reply::changed(item, Err(refusal.clone())),
         Ok(Task::Change(change)) => {
-            let outcome = changes.next().unwrap_or(Err(FAILED));
-            let Some(fallback) = fallbacks.next() else { return Reply::changed(asked, outcome) };
+            let outcome = changes.next().unwrap_or(Err(INTERNAL_ERROR));
+            let Some(fallback) = fallbacks.next() else { return Reply::changed(item, outcome) };
             let is_same =
-                matches!((questions.next(), questions.next()), (Some(Ok(before)), Some(Ok(after))) if before == after);
+                matches!((queries.next(), queries.next()), (Some(Ok(before)), Some(Ok(after))) if before == after);
             let mut effect = effects::explain(broker, &change.command, outcome.as_ref().map(|()| !is_same));
             effect.warnings.extend(fallback.filter(|_| outcome.is_ok()));
-            Reply::changed(asked, outcome).with_effect(effect)
+            Reply::changed(item, outcome).with_effect(effect)
         }
-        Ok(Task::Query(query)) => Reply::told(asked, query, questions.next().unwrap_or(Err(FAILED))),
+        Ok(Task::Query(query)) => Reply::told(item, query, queries.next().unwrap_or(Err(INTERNAL_ERROR))),
     });
     Response { responses: replies.collect() }
 }
@@ -116,11 +115,11 @@ pub(super) async fn with_hash(broker: &Broker, change: Change) -> Result<Command
 }
 
 /// Commits commands, and waits until every node enforces them.
-async fn change_users(broker: &Broker, commands: Vec<Command>, questions: Questions, asking: Asking<'_>) -> Outcomes {
-    let ask_now = || broker.dynsec.directory.ask(questions.iter().map(|(_, query)| query));
+async fn change_users(broker: &Broker, commands: Vec<Command>, queries: Queries, requester: Requester<'_>) -> Outcomes {
+    let query_now = || broker.dynsec.directory.ask(queries.iter().map(|(_, query)| query));
     let count = commands.len();
     if count == 0 {
-        return Outcomes { changes: Vec::new(), questions: ask_now() };
+        return Outcomes { changes: Vec::new(), queries: query_now() };
     }
     let has_unrestricted = !broker.dynsec.directory.read().kept_methods().is_empty();
     let deleted = commands.iter().enumerate().filter_map(|(at, command)| match command {
@@ -128,17 +127,17 @@ async fn change_users(broker: &Broker, commands: Vec<Command>, questions: Questi
         _ => None,
     });
     let deleted: Vec<_> = deleted.collect();
-    let outcomes = match commit(broker, commands, &questions, asking).await {
+    let outcomes = match commit(broker, commands, &queries, requester).await {
         Ok(Applied { mut outcomes, told, .. }) => {
             // After a timeout, the remaining nodes have no quorum and serve no clients.
-            let _ = task::timeout(time_for(count), holds_everywhere(broker)).await;
+            let _ = task::timeout(commit_timeout(count), wait_until_enforced(broker)).await;
             nightjar_telemetry::written().await;
-            Outcomes { changes: outcomes.split_off(1), questions: told }
+            Outcomes { changes: outcomes.split_off(1), queries: told }
         }
         Err(refusal) if refusal == Refusal::NOT_AUTHORIZED => {
-            Outcomes { questions: vec![Err(refusal.clone()); questions.len()], changes: vec![Err(refusal); count] }
+            Outcomes { queries: vec![Err(refusal.clone()); queries.len()], changes: vec![Err(refusal); count] }
         }
-        Err(refusal) => Outcomes { changes: vec![Err(refusal); count], questions: ask_now() },
+        Err(refusal) => Outcomes { changes: vec![Err(refusal); count], queries: query_now() },
     };
     // Removal may have widened the user's access, and a `$CONTROL` response has no place for a warning.
     for (_, user) in deleted.iter().filter(|(at, _)| outcomes.changes.get(*at).is_some_and(Result::is_ok)) {
@@ -155,8 +154,8 @@ async fn change_users(broker: &Broker, commands: Vec<Command>, questions: Questi
 async fn commit(
     broker: &Broker,
     mut commands: Vec<Command>,
-    questions: &Questions,
-    Asking { origin, client }: Asking<'_>,
+    queries: &Queries,
+    Requester { origin, client }: Requester<'_>,
 ) -> Result<Applied, Refusal> {
     if !broker.cluster.supports_users() {
         return Err(OLD_NODES);
@@ -166,18 +165,26 @@ async fn commit(
     let asker = Asker { who, address, at: broker.clock.now(), client: asking_client };
     commands.insert(0, Command::AskedBy(Box::new(asker)));
     let (request, directory) = (entropy::u64(), &broker.dynsec.directory);
-    directory.ask_within(request, questions.iter().map(|(behind, query)| (behind + 1, query.clone())).collect());
-    let applied = apply_users(broker, request, commands, client.map(|client| client.id)).await;
+    directory.ask_within(
+        request,
+        queries.iter().map(|(changes_before, query)| (changes_before + 1, query.clone())).collect(),
+    );
+    let applied = submit_and_wait(broker, request, commands, client.map(|client| client.id)).await;
     directory.ask_within(request, Vec::new());
     applied.ok_or_else(|| {
-        audit::log_undecided(origin, request);
-        NOT_AGREED
+        audit::log_timeout(origin, request);
+        NOT_COMMITTED
     })
 }
 
 /// Submits a request, and waits until this node has applied it. Returns `None` after a timeout.
-async fn apply_users(broker: &Broker, request: u64, commands: Vec<Command>, client: Option<u64>) -> Option<Applied> {
-    let ((waiter, mut applied), limit) = (oneshot::channel(), time_for(commands.len()));
+async fn submit_and_wait(
+    broker: &Broker,
+    request: u64,
+    commands: Vec<Command>,
+    client: Option<u64>,
+) -> Option<Applied> {
+    let ((waiter, mut applied), limit) = (oneshot::channel(), commit_timeout(commands.len()));
     broker.dynsec.requests.lock().pending.insert(request, (client, waiter));
     broker.store.submit_ops(&mut vec![(SHARD, Op::ChangeUsers { request, commands })], None);
     if let Ok(applied) = task::timeout(limit, &mut applied).await {
@@ -189,52 +196,52 @@ async fn apply_users(broker: &Broker, request: u64, commands: Vec<Command>, clie
 }
 
 /// Waits until this node has applied every change that any node has acknowledged. Returns false if that fails.
-async fn knows_all_users(broker: &Broker) -> bool {
+async fn sync_users(broker: &Broker) -> bool {
     // Once this empty request is applied here, so is every earlier request.
-    broker.cluster.supports_users() && apply_users(broker, entropy::u64(), Vec::new(), None).await.is_some()
+    broker.cluster.supports_users() && submit_and_wait(broker, entropy::u64(), Vec::new(), None).await.is_some()
 }
 
 /// Waits until every node with a lease enforces the changes that this node has applied, using the same barrier as
 /// SUBACK. Afterwards, a granted right loses no message and a revoked right admits no client.
-async fn holds_everywhere(broker: &Broker) {
-    removed::removed_are_gone(broker).await;
+async fn wait_until_enforced(broker: &Broker) {
+    removed::wait_for_cleanup(broker).await;
     broker.dynsec.backlog.wait_applied().await;
     let cluster = &broker.cluster;
     cluster.subscription_barrier_for(SubscriptionScope { session: Some(SHARD), ..Default::default() }).await;
     while cluster.others_follow_users().await {
-        task::sleep(FOLLOW_POLL_INTERVAL).await;
+        task::sleep(ENFORCEMENT_POLL_INTERVAL).await;
     }
 }
 
 /// A warning if dynamic security is on, but no listener checks its passwords.
-pub(super) fn why_nobody_logs_in(broker: &Broker) -> Option<&'static str> {
+pub(super) fn password_login_warning(broker: &Broker) -> Option<&'static str> {
     let (access, listeners) = (broker.access.load(), broker.listeners.all());
-    let is_asked = listeners.iter().any(|listener| access.auth.asks_users(listener.settings().methods.as_deref()));
-    (broker.dynsec.directory.is_on() && !listeners.is_empty() && !is_asked).then_some(
+    let uses_dynsec = listeners.iter().any(|listener| access.auth.asks_users(listener.settings().methods.as_deref()));
+    (broker.dynsec.directory.is_on() && !listeners.is_empty() && !uses_dynsec).then_some(
         "dynamic security users cannot log in with a password because no listener uses the dynsec method; \
          add dynsec to auth.chain or to a listener's `authentication`",
     )
 }
 
-fn time_for(commands: usize) -> Duration {
-    COMMIT_TIMEOUT + COMMAND_TIME * u32::try_from(commands).unwrap_or(u32::MAX)
+fn commit_timeout(commands: usize) -> Duration {
+    COMMIT_TIMEOUT + TIMEOUT_PER_COMMAND * u32::try_from(commands).unwrap_or(u32::MAX)
 }
 
 impl Handle {
     /// Runs `work` to completion, even if the caller is cancelled.
-    async fn to_the_end<T, F>(&self, work: impl FnOnce(Arc<Broker>) -> F) -> Result<T, Refusal>
+    async fn run_to_completion<T, F>(&self, work: impl FnOnce(Arc<Broker>) -> F) -> Result<T, Refusal>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let place = Arc::clone(&self.broker.dynsec.request_permits).acquire_owned().await;
+        let permit = Arc::clone(&self.broker.dynsec.request_permits).acquire_owned().await;
         let work = work(Arc::clone(&self.broker));
         let done = task::spawn_isolated(async move {
             let done = work.await;
-            drop(place);
+            drop(permit);
             done
         });
-        done.await.map_err(|_| FAILED)
+        done.await.map_err(|_| INTERNAL_ERROR)
     }
 
     /// Serves a request of an operator in the format of `$CONTROL/dynamic-security/v1`.
@@ -254,9 +261,9 @@ impl Handle {
     }
 
     async fn serve_operator(&self, payload: Vec<u8>, origin: Origin, explain: bool) -> Result<Response, Refusal> {
-        self.to_the_end(|broker| async move {
-            let asking = Asking { origin: &origin, client: None };
-            serve(&broker, &mut read_typed_request(&payload), asking, explain).await
+        self.run_to_completion(|broker| async move {
+            let requester = Requester { origin: &origin, client: None };
+            serve(&broker, &mut read_typed_request(&payload), requester, explain).await
         })
         .await
     }
@@ -271,7 +278,7 @@ impl Handle {
     #[must_use]
     pub fn users_note(&self) -> Option<&'static str> {
         match self.directory() {
-            directory if directory.is_on() => why_nobody_logs_in(&self.broker),
+            directory if directory.is_on() => password_login_warning(&self.broker),
             directory if directory.has_been_on() => {
                 Some("dynamic security is off: changes have no effect until you run `nightjar ctl user on`")
             }
@@ -301,8 +308,8 @@ impl Handle {
 
     /// Applies commands. Returns the first refusal.
     pub(super) async fn change_all_users(&self, commands: Vec<Command>, origin: Origin) -> Result<(), Refusal> {
-        let outcomes = self.to_the_end(|broker| async move {
-            change_users(&broker, commands, Questions::new(), Asking { origin: &origin, client: None }).await
+        let outcomes = self.run_to_completion(|broker| async move {
+            change_users(&broker, commands, Queries::new(), Requester { origin: &origin, client: None }).await
         });
         outcomes.await?.changes.into_iter().collect()
     }
@@ -311,7 +318,7 @@ impl Handle {
     /// while it was down. Returns false after a timeout.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
         let has_caught_up = async {
-            while self.broker.cluster.supports_users() && !knows_all_users(&self.broker).await {
+            while self.broker.cluster.supports_users() && !sync_users(&self.broker).await {
                 task::sleep(RETRY_DELAY).await;
             }
             self.broker.dynsec.backlog.wait_applied().await;
@@ -328,7 +335,7 @@ impl Handle {
         let origin = Origin { who: "auth.admin_password".to_owned(), address: String::new() };
         let directory = self.directory();
         loop {
-            if knows_all_users(&self.broker).await {
+            if sync_users(&self.broker).await {
                 if directory.has_been_on() && directory.read().counts().0 > 0 {
                     if !directory.is_on() {
                         tracing::warn!(
@@ -339,7 +346,7 @@ impl Handle {
                     return Ok(());
                 }
                 match self.change_users(Change::initialize(name, password)?, origin.clone()).await {
-                    Err(refusal) if [NOT_AGREED, BUSY].contains(&refusal) => {}
+                    Err(refusal) if [NOT_COMMITTED, BUSY].contains(&refusal) => {}
                     // Another node has created the administrator first.
                     Err(_) if directory.is_on() && directory.read().counts().0 > 0 => return Ok(()),
                     done => return done,

@@ -4,7 +4,7 @@ use crate::{Broker, Handle};
 use nightjar_dynsec::{UserConnections, UserRange};
 
 /// The addresses from which these users are connected to any node.
-pub(super) async fn everywhere(broker: &Broker, users: UserRange) -> UserConnections {
+pub(super) async fn on_all_nodes(broker: &Broker, users: UserRange) -> UserConnections {
     let elsewhere = broker.cluster.user_connections(users.clone()).await;
     let mut connections = UserConnections::default();
     for (user, address) in broker.dynsec.connections_of(&broker.registry, users).into_iter().chain(elsewhere) {
@@ -16,6 +16,6 @@ pub(super) async fn everywhere(broker: &Broker, users: UserRange) -> UserConnect
 impl Handle {
     /// The addresses from which these users are connected, on all nodes that respond in time.
     pub async fn user_connections(&self, users: UserRange) -> UserConnections {
-        everywhere(&self.broker, users).await
+        on_all_nodes(&self.broker, users).await
     }
 }

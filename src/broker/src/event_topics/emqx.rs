@@ -7,7 +7,7 @@ use nightjar_mqtt::{Message, Version};
 use serde_json::json;
 
 /// The node name of a standalone broker.
-const STANDALONE: &str = "nightjar";
+const STANDALONE_NODE_NAME: &str = "nightjar";
 
 /// The message for an event of the cluster node `node`, if EMQX has one for its kind.
 pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Option<Message> {
@@ -53,6 +53,6 @@ pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Option<Message
     let user = client.user.as_deref().unwrap_or("undefined");
     fields.extend([("clientid", json!(id)), ("username", json!(user)), ("protocol", json!("mqtt")), ("ts", at)]);
     // A topic name cannot contain wildcards [MQTT-3.3.2-2].
-    let topic = format!("{EMQX_PREFIX}{}/clients/{id}/{kind}", node.unwrap_or(STANDALONE));
+    let topic = format!("{EMQX_PREFIX}{}/clients/{id}/{kind}", node.unwrap_or(STANDALONE_NODE_NAME));
     Some(json_message(&topic.replace('+', "%2B").replace('#', "%23"), fields))
 }

@@ -27,10 +27,10 @@ use std::time::Duration;
 /// The interval at which counted repetitions and the drops of connections are published, in milliseconds.
 const WINDOW_MS: u64 = 1_000;
 /// The number of events that a thread publishes before it serves its connections again.
-const BATCH: usize = 128;
+const BATCH_SIZE: usize = 128;
 /// The number of events that may wait for the store. It keeps them far below the default of `store.pending_size`, at
 /// which publishers are held back.
-const MAX_IN_STORE: usize = 2_048;
+const MAX_UNAPPLIED: usize = 2_048;
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest time that a closing connection waits for its events to reach the other nodes.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(500);
@@ -42,13 +42,13 @@ pub(crate) struct EventPublisher(Mutex<Progress>);
 #[derive(Default)]
 struct Progress {
     /// The messages for the oldest event that are formatted but not published, in reverse order.
-    held: Vec<Message>,
+    formatted: Vec<Message>,
     /// The submissions of events that the store may not have applied yet.
-    in_store: VecDeque<Position>,
+    unapplied: VecDeque<Position>,
 }
 
 /// The state of the queue after a batch.
-enum Backlog {
+enum QueueState {
     Empty,
     Ready,
     Blocked,
@@ -64,13 +64,13 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             window_end = now.plus_millis(WINDOW_MS);
         }
         match publish_batch(&broker) {
-            Backlog::Ready => task::yield_now().await,
-            Backlog::Blocked => task::sleep(RETRY_INTERVAL).await,
-            Backlog::Empty if broker.events.is_enabled() => {
+            QueueState::Ready => task::yield_now().await,
+            QueueState::Blocked => task::sleep(RETRY_INTERVAL).await,
+            QueueState::Empty if broker.events.is_enabled() => {
                 // A timeout means that the window has ended.
                 let _ = task::timeout(Duration::from_millis(window_end.since(now)), broker.events.changed()).await;
             }
-            Backlog::Empty => broker.events.changed().await,
+            QueueState::Empty => broker.events.changed().await,
         }
     }
 }
@@ -124,43 +124,43 @@ fn update_drop_subscribers(broker: &Broker) {
     broker.events.set_drop_subscribers(names.cloned().collect());
 }
 
-fn publish_batch(broker: &Broker) -> Backlog {
+fn publish_batch(broker: &Broker) -> QueueState {
     let mut progress = broker.event_publisher.0.lock();
     if !broker.events.is_enabled() {
-        progress.held.clear();
+        progress.formatted.clear();
     }
-    if progress.held.is_empty() && broker.events.is_empty() {
-        return Backlog::Empty;
+    if progress.formatted.is_empty() && broker.events.is_empty() {
+        return QueueState::Empty;
     }
     // Without a lease this node may not know every subscription.
     if !broker.cluster.may_acknowledge() || broker.cluster.is_forwarding_congested() {
-        return Backlog::Blocked;
+        return QueueState::Blocked;
     }
     let applied = broker.store.applied();
-    while progress.in_store.pop_front_if(|position| *position <= applied).is_some() {}
-    for _ in 0..BATCH {
-        let Some(message) = next_message(broker, &mut progress) else { return Backlog::Empty };
-        if progress.in_store.len() >= MAX_IN_STORE || lacks_storage_for(broker, &message) {
-            progress.held.push(message);
-            return Backlog::Blocked;
+    while progress.unapplied.pop_front_if(|position| *position <= applied).is_some() {}
+    for _ in 0..BATCH_SIZE {
+        let Some(message) = next_message(broker, &mut progress) else { return QueueState::Empty };
+        if progress.unapplied.len() >= MAX_UNAPPLIED || lacks_storage_for(broker, &message) {
+            progress.formatted.push(message);
+            return QueueState::Blocked;
         }
-        progress.in_store.extend(publish(broker, &message));
+        progress.unapplied.extend(publish(broker, &message));
     }
-    Backlog::Ready
+    QueueState::Ready
 }
 
 fn next_message(broker: &Broker, progress: &mut Progress) -> Option<Message> {
-    if progress.held.is_empty() {
+    if progress.formatted.is_empty() {
         let (event, node) = (broker.events.pop()?, broker.cluster.own_name());
         let format = broker.limits.load().client_event_format;
         if format != ClientEventFormat::Events {
-            progress.held.extend(emqx::message(&event, node.as_deref()));
+            progress.formatted.extend(emqx::message(&event, node.as_deref()));
         }
-        if format == ClientEventFormat::Both || progress.held.is_empty() {
-            progress.held.push(format::message(&event, node.as_deref()));
+        if format == ClientEventFormat::Both || progress.formatted.is_empty() {
+            progress.formatted.push(format::message(&event, node.as_deref()));
         }
     }
-    progress.held.pop()
+    progress.formatted.pop()
 }
 
 /// Whether the message would be stored although the node refuses to store the messages of clients.

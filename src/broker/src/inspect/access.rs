@@ -47,12 +47,14 @@ impl Handle {
         let connected = self.connection_for(test)?;
         let address = test.address.or_else(|| connected.as_ref()?.info.ingress.client_address.ip());
         let listeners = self.listeners_for(test, connected.as_deref())?;
-        let on = |listener: Option<&Arc<Listener>>| {
-            self.test_on(listener.map(Arc::as_ref), &AccessTest { address, ..*test }, connected.as_deref())
+        let test_listener = |listener: Option<&Arc<Listener>>| {
+            self.test_on_listener(listener.map(Arc::as_ref), &AccessTest { address, ..*test }, connected.as_deref())
         };
-        let (mut verdict, topic) = on(listeners.first())?;
+        let (mut verdict, topic) = test_listener(listeners.first())?;
         for listener in listeners.iter().skip(1) {
-            if let Some((other, _)) = on(Some(listener)).ok().filter(|(other, _)| other.allowed != verdict.allowed) {
+            if let Some((other, _)) =
+                test_listener(Some(listener)).ok().filter(|(other, _)| other.allowed != verdict.allowed)
+            {
                 let result = if other.allowed { "allows" } else { "denies" };
                 let _ = write!(verdict.why, "; but listener {} {result} it ({})", listener.name, other.why);
             }
@@ -69,15 +71,15 @@ impl Handle {
     }
 
     fn connection_for(&self, test: &AccessTest<'_>) -> Result<Option<Arc<ClientHandle>>, String> {
-        let is_meant = |client: &Arc<ClientHandle>| {
+        let is_match = |client: &Arc<ClientHandle>| {
             [&client.client_id, sent_client_id(&client.client_id)].contains(&test.client_id)
                 && client.info.identity.user.as_deref() == test.user
                 && test.listener.is_none_or(|name| *client.info.ingress.listener.name == *name)
         };
         let registry = &self.broker.registry;
         let candidates =
-            registry.find(test.client_id).filter(is_meant).map_or_else(|| registry.clients(), |client| vec![client]);
-        let mut matching = candidates.into_iter().filter(is_meant);
+            registry.find(test.client_id).filter(is_match).map_or_else(|| registry.clients(), |client| vec![client]);
+        let mut matching = candidates.into_iter().filter(is_match);
         match (matching.next(), matching.next()) {
             (Some(one), Some(_)) => {
                 Err(format!("client: several tenants use this ID; give the full ID, such as {}", one.client_id))
@@ -110,7 +112,7 @@ impl Handle {
             (
                 has_namespace && listener.limits().client_id_namespace == ClientIdNamespace::Global,
                 access.exempt_listeners.contains(&listener.name),
-                ignores_names(listener),
+                ignores_user_names(listener),
                 listener.limits().mount_point.is_some(),
             )
         });
@@ -119,7 +121,7 @@ impl Handle {
 
     /// The identity that a successful login would give the client.
     fn identity_for(&self, listener: Option<&Listener>, test: &AccessTest<'_>) -> Identity {
-        let mut identity = Identity::anonymous(test.user.filter(|_| !listener.is_some_and(ignores_names)));
+        let mut identity = Identity::anonymous(test.user.filter(|_| !listener.is_some_and(ignores_user_names)));
         if is_bridge(test.client_id) {
             identity = Identity::bridge(test.user);
         } else if identity.user.is_some() && !self.broker.access.load().auth.is_empty() {
@@ -129,7 +131,7 @@ impl Handle {
         identity
     }
 
-    fn test_on(
+    fn test_on_listener(
         &self,
         listener: Option<&Listener>,
         test: &AccessTest<'_>,
@@ -202,6 +204,6 @@ impl Handle {
     }
 }
 
-fn ignores_names(listener: &Listener) -> bool {
+fn ignores_user_names(listener: &Listener) -> bool {
     listener.settings().methods.as_ref().is_some_and(Vec::is_empty)
 }

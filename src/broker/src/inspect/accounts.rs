@@ -79,7 +79,7 @@ impl Handle {
             let fraction = (messages as f64 / limits.messages as f64).max(bytes as f64 / limits.bytes as f64);
             if fraction >= NEARLY_FULL && !stored_queue(queue).is_full {
                 count += 1;
-                if fullest.as_ref().is_none_or(|(most, first)| (fraction, first) > (*most, name)) {
+                if fullest.as_ref().is_none_or(|(largest, first)| (fraction, first) > (*largest, name)) {
                     fullest = Some((fraction, Arc::clone(name)));
                 }
             }

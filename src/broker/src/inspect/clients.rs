@@ -186,7 +186,7 @@ pub struct DroppedRun {
 
 /// The stored state of a client.
 #[derive(Default)]
-struct Stored {
+struct StoredState {
     persistent: bool,
     queued: u64,
     queued_bytes: u64,
@@ -227,7 +227,7 @@ impl Handle {
     ) -> Page<WithActivity<ClientSummary>> {
         let (node, now) = (self.own_node(), self.broker.clock.now());
         let page = if let Some(order) = order {
-            let (column, mut sorting) = (Column::of(order), Sorting::new(order, cursor, limit));
+            let (column, mut sorting) = (Column::for_order(order), Sorting::new(order, cursor, limit));
             for client in self.broker.registry.clients().into_iter().filter(|client| search.matches(client, now)) {
                 let value = self.sort_value(&client, column, node.as_deref(), now);
                 sorting.offer(value, client.client_id.to_string(), || Arc::clone(&client));
@@ -266,7 +266,7 @@ impl Handle {
             Column::Version => text(version_name(client.version)),
             Column::ConnectedAt => SortValue::Number(info.connected_at.0),
             Column::Subscriptions | Column::Queued | Column::Inflight => {
-                SortValue::Number(self.count_of(client, column))
+                SortValue::Number(self.column_count(client, column))
             }
             Column::ClientId => text(&client.client_id),
             Column::Node => text(node.unwrap_or_default()),
@@ -276,7 +276,7 @@ impl Handle {
     }
 
     /// A client's value in a column that counts subscriptions or messages.
-    fn count_of(&self, client: &Arc<ClientHandle>, column: Column) -> u64 {
+    fn column_count(&self, client: &Arc<ClientHandle>, column: Column) -> u64 {
         let (session, send_stats) = {
             let state = client.lock();
             (state.session, state.send_stats())
@@ -320,7 +320,7 @@ impl Handle {
         let client = self.broker.registry.find(client_id)?;
         let (mut summary, stored, send_stats) = self.summary(&client);
         summary.node = self.own_node();
-        let subscriptions = client.subscriber.upgrade().map(|subscriber| self.filters_of(&subscriber));
+        let subscriptions = client.subscriber.upgrade().map(|subscriber| self.subscriptions_of(&subscriber));
         let limits = client.info.ingress.listener.limits();
         let queue = stored.limits.unwrap_or((limits.transient_queue.messages, limits.transient_queue.bytes));
         let queued_bytes = if stored.persistent { stored.queued_bytes } else { send_stats.waiting_bytes };
@@ -414,12 +414,12 @@ impl Handle {
             .filter(|client| client.info.identity.is_operator() && client.info.ingress.transport != TransportKind::Unix)
     }
 
-    fn summary(&self, client: &Arc<ClientHandle>) -> (ClientSummary, Stored, SendStats) {
+    fn summary(&self, client: &Arc<ClientHandle>) -> (ClientSummary, StoredState, SendStats) {
         let (session, send_stats) = {
             let state = client.lock();
             (state.session, state.send_stats())
         };
-        let mut stored = self.stored_of(client, session);
+        let mut stored = self.stored_state(client, session);
         if !stored.persistent {
             stored.queued = send_stats.waiting as u64;
             stored.subscriptions = client.subscriber.upgrade().map_or(0, |subscriber| subscriber.filters().len());
@@ -445,22 +445,22 @@ impl Handle {
         (summary, stored, send_stats)
     }
 
-    fn stored_of(&self, client: &Arc<ClientHandle>, session: Option<(ShardId, SessionId)>) -> Stored {
+    fn stored_state(&self, client: &Arc<ClientHandle>, session: Option<(ShardId, SessionId)>) -> StoredState {
         let store = self.broker.store.lock(self.broker.store.shard_of(&client.client_id));
-        let Some(found) = store.session_by_client(&client.client_id) else { return Stored::default() };
+        let Some(stored) = store.session_by_client(&client.client_id) else { return StoredState::default() };
         // A transient session stores only its will.
-        let will = found.will().map(WillSummary::new);
+        let will = stored.will().map(WillSummary::new);
         if session.is_none() {
-            return Stored { will, ..Stored::default() };
+            return StoredState { will, ..StoredState::default() };
         }
-        Stored {
+        StoredState {
             persistent: true,
-            queued: found.queued(),
-            queued_bytes: found.queued_bytes(),
-            inbound: found.inbound().len(),
-            subscriptions: found.subscription_count(),
+            queued: stored.queued(),
+            queued_bytes: stored.queued_bytes(),
+            inbound: stored.inbound().len(),
+            subscriptions: stored.subscription_count(),
             will,
-            limits: Some((found.limits().messages, found.limits().bytes)),
+            limits: Some((stored.limits().messages, stored.limits().bytes)),
         }
     }
 }
@@ -477,12 +477,12 @@ impl ClientSearch {
             let user = info.identity.user.as_deref().map(shown_user).unwrap_or_default();
             self.words.matches(&[&client.client_id, user, &host(&info.ingress.client_address)])
         };
-        self.filter.fits(client) && self.silent_for.is_none_or(is_silent) && (self.words.is_empty() || has_words())
+        self.filter.matches(client) && self.silent_for.is_none_or(is_silent) && (self.words.is_empty() || has_words())
     }
 }
 
 impl ClientFilter {
-    fn fits(&self, client: &ClientHandle) -> bool {
+    fn matches(&self, client: &ClientHandle) -> bool {
         let info = &client.info;
         self.user.as_deref().is_none_or(|user| info.identity.user.as_deref() == Some(user))
             && self.listener.as_deref().is_none_or(|listener| *info.ingress.listener.name == *listener)

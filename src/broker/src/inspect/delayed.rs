@@ -11,7 +11,7 @@ use nightjar_shard::{DelayedId, DelayedMessage, TablesError};
 use serde::Serialize;
 
 /// The number of messages that are read together, and the number of reads for one page.
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 const BATCHES_PER_PAGE: usize = 16;
 
 /// A pending delayed message.
@@ -85,7 +85,8 @@ impl Handle {
     ) -> Result<Page<DelayedSummary>, TablesError> {
         let (mut after, mut items) = (cursor.and_then(parse_id), Vec::new());
         for _ in 0..BATCHES_PER_PAGE {
-            let positions = self.next_positions(after, if filter.is_some() { BATCH } else { BATCH.min(limit.max(1)) });
+            let positions =
+                self.next_positions(after, if filter.is_some() { BATCH_SIZE } else { BATCH_SIZE.min(limit.max(1)) });
             if positions.is_empty() {
                 return Ok(Page { items, next: None });
             }
@@ -118,7 +119,7 @@ impl Handle {
     async fn summaries(&self, positions: Vec<Position>) -> Result<Vec<(Position, DelayedSummary)>, TablesError> {
         let mut found = Vec::new();
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
-            let mut ids: Vec<_> = positions.iter().filter(|(_, of)| *of == shard).map(|(id, _)| *id).collect();
+            let mut ids: Vec<_> = positions.iter().filter(|(_, other)| *other == shard).map(|(id, _)| *id).collect();
             while !ids.is_empty() {
                 let wanted = ids.clone();
                 let read = self
@@ -144,7 +145,7 @@ impl Handle {
         let positions: Vec<Position> = ids.iter().filter_map(|id| parse_id(id)).collect();
         let (mut ops, mut count) = (Vec::new(), 0);
         for shard in (0..store.shard_count()).map(ShardId) {
-            let mut ids: Vec<_> = positions.iter().filter(|(_, of)| *of == shard).map(|(id, _)| *id).collect();
+            let mut ids: Vec<_> = positions.iter().filter(|(_, other)| *other == shard).map(|(id, _)| *id).collect();
             if !ids.is_empty() && !cluster.read_barrier(shard).await {
                 return None;
             }

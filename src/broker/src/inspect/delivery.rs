@@ -58,31 +58,36 @@ impl Handle {
 
     /// Returns the highest QoS of the matching subscriptions.
     fn check_subscriptions(&self, subscriber: &Arc<Subscriber>, name: &str, checks: &mut Vec<Check>) -> Option<QoS> {
-        let all = self.filters_of(subscriber);
+        let all = self.subscriptions_of(subscriber);
         let matches =
             |filter: &str| topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, name));
-        let matching: Vec<_> = all.iter().filter(|one| matches(&one.filter)).collect();
+        let matching: Vec<_> = all.iter().filter(|subscription| matches(&subscription.filter)).collect();
         let Some(first) = matching.first() else {
             checks.push(Check::NoSubscription(all.len()));
             return None;
         };
-        if matching.iter().all(|one| subscriber.mutes(&one.filter)) {
+        if matching.iter().all(|subscription| subscriber.mutes(&subscription.filter)) {
             let verdict =
                 subscriber.rights().verdict(Request::Subscribe(QoS::AtMostOnce), &Name::subscribed(&first.filter));
-            checks.push(Check::Suspended(matching.iter().map(|one| one.filter.clone()).collect(), verdict));
+            checks.push(Check::Suspended(
+                matching.iter().map(|subscription| subscription.filter.clone()).collect(),
+                verdict,
+            ));
             return None;
         }
-        checks.push(Check::Subscribed(matching.iter().map(|one| (one.filter.clone(), one.qos)).collect()));
-        if matching.iter().all(|one| one.share.is_some()) {
+        checks.push(Check::Subscribed(
+            matching.iter().map(|subscription| (subscription.filter.clone(), subscription.qos)).collect(),
+        ));
+        if matching.iter().all(|subscription| subscription.share.is_some()) {
             checks.push(Check::OnlyShared);
         }
-        let shared = matching.iter().filter(|one| one.share.is_some());
-        let queues = shared.filter_map(|one| self.queue_of_share(&one.filter));
+        let shared = matching.iter().filter(|subscription| subscription.share.is_some());
+        let queues = shared.filter_map(|subscription| self.queue_of_share(&subscription.filter));
         checks.extend(queues.filter(|queue| queue.is_full).map(Check::SharedQueueFull));
-        if matching.iter().all(|one| one.no_local) {
+        if matching.iter().all(|subscription| subscription.no_local) {
             checks.push(Check::NoLocal);
         }
-        matching.iter().map(|one| one.qos).max().and_then(QoS::from_bits)
+        matching.iter().map(|subscription| subscription.qos).max().and_then(QoS::from_bits)
     }
 
     fn check_offline_queue(&self, subscriber: &Subscriber, qos: QoS, checks: &mut Vec<Check>) {

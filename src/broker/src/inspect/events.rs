@@ -12,7 +12,7 @@ const MAX_PER_KIND: usize = 12;
 
 impl Handle {
     /// Adds the newest selected events of each kind.
-    pub(super) fn add_events(&self, found: &mut Findings, is_selected: impl Fn(&str, &Run) -> bool) {
+    pub(super) fn add_events(&self, findings: &mut Findings, is_selected: impl Fn(&str, &Run) -> bool) {
         self.collect_drops();
         let mut runs: Vec<(String, Run)> = Vec::new();
         self.broker.incidents.for_each(|name, run| {
@@ -21,7 +21,7 @@ impl Handle {
             }
         });
         runs.sort_by_key(|(_, run)| std::cmp::Reverse(run.streak.last));
-        found.is_known |= !runs.is_empty();
+        findings.is_known |= !runs.is_empty();
         let mut counts: BTreeMap<IncidentKind, usize> = BTreeMap::new();
         for (name, run) in &runs {
             let count = counts.entry(run.kind).or_default();
@@ -29,7 +29,7 @@ impl Handle {
             if *count <= MAX_PER_KIND {
                 let is_replicated =
                     matches!(run.reason, IncidentReason::DroppedFromStore(_) | IncidentReason::NodeLost(_));
-                let list = if is_replicated { &mut found.replicated } else { &mut found.events };
+                let list = if is_replicated { &mut findings.replicated } else { &mut findings.events };
                 list.push(self.event(name, run));
             }
         }

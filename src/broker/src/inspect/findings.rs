@@ -49,10 +49,10 @@ impl Handle {
             Subject::User(user) => {
                 let filter = ClientFilter { user: Some(user.to_owned()), ..ClientFilter::default() };
                 let key = shorten(user);
-                let mut found = self.findings_of_clients(&filter, |_, run| run.user.as_deref() == Some(&*key));
-                found.state.extend(self.login(user).map(|login| Fact::User(user.to_owned(), login).into()));
-                found.is_known |= !found.state.is_empty();
-                found
+                let mut findings = self.findings_of_clients(&filter, |_, run| run.user.as_deref() == Some(&*key));
+                findings.state.extend(self.login(user).map(|login| Fact::User(user.to_owned(), login).into()));
+                findings.is_known |= !findings.state.is_empty();
+                findings
             }
             Subject::Address(address) => {
                 let filter = ClientFilter { address: Some(address.to_string()), ..ClientFilter::default() };
@@ -69,37 +69,39 @@ impl Handle {
             || routes::all_subscribers(&self.broker).into_iter().find(|other| shorten(&other.client_id) == client_id);
         let subscriber = self.subscriber_of(client_id).or_else(|| is_shortened(client_id).then(by_short_id)?);
         let client = subscriber.as_ref().and_then(|subscriber| subscriber.client().clone());
-        let mut found = Findings::default();
-        (found.is_here, found.is_known) = (client.is_some(), subscriber.is_some());
+        let mut findings = Findings::default();
+        (findings.is_here, findings.is_known) = (client.is_some(), subscriber.is_some());
         let mut keys = vec![shorten(client_id).into_owned()];
         if let Some(subscriber) = &subscriber {
-            found.state.push(client.as_deref().map_or_else(|| self.session_fact(subscriber), connection_fact).into());
-            let subscriptions = self.filters_of(subscriber);
-            self.add_subscriptions(&mut found, subscriber, &subscriptions);
-            found.state.extend(client.as_deref().map(|client| Fact::Sent(client.lock().sent).into()));
-            found.state.push(self.queue_fact(subscriber, client.as_deref()).into());
+            findings
+                .state
+                .push(client.as_deref().map_or_else(|| self.session_fact(subscriber), connection_fact).into());
+            let subscriptions = self.subscriptions_of(subscriber);
+            self.add_subscriptions(&mut findings, subscriber, &subscriptions);
+            findings.state.extend(client.as_deref().map(|client| Fact::Sent(client.lock().sent).into()));
+            findings.state.push(self.queue_fact(subscriber, client.as_deref()).into());
             let shared = subscriptions.iter().filter(|subscription| subscription.share.is_some());
             for SubscriptionOfClient { filter, .. } in shared.take(MAX_LISTED) {
                 let queue = self.queue_of_share(filter).filter(|queue| queue.messages > 0);
-                found.state.extend(queue.map(|queue| Fact::SharedQueue(filter.clone(), queue).into()));
+                findings.state.extend(queue.map(|queue| Fact::SharedQueue(filter.clone(), queue).into()));
                 keys.push(shorten(filter).into_owned());
             }
         } else if topic::is_shared(client_id) {
-            return found;
+            return findings;
         } else {
-            self.add_namespaced_clients(&mut found, client_id);
+            self.add_namespaced_clients(&mut findings, client_id);
         }
         let offline = || self.broker.incidents.last_message(client_id);
         let last_message = client.map_or_else(offline, |client| client.activity.last_message());
-        found.events.extend(last_message.map(|at| Finding::new(Fact::LastMessage, Some(at), None)));
-        self.add_events(&mut found, |name, _| keys.iter().any(|key| key == name));
+        findings.events.extend(last_message.map(|at| Finding::new(Fact::LastMessage, Some(at), None)));
+        self.add_events(&mut findings, |name, _| keys.iter().any(|key| key == name));
         // Remove the links, which would only point back to the queried client.
-        found.events.iter_mut().chain(&mut found.replicated).for_each(|event| event.client_id = None);
-        found
+        findings.events.iter_mut().chain(&mut findings.replicated).for_each(|event| event.client_id = None);
+        findings
     }
 
     /// Lists the connected clients that sent this ID within a namespace.
-    fn add_namespaced_clients(&self, found: &mut Findings, sent_id: &str) {
+    fn add_namespaced_clients(&self, findings: &mut Findings, sent_id: &str) {
         let clients = self.broker.registry.clients();
         for client in clients.iter().filter(|client| sent_client_id(&client.client_id) == sent_id).take(MAX_LISTED) {
             let fact = Fact::Client {
@@ -108,8 +110,8 @@ impl Handle {
                 address: client.info.ingress.client_address.to_string(),
                 since: client.info.connected_at,
             };
-            found.state.push(Finding::new(fact, None, Some(shorten(&client.client_id).into_owned())));
-            (found.is_here, found.is_known) = (true, true);
+            findings.state.push(Finding::new(fact, None, Some(shorten(&client.client_id).into_owned())));
+            (findings.is_here, findings.is_known) = (true, true);
         }
     }
 
@@ -125,9 +127,9 @@ impl Handle {
     }
 
     /// Adds the client's subscriptions, starting with those that the access rules restrict.
-    fn add_subscriptions(&self, found: &mut Findings, subscriber: &Subscriber, all: &[SubscriptionOfClient]) {
+    fn add_subscriptions(&self, findings: &mut Findings, subscriber: &Subscriber, all: &[SubscriptionOfClient]) {
         if all.is_empty() {
-            return found.state.push(Fact::NoSubscriptions.into());
+            return findings.state.push(Fact::NoSubscriptions.into());
         }
         let denied = subscriber.rights().filters(false);
         let examine = |subscription @ SubscriptionOfClient { filter, qos, .. }: &SubscriptionOfClient| {
@@ -136,11 +138,11 @@ impl Handle {
         let mut facts: Vec<_> = all.iter().take(MAX_EXAMINED).map(examine).collect();
         facts.sort_by_key(|(_, fact)| fact.is_ok() != Some(false));
         for (filter, fact) in facts.into_iter().take(MAX_LISTED) {
-            found.filters.push(filter);
-            found.state.push(fact.into());
+            findings.filters.push(filter);
+            findings.state.push(fact.into());
         }
         if all.len() > MAX_LISTED {
-            found.state.push(Fact::MoreSubscriptions(all.len() - MAX_LISTED).into());
+            findings.state.push(Fact::MoreSubscriptions(all.len() - MAX_LISTED).into());
         }
     }
 
@@ -171,17 +173,17 @@ impl Handle {
     /// The connected clients that match `filter`, and the selected events.
     fn findings_of_clients(&self, filter: &ClientFilter, is_selected: impl Fn(&str, &Run) -> bool) -> Findings {
         let search = ClientSearch { filter: filter.clone(), ..ClientSearch::default() };
-        let clients = self.search_clients(None, &search, None, MAX_LISTED + 1).map(|found| found.client).items;
-        let (mut found, has_more) = (Findings::default(), clients.len() > MAX_LISTED);
-        (found.is_here, found.is_known) = (!clients.is_empty(), !clients.is_empty());
-        found.state.extend(clients.into_iter().take(MAX_LISTED).map(|client| {
+        let clients = self.search_clients(None, &search, None, MAX_LISTED + 1).map(|findings| findings.client).items;
+        let (mut findings, has_more) = (Findings::default(), clients.len() > MAX_LISTED);
+        (findings.is_here, findings.is_known) = (!clients.is_empty(), !clients.is_empty());
+        findings.state.extend(clients.into_iter().take(MAX_LISTED).map(|client| {
             let (link, since) = (shorten(&client.client_id).into_owned(), client.connected_at.0);
             let fact = Fact::Client { client_id: client.client_id, user: client.user, address: client.address, since };
             Finding::new(fact, None, Some(link))
         }));
-        found.state.extend(has_more.then(|| Fact::MoreClients.into()));
-        self.add_events(&mut found, is_selected);
-        found
+        findings.state.extend(has_more.then(|| Fact::MoreClients.into()));
+        self.add_events(&mut findings, is_selected);
+        findings
     }
 
     /// Whether a dynamic security user can log in; `None` if there is no such user.
@@ -197,10 +199,10 @@ impl Handle {
     }
 
     fn topic_findings(&self, name: &str, include_offline: bool) -> Findings {
-        let mut found = Findings::default();
-        found.events.extend(self.last_published(name));
+        let mut findings = Findings::default();
+        findings.events.extend(self.last_published(name));
         let key = shorten(name);
-        self.add_events(&mut found, |_, run| match run.kind {
+        self.add_events(&mut findings, |_, run| match run.kind {
             IncidentKind::PublishRefused | IncidentKind::Dropped => *run.topic == *key,
             IncidentKind::SubscribeRefused => {
                 topic::parse_filter(&run.topic).is_ok_and(|parsed| topic::matches(parsed.filter, name))
@@ -208,19 +210,19 @@ impl Handle {
             _ => false,
         });
         if let Some((retained, _)) = retained::message(&self.broker, name) {
-            found.state.push(Fact::Retained(retained.payload().len()).into());
+            findings.state.push(Fact::Retained(retained.payload().len()).into());
         }
-        self.add_receivers(&mut found, name, include_offline);
-        found.is_known = !found.events.is_empty() || !found.state.is_empty();
-        found
+        self.add_receivers(&mut findings, name, include_offline);
+        findings.is_known = !findings.events.is_empty() || !findings.state.is_empty();
+        findings
     }
 
     fn share_findings(&self, share: &str, include_offline: bool) -> Findings {
-        let (mut found, queue) = (Findings::default(), self.queue_of_share(share));
+        let (mut findings, queue) = (Findings::default(), self.queue_of_share(share));
         let members = self.broker.routes.members_of(share);
-        found.is_known = queue.is_some() || members.is_some();
+        findings.is_known = queue.is_some() || members.is_some();
         let reported = queue.filter(|queue| include_offline || !queue.is_stored);
-        found.state.extend(reported.map(|queue| Fact::SharedQueue(share.to_owned(), queue).into()));
+        findings.state.extend(reported.map(|queue| Fact::SharedQueue(share.to_owned(), queue).into()));
         if include_offline && affinity::strategy_of(&self.broker.limits.load(), share) != SharedStrategy::RoundRobin {
             let backlog = |member: &Member| {
                 let (subscriber, client_id) = (&member.handle, member.handle.client_id.to_string());
@@ -228,11 +230,11 @@ impl Handle {
                 Some(Finding::new(Fact::MemberQueue(client_id.clone(), queue.messages), None, Some(client_id)))
             };
             let members = members.iter().flat_map(|group| group.members.iter());
-            found.state.extend(members.filter_map(backlog).take(MAX_LISTED));
+            findings.state.extend(members.filter_map(backlog).take(MAX_LISTED));
         }
         let key = shorten(share);
-        self.add_events(&mut found, |name, _| name == key);
-        found
+        self.add_events(&mut findings, |name, _| name == key);
+        findings
     }
 }
 

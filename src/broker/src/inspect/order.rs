@@ -28,7 +28,7 @@ macro_rules! columns {
             const NAMES: &[&str] = &[$($name,)+];
 
             /// The column that an order names, or the first one.
-            fn of(order: &Order) -> Self {
+            fn for_order(order: &Order) -> Self {
                 [$(Self::$variant,)+][Self::NAMES.iter().position(|name| *name == order.column).unwrap_or(0)]
             }
         }
@@ -62,7 +62,7 @@ impl SortValue {
 
 /// The position of an item in a sorted list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct SortPosition {
     /// The value of the column.
     pub value: SortValue,
     /// The item's unique key, which breaks ties.
@@ -71,7 +71,7 @@ pub(super) struct Place {
     pub descending: bool,
 }
 
-impl Ord for Place {
+impl Ord for SortPosition {
     fn cmp(&self, other: &Self) -> Ordering {
         let by_value = self.value.cmp(&other.value);
         let by_value = if self.descending { by_value.reverse() } else { by_value };
@@ -79,14 +79,14 @@ impl Ord for Place {
     }
 }
 
-impl PartialOrd for Place {
+impl PartialOrd for SortPosition {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
 /// Formats the cursor for the items after this position.
-impl fmt::Display for Place {
+impl fmt::Display for SortPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let order = if self.descending { 'd' } else { 'a' };
         match &self.value {
@@ -96,7 +96,7 @@ impl fmt::Display for Place {
     }
 }
 
-impl Place {
+impl SortPosition {
     /// Parses a cursor. Returns `None` if it is invalid, or was created for the opposite direction.
     #[must_use]
     fn parse(cursor: &str, descending: bool) -> Option<Self> {
@@ -112,32 +112,32 @@ impl Place {
 
 /// Collects the page after a cursor from unordered items, using memory for only one page.
 pub struct Sorting<T> {
-    after: Option<Place>,
+    after: Option<SortPosition>,
     descending: bool,
     limit: usize,
-    found: BTreeMap<Place, T>,
+    items: BTreeMap<SortPosition, T>,
 }
 
 impl<T> Sorting<T> {
     /// Starts the page after `cursor`. A cursor that is invalid or for the opposite direction selects the first page.
     #[must_use]
     pub fn new(order: &Order, cursor: Option<&str>, limit: usize) -> Self {
-        let after = cursor.and_then(|cursor| Place::parse(cursor, order.descending));
-        Self { after, descending: order.descending, limit: limit.max(1), found: BTreeMap::new() }
+        let after = cursor.and_then(|cursor| SortPosition::parse(cursor, order.descending));
+        Self { after, descending: order.descending, limit: limit.max(1), items: BTreeMap::new() }
     }
 
     /// Keeps an item if it may belong on the page.
     pub fn offer(&mut self, value: SortValue, key: String, item: impl FnOnce() -> T) {
-        let place = Place { value, key, descending: self.descending };
-        let is_full = self.found.len() > self.limit;
-        if self.after.as_ref().is_some_and(|after| place <= *after)
-            || (is_full && self.found.last_key_value().is_some_and(|(last, _)| place >= *last))
+        let position = SortPosition { value, key, descending: self.descending };
+        let is_full = self.items.len() > self.limit;
+        if self.after.as_ref().is_some_and(|after| position <= *after)
+            || (is_full && self.items.last_key_value().is_some_and(|(last, _)| position >= *last))
         {
             return;
         }
-        self.found.insert(place, item());
-        if self.found.len() > self.limit + 1 {
-            self.found.pop_last();
+        self.items.insert(position, item());
+        if self.items.len() > self.limit + 1 {
+            self.items.pop_last();
         }
     }
 
@@ -150,12 +150,12 @@ impl<T> Sorting<T> {
     /// Like [`Self::page`]. `has_more` says that further items follow the offered ones.
     #[must_use]
     pub fn page_of_parts(mut self, has_more: bool) -> Page<T> {
-        let more = self.found.len() > self.limit;
+        let more = self.items.len() > self.limit;
         if more {
-            self.found.pop_last();
+            self.items.pop_last();
         }
-        let last = self.found.last_key_value().map(|(place, _)| place.to_string());
-        Page { items: self.found.into_values().collect(), next: last.filter(|_| more || has_more) }
+        let last = self.items.last_key_value().map(|(position, _)| position.to_string());
+        Page { items: self.items.into_values().collect(), next: last.filter(|_| more || has_more) }
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_follow_each_other_in_both_directions() {
+    fn pages_are_contiguous_in_both_directions() {
         let items = [("a", 3), ("b", 1), ("c", 2), ("d", 3), ("e", 10)];
         for (descending, expected) in [(false, "bcade"), (true, "eadcb")] {
             let order = Order { column: "n".into(), descending };
@@ -185,12 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_says_all_of_its_place() {
+    fn a_cursor_round_trips_its_position() {
         for value in [SortValue::Number(7), SortValue::Text("n7 ä".into()), SortValue::Text(String::new())] {
-            let place = Place { value, key: "a b".into(), descending: true };
-            assert_eq!(Place::parse(&place.to_string(), true), Some(place.clone()));
-            assert_eq!(Place::parse(&place.to_string(), false), None);
+            let position = SortPosition { value, key: "a b".into(), descending: true };
+            assert_eq!(SortPosition::parse(&position.to_string(), true), Some(position.clone()));
+            assert_eq!(SortPosition::parse(&position.to_string(), false), None);
         }
-        assert_eq!(Place::parse("", false), None);
+        assert_eq!(SortPosition::parse("", false), None);
     }
 }

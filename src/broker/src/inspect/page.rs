@@ -16,8 +16,8 @@ pub struct Page<T> {
 
 impl<T> Page<T> {
     /// Converts the items, and keeps the cursor.
-    pub(super) fn map<U>(self, to: impl FnMut(T) -> U) -> Page<U> {
-        Page { items: self.items.into_iter().map(to).collect(), next: self.next }
+    pub(super) fn map<U>(self, convert: impl FnMut(T) -> U) -> Page<U> {
+        Page { items: self.items.into_iter().map(convert).collect(), next: self.next }
     }
 }
 
@@ -26,36 +26,36 @@ pub(super) struct Paging<T> {
     after: Option<String>,
     limit: usize,
     /// The smallest keys so far, one more than the page has room for.
-    found: BTreeMap<Arc<str>, T>,
+    items: BTreeMap<Arc<str>, T>,
 }
 
 impl<T> Paging<T> {
     pub(super) fn new(after: Option<&str>, limit: usize) -> Self {
-        Self { after: after.map(str::to_owned), limit: limit.max(1), found: BTreeMap::new() }
+        Self { after: after.map(str::to_owned), limit: limit.max(1), items: BTreeMap::new() }
     }
 
     /// Whether an item with this key may be on the page.
     pub(super) fn wants(&self, key: &str) -> bool {
-        let behind = self.after.as_deref().is_none_or(|after| key > after);
-        let full = self.found.len() > self.limit;
-        behind && !(full && self.found.last_key_value().is_some_and(|(last, _)| key >= &**last))
+        let is_after_cursor = self.after.as_deref().is_none_or(|after| key > after);
+        let full = self.items.len() > self.limit;
+        is_after_cursor && !(full && self.items.last_key_value().is_some_and(|(last, _)| key >= &**last))
     }
 
     pub(super) fn offer(&mut self, key: &Arc<str>, item: T) {
-        self.found.insert(Arc::clone(key), item);
-        if self.found.len() > self.limit + 1 {
-            self.found.pop_last();
+        self.items.insert(Arc::clone(key), item);
+        if self.items.len() > self.limit + 1 {
+            self.items.pop_last();
         }
     }
 
     /// The page. Its cursor is the last key on it.
     pub(super) fn page(mut self) -> Page<T> {
-        let more = self.found.len() > self.limit;
+        let more = self.items.len() > self.limit;
         if more {
-            self.found.pop_last();
+            self.items.pop_last();
         }
-        let last = self.found.last_key_value().map(|(key, _)| key.to_string());
-        Page { items: self.found.into_values().collect(), next: last.filter(|_| more) }
+        let last = self.items.last_key_value().map(|(key, _)| key.to_string());
+        Page { items: self.items.into_values().collect(), next: last.filter(|_| more) }
     }
 }
 
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_follow_each_other_whatever_the_order() {
+    fn unordered_items_yield_contiguous_pages() {
         let keys: Vec<Arc<str>> = ["d", "a", "e", "c", "b"].map(Arc::from).to_vec();
         let mut after: Option<String> = None;
         let mut seen = Vec::new();

@@ -55,18 +55,22 @@ impl Handle {
     }
 
     fn effect_on_client(&self, candidate: &Candidate, client: &ClientHandle) -> Option<String> {
-        let own = &client.info.ingress;
-        if own.listener.settings().known.is_none() {
-            let same = candidate.listeners.iter().find(|listener| listener.name == own.listener.name);
-            if same.is_some_and(|listener| !rights::has_same_placement(&candidate.access, client, listener)) {
+        let ingress = &client.info.ingress;
+        if ingress.listener.settings().known.is_none() {
+            let same_listener = candidate.listeners.iter().find(|listener| listener.name == ingress.listener.name);
+            if same_listener.is_some_and(|listener| !rights::has_same_placement(&candidate.access, client, listener)) {
                 return Some(
                     "would be disconnected, and lose its session to another mount point or namespace".to_owned(),
                 );
             }
             let accepts = |listener: &Arc<Listener>| {
-                rights::accepts(&candidate.access, client, &Ingress { listener: Arc::clone(listener), ..own.clone() })
+                rights::accepts(
+                    &candidate.access,
+                    client,
+                    &Ingress { listener: Arc::clone(listener), ..ingress.clone() },
+                )
             };
-            if !same.map_or_else(|| candidate.listeners.iter().any(accepts), accepts) {
+            if !same_listener.map_or_else(|| candidate.listeners.iter().any(accepts), accepts) {
                 return Some("could no longer connect".to_owned());
             }
         }
@@ -74,7 +78,12 @@ impl Handle {
         let filters: Vec<Arc<str>> =
             subscriber.map(|subscriber| subscriber.filters().keys().cloned().collect()).unwrap_or_default();
         let rights = |access: &Access| {
-            access.rights_for_ingress(own, &client.client_id, &client.info.identity, client.info.mount_point.as_ref())
+            access.rights_for_ingress(
+                ingress,
+                &client.client_id,
+                &client.info.identity,
+                client.info.mount_point.as_ref(),
+            )
         };
         let lost = || rights(&self.broker.access.load()).lost_in(&rights(&candidate.access), &filters);
         let (request, filter) = candidate.changes_rules.then(lost)??;

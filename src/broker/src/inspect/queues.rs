@@ -14,9 +14,9 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 /// The number of sessions that are visited per lock acquisition.
-const AT_A_TIME: usize = 512;
+const SESSIONS_PER_LOCK: usize = 512;
 /// The maximum number of full stored queues that are reported.
-const ENOUGH: usize = 4_096;
+const MAX_FULL_QUEUES: usize = 4_096;
 
 /// A queue that is at its limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,8 +43,8 @@ pub struct FullLimit {
 }
 
 /// Whether one more item of average size would exceed a limit.
-fn is_full((count, bytes): (u64, u64), (most, most_bytes): (u64, u64)) -> bool {
-    count > 0 && (count >= most || bytes.saturating_add(bytes / count) > most_bytes)
+fn is_full((count, bytes): (u64, u64), (max_count, max_bytes): (u64, u64)) -> bool {
+    count > 0 && (count >= max_count || bytes.saturating_add(bytes / count) > max_bytes)
 }
 
 fn queue(size: (u64, u64), limits: &QueueLimits, is_stored: bool) -> Queue {
@@ -64,7 +64,7 @@ pub(super) fn stored_queue(session: &Session) -> Queue {
     queue(session.waiting(), &limits, true)
 }
 
-fn if_full(name: &str, Queue { messages, is_full, when_full, is_stored, .. }: Queue) -> Option<FullQueue> {
+fn to_full_queue(name: &str, Queue { messages, is_full, when_full, is_stored, .. }: Queue) -> Option<FullQueue> {
     is_full.then(|| FullQueue { name: shorten(name).into(), messages, consequence: when_full.to_string(), is_stored })
 }
 
@@ -116,19 +116,19 @@ impl Handle {
     pub fn full_queues(&self) -> Vec<FullQueue> {
         let mut found = Vec::new();
         self.for_each_crowded_queue(|name, queue| {
-            if found.len() < ENOUGH {
-                found.extend(if_full(name, stored_queue(queue)));
+            if found.len() < MAX_FULL_QUEUES {
+                found.extend(to_full_queue(name, stored_queue(queue)));
             }
         });
         self.collect_drops();
-        let mut losers = Vec::new();
+        let mut overflowed = Vec::new();
         self.broker.incidents.for_each_tally(|name, tally| {
-            losers.extend((tally.trouble == Trouble::QueueFull).then(|| name.to_owned()));
+            overflowed.extend((tally.trouble == Trouble::QueueFull).then(|| name.to_owned()));
         });
-        for name in losers {
-            let of_client = self.subscriber_of(&name).and_then(|subscriber| self.queue_of(&subscriber));
-            let queue = of_client.or_else(|| is_shared(&name).then(|| self.queue_of_share(&name))?);
-            found.extend(queue.filter(|queue| !queue.is_stored).and_then(|queue| if_full(&name, queue)));
+        for name in overflowed {
+            let client_queue = self.subscriber_of(&name).and_then(|subscriber| self.queue_of(&subscriber));
+            let queue = client_queue.or_else(|| is_shared(&name).then(|| self.queue_of_share(&name))?);
+            found.extend(queue.filter(|queue| !queue.is_stored).and_then(|queue| to_full_queue(&name, queue)));
         }
         found
     }
@@ -136,7 +136,7 @@ impl Handle {
     /// Visits the fullest stored queues. The work does not depend on the number of sessions.
     pub(super) fn for_each_crowded_queue(&self, mut visit: impl FnMut(&Arc<str>, &Session)) {
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
-            self.broker.store.lock(shard).for_each_crowded_queue(ENOUGH, &mut visit);
+            self.broker.store.lock(shard).for_each_crowded_queue(MAX_FULL_QUEUES, &mut visit);
         }
     }
 
@@ -146,7 +146,7 @@ impl Handle {
         for shard in (0..store.shard_count()).map(ShardId).filter(|shard| store.lock(*shard).queued_messages() > 0) {
             store.lock(shard).groups().for_each(|(share, queue)| visit(share, queue));
             let all: Vec<SessionId> = self.broker.routes.in_shard(shard).keys().copied().collect();
-            for ids in all.chunks(AT_A_TIME) {
+            for ids in all.chunks(SESSIONS_PER_LOCK) {
                 let state = store.lock(shard);
                 ids.iter().filter_map(|id| state.session(*id)).for_each(|session| visit(session.client_id(), session));
             }
@@ -157,17 +157,32 @@ impl Handle {
     #[must_use]
     pub fn full_limits(&self) -> Vec<FullLimit> {
         let (broker, limits) = (&*self.broker, self.broker.limits.load());
-        let (stored, most) = (broker.store.stored(), broker.presence_topics.extend_limits(limits.total()));
+        let (stored, total_limits) = (broker.store.stored(), broker.presence_topics.extend_limits(limits.total()));
         let (queued, retained) = ((stored.queued, stored.queued_bytes), (stored.retained, stored.retained_bytes));
-        let no_queue = "QoS 1 and 2 messages for persistent sessions are refused";
-        let no_topic = "new retained topics are refused";
+        let refuses_queued = "QoS 1 and 2 messages for persistent sessions are refused";
+        let refuses_retained = "new retained topics are refused";
         let subscriptions = broker.routes.router().len();
         [
             (LimitReached::Disk, broker.pressure.disk(), "messages that would be stored are refused", false),
-            (LimitReached::QueuedMessagesTotal, is_full(queued, (most.queued, u64::MAX)), no_queue, true),
-            (LimitReached::QueuedBytesTotal, is_full(queued, (u64::MAX, most.queued_bytes)), no_queue, true),
-            (LimitReached::RetainedMessages, is_full(retained, (most.retained, u64::MAX)), no_topic, true),
-            (LimitReached::RetainedBytes, is_full(retained, (u64::MAX, most.retained_bytes)), no_topic, true),
+            (LimitReached::QueuedMessagesTotal, is_full(queued, (total_limits.queued, u64::MAX)), refuses_queued, true),
+            (
+                LimitReached::QueuedBytesTotal,
+                is_full(queued, (u64::MAX, total_limits.queued_bytes)),
+                refuses_queued,
+                true,
+            ),
+            (
+                LimitReached::RetainedMessages,
+                is_full(retained, (total_limits.retained, u64::MAX)),
+                refuses_retained,
+                true,
+            ),
+            (
+                LimitReached::RetainedBytes,
+                is_full(retained, (u64::MAX, total_limits.retained_bytes)),
+                refuses_retained,
+                true,
+            ),
             (
                 LimitReached::DelayedMessages,
                 self.delayed_count() >= limits.delayed_messages,

@@ -22,15 +22,17 @@ impl Handle {
     fn own_subscribers(&self, name: &str, include_offline: bool) -> (Vec<Arc<Subscriber>>, usize) {
         let mut all = self.subscribers(None, Some(name));
         let known = all.len();
-        all.retain(|one| one.client().is_some() || (include_offline && one.remote_incarnation().is_none()));
+        all.retain(|subscriber| {
+            subscriber.client().is_some() || (include_offline && subscriber.remote_incarnation().is_none())
+        });
         (all, known)
     }
 
     /// Lists a few subscribers with a delivery problem and a few without, and counts the rest.
-    pub(super) fn add_receivers(&self, found: &mut Findings, name: &str, include_offline: bool) {
+    pub(super) fn add_receivers(&self, findings: &mut Findings, name: &str, include_offline: bool) {
         let (mut all, _) = self.own_subscribers(name, include_offline);
         all.sort_by(|one, other| one.client_id.cmp(&other.client_id));
-        let (others, mut listed) = (&mut found.other_receivers, [0, 0]);
+        let (others, mut listed) = (&mut findings.other_receivers, [0, 0]);
         for (number, subscriber) in all.iter().enumerate() {
             if number >= MAX_EXAMINED && subscriber.may_receive(name) {
                 others.unexamined += 1;
@@ -40,7 +42,7 @@ impl Handle {
             let has_problem = fact.is_ok() == Some(false);
             if listed[usize::from(has_problem)] < MAX_LISTED {
                 listed[usize::from(has_problem)] += 1;
-                found.state.push(Finding::new(fact, None, Some(shorten(&subscriber.client_id).into_owned())));
+                findings.state.push(Finding::new(fact, None, Some(shorten(&subscriber.client_id).into_owned())));
             } else if has_problem {
                 others.hindered += 1;
             } else {
@@ -78,9 +80,9 @@ impl Handle {
         let inner = topic::parse_filter(filter).ok()?.filter;
         let mut last: Option<(Wall, String, Option<String>)> = None;
         if topic::has_wildcard(inner) {
-            self.broker.topics.for_each_live_topic(|name, moving| {
-                if topic::matches(inner, name) && last.as_ref().is_none_or(|(at, ..)| *at < moving.at) {
-                    last = Some((moving.at, name.to_owned(), Some(moving.client.to_string())));
+            self.broker.topics.for_each_live_topic(|name, live| {
+                if topic::matches(inner, name) && last.as_ref().is_none_or(|(at, ..)| *at < live.at) {
+                    last = Some((live.at, name.to_owned(), Some(live.client.to_string())));
                 }
             });
         } else if let Some((client, at)) = self.broker.topics.last(inner) {
@@ -93,7 +95,7 @@ impl Handle {
     /// The client ID with this hash, if that client is connected, has a session or disconnected recently.
     fn client_by_hash(&self, hash: u64) -> Option<String> {
         let topics = &self.broker.topics;
-        let mut found = [BY_API, BY_WILL].into_iter().find(|by| topics.hash(by) == hash).map(str::to_owned);
+        let mut found = [BY_API, BY_WILL].into_iter().find(|name| topics.hash(name) == hash).map(str::to_owned);
         self.broker.registry.for_each(|client| {
             if found.is_none() && topics.hash(&client.client_id) == hash {
                 found = Some(client.client_id.to_string());
@@ -104,13 +106,13 @@ impl Handle {
             session.map(|subscriber| subscriber.client_id.to_string())
         };
         found.or_else(offline).or_else(|| {
-            let mut gone = None;
+            let mut disconnected = None;
             self.broker.incidents.for_each(|client_id, run| {
-                if gone.is_none() && run.kind == IncidentKind::Disconnected && topics.hash(client_id) == hash {
-                    gone = Some(client_id.to_owned());
+                if disconnected.is_none() && run.kind == IncidentKind::Disconnected && topics.hash(client_id) == hash {
+                    disconnected = Some(client_id.to_owned());
                 }
             });
-            gone
+            disconnected
         })
     }
 }

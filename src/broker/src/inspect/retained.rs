@@ -16,13 +16,13 @@ use serde::Serialize;
 use std::ops::Bound;
 
 /// The number of topics that are examined per lock acquisition.
-const SCANNED: usize = 1024;
+const TOPICS_PER_LOCK: usize = 1024;
 /// The maximum number of topics examined for one page. A page can therefore be short without being the last.
-const SCANNED_A_PAGE: usize = 64 * SCANNED;
+const MAX_TOPICS_PER_PAGE: usize = 64 * TOPICS_PER_LOCK;
 /// The maximum number of messages that are sorted for one page.
-const MAX_SORTED: usize = SCANNED_A_PAGE;
+const MAX_SORTED: usize = MAX_TOPICS_PER_PAGE;
 /// The number of payload bytes that a list shows.
-const PREVIEW: usize = 120;
+const PREVIEW_BYTES: usize = 120;
 
 /// A retained message.
 #[derive(Clone, Debug, Serialize)]
@@ -107,22 +107,22 @@ impl Handle {
         };
         let now = self.broker.clock.now();
         let mut items: Vec<RetainedSummary> = Vec::new();
-        for _ in 0..SCANNED_A_PAGE / SCANNED {
+        for _ in 0..MAX_TOPICS_PER_PAGE / TOPICS_PER_LOCK {
             if shard >= store.shard_count() {
                 return Ok(Page { items, next: None });
             }
             let mut page = Vec::new();
             let room = limit - items.len();
-            let looked = store.read(ShardId(shard), |shard, tables| {
+            let resume_after = store.read(ShardId(shard), |shard, tables| {
                 page.clear();
-                shard.retained_page(tables, filter, after.as_deref(), SCANNED, room, &mut page)
+                shard.retained_page(tables, filter, after.as_deref(), TOPICS_PER_LOCK, room, &mut page)
             })?;
-            let is_there = |found: &&RetainedMessage| {
+            let is_unexpired = |found: &&RetainedMessage| {
                 let message = &found.message;
                 !message.is_expired(self.broker.time.now_for(message.expires, now))
             };
-            items.extend(page.iter().filter(is_there).map(RetainedSummary::new));
-            match looked {
+            items.extend(page.iter().filter(is_unexpired).map(RetainedSummary::new));
+            match resume_after {
                 Some(topic) => after = Some(topic.to_string()),
                 None if !topic::has_wildcard(filter) => return Ok(Page { items, next: None }),
                 None => (shard, after) = (shard + 1, None),
@@ -154,10 +154,11 @@ impl Handle {
             loop {
                 let from = batch.last().map_or(Bound::Included(prefix), |last| Bound::Excluded(&*last.topic));
                 let has_prefix = |retained: &RetainedTopic| retained.topic.starts_with(prefix);
-                let next = store.lock(shard).retained_topics_from(from).take_while(has_prefix).take(SCANNED).collect();
+                let next =
+                    store.lock(shard).retained_topics_from(from).take_while(has_prefix).take(TOPICS_PER_LOCK).collect();
                 batch = next;
                 batch.iter().filter(is_current).for_each(&mut visit);
-                if batch.len() < SCANNED {
+                if batch.len() < TOPICS_PER_LOCK {
                     break;
                 }
             }
@@ -178,10 +179,10 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Result<Option<Page<RetainedSummary>>, TablesError> {
-        let (column, mut sorting) = (Column::of(order), Sorting::new(order, cursor, limit));
+        let (column, mut sorting) = (Column::for_order(order), Sorting::new(order, cursor, limit));
         let (mut from, mut seen) = (None, 0);
-        for _ in 0..MAX_SORTED / SCANNED {
-            let page = self.retained(filter, from.as_deref(), SCANNED)?;
+        for _ in 0..MAX_SORTED / TOPICS_PER_LOCK {
+            let page = self.retained(filter, from.as_deref(), TOPICS_PER_LOCK)?;
             seen += page.items.len();
             for summary in page.items {
                 let value = match column {
@@ -214,12 +215,13 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let Some((before, _)) = found.filter(|(of, _)| !of.is_expired(self.broker.time.now_for(of.expires, now)))
+        let Some((previous, _)) =
+            found.filter(|(message, _)| !message.is_expired(self.broker.time.now_for(message.expires, now)))
         else {
             return Ok(None);
         };
-        let mut message = Message::new(topic, before.properties(), payload);
-        (message.qos, message.retain, message.expires) = (before.qos, true, before.expires);
+        let mut message = Message::new(topic, previous.properties(), payload);
+        (message.qos, message.retain, message.expires) = (previous.qos, true, previous.expires);
         Ok(Some(self.publish(message).await))
     }
 
@@ -246,7 +248,7 @@ impl Handle {
                 user_properties: Vec::new(),
             };
             for property in forwarded_in(message.properties()) {
-                detail.take(property);
+                detail.add_property(property);
             }
             detail
         }))
@@ -274,19 +276,19 @@ impl Handle {
     pub async fn delete_retained(&self, topic: &str, notify: bool) -> Result<Option<ReasonCode>, TablesError> {
         if !notify {
             let incarnation = self.broker.cluster.incarnation();
-            let was_there = self.forget_retained(topic).await?;
+            let existed = self.forget_retained(topic).await?;
             let code = if incarnation == self.broker.cluster.incarnation() {
                 ReasonCode::Success
             } else {
                 ReasonCode::UnspecifiedError
             };
-            return Ok(was_there.then_some(code));
+            return Ok(existed.then_some(code));
         }
         let store = &self.broker.store;
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let Some((before, _)) = found else { return Ok(None) };
+        let Some((previous, _)) = found else { return Ok(None) };
         let mut message = Message::new(topic, &[], &[]);
-        (message.qos, message.retain) = (before.qos, true);
+        (message.qos, message.retain) = (previous.qos, true);
         Ok(Some(
             self.publish_with(message, InternalPublish { skip_full_queues: true, ..InternalPublish::default() }).await,
         ))
@@ -295,7 +297,8 @@ impl Handle {
     /// Whether any presence topics may exist.
     #[must_use]
     pub fn has_presence_topics(&self) -> bool {
-        self.retained(crate::presence::ALL, None, 1).is_ok_and(|page| !page.items.is_empty() || page.next.is_some())
+        self.retained(crate::presence::TOPIC_FILTER, None, 1)
+            .is_ok_and(|page| !page.items.is_empty() || page.next.is_some())
     }
 }
 
@@ -314,7 +317,7 @@ impl RetainedSummary {
 }
 
 impl RetainedDetail {
-    fn take(&mut self, property: Forwarded<'_>) {
+    fn add_property(&mut self, property: Forwarded<'_>) {
         match property {
             Forwarded::PayloadFormat(_) => {}
             Forwarded::ContentType(text) => self.content_type = Some(text.to_owned()),
@@ -330,8 +333,8 @@ impl RetainedDetail {
 /// The beginning of a payload, if it is text.
 #[must_use]
 pub fn preview(payload: &[u8]) -> Option<String> {
-    let begin = &payload[..payload.len().min(PREVIEW)];
-    text_of(begin, begin.len() == payload.len())
+    let prefix = &payload[..payload.len().min(PREVIEW_BYTES)];
+    text_of(prefix, prefix.len() == payload.len())
 }
 
 #[cfg(test)]

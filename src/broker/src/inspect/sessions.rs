@@ -115,7 +115,8 @@ impl Handle {
         let page = paging.page();
         // Sessions that have ended meanwhile are omitted.
         let next = page.next;
-        let items = page.items.iter().filter_map(|of| self.session_detail(of)).map(|detail| detail.summary);
+        let items =
+            page.items.iter().filter_map(|subscriber| self.session_detail(subscriber)).map(|detail| detail.summary);
         Page { items: items.collect(), next }
     }
 
@@ -132,13 +133,14 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Page<SessionSummary> {
-        let (column, mut sorting) = (Column::of(order), Sorting::new(order, cursor, limit));
+        let (column, mut sorting) = (Column::for_order(order), Sorting::new(order, cursor, limit));
         for subscriber in self.matching_sessions(part, words) {
             let Some(value) = self.session_sort_value(&subscriber, column) else { continue };
             sorting.offer(value, subscriber.client_id.to_string(), || Arc::clone(&subscriber));
         }
         let page = sorting.page();
-        let items = page.items.iter().filter_map(|of| self.session_detail(of)).map(|detail| detail.summary);
+        let items =
+            page.items.iter().filter_map(|subscriber| self.session_detail(subscriber)).map(|detail| detail.summary);
         Page { items: items.collect(), next: page.next }
     }
 
@@ -206,7 +208,9 @@ impl Handle {
             queue_messages: session.limits().messages,
             queue_bytes: session.limits().bytes,
             inflight_in: session.inbound().len(),
-            subscriptions: subscriptions.map(|(filter, of)| SubscriptionOfClient::new(filter, of.options)).collect(),
+            subscriptions: subscriptions
+                .map(|(filter, state)| SubscriptionOfClient::new(filter, state.options))
+                .collect(),
             will: session.will().map(WillSummary::new),
             will_due: session.will_due().map(Time),
         })

@@ -117,13 +117,13 @@ impl Handle {
     ) -> Page<SubscriptionSummary> {
         let mut paging = Paging::new(cursor, limit);
         // Skip the clients that sort before the cursor.
-        let begun = cursor.and_then(|cursor| cursor.split(SEPARATOR).next()).unwrap_or_default();
+        let cursor_client = cursor.and_then(|cursor| cursor.split(SEPARATOR).next()).unwrap_or_default();
         for subscriber in self.subscribers(client, topic) {
             let client_id = &subscriber.client_id;
-            if **client_id < *begun {
+            if **client_id < *cursor_client {
                 continue;
             }
-            for subscription in self.filters_of(&subscriber) {
+            for subscription in self.subscriptions_of(&subscriber) {
                 if !subscription.matches(topic) {
                     continue;
                 }
@@ -151,11 +151,11 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Page<SubscriptionSummary> {
-        let (column, mut sorting) = (Column::of(order), Sorting::new(order, cursor, limit));
+        let (column, mut sorting) = (Column::for_order(order), Sorting::new(order, cursor, limit));
         for subscriber in self.subscribers(client, topic) {
             let client_id = &subscriber.client_id;
             let node = if column == Column::Node { self.node_of_subscriber(&subscriber) } else { None };
-            for subscription in self.filters_of(&subscriber) {
+            for subscription in self.subscriptions_of(&subscriber) {
                 if !subscription.matches(topic) {
                     continue;
                 }
@@ -182,7 +182,7 @@ impl Handle {
     #[must_use]
     pub fn count_subscriptions(&self, client: Option<&str>, topic: Option<&str>, persistent: bool) -> usize {
         let count = |subscriber: &Arc<Subscriber>| match (topic, subscriber.session) {
-            (Some(_), _) => self.filters_of(subscriber).iter().filter(|filter| filter.matches(topic)).count(),
+            (Some(_), _) => self.subscriptions_of(subscriber).iter().filter(|filter| filter.matches(topic)).count(),
             (None, Some((shard, id))) => {
                 self.broker.store.lock(shard).session(id).map_or(0, Session::subscription_count)
             }
@@ -222,12 +222,12 @@ impl Handle {
     }
 
     /// The subscriptions of one subscriber, sorted by filter.
-    pub(super) fn filters_of(&self, subscriber: &Arc<Subscriber>) -> Vec<SubscriptionOfClient> {
+    pub(super) fn subscriptions_of(&self, subscriber: &Arc<Subscriber>) -> Vec<SubscriptionOfClient> {
         if let Some((shard, session)) = subscriber.session {
             let store = self.broker.store.lock(shard);
             let session = store.session(session);
             let all = session.into_iter().flat_map(Session::subscriptions);
-            return all.map(|(filter, of)| SubscriptionOfClient::new(filter, of.options)).collect();
+            return all.map(|(filter, state)| SubscriptionOfClient::new(filter, state.options)).collect();
         }
         let filters = subscriber.filters();
         let mut all: Vec<_> =

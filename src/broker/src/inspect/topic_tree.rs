@@ -103,7 +103,7 @@ impl Handle {
     #[must_use]
     pub fn live_levels(&self, selection: &TreeSelection<'_>) -> SeenLevels {
         let store = &self.broker.store;
-        self.seen_levels(selection, |name| !store.lock(store.shard_of(name)).has_retained(name))
+        self.collect_live_levels(selection, |name| !store.lock(store.shard_of(name)).has_retained(name))
     }
 
     /// The selected levels that contain retained messages, and whether more such levels follow.

@@ -107,26 +107,30 @@ impl Handle {
     /// enables topic tracking for the next few seconds.
     #[must_use]
     pub fn moving_topics(&self, under: Option<&str>, after: Option<&str>, limit: usize) -> SeenLevels {
-        self.seen_levels(&TreeSelection::new(under, "", after, limit), |_| true)
+        self.collect_live_levels(&TreeSelection::new(under, "", after, limit), |_| true)
     }
 
     /// The live traffic on the selected levels. `is_counted` chooses the topics that count in [`TopicLevel::topics`].
-    pub(super) fn seen_levels(&self, selection: &TreeSelection<'_>, is_counted: impl Fn(&str) -> bool) -> SeenLevels {
+    pub(super) fn collect_live_levels(
+        &self,
+        selection: &TreeSelection<'_>,
+        is_counted: impl Fn(&str) -> bool,
+    ) -> SeenLevels {
         let topics = &self.broker.topics;
         topics.start_tracking(self.broker.clock.tick());
         let (now, node) = (self.broker.clock.now(), self.own_node());
         let mut seen = SeenLevels { has_forgotten: topics.has_evicted(), ..SeenLevels::default() };
         let mut found = Vec::new();
-        topics.for_each_live_topic(|topic, moving| {
+        topics.for_each_live_topic(|topic, live| {
             let Some((level, is_topic)) = selection.level_of(topic) else { return };
             let level = TopicLevel {
                 topic: level.to_owned(),
                 topics: 1,
-                messages: moving.messages,
-                since_ms: now.0.saturating_sub(moving.since.0),
-                last_at: Time(moving.at).to_string(),
+                messages: live.messages,
+                since_ms: now.0.saturating_sub(live.since.0),
+                last_at: Time(live.at).to_string(),
                 node: node.clone(),
-                message: is_topic.then(|| MovingTopic::new(moving)),
+                message: is_topic.then(|| MovingTopic::new(live)),
             };
             found.push((topic.to_owned(), level));
         });
@@ -144,14 +148,14 @@ impl Handle {
 }
 
 impl MovingTopic {
-    fn new(moving: &LiveTopic) -> Self {
+    fn new(live: &LiveTopic) -> Self {
         Self {
-            client_id: moving.client.replace(BY_WILL, ""),
-            is_will: *moving.client == *BY_WILL,
-            qos: moving.qos as u8,
-            retain: moving.retain,
-            bytes: moving.bytes,
-            payload_preview: preview(moving),
+            client_id: live.client.replace(BY_WILL, ""),
+            is_will: *live.client == *BY_WILL,
+            qos: live.qos as u8,
+            retain: live.retain,
+            bytes: live.bytes,
+            payload_preview: preview(live),
             receivers: None,
         }
     }

@@ -30,13 +30,13 @@ pub(crate) struct Admitted {
     pub(crate) groups: Vec<(ShardId, GroupTarget)>,
     /// The chosen members that are connected to this node, each with the packet identifier reserved for the message.
     members: Vec<(Arc<ClientHandle>, u16)>,
-    places: Vec<(ShardId, QueueKey, u64)>,
+    reservations: Vec<(ShardId, QueueKey, u64)>,
 }
 
 impl Admitted {
     /// Whether queue space was reserved.
     pub(crate) fn is_reserved(&self) -> bool {
-        !self.places.is_empty()
+        !self.reservations.is_empty()
     }
 }
 
@@ -47,14 +47,14 @@ impl Admitted {
 #[inline(always)]
 pub(crate) fn admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
     // Most messages need neither a reservation nor a group member.
-    let is_plain = || {
+    let needs_no_admission = || {
         route.group_queues.iter().all(Option::is_none)
             && source.queued_jobs.is_empty()
             && !route.may_refuse
             && !broker.pressure.disk()
             && !stays_in_memory(broker, source)
     };
-    if source.qos == QoS::AtMostOnce || is_plain() {
+    if source.qos == QoS::AtMostOnce || needs_no_admission() {
         return Ok(Admitted::default());
     }
     try_admit(broker, source, route).inspect_err(|limit| limit.count_message())
@@ -101,7 +101,7 @@ pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Ro
     if source.qos == QoS::AtMostOnce {
         return admitted;
     }
-    for (group, limits) in groups_of(broker, source, route) {
+    for (group, limits) in groups_with_limits(broker, source, route) {
         if let Some(limits) = limits {
             let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), &group.share);
             let (target, member) = groups::offer(broker, source, group, remote_members, limits);
@@ -115,15 +115,15 @@ pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Ro
 /// The shared subscriptions of a route, each with its queue limits if the message goes through the store. A message
 /// must also use the store while earlier messages of its publisher are pending there, because they may have used
 /// another route.
-fn groups_of<'a>(
+fn groups_with_limits<'a>(
     broker: &'a Broker,
     source: &'a MessageView<'_>,
     route: &'a Route,
 ) -> impl Iterator<Item = (&'a GroupMembers, Option<QueueLimits>)> {
     let groups = route.plan().groups.iter().zip(&route.group_queues);
     let room = |share| groups::room_in_store(broker, broker.routes.members_of(share).as_ref());
-    let follows = move |group: &'a GroupMembers| source.queued_job(&group.share).map(|_| room(&group.share));
-    groups.map(move |(group, limits)| (group, limits.or_else(|| follows(group))))
+    let limits_if_pending = move |group: &'a GroupMembers| source.queued_job(&group.share).map(|_| room(&group.share));
+    groups.map(move |(group, limits)| (group, limits.or_else(|| limits_if_pending(group))))
 }
 
 fn reserve_all(
@@ -133,10 +133,11 @@ fn reserve_all(
     admitted: &mut Admitted,
 ) -> Result<(), LimitReached> {
     let limits = broker.limits.load();
-    let most = limits.total();
+    let total_limits = limits.total();
     if limits.transient_queue.policy == Overflow::Refuse {
-        let in_memory = groups_of(broker, source, route).filter(|(_, queue)| queue.is_none());
-        for (group, members) in in_memory.filter_map(|(of, _)| Some((broker.groups.get(&of.share)?, of))) {
+        let in_memory = groups_with_limits(broker, source, route).filter(|(_, queue)| queue.is_none());
+        for (group, members) in in_memory.filter_map(|(members, _)| Some((broker.groups.get(&members.share)?, members)))
+        {
             let (now, mut drops) = (broker.clock.now(), Drops::default());
             let room = group.check_room(source, &limits.transient_queue, now, &mut drops);
             report_group_drops(broker, &group.share, drops);
@@ -151,24 +152,26 @@ fn reserve_all(
     for receiver in route.plan().receivers.iter().filter(|receiver| receiver.qos > QoS::AtMostOnce) {
         let Some((shard, session)) = receiver.handle.session else { continue };
         let bytes = size_in_queue(source, receiver.identifiers.as_slice().len());
-        let place = QueueKey::Session(session);
-        if let Err(full) = broker.store.reserve(shard, &place, receiver.handle.as_queue_owner(), bytes, &most) {
-            return Err(refused_by(broker, &receiver.handle.client_id, full));
+        let queue_key = QueueKey::Session(session);
+        if let Err(full) =
+            broker.store.reserve(shard, &queue_key, receiver.handle.as_queue_owner(), bytes, &total_limits)
+        {
+            return Err(report_full_queue(broker, &receiver.handle.client_id, full));
         }
-        admitted.places.push((shard, place, bytes));
+        admitted.reservations.push((shard, queue_key, bytes));
     }
     for (shard, group) in admitted.groups.iter().filter(|(_, group)| group.holder.is_none()) {
-        let (place, bytes) = (QueueKey::Group(Arc::clone(&group.share)), size_in_queue(source, 0));
-        let reserved = broker.store.reserve(*shard, &place, QueueOwner::Group(group.limits), bytes, &most);
-        reserved.map_err(|full| refused_by(broker, &group.share, full))?;
-        admitted.places.push((*shard, place, bytes));
+        let (queue_key, bytes) = (QueueKey::Group(Arc::clone(&group.share)), size_in_queue(source, 0));
+        let reserved = broker.store.reserve(*shard, &queue_key, QueueOwner::Group(group.limits), bytes, &total_limits);
+        reserved.map_err(|full| report_full_queue(broker, &group.share, full))?;
+        admitted.reservations.push((*shard, queue_key, bytes));
     }
     Ok(())
 }
 
 /// Returns the exceeded limit. If it is a per-queue limit, also reports the client or shared subscription `name`.
 #[cold]
-fn refused_by(broker: &Broker, name: &str, full: Full) -> LimitReached {
+fn report_full_queue(broker: &Broker, name: &str, full: Full) -> LimitReached {
     let limit = LimitReached::from(full);
     if limit.is_per_queue() {
         report(broker, ClientEvent::QueueRefusedPublisher { queue: name });
@@ -178,8 +181,8 @@ fn refused_by(broker: &Broker, name: &str, full: Full) -> LimitReached {
 
 /// Releases the reservations of a message that will not be published.
 pub(crate) fn withdraw(broker: &Broker, admitted: Admitted) {
-    for (shard, place, bytes) in admitted.places {
-        broker.store.cancel(shard, &place, bytes);
+    for (shard, queue_key, bytes) in admitted.reservations {
+        broker.store.cancel(shard, &queue_key, bytes);
     }
     for (member, packet_id) in admitted.members {
         member.cancel_shared(packet_id);
@@ -198,24 +201,24 @@ pub(crate) fn admit_retained(broker: &Broker, source: &MessageView<'_>) -> Resul
 }
 
 fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitReached> {
-    let most = broker.limits.load().total();
-    let (memory, disk) =
+    let total_limits = broker.limits.load().total();
+    let (lacks_memory, lacks_disk) =
         (!overload::has_memory_for(broker, AllocationKind::RetainedTopic, message.size()), broker.pressure.disk());
-    if (memory || disk) && !message.payload().is_empty() {
+    if (lacks_memory || lacks_disk) && !message.payload().is_empty() {
         let shard = broker.store.lock(broker.store.shard_of(message.topic()));
         // With memory durability, the table rows use memory too.
         let is_in_memory = broker.store.durability() == Durability::Memory;
-        if memory && (shard.grows_retained(message) || (is_in_memory && shard.enlarges_retained(message))) {
+        if lacks_memory && (shard.grows_retained(message) || (is_in_memory && shard.enlarges_retained(message))) {
             return Err(LimitReached::Memory);
         }
-        if disk && !shard.has_retained(message.topic()) {
+        if lacks_disk && !shard.has_retained(message.topic()) {
             return Err(LimitReached::Disk);
         }
     }
-    let is_limited = most.retained != u64::MAX || most.retained_bytes != u64::MAX;
-    if is_limited && broker.store.reserve_retained(message, &most).is_err() && !is_presence(message.topic()) {
+    let is_limited = total_limits.retained != u64::MAX || total_limits.retained_bytes != u64::MAX;
+    if is_limited && broker.store.reserve_retained(message, &total_limits).is_err() && !is_presence(message.topic()) {
         // The limits apply to the messages of clients, so presence topics do not count.
-        broker.store.reserve_retained(message, &broker.presence_topics.extend_limits(most))?;
+        broker.store.reserve_retained(message, &broker.presence_topics.extend_limits(total_limits))?;
     }
     Ok(())
 }

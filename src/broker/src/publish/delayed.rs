@@ -33,11 +33,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The number of due messages that share a sync.
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 /// The approximate memory that a pending message uses.
 const INDEX_BYTES: usize = 64;
 
-static UNREADABLE: LogThrottle = LogThrottle::new(Duration::from_secs(60));
+static READ_ERROR_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
 #[derive(Default)]
 pub(crate) struct DelayedMessages {
@@ -189,7 +189,7 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
         let state = broker.store.lock(shard);
         due.retain(|(id, _)| state.has_delayed(*id));
     }
-    postpone_beyond_limits(broker, &mut due);
+    postpone_while_over_limit(broker, &mut due);
     if due.is_empty() {
         return false;
     }
@@ -214,7 +214,7 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
 
 /// Leaves messages pending while the queues exceed a total limit. A pending message counts once, but it may have many
 /// recipients.
-fn postpone_beyond_limits(broker: &Broker, due: &mut Vec<(DelayedId, DelayedMessage)>) {
+fn postpone_while_over_limit(broker: &Broker, due: &mut Vec<(DelayedId, DelayedMessage)>) {
     let limit = broker.limits.load().total();
     if (limit.queued, limit.queued_bytes) == (u64::MAX, u64::MAX) {
         return;
@@ -240,7 +240,7 @@ pub(crate) fn set_aside(id: DelayedId, delayed: &DelayedMessage, reason: Reason,
 }
 
 /// Why a due message must not be published. A message without a stored login was authorized only when it arrived.
-fn withdrawal(broker: &Broker, delayed: &DelayedMessage) -> Option<Reason> {
+fn reason_to_withhold(broker: &Broker, delayed: &DelayedMessage) -> Option<Reason> {
     let publisher = delayed.publisher.as_deref()?;
     let access = broker.access.load();
     // `former_users` misses a message that was in transit, and a user that was removed while the broker was stopped.
@@ -262,10 +262,10 @@ fn withdrawal(broker: &Broker, delayed: &DelayedMessage) -> Option<Reason> {
 async fn read_due(broker: &Broker, shard: ShardId) -> Vec<(DelayedId, DelayedMessage)> {
     let now = broker.clock.now();
     let read = broker.store.read_in_task(shard, move |state, tables| {
-        state.read_delayed(tables, state.delayed_ids(None).take_while(|id| id.due <= now).take(BATCH))
+        state.read_delayed(tables, state.delayed_ids(None).take_while(|id| id.due <= now).take(BATCH_SIZE))
     });
     read.await.unwrap_or_else(|error| {
-        if UNREADABLE.admit(broker.clock.tick()).is_some() {
+        if READ_ERROR_LOG.admit(broker.clock.tick()).is_some() {
             tracing::error!(%error, %shard, "cannot read delayed messages; they stay pending");
         }
         Vec::new()
@@ -280,7 +280,7 @@ fn publish(
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) {
-    if let Some(reason) = withdrawal(broker, delayed) {
+    if let Some(reason) = reason_to_withhold(broker, delayed) {
         return ops.push((shard, set_aside(id, delayed, reason, now)));
     }
     let DelayedMessage { message, client_id, .. } = delayed;

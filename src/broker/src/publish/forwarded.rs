@@ -48,7 +48,7 @@ pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
         }
     }
     let mut ops = Vec::new();
-    groups.iter().for_each(|share| deliver_to_group_here(broker, &source, &route, share, (*hops, now), &mut ops));
+    groups.iter().for_each(|share| deliver_to_local_group(broker, &source, &route, share, (*hops, now), &mut ops));
     if !ops.is_empty() {
         broker.store.submit_ops(&mut ops, None);
     }
@@ -56,7 +56,7 @@ pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
 
 /// Delivers a forwarded message to a local member, or to the group's queue. If no local member is authorized and has
 /// room, forwards the message to the next node, until every node has been tried.
-fn deliver_to_group_here(
+fn deliver_to_local_group(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,
@@ -67,10 +67,10 @@ fn deliver_to_group_here(
     let origin = if hops & HANDED_OVER == 0 { Origin::Forwarded } else { Origin::HandedOver };
     let keyed_share = share_label::parse(label).map(|(share, _)| share);
     let share = keyed_share.unwrap_or(label);
-    let own = route.plan().groups.iter().zip(&route.group_queues).find(|(group, _)| *group.share == *share);
+    let local_group = route.plan().groups.iter().zip(&route.group_queues).find(|(group, _)| *group.share == *share);
     let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), share);
     let next_node = || {
-        let members = own.iter().flat_map(|(group, _)| group.members.iter());
+        let members = local_group.iter().flat_map(|(group, _)| group.members.iter());
         let persistent = members.filter_map(|member| forwarded_to(member, source.qos));
         let preferred = persistent.chain(remote_members.responsive().iter().copied()).map(|node| node.0).collect();
         let suspected = remote_members.suspected().iter().map(|node| node.0).collect();
@@ -78,7 +78,7 @@ fn deliver_to_group_here(
     };
     let mut queued = QueuedDeliveries::at(now);
     let is_delivered = keyed_share.is_some()
-        && own.is_some_and(|(group, _)| {
+        && local_group.is_some_and(|(group, _)| {
             let mut deliver_without = |is_excluded: &dyn Fn(&&Member) -> bool| {
                 let excluded = group.members.iter().filter(is_excluded).map(|member| member.id).collect();
                 affinity::deliver_to_first(
@@ -95,7 +95,7 @@ fn deliver_to_group_here(
             deliver_without(&|member| member.handle.client().is_none())
                 || deliver_without(&|member| forwarded_to(member, source.qos).is_some())
         });
-    match own.filter(|_| keyed_share.is_none()) {
+    match local_group.filter(|_| keyed_share.is_none()) {
         _ if is_delivered => {}
         Some((_, Some(limits))) if source.qos > QoS::AtMostOnce => {
             let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { *limits };
@@ -117,7 +117,8 @@ fn deliver_to_group_here(
         None => match next_node() {
             Some(incarnation) => queued.forward_targets.add(incarnation, Some(label)),
             // The last member has left.
-            None if remote_members.is_empty() && (own.is_some() || broker.routes.members_of(share).is_none()) => {}
+            None if remote_members.is_empty()
+                && (local_group.is_some() || broker.routes.members_of(share).is_none()) => {}
             None => report_group_drop(broker, share, DropReason::Denied, source.parts().topic),
         },
     }
@@ -129,13 +130,13 @@ fn deliver_to_group_here(
 ///
 /// A message makes two passes. The first skips suspected nodes. The second skips none, so it reaches every node even if the
 /// nodes disagree about which ones are suspected.
-fn next_in_ring(preferred: &BTreeSet<u64>, suspected: &BTreeSet<u64>, own: u64, hops: u8) -> Option<u64> {
+fn next_in_ring(preferred: &BTreeSet<u64>, suspected: &BTreeSet<u64>, current: u64, hops: u8) -> Option<u64> {
     let (all, hops) = (preferred | suspected, usize::from(hops));
     if hops >= (2 * all.len()).clamp(MIN_HOPS, usize::from(HANDED_OVER) - 1) {
         return None;
     }
     let ring = if hops < all.len() && !preferred.is_empty() { preferred } else { &all };
-    ring.range(own..).chain(ring).next().copied()
+    ring.range(current..).chain(ring).next().copied()
 }
 
 #[cfg(test)]
@@ -144,16 +145,16 @@ mod tests {
 
     /// The nodes of `0..count` that a message visits if no member takes it.
     fn path(count: u64, first: u64, suspects: impl Fn(u64, u64) -> bool) -> Vec<u64> {
-        let next = |&(own, hops): &(u64, u8)| {
-            let others = (0..count).filter(|other| *other != own);
-            let (suspected, preferred) = others.partition(|other| suspects(own, *other));
-            next_in_ring(&preferred, &suspected, own, hops).map(|next| (next, hops + 1))
+        let next = |&(current, hops): &(u64, u8)| {
+            let others = (0..count).filter(|other| *other != current);
+            let (suspected, preferred) = others.partition(|other| suspects(current, *other));
+            next_in_ring(&preferred, &suspected, current, hops).map(|next| (next, hops + 1))
         };
         std::iter::successors(Some((first, 0)), next).map(|(node, _)| node).collect()
     }
 
     #[test]
-    fn a_message_that_nobody_takes_comes_to_each_node_and_to_an_end() {
+    fn an_undeliverable_message_visits_every_node_and_stops() {
         for first in 0..6 {
             let expected: Vec<u64> = (first..=first + 10).map(|node| node % 6).collect();
             assert_eq!(path(6, first, |_, _| false), expected);

@@ -151,7 +151,7 @@ pub(crate) fn deliver_admitted(
         return Outcome::NoSubscribers;
     }
     let mut queued = QueuedDeliveries::at(now);
-    (queued.queue_qos0, queued.skip_live) = (route.queue_qos0, !is_live_only(broker, source));
+    (queued.queue_qos0, queued.skip_live) = (route.queue_qos0, !should_deliver_live(broker, source));
     queued.was_admitted = route.may_refuse && source.qos > QoS::AtMostOnce && !source.skip_full_queues;
     // A QoS 0 copy is never refused. If it is queued, it still needs a reservation, and later messages must not
     // overtake it.
@@ -170,38 +170,38 @@ pub(crate) fn deliver_admitted(
     for member in members.iter().zip(&route.member_labels) {
         affinity::deliver(broker, source, member, by_reference, &mut queued);
     }
-    let mut taken = !route.plan.receivers.is_empty() || !admitted.groups.is_empty();
+    let mut has_recipients = !route.plan.receivers.is_empty() || !admitted.groups.is_empty();
     // `admitted.groups` has the same order as `route.plan.groups`.
-    let mut with_queues = admitted.groups.iter().peekable();
+    let mut admitted_groups = admitted.groups.iter().peekable();
     for group in &route.plan.groups {
-        if with_queues.next_if(|(_, target)| target.share == group.share).is_some() {
+        if admitted_groups.next_if(|(_, target)| target.share == group.share).is_some() {
             continue;
         }
         let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), &group.share);
-        taken |= groups::deliver(broker, source, group, remote_members, by_reference, &mut queued);
+        has_recipients |= groups::deliver(broker, source, group, remote_members, by_reference, &mut queued);
     }
     for (shard, target) in admitted.groups {
-        let place = || QueueKey::Group(Arc::clone(&target.share));
+        let queue_key = || QueueKey::Group(Arc::clone(&target.share));
         let has_room = !(reserves_one_by_one && !queued.was_admitted && target.holder.is_none())
-            || deliver::reserve_one(broker, source, shard, &place(), QueueOwner::Group(target.limits), 0);
+            || deliver::reserve_one(broker, source, shard, &queue_key(), QueueOwner::Group(target.limits), 0);
         if has_room {
             queued.add_group(shard, target);
         }
     }
     if let Some(remote_routes) = &route.remote_routes {
-        taken |= forward::add_targets(broker, remote_routes, &route.plan.groups, &mut queued.forward_targets);
+        has_recipients |= forward::add_targets(broker, remote_routes, &route.plan.groups, &mut queued.forward_targets);
     }
     if !queued.forward_targets.is_empty() {
         forward::to_other_nodes(broker, source, std::mem::take(&mut queued.forward_targets), 0);
     }
     if !route.streams.is_empty() {
         record::add_streams(broker, source, &route.streams, &mut queued, ops);
-        taken = true;
+        has_recipients = true;
     }
     if !queued.is_empty() {
         queued.into_ops(source, now, ops);
     }
-    if taken { Outcome::Matched } else { Outcome::NoSubscribers }
+    if has_recipients { Outcome::Matched } else { Outcome::NoSubscribers }
 }
 
 /// Appends the operation that sets or deletes the topic's retained message [MQTT-3.3.1-5], [MQTT-3.3.1-6].
@@ -255,6 +255,6 @@ fn deliver_on_newest_route(
 
 /// Whether this node's live subscribers should get the message. Returns false for a recent duplicate.
 #[inline]
-fn is_live_only(broker: &Broker, source: &MessageView<'_>) -> bool {
+fn should_deliver_live(broker: &Broker, source: &MessageView<'_>) -> bool {
     source.publication.is_none() || broker.cluster.recent_publications.admit(source.publication)
 }

@@ -109,7 +109,7 @@ impl Handle {
             will: None,
             limits: wanted.limits,
             // The configuration determines the owner.
-            takes_foreign: true,
+            may_take_foreign_session: true,
         };
         let mut ops = Vec::new();
         let has_ledger = crate::dead_letters::enable(broker, shard, &mut ops);
@@ -168,7 +168,7 @@ impl Handle {
     /// Whether there is a session of `client_id`.
     #[must_use]
     pub fn has_session(&self, client_id: &str) -> bool {
-        self.of_session(client_id, |_| true)
+        self.with_session(client_id, |_| true)
     }
 
     /// Configures loop detection: the number of this broker's bridges, the window in milliseconds for detecting
@@ -180,7 +180,7 @@ impl Handle {
     /// The queue of a bridge's session. All fields are zero if there is no such session.
     #[must_use]
     pub fn bridge_queue(&self, client_id: &str) -> BridgeQueue {
-        let (id, mut queue) = self.of_session(client_id, |session| {
+        let (id, mut queue) = self.with_session(client_id, |session| {
             let queue = BridgeQueue {
                 messages: session.queued(),
                 bytes: session.queued_bytes(),
@@ -240,7 +240,7 @@ impl Handle {
             return Ok(());
         };
         let mut filters: Vec<Arc<str>> =
-            self.of_session(old, |session| session.subscriptions().map(|(filter, _)| Arc::clone(filter)).collect());
+            self.with_session(old, |session| session.subscriptions().map(|(filter, _)| Arc::clone(filter)).collect());
         filters.retain(|filter| self.has_subscription(new, filter));
         broker.cluster.subscription_barrier(&broker.store).await;
         filters.iter().for_each(|filter| routes::remove(broker, &subscriber, filter));
@@ -253,7 +253,7 @@ impl Handle {
     #[doc(hidden)]
     #[must_use]
     pub fn has_subscription(&self, client_id: &str, filter: &str) -> bool {
-        self.of_session(client_id, |session| session.subscriptions().any(|(known, _)| **known == *filter))
+        self.with_session(client_id, |session| session.subscriptions().any(|(known, _)| **known == *filter))
     }
 
     /// Like [`Self::bridge_message`], but returns the whole entry.
@@ -277,7 +277,7 @@ impl Handle {
     /// The ID of a bridge's session. A session that is deleted and created again gets a new ID.
     #[must_use]
     pub fn bridge_session_id(&self, client_id: &str) -> Option<SessionId> {
-        self.of_session(client_id, |session| Some(session.id()))
+        self.with_session(client_id, |session| Some(session.id()))
     }
 
     pub(crate) fn read_entry(
@@ -285,7 +285,7 @@ impl Handle {
         client_id: &str,
         sequence: impl Fn(&Session) -> Option<u64>,
     ) -> Result<Option<StoredEntry>, String> {
-        let Some(sequence) = self.of_session(client_id, sequence) else { return Ok(None) };
+        let Some(sequence) = self.with_session(client_id, sequence) else { return Ok(None) };
         Ok(self.browse(client_id, Start::Sequence(sequence), 1)?.pop().filter(|entry| entry.sequence == sequence))
     }
 
@@ -340,8 +340,8 @@ impl Handle {
     /// The filters of a bridge's session whose retained messages have not been sent yet.
     #[must_use]
     pub fn bridge_replays(&self, client_id: &str) -> Vec<String> {
-        self.of_session(client_id, |session| {
-            let unsent = session.subscriptions().filter(|(_, of)| of.replay.is_some());
+        self.with_session(client_id, |session| {
+            let unsent = session.subscriptions().filter(|(_, state)| state.replay.is_some());
             unsent.map(|(filter, _)| filter.to_string()).collect()
         })
     }
@@ -349,13 +349,13 @@ impl Handle {
     /// The QoS 2 messages of a bridge's session that were received and not released.
     #[must_use]
     pub fn bridge_inbound(&self, client_id: &str) -> Vec<u16> {
-        self.of_session(client_id, |session| session.inbound().to_vec())
+        self.with_session(client_id, |session| session.inbound().to_vec())
     }
 
     /// Applies `read` to the session of `client_id`. Returns the default value if there is no such session.
-    pub(crate) fn of_session<T: Default>(&self, client_id: &str, look: impl FnOnce(&Session) -> T) -> T {
+    pub(crate) fn with_session<T: Default>(&self, client_id: &str, read: impl FnOnce(&Session) -> T) -> T {
         let store = &self.broker.store;
-        store.lock(store.shard_of(client_id)).session_by_client(client_id).map(look).unwrap_or_default()
+        store.lock(store.shard_of(client_id)).session_by_client(client_id).map(read).unwrap_or_default()
     }
 }
 
@@ -366,7 +366,7 @@ fn subscriber_of(broker: &Broker, client_id: &str) -> Option<Arc<Subscriber>> {
 }
 
 /// Applies a bridge's stored options, so that this node queues the same messages as the node that runs the bridge.
-pub(crate) fn follow_stored_options(broker: &Broker, subscriber: &Subscriber) {
+pub(crate) fn apply_stored_options(broker: &Broker, subscriber: &Subscriber) {
     let Some((shard, id)) = subscriber.session.filter(|_| is_bridge(&subscriber.client_id)) else { return };
     let stored = broker.store.lock(shard).session(id).and_then(Session::bridge_options);
     if broker.expected_bridges.apply_stored_options(subscriber, stored) {
@@ -377,7 +377,7 @@ pub(crate) fn follow_stored_options(broker: &Broker, subscriber: &Subscriber) {
 /// Applies the stored options of all bridges, and stores their counts of missed QoS 0 messages without a sync.
 pub(crate) fn synchronize(broker: &Broker) {
     for subscriber in broker.expected_bridges.with_sessions().iter().filter_map(|id| subscriber_of(broker, id)) {
-        follow_stored_options(broker, &subscriber);
+        apply_stored_options(broker, &subscriber);
         if let (Some((shard, session)), Some(policy)) = (subscriber.session, subscriber.bridge_queue_policy())
             && broker.cluster.may_acknowledge()
             && broker.store.lock(shard).has_ledger()
@@ -400,21 +400,21 @@ fn resubscribe(
     let mut known: HashMap<Arc<str>, SubscriptionOptions> = {
         let store = broker.store.lock(shard);
         let subscriptions = store.session(session).into_iter().flat_map(|session| session.subscriptions());
-        subscriptions.map(|(filter, of)| (Arc::clone(filter), of.options)).collect()
+        subscriptions.map(|(filter, state)| (Arc::clone(filter), state.options)).collect()
     };
     let mut subscriptions = Vec::new();
     for (filter, options) in wanted {
         let options = SubscriptionOptions { retain_handling: RetainHandling::Never, ..*options };
-        let before = known.remove(filter.as_str());
+        let previous = known.remove(filter.as_str());
         // Add the route even for an existing subscription, because the session may have been removed and recreated.
         let filter: Arc<str> = filter.as_str().into();
         routes::add(broker, subscriber, &filter, options);
-        let same = |known: SubscriptionOptions| {
+        let has_same_options = |known: SubscriptionOptions| {
             let known = SubscriptionOptions { retain_handling: options.retain_handling, ..known };
             known == options
         };
-        if !before.is_some_and(same) {
-            subscriptions.push(Subscription { filter, options, replay: before.is_none() });
+        if !previous.is_some_and(has_same_options) {
+            subscriptions.push(Subscription { filter, options, replay: previous.is_none() });
         }
     }
     let mut ops = Vec::new();

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The time between two ticks.
-const PERIOD: Duration = Duration::from_millis(200);
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Memory and disk are checked every this many ticks (1 s).
 const TICKS_PER_OVERLOAD_CHECK: u64 = 5;
 /// Every 50 ticks (10 s), old deduplication entries and unused shared-subscription queues are removed. Not more often,
@@ -30,24 +30,24 @@ const WILL_DEDUP_MS: u64 = 300_000;
 /// The maximum number of wills and expiries that are processed concurrently.
 const MAX_DUE_PER_TICK: usize = 256;
 /// The maximum number of queue entries that are checked for expiry at a time. Each dropped entry briefly uses memory.
-pub(super) const MAX_EXPIRING: u64 = 16_384;
+pub(super) const MAX_EXPIRY_SCAN_ENTRIES: u64 = 16_384;
 
 /// The task that handles deadlines that have passed.
 pub(crate) async fn run(broker: Arc<Broker>) {
-    let mut interval = task::interval(PERIOD);
-    let (mut due, mut ended) = (Vec::new(), Ended::default());
-    let mut turns: u64 = 0;
+    let mut interval = task::interval(TICK_INTERVAL);
+    let (mut due, mut ended) = (Vec::new(), EndedSessions::default());
+    let mut ticks: u64 = 0;
     let permits = Arc::new(Semaphore::new(MAX_DUE_PER_TICK));
     loop {
         interval.tick().await;
-        if turns.is_multiple_of(TICKS_PER_OVERLOAD_CHECK) {
+        if ticks.is_multiple_of(TICKS_PER_OVERLOAD_CHECK) {
             check_watermarks(&broker);
         }
-        if turns.is_multiple_of(TICKS_PER_SWEEP) {
+        if ticks.is_multiple_of(TICKS_PER_SWEEP) {
             expire_deduplication(&broker, &mut ended);
             groups::sweep(&broker).await;
         }
-        turns += 1;
+        ticks += 1;
         super::bridge::synchronize(&broker);
         groups::hand_out_all(&broker);
         flush::flush();
@@ -61,7 +61,8 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             take_due(&broker, shard, &steps, &mut due);
             for due in due.drain(..) {
                 // Deadlines are handled concurrently, so that they share syncs. The semaphore bounds their number.
-                let Ok(permit) = Arc::clone(&permits).acquire_many_owned(weight(&broker, shard, &due)).await else {
+                let Ok(permit) = Arc::clone(&permits).acquire_many_owned(permits_for(&broker, shard, &due)).await
+                else {
                     return;
                 };
                 let broker = Arc::clone(&broker);
@@ -72,13 +73,13 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 }
 
 /// The ended sessions that still had deduplication entries at the last sweep, each with the shard of those entries.
-type Ended = HashSet<(ShardId, (ShardId, SessionId))>;
+type EndedSessions = HashSet<(ShardId, (ShardId, SessionId))>;
 
 /// The number of the [`MAX_DUE_PER_TICK`] permits that a deadline takes.
-fn weight(broker: &Broker, shard: ShardId, due: &Due) -> u32 {
+fn permits_for(broker: &Broker, shard: ShardId, due: &Due) -> u32 {
     let Due::Messages { session } = due else { return 1 };
     let queued = broker.store.lock(shard).session(*session).map_or(0, Session::queued);
-    (queued.min(MAX_EXPIRING) * MAX_DUE_PER_TICK as u64 / MAX_EXPIRING).max(1) as u32
+    (queued.min(MAX_EXPIRY_SCAN_ENTRIES) * MAX_DUE_PER_TICK as u64 / MAX_EXPIRY_SCAN_ENTRIES).max(1) as u32
 }
 
 /// Whether anything may have become due.
@@ -107,41 +108,38 @@ fn take_due(broker: &Broker, shard: ShardId, steps: &ClockSteps, due: &mut Vec<D
 
 /// Removes the deduplication entries of sessions that had already ended at the last sweep, and of wills and delayed
 /// messages due more than five minutes ago. Only the leader of the session's shard removes them.
-fn expire_deduplication(broker: &Broker, ended: &mut Ended) {
+fn expire_deduplication(broker: &Broker, ended: &mut EndedSessions) {
     if !broker.cluster.may_acknowledge() {
         return;
     }
-    let (mut now, mut ops) = (Ended::default(), Vec::new());
+    let (mut newly_ended, mut ops) = (EndedSessions::default(), Vec::new());
     let leads = |shard| broker.cluster.leads(shard);
-    let known_since = Wall(broker.clock.now().0.saturating_sub(WILL_DEDUP_MS));
-    for of in (0..broker.store.shard_count()).map(ShardId) {
+    let cutoff = Wall(broker.clock.now().0.saturating_sub(WILL_DEDUP_MS));
+    for dedup_shard in (0..broker.store.shard_count()).map(ShardId) {
         let publishers: Vec<_> = {
-            let state = broker.store.lock(of);
-            let old = |session| {
-                state
-                    .publication_numbers(session)
-                    .filter(|number| is_will_before(*number, known_since))
-                    .collect::<Vec<_>>()
+            let state = broker.store.lock(dedup_shard);
+            let expired_wills = |session| {
+                state.publication_numbers(session).filter(|number| is_will_before(*number, cutoff)).collect::<Vec<_>>()
             };
-            let ours = state.publishers().filter(|(shard, _)| leads(*shard));
-            ours.map(|session| (session, old(session))).collect()
+            let led_publishers = state.publishers().filter(|(shard, _)| leads(*shard));
+            led_publishers.map(|session| (session, expired_wills(session))).collect()
         };
         for (session, numbers) in publishers {
-            let is_over = {
+            let has_ended = {
                 let state = broker.store.lock(session.0);
-                state.session(session.1).is_none() && !state.may_repeat_delayed(session.1, known_since)
+                state.session(session.1).is_none() && !state.may_repeat_delayed(session.1, cutoff)
             };
-            if is_over && !ended.contains(&(of, session)) {
-                now.insert((of, session));
-            } else if is_over {
+            if has_ended && !ended.contains(&(dedup_shard, session)) {
+                newly_ended.insert((dedup_shard, session));
+            } else if has_ended {
                 // An empty list removes all entries of the session.
-                ops.push((of, Op::ForgetPublications { session, numbers: Vec::new() }));
+                ops.push((dedup_shard, Op::ForgetPublications { session, numbers: Vec::new() }));
             } else if !numbers.is_empty() {
-                ops.push((of, Op::ForgetPublications { session, numbers }));
+                ops.push((dedup_shard, Op::ForgetPublications { session, numbers }));
             }
         }
     }
-    *ended = now;
+    *ended = newly_ended;
     if !ops.is_empty() {
         broker.store.submit_ops(&mut ops, None);
     }
@@ -173,7 +171,7 @@ async fn run_due(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<O
 fn report_expired_of_bridge(broker: &Broker, shard: ShardId, id: SessionId, now: Wall) -> bool {
     let state = broker.store.lock(shard);
     let Some(session) = state.session(id).filter(|session| is_bridge(session.client_id())) else { return false };
-    if broker.undelivered.count((shard, id)) > MAX_EXPIRING {
+    if broker.undelivered.count((shard, id)) > MAX_EXPIRY_SCAN_ENTRIES {
         // Listing a long backlog at every tick would stall the shard. A later deadline or the delivery finds the rest.
         return true;
     }
@@ -224,10 +222,10 @@ pub(crate) mod tests {
     use nightjar_shard::Will;
     use nightjar_store::{Store, StoreConfig};
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     /// A broker of one shard without listeners, on a manual clock.
-    pub(crate) fn broker(folder: &std::path::Path) -> (Arc<Broker>, Clock) {
+    pub(crate) fn broker(directory: &std::path::Path) -> (Arc<Broker>, Clock) {
         let clock = Clock::manual(Wall(1_700_000_000_000));
         let access = Access {
             auth: Auth::from_settings(&nightjar_config::internal::Auth::default(), false, clock.clone(), None).unwrap(),
@@ -236,7 +234,7 @@ pub(crate) mod tests {
             denied_publish: DeniedPublish::Drop,
             other_user: ForeignSession::Refuse,
         };
-        let opened = Store::open(StoreConfig { shards: 1, ..StoreConfig::new(folder) }).unwrap();
+        let opened = Store::open(StoreConfig { shards: 1, ..StoreConfig::new(directory) }).unwrap();
         let limits = Limits::for_clients(&Config::default(), None);
         let broker = Broker::new(opened.store().clone(), clock.clone(), limits, access, None);
         opened.start_standalone(broker.effect_applier()).unwrap();
@@ -245,39 +243,39 @@ pub(crate) mod tests {
 
     /// Connects and disconnects a client. Its session expires after `expiry` seconds, and its will is due after half of
     /// them.
-    pub(crate) fn leave(broker: &Broker, client_id: &str, expiry: u32) {
+    pub(crate) fn connect_and_disconnect(broker: &Broker, client_id: &str, expiry: u32) {
         let (shard, now, epoch) = (ShardId(0), broker.clock.now(), broker.ids.new_connection_epoch());
         let will = Will { delay: expiry / 2, message: Arc::new(Message::new("gone", &[], client_id.as_bytes())) };
         let (limits, client_id) = (broker.limits.load().queue(), client_id.into());
         let attach =
             Op::Attach { client_id, user: None, clean_start: false, expiry, epoch, will: Some(will), limits, now };
         let position = broker.store.submit_ops(&mut vec![(shard, attach)], None);
-        assert!(broker.store.wait_blocking(position, PATIENCE));
+        assert!(broker.store.wait_blocking(position, TIMEOUT));
         let session = broker.store.lock(shard).sessions().find(|session| session.epoch() == epoch).unwrap().id();
         let detach = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
         let position = broker.store.submit_ops(&mut vec![(shard, detach)], None);
-        assert!(broker.store.wait_blocking(position, PATIENCE));
+        assert!(broker.store.wait_blocking(position, TIMEOUT));
     }
 
     /// Describes the deadlines that have passed.
     fn due(broker: &Broker) -> Vec<String> {
         let mut due = Vec::new();
         take_due(broker, ShardId(0), &broker.time.steps(), &mut due);
-        let told = |due| match due {
+        let describe = |due| match due {
             Due::Will { client_id, .. } => format!("will of {client_id}"),
             Due::Expired { client_id, .. } => format!("end of {client_id}"),
             Due::Retained { topic, .. } => format!("retained {topic}"),
             Due::Messages { session } => format!("messages of {session}"),
         };
-        due.into_iter().map(told).collect()
+        due.into_iter().map(describe).collect()
     }
 
     #[test]
     fn a_queue_is_browsed_from_a_sequence_or_a_time() {
         use crate::consumer::Start;
-        let folder = tempfile::tempdir().unwrap();
-        let (broker, _) = broker(folder.path());
-        leave(&broker, "reader", 600);
+        let directory = tempfile::tempdir().unwrap();
+        let (broker, _) = broker(directory.path());
+        connect_and_disconnect(&broker, "reader", 600);
         let handle = crate::Handle::new(Arc::clone(&broker));
         let (shard, session) = handle.queue_id("reader").unwrap();
         let target = nightjar_shard::Target {
@@ -300,21 +298,21 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_forward_ends_no_session() {
-        let folder = tempfile::tempdir().unwrap();
-        let (broker, clock) = broker(folder.path());
-        leave(&broker, "before", 600);
+    fn a_forward_clock_jump_ends_no_session() {
+        let directory = tempfile::tempdir().unwrap();
+        let (broker, clock) = broker(directory.path());
+        connect_and_disconnect(&broker, "before", 600);
         clock.jump(Wall(clock.now().0 + 1_000 * 3_600_000));
         assert_eq!(due(&broker), [""; 0]);
-        leave(&broker, "after", 100);
+        connect_and_disconnect(&broker, "after", 100);
         clock.advance(Duration::from_secs(50));
-        assert_eq!(due(&broker), ["will of after"], "it is not late");
+        assert_eq!(due(&broker), ["will of after"], "the will is not delayed");
         clock.advance(Duration::from_secs(549));
         assert_eq!(due(&broker), ["will of before"]);
         clock.advance(Duration::from_secs(1));
         assert_eq!(due(&broker), ["end of before"]);
         clock.advance(Duration::from_secs(3_000));
-        assert_eq!(due(&broker), ["end of after"], "the clock is believed");
+        assert_eq!(due(&broker), ["end of after"], "the new time is trusted");
         broker.store.clone().stop();
     }
 }

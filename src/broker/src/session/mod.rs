@@ -27,5 +27,5 @@ pub(crate) struct SessionBinding {
     pub(crate) session: SessionId,
     pub(crate) epoch: u64,
     /// Whether the subscriptions and the queue are stored. Otherwise only the will is stored.
-    pub(crate) queue: bool,
+    pub(crate) has_queue: bool,
 }

@@ -21,6 +21,6 @@ pub(crate) async fn finish(
         groups::redistribute_queue(broker, shard, session, true).await;
     }
     let now = broker.clock.now();
-    let owes = |of: &Session| of.owes_will(resumes, broker.time.now_for(of.will_due(), now));
-    wills::publish_owed(broker, (shard, session), owes, ops, &mut None).await
+    let is_pending = |session: &Session| session.owes_will(resumes, broker.time.now_for(session.will_due(), now));
+    wills::publish_pending(broker, (shard, session), is_pending, ops, &mut None).await
 }

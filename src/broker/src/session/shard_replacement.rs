@@ -30,7 +30,8 @@ impl ReplacedShards {
 pub(crate) fn begin(broker: &Broker, shard: ShardId) {
     let mut sessions: SessionFilters = {
         let store = broker.store.lock(shard);
-        let filters = |session: &nightjar_shard::Session| session.subscriptions().map(|(f, _)| f.clone()).collect();
+        let filters =
+            |session: &nightjar_shard::Session| session.subscriptions().map(|(filter, _)| filter.clone()).collect();
         store.sessions().map(|session| (session.id(), filters(session))).collect()
     };
     for (session, filters) in &mut sessions {
@@ -59,13 +60,13 @@ pub(crate) fn end(broker: &Broker, shard: ShardId) {
     stored::load(broker, shard);
     let sessions = broker.replaced_shards.0.lock().remove(&shard).unwrap_or_default();
     for (session, mut filters) in sessions {
-        let is_there = {
+        let exists = {
             let store = broker.store.lock(shard);
-            let now = store.session(session);
-            filters.retain(|filter| now.is_none_or(|session| session.subscription(filter).is_none()));
-            now.is_some()
+            let current = store.session(session);
+            filters.retain(|filter| current.is_none_or(|session| session.subscription(filter).is_none()));
+            current.is_some()
         };
-        if !is_there {
+        if !exists {
             routes::remove_subscriber(broker, shard, session, &filters);
         } else if let Some(subscriber) = broker.routes.subscriber(shard, session) {
             filters.iter().for_each(|filter| routes::remove(broker, &subscriber, filter));
@@ -78,17 +79,17 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::publish;
-    use crate::session::expiry::tests::{broker, leave};
+    use crate::session::expiry::tests::{broker, connect_and_disconnect};
     use nightjar_mqtt::SubscriptionOptions;
     use nightjar_shard::Subscription;
     use nightjar_shard::internal::Op;
     use std::time::Duration;
 
     #[test]
-    fn routes_stay_until_the_new_sessions_are_there() {
-        let (folder, shard) = (tempfile::tempdir().unwrap(), ShardId(0));
-        let (broker, clock) = broker(folder.path());
-        leave(&broker, "away", 600);
+    fn routes_survive_until_the_snapshot_is_installed() {
+        let (directory, shard) = (tempfile::tempdir().unwrap(), ShardId(0));
+        let (broker, clock) = broker(directory.path());
+        connect_and_disconnect(&broker, "away", 600);
         let session = broker.store.lock(shard).session_id_by_client("away").unwrap();
         let subscriptions =
             vec![Subscription { filter: "t".into(), options: SubscriptionOptions::default(), replay: false }];

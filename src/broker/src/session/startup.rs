@@ -1,6 +1,6 @@
 //! Recovers from a crash, a shutdown or an upgrade before the broker accepts clients.
 
-use crate::session::expiry::MAX_EXPIRING;
+use crate::session::expiry::MAX_EXPIRY_SCAN_ENTRIES;
 use crate::session::stored;
 use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
@@ -56,17 +56,17 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
     let (mut ops, shared): (Vec<_>, Vec<SessionId>) = {
         let store = broker.store.lock(shard);
         // The older version did not record what was in flight.
-        let unknown = |session: &&Session| {
+        let lacks_window = |session: &&Session| {
             session.in_flight_end() == 0
                 && session.first_unsent() > session.first_unfinished()
                 && session.queued() > 0
                 && session.waiting().0 == session.queued()
         };
-        let note = |session: &Session| {
+        let set_window = |session: &Session| {
             (shard, Op::SetWindow { client_id: session.client_id().clone(), epoch: session.epoch(), window })
         };
         let shared = store.sessions_where(|session| session.may_have_shared()).map(Session::id).collect();
-        (store.sessions_where(unknown).map(note).collect(), shared)
+        (store.sessions_where(lacks_window).map(set_window).collect(), shared)
     };
     if !ops.is_empty() {
         let position = broker.store.submit_ops(&mut ops, None);
@@ -81,12 +81,18 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
 /// expiry tick would get the expired QoS 2 messages that may have been sent to it.
 async fn drop_expired(broker: &Broker, shard: ShardId) {
     let now = broker.time.steps().expired_before();
-    let has_some = |session: &&Session| session.may_have_expired_messages(now) && !is_bridge(session.client_id());
-    let queues: Vec<_> = broker.store.lock(shard).sessions_where(has_some).map(|of| (of.id(), of.queued())).collect();
+    let may_have_expired =
+        |session: &&Session| session.may_have_expired_messages(now) && !is_bridge(session.client_id());
+    let queues: Vec<_> = broker
+        .store
+        .lock(shard)
+        .sessions_where(may_have_expired)
+        .map(|session| (session.id(), session.queued()))
+        .collect();
     let (mut queues, mut ops) = (queues.into_iter().peekable(), Vec::new());
     while queues.peek().is_some() {
         let mut entries = 0;
-        while let Some((session, queued)) = queues.next_if(|_| entries < MAX_EXPIRING) {
+        while let Some((session, queued)) = queues.next_if(|_| entries < MAX_EXPIRY_SCAN_ENTRIES) {
             ops.push((shard, Op::DropExpired { session, now }));
             entries += queued;
         }

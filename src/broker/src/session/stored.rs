@@ -42,8 +42,9 @@ pub(super) fn first_certainly_unsent(broker: &Broker, session: &nightjar_shard::
 /// Applies the current queue limits to all of a shard's sessions except bridges, including offline sessions.
 pub(crate) fn update_limits(broker: &Broker, shard: ShardId) {
     let limits = broker.limits.load().queue;
-    let others = |session: &&Session| *session.limits() != limits && !is_bridge(session.client_id());
-    let sessions: Vec<SessionId> = broker.store.lock(shard).sessions_where(others).map(Session::id).collect();
+    let has_outdated_limits = |session: &&Session| *session.limits() != limits && !is_bridge(session.client_id());
+    let sessions: Vec<SessionId> =
+        broker.store.lock(shard).sessions_where(has_outdated_limits).map(Session::id).collect();
     let op = |sessions: &[SessionId]| (shard, Op::SetLimits { sessions: sessions.to_vec(), limits });
     let mut ops: Vec<_> = sessions.chunks(SESSIONS_PER_OP).map(op).collect();
     if !ops.is_empty() {

@@ -45,7 +45,7 @@ pub(crate) struct AttachRequest {
     pub(crate) will: Option<Will>,
     pub(crate) limits: QueueLimits,
     /// Whether a session of another user may be resumed or ended.
-    pub(crate) takes_foreign: bool,
+    pub(crate) may_take_foreign_session: bool,
 }
 
 /// A session at the time of its attachment.
@@ -62,15 +62,15 @@ pub(crate) struct AttachedSession<'a> {
 /// would still apply that process's proposals for a client. This node therefore proposes the fence before any of the
 /// client's operations.
 fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
-    let known: Vec<u64> = store.lock(shard).fenced().take(MAX_FENCED).collect();
-    if known.is_empty() {
+    let fenced: Vec<u64> = store.lock(shard).fenced().take(MAX_FENCED).collect();
+    if fenced.is_empty() {
         return;
     }
     let mut ops = Vec::new();
-    for of in (0..store.shard_count()).map(ShardId).filter(|of| *of != shard) {
-        let state = store.lock(of);
-        let missing = known.iter().filter(|incarnation| !state.is_fenced(**incarnation));
-        ops.extend(missing.map(|incarnation| (of, Op::DetachIncarnation { incarnation: *incarnation, now })));
+    for other in (0..store.shard_count()).map(ShardId).filter(|other| *other != shard) {
+        let state = store.lock(other);
+        let missing = fenced.iter().filter(|incarnation| !state.is_fenced(**incarnation));
+        ops.extend(missing.map(|incarnation| (other, Op::DetachIncarnation { incarnation: *incarnation, now })));
     }
     if !ops.is_empty() {
         store.submit_ops(&mut ops, None);
@@ -78,8 +78,8 @@ fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
 }
 
 /// Builds the operation for an attach request.
-pub(crate) fn attach_op(broker: &Broker, attaching: AttachRequest) -> Op {
-    let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits, takes_foreign } = attaching;
+pub(crate) fn attach_op(broker: &Broker, request: AttachRequest) -> Op {
+    let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits, may_take_foreign_session } = request;
     // This time decides whether an existing session has expired or can be resumed.
     let now = broker.time.steps().expired_before();
     if broker.cluster.is_standalone() {
@@ -87,7 +87,7 @@ pub(crate) fn attach_op(broker: &Broker, attaching: AttachRequest) -> Op {
     }
     let (incarnation, will) = (broker.cluster.incarnation(), will.map(Box::new));
     // Older nodes cannot check the owner while applying the operation.
-    if takes_foreign || !broker.cluster.supports_users() {
+    if may_take_foreign_session || !broker.cluster.supports_users() {
         Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
     } else {
         Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
@@ -96,7 +96,7 @@ pub(crate) fn attach_op(broker: &Broker, attaching: AttachRequest) -> Op {
 
 /// Waits until the last operations of a previous local connection are applied, so that its session can be cleaned up.
 /// Returns false after a timeout. Resuming a session on a standalone node needs no wait.
-pub(crate) async fn previous_connection_ended(broker: &Broker, resumes: bool) -> bool {
+pub(crate) async fn wait_for_previous_connection(broker: &Broker, resumes: bool) -> bool {
     (resumes && broker.cluster.is_standalone()) || broker.cluster.is_applied_in_time(broker.store.wait_idle()).await
 }
 
@@ -113,8 +113,8 @@ pub(crate) fn detach_when_attached(
         broker.store.wait(position).await;
         let session = {
             let store = broker.store.lock(shard);
-            let ours = store.session_by_client(&client_id).filter(|session| session.epoch() == epoch);
-            ours.map(Session::id)
+            let own_session = store.session_by_client(&client_id).filter(|session| session.epoch() == epoch);
+            own_session.map(Session::id)
         };
         if let Some(session) = session {
             let now = broker.clock.now();
@@ -198,28 +198,28 @@ async fn apply_deferred_detach(broker: &Broker, shard: ShardId, client_id: &Clie
 
 /// Whether this connection still owns its session. Another connection may have taken it, a snapshot may have replaced
 /// the shard, or this process may have been fenced. The process learns of a fence before its sessions are detached.
-pub(crate) fn still_owns(broker: &Broker, of: &SessionBinding, subscriber: &Subscriber) -> bool {
-    let is_at = |session: &Session| broker.cluster.is_attached_here(session, of.epoch);
+pub(crate) fn still_owns(broker: &Broker, binding: &SessionBinding, subscriber: &Subscriber) -> bool {
+    let is_attached_here = |session: &Session| broker.cluster.is_attached_here(session, binding.epoch);
     broker.cluster.is_standalone()
-        || (broker.store.lock(of.shard).session(of.session).is_some_and(is_at)
+        || (broker.store.lock(binding.shard).session(binding.session).is_some_and(is_attached_here)
             && (subscriber.session.is_none() || broker.routes.is_current(subscriber)))
 }
 
 /// Handles the attachment of a connection on any node to its session.
 pub(crate) fn attached(broker: &Broker, attached: &AttachedSession<'_>) {
     let AttachedSession { shard, session, client_id, incarnation, epoch, present } = *attached;
-    let is_here = incarnation == broker.cluster.incarnation();
-    if is_here && !broker.cluster.is_standalone() {
+    let is_local = incarnation == broker.cluster.incarnation();
+    if is_local && !broker.cluster.is_standalone() {
         broker.cluster.pending_attaches.set_outcome(epoch, AttachOutcome::Attached { present });
     }
     let subscriber = broker.routes.subscriber(shard, session).or_else(|| {
-        let store = (!is_here).then(|| broker.store.lock(shard))?;
+        let store = (!is_local).then(|| broker.store.lock(shard))?;
         let session = store.session(session).filter(|session| is_persistent(session))?;
         Some(routes::add_subscriber(broker, shard, session.id(), client_id, session.user()))
     });
     if let Some(subscriber) = subscriber {
-        subscriber.set_remote_incarnation((!is_here).then_some(IncarnationId(incarnation)));
-        rights::on_login(broker, &subscriber, is_here);
+        subscriber.set_remote_incarnation((!is_local).then_some(IncarnationId(incarnation)));
+        rights::on_login(broker, &subscriber, is_local);
     }
 }
 

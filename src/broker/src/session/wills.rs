@@ -38,7 +38,7 @@ struct DueWill {
 }
 
 impl DueWill {
-    fn of(session: &Session) -> Option<Self> {
+    fn from_session(session: &Session) -> Option<Self> {
         let (message, due) = (Arc::clone(&session.will()?.message), session.will_due()?);
         let (client_id, user) = (Arc::clone(session.client_id()), session.user().cloned());
         let publisher = session.login().and_then(|login| login.will.clone());
@@ -47,7 +47,7 @@ impl DueWill {
 }
 
 /// The bit that marks a session's publication number as that of a will.
-const WILL_NUMBER: u64 = 1 << 63;
+const WILL_BIT: u64 = 1 << 63;
 
 /// The number of low epoch bits in a will's number. They suffice because successive connections on a node have
 /// consecutive epochs.
@@ -63,12 +63,12 @@ pub(crate) fn interval_as_expiry(seconds: u32) -> Wall {
 /// that the deduplication entry can be removed later.
 fn will_number(epoch: u64, due: Wall) -> u64 {
     let seconds = (due.0 / 1_000) << EPOCH_BITS;
-    WILL_NUMBER | seconds | (epoch & ((1 << EPOCH_BITS) - 1))
+    WILL_BIT | seconds | (epoch & ((1 << EPOCH_BITS) - 1))
 }
 
 /// Whether `number` belongs to a will that was due before `time`.
 pub(super) fn is_will_before(number: u64, time: Wall) -> bool {
-    number & WILL_NUMBER != 0 && number < will_number(0, time)
+    number & WILL_BIT != 0 && number < will_number(0, time)
 }
 
 /// The will's message with its expiry interval starting at `now`.
@@ -102,26 +102,28 @@ pub(crate) fn publish(
     }
 }
 
-/// Publishes the will of a closed connection if `owes` is true for its session, and appends `WillDone`. In a cluster,
+/// Publishes the will of a closed connection if `is_pending` is true for its session, and appends `WillDone`. In a cluster,
 /// all shards have stored the will on return, and ignore a repetition. Returns false if this node has no lease or was
 /// fenced meanwhile, in which case the will may still be pending.
 ///
 /// Also waits until the will has reached the other nodes, because the client's next messages could overtake it.
 /// `permit` is released before that wait, so that a slow link delays no other will.
-pub(super) async fn publish_owed(
+pub(super) async fn publish_pending(
     broker: &Broker,
     (shard, session): (ShardId, SessionId),
-    owes: impl Fn(&Session) -> bool,
+    is_pending: impl Fn(&Session) -> bool,
     ops: &mut Vec<(ShardId, Op)>,
     permit: &mut Option<OwnedSemaphorePermit>,
 ) -> bool {
-    let owed = || broker.store.lock(shard).session(session).filter(|of| owes(of)).and_then(DueWill::of);
-    if owed().is_none() {
+    let pending_will = || {
+        broker.store.lock(shard).session(session).filter(|session| is_pending(session)).and_then(DueWill::from_session)
+    };
+    if pending_will().is_none() {
         return true;
     }
     let Some(incarnation) = broker.cluster.leased_incarnation().await else { return false };
     // Check again: with a lease, this node knows whether another node has published the will.
-    let Some(DueWill { epoch, due, client_id, user, publisher, message }) = owed() else { return true };
+    let Some(DueWill { epoch, due, client_id, user, publisher, message }) = pending_will() else { return true };
     let name = broker.limits.load().resolver(None).topic(message.topic());
     let author = Author { client_id: &client_id, publisher: publisher.as_deref() };
     let is_allowed = match author.publisher {
@@ -165,7 +167,7 @@ pub(super) async fn publish_delayed(
     let _client_lock = broker.registry.lock_client(client_id).await;
     let mut ops = Vec::new();
     // Retry here, because the deadline fires only once on this node, which may remain the leader.
-    while !publish_owed(broker, (shard, session), |of| of.epoch() == epoch, &mut ops, permit).await {}
+    while !publish_pending(broker, (shard, session), |session| session.epoch() == epoch, &mut ops, permit).await {}
     if !ops.is_empty() {
         let position = broker.store.submit_ops(&mut ops, None);
         broker.store.wait(position).await;
@@ -177,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_will_has_a_number_of_its_own_that_says_when_it_was_due() {
+    fn will_numbers_are_unique_and_ordered_by_due_time() {
         let (due, later) = (Wall(1_800_000_000_000), Wall(1_800_000_001_000));
         let numbers = [will_number(6, due), will_number(7, due), will_number(u64::MAX, due), will_number(0, later)];
         assert!(numbers.is_sorted_by(|one, other| one < other), "{numbers:x?}");

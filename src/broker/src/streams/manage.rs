@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 /// The maximum number of messages that one operation trims. Applying it takes about a millisecond.
 pub(super) const TRIM_STEP: u64 = 65_536;
 /// The number of attempts at a change that conflicts with other nodes' changes to the same definition.
-const ATTEMPTS: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 /// The state of one stream on this node.
 #[derive(Clone, Debug)]
@@ -60,7 +60,7 @@ pub(super) async fn update(
 ) -> Result<(), StreamError> {
     let (shard, _) = stream_catalog::id_of(broker, name);
     let key: Arc<str> = format!("{KEY_PREFIX}{name}").into();
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         prepare_change(broker, shard).await?;
         let old = broker.store.lock(shard).record(&key).map(|record| Arc::clone(&record.value));
         let parsed = old.as_deref().map(serde_json::from_str).transpose();
@@ -96,10 +96,10 @@ impl Handle {
     pub fn streams(&self) -> Vec<StreamStatus> {
         let status = |(name, KnownStream { definition, configured }): (&String, &KnownStream)| {
             let mut definition = definition.clone().unwrap_or_default();
-            if let Some(own) = configured {
+            if let Some(settings) = configured {
                 // The stored definition lags the configuration by up to a second, but recording follows it immediately.
                 let node = self.broker.cluster.own_name().unwrap_or_default();
-                definition.configure(&node, Some(own), |_| true, self.broker.clock.now());
+                definition.configure(&node, Some(settings), |_| true, self.broker.clock.now());
             }
             let (shard, id) = stream_catalog::id_of(&self.broker, name);
             let shard = self.broker.store.lock(shard);
@@ -202,7 +202,7 @@ impl Handle {
     #[doc(hidden)]
     pub async fn trim_stream(&self, name: &str) -> Result<(), StreamError> {
         let broker = &*self.broker;
-        super::retention::follow_configuration(broker).await;
+        super::retention::sync_with_configuration(broker).await;
         let lower = |definition: Option<Definition>| {
             let mut definition = definition.ok_or_else(|| unknown_stream(broker))?;
             definition.lower_limits();

@@ -56,7 +56,7 @@ fn arrival(entry: &StoredEntry) -> Wall {
 }
 
 /// A copy of a recorded message for a reader, with its offset and time. It does not expire, because that would leave a gap.
-fn labeled(entry: &StoredEntry, skipped: u64) -> Message {
+fn with_stream_properties(entry: &StoredEntry, skipped: u64) -> Message {
     let (source, mut properties) = (&entry.message, Vec::new());
     // Remove existing labels, so that a publisher cannot forge them.
     let is_label = |property: &Forwarded<'_>| {
@@ -77,7 +77,7 @@ fn labeled(entry: &StoredEntry, skipped: u64) -> Message {
 
 /// Waits until this node has a shard's latest state, and can change it.
 async fn prepare_change(broker: &Broker, shard: ShardId) -> Result<(), StreamError> {
-    let why = if !broker.cluster.may_acknowledge() || !broker.cluster.read_barrier(shard).await {
+    let reason = if !broker.cluster.may_acknowledge() || !broker.cluster.read_barrier(shard).await {
         "this node has no quorum"
     } else if !broker.cluster.supports_dead_letters() {
         "a node runs an older release: finish the upgrade first"
@@ -86,7 +86,7 @@ async fn prepare_change(broker: &Broker, shard: ShardId) -> Result<(), StreamErr
     } else {
         return Ok(());
     };
-    Err(StreamError::Unavailable(format!("nothing was changed: {why}")))
+    Err(StreamError::Unavailable(format!("nothing was changed: {reason}")))
 }
 
 /// Commits a conditional change. Returns false if another change came first.

@@ -3,7 +3,7 @@
 //! Old and new messages take the same path, so none is missed at the transition. For a persistent session, one
 //! operation queues a page and advances the stored position. A transient session's position is in memory.
 
-use super::{labeled, scan};
+use super::{scan, with_stream_properties};
 use crate::Broker;
 use crate::dead_letters::commit;
 use crate::message::MessageView;
@@ -36,7 +36,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 const SAVE_INTERVAL_MS: u64 = 5_000;
 
 #[derive(Default)]
-struct Shared {
+struct SharedState {
     /// The start of each subscription, in an allocation that distinguishes it from an earlier one with the same filter.
     starts: Mutex<BTreeMap<Arc<str>, Arc<StreamPosition>>>,
     wake: Notify,
@@ -44,7 +44,7 @@ struct Shared {
 
 /// The readers of one connection. Dropping this value stops them.
 pub(crate) struct Readers {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -57,9 +57,9 @@ impl Drop for Readers {
 impl Readers {
     /// Must be called on the connection's thread, so that a reader never runs while a packet is handled.
     pub(crate) fn spawn(broker: &Arc<Broker>, client: &Arc<ClientHandle>, subscriber: &Arc<Subscriber>) -> Box<Self> {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<SharedState>::default();
         let (broker, client, subscriber) = (Arc::clone(broker), Arc::clone(client), Arc::clone(subscriber));
-        let task = task::spawn_isolated(run(Context { broker, client, subscriber, shared: Arc::clone(&shared) }));
+        let task = task::spawn_isolated(run(ReaderContext { broker, client, subscriber, shared: Arc::clone(&shared) }));
         Box::new(Self { shared, task })
     }
 
@@ -103,11 +103,11 @@ impl Readers {
     }
 }
 
-struct Context {
+struct ReaderContext {
     broker: Arc<Broker>,
     client: Arc<ClientHandle>,
     subscriber: Arc<Subscriber>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
 /// The result of one step. The maximum over a connection's readers decides how long their task sleeps.
@@ -120,7 +120,7 @@ enum Step {
     Advanced,
 }
 
-async fn run(context: Context) {
+async fn run(context: ReaderContext) {
     let (mut readers, mut pause) = (Vec::<Reader>::new(), MIN_PAUSE);
     let mut recorded = context.broker.streams.recorded.subscribe();
     loop {
@@ -204,7 +204,7 @@ impl Reader {
     }
 
     /// The subscription's options, or `None` if it has ended. Call it again after each wait.
-    fn options(&self, context: &Context) -> Option<SubscriptionOptions> {
+    fn options(&self, context: &ReaderContext) -> Option<SubscriptionOptions> {
         let is_current =
             context.shared.starts.lock().get(&self.filter).is_some_and(|start| Arc::ptr_eq(start, &self.start));
         context.subscriber.filters().get(&self.filter).copied().filter(|_| is_current)
@@ -215,7 +215,7 @@ impl Reader {
         self.buffer.front().map(|entry| entry.sequence).or(self.next)
     }
 
-    async fn step(&mut self, context: &Context) -> Result<Step, String> {
+    async fn step(&mut self, context: &ReaderContext) -> Result<Step, String> {
         let broker = &*context.broker;
         let Some(next) = self.next else { return self.begin(context).await };
         let has_read = self.buffer.is_empty() && next < scan::offsets(broker, self.id).end;
@@ -235,7 +235,7 @@ impl Reader {
     }
 
     /// Resolves the position, after the SUBACK.
-    async fn begin(&mut self, context: &Context) -> Result<Step, String> {
+    async fn begin(&mut self, context: &ReaderContext) -> Result<Step, String> {
         let broker = &*context.broker;
         if context.subscriber.session.is_some() {
             broker.store.wait(broker.store.submitted()).await;
@@ -260,7 +260,7 @@ impl Reader {
         Ok(Step::Advanced)
     }
 
-    async fn fill(&mut self, context: &Context, next: u64) -> Result<(), String> {
+    async fn fill(&mut self, context: &ReaderContext, next: u64) -> Result<(), String> {
         let broker = &*context.broker;
         let page = scan::read(broker, self.id, next, scan::PAGE_ENTRIES).await?;
         let first = page.first().map_or_else(|| scan::offsets(broker, self.id).start.max(next), |entry| entry.sequence);
@@ -282,7 +282,7 @@ impl Reader {
         while let Some(entry) = self.buffer.front() {
             let topic = entry.message.topic();
             if rights.is_open() || (rights.receive(topic) && (may_subscribe(topic) || may_subscribe(&self.topics))) {
-                return Some(Arc::new(labeled(entry, self.skipped)));
+                return Some(Arc::new(with_stream_properties(entry, self.skipped)));
             }
             self.buffer.pop_front();
         }
@@ -295,7 +295,7 @@ impl Reader {
     }
 
     /// Sends messages to a transient session, as far as its window and its socket allow.
-    fn send(&mut self, context: &Context, (options, rights): (SubscriptionOptions, &Rights)) -> Step {
+    fn send(&mut self, context: &ReaderContext, (options, rights): (SubscriptionOptions, &Rights)) -> Step {
         let (before, now) = (self.buffer.len(), context.broker.clock.now());
         let identifiers = options.identifier.as_slice();
         let delivery = DeliveryOptions { qos: options.qos, retain: false, identifiers, share: None };
@@ -316,7 +316,7 @@ impl Reader {
         }
         match self.buffer.len() {
             0 if before == 0 => Step::CaughtUp,
-            left if left == before => Step::Blocked,
+            remaining if remaining == before => Step::Blocked,
             _ => Step::Advanced,
         }
     }

@@ -4,7 +4,7 @@
 //! is queued once, whichever node leads the shard.
 
 use super::scan::Scan;
-use super::{StreamError, change_record, labeled, prepare_change};
+use super::{StreamError, change_record, prepare_change, with_stream_properties};
 use crate::dead_letters::replay::Target;
 use crate::dead_letters::{CHECK_INTERVAL, commit, shards};
 use crate::{Broker, Handle, loops, stream_catalog};
@@ -21,9 +21,9 @@ use std::time::Duration;
 
 const KEY_PREFIX: &str = "replay/";
 /// A replay is forgotten this long after its last progress. Expiring also keeps it out of a restored backup.
-const KEPT_MS: u64 = 30 * 86_400_000;
+const RETENTION_MS: u64 = 30 * 86_400_000;
 const MAX_RUNNING: usize = 16;
-const MAX_KEPT: usize = 100;
+const MAX_ENDED: usize = 100;
 /// A replay fills a queue up to a quarter of its limits, and at most this far, so that live messages neither overflow nor
 /// wait long.
 const MAX_QUEUED: (u64, u64) = (4_096, 16 << 20);
@@ -85,14 +85,15 @@ impl StreamReplay {
     }
 
     /// The change that stores this replay in place of `old`.
-    fn replacing(&self, old: Option<Arc<str>>, now: Wall) -> RecordChange {
-        let record = Record { value: serde_json::json!(self).to_string().into(), expires: Some(Wall(now.0 + KEPT_MS)) };
+    fn to_record_change(&self, old: Option<Arc<str>>, now: Wall) -> RecordChange {
+        let record =
+            Record { value: serde_json::json!(self).to_string().into(), expires: Some(Wall(now.0 + RETENTION_MS)) };
         RecordChange { key: self.key(), expected: old.map_or(Expected::Absent, Expected::Value), record: Some(record) }
     }
 }
 
 /// All replays with their stored values, oldest first.
-fn stored(broker: &Broker) -> Vec<(StreamReplay, Arc<str>)> {
+fn stored_replays(broker: &Broker) -> Vec<(StreamReplay, Arc<str>)> {
     let (mut replays, now) = (Vec::new(), broker.clock.now());
     for shard in shards(broker) {
         let state = broker.store.lock(shard);
@@ -110,7 +111,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
         let mut pause = CHECK_INTERVAL;
         // The replays of one destination run in turn, so that its messages stay in order.
         let mut busy = BTreeSet::new();
-        for (replay, value) in stored(&broker) {
+        for (replay, value) in stored_replays(&broker) {
             let is_next = replay.end.is_none() && busy.insert(replay.bridge.clone());
             if is_next && broker.cluster.may_acknowledge() && broker.cluster.leads(replay.shard(&broker)) {
                 pause = pause.min(match step(&broker, replay, value).await {
@@ -139,7 +140,7 @@ fn copy_for(broker: &Broker, target: &Target, mut stored: StoredEntry) -> Stored
         // With the retain flag, the message could replace a newer retained value. With its old stamp, it would count as
         // a loop.
         stored.entry.retain = false;
-        loops::with_new_stamp(broker, &labeled(&stored, 0))
+        loops::with_new_stamp(broker, &with_stream_properties(&stored, 0))
     };
     stored
 }
@@ -149,11 +150,11 @@ async fn step(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Resul
     let (shard, stream) = (replay.shard(broker), stream_catalog::id_of(broker, &replay.scan.stream).1);
     let Ok(mut target) = destination(broker, &replay.bridge) else {
         replay.end = Some(ReplayEnd::Failed("the bridge was removed".to_owned()));
-        let change = replay.replacing(Some(old), broker.clock.now());
+        let change = replay.to_record_change(Some(old), broker.clock.now());
         return change_record(broker, shard, change).await.map_err(|error| format!("{error:?}"));
     };
     // A draining bridge has no subscriptions, and would exclude every message.
-    if !target.has_subscriptions() || !target.is_below_share(MAX_QUEUED) || broker.pressure.disk() {
+    if !target.has_subscriptions() || !target.is_below_fill_limit(MAX_QUEUED) || broker.pressure.disk() {
         return Ok(false);
     }
     let mut entries = Vec::new();
@@ -165,9 +166,9 @@ async fn step(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Resul
             }
             let offset = stored.sequence;
             let copy = copy_for(broker, &target, stored.leaving(stream, ""));
-            if !target.can_ever_take(&copy) {
+            if !target.fits_when_empty(&copy) {
                 replay.excluded += 1;
-            } else if target.is_below_share(MAX_QUEUED) && target.reserve(&copy) {
+            } else if target.is_below_fill_limit(MAX_QUEUED) && target.reserve(&copy) {
                 entries.push(copy);
             } else {
                 replay.scan.next = offset;
@@ -190,7 +191,7 @@ async fn finish_step(
     replay.queued += entries.len() as u64;
     replay.end = replay.scan.is_finished().then_some(ReplayEnd::Finished);
     let (now, shard) = (broker.clock.now(), replay.shard(broker));
-    let change = Box::new(replay.replacing(Some(Arc::clone(&old)), now));
+    let change = Box::new(replay.to_record_change(Some(Arc::clone(&old)), now));
     let has_progress = change.record.as_ref().is_some_and(|record| record.value != old);
     let (&QueueKey::Session(session), true) = (target.key(), has_progress) else { return Ok(false) };
     commit(broker, vec![(shard, Op::RequeueIf { change, session, entries, now })]).await?;
@@ -206,7 +207,7 @@ impl Handle {
     #[doc(hidden)]
     #[must_use]
     pub fn stream_replays(&self) -> Vec<StreamReplay> {
-        stored(&self.broker).into_iter().map(|(replay, _)| replay).collect()
+        stored_replays(&self.broker).into_iter().map(|(replay, _)| replay).collect()
     }
 
     /// Counts the next page of a scan: the messages that a replay to `bridge` would queue, and those that it would exclude.
@@ -217,7 +218,7 @@ impl Handle {
     pub async fn preview_replay_page(&self, bridge: &str, scan: &mut Scan) -> Result<(u64, u64), StreamError> {
         let target = destination(&self.broker, bridge)?;
         let mut page = self.scan_page(scan).await?;
-        let accepted = page.iter_mut().map(|stored| target.authorize(stored).is_ok() && target.can_ever_take(stored));
+        let accepted = page.iter_mut().map(|stored| target.authorize(stored).is_ok() && target.fits_when_empty(stored));
         let queued = accepted.filter(|is_accepted| *is_accepted).count() as u64;
         Ok((queued, page.len() as u64 - queued))
     }
@@ -247,11 +248,11 @@ impl Handle {
         if running.len() >= MAX_RUNNING {
             return Err(StreamError::Conflict(format!("{MAX_RUNNING} replays are running: wait, or cancel one")));
         }
-        for old in ended.iter().rev().skip(MAX_KEPT) {
+        for old in ended.iter().rev().skip(MAX_ENDED) {
             let removal = RecordChange { key: old.key(), expected: Expected::Any, record: None };
             change_record(broker, old.shard(broker), removal).await?;
         }
-        change_record(broker, replay.shard(broker), replay.replacing(None, now)).await?;
+        change_record(broker, replay.shard(broker), replay.to_record_change(None, now)).await?;
         Ok(replay)
     }
 
@@ -271,7 +272,7 @@ impl Handle {
         if replay.end.is_none() {
             replay.end = Some(ReplayEnd::Cancelled);
             // A running replay updates its record constantly, so a conditional change might never succeed.
-            let change = RecordChange { expected: Expected::Any, ..replay.replacing(None, broker.clock.now()) };
+            let change = RecordChange { expected: Expected::Any, ..replay.to_record_change(None, broker.clock.now()) };
             change_record(broker, replay.shard(broker), change).await?;
         }
         Ok(replay)

@@ -15,9 +15,9 @@ use std::sync::Arc;
 const MAX_SLACK_MS: u64 = 60_000;
 const MAX_SLACK_BYTES: u64 = 1 << 20;
 /// Messages that were in flight when their stream was removed are deleted after this time.
-const ORPHAN_MS: u64 = 600_000;
+const ORPHAN_TIMEOUT_MS: u64 = 600_000;
 /// Below the watermark, only a compaction helps, and it needs most of the data to be gone. The cap then falls at this interval.
-const REPEAT_MS: u64 = 60_000;
+const CAP_REDUCTION_INTERVAL_MS: u64 = 60_000;
 
 /// Caps the size of all streams while the disk is nearly full.
 ///
@@ -40,7 +40,7 @@ impl DiskGuard {
             *self = Self::default();
             return None;
         }
-        let is_repeated = free < watermark && now.since(self.lowered_at) >= REPEAT_MS;
+        let is_repeated = free < watermark && now.since(self.lowered_at) >= CAP_REDUCTION_INTERVAL_MS;
         let step = if is_repeated { shortfall } else { shortfall.saturating_sub(self.shortfall) };
         if step > 0 {
             // One step removes at most half, so that a disk filled by other data does not erase all history at once.
@@ -56,7 +56,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
     let (mut guard, mut orphans) = (DiskGuard::default(), BTreeMap::new());
     loop {
         if broker.cluster.may_acknowledge() && !broker.cluster.is_witness() {
-            follow_configuration(&broker).await;
+            sync_with_configuration(&broker).await;
             // After a failure, the next check tries again.
             let _ = enforce_all(&broker, &mut orphans).await;
             let _ = guard_disk(&broker, &mut guard).await;
@@ -67,11 +67,11 @@ pub(super) async fn run(broker: Arc<Broker>) {
 }
 
 /// Stores this node's configured settings in the definitions, and applies the lowered limits that are due.
-pub(super) async fn follow_configuration(broker: &Broker) {
+pub(super) async fn sync_with_configuration(broker: &Broker) {
     let known = broker.streams.all();
     let Some((node, members)) = broker.cluster.own_and_member_names().filter(|_| !known.is_empty()) else { return };
     for (name, stream) in known.iter() {
-        let follow = |mut definition: Option<Definition>| {
+        let apply_configuration = |mut definition: Option<Definition>| {
             if stream.configured.is_some() {
                 definition.get_or_insert_default();
             }
@@ -84,8 +84,8 @@ pub(super) async fn follow_configuration(broker: &Broker) {
             }
             definition
         };
-        let wanted = follow(stream.definition.clone());
-        if wanted != stream.definition && update(broker, name, |stored| Ok(follow(stored))).await.is_ok() {
+        let wanted = apply_configuration(stream.definition.clone());
+        if wanted != stream.definition && update(broker, name, |stored| Ok(apply_configuration(stored))).await.is_ok() {
             log_change(name, stream.definition.as_ref(), wanted.as_ref());
         }
     }
@@ -135,7 +135,7 @@ async fn enforce_all(broker: &Broker, orphans: &mut BTreeMap<StreamId, Tick>) ->
     orphans.retain(|id, _| undefined.contains_key(id));
     for id in undefined.into_keys().filter(|id| broker.cluster.leads(id.0)) {
         let now = broker.clock.tick();
-        if now.since(*orphans.entry(id).or_insert(now)) >= ORPHAN_MS {
+        if now.since(*orphans.entry(id).or_insert(now)) >= ORPHAN_TIMEOUT_MS {
             trim(broker, id, scan::offsets(broker, id).end).await?;
         }
     }
@@ -210,8 +210,11 @@ mod tests {
         let mut guard = DiskGuard::default();
         let mut check = |used, free, now| guard.cap(used, free, (1_000, 1_100), Tick(now));
         assert_eq!([check(900, 1_100, 0), check(900, 1_090, 1)], [None, Some(890)]);
-        assert_eq!([check(950, 1_090, 2 * REPEAT_MS), check(950, 1_040, 0)], [Some(890), Some(840)]);
-        assert_eq!([check(840, 900, 1), check(840, 900, 2), check(840, 900, 1 + REPEAT_MS)], [700, 700, 500].map(Some));
+        assert_eq!([check(950, 1_090, 2 * CAP_REDUCTION_INTERVAL_MS), check(950, 1_040, 0)], [Some(890), Some(840)]);
+        assert_eq!(
+            [check(840, 900, 1), check(840, 900, 2), check(840, 900, 1 + CAP_REDUCTION_INTERVAL_MS)],
+            [700, 700, 500].map(Some)
+        );
         assert_eq!([check(500, 1_200, 0), check(500, 400, 0), check(500, 600, 0)], [None, None, Some(250)]);
     }
 }

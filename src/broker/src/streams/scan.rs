@@ -127,7 +127,9 @@ fn choose_stream(broker: &Broker, filter: &str) -> Result<String, StreamError> {
     let recorded = |name: &str, relates: fn(&str, &str) -> bool| {
         let stream = &known[name];
         let defined = stream.definition.iter().flat_map(|definition| &definition.recorded_topics);
-        defined.chain(stream.configured.iter().flat_map(|own| &own.topics)).any(|topics| relates(topics, filter))
+        defined
+            .chain(stream.configured.iter().flat_map(|settings| &settings.topics))
+            .any(|topics| relates(topics, filter))
     };
     let candidates: Vec<&str> = known.keys().map(String::as_str).filter(|name| recorded(name, overlaps)).collect();
     match candidates[..] {

@@ -65,12 +65,12 @@ pub(super) fn connect(
     queue_connack(&client, connack, &mut start);
     stats::add(|s| &s.connections, 1);
     report(broker, ClientEvent::Accepted { client: &client, keep_alive: connect.keep_alive });
-    note_topics(broker, &client, &connect, &limits, &start);
+    report_suspicious_topics(broker, &client, &connect, &limits, &start);
 
     client_lock.connect(&client);
-    let shares = subscribe_again(broker, &client, &mut start);
+    let shares = restore_subscriptions(broker, &client, &mut start);
     rights::catch_up(broker, &client, &start.subscriber, &access);
-    close_if_overtaken(broker, &client, &start);
+    close_if_unservable(broker, &client, &start);
     resume_queues(broker, &client, &start, &shares);
     report(broker, ClientEvent::Connected { client: &client });
 
@@ -145,8 +145,8 @@ fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &L
     );
     if is_nightjar(connect) {
         let clock = broker.loops.clock(broker.clock.now());
-        let told = [(BRIDGE_PROPERTY.to_owned(), ids::broker_id_hex(broker)), (CLOCK_PROPERTY.to_owned(), clock)];
-        connack.properties.user_properties.extend(told);
+        let properties = [(BRIDGE_PROPERTY.to_owned(), ids::broker_id_hex(broker)), (CLOCK_PROPERTY.to_owned(), clock)];
+        connack.properties.user_properties.extend(properties);
     }
     connack
 }
@@ -172,7 +172,13 @@ fn queue_connack(client: &Arc<ClientHandle>, connack: ConnAck, start: &mut Sessi
 }
 
 /// Reports the will and the resumed subscriptions if they may not do what the client expects.
-fn note_topics(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &Limits, start: &SessionStart) {
+fn report_suspicious_topics(
+    broker: &Broker,
+    client: &ClientHandle,
+    connect: &Connect,
+    limits: &Limits,
+    start: &SessionStart,
+) {
     if let Some(will) = &connect.will {
         if let Some(prefix) = prefixes::find(broker, limits, Usage::Publish, &will.topic) {
             notices::prefix_used(broker, client, prefix, &will.topic, None);
@@ -194,7 +200,7 @@ fn note_topics(broker: &Broker, client: &ClientHandle, connect: &Connect, limits
 }
 
 /// Connects the client to its subscriber, and restores the session's subscriptions. Returns the shared ones.
-fn subscribe_again(broker: &Broker, client: &Arc<ClientHandle>, start: &mut SessionStart) -> Vec<Arc<str>> {
+fn restore_subscriptions(broker: &Broker, client: &Arc<ClientHandle>, start: &mut SessionStart) -> Vec<Arc<str>> {
     let session = start.queue();
     // Include muted subscriptions: they have no route now, but may regain one.
     let shares: Vec<Arc<str>> = start.filters.keys().filter(|filter| is_shared(filter)).cloned().collect();
@@ -215,13 +221,13 @@ fn subscribe_again(broker: &Broker, client: &Arc<ClientHandle>, start: &mut Sess
 }
 
 /// Closes a new connection that cannot be served, or that has lost a race with a shutdown or a takeover.
-fn close_if_overtaken(broker: &Broker, client: &ClientHandle, start: &SessionStart) {
+fn close_if_unservable(broker: &Broker, client: &ClientHandle, start: &SessionStart) {
     let unusable = client.lock().close;
     // The broker may have begun to stop before this connection was registered.
     let stopping = broker.drain.is_stopping().then_some(CloseReason::ShuttingDown);
     // A connection on another node may have taken the session meanwhile.
-    let ours = |of: &SessionBinding| takeover::still_owns(broker, of, &start.subscriber);
-    let lost = start.binding.as_ref().is_some_and(|of| !ours(of)).then_some(CloseReason::TakenOver);
+    let owns_session = |binding: &SessionBinding| takeover::still_owns(broker, binding, &start.subscriber);
+    let lost = start.binding.as_ref().is_some_and(|binding| !owns_session(binding)).then_some(CloseReason::TakenOver);
     if let Some(close) = unusable.or(stopping).or(lost) {
         client.close(close);
     }

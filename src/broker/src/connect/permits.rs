@@ -36,25 +36,25 @@ const USER_LIMIT: ConnectError = ConnectError::new(
 );
 
 /// Counts a connection against its address, if addresses are limited.
-pub(crate) type AddressPlace = Option<Box<QuotaGuard<IpAddr>>>;
+pub(crate) type AddressPermit = Option<Box<QuotaGuard<IpAddr>>>;
 
 /// The permits of one connection. Dropping this value releases them.
-pub(crate) struct Places {
+pub(crate) struct ConnectionPermits {
     _listener: ConnectionPermit,
-    _address: AddressPlace,
+    _address: AddressPermit,
 }
 
 /// Counts a socket against its address, if addresses are limited.
-pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<AddressPlace, ConnectRefused> {
+pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<AddressPermit, ConnectRefused> {
     let limits = broker.limits.load();
-    let bounds = QuotaLimits {
+    let quota_limits = QuotaLimits {
         connections: limits.connections_per_address,
         arrivals: limits.connect_rate_per_address,
         rate: RateLimit::default(),
     };
-    let Some(address) = remote.ip().map(network).filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
-    match broker.counts.addresses.add_half_open(address, &bounds, broker.clock.tick()) {
-        Ok(place) => Ok(Some(Box::new(place))),
+    let Some(address) = remote.ip().map(network).filter(|_| !quota_limits.is_unlimited()) else { return Ok(None) };
+    match broker.counts.addresses.add_half_open(address, &quota_limits, broker.clock.tick()) {
+        Ok(permit) => Ok(Some(Box::new(permit))),
         Err(why) => {
             stats::add(|s| &s.refused_address, 1);
             Err(ConnectRefused::TooMany(match why {
@@ -67,12 +67,12 @@ pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<A
 
 /// Counts a client against its listener, address and user. The client takes over the permits of `old`, its previous
 /// connection.
-pub(super) fn take(
+pub(super) fn acquire(
     broker: &Broker,
-    (listener, mut address): (HalfOpenPermit, AddressPlace),
+    (listener, mut address): (HalfOpenPermit, AddressPermit),
     client: &AuthenticatedClient,
     old: Option<&ClientHandle>,
-) -> Result<(Places, UserQuota), ConnectError> {
+) -> Result<(ConnectionPermits, UserQuota), ConnectError> {
     let AuthenticatedClient { ingress, limits, authenticated, .. } = client;
     let identity = &authenticated.identity;
     if old.is_none()
@@ -86,8 +86,8 @@ pub(super) fn take(
         .connect(same_listener)
         .map_err(|why| ConnectError::new(ReasonCode::QuotaExceeded, Cause::ListenerConnections, why))?;
     if let Some(address) = &mut address {
-        let of = |ingress: &Ingress| ingress.client_address.ip().map(network);
-        let same_address = old.is_some_and(|old| of(&old.ingress) == of(ingress));
+        let network_of = |ingress: &Ingress| ingress.client_address.ip().map(network);
+        let same_address = old.is_some_and(|old| network_of(&old.ingress) == network_of(ingress));
         address.connect(same_address).map_err(|_| {
             stats::add(|s| &s.refused_address, 1);
             ADDRESS_LIMIT
@@ -101,5 +101,5 @@ pub(super) fn take(
             stats::add(|s| &s.refused_user, 1);
             USER_LIMIT
         })?;
-    Ok((Places { _listener: listener, _address: address }, user_quota))
+    Ok((ConnectionPermits { _listener: listener, _address: address }, user_quota))
 }

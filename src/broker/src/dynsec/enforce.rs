@@ -18,36 +18,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The maximum number of sessions that are updated while a log entry is applied.
-const MAX_AT_ONCE: usize = 256;
+const MAX_INLINE_SESSIONS: usize = 256;
 /// The maximum number of users that are looked up individually. For more, scanning all sessions is faster.
-const MAX_LISTED: usize = 10_000;
+const MAX_USER_LOOKUPS: usize = 10_000;
 /// The number of sessions that are updated before the task yields.
-const AT_A_TIME: usize = 64;
+const BATCH_SIZE: usize = 64;
 /// How often to check for expired users.
-const PERIOD: Duration = Duration::from_millis(200);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The task that enforces large changes and time-based changes.
 pub(crate) async fn run(broker: Arc<Broker>) {
     let (backlog, directory) = (&broker.dynsec.backlog, &broker.dynsec.directory);
-    let (mut before, mut removal, mut has_warned) = (backlog.since, None, false);
+    let (mut last_check, mut removal, mut has_warned) = (backlog.since, None, false);
     loop {
         match directory.has_been_on() {
-            true => drop(task::timeout(PERIOD, backlog.changed.notified()).await),
+            true => drop(task::timeout(EXPIRY_CHECK_INTERVAL, backlog.changed.notified()).await),
             false => backlog.changed.notified().await,
         }
         let now = broker.clock.now();
-        let mut concerned = Concerned::by_time(&directory.read(), std::mem::replace(&mut before, now), now);
+        let mut affected = Concerned::by_time(&directory.read(), std::mem::replace(&mut last_check, now), now);
         let count = {
-            let (waiting, count) = &mut *backlog.pending.lock();
-            concerned.merge(std::mem::take(waiting));
+            let (pending, count) = &mut *backlog.pending.lock();
+            affected.merge(std::mem::take(pending));
             *count
         };
-        if !concerned.is_empty() {
-            in_turns(&broker, &concerned).await;
+        if !affected.is_empty() {
+            enforce_in_batches(&broker, &affected).await;
         }
         backlog.applied.send_replace(count);
-        removed::see_to_removed(&broker, &mut removal);
-        let note = requests::why_nobody_logs_in(&broker);
+        removed::start_cleanup(&broker, &mut removal);
+        let note = requests::password_login_warning(&broker);
         if let (Some(note), false) = (note, std::mem::replace(&mut has_warned, note.is_some())) {
             tracing::warn!("{note}");
         }
@@ -55,14 +55,14 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 }
 
 /// Updates the rights of the affected sessions on this node, immediately or in the background.
-pub(super) fn change(broker: &Broker, concerned: Concerned) {
-    match few_concerned(broker, &concerned) {
-        Some(few) => {
-            if few.iter().filter(|subscriber| hold_to_roles(broker, subscriber, &concerned)).count() > 0 {
+pub(super) fn enforce_change(broker: &Broker, affected: Concerned) {
+    match affected_sessions_if_few(broker, &affected) {
+        Some(sessions) => {
+            if sessions.iter().filter(|subscriber| enforce_on_session(broker, subscriber, &affected)).count() > 0 {
                 rights::invalidate_decisions(broker);
             }
         }
-        None => broker.dynsec.backlog.add(concerned),
+        None => broker.dynsec.backlog.add(affected),
     }
     // The cached routes of unaffected publishers may have been built without an authorization check.
     broker.routes.invalidate();
@@ -74,30 +74,30 @@ pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId) {
     let all: Vec<_> = broker.routes.in_shard(shard).values().cloned().collect();
     all.iter().for_each(|subscriber| rights::on_login(broker, subscriber, false));
     if shard == SHARD && broker.dynsec.directory.has_been_on() {
-        change(broker, Concerned::everyone());
+        enforce_change(broker, Concerned::everyone());
     }
 }
 
 /// The sessions that a change may affect, or `None` if there are too many to update inline.
-fn few_concerned(broker: &Broker, concerned: &Concerned) -> Option<Vec<Arc<Subscriber>>> {
-    let users = concerned.users(&broker.dynsec.directory.read(), MAX_AT_ONCE);
+fn affected_sessions_if_few(broker: &Broker, affected: &Concerned) -> Option<Vec<Arc<Subscriber>>> {
+    let users = affected.users(&broker.dynsec.directory.read(), MAX_INLINE_SESSIONS);
     let Some(users) = users else {
         let stored = broker.routes.persistent_count();
-        return (stored + broker.registry.connected() <= MAX_AT_ONCE).then(|| routes::all_subscribers(broker));
+        return (stored + broker.registry.connected() <= MAX_INLINE_SESSIONS).then(|| routes::all_subscribers(broker));
     };
-    let few = broker.dynsec.owners.sessions_of(&users, MAX_AT_ONCE + 1);
-    (few.len() <= MAX_AT_ONCE).then_some(few)
+    let sessions = broker.dynsec.owners.sessions_of(&users, MAX_INLINE_SESSIONS + 1);
+    (sessions.len() <= MAX_INLINE_SESSIONS).then_some(sessions)
 }
 
-async fn in_turns(broker: &Broker, concerned: &Concerned) {
-    let users = concerned.users(&broker.dynsec.directory.read(), MAX_LISTED);
+async fn enforce_in_batches(broker: &Broker, affected: &Concerned) {
+    let users = affected.users(&broker.dynsec.directory.read(), MAX_USER_LOOKUPS);
     let subscribers = match users {
         Some(users) => broker.dynsec.owners.sessions_of(&users, usize::MAX),
         None => routes::all_subscribers(broker),
     };
-    for some in subscribers.chunks(AT_A_TIME) {
-        for subscriber in some {
-            hold_to_roles(broker, subscriber, concerned);
+    for batch in subscribers.chunks(BATCH_SIZE) {
+        for subscriber in batch {
+            enforce_on_session(broker, subscriber, affected);
         }
         task::yield_now().await;
     }
@@ -105,15 +105,15 @@ async fn in_turns(broker: &Broker, concerned: &Concerned) {
 }
 
 /// Updates a session's rights, and closes its connection if necessary. Returns whether the change affects the session.
-fn hold_to_roles(broker: &Broker, subscriber: &Arc<Subscriber>, concerned: &Concerned) -> bool {
+fn enforce_on_session(broker: &Broker, subscriber: &Arc<Subscriber>, affected: &Concerned) -> bool {
     let (user, client) = (subscriber.user(), subscriber.client().clone());
-    let has_changed = concerned.ends(&broker.dynsec.directory.read(), user.as_deref());
-    if !has_changed && !concerned.renews(user.as_deref()) {
+    let has_changed = affected.ends(&broker.dynsec.directory.read(), user.as_deref());
+    if !has_changed && !affected.renews(user.as_deref()) {
         return false;
     }
     // Operators have no user name, but are not anonymous clients. This broker's bridges continue with their new rights.
-    let is_ours = |method| matches!(method, "admin" | "bridge");
-    if let Some(client) = client.filter(|client| has_changed && !is_ours(client.info.identity.method)) {
+    let is_internal = |method| matches!(method, "admin" | "bridge");
+    if let Some(client) = client.filter(|client| has_changed && !is_internal(client.info.identity.method)) {
         broker.dynsec.close_after_response(&client, CloseReason::RightsChanged);
     }
     rights::enforce_access(broker, subscriber);
