@@ -124,7 +124,8 @@ impl Broker {
         access: Access,
         cluster: Option<Arc<dyn ClusterHandle>>,
     ) -> Arc<Self> {
-        let (cluster, routes) = (Cluster::new(cluster), Routes::new(store.shard_count()));
+        let cluster = Cluster::new(cluster);
+        let routes = Routes::new(store.shard_count());
         let dynsec = DynamicSecurity::new(&store, clock.now());
         access.auth.use_directory(dynsec.directory.clone());
         // Epochs increase across restarts, so that an earlier process's connection is never mistaken for a current one.

@@ -279,7 +279,8 @@ fn publish_state(
     let node = broker.cluster.own_name();
     // A lost connection is reported by another node than its own, so the node is unknown.
     let node = json!(node.as_deref().filter(|_| why != LOST_REASON));
-    let (since, why) = (Time(since), json!(why));
+    let since = Time(since);
+    let why = json!(why);
     let details = format!(r#"{{"connected":{is_connected},"since":"{since}","why":{why},"node":{node}}}"#);
     let state = if is_connected { "1" } else { "0" };
     let expires = is_offline.then(|| broker.clock.now().plus_seconds(OFFLINE_RETENTION_SECONDS));
@@ -289,7 +290,8 @@ fn publish_state(
         let mut message = Message::new(&topic, &[], payload.as_bytes());
         (message.retain, message.qos) = (true, QoS::AtLeastOnce);
         message.expires = expires;
-        let (mut ops, now) = (Vec::new(), broker.clock.now());
+        let mut ops = Vec::new();
+        let now = broker.clock.now();
         if has_retained_limit(broker) {
             let before = retained::message(broker, &topic).map(|(before, _)| before.size());
             broker.presence_topics.replace(before, message.size());
@@ -310,12 +312,14 @@ fn has_retained_limit(broker: &Broker) -> bool {
 
 /// Recounts the presence topics, if their number could decide whether a client's message is retained.
 fn recount_topics(broker: &Broker) {
-    let (stored, limits) = (broker.store.stored(), broker.limits.load().total());
+    let stored = broker.store.stored();
+    let limits = broker.limits.load().total();
     if stored.retained < limits.retained / 2 && stored.retained_bytes < limits.retained_bytes / 2 {
         return;
     }
     // Wait for this thread's last messages to be applied. Otherwise they would count as a client's.
-    let (published, deadline) = (broker.store.submitted(), broker.clock.tick().plus_millis(COUNT_WAIT_MS));
+    let published = broker.store.submitted();
+    let deadline = broker.clock.tick().plus_millis(COUNT_WAIT_MS);
     while broker.store.applied() < published {
         if broker.clock.tick() >= deadline || broker.presence.is_stopped() {
             return;

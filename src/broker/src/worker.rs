@@ -41,7 +41,8 @@ impl Worker {
         });
         task::spawn(flush::flusher(Arc::clone(&event_loop)));
         task::spawn({
-            let (event_loop, clock) = (Arc::clone(&event_loop), broker.clock.clone());
+            let event_loop = Arc::clone(&event_loop);
+            let clock = broker.clock.clone();
             async move { event_loop.timers.run(clock).await }
         });
         if first {

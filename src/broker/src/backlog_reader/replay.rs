@@ -173,9 +173,11 @@ impl RetainedReplay {
         let pinned: Vec<_> =
             pinnable.filter_map(|(shard, message)| Some((message, pins::key_for(broker, shard, message)?))).collect();
         let mut state = client.lock();
-        let (mut complete, mut last) = (true, None);
+        let mut complete = true;
+        let mut last = None;
         for RetainedMessage { message, present_since_index, at } in page {
-            let (name, mut message) = (message.topic(), state.newest_retained(message));
+            let name = message.topic();
+            let mut message = state.newest_retained(message);
             let now = broker.time.now_for(message.expires, now);
             let options = overlaps.options(self.options, name);
             let qos = message.qos.min(options.qos);

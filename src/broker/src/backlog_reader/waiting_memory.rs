@@ -16,7 +16,8 @@ pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
     let divisor = if broker.pressure.memory() { PRESSURE_DIVISOR } else { 1 };
     let limit = usize::try_from(Pool::Backlogs.limit(broker.limits.load().memory_mark) / divisor).unwrap_or(usize::MAX);
     let headroom = eviction_headroom(limit as u64) as usize;
-    let (mut holders, mut largest) = (Vec::new(), 0);
+    let mut holders = Vec::new();
+    let mut largest = 0;
     for client in broker.registry.clients() {
         let (held, message) = {
             let state = client.lock();

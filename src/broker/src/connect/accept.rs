@@ -26,7 +26,8 @@ static FILE_LIMIT_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
 /// Accepts a socket, or closes it if there are too many.
 pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener: &Arc<Listener>, socket: NewSocket) {
-    let (limits, now) = (broker.limits.load(), broker.clock.tick());
+    let limits = broker.limits.load();
+    let now = broker.clock.tick();
     let half_open = broker.counts.half_open.load(Ordering::Relaxed);
     let permit = if half_open.saturating_sub(broker.counts.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open
     {
@@ -86,7 +87,8 @@ async fn open(
     permit: HalfOpenPermit,
     socket: NewSocket,
 ) -> Option<(Box<Connection>, ConnectionPermits)> {
-    let (mut remote, name) = (socket.remote(), Arc::clone(&listener.name));
+    let mut remote = socket.remote();
+    let name = Arc::clone(&listener.name);
     let mut claimed_user = None;
     let result = handshake(&broker, &event_loop, listener, permit, socket, &mut remote, &mut claimed_user).await;
     match result {
@@ -123,12 +125,14 @@ async fn handshake(
     let address_permit = if is_proxied { None } else { permits::count_address(broker, &peer_address)? };
     let memory = HandshakeMemory::new(broker);
     let opening = async {
-        let (may_hold, mut read) = (|bytes| memory.may_hold(bytes), Vec::new());
+        let may_hold = |bytes| memory.may_hold(bytes);
+        let mut read = Vec::new();
         let accepted = nightjar_transport::accept_within(socket, &settings.transport, &may_hold, Some(&mut read)).await;
         let accepted = accepted.map_err(|refused| match &refused {
             // As with a wrong password, report the name that the client claims.
             AcceptError::Certificate { name, .. } => {
-                let (cause, reason) = (cause_of_transport(&refused), refused.to_string());
+                let cause = cause_of_transport(&refused);
+                let reason = refused.to_string();
                 ConnectRefused::Denied { client_id: String::new(), user: name.clone(), cause, reason }
             }
             _ => refused.into(),

@@ -135,7 +135,8 @@ async fn try_acquire(
     will: Option<Will>,
     is_optimistic: bool,
 ) -> Result<Option<SessionStart>, ConnectError> {
-    let (connect, limits) = (&client.connect, &client.limits);
+    let connect = &client.connect;
+    let limits = &client.limits;
     let expiry = limits.expiry(connect);
     let shard = broker.store.shard_of(client_id);
     let must_store = expiry > 0 || will.is_some();
@@ -219,7 +220,8 @@ async fn try_acquire(
     ops.append(&mut broker.cluster.deferred_detaches.take(shard));
     ops.push((shard, takeover::attach_op(broker, attach)));
     if broker.cluster.has_group_queues() && (expiry > 0 || resumes) {
-        let (client_id, window) = (Arc::clone(client_id), limits.window(connect));
+        let client_id = Arc::clone(client_id);
+        let window = limits.window(connect);
         ops.push((shard, Op::SetWindow { client_id, epoch, window }));
     }
     if has_ledger && (must_store || resumes) {

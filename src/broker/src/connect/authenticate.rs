@@ -201,8 +201,8 @@ async fn deny(
 
 /// A refusal that names the client and the user, unless the user name may be a token.
 fn refused_login(access: &Access, connect: &Connect, cause: Cause, why: String) -> ConnectRefused {
-    let (client_id, user) =
-        (connect.client_id.clone(), connect.username.as_deref().map(|user| access.auth.shown_refused(user)));
+    let client_id = connect.client_id.clone();
+    let user = connect.username.as_deref().map(|user| access.auth.shown_refused(user));
     ConnectRefused::Denied { client_id, user: user.unwrap_or_default().to_owned(), cause, reason: why }
 }
 

@@ -39,7 +39,8 @@ pub(super) fn connect(
     mut start: SessionStart,
     user_quota: UserQuota,
 ) -> Connection {
-    let (is_assigned, mount_point) = (client.needs_assigned_id, client.login.mount_point.clone());
+    let is_assigned = client.needs_assigned_id;
+    let mount_point = client.login.mount_point.clone();
     let AuthenticatedClient { socket, ingress, tls, event_loop, connect, rest, limits, access, authenticated, .. } =
         client;
     let Authenticated { identity, method, data } = authenticated;
@@ -127,7 +128,8 @@ fn new_handle(
     let subscriber = &start.subscriber;
     // A persistent session's subscriber outlives connections, so each connection gets its own ID.
     let id = if start.queue().is_some() { broker.ids.new_id() } else { subscriber.id };
-    let (client_id, backlog_reader) = (Arc::clone(&subscriber.client_id), Arc::clone(&broker.backlog_reader));
+    let client_id = Arc::clone(&subscriber.client_id);
+    let backlog_reader = Arc::clone(&broker.backlog_reader);
     Arc::new_cyclic(|client| {
         state.client = Weak::clone(client);
         ClientHandle::new(id, client_id, state.version, info, socket, event_loop, backlog_reader, subscriber, state)

@@ -42,7 +42,8 @@ pub(super) async fn attach(
     half_open: (HalfOpenPermit, AddressPermit),
 ) -> Result<(Connection, ConnectionPermits), ConnectRefused> {
     refuse::ensure_serving(broker, &socket, &ingress, &request).await?;
-    let (limits, access) = (ingress.listener.limits(), broker.access.load_full());
+    let limits = ingress.listener.limits();
+    let access = broker.access.load_full();
     let checked = handshake::check_connect(broker, &request.connect, &limits);
     let reserved = is_bridge(&request.connect.client_id) && !ingress.listener.settings().bridge;
     let checked = match reserved {

@@ -85,7 +85,9 @@ impl Connection {
         }
         self.check_publish(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
         let route = self.resolve(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
-        let (mut digest, mut is_reused, mut arrival) = (0, false, Arrival::New);
+        let mut digest = 0;
+        let mut is_reused = false;
+        let mut arrival = Arrival::New;
         if publish.qos == QoS::ExactlyOnce {
             // The digest omits the retain flag, because some bridges change it when they retransmit a message.
             let properties = publish.properties.forwarded(&mut results.scratch);
@@ -544,7 +546,8 @@ impl Connection {
             && self.broker.cluster.has_group_queues()
         {
             // Otherwise the store would count the next message sent as waiting, and a full queue could drop it.
-            let (client_id, epoch) = (Arc::clone(&self.client.client_id), binding.epoch);
+            let client_id = Arc::clone(&self.client.client_id);
+            let epoch = binding.epoch;
             results.ops.push((binding.shard, Op::SetWindow { client_id, epoch, window }));
         }
         self.record_ack(results, acked)

@@ -80,7 +80,8 @@ impl Connection {
         };
         if self.has_publications() && !results.ops.iter().rev().any(is_record) {
             let message = Arc::new(Message::new("", &[], &[]));
-            let (targets, variants) = (Vec::new(), Box::default());
+            let targets = Vec::new();
+            let variants = Box::default();
             // The record has digest 0, so it does not suppress a message that has recipients in this shard.
             let record = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: results.now };
             results.ops.push((binding.shard, record));

@@ -40,7 +40,8 @@ impl QueuedJobs {
     }
 
     fn add(&mut self, GroupTarget { share, holder, .. }: &GroupTarget) {
-        let (jobs, has_unassigned) = (self.0.get_or_insert_default(), holder.is_none());
+        let jobs = self.0.get_or_insert_default();
+        let has_unassigned = holder.is_none();
         match jobs.binary_search_by(|job| job.share.cmp(share)) {
             Ok(at) => (jobs[at].has_unassigned, jobs[at].submitted) = (jobs[at].has_unassigned || has_unassigned, None),
             Err(at) => jobs.insert(at, QueuedJob { share: Arc::clone(share), has_unassigned, submitted: None }),
@@ -62,7 +63,8 @@ mod tests {
     use nightjar_shard::QueueLimits;
 
     fn target(share: &str) -> GroupTarget {
-        let (qos, limits) = (QoS::AtLeastOnce, QueueLimits::UNLIMITED);
+        let qos = QoS::AtLeastOnce;
+        let limits = QueueLimits::UNLIMITED;
         GroupTarget { share: share.into(), qos, limits, holder: None, incarnation: 0 }
     }
 

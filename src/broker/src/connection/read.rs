@@ -251,7 +251,8 @@ impl Connection {
     fn handle_all(&mut self, results: &mut ReadResults, input: &[u8]) -> (usize, Result<(), DisconnectCause>) {
         self.refresh_routes();
         self.queued_jobs.remove_applied(|| self.broker.store.applied());
-        let (version, max_packet) = (self.client.version, self.limits.max_packet);
+        let version = self.client.version;
+        let max_packet = self.limits.max_packet;
         let is_resuming = self.broker.cluster.is_resuming();
         let (mut consumed, mut packets, mut op_bytes) = (0, 0, 0);
         let mut is_store_full = self.broker.store.is_full();

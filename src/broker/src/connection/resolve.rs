@@ -62,7 +62,8 @@ impl Connection {
     }
 
     fn new_route(&self, sent: &str) -> Result<Route, DisconnectCause> {
-        let (broker, client_id) = (&*self.broker, &self.client.client_id);
+        let broker = &*self.broker;
+        let client_id = &self.client.client_id;
         let invalid = |why| Err(DisconnectCause::Violation(ReasonCode::TopicNameInvalid, why));
         let resolved = self.resolver().topic(sent);
         let delay = Delay::from_name(&resolved);

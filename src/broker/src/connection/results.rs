@@ -179,7 +179,10 @@ mod tests {
 
     #[test]
     fn consecutive_acknowledgements_share_an_operation() {
-        let (mut results, shard, session, other) = (ReadResults::default(), ShardId(0), SessionId(1), SessionId(2));
+        let mut results = ReadResults::default();
+        let shard = ShardId(0);
+        let session = SessionId(1);
+        let other = SessionId(2);
         for (op_session, sequence, received) in
             [(session, 1, false), (session, 2, false), (session, 3, true), (other, 1, true)]
         {

@@ -54,7 +54,8 @@ impl Connection {
             method,
             rest,
         } = start;
-        let (now, is_v5) = (broker.clock.tick(), connect.version == Version::V5);
+        let now = broker.clock.tick();
+        let is_v5 = connect.version == Version::V5;
         let announced = if is_v5 { limits.receive_maximum.into() } else { 65_535 };
         let alias_maximum = if is_v5 { limits.topic_alias_maximum } else { 0 };
         let throttle = Throttle::new(limits.rate, user_quota.as_ref().map(|quota| (limits.user_rate, &quota.rates)));

@@ -266,7 +266,8 @@ impl Connection {
         let replays = || granted.iter().filter(|grant| grant.replay);
         let resubscribed: HashSet<&str> = replays().filter(|grant| grant.existed).map(|grant| &*grant.filter).collect();
         self.drop_replays(results, &resubscribed);
-        let (first, mut seen) = (results.new_replays.len(), HashSet::new());
+        let first = results.new_replays.len();
+        let mut seen = HashSet::new();
         for grant in
             replays().rev().filter(|grant| !resubscribed.contains(&*grant.filter) || seen.insert(&*grant.filter))
         {

@@ -49,7 +49,8 @@ impl Handle {
 
     /// Selects a bridge's incoming dead letters. Returns `None` if it has none, which saves a scan of all dead letters.
     fn select_unmatched(&self, client_id: &str) -> Option<Selection> {
-        let (store, destination) = (&self.broker.store, destination(client_id));
+        let store = &self.broker.store;
+        let destination = destination(client_id);
         store
             .lock(store.shard_of(&destination))
             .dead_letters_for(&destination.as_str().into(), Reason::Unmatched)
@@ -134,7 +135,8 @@ impl Handle {
         let broker = &*self.broker;
         let client = broker.registry.find(client_id)?;
         let bridge = client.subscriber.upgrade()?;
-        let (limits, now) = (broker.limits.load(), broker.clock.now());
+        let limits = broker.limits.load();
+        let now = broker.clock.now();
         let name = limits.resolver(client.info.mount_point.as_deref()).topic(sent);
         // Topics with `$` are reserved or are commands, which only a connection handles.
         let is_valid = !sent.starts_with('$')

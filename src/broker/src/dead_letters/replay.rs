@@ -97,7 +97,9 @@ impl Target {
         }
         let subscriptions =
             session.subscriptions().map(|(filter, state)| (Arc::clone(filter), state.clone())).collect();
-        let (id, limits, used) = (session.id(), *session.limits(), (session.queued(), session.queued_bytes()));
+        let id = session.id();
+        let limits = *session.limits();
+        let used = (session.queued(), session.queued_bytes());
         drop(state);
         let receivers = broker.routes.subscriber(shard, id).into_iter().collect();
         Ok(Self { shard, key: QueueKey::Session(id), receivers, subscriptions, limits, used })

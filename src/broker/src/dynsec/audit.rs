@@ -13,7 +13,9 @@ static DENIED_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(1));
 /// Writes a line for each command of a request.
 pub(super) fn log(applied: &Applied) {
     let Some(Audit { asker, commands }) = &applied.audit else { return };
-    let (who, address, at) = (escape(&asker.who), escape(&asker.address), asker.at.to_date_time());
+    let who = escape(&asker.who);
+    let address = escape(&asker.address);
+    let at = asker.at.to_date_time();
     let request = format!("{:016x}", applied.request);
     // The first outcome belongs to `Command::AskedBy`, which only identifies the requester.
     for ((command, subject), outcome) in commands.iter().zip(applied.outcomes.iter().skip(1)) {
@@ -37,7 +39,9 @@ pub(crate) fn log_denied(origin: &Origin, now: Tick) {
 
 /// Logs a request that was not committed in time. If it is committed later, its commands are logged then.
 pub(super) fn log_timeout(origin: &Origin, request: u64) {
-    let (who, address, request) = (escape(&origin.who), escape(&origin.address), format!("{request:016x}"));
+    let who = escape(&origin.who);
+    let address = escape(&origin.address);
+    let request = format!("{request:016x}");
     tracing::info!(
         target: AUDIT, %who, %address, %request,
         "dynamic security request timed out, but may still be applied"

@@ -112,7 +112,8 @@ fn describe_listener(listener: &Listener) -> Vec<OpenListener> {
 
 /// Whether the client is currently authorized to send requests to `endpoint`.
 fn may_control(broker: &Broker, client: &ClientHandle, endpoint: Endpoint) -> bool {
-    let (access, identity) = (broker.access.load(), &client.info.identity);
+    let access = broker.access.load();
+    let identity = &client.info.identity;
     access.recheck_login(identity, &client.client_id, &client.info.ingress).is_ok()
         && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
 }
@@ -156,7 +157,8 @@ fn send_response(
         receivers.retain(|receiver| is_same_connection(receiver, requester));
     }
     let message = |text: &str| Arc::new(Message::new(endpoint.response_topic(), &[], text.as_bytes()));
-    let (complete, too_large) = (message(&response.to_text()), message(TOO_LARGE));
+    let complete = message(&response.to_text());
+    let too_large = message(TOO_LARGE);
     drop(response);
     for receiver in &receivers {
         let Some(client) = receiver.handle.client().clone() else { continue };

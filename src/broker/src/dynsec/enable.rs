@@ -87,7 +87,9 @@ impl Handle {
 /// The commands to commit, as one log entry so that no message is dropped in between.
 async fn plan(broker: &Broker, how: Enabling, keep: Option<&[LoginMethod]>) -> Result<(Vec<Command>, Impact), Refusal> {
     let remote = remote_users(broker).await;
-    let (directory, access, mut impact) = (&broker.dynsec.directory, broker.access.load(), Impact::default());
+    let directory = &broker.dynsec.directory;
+    let access = broker.access.load();
+    let mut impact = Impact::default();
     let mut commands = match how {
         Enabling::Change(Change { command, .. }) => {
             directory.read().check_enabling(&command)?;
@@ -184,7 +186,8 @@ fn unrestricted_clients(
         }
     }
     for session in routes::all_subscribers(broker) {
-        let (user, client) = (session.user(), session.client().clone());
+        let user = session.user();
+        let client = session.client().clone();
         let methods: Vec<_> = match client {
             _ if user.as_ref().is_some_and(|user| after.users.contains(user)) => continue,
             Some(_) if !session.rights().has_no_rules() => continue,
@@ -231,7 +234,8 @@ fn anonymous_listeners(broker: &Broker) -> Vec<Arc<str>> {
 
 /// Describes the clients that can log in now, but not with the same credentials afterwards.
 fn lost_logins(broker: &Broker, access: &Access, after: &PlannedState) -> Vec<String> {
-    let (directory, mut lost) = (&broker.dynsec.directory, Vec::new());
+    let directory = &broker.dynsec.directory;
+    let mut lost = Vec::new();
     if access.auth.is_empty() {
         lost.push(
             "logins are now checked: unknown user names are refused, and so are anonymous clients on listeners that do not set `anonymous`"

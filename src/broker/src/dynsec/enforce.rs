@@ -29,7 +29,9 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The task that enforces large changes and time-based changes.
 pub(crate) async fn run(broker: Arc<Broker>) {
     let (backlog, directory) = (&broker.dynsec.backlog, &broker.dynsec.directory);
-    let (mut last_check, mut removal, mut has_warned) = (backlog.since, None, false);
+    let mut last_check = backlog.since;
+    let mut removal = None;
+    let mut has_warned = false;
     loop {
         match directory.has_been_on() {
             true => drop(task::timeout(EXPIRY_CHECK_INTERVAL, backlog.changed.notified()).await),
@@ -106,7 +108,8 @@ async fn enforce_in_batches(broker: &Broker, affected: &Concerned) {
 
 /// Updates a session's rights, and closes its connection if necessary. Returns whether the change affects the session.
 fn enforce_on_session(broker: &Broker, subscriber: &Arc<Subscriber>, affected: &Concerned) -> bool {
-    let (user, client) = (subscriber.user(), subscriber.client().clone());
+    let user = subscriber.user();
+    let client = subscriber.client().clone();
     let has_changed = affected.ends(&broker.dynsec.directory.read(), user.as_deref());
     if !has_changed && !affected.renews(user.as_deref()) {
         return false;

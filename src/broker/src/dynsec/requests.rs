@@ -63,7 +63,9 @@ struct Outcomes {
 
 /// Serves a request. Its changes form one log entry, and each query sees the changes before it.
 pub(super) async fn serve(broker: &Broker, items: &mut [Asked], requester: Requester<'_>, explain: bool) -> Response {
-    let (mut commands, mut queries, mut fallbacks) = (Vec::new(), Queries::new(), Vec::new());
+    let mut commands = Vec::new();
+    let mut queries = Queries::new();
+    let mut fallbacks = Vec::new();
     for item in items.iter_mut() {
         match item.task.clone() {
             Ok(Task::Query(query)) => queries.push((commands.len(), query)),
@@ -164,7 +166,8 @@ async fn commit(
     let Origin { who, address } = origin.clone();
     let asker = Asker { who, address, at: broker.clock.now(), client: asking_client };
     commands.insert(0, Command::AskedBy(Box::new(asker)));
-    let (request, directory) = (entropy::u64(), &broker.dynsec.directory);
+    let request = entropy::u64();
+    let directory = &broker.dynsec.directory;
     directory.ask_within(
         request,
         queries.iter().map(|(changes_before, query)| (changes_before + 1, query.clone())).collect(),
@@ -184,7 +187,8 @@ async fn submit_and_wait(
     commands: Vec<Command>,
     client: Option<u64>,
 ) -> Option<Applied> {
-    let ((waiter, mut applied), limit) = (oneshot::channel(), commit_timeout(commands.len()));
+    let (waiter, mut applied) = oneshot::channel();
+    let limit = commit_timeout(commands.len());
     broker.dynsec.requests.lock().pending.insert(request, (client, waiter));
     broker.store.submit_ops(&mut vec![(SHARD, Op::ChangeUsers { request, commands })], None);
     if let Ok(applied) = task::timeout(limit, &mut applied).await {
@@ -215,7 +219,8 @@ async fn wait_until_enforced(broker: &Broker) {
 
 /// A warning if dynamic security is on, but no listener checks its passwords.
 pub(super) fn password_login_warning(broker: &Broker) -> Option<&'static str> {
-    let (access, listeners) = (broker.access.load(), broker.listeners.all());
+    let access = broker.access.load();
+    let listeners = broker.listeners.all();
     let uses_dynsec = listeners.iter().any(|listener| access.auth.asks_users(listener.settings().methods.as_deref()));
     (broker.dynsec.directory.is_on() && !listeners.is_empty() && !uses_dynsec).then_some(
         "dynamic security users cannot log in with a password because no listener uses the dynsec method; \

@@ -11,7 +11,8 @@ const STANDALONE_NODE_NAME: &str = "nightjar";
 
 /// The message for an event of the cluster node `node`, if EMQX has one for its kind.
 pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Option<Message> {
-    let (client, at) = (&event.client, json!(event.at.0));
+    let client = &event.client;
+    let at = json!(event.at.0);
     let connection = |version: Version, port: u16| {
         vec![
             ("ipaddress", json!(client.address.and_then(|address| address.ip()))),

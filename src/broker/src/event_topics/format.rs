@@ -17,7 +17,8 @@ impl Serialize for Fields {
 
 /// The message for an event of the cluster node `node`.
 pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Message {
-    let ((topic, name), client) = (names(&event.detail), &event.client);
+    let (topic, name) = names(&event.detail);
+    let client = &event.client;
     let mut fields = vec![
         ("event", json!(name)),
         ("timestamp", json!(event.at.0)),
@@ -59,7 +60,9 @@ fn names(detail: &Detail) -> (&'static str, &'static str) {
 
 /// The fields that depend on the kind of event.
 fn details(event: &QueuedEvent) -> Vec<(&'static str, Value)> {
-    let (topic, count, denied) = (("topic", json!(event.topic)), ("count", json!(event.count)), json!("deny"));
+    let topic = ("topic", json!(event.topic));
+    let count = ("count", json!(event.count));
+    let denied = json!("deny");
     match &event.detail {
         Detail::Connected { version, keep_alive, clean_start, expiry, session_present, .. } => vec![
             ("proto_name", json!(protocol_name(*version))),

@@ -151,7 +151,8 @@ fn publish_batch(broker: &Broker) -> QueueState {
 
 fn next_message(broker: &Broker, progress: &mut Progress) -> Option<Message> {
     if progress.formatted.is_empty() {
-        let (event, node) = (broker.events.pop()?, broker.cluster.own_name());
+        let event = broker.events.pop()?;
+        let node = broker.cluster.own_name();
         let format = broker.limits.load().client_event_format;
         if format != ClientEventFormat::Events {
             progress.formatted.extend(emqx::message(&event, node.as_deref()));
@@ -175,7 +176,8 @@ fn lacks_storage_for(broker: &Broker, message: &Message) -> bool {
 fn publish(broker: &Broker, message: &Message) -> Option<Position> {
     // Always stamped: a bridge's queue can receive the event while no bridge runs, for example during shutdown.
     let message = loops::with_new_stamp(broker, message);
-    let (options, mut ops) = (InternalPublish { skip_full_queues: true, ..InternalPublish::default() }, Vec::new());
+    let options = InternalPublish { skip_full_queues: true, ..InternalPublish::default() };
+    let mut ops = Vec::new();
     internal::publish_stamped(broker, &message, options, &mut ops, broker.clock.now());
     (!ops.is_empty()).then(|| broker.store.submit_ops(&mut ops, None))
 }

@@ -225,9 +225,11 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Page<WithActivity<ClientSummary>> {
-        let (node, now) = (self.own_node(), self.broker.clock.now());
+        let node = self.own_node();
+        let now = self.broker.clock.now();
         let page = if let Some(order) = order {
-            let (column, mut sorting) = (Column::for_order(order), Sorting::new(order, cursor, limit));
+            let column = Column::for_order(order);
+            let mut sorting = Sorting::new(order, cursor, limit);
             for client in self.broker.registry.clients().into_iter().filter(|client| search.matches(client, now)) {
                 let value = self.sort_value(&client, column, node.as_deref(), now);
                 sorting.offer(value, client.client_id.to_string(), || Arc::clone(&client));
@@ -250,7 +252,8 @@ impl Handle {
     /// The number of clients that [`Self::search_clients`] lists.
     #[must_use]
     pub fn count_clients(&self, search: &ClientSearch) -> usize {
-        let (now, mut count) = (self.broker.clock.now(), 0);
+        let now = self.broker.clock.now();
+        let mut count = 0;
         self.broker.registry.for_each(|client| count += usize::from(search.matches(client, now)));
         count
     }

@@ -83,7 +83,8 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Result<Page<DelayedSummary>, TablesError> {
-        let (mut after, mut items) = (cursor.and_then(parse_id), Vec::new());
+        let mut after = cursor.and_then(parse_id);
+        let mut items = Vec::new();
         for _ in 0..BATCHES_PER_PAGE {
             let positions =
                 self.next_positions(after, if filter.is_some() { BATCH_SIZE } else { BATCH_SIZE.min(limit.max(1)) });
@@ -143,7 +144,8 @@ impl Handle {
         let (store, cluster) = (&self.broker.store, &self.broker.cluster);
         let incarnation = cluster.leased_incarnation().await?;
         let positions: Vec<Position> = ids.iter().filter_map(|id| parse_id(id)).collect();
-        let (mut ops, mut count) = (Vec::new(), 0);
+        let mut ops = Vec::new();
+        let mut count = 0;
         for shard in (0..store.shard_count()).map(ShardId) {
             let mut ids: Vec<_> = positions.iter().filter(|(_, other)| *other == shard).map(|(id, _)| *id).collect();
             if !ids.is_empty() && !cluster.read_barrier(shard).await {

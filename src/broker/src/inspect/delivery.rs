@@ -103,7 +103,8 @@ impl Handle {
         let Some(session) = store.session(id) else { return };
         let (messages, bytes) = (session.queued(), session.queued_bytes());
         checks.push(Check::OfflineQueue { queue: stored_queue(session), messages, bytes });
-        let (stored, limit) = (self.broker.store.stored(), limits.total());
+        let stored = self.broker.store.stored();
+        let limit = limits.total();
         if stored.queued >= limit.queued || stored.queued_bytes >= limit.queued_bytes || self.broker.pressure.disk() {
             checks.push(Check::StorageLimit);
         }

@@ -60,7 +60,9 @@ impl Handle {
     ) -> (Page<DisconnectedClient>, usize) {
         let broker = &*self.broker;
         let earliest = within.map_or(0, |within| broker.clock.now().0.saturating_sub(millis(within)));
-        let (column, mut sorting, mut total) = (Column::for_order(order), Sorting::new(order, cursor, limit), 0);
+        let column = Column::for_order(order);
+        let mut sorting = Sorting::new(order, cursor, limit);
+        let mut total = 0;
         let own_node = self.own_node();
         for (client_id, run, last_message) in broker.incidents.offline_clients() {
             let address = run.address.as_ref().map(host);

@@ -174,10 +174,12 @@ impl Handle {
     fn findings_of_clients(&self, filter: &ClientFilter, is_selected: impl Fn(&str, &Run) -> bool) -> Findings {
         let search = ClientSearch { filter: filter.clone(), ..ClientSearch::default() };
         let clients = self.search_clients(None, &search, None, MAX_LISTED + 1).map(|findings| findings.client).items;
-        let (mut findings, has_more) = (Findings::default(), clients.len() > MAX_LISTED);
+        let mut findings = Findings::default();
+        let has_more = clients.len() > MAX_LISTED;
         (findings.is_here, findings.is_known) = (!clients.is_empty(), !clients.is_empty());
         findings.state.extend(clients.into_iter().take(MAX_LISTED).map(|client| {
-            let (link, since) = (shorten(&client.client_id).into_owned(), client.connected_at.0);
+            let link = shorten(&client.client_id).into_owned();
+            let since = client.connected_at.0;
             let fact = Fact::Client { client_id: client.client_id, user: client.user, address: client.address, since };
             Finding::new(fact, None, Some(link))
         }));
@@ -218,14 +220,16 @@ impl Handle {
     }
 
     fn share_findings(&self, share: &str, include_offline: bool) -> Findings {
-        let (mut findings, queue) = (Findings::default(), self.queue_of_share(share));
+        let mut findings = Findings::default();
+        let queue = self.queue_of_share(share);
         let members = self.broker.routes.members_of(share);
         findings.is_known = queue.is_some() || members.is_some();
         let reported = queue.filter(|queue| include_offline || !queue.is_stored);
         findings.state.extend(reported.map(|queue| Fact::SharedQueue(share.to_owned(), queue).into()));
         if include_offline && affinity::strategy_of(&self.broker.limits.load(), share) != SharedStrategy::RoundRobin {
             let backlog = |member: &Member| {
-                let (subscriber, client_id) = (&member.handle, member.handle.client_id.to_string());
+                let subscriber = &member.handle;
+                let client_id = member.handle.client_id.to_string();
                 let queue = self.queue_of(subscriber).filter(|queue| queue.is_stored && queue.messages > 0)?;
                 Some(Finding::new(Fact::MemberQueue(client_id.clone(), queue.messages), None, Some(client_id)))
             };
@@ -240,7 +244,8 @@ impl Handle {
 
 /// Checks a subscription against the access rules. A denied topic, if there is one, matches a filter in `denied`.
 fn permission(subscriber: &Subscriber, subscription: &SubscriptionOfClient, denied: &[Arc<str>]) -> Permission {
-    let (rights, whole) = (subscriber.rights(), &subscription.filter);
+    let rights = subscriber.rights();
+    let whole = &subscription.filter;
     if is_bridge(&subscriber.client_id) && rights.is_open() {
         return Permission::Bridge;
     }

@@ -156,9 +156,12 @@ impl Handle {
     /// The broker-wide limits that are currently reached.
     #[must_use]
     pub fn full_limits(&self) -> Vec<FullLimit> {
-        let (broker, limits) = (&*self.broker, self.broker.limits.load());
-        let (stored, total_limits) = (broker.store.stored(), broker.presence_topics.extend_limits(limits.total()));
-        let (queued, retained) = ((stored.queued, stored.queued_bytes), (stored.retained, stored.retained_bytes));
+        let broker = &*self.broker;
+        let limits = self.broker.limits.load();
+        let stored = broker.store.stored();
+        let total_limits = broker.presence_topics.extend_limits(limits.total());
+        let queued = (stored.queued, stored.queued_bytes);
+        let retained = (stored.retained, stored.retained_bytes);
         let refuses_queued = "QoS 1 and 2 messages for persistent sessions are refused";
         let refuses_retained = "new retained topics are refused";
         let subscriptions = broker.routes.router().len();

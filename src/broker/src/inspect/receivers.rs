@@ -32,7 +32,8 @@ impl Handle {
     pub(super) fn add_receivers(&self, findings: &mut Findings, name: &str, include_offline: bool) {
         let (mut all, _) = self.own_subscribers(name, include_offline);
         all.sort_by(|one, other| one.client_id.cmp(&other.client_id));
-        let (others, mut listed) = (&mut findings.other_receivers, [0, 0]);
+        let others = &mut findings.other_receivers;
+        let mut listed = [0, 0];
         for (number, subscriber) in all.iter().enumerate() {
             if number >= MAX_EXAMINED && subscriber.may_receive(name) {
                 others.unexamined += 1;

@@ -138,14 +138,16 @@ impl Handle {
     /// The number of messages that [`Self::retained`] lists.
     #[must_use]
     pub fn count_retained(&self, filter: &str) -> usize {
-        let (prefix, mut count) = (filter.split(['+', '#']).next().unwrap_or_default().trim_end_matches('/'), 0);
+        let prefix = filter.split(['+', '#']).next().unwrap_or_default().trim_end_matches('/');
+        let mut count = 0;
         self.for_each_retained_topic(prefix, |retained| count += usize::from(topic::matches(filter, &retained.topic)));
         count
     }
 
     /// Visits the topics that start with `prefix` and have a retained message. No lock is held during a visit.
     pub(super) fn for_each_retained_topic(&self, prefix: &str, mut visit: impl FnMut(&RetainedTopic)) {
-        let (store, now) = (&self.broker.store, self.broker.clock.now());
+        let store = &self.broker.store;
+        let now = self.broker.clock.now();
         let is_current = |retained: &&RetainedTopic| {
             retained.expires.is_none_or(|expires| expires > self.broker.time.now_for(retained.expires, now))
         };
@@ -179,8 +181,10 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Result<Option<Page<RetainedSummary>>, TablesError> {
-        let (column, mut sorting) = (Column::for_order(order), Sorting::new(order, cursor, limit));
-        let (mut from, mut seen) = (None, 0);
+        let column = Column::for_order(order);
+        let mut sorting = Sorting::new(order, cursor, limit);
+        let mut from = None;
+        let mut seen = 0;
         for _ in 0..MAX_SORTED / TOPICS_PER_LOCK {
             let page = self.retained(filter, from.as_deref(), TOPICS_PER_LOCK)?;
             seen += page.items.len();

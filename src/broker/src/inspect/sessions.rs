@@ -133,7 +133,8 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Page<SessionSummary> {
-        let (column, mut sorting) = (Column::for_order(order), Sorting::new(order, cursor, limit));
+        let column = Column::for_order(order);
+        let mut sorting = Sorting::new(order, cursor, limit);
         for subscriber in self.matching_sessions(part, words) {
             let Some(value) = self.session_sort_value(&subscriber, column) else { continue };
             sorting.offer(value, subscriber.client_id.to_string(), || Arc::clone(&subscriber));

@@ -151,7 +151,8 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Page<SubscriptionSummary> {
-        let (column, mut sorting) = (Column::for_order(order), Sorting::new(order, cursor, limit));
+        let column = Column::for_order(order);
+        let mut sorting = Sorting::new(order, cursor, limit);
         for subscriber in self.subscribers(client, topic) {
             let client_id = &subscriber.client_id;
             let node = if column == Column::Node { self.node_of_subscriber(&subscriber) } else { None };

@@ -115,7 +115,8 @@ impl Handle {
         selection: &TreeSelection<'_>,
     ) -> Result<(BTreeMap<String, RetainedLevel>, bool), TablesError> {
         let mut levels: BTreeMap<String, RetainedLevel> = BTreeMap::new();
-        let (mut sizes, mut has_more) = (BTreeMap::new(), false);
+        let mut sizes = BTreeMap::new();
+        let mut has_more = false;
         let prefix = selection.under.map(|under| format!("{under}/")).unwrap_or_default();
         self.for_each_retained_topic(&prefix, |retained| {
             let Some((name, is_topic)) = selection.level_of(&retained.topic) else { return };
@@ -149,7 +150,8 @@ impl Handle {
     /// sequence number.
     #[must_use]
     pub fn watch_topic(&self, name: &str, after: u64) -> Vec<(u64, TopicMessage)> {
-        let (recorded, node) = (self.broker.topics.watch(name, after, self.broker.clock.tick()), self.own_node());
+        let recorded = self.broker.topics.watch(name, after, self.broker.clock.tick());
+        let node = self.own_node();
         recorded.iter().map(|(sequence, message)| (*sequence, TopicMessage::new(message, node.clone()))).collect()
     }
 
@@ -176,13 +178,16 @@ impl Handle {
     /// # Errors
     /// When the tables cannot be read.
     pub fn retained_topic_message(&self, name: &str) -> Result<Option<TopicMessage>, TablesError> {
-        let (store, now) = (&self.broker.store, self.broker.clock.now());
+        let store = &self.broker.store;
+        let now = self.broker.clock.now();
         let found = store.read(store.shard_of(name), |shard, tables| {
             Ok(shard.retained(tables, name)?.zip(shard.retained_age(name).map(|age| age.at)))
         })?;
         let Some(((message, _), at)) = found else { return Ok(None) };
-        let (payload, qos) = (message.payload(), message.qos);
-        let (bytes, payload) = (payload.len(), payload[..payload.len().min(MAX_PAYLOAD)].into());
+        let payload = message.payload();
+        let qos = message.qos;
+        let bytes = payload.len();
+        let payload = payload[..payload.len().min(MAX_PAYLOAD)].into();
         let recorded = RecordedMessage { client: BY_API.into(), at, qos, retain: true, bytes, payload };
         let is_expired = message.is_expired(self.broker.time.now_for(message.expires, now));
         Ok((!is_expired).then(|| TopicMessage::new(&recorded, None)))

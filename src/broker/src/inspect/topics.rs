@@ -118,7 +118,8 @@ impl Handle {
     ) -> SeenLevels {
         let topics = &self.broker.topics;
         topics.start_tracking(self.broker.clock.tick());
-        let (now, node) = (self.broker.clock.now(), self.own_node());
+        let now = self.broker.clock.now();
+        let node = self.own_node();
         let mut seen = SeenLevels { has_forgotten: topics.has_evicted(), ..SeenLevels::default() };
         let mut found = Vec::new();
         topics.for_each_live_topic(|topic, live| {

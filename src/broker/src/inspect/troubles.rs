@@ -34,12 +34,14 @@ impl Handle {
     #[must_use]
     pub fn troubled_clients_with_causes(&self) -> Vec<(Troubled, Cause)> {
         self.collect_drops();
-        let (now, mut found) = (self.broker.clock.now(), Vec::new());
+        let now = self.broker.clock.now();
+        let mut found = Vec::new();
         self.broker.incidents.for_each_tally(|name, tally| {
             if !tally.streak.reaches(now) {
                 return;
             }
-            let (last, text) = (&tally.last, |text: &str| (!text.is_empty()).then(|| text.to_owned()));
+            let last = &tally.last;
+            let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
             let troubled = Troubled {
                 trouble: tally.trouble,
                 name: text(name),

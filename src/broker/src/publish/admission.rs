@@ -138,7 +138,8 @@ fn reserve_all(
         let in_memory = groups_with_limits(broker, source, route).filter(|(_, queue)| queue.is_none());
         for (group, members) in in_memory.filter_map(|(members, _)| Some((broker.groups.get(&members.share)?, members)))
         {
-            let (now, mut drops) = (broker.clock.now(), Drops::default());
+            let now = broker.clock.now();
+            let mut drops = Drops::default();
             let room = group.check_room(source, &limits.transient_queue, now, &mut drops);
             report_group_drops(broker, &group.share, drops);
             if let Err(quantity) = room
@@ -161,7 +162,8 @@ fn reserve_all(
         admitted.reservations.push((shard, queue_key, bytes));
     }
     for (shard, group) in admitted.groups.iter().filter(|(_, group)| group.holder.is_none()) {
-        let (queue_key, bytes) = (QueueKey::Group(Arc::clone(&group.share)), size_in_queue(source, 0));
+        let queue_key = QueueKey::Group(Arc::clone(&group.share));
+        let bytes = size_in_queue(source, 0);
         let reserved = broker.store.reserve(*shard, &queue_key, QueueOwner::Group(group.limits), bytes, &total_limits);
         reserved.map_err(|full| report_full_queue(broker, &group.share, full))?;
         admitted.reservations.push((*shard, queue_key, bytes));
@@ -202,8 +204,8 @@ pub(crate) fn admit_retained(broker: &Broker, source: &MessageView<'_>) -> Resul
 
 fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitReached> {
     let total_limits = broker.limits.load().total();
-    let (lacks_memory, lacks_disk) =
-        (!overload::has_memory_for(broker, AllocationKind::RetainedTopic, message.size()), broker.pressure.disk());
+    let lacks_memory = !overload::has_memory_for(broker, AllocationKind::RetainedTopic, message.size());
+    let lacks_disk = broker.pressure.disk();
     if (lacks_memory || lacks_disk) && !message.payload().is_empty() {
         let shard = broker.store.lock(broker.store.shard_of(message.topic()));
         // With memory durability, the table rows use memory too.

@@ -193,11 +193,13 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     if due.is_empty() {
         return false;
     }
-    let (mut ops, now) = (Vec::new(), broker.clock.now());
+    let mut ops = Vec::new();
+    let now = broker.clock.now();
     due.iter().for_each(|(id, delayed)| publish(broker, shard, *id, delayed, &mut ops, now));
     flush::flush();
     if !cluster.is_standalone() {
-        let (position, forwarded) = (broker.store.submit_ops(&mut ops, None), cluster.forwarded());
+        let position = broker.store.submit_ops(&mut ops, None);
+        let forwarded = cluster.forwarded();
         broker.store.wait(position).await;
         if let Some(forwarded) = forwarded {
             forwarded.await;

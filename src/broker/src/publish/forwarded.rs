@@ -99,7 +99,8 @@ fn deliver_to_local_group(
         _ if is_delivered => {}
         Some((_, Some(limits))) if source.qos > QoS::AtMostOnce => {
             let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { *limits };
-            let (qos, incarnation) = (source.qos, broker.cluster.incarnation());
+            let qos = source.qos;
+            let incarnation = broker.cluster.incarnation();
             let target = GroupTarget { share: Arc::clone(label), qos, limits, holder: None, incarnation };
             queued.add_group(broker.store.shard_of(share), target);
         }
@@ -131,7 +132,8 @@ fn deliver_to_local_group(
 /// A message makes two passes. The first skips suspected nodes. The second skips none, so it reaches every node even if the
 /// nodes disagree about which ones are suspected.
 fn next_in_ring(preferred: &BTreeSet<u64>, suspected: &BTreeSet<u64>, current: u64, hops: u8) -> Option<u64> {
-    let (all, hops) = (preferred | suspected, usize::from(hops));
+    let all = preferred | suspected;
+    let hops = usize::from(hops);
     if hops >= (2 * all.len()).clamp(MIN_HOPS, usize::from(HANDED_OVER) - 1) {
         return None;
     }

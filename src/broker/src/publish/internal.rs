@@ -128,7 +128,8 @@ impl Handle {
             Some(cluster.incarnation())
         };
         let Some(incarnation) = incarnation else { return ReasonCode::ServerUnavailable };
-        let (message, now) = (Arc::new(message), self.broker.clock.now());
+        let message = Arc::new(message);
+        let now = self.broker.clock.now();
         let mut ops = Vec::new();
         let code = publish_or_delay(&self.broker, &message, None, options, &mut ops, now).code;
         if !code.is_error() {

@@ -29,7 +29,8 @@ pub(super) fn add_streams(
     queued: &mut QueuedDeliveries,
     ops: &mut Vec<(ShardId, Op)>,
 ) {
-    let (is_qos0, retain) = (source.qos == QoS::AtMostOnce, source.retain || source.is_retained_by_policy);
+    let is_qos0 = source.qos == QoS::AtMostOnce;
+    let retain = source.retain || source.is_retained_by_policy;
     if is_qos0 && !has_space_for_qos0(broker, source.parts().payload.len()) {
         broker.streams.unrecorded.fetch_add(1, Ordering::Relaxed);
     } else if is_qos0 && queued.is_empty() && source.publication.is_none() {

@@ -306,7 +306,8 @@ impl Handle {
     /// Queues the retained message of `topic` again for the bridge `client_id`, at `qos`. Queues a deletion if there is
     /// no retained message. `older` is the stamp of the remote's value.
     pub fn send_retained_again(&self, client_id: &str, topic: &str, qos: QoS, older: Option<Stamp>) {
-        let (store, now) = (&self.broker.store, self.broker.clock.now());
+        let store = &self.broker.store;
+        let now = self.broker.clock.now();
         let message = match retained::message(&self.broker, topic) {
             Some((message, at)) => loops::retained_for_bridge(&self.broker, &message, at),
             None => {

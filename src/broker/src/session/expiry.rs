@@ -35,7 +35,8 @@ pub(super) const MAX_EXPIRY_SCAN_ENTRIES: u64 = 16_384;
 /// The task that handles deadlines that have passed.
 pub(crate) async fn run(broker: Arc<Broker>) {
     let mut interval = task::interval(TICK_INTERVAL);
-    let (mut due, mut ended) = (Vec::new(), EndedSessions::default());
+    let mut due = Vec::new();
+    let mut ended = EndedSessions::default();
     let mut ticks: u64 = 0;
     let permits = Arc::new(Semaphore::new(MAX_DUE_PER_TICK));
     loop {
@@ -112,7 +113,8 @@ fn expire_deduplication(broker: &Broker, ended: &mut EndedSessions) {
     if !broker.cluster.may_acknowledge() {
         return;
     }
-    let (mut newly_ended, mut ops) = (EndedSessions::default(), Vec::new());
+    let mut newly_ended = EndedSessions::default();
+    let mut ops = Vec::new();
     let leads = |shard| broker.cluster.leads(shard);
     let cutoff = Wall(broker.clock.now().0.saturating_sub(WILL_DEDUP_MS));
     for dedup_shard in (0..broker.store.shard_count()).map(ShardId) {
@@ -244,9 +246,12 @@ pub(crate) mod tests {
     /// Connects and disconnects a client. Its session expires after `expiry` seconds, and its will is due after half of
     /// them.
     pub(crate) fn connect_and_disconnect(broker: &Broker, client_id: &str, expiry: u32) {
-        let (shard, now, epoch) = (ShardId(0), broker.clock.now(), broker.ids.new_connection_epoch());
+        let shard = ShardId(0);
+        let now = broker.clock.now();
+        let epoch = broker.ids.new_connection_epoch();
         let will = Will { delay: expiry / 2, message: Arc::new(Message::new("gone", &[], client_id.as_bytes())) };
-        let (limits, client_id) = (broker.limits.load().queue(), client_id.into());
+        let limits = broker.limits.load().queue();
+        let client_id = client_id.into();
         let attach =
             Op::Attach { client_id, user: None, clean_start: false, expiry, epoch, will: Some(will), limits, now };
         let position = broker.store.submit_ops(&mut vec![(shard, attach)], None);

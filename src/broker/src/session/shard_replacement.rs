@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn routes_survive_until_the_snapshot_is_installed() {
-        let (directory, shard) = (tempfile::tempdir().unwrap(), ShardId(0));
+        let directory = tempfile::tempdir().unwrap();
+        let shard = ShardId(0);
         let (broker, clock) = broker(directory.path());
         connect_and_disconnect(&broker, "away", 600);
         let session = broker.store.lock(shard).session_id_by_client("away").unwrap();

@@ -89,7 +89,8 @@ async fn drop_expired(broker: &Broker, shard: ShardId) {
         .sessions_where(may_have_expired)
         .map(|session| (session.id(), session.queued()))
         .collect();
-    let (mut queues, mut ops) = (queues.into_iter().peekable(), Vec::new());
+    let mut queues = queues.into_iter().peekable();
+    let mut ops = Vec::new();
     while queues.peek().is_some() {
         let mut entries = 0;
         while let Some((session, queued)) = queues.next_if(|_| entries < MAX_EXPIRY_SCAN_ENTRIES) {

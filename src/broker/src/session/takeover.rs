@@ -85,7 +85,8 @@ pub(crate) fn attach_op(broker: &Broker, request: AttachRequest) -> Op {
     if broker.cluster.is_standalone() {
         return Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now };
     }
-    let (incarnation, will) = (broker.cluster.incarnation(), will.map(Box::new));
+    let incarnation = broker.cluster.incarnation();
+    let will = will.map(Box::new);
     // Older nodes cannot check the owner while applying the operation.
     if may_take_foreign_session || !broker.cluster.supports_users() {
         Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }

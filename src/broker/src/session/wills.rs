@@ -39,8 +39,10 @@ struct DueWill {
 
 impl DueWill {
     fn from_session(session: &Session) -> Option<Self> {
-        let (message, due) = (Arc::clone(&session.will()?.message), session.will_due()?);
-        let (client_id, user) = (Arc::clone(session.client_id()), session.user().cloned());
+        let message = Arc::clone(&session.will()?.message);
+        let due = session.will_due()?;
+        let client_id = Arc::clone(session.client_id());
+        let user = session.user().cloned();
         let publisher = session.login().and_then(|login| login.will.clone());
         (!session.attached()).then(|| Self { epoch: session.epoch(), due, client_id, user, publisher, message })
     }
@@ -140,7 +142,8 @@ pub(super) async fn publish_pending(
         let mut published = Vec::new();
         publish(broker, author, &message, Some(publication), &mut published, broker.clock.now());
         flush::flush();
-        let (position, forwarded) = (broker.store.submit_ops(&mut published, None), broker.cluster.forwarded());
+        let position = broker.store.submit_ops(&mut published, None);
+        let forwarded = broker.cluster.forwarded();
         broker.store.wait(position).await;
         if incarnation != broker.cluster.incarnation() {
             return false;

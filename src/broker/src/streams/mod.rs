@@ -57,7 +57,8 @@ fn arrival(entry: &StoredEntry) -> Wall {
 
 /// A copy of a recorded message for a reader, with its offset and time. It does not expire, because that would leave a gap.
 fn with_stream_properties(entry: &StoredEntry, skipped: u64) -> Message {
-    let (source, mut properties) = (&entry.message, Vec::new());
+    let source = &entry.message;
+    let mut properties = Vec::new();
     // Remove existing labels, so that a publisher cannot forge them.
     let is_label = |property: &Forwarded<'_>| {
         matches!(property, Forwarded::User(OFFSET_PROPERTY | TIME_PROPERTY | SKIPPED_PROPERTY, _))
@@ -91,7 +92,8 @@ async fn prepare_change(broker: &Broker, shard: ShardId) -> Result<(), StreamErr
 
 /// Commits a conditional change. Returns false if another change came first.
 async fn change_record(broker: &Broker, shard: ShardId, change: RecordChange) -> Result<bool, StreamError> {
-    let (mut ops, RecordChange { key, record, .. }) = (Vec::new(), change.clone());
+    let mut ops = Vec::new();
+    let RecordChange { key, record, .. } = change.clone();
     enable(broker, shard, &mut ops);
     ops.push((shard, Op::ChangeRecords { changes: vec![change], now: broker.clock.now() }));
     commit(broker, ops).await.map_err(StreamError::Unavailable)?;

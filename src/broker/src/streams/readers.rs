@@ -121,7 +121,8 @@ enum Step {
 }
 
 async fn run(context: ReaderContext) {
-    let (mut readers, mut pause) = (Vec::<Reader>::new(), MIN_PAUSE);
+    let mut readers = Vec::<Reader>::new();
+    let mut pause = MIN_PAUSE;
     let mut recorded = context.broker.streams.recorded.subscribe();
     loop {
         recorded.mark_unchanged();
@@ -265,7 +266,8 @@ impl Reader {
         let page = scan::read(broker, self.id, next, scan::PAGE_ENTRIES).await?;
         let first = page.first().map_or_else(|| scan::offsets(broker, self.id).start.max(next), |entry| entry.sequence);
         if first > next {
-            let (client, skipped) = (escape(&context.client.client_id), first - next);
+            let client = escape(&context.client.client_id);
+            let skipped = first - next;
             tracing::warn!(%client, stream = self.stream, skipped, "a reader skips messages that the stream no longer has");
             broker.streams.skipped.fetch_add(skipped, Ordering::Relaxed);
             self.skipped += skipped;
@@ -296,7 +298,8 @@ impl Reader {
 
     /// Sends messages to a transient session, as far as its window and its socket allow.
     fn send(&mut self, context: &ReaderContext, (options, rights): (SubscriptionOptions, &Rights)) -> Step {
-        let (before, now) = (self.buffer.len(), context.broker.clock.now());
+        let before = self.buffer.len();
+        let now = context.broker.clock.now();
         let identifiers = options.identifier.as_slice();
         let delivery = DeliveryOptions { qos: options.qos, retain: false, identifiers, share: None };
         let mut state = context.client.lock();
@@ -359,12 +362,14 @@ impl Reader {
                 break;
             }
             messages += 1;
-            let (qos, identifiers) = (options.qos, identifiers.clone());
+            let qos = options.qos;
+            let identifiers = identifiers.clone();
             let entry =
                 Entry { sequence: 0, message, qos, retain: false, identifiers, share: None, pubrec_received: false };
             entries.extend(self.take().map(|stored| StoredEntry { entry, ..stored }));
         }
-        let (to, now) = (self.position().map_or(saved, StreamPosition::Offset), broker.clock.tick());
+        let to = self.position().map_or(saved, StreamPosition::Offset);
+        let now = broker.clock.tick();
         if to == saved && self.buffer.is_empty() {
             return Step::CaughtUp;
         }

@@ -94,7 +94,8 @@ impl StreamReplay {
 
 /// All replays with their stored values, oldest first.
 fn stored_replays(broker: &Broker) -> Vec<(StreamReplay, Arc<str>)> {
-    let (mut replays, now) = (Vec::new(), broker.clock.now());
+    let mut replays = Vec::new();
+    let now = broker.clock.now();
     for shard in shards(broker) {
         let state = broker.store.lock(shard);
         let current = state.records(KEY_PREFIX).filter(|(_, record)| record.expires.is_none_or(|at| at > now));
@@ -147,7 +148,8 @@ fn copy_for(broker: &Broker, target: &Target, mut stored: StoredEntry) -> Stored
 
 /// Queues the next page. Returns false if the destination has no room.
 async fn step(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Result<bool, String> {
-    let (shard, stream) = (replay.shard(broker), stream_catalog::id_of(broker, &replay.scan.stream).1);
+    let shard = replay.shard(broker);
+    let stream = stream_catalog::id_of(broker, &replay.scan.stream).1;
     let Ok(mut target) = destination(broker, &replay.bridge) else {
         replay.end = Some(ReplayEnd::Failed("the bridge was removed".to_owned()));
         let change = replay.to_record_change(Some(old), broker.clock.now());
@@ -190,7 +192,8 @@ async fn finish_step(
 ) -> Result<bool, String> {
     replay.queued += entries.len() as u64;
     replay.end = replay.scan.is_finished().then_some(ReplayEnd::Finished);
-    let (now, shard) = (broker.clock.now(), replay.shard(broker));
+    let now = broker.clock.now();
+    let shard = replay.shard(broker);
     let change = Box::new(replay.to_record_change(Some(Arc::clone(&old)), now));
     let has_progress = change.record.as_ref().is_some_and(|record| record.value != old);
     let (&QueueKey::Session(session), true) = (target.key(), has_progress) else { return Ok(false) };
@@ -229,7 +232,8 @@ impl Handle {
     /// If there is no such bridge, too many replays run, or the replay cannot be stored.
     #[doc(hidden)]
     pub async fn start_replay(&self, bridge: &str, scan: Scan, started_by: &str) -> Result<StreamReplay, StreamError> {
-        let (broker, now) = (&*self.broker, self.broker.clock.now());
+        let broker = &*self.broker;
+        let now = self.broker.clock.now();
         let replay = StreamReplay {
             id: format!("{:08x}", entropy::u64() >> 32),
             bridge: bridge.to_owned(),

@@ -53,7 +53,8 @@ impl DiskGuard {
 }
 
 pub(super) async fn run(broker: Arc<Broker>) {
-    let (mut guard, mut orphans) = (DiskGuard::default(), BTreeMap::new());
+    let mut guard = DiskGuard::default();
+    let mut orphans = BTreeMap::new();
     loop {
         if broker.cluster.may_acknowledge() && !broker.cluster.is_witness() {
             sync_with_configuration(&broker).await;
@@ -109,7 +110,8 @@ async fn find_pending_trims(broker: &Broker) -> Result<(), String> {
     let mut pending = Vec::new();
     for (name, stream) in broker.streams.all().iter() {
         let Some(Definition { lowers_at: Some(at), settings, limits, .. }) = &stream.definition else { continue };
-        let (id, lowered) = (stream_catalog::id_of(broker, name), settings.limits);
+        let id = stream_catalog::id_of(broker, name);
+        let lowered = settings.limits;
         let bytes = broker.store.lock(id.0).stream(id.1).map_or(0, nightjar_shard::Session::queued_bytes);
         let oldest_kept = Wall(at.0.saturating_sub(lowered.max_age_ms));
         let is_too_old = scan::time_at(broker, id, 0).await?.is_some_and(|oldest| oldest < oldest_kept);
@@ -124,7 +126,8 @@ async fn find_pending_trims(broker: &Broker) -> Result<(), String> {
 }
 
 async fn enforce_all(broker: &Broker, orphans: &mut BTreeMap<StreamId, Tick>) -> Result<(), String> {
-    let (known, mut undefined) = (broker.streams.all(), stored_streams(broker));
+    let known = broker.streams.all();
+    let mut undefined = stored_streams(broker);
     for (name, stream) in known.iter() {
         let id = stream_catalog::id_of(broker, name);
         undefined.remove(&id);
@@ -157,7 +160,8 @@ fn without_slack(max_bytes: u64) -> u64 {
 }
 
 pub(super) async fn enforce(broker: &Broker, name: &str, limits: StreamLimits) -> Result<(), String> {
-    let (id, StreamLimits { max_age_ms, max_bytes }) = (stream_catalog::id_of(broker, name), limits);
+    let id = stream_catalog::id_of(broker, name);
+    let StreamLimits { max_age_ms, max_bytes } = limits;
     if broker.store.lock(id.0).stream(id.1).is_some_and(|log| log.queued_bytes() > max_bytes) {
         trim_to_size(broker, id, without_slack(max_bytes)).await?;
     }
@@ -186,7 +190,8 @@ async fn guard_disk(broker: &Broker, guard: &mut DiskGuard) -> Result<(), String
     let sizes = stored_streams(broker);
     let used: u64 = sizes.values().sum();
     let Some(free) = (used > 0).then(|| broker.store.free_space()).flatten() else { return Ok(()) };
-    let (limits, before) = (broker.limits.load_full(), guard.cap);
+    let limits = broker.limits.load_full();
+    let before = guard.cap;
     let wanted_free = limits.disk_mark.max(limits.dead_letters.disk_floor) + 2 * limits.dead_letters.disk_margin;
     let Some(cap) = guard.cap(used, free, (limits.disk_mark, wanted_free), broker.clock.tick()) else { return Ok(()) };
     if before.is_none_or(|before| before > cap) {
