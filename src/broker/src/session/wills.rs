@@ -104,9 +104,9 @@ pub(crate) fn publish(
     }
 }
 
-/// Publishes the will of a closed connection if `is_pending` is true for its session, and appends `WillDone`. In a cluster,
-/// all shards have stored the will on return, and ignore a repetition. Returns false if this node has no lease or was
-/// fenced meanwhile, in which case the will may still be pending.
+/// Publishes the will of a closed connection if `is_pending` is true for its session, and appends `WillDone`. In a
+/// cluster, all shards have stored the will on return, and ignore a repetition. Returns false if this node has no lease
+/// or was fenced meanwhile, in which case the will may still be pending.
 ///
 /// Also waits until the will has reached the other nodes, because the client's next messages could overtake it.
 /// `permit` is released before that wait, so that a slow link delays no other will.
