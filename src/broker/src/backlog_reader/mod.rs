@@ -42,8 +42,8 @@ pub(crate) fn run(broker: &Broker) {
 #[cfg(feature = "simulation")]
 pub fn run_once(broker: &Broker) -> bool {
     for lane in [Lane::Memory, Lane::Disk, Lane::Store] {
-        let backlog_task = broker.backlog_reader.take_all(lane);
-        backlog_task.iter().for_each(|backlog_task| serve(broker, backlog_task, lane));
+        let tasks = broker.backlog_reader.take_all(lane);
+        tasks.iter().for_each(|backlog_task| serve(broker, backlog_task, lane));
     }
     !broker.backlog_reader.is_empty()
 }
