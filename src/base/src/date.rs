@@ -40,6 +40,30 @@ impl Wall {
         let time = date.and_hms_milli_opt(hour, minute, second, fraction)?;
         time.and_utc().timestamp_millis().try_into().ok().map(Self)
     }
+
+    /// Parses a date, or a time with any UTC offset. Beyond RFC 3339, it accepts the forms that people and databases
+    /// write: without seconds, and with an offset in whole hours.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_zoned_date_time(text: &str) -> Option<Self> {
+        let text = text.to_ascii_uppercase();
+        let Some((date, time)) = text.split_once(['T', ' ']) else { return Self::from_date_time(&text) };
+        let (clock, zone) = time.split_at(time.find(['Z', '+', '-'])?);
+        let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
+        let fraction = Some(fraction).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;
+        let seconds = if clock.matches(':').count() == 1 { ":00" } else { "" };
+        let local = Self::from_date_time(&format!("{date}T{clock}{seconds}.{fraction:.3}Z"))?.0;
+        let offset_millis = |offset: &str| {
+            let minutes = if offset.len() == "00".len() { ":00" } else { "" };
+            Some(Self::from_date_time(&format!("1970-01-01T{offset}{minutes}:00Z"))?.0)
+        };
+        match zone.split_at(1) {
+            ("Z", "") => Some(Self(local)),
+            ("+", offset) => local.checked_sub(offset_millis(offset)?).map(Self),
+            ("-", offset) => local.checked_add(offset_millis(offset)?).map(Self),
+            _ => None,
+        }
+    }
 }
 
 fn parse_digits(text: &str) -> Option<u32> {

@@ -20,23 +20,7 @@ impl<'de> Deserialize<'de> for Timestamp {
         let text = String::deserialize(deserializer)?;
         let describe_error =
             || format!("expected a time such as 2026-12-23T07:00:00Z or 2026-12-23T08:00:00+01:00, found {text:?}");
-        parse(&text).map(Self).ok_or_else(|| D::Error::custom(describe_error()))
-    }
-}
-
-fn parse(text: &str) -> Option<Wall> {
-    let text = text.to_ascii_uppercase();
-    let Some((date, time)) = text.split_once(['T', ' ']) else { return Wall::from_date_time(&text) };
-    let (clock, zone) = time.split_at(time.find(['Z', '+', '-'])?);
-    let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    let fraction = Some(fraction).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;
-    let local = Wall::from_date_time(&format!("{date}T{clock}.{fraction:.3}Z"))?;
-    let offset = |hours: &str| Wall::from_date_time(&format!("1970-01-01T{hours}:00Z"));
-    match zone.split_at(1) {
-        ("Z", "") => Some(local),
-        ("+", hours) => local.0.checked_sub(offset(hours)?.0).map(Wall),
-        ("-", hours) => local.0.checked_add(offset(hours)?.0).map(Wall),
-        _ => None,
+        Wall::from_zoned_date_time(&text).map(Self).ok_or_else(|| D::Error::custom(describe_error()))
     }
 }
 
@@ -58,7 +42,7 @@ mod tests {
             ("1970-01-01T07:00:00Z1", None),
             ("1970-01-01T00:00:00+01:00", None),
         ] {
-            assert_eq!(parse(text), millis.map(Wall), "{text}");
+            assert_eq!(Wall::from_zoned_date_time(text), millis.map(Wall), "{text}");
         }
     }
 }

@@ -21,21 +21,7 @@ pub fn parse_time(text: &str, now: Wall) -> Option<Wall> {
         let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit)?;
         return Some(Wall(now.0.saturating_sub(digits.parse::<u64>().ok()?.saturating_mul(*factor))));
     }
-    let Some((date, time)) = text.split_once(['T', ' ']) else { return Wall::from_date_time(text) };
-    let (clock, zone) = time.split_at(time.find(['Z', '+', '-'])?);
-    // Databases print microseconds.
-    let clock = if clock.len() == "00:00".len() { format!("{clock}:00") } else { clock.chars().take(12).collect() };
-    let local = Wall::from_date_time(&format!("{date}T{clock}Z"))?.0;
-    let offset = |zone: &str| {
-        let minutes = if zone.len() == "00".len() { ":00" } else { "" };
-        Some(Wall::from_date_time(&format!("1970-01-01T{zone}{minutes}:00Z"))?.0)
-    };
-    match zone.split_at(1) {
-        ("Z", "") => Some(Wall(local)),
-        ("+", zone) => local.checked_sub(offset(zone)?).map(Wall),
-        ("-", zone) => Some(Wall(local + offset(zone)?)),
-        _ => None,
-    }
+    Wall::from_zoned_date_time(text)
 }
 
 /// Parses a reader's start position. `offsets` is the stream's range on this node, which may be up to `lag` offsets
