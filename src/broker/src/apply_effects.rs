@@ -268,7 +268,7 @@ impl EffectHandler for EffectApplier {
                     groups::redistribute_orphan(&self.broker, (shard, session), *entry, &mut self.pending_ops);
                 }
                 Effect::Recorded => self.has_recorded = true,
-                Effect::RecordsChanged => stream_catalog::reload(&self.broker),
+                Effect::RecordsChanged(keys) => stream_catalog::records_changed(&self.broker, &keys),
                 Effect::UsersChanged(applied) => dynsec::users_changed(&self.broker, *applied),
                 Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };

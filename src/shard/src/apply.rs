@@ -156,7 +156,8 @@ impl Shard {
             Op::SetAside { queue, reason, entries, now } => self.move_to_dead_letters(queue, reason, entries, now),
             Op::KeepUnmatched { destination, messages, now } => self.store_unmatched(destination, messages, now),
             Op::ChangeRecords { changes, now } => {
-                effects.extend(self.records.apply(changes, now).then_some(Effect::RecordsChanged));
+                let keys = changes.iter().map(|change| Arc::clone(&change.key)).collect();
+                effects.extend(self.records.apply(changes, now).then_some(Effect::RecordsChanged(keys)));
             }
             Op::RecordUnacknowledged { stream, message, retain, now } => {
                 self.record_unacknowledged(stream, message, retain, now, effects)

@@ -121,8 +121,8 @@ pub enum Effect {
     },
     /// A stream has new messages.
     Recorded,
-    /// The key-value table has changed.
-    RecordsChanged,
+    /// The records with these keys were written or removed.
+    RecordsChanged(Box<[Arc<str>]>),
 }
 
 /// A message that was put into the queue of a shared subscription.

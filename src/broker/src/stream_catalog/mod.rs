@@ -86,7 +86,7 @@ pub(crate) fn recording(broker: &Broker, topic: &str) -> Box<[StreamId]> {
 }
 
 /// Submits the definition of a newly configured stream ahead of its first message. The stream then keeps its name even if it
-/// leaves the configuration at once.
+/// leaves the configuration at once. The retention task would write the definition up to a second later.
 #[cold]
 fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettings>) {
     let mut definition = Definition::default();
@@ -96,6 +96,13 @@ fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettin
     let changes = vec![RecordChange { key: format!("{KEY_PREFIX}{name}").into(), expected: Expected::Absent, record }];
     let ops = [Op::EnableLedger, Op::ChangeRecords { changes, now }];
     broker.store.submit_ops(&mut ops.map(|op| (id_of(broker, name).0, op)).into(), None);
+}
+
+/// Reloads the catalog if a definition is among the changed records. Accounts, logins and replays are records too.
+pub(crate) fn records_changed(broker: &Broker, keys: &[Arc<str>]) {
+    if keys.iter().any(|key| key.starts_with(KEY_PREFIX)) {
+        reload(broker);
+    }
 }
 
 /// Reads the definitions and the configuration again.
