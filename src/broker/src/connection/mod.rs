@@ -114,7 +114,7 @@ pub(crate) struct Connection {
     /// Whether the last read contained so many packets that the task must yield.
     yield_next: bool,
     /// Whether the task has read since it last yielded, and so must yield before it reads again.
-    yielded: bool,
+    must_yield: bool,
     /// Whether the connection is closing. Held-back packets are then handled immediately, and acknowledgements trigger
     /// no sends.
     ending: bool,
@@ -262,15 +262,15 @@ impl Connection {
             return Poll::Ready(Event::Resumed);
         }
         let ready = self.client.stream.poll_read_ready(context).is_ready();
-        if ready && !self.yielded {
-            self.yielded = true;
+        if ready && !self.must_yield {
+            self.must_yield = true;
             return Poll::Ready(Event::Readable);
         }
         if ready {
             // A client that sends faster than the broker reads is always readable, so yield to the other ready tasks.
             context.waker().wake_by_ref();
         }
-        self.yielded = false;
+        self.must_yield = false;
         Poll::Pending
     }
 

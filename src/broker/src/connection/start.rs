@@ -85,7 +85,7 @@ impl Connection {
             waits_for_earlier_ops: false,
             may_have_forwarded: false,
             yield_next: false,
-            yielded: false,
+            must_yield: false,
             ending: false,
             is_shedding: false,
             finished: false,

@@ -213,7 +213,7 @@ columns! {
 }
 
 impl Handle {
-    /// The columns that [`Self::clients_by`] sorts by.
+    /// The columns that [`Self::search_clients`] sorts by.
     pub const CLIENT_COLUMNS: &[&str] = Column::NAMES;
 
     /// Connected clients with their activity, sorted by a column or by client ID.

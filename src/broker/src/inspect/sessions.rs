@@ -120,7 +120,7 @@ impl Handle {
         Page { items: items.collect(), next }
     }
 
-    /// The columns that [`Self::sessions_by`] sorts by.
+    /// The columns that [`Self::search_sessions`] sorts by.
     pub const SESSION_COLUMNS: &[&str] = Column::NAMES;
 
     /// Persistent sessions, sorted by a column. The client ID contains `part`, and it or the user name matches `words`.
